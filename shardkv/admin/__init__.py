@@ -12,7 +12,8 @@ A new command needs:
   1. its function in `shardkv.control.commands`, or for a query, a handler in shardkv/metadata/admin_handlers.py;
   2. its right in shardkv/security/access.py, and a line in tests/security/test_every_right.py;
   3. a method here. Its docstring becomes docs/admin.md, by `python -m tests.make_reference`;
-  4. an operation in tests/simulation/operations.py, or for a query, its name in `CHANGE_NOTHING` of test_simulation.py.
+  4. an operation in tests/simulation/workloads/operations.py, or for a query, its name in `CHANGE_NOTHING` of
+     test_simulation.py.
 """
 
 from shardkv.admin.admin import Added, Admin

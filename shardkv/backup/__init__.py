@@ -15,7 +15,7 @@ only pin and install shards, in `shardkv_node.backup`. So only that process encr
 Invariants: the manifest of a backup is written last, so a backup is complete or absent. Any command may be killed at
 any step. Nothing is deleted that a remaining backup may need.
 
-The tests are in tests/shardkv/backup/. tests/simulation/cut_removals.py removes the rules, which have the letter F.
+The tests are in tests/shardkv/backup/. tests/simulation/removals/cuts.py removes the rules, which have the letter F.
 """
 
 from shardkv.backup.maintenance import list_backups, list_periods, unlock_backups, verify_backups

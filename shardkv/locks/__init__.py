@@ -12,5 +12,5 @@ node takes for a transaction.
 
 Invariants: only the holder deletes or extends the key. The order of waiters is advice, and safety never depends on it.
 
-The tests are in tests/shardkv/locks/, and the removals in tests/simulation/lock_removals.py.
+The tests are in tests/shardkv/locks/, and the removals in tests/simulation/removals/locks.py.
 """

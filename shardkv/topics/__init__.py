@@ -11,5 +11,5 @@ uses the same format.
 Invariant: a subscription gets each message that is published after it has started, once and in the order of its topic,
 or raises MessagesMissed in its place.
 
-The tests are in tests/shardkv/topics, and in tests/simulation/topics.py.
+The tests are in tests/shardkv/topics, and in tests/simulation/workloads/topics.py.
 """

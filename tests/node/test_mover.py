@@ -1,4 +1,4 @@
-"""What one node makes of a MOVE. The simulation removes its rules: see tests/simulation/queue_removals.py."""
+"""What one node makes of a MOVE. The simulation removes its rules: see tests/simulation/removals/queues.py."""
 
 import random
 

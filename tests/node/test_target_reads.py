@@ -1,4 +1,4 @@
-"""What one node adds to a scan with `follow`. The simulation removes its rules: see table_removals.py."""
+"""What one node adds to a scan with `follow`. The simulation removes its rules: see removals/tables.py."""
 
 from contextlib import asynccontextmanager
 

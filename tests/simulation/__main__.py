@@ -35,7 +35,7 @@ def parse():
         help="run these, separated by commas, once each by default: scenarios, `all` of them, or the cases of "
         "interruptions.py whose names start so, such as hand_over/",
     )
-    parser.add_argument("--without", help="remove this rule of removals.py")
+    parser.add_argument("--without", help="remove this rule of removals/__init__.py")
     parser.add_argument("--faults", help="only these faults, separated by commas")
     parser.add_argument("--operations", help="only these operations")
     parser.add_argument("--steps", help="strike at these failpoints")
@@ -56,7 +56,7 @@ def main():
     if os.environ.get("PYTHONHASHSEED") != "0":  # the order of sets of strings
         os.execve(sys.executable, sys.orig_argv, os.environ | {"PYTHONHASHSEED": "0"})
     gc.disable()
-    from tests.simulation import seams
+    from tests.simulation.world import seams
 
     seams.install()
     stories = _stories(parser, options)
@@ -80,7 +80,9 @@ def main():
 
 def _stories(parser, options):
     """Return the stories to run for each seed, by name."""
-    from tests.simulation import crowds, faults, interruptions, operations, removals, scenarios, schedule
+    from tests.simulation import interruptions, removals, scenarios, schedule
+    from tests.simulation.workloads import crowds, operations
+    from tests.simulation.world import faults
 
     def names(option, valid):
         chosen = tuple(filter(None, (getattr(options, option) or "").split(",")))
@@ -139,11 +141,13 @@ def _memory_directory():
 
 def _tell(story, name, seed, options):
     """Run one story, and print its result. Returns whether it had no finding."""
-    from tests.simulation import checks, removals, scheduler
+    from tests.simulation import removals
+    from tests.simulation.checks import ending
+    from tests.simulation.world import scheduler
 
     digest = hashlib.sha256()
     scheduler.note.listeners += [lambda line: digest.update(line.encode()), *[print] * options.trace]
-    logging.basicConfig(level=logging.INFO, handlers=[checks.LogChecker()], format="%(message)s")
+    logging.basicConfig(level=logging.INFO, handlers=[ending.LogChecker()], format="%(message)s")
     signal.signal(signal.SIGXCPU, _give_up), signal.signal(signal.SIGALRM, _give_up), signal.alarm(REAL_S_MAX)
     scheduler.rng.seed(seed), random.seed(seed)
     calls = 0

@@ -8,18 +8,19 @@ from dataclasses import dataclass
 from itertools import cycle
 
 from shardkv_node.replication.core import disk_watch, membership
-from tests.simulation import cluster, faults, rows, scheduler, tiny_limits
-from tests.simulation.cluster import Shape
-from tests.simulation.delays import Delays
-from tests.simulation.latecomer import Latecomer
-from tests.simulation.load import SPLIT_KEYS, Load
-from tests.simulation.lock_checks import check_restored_locks
-from tests.simulation.node_checks import NodeChecks
-from tests.simulation.races import Racers
-from tests.simulation.repeater import Repeater
-from tests.simulation.scheduler import note, rng
-from tests.simulation.stale_readers import StaleReaders
+from tests.simulation.checks.lock_checks import check_restored_locks
+from tests.simulation.checks.node_checks import NodeChecks
 from tests.simulation.transactions import TransactionStory
+from tests.simulation.workloads import rows
+from tests.simulation.workloads.latecomer import Latecomer
+from tests.simulation.workloads.load import SPLIT_KEYS, Load
+from tests.simulation.workloads.races import Racers
+from tests.simulation.workloads.repeater import Repeater
+from tests.simulation.workloads.stale_readers import StaleReaders
+from tests.simulation.world import cluster, faults, scheduler, tiny_limits
+from tests.simulation.world.cluster import Shape
+from tests.simulation.world.delays import Delays
+from tests.simulation.world.scheduler import note, rng
 from tests.worlds.bank import CALLS
 
 LENGTH_S = 7.0

@@ -17,9 +17,9 @@ from functools import partial
 
 from shardkv import AsyncClient, Client
 from shardkv.errors import InvalidArgument
-from tests.simulation import network, scheduler
-from tests.simulation.cluster import ROUTERS, Shape
 from tests.simulation.story import Story, expect
+from tests.simulation.world import network, scheduler
+from tests.simulation.world.cluster import ROUTERS, Shape
 from tests.worlds.change_steps import SHARD_OPERATIONS, split_in_half
 
 ROWS = {b"%c-row-%03d" % (b"akz"[number % 3], number): b"%03d" % number * 30 for number in range(300)}

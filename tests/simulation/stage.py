@@ -13,9 +13,9 @@ from shardkv.wire.frames import WANT_VERSIONS, Call, RawAnswer, Read, Refused, W
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import decode_any, raw
 from shardkv.wire.transactions import commit_frame
-from tests.simulation import scheduler
-from tests.simulation.cluster import ROUTERS, Shape
 from tests.simulation.story import Story, expect
+from tests.simulation.world import scheduler
+from tests.simulation.world.cluster import ROUTERS, Shape
 
 TIMEOUT_MS = 12_000
 

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.simulation import scheduler
-from tests.simulation.history import Action, History
+from tests.simulation.checks.history import Action, History
+from tests.simulation.world import scheduler
 
 
 @pytest.fixture

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from shardkv import Admin
-from tests.simulation.faults import STEPS
 from tests.simulation.interruptions import CASES
-from tests.simulation.operations import OPERATIONS
 from tests.simulation.scenarios import SCENARIOS
+from tests.simulation.workloads.operations import OPERATIONS
+from tests.simulation.world.faults import STEPS
 from tests.worlds.change_steps import SHARD_OPERATIONS
 
 ROOT = Path(__file__).parents[2]

@@ -4,7 +4,7 @@ import re
 from pathlib import Path
 
 from shardkv_node import watch
-from tests.simulation.watch_removals import WATCH_REMOVALS
+from tests.simulation.removals.watches import WATCH_REMOVALS
 
 
 def test_every_rule_has_a_removal():

@@ -15,5 +15,5 @@
 Invariants: each step is durable before the next. A task that fails aborts its change.
 
 A new step needs a failpoint (../runtime/failpoints.py), so that tests can kill the node there. List it in `STEPS` of
-tests/simulation/faults.py.
+tests/simulation/world/faults.py.
 """

@@ -35,5 +35,5 @@ Z9  A write is refused only after an exchange that began after its arrival. Othe
     has just made room on another node.
 
 The tests are in tests/node/sizes/ and tests/cluster/test_sizes.py, and the removals in
-tests/simulation/size_removals.py.
+tests/simulation/removals/sizes.py.
 """

@@ -9,5 +9,5 @@ The router coordinates the nodes, in router/shardkv_router/snapshots.py.
 
 Invariant: cuts and pins end by themselves, whatever the caller does.
 
-The tests are in tests/shardkv/client/test_snapshots.py, and the removals in tests/simulation/cut_removals.py.
+The tests are in tests/shardkv/client/test_snapshots.py, and the removals in tests/simulation/removals/cuts.py.
 """

@@ -11,6 +11,6 @@ can be restored. ../location/changes_format.py has the format.
 
 Invariant: the objects up to a mark have all changes before it, and a mark never divides a transaction.
 
-The tests are in tests/shardkv/backup/test_follow.py, and the removals in tests/simulation/cut_removals.py and
-retention_removals.py.
+The tests are in tests/shardkv/backup/test_follow.py, and the removals in tests/simulation/removals/cuts.py and
+removals/retention.py.
 """

@@ -11,5 +11,5 @@
 Invariants: no keyspace is replaced before all are uploaded and replicated. Each step follows from the topology, so a
 second run continues an interrupted one.
 
-The tests are in tests/shardkv/backup/, and the removals in cut_removals.py and loss_removals.py of tests/simulation/.
+The tests are in tests/shardkv/backup/, and the removals in cuts.py and losses.py of tests/simulation/removals/.
 """

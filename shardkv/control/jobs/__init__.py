@@ -13,5 +13,6 @@ A job is a stored task, such as "remove node-3". It has nothing to do with the j
 Invariant: each step is one transaction that compares the job's document, so a paused or cancelled job starts nothing.
 Progress follows from the shards; memory holds only caches.
 
-A new kind of job needs a command in ../commands/, its step here, and an operation in tests/simulation/operations.py.
+A new kind of job needs a command in ../commands/, its step here, and an operation in
+tests/simulation/workloads/operations.py.
 """

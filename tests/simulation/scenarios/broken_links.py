@@ -3,13 +3,13 @@
 from itertools import permutations
 
 from shardkv import Client, errors
-from tests.simulation import network
-from tests.simulation.cluster import ROUTERS, Shape
-from tests.simulation.load import Load
-from tests.simulation.progress import LINK_HANDOVER_S
-from tests.simulation.scheduler import peek, run
+from tests.simulation.checks.progress import LINK_HANDOVER_S
 from tests.simulation.stage import Stage
 from tests.simulation.story import FOREVER_S, Story, expect
+from tests.simulation.workloads.load import Load
+from tests.simulation.world import network
+from tests.simulation.world.cluster import ROUTERS, Shape
+from tests.simulation.world.scheduler import peek, run
 
 
 def _transact(s, keys, timeout_s):

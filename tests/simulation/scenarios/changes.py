@@ -1,4 +1,4 @@
-"""The moments at which a rule of SHARD_CHANGES.md is all that protects the data. removals.py says which rule."""
+"""The moments at which a rule of SHARD_CHANGES.md is all that protects the data. removals/removals/ says which rule."""
 
 import asyncio
 import os
@@ -9,12 +9,12 @@ from shardkv import AsyncClient
 from shardkv.admin import Step
 from shardkv.topology.documents import SHARDS
 from shardkv.topology.history import NEWS_COUNTER
-from tests.simulation import network, scheduler
-from tests.simulation.clients import OTHER, REFUSALS, REGISTERS
-from tests.simulation.cluster import ROUTERS, SPARE, Shape
-from tests.simulation.operations import LOCATION, attempt
-from tests.simulation.scheduler import run
 from tests.simulation.story import FOREVER_S, Story, expect
+from tests.simulation.workloads.clients import OTHER, REFUSALS, REGISTERS
+from tests.simulation.workloads.operations import LOCATION, attempt
+from tests.simulation.world import network, scheduler
+from tests.simulation.world.cluster import ROUTERS, SPARE, Shape
+from tests.simulation.world.scheduler import run
 
 STALE_ROUTER = "router-3"
 LATE_S = 4.0

@@ -5,14 +5,14 @@ import asyncio
 from shardkv.client.core.direct import CALLS_BEFORE_DIRECT
 from shardkv.transport import frame_connection, open_requests
 from shardkv_node.writes import write_queue
-from tests.simulation import network, scheduler
-from tests.simulation.cluster import Shape
-from tests.simulation.crowds import Crowds
-from tests.simulation.load import Load
-from tests.simulation.node_checks import NodeChecks
-from tests.simulation.programs import Program
-from tests.simulation.redis_connection import RedisConnection
+from tests.simulation.checks.node_checks import NodeChecks
 from tests.simulation.story import Story
+from tests.simulation.workloads.crowds import Crowds
+from tests.simulation.workloads.load import Load
+from tests.simulation.workloads.programs import Program
+from tests.simulation.world import network, scheduler
+from tests.simulation.world.cluster import Shape
+from tests.simulation.world.redis_connection import RedisConnection
 
 
 def _checked_story(**shape):

@@ -1,9 +1,9 @@
 """Rows that expire or are deleted on nodes that are never idle."""
 
 from shardkv.wire.checks import DELETE
-from tests.simulation import scheduler
 from tests.simulation.stage import Stage, put
 from tests.simulation.story import expect
+from tests.simulation.world import scheduler
 
 VALUE_BYTES = 4000
 

@@ -4,13 +4,13 @@ from shardkv.errors import Draining, Overloaded, ShardFenced, ShardKVError
 from shardkv.wire.checks import PUT
 from shardkv.wire.frames import Read, Refused, Write
 from shardkv_node.service import NodeService
-from tests.simulation import network, scheduler
-from tests.simulation.cluster import Shape
-from tests.simulation.load import Load
-from tests.simulation.node_checks import NodeChecks
-from tests.simulation.scheduler import rng
+from tests.simulation.checks.node_checks import NodeChecks
 from tests.simulation.stage import Stage
 from tests.simulation.story import FOREVER_S, Story, expect
+from tests.simulation.workloads.load import Load
+from tests.simulation.world import network, scheduler
+from tests.simulation.world.cluster import Shape
+from tests.simulation.world.scheduler import rng
 
 TIMEOUTS_S = (0.2, 0.3, 0.5, 1.0)
 

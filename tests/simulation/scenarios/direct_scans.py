@@ -6,9 +6,9 @@ from shardkv import AsyncClient, Client
 from shardkv.client.core.calls import CountCall
 from shardkv.client.core.direct import CALLS_BEFORE_DIRECT
 from shardkv_node.reads import long_calls
-from tests.simulation import scheduler
-from tests.simulation.cluster import ROUTERS, Shape
 from tests.simulation.story import Story, expect
+from tests.simulation.world import scheduler
+from tests.simulation.world.cluster import ROUTERS, Shape
 
 PREFIX = b"{scanned}"
 KEYS = [PREFIX + b"%05d" % number for number in range(long_calls.COUNT_STEPS * long_calls.STEP_ROWS + 100)]

@@ -7,13 +7,13 @@ from shardkv.backup import list_backups, list_periods
 from shardkv.backup.background import BackgroundCall
 from shardkv.backup.restoring.put_back import wait_usable
 from shardkv.backup.times import format_time
-from tests.simulation import scheduler, seams
-from tests.simulation.cluster import ROUTERS, Shape
-from tests.simulation.following import CHECKED, FOLLOWED, PREFIXES
-from tests.simulation.operations import attempt
-from tests.simulation.scheduler import rng, run
 from tests.simulation.stage import Sender, Stage, put
 from tests.simulation.story import Story, expect
+from tests.simulation.workloads.following import CHECKED, FOLLOWED, PREFIXES
+from tests.simulation.workloads.operations import attempt
+from tests.simulation.world import scheduler, seams
+from tests.simulation.world.cluster import ROUTERS, Shape
+from tests.simulation.world.scheduler import rng, run
 
 
 def _restored(s, ms, *keys, keyspace="default"):

@@ -3,13 +3,13 @@
 from functools import partial
 
 from shardkv import AsyncClient, errors
-from tests.simulation import scheduler
-from tests.simulation.cluster import ROUTERS
-from tests.simulation.faults import COMMIT_STEPS
-from tests.simulation.operations import LOCATION
-from tests.simulation.scheduler import run
 from tests.simulation.stage import Sender, Stage, put
 from tests.simulation.story import FOREVER_S, expect
+from tests.simulation.workloads.operations import LOCATION
+from tests.simulation.world import scheduler
+from tests.simulation.world.cluster import ROUTERS
+from tests.simulation.world.faults import COMMIT_STEPS
+from tests.simulation.world.scheduler import run
 
 OUTAGE_S = 2.5
 TWO_DAYS_S = 2 * 86400

@@ -2,10 +2,10 @@
 
 from shardkv.wire.frames import Call
 from shardkv.wire.messages import NOTHING, Op
-from tests.simulation import network, scheduler
 from tests.simulation.interruptions import Interruption
 from tests.simulation.stage import Sender
 from tests.simulation.story import FOREVER_S, expect
+from tests.simulation.world import network, scheduler
 
 
 def _status_of(node):

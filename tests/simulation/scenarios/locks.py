@@ -5,11 +5,11 @@ from itertools import pairwise
 from statistics import median
 
 from shardkv import AsyncClient
-from tests.simulation import scheduler
-from tests.simulation.cluster import ROUTERS, Shape
-from tests.simulation.scheduler import run
 from tests.simulation.story import expect
 from tests.simulation.transactions import TransactionStory
+from tests.simulation.world import scheduler
+from tests.simulation.world.cluster import ROUTERS, Shape
+from tests.simulation.world.scheduler import run
 
 HELD_S = 0.2
 NAMES = ["a", "b", "c", "d"]

@@ -1,11 +1,11 @@
 """The operator has backups, or last night's copy of a directory, and the advice must bring back all that they have."""
 
 from shardkv import Client
-from tests.simulation.cluster import ROUTERS, Shape
-from tests.simulation.operator import Operator, lose_original
-from tests.simulation.safekeeping import KEYS, Safekeeping
-from tests.simulation.scheduler import rng, run
 from tests.simulation.story import FOREVER_S, Story, expect
+from tests.simulation.workloads.operator import Operator, lose_original
+from tests.simulation.workloads.safekeeping import KEYS, Safekeeping
+from tests.simulation.world.cluster import ROUTERS, Shape
+from tests.simulation.world.scheduler import rng, run
 
 
 def _with_backups(shape, *, follows):

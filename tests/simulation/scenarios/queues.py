@@ -1,11 +1,11 @@
 """The users of a queue."""
 
-from tests.simulation import network, scheduler
-from tests.simulation.cluster import Shape
-from tests.simulation.load import Load
-from tests.simulation.queue_rounds import Rounds
-from tests.simulation.queues import SPLIT_KEY
 from tests.simulation.story import Story, expect
+from tests.simulation.workloads.load import Load
+from tests.simulation.workloads.queue_rounds import Rounds
+from tests.simulation.workloads.queues import SPLIT_KEY
+from tests.simulation.world import network, scheduler
+from tests.simulation.world.cluster import Shape
 
 
 def _use_a_queue(shape):

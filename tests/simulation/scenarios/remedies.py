@@ -1,11 +1,11 @@
 """A command or an advice for a bad day meets a second fault."""
 
 from shardkv.admin import Step, advice_of
-from tests.simulation.clients import OTHER
-from tests.simulation.cluster import Shape
-from tests.simulation.operations import attempt
-from tests.simulation.scheduler import rng, run
 from tests.simulation.story import FOREVER_S, Story, expect
+from tests.simulation.workloads.clients import OTHER
+from tests.simulation.workloads.operations import attempt
+from tests.simulation.world.cluster import Shape
+from tests.simulation.world.scheduler import rng, run
 
 
 def _lose_metadata_with(story, *names):

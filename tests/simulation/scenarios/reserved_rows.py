@@ -10,12 +10,12 @@ from shardkv.wire.frames import Write
 from shardkv.wire.messages import Count, Op, ScanRequest
 from shardkv.wire.snapshot import OpenSnapshot
 from shardkv.wire.transactions import ClaimedRows, ClaimKind, ClaimRequest, Release
-from tests.simulation import scheduler
-from tests.simulation.cluster import ROUTERS
-from tests.simulation.redis_connection import RedisConnection
-from tests.simulation.scheduler import peek, rng, run
 from tests.simulation.stage import Stage, put
 from tests.simulation.story import FOREVER_S, expect
+from tests.simulation.world import scheduler
+from tests.simulation.world.cluster import ROUTERS
+from tests.simulation.world.redis_connection import RedisConnection
+from tests.simulation.world.scheduler import peek, rng, run
 
 EXPIRED = "A row reads as expired before its holder commits"
 

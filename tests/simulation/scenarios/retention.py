@@ -11,12 +11,12 @@ from shardkv.wire.features import FEATURES, HOLDS
 from shardkv_node import process
 from shardkv_node.replication import retention
 from shardkv_node.watch import keepers
-from tests.simulation import scheduler
-from tests.simulation.cluster import ROUTERS, SPARE, Shape
-from tests.simulation.following import FOLLOWED
-from tests.simulation.scheduler import rng, run
 from tests.simulation.story import Story, expect
-from tests.simulation.watchers import Watched
+from tests.simulation.workloads.following import FOLLOWED
+from tests.simulation.workloads.watchers import Watched
+from tests.simulation.world import scheduler
+from tests.simulation.world.cluster import ROUTERS, SPARE, Shape
+from tests.simulation.world.scheduler import rng, run
 
 KEYS = [b"%c-key" % letter for letter in b"0258cfhkmprtwz"]
 VALUE_BYTES = 2000

@@ -3,10 +3,10 @@
 from shardkv.errors import InvalidArgument
 from shardkv.wire.frames import Write
 from shardkv.wire.messages import Kind
-from tests.simulation import scheduler
-from tests.simulation.cluster import Shape
 from tests.simulation.stage import Sender
 from tests.simulation.story import Story, expect
+from tests.simulation.world import scheduler
+from tests.simulation.world.cluster import Shape
 
 
 class _Session:

@@ -1,10 +1,10 @@
 """The room that shards take, and a disk that is full while another node is absent."""
 
 from shardkv import Client
-from tests.simulation.balance import SETTINGS
-from tests.simulation.cluster import ROUTERS, Shape
-from tests.simulation.scheduler import run
 from tests.simulation.story import FOREVER_S, Story, expect
+from tests.simulation.workloads.balance import SETTINGS
+from tests.simulation.world.cluster import ROUTERS, Shape
+from tests.simulation.world.scheduler import run
 
 
 def _frees_a_disk(replicas):

@@ -5,11 +5,11 @@ import re
 from functools import partial
 
 from shardkv import AsyncClient, Client
-from tests.simulation import scheduler
-from tests.simulation.cluster import ROUTERS, Shape
-from tests.simulation.operations import attempt
-from tests.simulation.scheduler import run
 from tests.simulation.story import FOREVER_S, Story, expect
+from tests.simulation.workloads.operations import attempt
+from tests.simulation.world import scheduler
+from tests.simulation.world.cluster import ROUTERS, Shape
+from tests.simulation.world.scheduler import run
 
 HANDOVER_S = 10
 

@@ -3,13 +3,13 @@
 from shardkv import Client, errors
 from shardkv.wire.checks import DELETE, PUT
 from shardkv.wire.frames import Write
-from tests.simulation import scheduler
-from tests.simulation.cluster import ROUTERS, Shape
-from tests.simulation.operations import LOCATION, attempt
-from tests.simulation.scheduler import rng
-from tests.simulation.sizes import MAX_BYTES, NAME, FullKeyspace
 from tests.simulation.stage import Sender, Stage, put
 from tests.simulation.story import Story, expect
+from tests.simulation.workloads.operations import LOCATION, attempt
+from tests.simulation.workloads.sizes import MAX_BYTES, NAME, FullKeyspace
+from tests.simulation.world import scheduler
+from tests.simulation.world.cluster import ROUTERS, Shape
+from tests.simulation.world.scheduler import rng
 
 EVICTED = "Keys were evicted from a keyspace that does not evict"
 

@@ -6,11 +6,11 @@ from shardkv import Client, errors
 from shardkv.wire.messages import Op
 from shardkv.wire.transactions import ClaimKind, ClaimRequest
 from shardkv_node.writes.committer import LINGER_S
-from tests.simulation.cluster import ROUTERS
 from tests.simulation.scenarios.commits import ADD
-from tests.simulation.scheduler import peek, rng, run
 from tests.simulation.stage import Stage, keep_adding, put
 from tests.simulation.story import expect
+from tests.simulation.world.cluster import ROUTERS
+from tests.simulation.world.scheduler import peek, rng, run
 
 
 def _timed(call):

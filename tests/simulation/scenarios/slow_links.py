@@ -7,11 +7,11 @@ from shardkv import AsyncClient
 from shardkv.errors import ConditionFailed
 from shardkv.wire.checks import PUT
 from shardkv.wire.frames import Read, Write
-from tests.simulation import network, scheduler
-from tests.simulation.cluster import ROUTERS, Shape
-from tests.simulation.scheduler import peek, run
 from tests.simulation.stage import Sender, put
 from tests.simulation.story import Story, expect
+from tests.simulation.world import network, scheduler
+from tests.simulation.world.cluster import ROUTERS, Shape
+from tests.simulation.world.scheduler import peek, run
 
 SLOW = "node-3"
 ROUND_TRIP_S = 0.3

@@ -5,13 +5,13 @@ from contextlib import contextmanager
 from shardkv import Admin, Client, errors
 from shardkv.wire.backup import BackupPin
 from shardkv.wire.messages import Op
-from tests.simulation import redis_connection, scheduler, seams
-from tests.simulation.cluster import ROUTERS
-from tests.simulation.operations import LOCATION
-from tests.simulation.redis_connection import RedisConnection
-from tests.simulation.scheduler import run
 from tests.simulation.stage import Sender, Stage, keep_adding, put
 from tests.simulation.story import expect
+from tests.simulation.workloads.operations import LOCATION
+from tests.simulation.world import redis_connection, scheduler, seams
+from tests.simulation.world.cluster import ROUTERS
+from tests.simulation.world.redis_connection import RedisConnection
+from tests.simulation.world.scheduler import run
 
 TIMEOUT_S = 120
 

@@ -9,11 +9,11 @@ from shardkv.wire.messages import Op, raw
 from shardkv.wire.snapshot import CutPlan, CutShard, EndCut, InSnapshot, OpenSnapshot, SnapshotName
 from shardkv.wire.transactions import ClaimKind, ClaimRequest
 from shardkv_node.transactions.offline import unfinished_transactions
-from tests.simulation.cluster import ROUTERS
-from tests.simulation.operations import LOCATION
-from tests.simulation.scheduler import run
 from tests.simulation.stage import Sender, Stage, put
 from tests.simulation.story import FOREVER_S, expect
+from tests.simulation.workloads.operations import LOCATION
+from tests.simulation.world.cluster import ROUTERS
+from tests.simulation.world.scheduler import run
 
 
 def _open(sender, deadline_ms=None):

@@ -8,12 +8,12 @@ from pydantic import AliasChoices, BaseModel, Field
 
 from shardkv import InvalidRecord, Table, TableMismatch, UniqueViolation, errors
 from shardkv.tables.aio import agreement
-from tests.simulation import scheduler
-from tests.simulation.cluster import Shape
-from tests.simulation.programs import Program
-from tests.simulation.scheduler import rng
 from tests.simulation.story import Story
-from tests.simulation.tables import Item, RankedItem, TableUsers
+from tests.simulation.workloads.programs import Program
+from tests.simulation.workloads.tables import Item, RankedItem, TableUsers
+from tests.simulation.world import scheduler
+from tests.simulation.world.cluster import Shape
+from tests.simulation.world.scheduler import rng
 
 FREEZES_S = 0.05, 0.5, 4, 12, 45
 """Some outlast every timeout and lease."""

@@ -2,12 +2,12 @@
 
 import asyncio
 
-from tests.simulation import scheduler
-from tests.simulation.cluster import Shape
-from tests.simulation.load import Load
-from tests.simulation.programs import Program
-from tests.simulation.redis_connection import RedisConnection
 from tests.simulation.story import Story, expect
+from tests.simulation.workloads.load import Load
+from tests.simulation.workloads.programs import Program
+from tests.simulation.world import scheduler
+from tests.simulation.world.cluster import Shape
+from tests.simulation.world.redis_connection import RedisConnection
 
 
 def _use_topics(shape):

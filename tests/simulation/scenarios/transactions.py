@@ -4,13 +4,13 @@ import asyncio
 from contextlib import suppress
 
 from shardkv import AsyncClient, Client, WriteBatch
-from tests.simulation import scheduler
-from tests.simulation.cluster import ROUTERS, Shape
-from tests.simulation.network import BlockingSocket
-from tests.simulation.scheduler import rng, run
 from tests.simulation.stage import Stage, put
 from tests.simulation.story import expect
 from tests.simulation.transactions import TransactionStory
+from tests.simulation.world import scheduler
+from tests.simulation.world.cluster import ROUTERS, Shape
+from tests.simulation.world.network import BlockingSocket
+from tests.simulation.world.scheduler import rng, run
 
 HOT = [b"1-hot", b"\xc8-hot"]
 """In two shards."""

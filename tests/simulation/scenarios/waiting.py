@@ -8,11 +8,11 @@ from shardkv.cli.admin import cluster_status
 from shardkv.limits import Limits
 from shardkv.wire.messages import Op
 from shardkv.wire.transactions import CLIENT_BYTES, ClaimKind, ClaimRequest, Release
-from tests.simulation import cluster, scheduler, threads
-from tests.simulation.cluster import ROUTERS
-from tests.simulation.scheduler import run
 from tests.simulation.stage import Stage, put
 from tests.simulation.story import expect
+from tests.simulation.world import cluster, scheduler, threads
+from tests.simulation.world.cluster import ROUTERS
+from tests.simulation.world.scheduler import run
 
 PROMPT_S = 0.9
 """Longer than a few of the slowest messages, and shorter than any wait in these stories."""

@@ -1,4 +1,4 @@
-"""Watches in the situations that the rules of WATCH.md are for. See watch_removals.py."""
+"""Watches in the situations that the rules of WATCH.md are for. See removals/watches.py."""
 
 import asyncio
 import time
@@ -15,12 +15,12 @@ from shardkv_node.engine.writes import history_rows
 from shardkv_node.replication.core import primary
 from shardkv_node.watch import expiries, hands, keepers
 from shardkv_node.writes.claims.queue import Claim, Purpose
-from tests.simulation import cluster, scheduler, threads
-from tests.simulation.cluster import ROUTERS, Shape
-from tests.simulation.operations import attempt
-from tests.simulation.scheduler import rng, run
 from tests.simulation.story import FOREVER_S, Story, expect
-from tests.simulation.watchers import STAMPED_KEYS, Watched
+from tests.simulation.workloads.operations import attempt
+from tests.simulation.workloads.watchers import STAMPED_KEYS, Watched
+from tests.simulation.world import cluster, scheduler, threads
+from tests.simulation.world.cluster import ROUTERS, Shape
+from tests.simulation.world.scheduler import rng, run
 
 KEYS = [b"%c-key" % letter for letter in b"0258cfhkmprtwz"]
 ONE_NODE = {"nodes": 1, "replicas": 1, "shards": 1}

@@ -1,0 +1,11 @@
+"""What must hold in every story, whatever its workloads are.
+
+history             some order of the recorded calls explains every result
+copies              no node deletes the last copy of a write
+progress            no call fails on a calm cluster
+node_checks         a write is synced, and applied once
+replica_checks      reads are confirmed afterward; a restart now would lose no batch
+lock_checks         a part that a new period loads has all its locks
+invariants          calls the checkers of a node after each of its steps
+ending              at the end, replicas are equal, every key can be used, and nothing is left on a disk
+"""

@@ -1,0 +1,242 @@
+"""Which disk holds which write, and the check that no node deletes the last copy of one.
+
+It follows *marks*: keys that are written once. A copy is a pair of a shard and a mark. The shards that stem from each
+other by splits and merges are one family; the same mark in another family is in another keyspace, or was restored.
+"""
+
+from contextlib import suppress
+from functools import partial
+from unittest.mock import patch
+
+from shardkv.control.shards.node_steps import parse_label
+from shardkv.control.state.keyspaces import desired_state
+from shardkv.errors import StorageError
+from shardkv.topology.tokens import TOKEN_OF
+from shardkv.topology.view import Topology
+from shardkv_node.replication.log.records import NO_ROWS
+from tests.simulation.checks.history import Action
+from tests.simulation.world import scheduler
+
+MARK = b"-mark-"
+PROOF_S = 3.0
+"""The longest time from the proof that others have a copy until its deletion, unless a fault delays it."""
+
+
+class Copies:
+    def __init__(self, cluster):
+        self.acknowledged = set()
+        """Marks, unless their loss was accepted."""
+        self._cluster = cluster
+        self._open = {}
+        """By node: its store and its replication log."""
+        self._held = {}
+        """By node that is down: its copies."""
+        self._elsewhere = []
+        """The copies in directories that will return."""
+        self._lost = []
+        """When copies were lost with their disk, and which."""
+        self._lost_disks, self._lost_replicas, self.lost_nodes = set(), set(), set()
+        self._lost_ranges = {}
+        """The ranges whose in-sync replicas were all lost at some time."""
+        self._accepted_at, self._losses = 0.0, set()
+        """When the operator last tried to accept a loss; and those that the metadata has had."""
+        self._relatives, self._dropped, self._committed = {}, set(), set()
+        self._observed = Topology()
+        """The last metadata. The cluster has none from a rebuild until its metadata process has started."""
+        self.misled_nodes = set()
+        """Those that outdated metadata made drop their copy of a split or merge that was committed."""
+
+    # The truth
+
+    def observe(self, topology, *, at_a_loss=False):
+        """A replica that went back in time excuses a loss only at that moment: the cluster must not choose it later."""
+        before, self._observed = self._observed, topology
+        for shard in topology.shards.values():
+            for loss in shard.losses:
+                if (shard.keyspace, loss) not in self._losses and self._accepted_at:
+                    self._losses.add((shard.keyspace, loss))
+                    self._excuse(before, shard, loss)
+            for other in (*shard.parents, *(shard.change.children if shard.change else ())):
+                self._relatives[self._family(other)] = self._family(shard.id)
+            self._committed |= {shard.last_change} - {""}
+            keyspace = topology.keyspace_documents.get(shard.keyspace)
+            if shard.dropped or keyspace is None or keyspace.dropped:
+                self._dropped.add(shard.id)
+            elif self.lost_nodes and not self.intact(topology, shard, disks_only=not at_a_loss):
+                self._lost_ranges[shard.keyspace, keyspace.partition, shard.start, shard.stop] = None
+
+    def excuse_unwitnessed(self, before, topology):
+        """Excuse the loss if a replica that went back in time leads, and all who could tell are given up."""
+        for number in topology.shards.changed_since(before.shards) if self._lost_replicas else ():
+            was, now = before.shards.get(number), topology.shards.get(number)
+            if was is None or now is None or was.isr == now.isr or now.doubt is not None:
+                continue
+            intact, leaving = self.intact(before, was), was.change.leaving if was.change else ""
+            is_reverted = was.node in {*self.intact(before, was, disks_only=True)} - {*intact}
+            goes_on = {*now.isr} - {*was.isr} or not {*now.isr} & {*intact}
+            if is_reverted and goes_on and all(self._is_given_up(before, name, was) for name in {*intact} - {leaving}):
+                scheduler.note(f"UNWITNESSED shard {number} on {was.node}, without {intact}")
+                self.lost_nodes.update(intact)
+                self._lost_replicas = {each for each in self._lost_replicas if each[:2] != (number, was.node)}
+                self._lost_replicas |= {(number, each.node, each.since) for each in was.replicas if each.node in intact}
+                covers = _covers(before.keyspace_documents[was.keyspace].partition, was.start, was.stop)
+                self.acknowledged -= set(filter(covers, self.acknowledged))
+                lose = Action("lose", was.keyspace)
+                self._cluster.history.add_event(lose, scheduler.peek(), is_known=True, covers=covers)
+
+    def _is_given_up(self, topology, witness, shard):
+        """Whether a node is being removed, or has not answered the primary for `replace_after_ms`."""
+        process = self._cluster.machines[shard.node].process
+        primary = process and process._replication.core.node
+        peer = primary and primary.peers.get(witness)
+        silent_s = primary.now - max(peer.heard, 0) if peer else 0
+        return desired_state(topology, witness) != "active" or 1000 * silent_s >= topology.settings.replace_after_ms
+
+    def _family(self, shard):
+        while (relative := self._relatives.get(shard, shard)) != shard:
+            shard = relative
+        return shard
+
+    def intact(self, topology, shard, *, disks_only=False):
+        """The in-sync replicas that really have their data."""
+        return [
+            node
+            for node, disk, since in _in_sync(topology, shard)
+            if disk not in self._lost_disks and (disks_only or (shard.id, node, since) not in self._lost_replicas)
+        ]
+
+    def lose(self, name, *, whole_disk):
+        """Record that a node loses all or some of its data now."""
+        topology, machine = self._observed, self._cluster.machines[name]
+        self.lost_nodes.add(name)
+        self._cluster.suffer("directory", "lost" if whole_disk else "put back")
+        self._lost.append((scheduler.peek(), self.held_by(name)))
+        if whole_disk:
+            self._lost_disks |= {machine.process._store.store_id.hex()} if machine.process else set()
+            self._lost_disks |= {topology.nodes[name].disk} if name in topology.nodes else set()
+        for shard in topology.shards.held_by(name):
+            self._lost_replicas |= {(shard.id, name, each.since) for each in shard.replicas if each.node == name}
+        self.observe(topology, at_a_loss=True)
+
+    def nodes_to_give_up(self):
+        """Return the nodes that have lost data, except those that were refilled since and are now merely down."""
+        topology, machines = self._observed, self._cluster.machines
+        refilled = {name for shard in topology.shards.values() for name in self.intact(topology, shard)}
+        return sorted(name for name in self.lost_nodes if machines[name].runs or name not in refilled)
+
+    def accept_losses(self):
+        """Record that the operator is about to accept a loss. That excuses nothing until the metadata has it."""
+        self._accepted_at = scheduler.peek()
+        if self._cluster.history.is_void:
+            self.acknowledged.clear()
+
+    def _excuse(self, before, shard, loss):
+        """Excuse the part of an accepted loss that is really lost. The best remaining copy is not."""
+        remaining = self._best_remaining_copy(before, shard)
+        for lost_range in [each for each in self._lost_ranges if each[0] == shard.keyspace]:
+            keyspace, partition, start, stop = lost_range
+            if isinstance(start, type(loss.start)) and loss.overlaps(start, stop):
+                tests = _covers(partition, start, stop), _covers(partition, loss.start, loss.stop)
+                covers = partial(_is_excused, tests, remaining)
+                self.acknowledged -= set(filter(covers, self.acknowledged))
+                lose = Action("lose", keyspace)
+                self._cluster.history.add_event(lose, self._accepted_at, is_known=True, covers=covers)
+                if loss.start <= start and (loss.stop is None or (stop is not None and stop <= loss.stop)):
+                    del self._lost_ranges[lost_range]
+
+    def _best_remaining_copy(self, before, shard):
+        """Return the marks of the replica that has most, among those that nobody has given up."""
+        was = before.shards.get(shard.id)
+        holders = {*was.holders} - self.lost_nodes - self.misled_nodes if was and was.doubt is None else ()
+        numbers = {shard.id, *shard.parents} if len(shard.parents) == 1 else {shard.id}  # also from before a split
+        copies = [{mark for number, mark in self.held_by(name) if number in numbers} for name in sorted(holders)]
+        return max((marks & self.acknowledged for marks in copies), key=len, default=set())
+
+    # The disks
+
+    def watch(self, machine, store, storage):
+        """Follow a node that has opened its store."""
+        name, change, close = machine.name, store.tablets.change, store.close
+
+        def checked_change(created, dropped=(), *arguments, **options):
+            labels = {number: store.tablets.labels[number] for number in dropped if number in store.tablets.labels}
+            doomed = _copies_in(store, labels)
+            if self._cluster.was_outdated and any(
+                parse_label(each).change in self._committed for each in labels.values()
+            ):
+                self.misled_nodes.add(name)
+            change(created, dropped, *arguments, **options)
+            self._check_deleted(machine, doomed)
+
+        def remember():
+            if name in self._open and self._open[name][0] is store:
+                self._held[name] = self.held_by(name)
+                del self._open[name]
+
+        self._open[name] = store, storage
+        store.tablets.change, store.close = checked_change, lambda: (remember(), close())
+        machine.loop.on_kill[remember] = None
+
+    def held_by(self, name):
+        if name not in self._open:
+            return self._held.get(name, set())
+        store, storage = self._open[name]
+        tablets = store.catalog.tablets  # after a kill in the middle of a change, the labels differ
+        copies = _copies_in(store, [number for number in tablets if not tablets[number].records_of])
+        for chain in storage.chains.values():
+            for rows in (batch.group.record.rows for batch in chain.pending if batch.group.record.rows != NO_ROWS):
+                data = bytes(rows)
+                copies |= {(chain.shard, mark) for mark in self.acknowledged if mark in data}
+        return copies
+
+    def exchange(self, name, copies):
+        """Give a node that is down other copies, and return those that it had."""
+        had, self._held[name] = self._held.get(name, set()), copies
+        return had
+
+    def keep_in_mind(self, copies):
+        """Count copies in a directory that is elsewhere, until the returned call."""
+        self._elsewhere.append(copies)
+        return lambda: self._elsewhere.remove(copies)
+
+    def _check_deleted(self, machine, copies):
+        dropped = {self._family(shard) for shard in self._dropped}
+        wanted = {(self._family(shard), mark) for shard, mark in copies if mark in self.acknowledged}
+        wanted = {each for each in wanted if each[0] not in dropped}
+        # The node cannot know of a disk that was lost just after it got its proof.
+        since = max(machine.started_at, self._cluster.progress.before_delays(PROOF_S))
+        recent = [copies for at, copies in self._lost if at > since]
+        for others in (*self._elsewhere, *recent, *self._cluster.nodes):
+            if wanted:
+                others = self.held_by(others) if isinstance(others, str) else others
+                wanted -= {(self._family(shard), mark) for shard, mark in others}
+        if wanted:
+            scheduler.found(f"{machine.name} deleted the last copy of {len(wanted)} writes, such as {min(wanted)}.")
+
+
+def _in_sync(topology, shard):
+    if shard.replicas:
+        return [(each.node, each.disk, each.since) for each in shard.replicas if each.in_sync]
+    return [(shard.node, topology.nodes[shard.node].disk if shard.node in topology.nodes else "", shard.owned_since)]
+
+
+def _covers(partition, start, stop):
+    return lambda key: start <= (token := TOKEN_OF[partition](key)) and (stop is None or token < stop)
+
+
+def _is_excused(tests, remaining, key):
+    return key not in remaining and all(covers(key) for covers in tests)
+
+
+def _copies_in(store, numbers):
+    copies = set()
+    for number in numbers:
+        # The caller may be another machine, whose time must not reach the clock of this store.
+        with suppress(StorageError), patch.object(store.clock, "now_ms", lambda: 0):
+            shard = parse_label(store.catalog.tablets[number].label).shard
+            start = b""
+            while start is not None:
+                page = store.scan_page([number], start, None, keys_only=True, bytes_max=1 << 30)
+                copies |= {(shard, key) for key in page.keys if MARK in key}
+                start = page.frontier
+    return copies

@@ -1,0 +1,108 @@
+"""The rules of cuts (T17, T18), slow machines and `backup follow` (F1 to F7), in the form of __init__.py."""
+
+from shardkv.backup.cut import CutBudget
+from shardkv.backup.following.follow import BackupFollower
+from shardkv.backup.following.series_upkeep import start_series
+from shardkv.backup.following.series_writer import SeriesWriter
+from shardkv.backup.location.series import StoredChanges
+from shardkv.backup.restoring.put_back import put_back
+from shardkv.backup.restoring.replay import ChangesReplay
+from shardkv.backup.restoring.scratch import Scratch
+from shardkv.wire.cut_hold import CutHold
+from shardkv_node.snapshots.cuts import HeldCut, HoldBudget
+from shardkv_node.writes.claims.queue import ClaimQueue
+from shardkv_router.retry import Wait
+from shardkv_router.snapshots import Snapshots
+
+HALF, TWO = "half a transaction", "two moments"
+_RIVALS = "chain(self.locks(), self._writes)"
+_RELEASE = "[self._context.committer.claims.release(claim) for claim in self._claims]"
+_ONE_BY_ONE = """async def alone(owned):
+            await self._calls.call_once(owned, Op.CUT, raw(plan), answer_by)
+            await self._calls.call_once(owned, Op.END_CUT, raw(EndCut(name.id)), answer_by)
+        await gather_all([*map(alone, by_node.values())])
+        return plan"""
+
+CUT_REMOVALS = {
+    "T17/locks": ("snapshot_comes_between_commit_and_finish", HALF, (ClaimQueue._rivals, _RIVALS, "self._writes")),
+    "T17/backup": ("backup_comes_between_commit_and_finish", HALF, (ClaimQueue._rivals, _RIVALS, "self._writes")),
+    "T17/group": ("cut_meets_a_group_in_flight", TWO, (ClaimQueue._rivals, _RIVALS, "self.locks()")),
+    "T17/writes": ("pin_is_late", TWO, (HeldCut.take, "*self._range", 'b"", b""')),
+    "T17/reservations": ("cut_meets_a_reservation", "for a reservation", (ClaimQueue._rivals, _RIVALS, "self.holders")),
+    "T17/share": (
+        "snapshots_without_end_leave_writers_most_of_the_time",
+        "have held up",
+        (HoldBudget.wait_s, "-self._left_s", "0"),
+    ),
+    "T17/slow": ("snapshot_beside_slow_commits", "fails on slow disks", (CutHold.note, "GROWTH *", "0 *")),
+    "T17/frozen": (
+        "snapshot_after_a_patient_one_met_a_frozen_node",
+        "long after a failover",
+        (Snapshots._next_hold_s, "hold_s <= HOLD_S", "True"),
+    ),
+    "T17/doubt": (
+        "cut_does_not_wait_longer_for_a_commit_in_doubt",
+        "holds writes",
+        (HeldCut._extend, "claim.is_in_doubt", "False"),
+    ),
+    "T27/parked": ("mset_on_slow_replicas", "MSET fails", (Wait.restart, "< inf", "< 0")),
+    "T18/all": ("pin_is_late", TWO, (Snapshots._cut, "await call_all(Op.CUT, raw(plan))", _ONE_BY_ONE)),
+    "T18/held": ("pin_is_later_than_the_others_wait", TWO, (HeldCut._time_out, "self.abandon(", f"{_RELEASE}, (")),
+    "T18/confirmed": (
+        "deposed_primary_takes_a_cut",
+        "confirms a cut",
+        (HeldCut.release, "committer.replicated.", "set()."),
+    ),
+    "T19/cut": ("router_dies_during_a_cut", "blocks writes", (HeldCut.take, "(HOLD_S,", "(60,")),
+}
+
+LACKS, BETWEEN = "lacks a write", "transaction_comes_between_a_mark_and_its_changes"
+SUFFERED = "has suffered"
+IDLE, LOST_CACHE = "idle_times_are_restored", "keyspace_is_unavailable_and_another_is_created"
+
+FOLLOW_REMOVALS = {
+    "F1/order": ("writes_come_during_the_first_backup", LACKS, (start_series, "writers[name].watch()", "pass")),
+    "F1/again": (
+        "keyspace_is_replaced_while_follow_is_down",
+        "was replaced",
+        (SeriesWriter.can_continue, "header.identities == {self.keyspace: self.identity} and ", ""),
+        (SeriesWriter.resume, "header.cursors[self.keyspace]", "self._cursor"),
+    ),
+    "F2/cut": ("mark_comes_between_commit_and_finish", HALF, (ClaimQueue._rivals, _RIVALS, "self._writes")),
+    "F2/caught-up": (BETWEEN, LACKS, (SeriesWriter._catch_up, "while not watch.is_caught_up", "while False")),
+    "F3/mark": (BETWEEN, HALF, (ChangesReplay._add, " <= marked.at(token)", "")),
+    "F3/backup": (
+        "backup_is_taken_while_follow_is_down",
+        LACKS,
+        (StoredChanges._first_needed, "bisect_left(marks, 1, key=is_later)", "len(marks)"),
+    ),
+    "F4/deletes": ("prefix_is_put_back", "wrong keys", (put_back, "writes.delete(new[0])", "pass")),
+    "F4/prefix": ("prefix_is_put_back", "wrong keys", (put_back, "(current, prefix)", '(current, b"")')),
+    "F4/proof": ("scratch_is_replaced", SUFFERED, (put_back, "    prove()", "    pass")),
+    "F4/written": (
+        "scratch_is_written_to_and_moved",
+        SUFFERED,
+        (Scratch._doubt, '"" if switch', '"" if True or switch'),
+    ),
+    "F4/restarted": (
+        "scratch_is_written_to_and_its_directory_put_back",
+        SUFFERED,
+        (Scratch._doubt, "before.get(name) != after.get(name)", "False"),
+    ),
+    "F5/idle": (IDLE, "stores objects", (SeriesWriter.store_moment, "self._end is not None and", "False and")),
+    "F5/versions": (
+        IDLE,
+        LACKS,
+        (SeriesWriter.store_moment, " and before.keyspaces == mark.keyspaces", ""),
+        (SeriesWriter.store_moment, "first=before.first", "first=before.first, keyspaces=before.keyspaces"),
+        (SeriesWriter.store_moment, " and not has_moved", ""),
+    ),
+    "F5/cursor": (
+        "key_expires_before_a_long_idle_time",
+        "started over",
+        (SeriesWriter.store_moment, " and not has_moved", ""),
+    ),
+    "F6/own-cut": (LOST_CACHE, "has a gap", (BackupFollower._store_moment, "[writer.keyspace]", "None")),
+    "F6/backup": (LOST_CACHE, "is not followed", (start_series, "keyspaces=keyspaces", "keyspaces=None")),
+    "F7": ("cuts_of_follow_time_out", "have held up", (CutBudget.wait_s, "self._paid_at - time.monotonic()", "0")),
+}

@@ -1,0 +1,41 @@
+"""The rules of `restore --lost` (F8), and of old copies: (scenario, finding, edits), as in __init__.py."""
+
+from shardkv.backup.following.series_writer import SeriesWriter
+from shardkv.backup.restoring.lost_keys import LostKeys, _states_before
+from shardkv.backup.restoring.states import KeyspaceState
+from shardkv.control.recovery import rebuilding
+from shardkv.control.shards import shard_changes
+
+RESHAPED = "only_copies_are_lost_and_their_shards_reshaped"
+MISSING = "did not bring back"
+
+LOSS_REMOVALS = {
+    "reused-id": (
+        "outdated_metadata_gives_out_shard_ids_without_a_witness",
+        "deleted the last copy",
+        (rebuilding.reused_id, "if each.id in bounds and", "if False and"),
+    ),
+    "F8/before": (RESHAPED, MISSING, (KeyspaceState.is_before, "< loss.term", ">= 0")),
+    "F8/passed-on": (RESHAPED, MISSING, (shard_changes.outcome, "for loss in each.losses", "for loss in ()")),
+    "F8/newer": (RESHAPED, "back from", (LostKeys._writes, "elif not self._replaces(token, version)", "elif False")),
+    "F8/older": (
+        "shard_continues_from_a_replica_that_was_behind",
+        MISSING,
+        (LostKeys._writes, "elif not self", "elif version or not self"),
+    ),
+    "F8/earlier": (
+        "second_loss_takes_the_keys_that_were_put_back",
+        MISSING,
+        (_states_before, "_lacking(state, together)", "[]"),
+    ),
+    "F8/moment": (
+        "second_loss_comes_before_the_next_moment",
+        MISSING,
+        (SeriesWriter.store_moment, "losses_of(cut.topology, self.keyspace)", "[]"),
+    ),
+    "F8/stale": (
+        "second_loss_takes_a_replica_that_was_behind",
+        MISSING,
+        (LostKeys._writes, "in self.earlier", "in ()"),
+    ),
+}

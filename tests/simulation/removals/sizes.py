@@ -1,0 +1,78 @@
+"""The rules of the node's `sizes` package, each as the arguments of a `Removal`. tests/releases/ has the test of Z8."""
+
+from shardkv.control.commands import restore, sizes
+from shardkv.topology import history
+from shardkv_node.sizes import admission
+from shardkv_node.sizes.admission import SizeAdmission
+from shardkv_node.sizes.evictor import Evictor
+from shardkv_node.sizes.keyspace import KeyspaceSize
+from shardkv_node.sizes.service import SizeService
+from shardkv_node.sizes.shard import ShardSize
+from shardkv_node.transactions.home import Home
+from tests.simulation.checks.invariants import FINDING
+
+EVICTED = "Keys were evicted"
+FULL = "writes_meet_a_full_keyspace"
+ROOM = "room_is_made_on_another_node"
+
+SIZE_REMOVALS = {
+    "Z1": (
+        "eviction_is_turned_off_while_one_waits_for_the_disk",
+        EVICTED,
+        (KeyspaceSize.update, "shard.evictor = None\n            shard.size.candidates.clear()", "pass"),
+    ),
+    "Z2": (
+        "eviction_is_turned_off_while_a_node_misses_the_metadata",
+        EVICTED,
+        (sizes.confirm_size, ".intersection(primaries)", ".intersection(())"),
+    ),
+    "Z3/outdated": (
+        "metadata_from_before_eviction_was_turned_off_returns",
+        EVICTED,
+        (history.later_limits, "sorted(names)", "[]"),
+    ),
+    "Z3/saved": (
+        "metadata_is_lost_just_after_eviction_was_turned_off",
+        EVICTED,
+        (history.ends_eviction, "return True", "pass"),
+    ),
+    "Z4": (
+        "backup_of_a_keyspace_that_evicted_is_restored",
+        "removed the limit",
+        (restore._swap_some, "limit=replaced.limit, ", ""),
+    ),
+    "Z5": (
+        "oldest_key_is_locked_by_a_transaction",
+        "between its check and the commit",
+        (Evictor.fill, "claims and self", "False and self"),
+    ),
+    "Z6": (
+        "writers_are_faster_than_the_news_of_their_writes",
+        "has grown to",
+        (SizeAdmission.is_closed.fget, " or self.grown_bytes > self.step_bytes", ""),
+    ),
+    "Z7/retry": (
+        FULL,
+        "retry of an applied write",
+        (SizeService._admit_one, "write.refusal = refusal", "write.refusal, write.token = refusal, None"),
+    ),
+    "Z7/shrinks": (FULL, "that shrinks is refused", (SizeAdmission.refusal, "growth.bytes <= 0 or ", "")),
+    "Z7/whole": (FULL, "exceeds the maximum", (Home._commit_across, "(locked, growths)", "(locked, ())")),
+    "Z7/reserve": (
+        "queue_is_drained_in_a_full_keyspace",
+        "has its error",
+        (SizeAdmission.refusal, "growth.deletes and", "False and"),
+    ),
+    "Z7/leases": (
+        "queue_is_drained_in_a_full_keyspace",
+        "cannot be drained",
+        (admission.growth_of_write, "has_leases and", "False and"),
+    ),
+    "Z9/write": (ROOM, "there is room", (SizeService._admit_one, "item.has_fresh_sizes or", "True or")),
+    "Z9/commit": (ROOM, "there is room", (SizeService.wait_for_room, " or keyspace.admission.may_refuse(size)", "")),
+    "sizes/count": (
+        "cache_stays_full_through_changes_and_faults",
+        FINDING,
+        (ShardSize.write, "if old_size:", "if old_size > 100:"),
+    ),
+}

@@ -1,0 +1,221 @@
+"""Each rule of WATCH.md, removed by edits of the real code. __init__.py makes a `Removal` of each.
+
+An entry has the scenario, a part of what it finds, and the edits: each a function, a text in it, and its replacement.
+That versions are never reused (W4) is the rule P2 of replication, whose tests remove it.
+"""
+
+from shardkv.client.blocking.watch import Watch
+from shardkv.client.core import watch as client
+from shardkv.client.core.watch import WatchPlan
+from shardkv.client.core.watch_groups import WatchGroup
+from shardkv.client.core.watch_state import WatchState
+from shardkv.control.state.features import FeatureGate
+from shardkv.transport.server_connection import ServerConnection
+from shardkv_node.engine.writes import history, history_rows
+from shardkv_node.engine.writes.history import History, Recorder
+from shardkv_node.watch import keepers
+from shardkv_node.watch.call import WatchCall
+from shardkv_node.watch.expiries import Expiries, NearTimers
+from shardkv_node.watch.holds import Holds
+from shardkv_node.watch.keeper import Keeper
+from shardkv_node.watch.pace import Pace
+from shardkv_node.watch.reader import HistoryReader
+from shardkv_node.watch.thinning import Passes
+from shardkv_node.watch.waiting import Waiting
+from shardkv_router import watching
+
+GAP, DUPLICATE, BEHIND = "got a gap", "got a duplicate", "has not seen the last write"
+EXPIRED, NOT_EXPIRED = "expired without a reason", "has not expired"
+RESTARTS, HASH = "watch_continues_after_restarts", "watch_through_splits_and_merges_by_hash"
+UPPER, LOST_WRITE = "only_the_upper_shard_of_a_merge_is_watched", "cursor_has_passed_a_lost_write"
+LISTED, EXPIRY = "rows_change_while_they_are_listed", "keys_expire_unless_they_are_deleted_or_extended"
+DEPOSED, LOCKED = "deposed_primary_is_asked_to_continue_a_watch", "key_is_locked_while_it_is_listed_and_expires"
+AGAIN, CUT_OFF = "watch_catches_up_again_and_again", "watch_loses_and_regains_all_routers"
+MANY, OWN_KEEP = "many_keys_expire_one_after_the_other", "long_keep_holds_only_its_own_range"
+FOLLOWER = "follower_of_two_primaries_has_too_much_history"
+SECOND, STARTED_OVER = "second_follow_is_stopped", "started over"
+
+_Update = history._Update
+_LATE = "changes, self.late = getattr(self, 'late', {}), changes\n    upkeeps:"
+_PENDING = "if key in getattr(self, 'pending', ()):\n        return self.pending[key] or None\n    records ="
+_TO_THE_HEAD = "return [replace(part, position=self._history.position(), after=None)]\n        raise cursor_expired("
+
+
+def _returns(function, value):
+    return function, ":\n    ", f":\n    return {value}\n    "
+
+
+WATCH_REMOVALS = {
+    "W1/same-batch": (RESTARTS, GAP, (Recorder.record, "upkeeps:", _LATE)),
+    "W1/last-wins": (RESTARTS, "no node has made", _returns(history._in_order, "sorted(changes)")),
+    "W2/load-ranges": (RESTARTS, EXPIRED, _returns(keepers._may_have_rows, False)),
+    "W3/link-on-add": (
+        "start_of_a_recording_is_lost",
+        GAP,
+        (_Update.finish, "self._ranges.bounds != before.bounds", "bool(ended)"),
+    ),
+    "W3/end-marker": (
+        "range_ends_and_is_recorded_again",
+        NOT_EXPIRED,
+        (_Update.finish, "before.beyond(self._ranges)", "[]"),
+    ),
+    "W4/chain-check": (
+        "history_outgrows_its_limit",
+        NOT_EXPIRED,
+        (HistoryReader._after_joint, "raise cursor_expired(", _TO_THE_HEAD),
+    ),
+    "W4/version-links": (
+        LOST_WRITE,
+        NOT_EXPIRED,
+        (_Update._append, "self.version + 1", "self._end + 1"),
+        (_Update._append, "self._next_version()", "self._end + 1"),
+    ),
+    "W5/joints": (HASH, EXPIRED, (_Update._join, "in tokens.items():", "in ():")),
+    "W5/token-filter": (HASH, DUPLICATE, _returns(HistoryReader._with_token, "changes")),
+    "W5/equal-parts": (HASH, "FINDING A ", _returns(watching._continues, "one.high == other.low")),
+    "W6/merge-head": (UPPER, EXPIRED, (history_rows.merged_row, "_merged_head(sides, boundary)", "sides[0]")),
+    "W6/merge-timers": (UPPER, BEHIND, (history_rows.merged_row, "return sides[bool(", "return sides[0 and (")),
+    "W6/merge-ranges": (UPPER, EXPIRED, (history_rows.merged_row, "RecordedRanges.decode(sides[1]).entries", "()")),
+    "W7/applied-only": (
+        "primary_dies_with_a_pending_write",
+        "not committed",
+        (
+            Recorder.record,
+            "update.finish()",
+            "update.finish(); history.pending = getattr(history, 'pending', {}) | update.rows",
+        ),
+        (History.get, "records =", _PENDING),
+    ),
+    "W7/synced-only": ("power_fails_after_an_unsynced_write_was_watched", EXPIRED, _returns(WatchCall._show, None)),
+    "W7/confirm-start": (
+        "deposed_primary_is_asked_to_start_a_watch",
+        "has started",
+        (WatchCall._start, "self._confirm(period)", "pass"),
+    ),
+    "W7/confirm-listing": (
+        DEPOSED,
+        "has listed",
+        (WatchCall._read, "self._confirm(period)\n    elif", "pass\n    elif"),
+    ),
+    "W7/confirm-head": (
+        DEPOSED,
+        "has confirmed",
+        (WatchCall._read, "self._confirm(period)\n        self._pages", "self._pages"),
+    ),
+    "W7/confirm-expired": (DEPOSED, EXPIRED, (WatchCall._visit, "self._confirm(period)", "pass")),
+    "W8/after": (RESTARTS, GAP, _returns(client._inside, "page.following[0]")),
+    "W8/after-exists": (
+        LOST_WRITE,
+        NOT_EXPIRED,
+        (HistoryReader.follow, "if taken and ORDER(link.changes[taken - 1]) == after:", "if True:"),
+    ),
+    "W9/list-at-head": (
+        LISTED,
+        DUPLICATE,
+        (
+            WatchCall._read,
+            "if part.position != head or part.after is not None:",
+            "if part.frontier is None and (part.position != head or part.after):",
+        ),
+    ),
+    "W9/hide-unlisted": (LISTED, DUPLICATE, (HistoryReader._select, "part.frontier is not None", "False")),
+    "W10/jump-to-tail": (RESTARTS, GAP, (Waiting.remove, "return self._tail", "return self._history.position()")),
+    "W10/wake-on-end": ("range_of_a_waiting_call_ends", NOT_EXPIRED, (Waiting._reaches, "if link.ended:", "if False:")),
+    "W11/timers": (EXPIRY, "wrong or missing", _returns(_Update.set_timers, None)),
+    "W11/clear-timer": (EXPIRY, "did not expire", (_Update.set_timers, "kind == watch.DELETE", "False")),
+    "W11/review-in-order": (
+        "expired_key_is_written_in_the_group_of_its_review",
+        "did not expire",
+        (_Update._review, "{change[1] for change in self._changes}", "set()"),
+    ),
+    "W12/index-first": (EXPIRY, "wrong or missing", _returns(Keeper.index, None)),
+    "W13": ("node_of_an_earlier_release_is_registered", "is not refused", _returns(FeatureGate.require, None)),
+    "W14": (
+        "idle_watchers_outnumber_the_limits_on_requests",
+        "stop other requests",
+        _returns(ServerConnection.let_wait, None),
+    ),
+    "W15": ("history_outgrows_its_limit", EXPIRED, _returns(Keeper._release_waiters, None)),
+    "W16": ("watch_takes_no_connection_of_its_client", "has taken", (Watch._connect, "uncounted(", "acquire(")),
+    "W17/listings": (LOCKED, "was listed", (WatchCall._read, "keeper.reader.unlisted(request, part)", "None")),
+    "W17/reviews": (LOCKED, "has expired", (_Update._review, "is_locked(history.tablet.number, key)", "False")),
+    "W18/wait": (
+        "watch_catches_up_right_after_commits",
+        "lacks an acknowledged write",
+        (WatchCall._read, "keeper.reader.keys_of(request, part)", "None"),
+    ),
+    "W18/hold": (
+        "watch_catches_up_while_locks_follow_each_other",
+        "does not catch up",
+        (WatchCall._run, "self._request.confirm and", "False and"),
+    ),
+    "W19": (
+        "watch_catches_up_while_it_lists",
+        "lacks initial rows",
+        (WatchPlan._take_confirmations, " and page.part.frontier is None", ""),
+        (WatchPlan.is_caught_up.fget, "self._is_ready_due or ", ""),
+    ),
+    "W20/probe": (
+        AGAIN,
+        "holds many calls",
+        (WatchPlan.catch_up, "return number", "self._groups = [WatchGroup(self._parts())]\n    return number"),
+    ),
+    "W20/wake": (AGAIN, "has not noticed", (Watch._start_round, "self._send(connection)", "pass")),
+    "W21/report": (CUT_OFF, "hides", (WatchPlan._on_failure, "for problem in problems", "for problem in ()")),
+    "W21/log": ("watches_past_the_limit_say_so", "log hides", _returns(WatchPlan._log_missing, None)),
+    "W21/return": (
+        CUT_OFF,
+        "stay missing",
+        (WatchPlan._wait_ms, "group.clock_s is None", "False"),
+        (WatchPlan._wait_ms, "group.missing", "False"),
+    ),
+    "W22": (
+        "answer_waits_in_the_socket_or_on_the_node",
+        "wrong TTL",
+        (WatchGroup.compare_clocks, "max(self.clock_s, lowest_s)", "lowest_s"),
+    ),
+    "W23": (
+        "new_watches_of_a_saved_cursor_poll_without_waiting",
+        "has no event",
+        (Watch.start, "plan.has_first_answers", "True"),
+    ),
+    "W24/near": (MANY, "reads too many timers", (NearTimers.add, "ordered[self.capacity][0]", "ordered[0][0] + 1")),
+    "W24/horizon": (
+        MANY,
+        "wrong or missing",
+        (Expiries.keep_sweeping, "elif due_ms", "elif not self._swept_ms and due_ms"),
+        (Expiries.keep_sweeping, "sleep(due_ms,", "sleep(inf,"),
+    ),
+    "W25/beat": (MANY, "writes too often", _returns(Pace.beat, None)),
+    "W25/budget": ("sweeps_of_all_shards_share_one_budget", "take too much", (Pace._charge, "/ SHARE", "* 0")),
+    "W26/thin": (OWN_KEEP, "outlive their keep", _returns(Passes.next, "inf, None")),
+    "W26/mark": (OWN_KEEP, NOT_EXPIRED, (Passes.thin, "[*link.ended, *gaps]", "link.ended")),
+    "W26/free": ("operator_frees_one_range", "is not freed", _returns(Passes._can_free, False)),
+    "W27": (FOLLOWER, "too much history", _returns(keepers.Keepers.on_limit, None)),
+    "W28": (
+        "shard_returns_while_a_program_waits_for_an_event",
+        "returns nothing",
+        (WatchState._has_news, "self._is_awaited and ", ""),
+    ),
+    "W29": (
+        "watch_starts_inside_a_wider_range_and_outlives_it",
+        GAP,
+        (history_rows.RecordedRanges.keeps, " and self._has_too_many_keeps", ""),
+    ),
+    "W30/trim": (
+        "follow_is_killed_with_changes_that_it_has_not_stored",
+        STARTED_OVER,
+        (Keeper._keep_ms, "self._holds.keep_ms(key)", "0"),
+    ),
+    "W30/thin": (SECOND, STARTED_OVER, (Passes._keep_ms, "self._holds.keep_ms(key)", "0")),
+    "W30/each": (
+        SECOND,
+        STARTED_OVER,
+        (Holds.keep_ms, "self._first_needed.get(reader, CHANGES)", "max([CHANGES, *self._first_needed.values()])"),
+    ),
+    "W31": (
+        "follow_runs_beside_an_older_node",
+        "An older primary",
+        (Holds.are_for, " or not self._are_known()", ""),
+    ),
+}

@@ -1,0 +1,20 @@
+"""What programs and the operator do to a cluster. Each workload checks its own results.
+
+clients, programs               callers that record their calls; threads or tasks that share a client
+ledger, redis_ledger, rows      callers with keys of their own, and the model of each result. Add each new call here
+crowds                          many callers on the same keys or locks; `load` runs them and the ledgers
+races                           rivals that write one key in different ways at once; exactly one wins
+tables                          programs on one table, and the check of its indexes
+queues, queue_rounds            a producer and workers; no job is lost, finished twice or held twice
+queue_format_1                  a worker of 0.4.0
+topics                          publishers and subscribers; no message is lost silently, or repeated
+sizes                           writers that keep a keyspace full, and the checks of its size
+repeater                        old writes, sent again; each must get its first result
+latecomer                       requests that arrive after their retries; they must change nothing
+stale_readers                   reads with old routes after a failover; none may miss a new key
+watchers                        programs that watch keys, and the check of their events
+operations                      the operator's commands. Add each new one here
+balance                         zones, unequal disks, automatic moves, and the check of the placement
+following, safekeeping          the operator's backups, and the checks of what they restore
+operator                        follows the advice of the cluster until it is ready
+"""

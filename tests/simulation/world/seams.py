@@ -1,0 +1,89 @@
+"""Puts the simulated time, randomness, threads and sockets in the place of the real ones, for the whole process."""
+
+import enum
+import fcntl
+import importlib
+import os
+import random
+import sys
+import time
+from contextlib import suppress
+
+from tests.simulation.world import network, scheduler, threads
+
+on_failpoint = []
+"""Calls that get the name of each failpoint that a node reaches."""
+
+
+def install():
+    """Requires: the product is not imported yet, since it binds names with `from time import monotonic`."""
+    assert "shardkv" not in sys.modules
+    time.monotonic = time.perf_counter = time.process_time = time.thread_time = scheduler.now
+    time.monotonic_ns = lambda: int(scheduler.now() * 1e9)
+    time.time = scheduler.wall
+    time.time_ns = lambda: int(scheduler.wall() * 1e6) * 1000
+    time.gmtime = lambda seconds=None, real=time.gmtime: real(scheduler.wall() if seconds is None else seconds)
+    time.sleep = threads.sleep
+    os.urandom = random._urandom = scheduler.rng.randbytes
+    os.fsync = os.fdatasync = fcntl.flock = lambda *arguments: None
+    os.getpid = lambda: 1
+    importlib.import_module("shardkv_node.runtime.failpoints").failpoint = _failpoint
+    _replace_threads_and_sockets()
+    for name in (
+        "tests.simulation.scenarios",
+        "tests.simulation.schedule",
+        "shardkv.backup.following.follow",
+        "shardkv.backup.restoring.restore",
+    ):
+        importlib.import_module(name)
+    program_threads = importlib.import_module("tests.simulation.world.program_threads")
+    program_threads.install()
+    background = importlib.import_module("shardkv.backup.background")
+    background.start_thread, background.threading = threads.Thread, program_threads
+    _hash_by_creation()
+
+
+def _failpoint(step):
+    for call in list(on_failpoint) if step else ():
+        call(step)
+    if scheduler.current().dead:
+        raise scheduler.Killed
+
+
+def _replace_threads_and_sockets():
+    from shardkv.backup import transfer
+    from shardkv.client.blocking import connection
+    from shardkv.metadata import service
+    from shardkv.platform import disk_room, system
+    from shardkv.transport import meter
+    from tests.simulation.world import store
+
+    loop = scheduler.Loop
+    loop.create_server, loop.create_connection = network.create_server, network.create_connection
+    loop.run_in_executor = threads.run_in_executor
+    importlib.import_module("shardkv_node.runtime.node_context").ThreadPoolExecutor = threads.Pool
+    importlib.import_module("shardkv_node.engine.log.writer").threading = threads
+    importlib.import_module("shardkv_node.shard_changes.shard_reporter").thread_time = lambda: 0.0
+    service.open_store = store.open_store
+    transfer.Transfer.run = _run_in_turn
+    meter.resident_bytes = lambda: 50 << 20  # the real one imports psutil in each story
+    disk_room.ROOM_BYTES = 4096
+    connection.open_socket = lambda address, tls, deadline: (network.BlockingSocket(address, deadline), None)
+    system.has_kernel_timeouts = lambda sock: False
+    system.uptime_s = lambda: scheduler.current().clock.uptime_s()
+    system.wait_ready = network.wait_ready
+    system.allocate = lambda file, offset, size: os.ftruncate(file, max(offset + size, os.fstat(file).st_size))
+
+
+def _run_in_turn(transfer, workers):
+    for worker in workers:
+        worker()
+
+
+def _hash_by_creation():
+    for name, module in list(sys.modules.items()):
+        for kind in list(vars(module).values()) if name.startswith(("shardkv", "tests.simulation")) else ():
+            is_own = isinstance(kind, type) and kind.__module__ == name and not issubclass(kind, enum.Enum)
+            if is_own and kind.__hash__ is object.__hash__ and "__hash__" not in vars(kind):
+                with suppress(TypeError):  # a compiled class
+                    kind.__hash__ = scheduler.stable_hash

@@ -1,0 +1,90 @@
+"""Limits that a seed shrinks, so that a few hundred keys take the paths of millions: pages, steps, deep compactions."""
+
+import importlib
+import sys
+
+from shardkv.topology import tokens
+from shardkv_node.engine.tablets.tablet import Tablet
+from tests.simulation.world.scheduler import note, rng
+
+ENGINE = "shardkv_node.engine"
+CONSTANTS = {
+    f"{ENGINE}.compaction.compaction": {"_GATHER_BYTES": 1000},
+    f"{ENGINE}.compaction.flush": {"_WRITE_ROWS": 16},
+    f"{ENGINE}.log.writer": {"JOINED_PAYLOADS": 2},
+    f"{ENGINE}.memtable.key_runs": {"RUN_KEYS": 16},
+    f"{ENGINE}.memtable.memtable": {"PART_ROWS": 40, "SMALL_READ_ROWS": 4, "DISMANTLED_ROWS": 16},
+    f"{ENGINE}.rows.merge": {"ROWS_EXAMINED_MAX": 32},
+    f"{ENGINE}.rows.source": {"CHUNK_ROWS": 16, "CHUNK_BYTES": 1000, "SHORT_SCAN_ROWS": 5},
+    f"{ENGINE}.split_merge.dedupe_merge": {"SESSIONS_MAX": 2},
+    f"{ENGINE}.tables.format": {"PARTITION_BLOCKS": 4},
+    f"{ENGINE}.tables.reader": {"GROUP_BLOCKS": 2},
+    f"{ENGINE}.tables.row_cache": {"CACHED_KEYS": 8, "FORGOTTEN_KEYS": 8},
+    f"{ENGINE}.tablets.cleared": {"DEAD_ROWS_MIN": 2},
+    f"{ENGINE}.transfer.memtable_dump": {"SLICE_ROWS": 16, "SLICE_BYTES": 2000},
+    f"{ENGINE}.writes.history": {"CHANGE_ROW_BYTES": 200},
+    "shardkv_node.reads.long_calls": {"STEP_ROWS": 10, "STEP_BYTES": 4000},
+    "shardkv_node.replication.log.storage": {"GROUPS_PER_STEP": 2},
+    "shardkv_node.replication.log.stream": {"GROUPS_PER_READ": 3},
+    "shardkv_node.reads.row_reads": {"PAGE_STEPS_MAX": 2},
+    "shardkv_node.transactions.stored": {"SLOTS_PER_STEP": 1},
+    "shardkv_node.watch.reader": {"LINKS_BEFORE_SCAN": 2},
+    "shardkv_node.writes.write_frames": {"SINGLE_WRITES_PER_TICK": 3},
+    "shardkv_node.writes.write_queue": {"SHARED_GROUP_BYTES": 2000},
+    "shardkv_router.bulk_window": {"WINDOW_DIVISOR": 1024},
+    "shardkv_router.combining": {"ROWS_MAX": 8},
+    "shardkv_router.ranges": {"SHARDS_AT_ONCE": 2, "STEP_KEYS": 7},
+    "shardkv.topology.pages": {"NODE_PAGE_BYTES_MIN": 500},
+    "shardkv.client.core.direct": {"CALLS_BEFORE_DIRECT": 2},
+    "shardkv.client.aio.request_batcher": {"JOINED_ROWS_MAX": 4},
+    "shardkv.client.core.requests": {"REQUEST_OPERATIONS": 16},
+    "shardkv.transport.open_requests": {"BULK_BYTES": 1000},
+}
+"""By module: the small value of each."""
+MOSTLY_SMALL = {"NODE_PAGE_BYTES_MIN"}
+"""Otherwise each node fills a whole small page, and it does not matter where the others cut theirs."""
+
+
+def draw_engine_options():
+    return {
+        "block_bytes": rng.choice([128, 600, 3072]),
+        "block_cache_bytes": rng.choice([0, 200_000, 64 << 20]),
+        "table_bytes_max": rng.choice([8000, 32 << 20]),
+        "compaction_bytes_max": rng.choice([16_000, 128 << 20]),
+        "l0_compaction_trigger": rng.choice([2, 2, 4]),
+        "manifest_bytes_max": rng.choice([4000, 4 << 20]),
+        "open_files_max": rng.choice([8, 256]),
+        "bottom_compression": rng.choice(["lz4", "zstd"]),
+    }
+
+
+def shrink_constants(chance):
+    """Shrink each constant with this chance, also where it was imported by name."""
+    for module_name, constants in CONSTANTS.items():
+        owner = importlib.import_module(module_name)
+        for name, small in constants.items():
+            if rng.random() < (0.8 if name in MOSTLY_SMALL else chance):
+                note(f"LIMIT {name} = {small}")
+                _replace(name, getattr(owner, name), small)
+    # Snapshots may keep a few memtables, which would be next to nothing.
+    importlib.import_module("shardkv_node.snapshots.service").MEMTABLES_MAX = 1 << 20
+
+
+def use_python_twins():
+    """Run without the compiled modules."""
+    note("LIMIT no compiled modules")
+    for module in _modules():
+        if getattr(module, "compiled", None) is not None:
+            module.compiled = None
+    _replace("are_within", tokens.are_within, tokens.python_are_within)
+    Tablet.get, Tablet.stored = Tablet.get_in_python, Tablet.stored_in_python
+
+
+def _replace(name, old, new):
+    for module in _modules():
+        if vars(module).get(name) is old:
+            setattr(module, name, new)
+
+
+def _modules():
+    return [module for name, module in sys.modules.items() if name.startswith("shardkv")]
