@@ -23,6 +23,7 @@ JOBS_PER_WRITE_MAX = 1000
 SECONDS_MAX = 100 * 365 * 86400
 SUSPECT_AFTER_LEASES = 2
 """A job whose lease has ended this often runs alone. Once is no sign: any restart of a worker can cause that."""
+DEFAULT_INTERRUPTIONS = 10
 JITTER = 0.25
 """A backoff is up to this much longer, so that jobs that have failed together do not return together."""
 
@@ -62,6 +63,12 @@ class RetryPolicy(NamedTuple):
     backoff_s: float
     backoff_max_s: float
     max_interruptions: int = 0
+    takes_once: bool = False
+    """Whether `take` and its variants excuse no interruption, although `work` does."""
+
+    def for_take(self, wanted: WantedJobs) -> RetryPolicy:
+        """Return the policy for the jobs of one take. Only those of `work` have company."""
+        return self._replace(max_interruptions=0) if self.takes_once and not wanted.has_company else self
 
     def excuses(self, header: JobHeader) -> bool:
         """Return whether one more interruption of this job uses no attempt."""
@@ -80,12 +87,14 @@ class RetryPolicy(NamedTuple):
         return backoff_s(attempts - 1, initial_s=initial_s, max_s=self.backoff_max_s)
 
 
-def to_policy(max_attempts: int | None, backoff: Ttl, backoff_max: Ttl, max_interruptions: int) -> RetryPolicy:
+def to_policy(max_attempts: int | None, backoff: Ttl, backoff_max: Ttl, max_interruptions: int | None) -> RetryPolicy:
+    interruptions = DEFAULT_INTERRUPTIONS if max_interruptions is None else max_interruptions
     return RetryPolicy(
         max_attempts=None if max_attempts is None else to_integer(max_attempts, "max_attempts", least=1),
         backoff_s=to_duration_s(backoff, "backoff"),
         backoff_max_s=to_duration_s(backoff_max, "backoff_max"),
-        max_interruptions=to_integer(max_interruptions, "max_interruptions", least=0),
+        max_interruptions=to_integer(interruptions, "max_interruptions", least=0),
+        takes_once=max_attempts == 1 and max_interruptions is None,
     )
 
 

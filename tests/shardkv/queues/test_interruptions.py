@@ -43,6 +43,39 @@ def test_without_interruptions_every_take_uses_an_attempt(engine):
     assert (queue.take(), numbers(queue)) == (None, (0, 0, 0, 3))
 
 
+TAKES = {
+    "take": lambda queue: [queue.take()],
+    "take_many": lambda queue: queue.take_many(2),
+    "take_any": lambda queue: queue.take_any([queue], 2),
+    "take and finish": lambda queue: queue.take_many(2, finish=[queue.take()]),
+}
+
+
+@pytest.mark.parametrize("take", TAKES.values(), ids=TAKES)
+@pytest.mark.parametrize(("options", "runs_again"), [({}, False), ({"max_interruptions": 10}, True)])
+def test_a_taken_job_with_one_attempt_runs_once_unless_interruptions_are_allowed(engine, take, options, runs_again):
+    queue = engine.queue("q", max_attempts=1, **options)
+    queue.put_many(range(3))
+    jobs = take(queue)
+    with pytest.raises(SystemExit), jobs[0]:
+        raise SystemExit
+    end_leases(engine)
+    queue._workers().taker._outlook.on_taken(0)  # as a new worker would, it sweeps first
+    engine.queue("q", max_attempts=1, max_interruptions=10).take_many(9)  # it reclaims the rest of the batch
+    dead = {letter.id for letter in queue.dead_letters()}
+    assert dead == (set() if runs_again else {job.id for job in jobs})
+
+
+async def test_a_cancelled_job_with_one_attempt_runs_once(shared_cluster, keyspace, connect):
+    async with AsyncClient(shared_cluster.address, keyspace=keyspace, timeout=60) as db:
+        queue = db.queue("q", max_attempts=1)
+        await queue.put("job")
+        with pytest.raises(asyncio.CancelledError):
+            async with await queue.take():
+                raise asyncio.CancelledError
+        assert (await queue.take(), (await queue.counts()).dead) == (None, 1)
+
+
 def test_only_the_job_that_kills_workers_dies(db):
     queue = db.queue("q", max_attempts=2)
     queue.put_many(range(12))

@@ -6,12 +6,14 @@ import signal
 import subprocess
 import sys
 import threading
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 import pytest
 
 from shardkv import AsyncClient, AuthError, InvalidArgument, LeaseLost, Periodic, Queue, RouterUnavailable
+from shardkv.queues.aio.background import AsyncWakeup
 from shardkv.queues.arguments import to_work_options
 from shardkv.queues.blocking.worker import QueueWorker
 from tests.shardkv.queues.jobs import WAIT_S, end_leases, numbers
@@ -87,6 +89,19 @@ def test_a_job_that_outlasts_the_grace_period_returns_with_its_attempt(engine):
     job = queue.take()
     done.set()
     assert (job.attempt, job.interruptions) == (1, 1)
+
+
+def test_a_job_of_work_with_one_attempt_returns_after_its_lease_whoever_reclaims_it(engine):
+    queue = engine.queue("q", max_attempts=1)
+    queue.put("job")
+    started, done = threading.Event(), threading.Event()
+    with working(queue.work, lambda job: started.set() or done.wait(WAIT_S)):
+        assert started.wait(WAIT_S)
+        end_leases(engine)
+        queue._workers().taker._outlook.on_taken(0)  # as a new worker would, it sweeps first
+        job = queue.take()
+        done.set()
+    assert (job.payload, job.interruptions) == ("job", 1)
 
 
 def test_a_job_fails_at_its_time_limit_and_the_next_one_runs(engine):
@@ -276,6 +291,28 @@ async def test_tasks_are_cancelled_at_their_time_limit_and_with_their_worker(sha
         job = await queue.take(wait=WAIT_S)
         assert (job.attempt, [dead.payload for dead in await queue.dead_letters()]) == (1, ["slow"])
         assert signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
+
+
+async def test_an_asyncio_worker_sleeps_between_periods(shared_cluster, keyspace, connect, monkeypatch):
+    waits, wait = Counter(), AsyncWakeup.wait
+
+    async def counted_wait(wakeup, seconds):
+        waits[asyncio.current_task()] += seconds > 0.01  # the supervisor's waits are shorter
+        await wait(wakeup, seconds)
+
+    monkeypatch.setattr(AsyncWakeup, "wait", counted_wait)
+    async with AsyncClient(shared_cluster.address, keyspace=keyspace, timeout=60) as db:
+        queue, stop, checks = db.queue("q"), asyncio.Event(), []
+
+        async def put_periodic(periodic):
+            checks.append(periodic)
+            if len(checks) == 3:
+                stop.set()
+            return 0.05
+
+        queue.put_periodic = put_periodic
+        await queue.work(print, periodic=[Periodic("tick", every=1)], stop=stop)
+    assert max(waits.values()) <= 2 * len(checks)
 
 
 SIGNALLED = """

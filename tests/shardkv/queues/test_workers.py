@@ -247,7 +247,7 @@ def test_a_queue_works_across_the_shards_of_a_range_keyspace(shared_cluster):
     with Admin(shared_cluster.address) as admin:
         admin.create_keyspace("split-queue", partition="range", split_at=["queue:{q}:m", "queue:{q}:s"])
     with shared_cluster.client(keyspace="split-queue", timeout=60) as db:
-        queue = db.queue("q", max_attempts=1)
+        queue = db.queue("q", max_attempts=1, max_interruptions=10)
         queue.put_many([LARGE, "small"])
         late = queue.take_many(2, lease=0.02)
         until(lambda: queue.counts().running == 0)

@@ -165,8 +165,8 @@ class Rounds:
         await self._one(live)
 
     async def _let_leases_end(self):
-        """With `max_interruptions=0`, the end of a lease uses an attempt, also in a batch."""
-        options = {"max_attempts": 1, "max_interruptions": 0}
+        """A job with one attempt runs once, also if its lease ends in a batch."""
+        options = {"max_attempts": 1, "max_interruptions": rng.choice([0, None])}
         await self._one(lambda queue: queue.put_many([0] * 2))
         taken = await self._one(lambda queue: queue.take_many(2, lease=SHORT_LEASE_S), **options)
         await asyncio.sleep(SHORT_LEASE_S)

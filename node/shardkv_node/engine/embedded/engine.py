@@ -216,7 +216,7 @@ class Engine(EngineWriter[Value, In], EngineMaintenance):
         max_attempts: int | None = 5,
         backoff: Ttl = 1,
         backoff_max: Ttl = 3600,
-        max_interruptions: int = 10,
+        max_interruptions: int | None = None,
         codec: CodecName | Codec[Payload] | None = None,
     ) -> Queue[Payload]:
         """Return a queue of jobs for the threads of this program, kept in the store; see `shardkv.Client.queue`."""
