@@ -1,0 +1,51 @@
+"""The rows of the benchmark `gigabytes`, and their checks. A value follows from its key, so nothing is remembered."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Sequence
+
+from tests.bench.large import keys_of
+
+KEY_BYTES = 16
+ROW_BYTES = 500
+VALUE_BYTES = ROW_BYTES - KEY_BYTES
+_NOISE = random.Random(0).randbytes(2**24 + VALUE_BYTES)
+"""Values are slices of this. It is so long that the rows of a block almost never overlap, and so do not compress."""
+
+
+class WrongAnswer(Exception):
+    """The store has returned something other than what was written."""
+
+
+def values_of(keys: Sequence[bytes]) -> list[bytes]:
+    starts = [int.from_bytes(key[-3:]) for key in keys]
+    return [_NOISE[start : start + VALUE_BYTES] for start in starts]
+
+
+def random_keys(rows: int, count: int) -> list[bytes]:
+    """Return `count` keys from among the first `rows` that were loaded."""
+    return keys_of(random.sample(range(rows), count))
+
+
+def check(keys: Sequence[bytes], found: Sequence[bytes | None]) -> None:
+    expected = values_of(keys)
+    if list(found) != expected:
+        key, value = next(row[:2] for row in zip(keys, found, expected, strict=True) if row[1] != row[2])
+        raise WrongAnswer(f"The key {key.hex()} has the wrong value {value!r:.60}.")
+
+
+class KeyTally:
+    """The number and a checksum of keys, whatever their order. Compare only tallies of the same process."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self.checksum = 0
+
+    def add(self, keys: Sequence[bytes]) -> None:
+        self.count += len(keys)
+        self.checksum += sum(map(hash, keys))
+
+    def require_same(self, written: KeyTally) -> None:
+        if (self.count, self.checksum) != (written.count, written.checksum):
+            raise WrongAnswer(f"The {self.count:,} keys that were read are not the {written.count:,} written ones.")
