@@ -31,6 +31,7 @@ _WORDS = {
     "forget": "run `shardkv cluster forget {words}`",
     "rebalance": "run `shardkv cluster rebalance`",
     "enable_balance": "run `shardkv cluster settings auto_balance=true`",
+    "grow_shards": "run `shardkv cluster settings split_node_parts=64`",
     "move_shard": "run `shardkv shard move {shard} {words}`",
     "set_replicas": "run `shardkv keyspace set {keyspace} --replicas {replicas}`",
     "drop_keyspace": "run `shardkv keyspace drop {keyspace}`",
@@ -50,7 +51,7 @@ if TYPE_CHECKING:
         "wait", "retry", "start", "restart", "stop", "upgrade", "connect", "free_disk", "wipe_directory",
         "correct_clock", "accept_clock", "recover", "add_node", "remove_node", "forget", "rebalance", "move_shard",
         "set_replicas", "drop_keyspace", "resume_job", "cancel_job", "restore", "rebuild", "restore_lost",
-        "forget_loss", "enable_balance", "replace_machine",
+        "forget_loss", "enable_balance", "replace_machine", "grow_shards",
     ]  # fmt: skip
 else:
     Action = str  # a program must be able to read the actions of a later version

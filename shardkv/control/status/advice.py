@@ -16,6 +16,7 @@ from shardkv.control.state.replica_status import has_user_data, listed, only_cop
 from shardkv.control.status.balance_advice import balance_advice
 from shardkv.control.status.copy_advice import copy_advice
 from shardkv.control.status.disk_advice import disk_advice
+from shardkv.control.status.growth_advice import growth_advice
 from shardkv.control.status.keyspace_sizes import size_advice
 from shardkv.control.status.link_advice import link_advice, unheard_advice
 from shardkv.control.status.machine_advice import peer_replacement, replacement, upgrade_advice
@@ -53,6 +54,7 @@ def advise(
         *size_advice(cluster),
         *upgrade_advice(nodes, processes),
         *balance_advice(cluster),
+        *growth_advice(cluster),
     ]
 
 

@@ -1,0 +1,25 @@
+"""Advice for a cluster that is older than growing shards, once it is large enough to gain from them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from shardkv.control.balance.balance_rest import is_upgrading
+from shardkv.control.state.cluster_state import ClusterState
+from shardkv.control.state.shard_sizes import grown_split_bytes
+from shardkv.sizing import SPLIT_NODE_PARTS
+from shardkv.topology.remedies import Advice, Step, advice
+from shardkv.units import size_text
+
+
+def growth_advice(cluster: ClusterState) -> Iterator[Advice]:
+    settings = cluster.settings
+    if settings.split_node_parts is not None or not settings.auto_split:
+        return
+    # An older metadata process would refuse the setting, or drop it with the next change of another one.
+    if grown_split_bytes(cluster, SPLIT_NODE_PARTS) > settings.split_bytes and not is_upgrading(cluster):
+        yield advice(
+            f"Shards are split at {size_text(settings.split_bytes)} however large their node is, since this cluster is "
+            "older than the setting split_node_parts. Many shards make writes slower. To let them grow, ",
+            (Step("grow_shards"), ". With split_node_parts=0, their size stays fixed."),
+        )
