@@ -107,7 +107,7 @@ class AuthSection(msgspec.Struct, frozen=True, kw_only=True):
 class EngineSection:
     """How a node's storage engine writes, caches and compacts. The options are not stored: each start can use others.
 
-    The defaults suit a node with a few GB of data that shares its machine.
+    The defaults suit a few GB of data. On a node, four of them grow with the data unless they are set: see sizing.py.
     """
 
     durability: Literal["always", "interval", "os"] = "always"
@@ -152,14 +152,14 @@ class EngineSection:
     """With less free disk space than this, only deletes are accepted. Compaction needs the space."""
     scrub_bytes_per_s: BytesOrNone = 1 * MIB
     """Rate at which tables are re-read in the background, at most once an hour, to detect damage; 0: off. The default
-    reads 86 GB a day; increase it for larger stores."""
+    reads 86 GB a day."""
     workers: Annotated[int, msgspec.Meta(ge=0, le=2)] = 1
     """Number of processes for flushes, and as many for compactions. They exit when idle. 0: flushes and compactions run
     inside the caller, which waits for them. 2 means the same as 1."""
     open_files_max: Annotated[int, msgspec.Meta(ge=8, le=1 << 20)] = 256
     """Number of tables kept open for reading. Stay well below the file limit of the process."""
     manifest_bytes_max: Bytes = 4 * MIB
-    """Size at which the manifest is replaced by a new one. Keep the default."""
+    """Size at which the manifest is replaced by a new one, once it has also doubled. Keep the default."""
 
 
 READ_LEASE_MS_MAX = 100
@@ -177,6 +177,8 @@ class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
     depends on the speed of clocks. See docs/replication.md."""
     history_bytes: BytesOrNone = 1024 * MIB
     """Maximum size of the changes that the node keeps for watches, in all of its replicas. 0 refuses watches."""
+    memory_bytes: BytesOrNone = 0
+    """Memory within which memtables and cache may grow. 0: the node's share of its machine and control group."""
 
 
 class RouterSection(msgspec.Struct, frozen=True, kw_only=True):

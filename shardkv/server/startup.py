@@ -31,6 +31,7 @@ from shardkv.errors import (
 from shardkv.limits import Limits
 from shardkv.platform.data_directory import PRIVATE_UMASK
 from shardkv.platform.system import raise_open_files_limit
+from shardkv.sizing import open_tables
 from shardkv.transport.address import format_address, is_loopback, is_socket, parse_address, problem_of
 
 if TYPE_CHECKING:
@@ -135,14 +136,17 @@ def open_files_max() -> int:
     return files_max
 
 
-def share_open_files(limits: Limits, tables: int = 0) -> tuple[Limits, int]:
+def share_open_files(limits: Limits, tables: int = 0, *, growing: bool = False) -> tuple[Limits, int]:
     """Divide the open files among connections and `tables`. Returns `limits` and `tables`, reduced if necessary.
 
-    Raises LaunchError if the limit is too low.
+    `growing`: tables also get the files that connections leave. Raises LaunchError if the limit is too low.
     """
     available = open_files_max() - OPEN_FILES_KEPT
     tables = min(tables, available // 2)
-    return replace(limits, connections_max=min(limits.connections_max, available - tables)), tables
+    connections = min(limits.connections_max, available - tables)
+    if growing:
+        tables = open_tables(tables, available - tables - connections)
+    return replace(limits, connections_max=connections), tables
 
 
 async def listen_inside(server: Server, bind: str, port: int, advertise: str | None, path: str | None) -> str:

@@ -57,6 +57,8 @@ DETAILS = {
     "engine.cache_misses": ("cache_misses_total", "Lookups that missed the cache."),
     "engine.cache_bytes": ("cache_bytes", "Memory of the cache."),
     "engine.memtable_bytes": ("memtable_bytes", "Memory of the active memtables."),
+    "engine.cache_bytes_max": ("cache_limit_bytes", "Limit of the cache, which grows with the data."),
+    "engine.memtable_bytes_max": ("memtable_limit_bytes", "Limit of the active memtables, which grows with the data."),
     "engine.scrub_corrupt_tables": ("corrupt_tables", "Tables in which the background check found damage."),
     "engine.poisoned": ("store_failed", "1 if the store refuses writes after a failure of its disk."),
     "replication.takeovers": ("failovers_total", "Shards that this node took over from a failed primary."),

@@ -14,6 +14,7 @@ import pytest
 from shardkv.errors import ConfigError
 from shardkv.limits import Limits
 from shardkv.server.config import SECTIONS, Config, load_config
+from shardkv.sizing import GROWING_OPTIONS
 from shardkv.units import parse_size
 from shardkv_node.engine.options import Options
 
@@ -141,11 +142,16 @@ def in_bytes(key: str, value: Any) -> Any:
     return parse_size(value) if isinstance(value, str) and "bytes" in key.split("_") else value
 
 
+def with_all_keys(path: Path) -> str:
+    """The text of a file, in which the keys that are commented out are set."""
+    return re.sub(r"(?m)^# (\w+ = \S+)$", r"\1", path.read_text())
+
+
 def documented(path: Path) -> dict[tuple[str, str], Any]:
     """(section, key) -> the default that the comment above the key states."""
     found: dict[tuple[str, str], Any] = {}
     section, comment = "", ""
-    for line in path.read_text().splitlines():
+    for line in with_all_keys(path).splitlines():
         if header := re.fullmatch(r"\[(\w+)\]", line):
             section = header[1]
         elif line.startswith("#"):
@@ -165,16 +171,22 @@ def test_shipped_files_load_and_state_the_real_defaults(name: str) -> None:
     real = DEFAULTS
     stated = documented(CONFIGS / name)
     assert stated == {(section, key): real[section][key] for section, key in stated}
-    in_file = tomllib.loads((CONFIGS / name).read_text())
+    in_file = tomllib.loads(with_all_keys(CONFIGS / name))
     assert set(stated) == {(section, key) for section, table in in_file.items() for key in table}
 
 
 def test_the_one_machine_file_holds_every_key_at_its_default() -> None:
-    found = tomllib.loads((CONFIGS / "one-machine.toml").read_text())
+    found = tomllib.loads(with_all_keys(CONFIGS / "one-machine.toml"))
     found["engine"] |= {key: DEFAULTS["engine"][key] for key in ("level1_bytes_max", "level_multiplier")}  # no effect
     assert {
         name: {key: in_bytes(key, value) for key, value in section.items()} for name, section in found.items()
     } == DEFAULTS
+
+
+@pytest.mark.parametrize("name", SHIPPED)
+def test_shipped_files_let_the_limits_grow(name: str) -> None:
+    growing = {f"engine.{key}" for key in (*GROWING_OPTIONS, "open_files_max")}
+    assert not growing & load_config(CONFIGS / name).given
 
 
 def test_all_four_purposes_are_shipped() -> None:

@@ -21,6 +21,7 @@ from pathlib import Path
 import pytest
 
 from shardkv.security.certificates import create_authority, issue
+from shardkv.units import parse_size
 from tests.worlds.network import network
 from tests.worlds.waiting import until
 
@@ -163,6 +164,9 @@ class Kubernetes:
             match variable:
                 case {"valueFrom": {"fieldRef": {"fieldPath": path}}}:
                     variables[variable["name"]] = fields[path]
+                case {"valueFrom": {"resourceFieldRef": {"resource": "requests.memory"}}}:
+                    request = container["resources"]["requests"]["memory"]
+                    variables[variable["name"]] = str(parse_size(request + "B"))
                 case {"valueFrom": {"configMapKeyRef": {"name": name, "key": key}}}:
                     variables[variable["name"]] = self.api(f"{CORE}/configmaps/{name}")["data"][key]
                 case _:

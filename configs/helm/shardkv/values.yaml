@@ -26,7 +26,7 @@ nodes:
   first: 0
   storage: 20Gi
   storageClass: ""
-  # A node does not adapt to a memory limit. If you set one, leave room for the caches in [engine].
+  # Memtables and cache grow with the data, within the memory request. Request about 4% of `storage`, and 768Mi at least.
   resources:
     requests: {cpu: 500m, memory: 768Mi}
 

@@ -21,7 +21,7 @@ POLL_INTERVAL_S = 0.05
 
 async def prepare(store: Store) -> bool:
     """Wait for up to WAIT_S. Return whether it is worth calling this again."""
-    noticeable = max(BYTES_MIN, SHARE_MIN * sum(meta.size for meta in store.catalog.files.metas()))
+    noticeable = max(BYTES_MIN, SHARE_MIN * store.catalog.files.size_bytes)
     end, segment, is_quiet = monotonic() + WAIT_S, store.log.segment.number, True
 
     def needs_flush() -> bool:

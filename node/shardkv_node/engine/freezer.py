@@ -78,7 +78,7 @@ class Freezer(StorePart):
 
     def _may_grow(self) -> bool:
         """Whether the memtables and their segment exceed their limits by less than a quarter."""
-        bytes_max = self._options.memtable_bytes_max
+        bytes_max = self._admission.memtable_bytes_max
         return self._groups.active_bytes < bytes_max * 5 // 4 and self._log.segment.offset < bytes_max * 5 // 2
 
     def is_short(self) -> bool:
@@ -87,7 +87,7 @@ class Freezer(StorePart):
         If not, this starts a sync in the background. Until it finishes, the memtables may exceed their limit by up to a
         quarter.
         """
-        segment, bytes_max = self._log.segment, self._options.memtable_bytes_max
+        segment, bytes_max = self._log.segment, self._admission.memtable_bytes_max
         unsynced_max = min(FREEZE_UNSYNCED_BYTES, bytes_max // 8)
         if self._options.durability == "always" or segment.offset - segment.synced_offset <= unsynced_max:
             return True

@@ -52,7 +52,8 @@ class Scrub:
     ) -> None:
         self._vfs = vfs
         self._directory = directory
-        self._bytes_per_s = bytes_per_s
+        self.bytes_per_s = bytes_per_s
+        """May be changed while the scrub runs, but not to or from 0."""
         self._tables = tables
         self._start_delay_s = start_delay_s
         self._pass_interval_s = pass_interval_s
@@ -65,7 +66,7 @@ class Scrub:
 
     def start(self) -> None:
         """Start the thread, unless the scrub is off. The first pass starts after the delay."""
-        if self._bytes_per_s and self._thread is None:
+        if self.bytes_per_s and self._thread is None:
             self._thread = start_thread(self._run, "shardkv-scrub")
 
     def close(self) -> None:
@@ -140,7 +141,7 @@ class Scrub:
                 crc = google_crc32c.extend(crc, data)
                 offset += len(data)
                 self._bytes += len(data)
-                if paced and self._closed.wait(len(data) / self._bytes_per_s):
+                if paced and self._closed.wait(len(data) / self.bytes_per_s):
                     return False
         finally:
             file.close()

@@ -118,7 +118,7 @@ class ShardReporter:
         self._measure_shards()
         self._measure_busy()
         self._disk_use = self.disk_use()
-        self._stored_bytes = sum(table.size for table in self._store.catalog.files.metas())
+        self._stored_bytes = self._store.catalog.files.size_bytes
 
     def _measure_busy(self) -> None:
         now = monotonic()

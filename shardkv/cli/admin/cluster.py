@@ -94,7 +94,7 @@ def cluster() -> None:
 @click.option("--web", is_flag=True, default=None, help="Serve a status page and Prometheus metrics on 127.0.0.1.")
 @click.option("--web-port", type=int, help="Port of the status page; implies --web.  [default: 7480]")
 @lua_option
-@click.option("--memtable-bytes", type=size, help="Memory per node for unflushed writes.  [default: 64M]")
+@click.option("--memtable-bytes", type=size, help="Memory per node for unflushed writes.  [default: grows from 64M]")
 @durability_option
 @config_option
 @click.option(

@@ -74,6 +74,10 @@ env:
   - {name: MACHINE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
   # Kubernetes 1.35 copies this label from the machine to the pod. Without it, the variable is empty.
   - {name: SHARDKV_ZONE, valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}}
+  {{- if eq (last .) 7402 }}
+  # Not an option, which an older image would refuse. Without a request it is 0, which means no limit.
+  - {name: SHARDKV_NODE_MEMORY_BYTES, valueFrom: {resourceFieldRef: {resource: requests.memory}}}
+  {{- end }}
   {{- include "shardkv.ownerVariables" (first .) | nindent 2 }}
 ports:
   - {name: shardkv, containerPort: {{ last . }}}

@@ -1,0 +1,105 @@
+"""A node's share of the memory of its machine and of its control groups.
+
+Each of these limits is divided equally among the nodes that it applies to, and the smallest share counts. Nodes are
+found by their command lines, so it does not matter who has started them, or to which cluster they belong.
+
+On systems without /proc, only the memory of the machine is known. See cgroups(7) and proc(5) for the files.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path, PurePosixPath
+
+from shardkv.errors import ConfigError
+
+REQUEST_VARIABLE = "SHARDKV_NODE_MEMORY_BYTES"
+"""The Helm chart passes the memory request in it. Unlike a limit, a request does not show in the control group."""
+_NODE_COMMAND = re.compile(r"(?:^|[\0/])(?:shardkv_node|shardkv\0node)\0run\0")
+_LIMIT_FILES = {"cgroup": ("memory.limit_in_bytes",), "cgroup2": ("memory.max", "memory.high")}
+"""By type of file system. Above `memory.high` a process is not killed, but slowed down to a crawl."""
+
+
+def node_memory_bytes(known_nodes: int = 1, proc: Path = Path("/proc")) -> int:
+    """Return the share of this process, which is a node. It reads a file for each process, so call it in a thread.
+
+    `known_nodes`: at least this many run on the machine, including those that a container hides.
+    """
+    others = _other_nodes(proc)
+    machine_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    shares = [machine_bytes // max(known_nodes, 1 + len(others))]
+    groups_of_others = [_memory_group(process)[1] for process in others]
+    for group, limit_bytes in _group_limits(proc / "self"):
+        sharing = sum(other.is_relative_to(group) and ".." not in other.parts for other in groups_of_others)
+        shares.append(limit_bytes // (1 + sharing))
+    return min(shares)
+
+
+def requested_bytes() -> int:
+    """Return the memory that a supervisor has reserved for this node; 0: unknown. Raises ConfigError."""
+    text = os.environ.get(REQUEST_VARIABLE) or "0"
+    if not text.isdecimal():
+        raise ConfigError([f"{REQUEST_VARIABLE} = {text!r}: expected a number of bytes."], where="the environment")
+    return int(text)
+
+
+def _other_nodes(proc: Path) -> list[Path]:
+    """Return the directories in /proc of the other nodes."""
+    parents: dict[str, str] = {}
+    with suppress(OSError):
+        for pid in filter(str.isdecimal, os.listdir(proc)):
+            if _NODE_COMMAND.search(_read(proc / pid / "cmdline")):
+                parent = re.search(r"(?m)^PPid:\s*(\d+)", _read(proc / pid / "status"))
+                parents[pid] = parent[1] if parent else ""
+    # A wrapper such as sudo or tini has the command of its child among its arguments.
+    wrappers = set(parents.values())
+    return [proc / pid for pid in parents.keys() - wrappers - {str(os.getpid())}]
+
+
+def _memory_group(process: Path) -> tuple[str, PurePosixPath]:
+    """Return the type of file system and the control group that limit the memory of a process."""
+    unified = ""
+    for line in _read(process / "cgroup").splitlines():
+        controllers, _, group = line.partition(":")[2].partition(":")
+        if "memory" in controllers.split(","):
+            return "cgroup", PurePosixPath(group)
+        if not controllers:
+            unified = group
+    return "cgroup2", PurePosixPath(unified)
+
+
+def _group_limits(process: Path) -> Iterator[tuple[PurePosixPath, int]]:
+    """Yield the memory limits of the control group of a process, and of those above it that are visible."""
+    kind, own = _memory_group(process)
+    for root, mount_point in _mounts(process, kind):
+        for group in (own, *own.parents):
+            if not group.is_relative_to(root):
+                break
+            for name in _LIMIT_FILES[kind]:
+                text = _read(mount_point / group.relative_to(root) / name).strip()
+                if text.isdecimal():  # "max" means no limit
+                    yield group, int(text)
+
+
+def _mounts(process: Path, kind: str) -> Iterator[tuple[str, Path]]:
+    """Yield the mounts of this type: the group at the top of each, and its directory. A container sees only a part."""
+    for line in _read(process / "mountinfo").splitlines():
+        mount, _, source = line.partition(" - ")
+        if source.startswith(f"{kind} "):
+            root, mount_point = map(_unescape, mount.split(" ")[3:5])
+            yield root, Path(mount_point)
+
+
+def _unescape(field: str) -> str:
+    return re.sub(r"\\([0-7]{3})", lambda found: chr(int(found[1], 8)), field)
+
+
+def _read(path: Path) -> str:
+    """Return the text of a file; empty if the system lacks or hides it, or its process has exited."""
+    try:
+        return os.fsdecode(path.read_bytes())
+    except OSError:
+        return ""

@@ -1,0 +1,76 @@
+"""The budgets of a running store follow its tables and its memory, in both directions."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from shardkv.limits import KIB, MIB
+from shardkv.sizing import GROWING_OPTIONS, Growth
+from shardkv_node.runtime import budgets
+from shardkv_node.runtime.budgets import UPDATES_PER_MEASUREMENT, BudgetKeeper
+from tests.node.engine.crash_vfs import CrashVfs
+from tests.node.engine.store_driver import TINY, commit, open_store
+
+ROWS = {b"%05d" % number: random.Random(number).randbytes(200) for number in range(1000)}
+FAST = Growth(GROWING_OPTIONS, memtable_share=0.5, cache_share=10)
+
+
+@pytest.fixture
+def store():
+    store = open_store(CrashVfs(), replace(TINY, table_bytes_max=16 * KIB, compaction_bytes_max=MIB))
+    commit(store, store.tablets.create(b"t"), list(ROWS.items()))
+    store.freezer.flush()
+    yield store
+    store.close()
+
+
+def disk(free_bytes: int = 1 << 40):
+    return SimpleNamespace(free_bytes=lambda directory: free_bytes)
+
+
+def read_all(store) -> int:
+    """Read every row, and return the size of the cache."""
+    assert {key: store.get(1, key) for key in ROWS} == ROWS
+    return store.stats()["cache_bytes"]
+
+
+async def test_a_small_node_keeps_its_options_and_measures_nothing(store):
+    await BudgetKeeper(store, disk(), Growth(GROWING_OPTIONS, memtable_share=0.001), pytest.fail).update()
+    stats = store.stats()
+    assert (stats["memtable_bytes_max"], stats["cache_bytes_max"]) == (TINY.memtable_bytes_max, TINY.block_cache_bytes)
+
+
+async def test_grown_memtables_and_caches_hold_more(store):
+    assert read_all(store) <= TINY.block_cache_bytes
+    await BudgetKeeper(store, disk(), FAST, lambda: 1024 * MIB).update()
+    assert read_all(store) > sum(map(len, ROWS.values()))
+    flushes = store.flusher.flushes
+    for key in list(ROWS)[:100]:
+        commit(store, 1, [(key, ROWS[key])])
+    assert store.flusher.flushes == flushes
+    assert store.stats()["memory_bytes"] <= store.stats()["memory_bytes_max"]
+
+
+async def test_memory_is_given_back_in_steps_when_the_share_shrinks(store, monkeypatch):
+    monkeypatch.setattr(budgets, "EVICTED_BYTES_MAX", 100 * KIB)
+    shares = iter([1024 * MIB])
+    keeper = BudgetKeeper(store, disk(), FAST, lambda: next(shares, MIB))
+    for _ in range(UPDATES_PER_MEASUREMENT):
+        await keeper.update()
+    full_bytes = read_all(store)
+    await keeper.update()
+    assert store.stats()["cache_bytes_max"] == full_bytes - 100 * KIB
+    for _ in range(10):
+        await keeper.update()
+    assert max(store.stats()["cache_bytes"], read_all(store)) <= TINY.block_cache_bytes
+    assert store.admission.memtable_bytes_max == TINY.memtable_bytes_max
+
+
+async def test_memtables_shrink_as_the_disk_fills(store):
+    for free_bytes, expected_bytes in [(160 * KIB, 10 * KIB), (0, TINY.memtable_bytes_max)]:
+        await BudgetKeeper(store, disk(free_bytes), FAST, lambda: 1024 * MIB).update()
+        assert store.admission.memtable_bytes_max == expected_bytes
