@@ -45,10 +45,10 @@ def test_a_group_costs_more_the_further_compaction_is_behind() -> None:
     assert pressure.delay_s(8) == 1 / 64
     assert pressure.delay_s(7) == 0, "over as soon as compaction has caught up"
     pressure.note_group(MIB, 11)
-    assert pressure.delay_s(11) == 17 / 64
-    now[0] += 17 / 64 - 0.0005
+    assert pressure.delay_s(11) == 65 / 64
+    now[0] += 65 / 64 - 0.0005
     assert pressure.delay_s(11) == 0, "what no clock can wait for is saved up"
-    assert (pressure.slowdowns, pressure.slowed_s) == (2, 17 / 64)
+    assert (pressure.slowdowns, pressure.slowed_s) == (2, 65 / 64)
 
 
 def test_a_stall_is_one_however_often_it_is_asked_and_is_timed() -> None:
