@@ -11,16 +11,20 @@ from shardkv.limits import Limits
 from shardkv.locks.queues import LockQueues
 from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.checks import check_keys
-from shardkv.wire.frames import Answer, Call
+from shardkv.wire.frames import Answer, Call, shard_of
 from shardkv.wire.lock_turns import LockTurn
+from shardkv_node.disk_reads import DiskReads
 from shardkv_node.engine.store import Store
 from shardkv_node.ownership import Ownership
+from shardkv_node.reads.long_calls import LongCalls, Stepped
 
 
 class LockPositions:
     """The waiters for the locks in a node's shards. An answer is only advice, so no follower confirms it."""
 
-    def __init__(self, store: Store, ownership: Ownership, limits: Limits) -> None:
+    def __init__(self, store: Store, ownership: Ownership, limits: Limits, steps: LongCalls, disk: DiskReads) -> None:
+        self._steps = steps
+        self._disk = disk
         self._store = store
         self._ownership = ownership
         self._limits = limits
@@ -31,9 +35,14 @@ class LockPositions:
         check_keys([request.key], self._limits)
         if call.route is None:
             raise InvalidArgument("A request to a node must name its shard.", hint="Send it to a router.")
-        period = self._ownership.period_at(call.route)
-        is_free = not self._store.tablets.find(period.tablet).version_of(request.key)
-        lock = period.shard, xxhash.xxh3_128_intdigest(request.key)  # a key may have 64 KiB
+        self._steps.run(connection, call.id, self._answer(connection, call, request, call.route), caller=call.ctx)
+
+    def _answer(self, connection: ServerConnection, call: Call, request: LockTurn, route: int) -> Stepped:
+        def version() -> int:
+            return self._store.tablets.find(self._ownership.period_at(route).tablet).version_of(request.key)
+
+        is_free = not (yield from self._disk.steps(version))
+        lock = shard_of(route), xxhash.xxh3_128_intdigest(request.key)  # a key may have 64 KiB
         position = 0
         if request.waited_ms is None:
             self._queues.leave(lock, request.waiter, is_free=is_free)

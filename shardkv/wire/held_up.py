@@ -2,7 +2,7 @@
 
 Their shard is served, so the sender needs no new topology. It sends each row again in a frame of its own, which waits.
 
-    detail = {"transaction": true, "reason": "lock" or "slow_replica"}
+    detail = {"transaction": true, "reason": "lock", "slow_replica" or "slow_disk"}
 
 `transaction` marks such a refusal whatever its reason, because that is the field which all releases look for. Nodes up
 to version 0.4.0 send no `reason`.
@@ -32,6 +32,15 @@ def behind_slow_replica() -> ShardFenced:
     return ShardFenced(
         "A replica of the shard answers slowly, so its rows must be sent apart from those of other shards.",
         detail={_MARK: True, "reason": "slow_replica"},
+        hint="Retry.",
+    )
+
+
+def behind_slow_disk() -> ShardFenced:
+    """Return the error for the rows of a shared frame, some of which wait for the disk."""
+    return ShardFenced(
+        "Some rows of the request wait for the disk, so each must be sent apart from those of other callers.",
+        detail={_MARK: True, "reason": "slow_disk"},
         hint="Retry.",
     )
 

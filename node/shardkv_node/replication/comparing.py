@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 from itertools import compress
 from time import monotonic
 
@@ -21,6 +22,7 @@ from shardkv.transport.server import Handler, reply_with
 from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.frames import Call, Message
 from shardkv.wire.messages import Name, Op
+from shardkv_node.disk_reads import DiskReads
 from shardkv_node.engine.rows.columns import pack_u64
 from shardkv_node.engine.store import Store
 from shardkv_node.reads.long_calls import STEP_BYTES, STEP_ROWS
@@ -57,7 +59,8 @@ class CompareProgress(Message):
 class _Hashing:
     """The hash of one snapshot. Each column has its own, so that the ends of pages do not matter."""
 
-    def __init__(self, store: Store, tablet: int) -> None:
+    def __init__(self, store: Store, disk: DiskReads, tablet: int) -> None:
+        self._disk = disk
         self.snapshot, self._tablets = store.snapshot([tablet]), [tablet]
         self.used_at = monotonic()
         self._columns = [xxhash.xxh3_128() for _ in range(5)]
@@ -68,12 +71,14 @@ class _Hashing:
         self.used_at = monotonic()
         while self._next is not None and monotonic() < self.used_at + STEP_S:
             if self.snapshot.ready_to_scan(self._tablets):
-                self._add_page(self._next, time_ms)
+                await self._disk.run(partial(self._add_page, time_ms))
             await asyncio.sleep(0)
         digest = xxhash.xxh3_128_hexdigest(b"".join(column.digest() for column in self._columns))
         return CompareProgress(self.snapshot.time_ms(), self._rows, digest if self._next is None else "")
 
-    def _add_page(self, start: bytes, time_ms: int) -> None:
+    def _add_page(self, time_ms: int) -> None:
+        if (start := self._next) is None:  # a repeated request has finished it during a wait for the disk
+            return
         page = self.snapshot.scan_page(
             self._tablets, start, None, limit=STEP_ROWS, bytes_max=STEP_BYTES, with_expiries=True
         )
@@ -90,9 +95,14 @@ class Comparer:
     """The comparisons of one node. `apply_through`: as in `Replication`."""
 
     def __init__(
-        self, store: Store, host: NodeHost, apply_through: Callable[[Mapping[Chain, Position]], Awaitable[None]]
+        self,
+        store: Store,
+        disk: DiskReads,
+        host: NodeHost,
+        apply_through: Callable[[Mapping[Chain, Position]], Awaitable[None]],
     ) -> None:
         self._store, self._host, self._node = store, host, host.core.node
+        self._disk = disk
         self._apply_through = apply_through
         self._runs: dict[str, tuple[asyncio.Task[Comparison], float]] = {}
         """Those that this node leads, each with the time of the last request."""
@@ -175,7 +185,9 @@ class Comparer:
 
     async def _take_step(self, step: CompareStep) -> CompareProgress:
         if step.position is not None and step.run not in self._hashings:
-            self._hashings[step.run] = _Hashing(self._store, await self._tablet_at(step.shard, step.position))
+            self._hashings[step.run] = _Hashing(
+                self._store, self._disk, await self._tablet_at(step.shard, step.position)
+            )
             return CompareProgress(self._store.time_ms())
         if step.position is not None or step.run not in self._hashings:
             raise ShardUnavailable("The comparison was interrupted.")

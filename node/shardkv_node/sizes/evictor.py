@@ -43,6 +43,7 @@ class Evictor:
     def __init__(self, context: NodeContext, shard: ShardSize, reads: Reads) -> None:
         self._store = context.store
         self._committer = context.committer
+        self._disk = context.disk
         self._shard = shard
         self._reads = reads
         self._hand = b""
@@ -98,12 +99,8 @@ class Evictor:
         self._stamp_max = VERSION_MAX if oldest is None else oldest.stamp
         found_bytes = sum(size for size, _ in shard.candidates.values())
         while found_bytes < self.owed_bytes and len(shard.candidates) < WRITE_KEYS_MAX and laps < 2:
-            async with turn():
-                before = len(shard.candidates)
-                is_lap_over = self._move_hand()
-            laps += is_lap_over
-            if len(shard.candidates) != before:
-                found_bytes = sum(size for size, _ in shard.candidates.values())
+            laps += await self._disk.run(self._move_hand, turn)
+            found_bytes = sum(size for size, _ in shard.candidates.values())
 
     def _move_hand(self) -> bool:
         """Add the old rows of one page to the candidates. Returns whether that was the last page."""

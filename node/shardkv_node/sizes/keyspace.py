@@ -190,8 +190,7 @@ class KeyspaceSize:
     async def _count(self, size: ShardSize) -> None:
         try:
             while not size.is_counted:
-                async with self._tools.turn():
-                    size.count_step()
+                await self._tools.context.disk.run(size.count_step, self._tools.turn)
         except StorageError:
             size.is_damaged = True
             raise

@@ -9,7 +9,7 @@ from shardkv.wire.transactions import ClaimedRows, Part, check_key_count
 from shardkv_node.ownership import ServingPeriod
 from shardkv_node.reads.long_calls import STEP_ROWS
 from shardkv_node.runtime.node_context import NodeContext
-from shardkv_node.transactions.locking import keys_in
+from shardkv_node.transactions.locking import fetch_rows, keys_in
 from shardkv_node.writes.claims.queue import Claim
 from shardkv_node.writes.claims.table import conflict_of
 
@@ -34,6 +34,7 @@ class ReservedRead:
         for period, part, reservation in parts:
             reservation.alive.clear()  # if the read is repeated, its rows are those of the new moment
             keys = await self._keys_of(period, part)
+            await fetch_rows(self._context, period, keys)
             for count, key in enumerate(keys, 1):
                 period.require_open()
                 self._read(reservation, key)
@@ -47,11 +48,9 @@ class ReservedRead:
         """Return the keys of a part, and those in its ranges."""
         in_ranges: list[bytes] = []
         for span in part.ranges:
-            for step, found in enumerate(keys_in(self._context, period, span)):
+            async for found in keys_in(self._context, period, span):
                 in_ranges += found
                 check_key_count(len(in_ranges), self._context.limits)
-                if step:
-                    await asyncio.sleep(0)
         return [*dict.fromkeys(part.read_keys + in_ranges)]
 
     def _read(self, reservation: Claim, key: bytes) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from math import inf
@@ -31,8 +31,10 @@ from shardkv.wire.watch import (
     has_tokens_like,
     problem_of,
 )
+from shardkv_node.disk_reads import ATTEMPTS_MAX
+from shardkv_node.engine.rows.source import NotInMemory
 from shardkv_node.ownership import ServingPeriod
-from shardkv_node.reads.long_calls import STEP_BYTES, LongCalls
+from shardkv_node.reads.long_calls import STEP_BYTES, LongCalls, Stepped
 from shardkv_node.runtime.node_context import NodeContext
 from shardkv_node.watch.keeper import Keeper
 from shardkv_node.watch.keepers import Keepers
@@ -76,20 +78,22 @@ class _Place:
 class _WatchRound:
     """What a call has found in one look at each of its parts."""
 
-    __slots__ = ("awaited", "idle", "problems")
+    __slots__ = ("awaited", "fetched", "idle", "problems")
 
     def __init__(self) -> None:
         self.idle: list[tuple[_Place, Keeper]] = []
         self.awaited: list[asyncio.Future[None]] = []
         self.problems: list[ShardProblem] = []
+        self.fetched: asyncio.Future[None] | None = None
+        """What the next step waits for, because a part needs the disk."""
 
 
 class WatchCall:
     """A call. `wake` starts it, and it ends by calling `send` once, unless its connection is lost."""
 
     __slots__ = (
-        "_around", "_connection", "_draft", "_id", "_is_due", "_is_running", "_lock_wait", "_pages", "_places",
-        "_request", "_timer", "keys",
+        "_around", "_connection", "_draft", "_id", "_is_due", "_is_running", "_lock_wait", "_misses", "_pages",
+        "_places", "_request", "_timer", "keys",
     )  # fmt: skip
 
     def __init__(
@@ -113,6 +117,8 @@ class WatchCall:
         self._is_running = False
         """Whether it is in `LongCalls`, or has ended."""
         self._is_due = request.wait_ms == 0
+        self._misses = 0
+        """How often it has waited for the disk."""
 
     def wake(self, _: object = None) -> None:
         """Read again."""
@@ -139,7 +145,7 @@ class WatchCall:
                 if tail != part.position:
                     place.part = WatchPart(part.low, part.high, tail)
 
-    def _run(self) -> Iterator[None]:
+    def _run(self) -> Stepped:
         replies, bytes_max = self._around.replies, min(max(1, self._request.page_bytes), PAGE_BYTES_MAX)
         self._draft.size = self._draft.size if self._pages else 0
         try:
@@ -157,7 +163,7 @@ class WatchCall:
                     else:
                         self._wait(found)
                     return
-                yield
+                yield found.fetched
         except (CursorExpired, InvalidArgument) as error:
             self._draft.content = error
             self.end()
@@ -181,6 +187,11 @@ class WatchCall:
             else:
                 pending += self._read(place, period, keeper, found, bytes_max)
         except NotSorted:
+            pending.appendleft(place)
+            return False
+        except NotInMemory as miss:
+            self._misses += 1
+            found.fetched = self._around.context.disk.fetch(miss.pieces)
             pending.appendleft(place)
             return False
         except CursorExpired:
@@ -233,9 +244,9 @@ class WatchCall:
             return []
         self._show(period)
         if part.position != head or part.after is not None:
-            page, size = keeper.reader.follow(request, part, head, bytes_max)
+            page, size = self._attempt(partial(keeper.reader.follow, request, part, head, bytes_max))
         elif part.frontier is not None:
-            page, size = keeper.reader.list_rows(request, part)
+            page, size = self._attempt(partial(keeper.reader.list_rows, request, part))
             # After the read, since a row under a claim may reach its expiry between a check and a read.
             if self._awaits_lock(period, keeper.reader.unlisted(request, part), found):
                 return []
@@ -255,6 +266,10 @@ class WatchCall:
             return []
         self._draft.size += size
         return self._take(place, page)
+
+    def _attempt(self, read: Callable[[], tuple[WatchPage, int]]) -> tuple[WatchPage, int]:
+        """Read a page. Raises NotInMemory instead of waiting for the disk, unless that has happened too often."""
+        return self._around.context.disk.attempt(read) if self._misses < ATTEMPTS_MAX * len(self._places) else read()
 
     def _awaits_lock(self, period: ServingPeriod, keys: Span | None, found: _WatchRound) -> bool:
         """Return whether these keys are locked: an acknowledged commit may have yet to apply its part (T5)."""

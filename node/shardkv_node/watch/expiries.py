@@ -113,6 +113,7 @@ class Expiries:
     async def _review(self, keys: list[bytes]) -> None:
         """Review keys. Those that stay due, because they are locked or were just written, return at the next beat."""
         if keys:
+            await self._hands.fetch_timers(keys)
             await self._hands.write(review=keys)
             now_ms = self._hands.store.time_ms()
             self.on_timers_set([(now_ms + 1, key) for key in keys if 0 < self._history.timer(key) <= now_ms])

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import suppress
+from functools import partial
 from math import inf
 from typing import Any, TypeVar
 
 from shardkv.errors import ShardKVError
+from shardkv_node.disk_reads import DiskReads, Lookup
 from shardkv_node.engine.rows.columns import DELETE
 from shardkv_node.engine.rows.source import ScanPage
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.writes.history import History, Upkeep
+from shardkv_node.engine.writes.history_rows import TIMERS
 from shardkv_node.watch.pace import Pace
 from shardkv_node.watch.reader import NotSorted, scan
 from shardkv_node.writes.committer import Committer
@@ -29,7 +32,8 @@ T = TypeVar("T")
 class Hands:
     """What the parts of one keeper share."""
 
-    def __init__(self, store: Store, committer: Committer, pace: Pace, history: History) -> None:
+    def __init__(self, store: Store, committer: Committer, pace: Pace, history: History, disk: DiskReads) -> None:
+        self._disk = disk
         self.store, self.committer, self.pace, self.history = store, committer, pace, history
         self.problem: ShardKVError | None = None
         """Why the last attempt failed."""
@@ -64,19 +68,33 @@ class Hands:
         if upkeep.error is not None:
             raise upkeep.error
 
+    async def fetch_timers(self, keys: Sequence[bytes]) -> None:
+        """Wait until these keys and their timers can be read without the disk."""
+        tablet = self.history.tablet
+        lookups: list[Lookup] = [(tablet.touch, key) for key in keys]
+        if tablet.records is not None:
+            lookups += [(tablet.records.touch, TIMERS + key) for key in keys]
+        await self._disk.prepare(lookups)
+
     async def in_background(self, start: bytes, stop: bytes, digest: Callable[[ScanPage], T]) -> T:
         """Scan and digest one step of hidden rows, within the node's budget."""
+
+        def step() -> T:
+            page = scan(self.store, self._hidden_tablet(), start, stop)
+            self._disk.files.may_wait = True  # the digest has effects, so it must not be repeated
+            return digest(page)
+
         while True:
-            async with self.pace.step():
-                with suppress(NotSorted):
-                    return digest(scan(self.store, self._hidden_tablet(), start, stop))
+            with suppress(NotSorted):
+                return await self._disk.run(step, self.pace.step)
 
     async def page(self, tablet: int | None, start: bytes, stop: bytes | None, **options: bool) -> ScanPage:
         """Scan one step that cannot wait for the budget, after other work had its turn. None: the hidden rows."""
         while True:
             await asyncio.sleep(0)
             with suppress(NotSorted):
-                return scan(self.store, tablet or self._hidden_tablet(), start, stop, **options)
+                step = partial(scan, self.store, tablet or self._hidden_tablet(), start, stop, **options)
+                return await self._disk.run(step)
 
     async def pages(
         self, tablet: int | None, start: bytes, stop: bytes | None, **options: bool

@@ -156,6 +156,7 @@ class Keeper:
             self._indexed.add(keys)
 
     async def _review(self, keys: list[bytes]) -> None:
+        await self.hands.fetch_timers(keys)
         if wrong := list(filter(self._has_wrong_timer, keys)):
             await self.hands.write(review=wrong)
 

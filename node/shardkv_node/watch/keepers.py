@@ -45,6 +45,7 @@ class Keepers:
         self._recorder = store.writer.history
         self._loop = asyncio.get_running_loop()
         self._tick = tick_of(self._loop)
+        self._disk = context.disk
         self._pace = Pace()
         self._started_ms = store.time_ms()
         self._timer = self._check_later(IDLE_CHECK_INTERVAL_S)
@@ -73,7 +74,7 @@ class Keepers:
 
     def _keep(self, history: History) -> Keeper:
         self._recorder.recorded[history.tablet.number] = history
-        hands = Hands(self._store, self._committer, self._pace, history)
+        hands = Hands(self._store, self._committer, self._pace, history, self._disk)
         keeper = self.by_tablet[history.tablet.number] = Keeper(hands, Holds(history, self._knows_holds), self._retire)
         keeper.ageless_until_ms = max(self._started_ms + FIRST_MINUTE_MS, self._store.time_ms() + RETURN_MS)
         if self._check_at > self._loop.time() + CHECK_INTERVAL_S:

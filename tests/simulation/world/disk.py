@@ -2,6 +2,8 @@
 
 After a power loss, a file has what was synced and some sectors of the rest, and a directory has the names that were
 synced and the first few of the later changes.
+
+With `read_s`, reads of tables are slow, unless a small page cache has their sectors.
 """
 
 import errno
@@ -32,6 +34,14 @@ class Disk:
         self.slow_s = 0.0
         """What each sync takes in addition."""
         self.hangs_until = 0.0
+        self.read_s = 0.0
+        """The time of a read that misses the page cache. Any number of them overlap. 0: no read misses it."""
+        self.cached_s = 0.5
+        """How long the page cache keeps a sector."""
+        self.reads_on_loop = 0
+        """How often the event loop would have waited for a table."""
+        self._read_at = {}
+        """By file and sector: when its last read from the disk ends."""
         self.room = None
         """Free bytes. None: plenty."""
         self.on_operation = None
@@ -60,6 +70,17 @@ class Disk:
             scheduler.block(seconds)
             if self.slow_s:
                 self.blocks_until = scheduler.peek()
+
+    def start_read(self, path, offset, size):
+        """Start to read what the page cache lacks of these bytes. Returns the seconds until it has them all."""
+        if not self.read_s:
+            return 0.0
+        now = end = scheduler.peek()
+        for sector in range(offset // SECTOR_BYTES, (offset + size - 1) // SECTOR_BYTES + 1):
+            if self._read_at.get((path, sector), -math.inf) + self.cached_s < now:
+                self._read_at[path, sector] = now + self.read_s
+            end = max(end, self._read_at[path, sector])
+        return end - now
 
     def has_synced(self, data):
         return any(data in each for each in reversed(self.synced))
@@ -158,6 +179,9 @@ class SimulatedVfs(OsVfs):
         self.disk.changed(path, partial(os.unlink, path))
         return _File(self, file)
 
+    def open_read(self, path):
+        return _Table(self.disk, path) if path.endswith(".sst") else super().open_read(path)
+
     def rename(self, source, target):
         self.operate()
         self.disk.maybe_fail("rename", source)
@@ -218,6 +242,31 @@ class SimulatedVfs(OsVfs):
         self.disk.wait_for_sync(path)
         super().sync_file(path)
         self.disk.forget(self.disk.written(path, math.inf))
+
+
+class _Table:
+    """A table that is open for reading."""
+
+    def __init__(self, disk, path):
+        self._disk, self._file, self.path = disk, OsVfs().open_read(path), path
+        self.size, self.close = self._file.size, self._file.close
+        self._serves_requests = False
+        """Until then it counts as the input of a job, which a real node reads in a worker process."""
+
+    def pread_cached(self, offset, size):
+        self._serves_requests = True
+        return None if self._disk.start_read(self.path, offset, size) else self._file.pread(offset, size)
+
+    def announce(self, offset, size):
+        self._disk.start_read(self.path, offset, size)
+
+    def pread(self, offset, size):
+        if self._serves_requests and (seconds := self._disk.start_read(self.path, offset, size)):
+            if thread := threads.current():
+                thread.sleep(seconds + 1e-6)
+            else:  # it takes no time, since the checks read the same files, and must not change the story
+                self._disk.reads_on_loop += 1
+        return self._file.pread(offset, size)
 
 
 class _File:

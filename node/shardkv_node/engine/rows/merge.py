@@ -33,13 +33,17 @@ from shardkv_node.engine.rows.columns import (
     expand_u64,
     pack_u64,
 )
-from shardkv_node.engine.rows.source import Gaps, Part, RangeSource, RowSource, ScanPage
+from shardkv_node.engine.rows.source import Gaps, NotInMemory, Part, Piece, RangeSource, RowSource, ScanPage
 
 ROWS_EXAMINED_MAX = 4 * 1024
 """A page ends after about this many rows, live or not, so that a long run of tombstones does not block the caller."""
 
 ROWS_AFTER_SKIP, ROWS_AFTER_DEAD = 2, 16
 """Minimum rows of a round after a known gap, and after a round without live rows. More dead rows are likely there."""
+
+ROUNDS_REPEATED_MAX = 8
+"""A page that needs the disk is read again from its start, so that a short scan sees one moment. After this many
+rounds it ends early instead, or the cost of the repeats would grow with the square of its length."""
 
 SHARE_DEVIATIONS = 2.5
 """With this many standard deviations to spare, about nine of ten pages over 16 tablets take one round."""
@@ -196,7 +200,7 @@ def merge_page(
     page = ScanPage([], [], None, expiries=[] if with_expiries else None, versions=[] if with_versions else None)
     if limit is not None and limit < 1:
         raise InvalidArgument(f"The limit of a page must be at least 1, got {limit}.")
-    room_bytes, rows = bytes_max, 0
+    room_bytes, rows, rounds = bytes_max, 0, 0
     while True:
         reached = stop if reverse else start
         if gaps is not None and reached is not None and (skipped := gaps.skip(reached)) != reached:
@@ -206,7 +210,14 @@ def merge_page(
             return page
         missing = ROWS_EXAMINED_MAX if limit is None else limit - len(page.keys)
         rows = max(rows, missing)
-        parts, edge = _read_round(sources, start, stop, reverse, rows, tablets, room_bytes, shards, page)
+        try:
+            parts, edge = _read_round(sources, start, stop, reverse, rows, tablets, room_bytes, shards, page)
+        except NotInMemory:
+            if rounds < ROUNDS_REPEATED_MAX:
+                raise
+            page.frontier = stop if reverse else start
+            return page
+        rounds += 1
         keys, values = _live_rows(parts, now_ms, keys_only=keys_only)
         _put_in_scan_order(keys, values, edge, reverse=reverse)
         found, examined = len(keys), sum([high - low for _, low, high in parts])
@@ -294,8 +305,13 @@ def _read_round(
         sources, low_edge, high_edge = _nearest(sources, start, stop, reverse=reverse, rows=rows)
     parts: list[Part] = []
     part_shards: list[ShardDocument | None] = []
+    lacking: list[Piece] = []
     for source in sources:
-        found, end = source.read(low_edge, high_edge, reverse=reverse, rows=rows_each, bytes_max=bytes_max)
+        try:
+            found, end = source.read(low_edge, high_edge, reverse=reverse, rows=rows_each, bytes_max=bytes_max)
+        except NotInMemory as miss:  # continue, so that the disk can read for all sources at once
+            lacking += miss.pieces
+            continue
         parts += found
         if shards:
             part_shards += [shards.get(id(source))] * len(found)
@@ -304,6 +320,8 @@ def _read_round(
                 low_edge = end
             else:
                 high_edge = end
+    if lacking:
+        raise NotInMemory(lacking)
     edge, last = (low_edge, start) if reverse else (high_edge, stop)
     return _without_strays(parts, part_shards, page) if part_shards else parts, None if edge == last else edge
 

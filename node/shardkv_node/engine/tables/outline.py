@@ -15,9 +15,9 @@ from bisect import bisect_left
 
 import msgspec
 
-from shardkv_node.engine.files.vfs import ReadableFile
 from shardkv_node.engine.tables import filter as key_filter
 from shardkv_node.engine.tables.block import CODEC_NONE, bad_checksum, crc32c, open_block
+from shardkv_node.engine.tables.open_files import OpenFiles
 from shardkv_node.engine.tables.partition import Partition
 
 SECTION_BLOCKS = 32
@@ -80,26 +80,26 @@ class Outline:
         self._index_crc, self._filter_crc = crc32c(body[: self._filter_at]), crc32c(words)
         self._page_crcs = array("I", [crc32c(words[at : at + PAGE_BYTES]) for at in range(0, len(words), PAGE_BYTES)])
 
-    def filter_word(self, file: ReadableFile, high: int) -> int:
+    def filter_word(self, files: OpenFiles, high: int) -> int:
         """Read the word of the filter for a hash with these upper 32 bits."""
         size = self._filter_bytes
         if not size:
             return key_filter.EVERY_KEY[0]
         number, at = divmod((high * size >> 35) * 8, PAGE_BYTES)
         start = number * PAGE_BYTES
-        page = self._read(file, self._filter_at + start, min(PAGE_BYTES, size - start), self._page_crcs[number])
+        page = self._read(files, self._filter_at + start, min(PAGE_BYTES, size - start), self._page_crcs[number])
         word: int = _u64_at(page, at)[0]
         return word
 
-    def filter(self, file: ReadableFile) -> array[int]:
+    def filter(self, files: OpenFiles) -> array[int]:
         """Read the whole filter."""
         if not self._filter_bytes:
             return key_filter.EVERY_KEY
-        return key_filter.from_bytes(self._read(file, self._filter_at, self._filter_bytes, self._filter_crc))
+        return key_filter.from_bytes(self._read(files, self._filter_at, self._filter_bytes, self._filter_crc))
 
-    def block_of(self, file: ReadableFile, key: bytes) -> BlockEntry:
+    def block_of(self, files: OpenFiles, key: bytes) -> BlockEntry:
         """Read the entry of the data block that may have the key. Requires: it is at or below the last key."""
-        index = self._read(file, 0, self._filter_at, self._index_crc)
+        index = self._read(files, 0, self._filter_at, self._index_crc)
         edges, starts = self._edges, self._last_keys_at
         section, high = 0, len(starts) - 1
         while section < high:
@@ -117,11 +117,11 @@ class Outline:
         offset = self._offsets[section] + sum(sizes) - sizes[place]
         return offset, sizes[place], _u32_at(index, at)[0], _u32_at(index, at + self._column_bytes)[0]
 
-    def _read(self, file: ReadableFile, start: int, size: int, checksum: int) -> bytes:
+    def _read(self, files: OpenFiles, start: int, size: int, checksum: int) -> bytes:
         if self._compressed_size:
-            block = file.pread(self._offset, self._compressed_size)
+            block = files.read(self._path, self._offset, self._compressed_size)
             return open_block(block, path=self._path, offset=self._offset)[start : start + size]
-        piece = file.pread(self._offset + 1 + start, size)
+        piece = files.read(self._path, self._offset + 1 + start, size)
         if crc32c(piece) != checksum:
             raise bad_checksum(self._path, self._offset, checksum, crc32c(piece))
         return piece

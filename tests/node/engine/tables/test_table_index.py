@@ -10,6 +10,7 @@ import pytest
 from shardkv.errors import Corruption
 from shardkv_node.engine.tables.block_cache import BlockCache
 from shardkv_node.engine.tables.lookup import TableLookup
+from shardkv_node.engine.tables.open_files import OpenFiles
 from shardkv_node.engine.tables.outline import Outline
 from shardkv_node.engine.tables.reader import SSTable
 from shardkv_node.engine.tables.row_cache import RowCaches
@@ -25,7 +26,7 @@ ROWS = {b"%06d" % n: b"%03d" % (n % 999) for n in range(20_000)}
 def table_of(rows, cache=None, **settings):
     vfs = CrashVfs()
     meta = WRITERS[2](vfs, PATH, rows, options=options(block_bytes=128, **settings))
-    return SSTable.open(vfs, PATH, meta, cache), vfs.open_read(PATH)
+    return SSTable.open(vfs, PATH, meta, cache), OpenFiles(vfs)
 
 
 def first_outline(table):
@@ -51,7 +52,9 @@ def test_an_outline_gives_the_answers_of_the_whole_block(blocks, key_bytes, bits
 def test_damage_after_the_outline_was_computed_is_reported():
     table, file = table_of(ROWS)
     outline = first_outline(table)[1]
-    damaged = SimpleNamespace(pread=lambda at, size: bytes([file.pread(at, 1)[0] ^ 1]) + file.pread(at + 1, size - 1))
+    damaged = SimpleNamespace(
+        read=lambda path, at, size: bytes([file.read(path, at, 1)[0] ^ 1]) + file.read(path, at + 1, size - 1)
+    )
     for read in (outline.filter, lambda file: outline.filter_word(file, 7), lambda file: outline.block_of(file, b"0")):
         with pytest.raises(Corruption, match="checksum"):
             read(damaged)

@@ -1,0 +1,261 @@
+"""`DiskReads`: reads the store without waiting for the disk on the event loop.
+
+A read is *attempted*: it runs as usual, but raises `NotInMemory` where it would wait. Threads then bring the missing
+pieces into the page cache, and the read starts again. So the attempt that succeeds is one ordinary step, which sees the
+store as it is then. Whatever the caller checks before a read, such as its route, it checks before each attempt.
+
+Invariants: the threads touch no state of the store. No result depends on a fetch: a read that is not attempted, or has
+missed ATTEMPTS_MAX times, simply waits for the disk.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
+from itertools import chain, islice
+from typing import Any, TypeVar
+
+from shardkv.errors import DeadlineExceeded, ShardKVError
+from shardkv.limits import MIB
+from shardkv.transport.server import internal_error
+from shardkv.transport.server_connection import Incoming
+from shardkv.wire.frames import Read, Refused, Rows, Values, Written, problem, refused
+from shardkv.wire.held_up import behind_slow_disk
+from shardkv_node.engine.rows.source import NotInMemory, Piece
+from shardkv_node.engine.store import Store
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+Lookup = tuple[Callable[[Any], object], Any]
+"""A function that reads one row, and its argument."""
+_Tried = tuple[Lookup, int]
+"""A lookup, and how often it has missed."""
+
+THREADS_MAX = 32
+"""Each waits for the pieces of one call. They start when they are needed."""
+ATTEMPTS_MAX = 32
+"""A get needs up to three pieces of each table, one after the other. Only a page cache that evicts them before they are
+used makes a read miss this often."""
+STEP_LOOKUPS = 48
+"""Lookups between two turns of the event loop. They take about a millisecond."""
+STEP_BYTES = 4 * MIB
+"""A step ends once its missing pieces have this size."""
+FEW_MISSES = 8
+"""A call that lacks more pieces at once counts as a batch."""
+BATCHES_MAX = 4
+"""Batches whose pieces are fetched at the same time. More would fill the queue of the disk, where single gets would
+wait behind them, and where even an attempt can block."""
+SHARED_WAIT_S = 0.02
+"""How long a frame with the rows of several callers waits. Then it is refused, and each row is sent alone."""
+
+
+class DiskReads:
+    """The reads of one node that wait for the disk."""
+
+    def __init__(self, store: Store) -> None:
+        self.files = store.catalog.files.descriptors
+        """Hot paths clear and set its `may_wait` themselves, as `attempt` does."""
+        self.pieces = 0
+        """Number of pieces that were fetched."""
+        self._scrub = store.scrub
+        store.reclaimer.fetch = self._fetch_for_reclaimer
+        self._is_closed = False
+        self._loop = asyncio.get_running_loop()
+        self._threads = ThreadPoolExecutor(THREADS_MAX, "reads")
+        self._batches = asyncio.Semaphore(BATCHES_MAX)
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def attempt(self, read: Callable[[], T]) -> T:
+        """Return the result of `read`, or raise NotInMemory."""
+        self.files.may_wait = False
+        try:
+            return read()
+        finally:
+            self.files.may_wait = True
+
+    def fetch(self, pieces: Sequence[Piece]) -> asyncio.Future[None]:
+        """Bring these pieces into the page cache, all at once. The future raises StorageError if one cannot be read."""
+        self.pieces += len(pieces)
+        fetched = self._loop.run_in_executor(self._threads, _load, pieces)
+        fetched.add_done_callback(_ignore_error)  # its call may have ended by then
+        return fetched
+
+    def _fetch_for_reclaimer(self, pieces: Sequence[Piece], resume: Callable[[], None]) -> None:
+        def on_fetched(_: object) -> None:
+            if not self._is_closed:
+                resume()
+
+        self.fetch(pieces).add_done_callback(on_fetched)
+
+    # One read
+
+    def steps(self, read: Callable[[], T]) -> Generator[asyncio.Future[None], None, T]:
+        """Attempt `read` until it succeeds, and return its result. Yields what to wait for, as a long call does."""
+        for _ in range(ATTEMPTS_MAX):
+            try:
+                return self.attempt(read)
+            except NotInMemory as miss:
+                fetched = self.fetch(miss.pieces)
+            yield fetched
+            fetched.result()
+        return read()
+
+    async def run(
+        self, read: Callable[[], T], turn: Callable[[], AbstractAsyncContextManager[None]] = nullcontext
+    ) -> T:
+        """Do the same in a coroutine. Each attempt runs inside `turn()`, which is free again during the fetch.
+
+        Without a `turn`, it suspends only if `read` needs the disk.
+        """
+        for _ in range(ATTEMPTS_MAX):
+            async with turn():
+                try:
+                    return self.attempt(read)
+                except NotInMemory as miss:
+                    fetched = self.fetch(miss.pieces)
+            await fetched
+        async with turn():
+            return read()
+
+    # Many lookups
+
+    def are_in_memory(self, lookups: Iterable[Lookup]) -> bool:
+        """Run lookups, and return False as soon as one needs the disk."""
+        self.files.may_wait = False
+        try:
+            for look_up, argument in lookups:
+                look_up(argument)
+        except NotInMemory:
+            return False
+        except ShardKVError:
+            return True  # the read that follows reports it
+        finally:
+            self.files.may_wait = True
+        return True
+
+    async def fetch_all(self, lookups: Iterable[Lookup]) -> None:
+        """Run lookups in short steps, and fetch what they lack, many pieces at a time. Raises ShardKVError.
+
+        It does not suspend if they are few, and in memory.
+        """
+        waiting: Iterator[_Tried] = ((lookup, 0) for lookup in lookups)
+        missed: list[_Tried] = []
+        is_batch = False
+        while True:
+            async with self._batches if is_batch else nullcontext():
+                step = islice(chain(missed, waiting), STEP_LOOKUPS)
+                count, missed, pieces = self._step(step, STEP_LOOKUPS if is_batch else FEW_MISSES, missed)
+                if pieces:
+                    await self.fetch(pieces)
+            is_batch = is_batch or len(pieces) >= FEW_MISSES
+            if not pieces:
+                if count < STEP_LOOKUPS:
+                    return
+                await asyncio.sleep(0)
+
+    def _step(
+        self, lookups: Iterator[_Tried], misses_max: int, earlier: list[_Tried]
+    ) -> tuple[int, list[_Tried], list[Piece]]:
+        """Attempt lookups, which start with the `earlier` ones. Returns how many ran, those to repeat, and what they
+        lack."""
+        count, size = 0, 0
+        missed: list[_Tried] = []
+        pieces: list[Piece] = []
+        self.files.may_wait = False
+        try:
+            for lookup, misses in lookups:
+                count += 1
+                try:
+                    lookup[0](lookup[1])
+                except NotInMemory as miss:
+                    if misses < ATTEMPTS_MAX:
+                        missed.append((lookup, misses + 1))
+                    pieces += miss.pieces
+                    size += sum(piece.size for piece in miss.pieces)
+                    if len(pieces) >= misses_max or size >= STEP_BYTES:
+                        break
+        finally:
+            self.files.may_wait = True
+        return count, missed + earlier[count:], pieces
+
+    async def prepare(self, lookups: Iterable[Lookup]) -> None:
+        """Fetch what a write or a transaction will read. Errors are left to those reads: a put may not need its row."""
+        with suppress(ShardKVError):
+            await self.fetch_all(lookups)
+
+    # Requests
+
+    async def wait_for(self, incoming: Incoming, rows: Rows, fetching: Awaitable[None], *, is_shared: bool) -> bool:
+        """Let a frame that has had no effect wait for its fetch. Returns whether to handle it now; if not, it was
+        answered with an error, or its connection is closed.
+
+        `is_shared`: it has the rows of several callers. The fetch then continues after the refusal, for their retries.
+        """
+        connection, request, deadline = incoming
+        is_open = True
+
+        def answer(reply: Refused | Values | Written) -> None:
+            nonlocal is_open
+            if is_open:
+                is_open = False
+                connection.answer(reply)
+
+        def refuse(error: ShardKVError) -> None:
+            answer(refused(request.id, 0, error))
+
+        timer = self._loop.call_later(SHARED_WAIT_S, lambda: answer(_held_up(rows))) if is_shared else None
+        try:
+            async with asyncio.timeout_at(deadline):
+                await fetching
+        except TimeoutError:
+            refuse(DeadlineExceeded("The deadline passed while the request waited for the disk of its node."))
+        except ShardKVError as error:
+            self._scrub.report(error)
+            refuse(error)
+        except Exception as error:
+            log.exception("fetch_failed")
+            refuse(internal_error(error))
+        finally:
+            if timer is not None:
+                timer.cancel()
+        return is_open and not connection.closed
+
+    def start(self, call: Coroutine[Any, Any, None]) -> asyncio.Future[None]:
+        """Run a call that waits for the disk, until `close`."""
+        task = self._loop.create_task(call)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    async def close(self) -> None:
+        """End the calls of `start`."""
+        self._is_closed = True
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+
+def _held_up(rows: Rows) -> Values | Written:
+    """Return the answer that makes the sender of a shared frame send each of its rows alone."""
+    problems = [problem([*range(len(rows.keys))], behind_slow_disk())]
+    if isinstance(rows, Read):
+        return Values(rows.id, 0, [], places=[], problems=problems)
+    return Written(rows.id, 0, places=[], problems=problems)
+
+
+def _load(pieces: Sequence[Piece]) -> None:
+    """Runs in a thread. The announcements make the disk read the other pieces while it waits for the first."""
+    if len(pieces) > 1:
+        for piece in pieces:
+            piece.announce()
+    for piece in pieces:
+        piece.load()
+
+
+def _ignore_error(fetched: asyncio.Future[None]) -> None:
+    if not fetched.cancelled():
+        fetched.exception()

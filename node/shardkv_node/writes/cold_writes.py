@@ -1,0 +1,80 @@
+"""`ColdWrites`: fetches what a WRITE will read, before it is queued.
+
+A group is sequenced in one step, which reads the rows behind conditions, increments and sizes, and the records of write
+ids. If it waited for the disk, so would the whole node. So a frame that needs the disk waits here first, and other
+writes pass it, as concurrent requests may.
+
+Invariant: a frame that waits has had no effect. It is handled again from the start, as if it had just arrived.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from itertools import repeat
+
+from shardkv.transport.server_connection import Incoming
+from shardkv.wire.checks import DELETE, PUT
+from shardkv.wire.frames import WANT_EXISTED, Write
+from shardkv_node.disk_reads import DiskReads, Lookup
+from shardkv_node.engine.store import Store
+from shardkv_node.engine.writes.history_rows import TIMERS
+from shardkv_node.ownership import Ownership
+from shardkv_node.writes.committer import Committer
+from shardkv_node.writes.write_frames import is_shared
+
+_PLAIN = bytes((PUT, DELETE))
+
+
+class ColdWrites:
+    """The writes of one node that wait for the disk. `repeat`: handles a request again, without a new check here."""
+
+    def __init__(
+        self,
+        store: Store,
+        ownership: Ownership,
+        committer: Committer,
+        disk: DiskReads,
+        repeat: Callable[[Incoming], None],
+    ) -> None:
+        self._tablets = store.catalog.tablets
+        self._watched = store.writer.history.recorded
+        self._ownership = ownership
+        self._committer = committer
+        self._disk = disk
+        self._repeat = repeat
+
+    def hold_if_cold(self, incoming: Incoming, frame: Write) -> bool:
+        """Take over a frame if it needs the disk, and return whether it does. Requires: it was checked."""
+        if self._disk.are_in_memory(self._lookups(frame)):
+            return False
+        self._disk.start(self._fetch(incoming, frame))
+        return True
+
+    async def _fetch(self, incoming: Incoming, frame: Write) -> None:
+        fetching = self._disk.prepare(self._lookups(frame))
+        if await self._disk.wait_for(incoming, frame, fetching, is_shared=is_shared(incoming[0], frame)):
+            self._repeat(incoming)
+
+    def _lookups(self, frame: Write) -> Iterator[Lookup]:
+        """Yield the lookups that the frame's writes may make. Every write passes here, and most need none."""
+        served, tablets = self._ownership.tablets, self._tablets
+        routes, sessions, kinds = frame.routes or (), frame.sessions, frame.kinds
+        if sessions is not None:
+            ids = zip(routes, sessions, strict=True) if isinstance(sessions, list) else zip({*routes}, repeat(sessions))
+            for route, session in ids:
+                records = tablets[served[route]].records if route in served else None
+                if records is not None and records.active.get(session) is None:
+                    yield records.touch, session
+        is_plain = kinds in (PUT, DELETE) or (isinstance(kinds, bytes) and not kinds.strip(_PLAIN))
+        reads_rows = not is_plain or frame.expected is not None or bool(frame.want & WANT_EXISTED)
+        ends_timers = kinds != PUT and bool(self._watched)  # a delete looks up the timer of a watched key
+        sized = self._committer.sized
+        if reads_rows or ends_timers or (sized and not sized.isdisjoint(map(served.get, {*routes}))):
+            for route, key in zip(routes, frame.keys, strict=True):
+                if route not in served:
+                    continue
+                tablet = tablets[served[route]]
+                if reads_rows or tablet.number in sized:
+                    yield tablet.touch, key
+                if ends_timers and tablet.number in self._watched and tablet.records is not None:
+                    yield tablet.records.touch, TIMERS + key

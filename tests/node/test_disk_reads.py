@@ -1,0 +1,245 @@
+"""Requests that wait for the disk: they delay no other, overlap, and answer as if they had not waited."""
+
+import os
+
+import pytest
+
+from shardkv.limits import Limits
+from shardkv.wire.frames import WANT_EXISTED, WANT_SOON, WANT_TTLS, WANT_VERSIONS, Call, Read, Refused, Write
+from shardkv.wire.held_up import must_retry_alone
+from shardkv.wire.lock_turns import LockTurn
+from shardkv.wire.messages import Count, CountReply, Kind, Op, Page, ScanRequest, raw
+from shardkv_node import disk_reads
+from shardkv_node.engine.files.vfs import OsVfs
+from shardkv_node.engine.rows.columns import DELETE, PUT, PUT_EXPIRING
+from shardkv_node.reads import cold_gets
+from tests.node.cold_disk import cold_node
+from tests.node.committer_world import ONE, write
+from tests.worlds.waiting import async_until
+
+ROWS = {b"%04d" % number: b"%d" % (10**17 + number) for number in range(4000)}
+SPREAD = [*ROWS][::20]
+"""Keys in different blocks."""
+
+
+def get(request_id, *keys, deadline_ms=None, **more):
+    return Read(request_id, 0, 0, deadline_ms, [*keys], [ONE] * len(keys), **more)
+
+
+def call(op, message):
+    return Call(1, 0, 0, None, op, raw(message), ONE)
+
+
+async def hang(node, request):
+    """Send a request, and return once it waits for the disk."""
+    node.disk.answers.clear()
+    node.client.send(request)
+    await async_until(lambda: node.disk.in_flight)
+
+
+async def resume(node):
+    node.disk.answers.set()
+    return await node.client.reply()
+
+
+COLD = {
+    "get": (get(1, b"0100"), lambda reply: reply.values == [ROWS[b"0100"]]),
+    "batch": (get(1, *SPREAD, b"none"), lambda reply: reply.values == [*map(ROWS.get, SPREAD), None]),
+    "version": (get(1, b"0100", want=WANT_VERSIONS), lambda reply: reply.versions[0] > 0),
+    "scan": (
+        call(
+            Op.SCAN,
+            ScanRequest(
+                b"0100", b"0900", reverse=False, limit=1000, page_bytes=1 << 20, keys_only=False, shards=[(1, 1)]
+            ),
+        ),
+        lambda reply: Page.decode(reply.payload).keys == [*ROWS][100:900],
+    ),
+    "reverse scan": (
+        call(
+            Op.SCAN,
+            ScanRequest(b"", b"0900", limit=3, reverse=True, page_bytes=1 << 20, keys_only=False, shards=[(1, 1)]),
+        ),
+        lambda reply: Page.decode(reply.payload).keys == [b"0899", b"0898", b"0897"],
+    ),
+    "count": (call(Op.COUNT, Count(b"0100", b"0900")), lambda reply: CountReply.decode(reply.payload).count == 800),
+    "lock turn": (call(Op.LOCK_TURN, LockTurn(b"0100", b"waiter", 0)), lambda reply: bytes(reply.payload) == b"\1"),
+    "condition": (
+        write(1, PUT, {b"0100": b"new"}, [ONE], expected=[0]),
+        lambda reply: (reply if isinstance(reply, Refused) else reply.problems[0]).code == "condition_failed",
+    ),
+    "increment": (write(1, int(Kind.INCR), {b"0100": b"5"}, [ONE]), lambda reply: reply.sums == [10**17 + 105]),
+    "pop": (write(1, int(Kind.POP), {b"0100": b""}, [ONE]), lambda reply: reply.values == [ROWS[b"0100"]]),
+    "deletes": (
+        write(1, DELETE, dict.fromkeys(SPREAD, b""), [ONE] * len(SPREAD), want=WANT_EXISTED),
+        lambda reply: reply.existed == b"\1" * len(SPREAD),
+    ),
+}
+
+
+@pytest.mark.parametrize("name", COLD)
+async def test_a_request_that_waits_for_the_disk_delays_no_other(tmp_path, name):
+    request, is_right = COLD[name]
+    async with cold_node(tmp_path, ROWS) as node:
+        await hang(node, request)
+        assert (await node.ask(write(2, PUT, {b"hot": b"1"}, [ONE]))).id == 2
+        assert (await node.ask(get(3, b"hot"))).values == [b"1"]
+        assert is_right(await resume(node))
+        assert node.disk.reads_on_loop == 0
+
+
+async def test_the_record_of_a_write_id_is_fetched_first(tmp_path):
+    def retried():
+        return Write(1, 0, 0, None, bytes(16), 1, PUT, [b"key"], [b"value"], [ONE], want=WANT_VERSIONS)
+
+    async with cold_node(tmp_path, ROWS) as node:
+        version = (await node.ask(retried())).versions
+        await node.flush()
+        await hang(node, retried())
+        assert (await resume(node)).versions == version
+        assert node.disk.reads_on_loop == 0
+
+
+async def test_the_reads_of_a_batch_overlap(tmp_path):
+    async with cold_node(tmp_path, ROWS) as node:
+        await node.ask(get(1, *SPREAD))
+        assert node.disk.most_in_flight >= disk_reads.STEP_LOOKUPS // 2
+
+
+async def test_the_reads_of_different_callers_overlap(tmp_path):
+    async with cold_node(tmp_path, ROWS) as node:
+        await node.ask(get(1, *SPREAD[1::2]))  # loads the indexes
+        node.disk.answers.clear()
+        node.client.send(*(get(number, key) for number, key in enumerate(SPREAD[:64:2], 1)))
+        await async_until(lambda: len(node.disk.in_flight) == 32)
+
+
+async def test_a_page_reads_all_its_tables_at_once(tmp_path):
+    async with cold_node(tmp_path, ROWS) as node:
+        for number in range(4):
+            node.write({b"0100-%d" % number: b""})
+            await node.flush()
+        await hang(
+            node,
+            call(
+                Op.SCAN,
+                ScanRequest(
+                    b"0100", None, reverse=False, limit=5, page_bytes=1 << 20, keys_only=False, shards=[(1, 1)]
+                ),
+            ),
+        )
+        await async_until(lambda: len(node.disk.in_flight) == 5)
+
+
+async def _hang_at_the_last_key(node, first, want=0):
+    """Let a batch keep the row of `first`, and then wait for another."""
+    await node.ask(get(1, first, want=WANT_VERSIONS))
+    await hang(node, get(1, first, b"3900", want=want))
+
+
+@pytest.mark.parametrize("flushes", [False, True])
+@pytest.mark.parametrize("want", [0, WANT_VERSIONS])
+async def test_a_batch_that_has_waited_sees_one_moment(tmp_path, flushes, want):
+    async with cold_node(tmp_path, ROWS) as node:
+        await _hang_at_the_last_key(node, b"0100", want)
+        node.write({b"0100": b"new", b"3900": b"new"})
+        if flushes:
+            await node.flush()
+        assert (await resume(node)).values == [b"new", b"new"]
+
+
+async def test_a_kept_row_expires_during_the_wait(tmp_path):
+    async with cold_node(tmp_path, ROWS) as node:
+        node.write({b"brief": b"1", b"longer": b"2"}, PUT_EXPIRING, node.now_ms + 1000)
+        node.write({b"longer": b"2"}, PUT_EXPIRING, node.now_ms + 5000)
+        await node.flush()
+        await node.ask(get(1, b"brief", b"longer", want=WANT_TTLS))
+        await hang(node, get(1, b"brief", b"longer", b"3900", want=WANT_TTLS))
+        node.now_ms += 2000
+        reply = await resume(node)
+        assert (reply.values[:2], reply.ttls) == ([None, b"2"], [0, 3000, 0])
+
+
+@pytest.mark.parametrize("name", ["get", "scan", "count", "increment"])
+async def test_the_route_is_checked_again_after_the_wait(tmp_path, name):
+    async with cold_node(tmp_path, ROWS) as node:
+        await hang(node, COLD[name][0])
+        node.ownership.fence(1, 1)
+        reply = await resume(node)
+        assert (reply if isinstance(reply, Refused) else reply.problems[0]).code == "shard_fenced"
+        assert node.store.get(node.tablet, b"0100") == ROWS[b"0100"]
+
+
+@pytest.mark.parametrize(
+    "request_",
+    [
+        get(1, b"0100", b"0200", want=WANT_SOON, apart=True),
+        write(1, int(Kind.INCR), {b"0100": b"1", b"0200": b"1"}, [ONE, ONE], want=WANT_SOON, apart=True),
+    ],
+)
+async def test_the_callers_of_a_shared_frame_are_sent_back_to_wait_alone(tmp_path, request_):
+    async with cold_node(tmp_path, ROWS) as node:
+        await hang(node, request_)
+        (problem,) = (await node.client.reply()).problems
+        assert problem.places == [0, 1]
+        assert must_retry_alone(problem.error())
+        node.disk.answers.set()
+        assert (await node.ask(get(2, b"0100", b"0200"))).values == [ROWS[b"0100"], ROWS[b"0200"]]
+
+
+async def test_a_write_whose_deadline_passes_during_the_wait_is_not_applied(tmp_path):
+    async with cold_node(tmp_path, ROWS) as node:
+        late = write(1, int(Kind.INCR), {b"0100": b"1"}, [ONE])
+        late.deadline_ms = 300
+        node.disk.answers.clear()
+        assert (await node.ask(late)).code in ("deadline_exceeded", "outcome_unknown")
+        node.disk.answers.set()
+        assert (await node.ask(write(2, int(Kind.INCR), {b"0100": b"0"}, [ONE]))).sums == [10**17 + 100]
+
+
+@pytest.mark.parametrize("name", ["get", "scan"])
+async def test_a_failed_read_is_reported_without_a_second_try_on_the_loop(tmp_path, name):
+    async with cold_node(tmp_path, ROWS) as node:
+        node.disk.is_broken = True
+        assert "Input/output error" in (await node.ask(COLD[name][0])).message
+        assert node.disk.reads_on_loop == 0
+
+
+@pytest.mark.parametrize("name", ["get", "scan", "increment"])
+async def test_a_request_ends_although_the_page_cache_keeps_nothing(tmp_path, name):
+    request, is_right = COLD[name]
+    async with cold_node(tmp_path, ROWS) as node:
+        node.disk.keeps = False
+        assert is_right(await node.ask(request))
+
+
+async def test_a_batch_fetches_little_more_than_fits_into_its_answer(tmp_path, monkeypatch):
+    monkeypatch.setattr(cold_gets, "KEPT_BYTES_MAX", 50_000)
+    rows = {b"%04d" % number: os.urandom(10_000) for number in range(600)}
+    limits = Limits(frame_bytes_max=1 << 20, value_bytes_max=100_000)
+    async with cold_node(tmp_path, rows, limits) as node:
+        reply = await node.ask(get(1, *rows))
+        assert reply.values == [*rows.values()][: limits.values_bytes_max // 10_000]
+        assert len(node.disk.cached) < len(reply.values) + 2 * disk_reads.STEP_LOOKUPS
+
+
+async def test_a_count_of_large_cold_values_does_not_start_over_for_each(tmp_path):
+    rows = {b"%04d" % number: bytes(200_000) for number in range(60)}
+    async with cold_node(tmp_path, rows) as node:
+        total, start = 0, b""
+        while start is not None:
+            reply = CountReply.decode((await node.ask(call(Op.COUNT, Count(start, None)))).payload)
+            total, start = total + reply.count, reply.frontier
+        assert (total, node.disk.reads_on_loop) == (60, 0)
+
+
+def test_a_real_file_tells_whether_a_read_would_wait(tmp_path):
+    path, data = tmp_path / "file", os.urandom(1 << 20)
+    path.write_bytes(data)
+    file = OsVfs().open_read(str(path))
+    assert file.pread_cached(5000, 3000) == data[5000:8000]
+    if not file.no_wait_flag:
+        pytest.skip("this file system cannot tell")
+    assert file.pread_cached(len(data) - 10, 20) is None  # a part of a piece is no answer
+    file.announce(500_000, 3000)
+    assert file.pread(500_000, 3000) == file.pread_cached(500_000, 3000) == data[500_000:503_000]
