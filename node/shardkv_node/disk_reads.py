@@ -1,11 +1,11 @@
 """`DiskReads`: reads the store without waiting for the disk on the event loop.
 
-A read is *attempted*: it runs as usual, but raises `NotInMemory` where it would wait. Threads then bring the missing
-pieces into the page cache, and the read starts again. So the attempt that succeeds is one ordinary step, which sees the
-store as it is then. Whatever the caller checks before a read, such as its route, it checks before each attempt.
+A read is *attempted*: it runs as usual, but raises `NotInMemory` where it would wait. The missing pieces are then
+fetched into the page cache, and the read starts again. So the attempt that succeeds is one ordinary step, which sees
+the store as it is then. Whatever the caller checks before a read, such as its route, it checks before each attempt.
 
-Invariants: the threads touch no state of the store. No result depends on a fetch: a read that is not attempted, or has
-missed ATTEMPTS_MAX times, simply waits for the disk.
+Invariant: no result depends on a fetch. A read that is not attempted, or has missed ATTEMPTS_MAX times, simply waits
+for the disk.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from itertools import chain, islice
 from typing import Any, TypeVar
@@ -24,6 +23,7 @@ from shardkv.transport.server import internal_error
 from shardkv.transport.server_connection import Incoming
 from shardkv.wire.frames import Read, Refused, Rows, Values, Written, problem, refused
 from shardkv.wire.held_up import behind_slow_disk
+from shardkv_node.disk_fetcher import DiskFetcher
 from shardkv_node.engine.rows.source import NotInMemory, Piece
 from shardkv_node.engine.store import Store
 
@@ -35,8 +35,6 @@ Lookup = tuple[Callable[[Any], object], Any]
 _Tried = tuple[Lookup, int]
 """A lookup, and how often it has missed."""
 
-THREADS_MAX = 32
-"""Each waits for the pieces of one call. They start when they are needed."""
 ATTEMPTS_MAX = 32
 """A get needs up to three pieces of each table, one after the other. Only a page cache that evicts them before they are
 used makes a read miss this often."""
@@ -59,13 +57,12 @@ class DiskReads:
     def __init__(self, store: Store) -> None:
         self.files = store.catalog.files.descriptors
         """Hot paths clear and set its `may_wait` themselves, as `attempt` does."""
-        self.pieces = 0
-        """Number of pieces that were fetched."""
+        self.fetcher = DiskFetcher()
+        self.fetch = self.fetcher.fetch
         self._scrub = store.scrub
         store.reclaimer.fetch = self._fetch_for_reclaimer
         self._is_closed = False
         self._loop = asyncio.get_running_loop()
-        self._threads = ThreadPoolExecutor(THREADS_MAX, "reads")
         self._batches = asyncio.Semaphore(BATCHES_MAX)
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -76,13 +73,6 @@ class DiskReads:
             return read()
         finally:
             self.files.may_wait = True
-
-    def fetch(self, pieces: Sequence[Piece]) -> asyncio.Future[None]:
-        """Bring these pieces into the page cache, all at once. The future raises StorageError if one cannot be read."""
-        self.pieces += len(pieces)
-        fetched = self._loop.run_in_executor(self._threads, _load, pieces)
-        fetched.add_done_callback(_ignore_error)  # its call may have ended by then
-        return fetched
 
     def _fetch_for_reclaimer(self, pieces: Sequence[Piece], resume: Callable[[], None]) -> None:
         def on_fetched(_: object) -> None:
@@ -245,17 +235,3 @@ def _held_up(rows: Rows) -> Values | Written:
     if isinstance(rows, Read):
         return Values(rows.id, 0, [], places=[], problems=problems)
     return Written(rows.id, 0, places=[], problems=problems)
-
-
-def _load(pieces: Sequence[Piece]) -> None:
-    """Runs in a thread. The announcements make the disk read the other pieces while it waits for the first."""
-    if len(pieces) > 1:
-        for piece in pieces:
-            piece.announce()
-    for piece in pieces:
-        piece.load()
-
-
-def _ignore_error(fetched: asyncio.Future[None]) -> None:
-    if not fetched.cancelled():
-        fetched.exception()

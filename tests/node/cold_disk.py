@@ -31,6 +31,8 @@ class ColdDisk(OsVfs):
         self.answers = threading.Event()
         """While it is clear, the reads of threads hang."""
         self.answers.set()
+        self.hangs_from = 0
+        """Reads below this offset never hang."""
         self.in_flight = set()
         """The reads that were announced or started, and have not ended."""
         self.most_in_flight = 0
@@ -60,7 +62,7 @@ class _Table:
             disk.reads_on_loop += read not in disk.cached
             return self._file.pread(offset, size)
         self.announce(offset, size)
-        assert disk.answers.wait(60)
+        assert offset < disk.hangs_from or disk.answers.wait(60)
         disk.in_flight.discard(read)
         if disk.is_broken:
             raise StorageError(f"Could not read {self.path}: Input/output error.")

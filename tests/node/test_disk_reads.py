@@ -114,6 +114,15 @@ async def test_the_reads_of_different_callers_overlap(tmp_path):
         await async_until(lambda: len(node.disk.in_flight) == 32)
 
 
+async def test_a_stalled_piece_delays_no_get_that_arrived_with_it(tmp_path):
+    async with cold_node(tmp_path, ROWS) as node:
+        await node.ask(get(1, *SPREAD[1::2]))  # loads the indexes
+        node.disk.answers.clear()
+        node.disk.hangs_from = 4096
+        node.client.send(get(1, SPREAD[0]), get(2, SPREAD[100]))
+        assert (await node.client.reply()).id == 1
+
+
 async def test_a_page_reads_all_its_tables_at_once(tmp_path):
     async with cold_node(tmp_path, ROWS) as node:
         for number in range(4):
