@@ -31,6 +31,7 @@ DETAILS = {
     "parked": ("parked_requests", "Requests that wait in a router for an unavailable shard."),
     "meta.transactions": ("metadata_transactions_total", "Transactions sent to the metadata store."),
     "groups": ("commit_groups_total", "Groups of writes that were logged together."),
+    "disk_reads": ("disk_reads_total", "Pieces of tables that were fetched because the page cache lacked them."),
     "transactions.commits": ("transaction_commits_total", "Transactions that this node has committed."),
     "transactions.commits_across_shards": ("transaction_commits_across_shards_total", "Those with several shards."),
     "transactions.conflicts": ("transaction_conflicts_total", "Commits that this node refused for a conflict."),
