@@ -64,11 +64,15 @@ class Download:
         try:
             await self._fetch_dump(found)
             await self._fetch_files(found)
-            await self._context.in_thread(found.fetch, clean_up=found.abandon)
+            await self._context.in_thread(partial(found.fetch, self._note_rows_left), clean_up=found.abandon)
         except BaseException:
             found.abandon()
             raise
         return found, begun.position
+
+    def _note_rows_left(self, rows: int) -> None:
+        """Verifying a large shard takes longer than the controller waits for a move whose report stays the same."""
+        self._pacing.progress.lag = rows
 
     async def _fetch_dump(self, found: StagingImport) -> None:
         index = 0

@@ -16,7 +16,7 @@ requires.
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 
 import msgspec
@@ -115,18 +115,21 @@ class StagingImport:
                 rows = memtable.chunks(b"", None)
                 self._dump_tables[records] += self._write_tables(self.manifest.tablet, rows, self._options)
 
-    def fetch(self) -> None:
+    def fetch(self, on_progress: Callable[[int], None] = lambda rows: None) -> None:
         """Verify the files, bring them into this store, and write the rest of the dump to tables, all durably.
 
         Safe to call in any thread. May take long. Raises `Corruption` or `StorageError`; then it leaves no files
-        behind. Requires: no file is absent, and all slices were added.
+        behind. `on_progress` gets the number of rows that are left, after each file.
+        Requires: no file is absent, and all slices were added.
         """
         try:
             job_id = self._random_bytes(4).hex()
-            found = {
-                name: self._fetch_file(meta, filenames.table_name(number, job_id))
-                for number, (name, meta) in enumerate(self.manifest.files.items(), self._file_number)
-            }
+            files, found = self.manifest.files, dict[str, TableMeta]()
+            rows_left = sum(meta.count for meta in files.values())
+            for number, (name, meta) in enumerate(files.items(), self._file_number):
+                found[name] = self._fetch_file(meta, filenames.table_name(number, job_id))
+                rows_left -= meta.count
+                on_progress(rows_left)
             if found:
                 self._vfs.sync_dir(self._table_directory)
             self.write_dump()
