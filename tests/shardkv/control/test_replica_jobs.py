@@ -156,6 +156,18 @@ def test_automatic_splits_and_merges_keep_the_replicas():
     assert len(world.shards) <= 2 and {len(shard.isr) for shard in world.shards} == {3}
 
 
+def test_a_split_waits_for_an_absent_replica_until_the_shard_has_twice_its_size():
+    world = ReplicaWorld("abc", shards=1)
+    world.fail("n3")
+    world.tick(step_ms=60_000)
+    world.ask("change_settings", changed={"split_bytes": SHARD_BYTES * 2 // 3})
+    world.tick(8)
+    assert len(world.shards) == 1
+    world.ask("change_settings", changed={"split_bytes": SHARD_BYTES // 2})
+    world.tick(8)
+    assert len(world.shards) > 1
+
+
 def test_a_node_that_stays_away_is_replaced_once_there_is_room():
     world = ReplicaWorld("abc")
     world.book.join("n4", "d")
