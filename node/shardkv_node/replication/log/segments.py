@@ -29,8 +29,8 @@ SEGMENT_BYTES = 16 * MIB
 @dataclass(slots=True)
 class ClosedSegment:
     size: int
-    age_s: float = 0.0
-    """Time since it was closed, or since the node started."""
+    closed_at_s: float = 0.0
+    """Time from the start of the node until it was closed. 0: before that start."""
 
 
 class Segments:
@@ -45,6 +45,8 @@ class Segments:
             for number in segment_numbers(vfs, directory)
         }
         """Earlier segments by number, ascending. Only catch-up reads them."""
+        self.closed_bytes = sum(segment.size for segment in self.closed.values())
+        self._now_s = 0.0
         self.current: LogWriter | None = None
         self.holds: list[int] = []
         """Segments that transfers still need, with all later ones."""
@@ -66,11 +68,11 @@ class Segments:
     @property
     def number(self) -> int:
         """The number of the newest segment; 0 if there is none."""
-        return max(self.closed, default=0) if self.current is None else self.current.number
+        return next(reversed(self.closed), 0) if self.current is None else self.current.number
 
     @property
     def size(self) -> int:
-        return sum(segment.size for segment in self.closed.values()) + (self.current.offset if self.current else 0)
+        return self.closed_bytes + (self.current.offset if self.current else 0)
 
     @property
     def is_full(self) -> bool:
@@ -163,7 +165,8 @@ class Segments:
 
     def _switch_to(self, segment: LogWriter) -> None:
         if self.current is not None:
-            self.closed[self.current.number] = ClosedSegment(self.current.offset)
+            self.closed[self.current.number] = ClosedSegment(self.current.offset, self._now_s)
+            self.closed_bytes += self.current.offset
             with suppress(StorageError):  # only catch-up needs it from now on
                 self.current.close()
         self.current, self._full_at = segment, segment.offset + self._segment_bytes
@@ -176,15 +179,17 @@ class Segments:
 
         Only `held_bytes_max` applies to segments in `holds`.
         """
-        for segment in self.closed.values():
-            segment.age_s += elapsed_s
-        size, first_held, paths = self.size, min(self.holds, default=self.number), []
-        for number, segment in list(self.closed.items()):
-            if size <= held_bytes_max and (number >= first_held or (size <= bytes_max and segment.age_s <= age_s_max)):
+        self._now_s += elapsed_s
+        first_held, expired = min(self.holds, default=self.number), []
+        for number, segment in self.closed.items():
+            is_wanted = self.size <= bytes_max and self._now_s - segment.closed_at_s <= age_s_max
+            if self.size <= held_bytes_max and (number >= first_held or is_wanted):
                 break
-            size -= self.closed.pop(number).size
-            paths.append(segment_path(self.directory, number))
-        return paths
+            self.closed_bytes -= segment.size
+            expired.append(number)
+        for number in expired:
+            del self.closed[number]
+        return [segment_path(self.directory, number) for number in expired]
 
     def close(self) -> None:
         self._syncer.close()

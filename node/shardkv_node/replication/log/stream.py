@@ -7,6 +7,7 @@ names the shard as too old; nothing is skipped silently.
 from __future__ import annotations
 
 import logging
+from bisect import bisect_left
 from collections.abc import Mapping
 from contextlib import closing
 
@@ -56,16 +57,18 @@ class StreamReader:
 
     def _first_segment(self) -> int:
         """The newest segment that starts at or before all cursors, except those that are older than any."""
-        segments, earlier = self._segments, list(self.cursors)
-        first = segments.number
-        for number in (segments.number, *reversed(segments.closed)):
-            if not earlier:
-                break
-            starts, count = self._versions_at_start(number), len(earlier)
-            earlier = [chain for chain in earlier if self.cursors[chain].version < starts.get(chain.tablet, 0)]
-            first = number if len(earlier) < count else first
-        self._give_up(earlier)
-        return first
+        numbers = [*self._segments.closed, self._segments.number]
+        if not self._earlier_than(numbers[-1]):
+            return numbers[-1]
+        # A long log has thousands of segments, and each look at one reads the disk.
+        while not (usable := bisect_left(numbers, True, key=lambda number: bool(self._earlier_than(number)))):  # noqa: FBT003
+            self._give_up(self._earlier_than(numbers[0]))
+        return numbers[usable - 1]
+
+    def _earlier_than(self, number: int) -> list[Chain]:
+        """Return the chains whose cursors are before the start of a segment."""
+        starts = self._versions_at_start(number)
+        return [chain for chain, cursor in self.cursors.items() if cursor.version < starts.get(chain.tablet, 0)]
 
     def _versions_at_start(self, number: int) -> dict[int, int]:
         with closing(open_segment(self._segments.vfs, self._segments.directory, number)) as reader:
