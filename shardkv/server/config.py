@@ -154,8 +154,8 @@ class EngineSection:
     """Rate at which tables are re-read in the background, at most once an hour, to detect damage; 0: off. The default
     reads 86 GB a day."""
     workers: Annotated[int, msgspec.Meta(ge=0, le=2)] = 1
-    """Number of processes for flushes, and as many for compactions. They exit when idle. 0: flushes and compactions run
-    inside the caller, which waits for them. 2 means the same as 1."""
+    """Number of processes for flushes, and as many for compactions, and for splits and merges. They exit when idle.
+    0: that work runs inside the caller, which waits for it. 2 means the same as 1."""
     open_files_max: Annotated[int, msgspec.Meta(ge=8, le=1 << 20)] = 256
     """Number of tables kept open for reading. Stay well below the file limit of the process."""
     manifest_bytes_max: Bytes = 4 * MIB
@@ -167,7 +167,7 @@ READ_LEASE_MS_MAX = 100
 
 
 class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
-    """The node program."""
+    """The node program. The first three limits grow beyond their defaults, unless they are set."""
 
     fence_abort_ms: Annotated[int, msgspec.Meta(ge=100, le=600_000)] = 2_000
     replication_log_bytes: BytesOrNone = 1024 * MIB

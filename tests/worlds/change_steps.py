@@ -53,7 +53,14 @@ _FENCING = _at("primary", "source.fencing", "source.fenced")
 _COMMITTING = _at("learner", "target.commit") + _at("primary", "source.commit", "source.committed")
 _LEAVING_THE_LOG = ("target.committed", "target.applied", "target.serve")
 _REWRITING = _at(
-    "primary", "owner.fencing", "owner.fenced", "owner.staged", "owner.commit", "owner.committed", "owner.adopt"
+    "primary",
+    "owner.last_rows",
+    "owner.fencing",
+    "owner.fenced",
+    "owner.staged",
+    "owner.commit",
+    "owner.committed",
+    "owner.adopt",
 )
 
 _MOVE_ONLY_COPY = (
@@ -66,7 +73,9 @@ _MOVE_ONLY_COPY = (
 )
 _REWRITE_ONLY_COPY = _REWRITING + _at("primary", "owner.drop", "owner.unfence")
 _MOVE_PRIMARY = _JOINING + _FENCING + _COMMITTING + _at("learner", "primary.starting") + _at("primary", "source.drop")
-_REWRITE_REPLICAS = _REWRITING + _at("follower", "owner.staged", "member.ready", "owner.serve", "owner.drop")
+_REWRITE_REPLICAS = _REWRITING + _at(
+    "follower", "owner.last_rows", "owner.staged", "member.ready", "owner.serve", "owner.drop"
+)
 _HAND_OVER = _at("primary", "primary.held", "txn.built", "txn.applied") + _at("successor", "primary.starting")
 
 SHARD_OPERATIONS = {

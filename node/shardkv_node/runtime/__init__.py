@@ -5,6 +5,7 @@ resolver        the newest topology; sends transactions until their outcome is k
 pacing          the rate limit and progress of a transfer
 clock_shift     compares the clocks of two nodes, so that the TTLs of an only copy survive its move
 budgets         lets memtables, cache and scrub grow with the data, within the node's memory
+fence_limit     for how long a change may block a shard
 disk_use        what its files take on the disk, by kind
 failpoints      named steps at which tests stop the process
 """

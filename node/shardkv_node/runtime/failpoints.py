@@ -19,8 +19,11 @@ replication log.
     target.serve *      the tablet has left the log, and is not served yet
     source.drop         before the tablet of the replica that left is dropped
 
-A split or merge. With replicas, every member passes `owner.staged`, and the steps from `owner.adopt` to `owner.drop`.
+A split or merge. With replicas, every member passes `owner.last_rows`, `owner.staged`, and the steps from `owner.adopt`
+to `owner.drop`.
 
+    owner.catch_up      a further round has started, because many rows came during the last one
+    owner.last_rows     the engine rejects writes, and the last rows are being flushed
     owner.staged        the stagings are complete
     owner.fencing, owner.fenced, owner.commit, owner.committed     as above
     member.ready        another replica has its stagings and checkpoints, the reply not sent
@@ -46,6 +49,8 @@ passes only the first step.
     part.finished       the part is applied, the answer not sent
     home.finished       all shards have answered FINISH; the record is still stored
     home.forgotten      the record is deleted
+
+A node passes `log.trimmed` after it has deleted a segment of its replication log.
 
 A backup passes `backup.pinned`, `backup.resumed`, `backup.dump` and `backup.table`. A restore passes `restore.write`,
 `restore.fetched` and `restore.installed`.

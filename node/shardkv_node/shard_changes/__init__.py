@@ -8,6 +8,7 @@
     change_task                     what all tasks share: progress, rate limit, fence, and the abort after an error; the
                                     task that splits or merges only copies
     replica_changes                 the tasks of a move, and of splits and merges with replicas
+    write_pace                      slows down writers that a split or merge does not gain on
     sweeper                         drops a tablet that is no longer listed, once other nodes confirm their copies
     salvage                         creates a shard from the tablets of its parents, after an accepted loss
     shard_reporter, request_sample  report shards, changes and load to the controller

@@ -85,7 +85,7 @@ class Salvager:
     async def _split(self, tablet: int, at: TopologyBound, label: bytes) -> list[int]:
         splitter, labels = self._context.store.splitter, (label, label)
         if isinstance(at, int):
-            return await self._rewritten(partial(splitter.split_at_token, tablet, at, labels, keep_whole=True))
+            return await self._rewritten(partial(splitter.split, tablet, at, labels, keep_whole=True))
         await flush(self._context, [tablet])
         return [
             *await self._context.between_groups(partial(splitter.split_at_key, tablet, at, labels, keep_whole=True))

@@ -162,14 +162,14 @@ class Shards:
     async def drain(self, shards: Sequence[int]) -> None:
         """Refuse new transactions until `resume`, and wait for the end of the others. Raises ShardUnavailable."""
         self._draining.update(shards)
-        limit_s = self._context.fence_abort_s
+        limit_s = self._context.fence_limit_s(shards[0])
         try:
             async with asyncio.timeout(limit_s):
                 while not all(map(self._is_quiet, shards)):
                     await asyncio.sleep(DRAIN_POLL_INTERVAL_S)
         except TimeoutError:
             self.resume(shards)
-            raise ShardUnavailable(f"Its transactions did not finish within {limit_s:g} s.") from None
+            raise ShardUnavailable(f"Its transactions did not finish within {limit_s:.3g} s.") from None
 
     def resume(self, shards: Sequence[int]) -> None:
         self._draining.difference_update(shards)

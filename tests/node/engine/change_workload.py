@@ -67,7 +67,7 @@ class ChangeDriver(TabletDriver):
 
     def _split_beside(self, number: int, halves: tuple[bytes, bytes], *, by_token: bool) -> None:
         if by_token:
-            split = self.store.splitter.split_at_token(number, TOKEN, halves, keep_whole=True)
+            split = self.store.splitter.split(number, TOKEN, halves, keep_whole=True)
             split.cancel()
             self._require(split.outcome)
             return

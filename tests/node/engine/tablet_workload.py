@@ -64,7 +64,7 @@ class TabletDriver:
                 raise self.store.admission.refusal() or self.store.health.background or AssertionError("why?")
             self.store.splitter.split_at_key(number, CUT, halves)
             return
-        split = self.store.splitter.split_at_token(number, TOKEN, halves)
+        split = self.store.splitter.split(number, TOKEN, halves)
         split.cancel()  # it has ended, or waits for a flush that failed
         if not isinstance(split.outcome, tuple):
             raise StorageError(str(split.outcome))

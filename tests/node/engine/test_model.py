@@ -269,7 +269,7 @@ class StoreMachine(RuleBasedStateMachine):
     @rule(quarter=st.integers(0, 4))
     def split_by_token(self, quarter: int) -> None:
         token = quarter << 62
-        split = self.store.splitter.split_at_token(self.tablet, token, LABELS)
+        split = self.store.splitter.split(self.tablet, token, LABELS)
         assert isinstance(split.outcome, tuple)
         self.replace_by(split.outcome, lambda key: hash_token(key) >= token)
 
@@ -281,7 +281,7 @@ class StoreMachine(RuleBasedStateMachine):
             self.store.freezer.flush()
             halves = self.store.splitter.split_at_key(self.tablet, cut, LABELS, keep_whole=True)
         else:
-            halves = self.store.splitter.split_at_token(self.tablet, cut, LABELS, keep_whole=True).outcome  # type: ignore[assignment]
+            halves = self.store.splitter.split(self.tablet, cut, LABELS, keep_whole=True).outcome  # type: ignore[assignment]
         left, right = halves
         if back:
             self.store.tablets.drop(left)

@@ -111,7 +111,10 @@ async def test_a_snapshot_larger_than_a_frame_arrives(tmp_path, monkeypatch, flu
             await async_until(lambda: context.store.tablets.in_tables(context.tablet_of_shard(SHARD)))
         await source.begin_move()
         pacing = Pacing(ChangeProgress("", SHARD, "ship"), lambda: 0)
-        found, _ = await Download(context, await source.connect(), f"{context.incoming}/1", pacing).run(BEGIN, 0)
+        download, rows_left = Download(context, await source.connect(), f"{context.incoming}/1", pacing), []
+        monkeypatch.setattr(download, "_note_rows_left", rows_left.append)
+        found, _ = await download.run(BEGIN, 0)
+        assert rows_left[-1:] == ([0] if flushed else []), "each verified file counts as progress"
         number = context.store.tablets.reserve_numbers(2)
         await context.between_groups(lambda: context.store.incoming.install_snapshot(found, number, b"copy"))
         assert {key: context.store.get(number, key) for key in rows} == rows
@@ -207,9 +210,9 @@ async def test_a_split_reports_progress_during_a_job_and_after_it(tmp_path, monk
         monkeypatch.setattr(store.jobs, "runner", JobRunner(results.append, inline=True))
         split = Change("c0ffee", "split", 1, 1, at=1, children=[8, 9])
         step = JoinChange(role, split, (SHARD,), (1,), "node-1", (b"8/c0ffee", b"9/c0ffee"))
-        reconciler._tasks[split.id] = SplitMergeTask(source.context, step)
+        task = reconciler._tasks[split.id] = SplitMergeTask(source.context, step)
         await async_until(lambda: results)
         (during,) = reconciler.change_reports()
         results.pop()()
-        (after,) = reconciler.change_reports()
+        after = task.report() or task.progress.report()  # a member that is prepared reports nothing
         assert 0 < during.bytes_done == after.bytes_done <= after.bytes_total

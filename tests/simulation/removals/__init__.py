@@ -13,7 +13,7 @@ from shardkv.control.shards import deletion, node_steps, shard_changes
 from shardkv.metadata import registration
 from shardkv.topology import history
 from shardkv_node.engine.split_merge import rewrite
-from shardkv_node.engine.split_merge.splitter import Splitter
+from shardkv_node.engine.split_merge.last_rows import LastRows
 from shardkv_node.metadata_guard import MetadataGuard
 from shardkv_node.offline import meta_rebuild
 from shardkv_node.process import NodeProcess
@@ -33,6 +33,7 @@ from shardkv_node.shard_changes import reconciler
 from shardkv_node.shard_changes.change_task import Fencer, SplitMergeTask
 from shardkv_node.shard_changes.reconciler import Reconciler
 from shardkv_node.shard_changes.replica_changes import ReplicaSplitMerge
+from shardkv_node.shard_changes.write_pace import WritePace
 from shardkv_node.state_files import FenceFile
 from tests.simulation.checks import invariants
 from tests.simulation.removals.commits import COMMIT_REMOVALS
@@ -164,9 +165,27 @@ REMOVALS = {
     "fence-drains": Removal(
         "writes_are_in_flight_at_the_fence",
         WRONG,
-        (Fencer._fence, "await self._context.drained()", "pass"),
-        (SplitMergeTask._split_at_key, "await self._fence()\n    await self._flush()", "await self._fence()"),
-        (Splitter.split_at_key, "if not tablet.in_tables:", "if False:"),
+        (rewrite.TabletRewrite._fence, "if all(tablet.in_tables for tablet in self.sources):", "if True:"),
+    ),
+    "fence-withdraws": Removal(
+        "writes_are_stalled_at_the_fence",
+        "tablet of a split shard",
+        (Fencer._fence, "self._context.committer.withdraw_queued(", "("),
+    ),
+    "unchanged-rows": Removal(
+        "last_rows_are_flushed_after_the_abort",
+        "write is lost",
+        (LastRows._is_unchanged, "tablet.last_version == self._versions[tablet]", "True"),
+    ),
+    "log-first": Removal(
+        "power_fails_after_the_last_rows",
+        "takes an earlier one",
+        (LastRows.start, "self._log.sync_soon(self._on_part_done)", "self._on_part_done(None)"),
+    ),
+    "caught-up": Removal(
+        "shard_is_split_and_merged_beside_a_slow_follower",
+        "The fence waits for",
+        _returns(WritePace.limit, None),
     ),
     "whole-data": Removal("write_is_retried_after_a_split", WRONG, _returns(rewrite.copied_hidden_tablets, [])),
     "synced-first": Removal(

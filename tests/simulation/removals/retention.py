@@ -1,10 +1,11 @@
-"""The rules by which history and replication logs are freed (F9 and S11), each as the arguments of a `Removal`."""
+"""The rules by which history and replication logs are freed (F9, S11 and S13), each as the arguments of a `Removal`."""
 
 from shardkv.backup.following import confirming
 from shardkv.backup.following.series_writer import SeriesWriter
 from shardkv_node.replication import retention
 
 BEHIND = "log_is_kept_only_for_a_replica_that_is_behind"
+LIMITS = retention.Retention._limits
 
 RETENTION_REMOVALS = {
     "F9/free": ("follow_frees_what_it_has_stored", "stay on the nodes", (confirming.confirm, "& HOLDS", "& 0")),
@@ -15,6 +16,18 @@ RETENTION_REMOVALS = {
     ),
     "S11/free": (BEHIND, "kept for nobody", (retention.useful_log_bytes, "_are_all_in_sync(node)", "False")),
     "S11/keep": (BEHIND, "needs a full copy", (retention.useful_log_bytes, "_are_all_in_sync(node)", "True")),
+    "S13/grows": (
+        "log_grows_for_an_absent_replica",
+        "needs a full copy",
+        (LIMITS, "if self._bytes_grow:", "if False:"),
+    ),
+    "S13/age": ("log_grows_for_an_absent_replica", "needs a full copy", (LIMITS, "age_s_max = inf", "pass")),
+    "S13/set": (
+        "log_stays_within_a_limit_that_is_set",
+        "exceeds its limit",
+        (LIMITS, "if self._bytes_grow:", "if True:"),
+    ),
+    "S13/room": ("long_log_gives_way_to_other_files", "of a short disk", (LIMITS, "AMPLE * disk_bytes", "0")),
     "S11/copy": (
         "absent_replica_misses_more_than_a_full_copy",
         "more than a full copy",

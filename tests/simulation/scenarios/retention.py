@@ -1,4 +1,4 @@
-"""History and replication logs leave the disk once nobody needs them, and no sooner (W30, W31, F9 and S11)."""
+"""History and replication logs leave the disk once nobody needs them, and no sooner (W30, W31, F9, S11 and S13)."""
 
 from types import SimpleNamespace
 
@@ -11,7 +11,7 @@ from shardkv.wire.features import FEATURES, HOLDS
 from shardkv_node import process
 from shardkv_node.replication import retention
 from shardkv_node.watch import keepers
-from tests.simulation.story import Story, expect
+from tests.simulation.story import FOREVER_S, Story, expect
 from tests.simulation.workloads.following import FOLLOWED
 from tests.simulation.workloads.watchers import Watched
 from tests.simulation.world import scheduler
@@ -172,4 +172,52 @@ def absent_replica_misses_more_than_a_full_copy():
     story.faults.kill(story.replicas_of_first_shard()[2], 6)
     _write(db, 20), run(3)
     expect(_log_bytes(story) < 10 * ROUND_BYTES, f"The log costs more than a full copy: {_log_bytes(story)} bytes.")
+    return story
+
+
+def _absence(**shape):
+    """Return a story in which a replica has missed several times as much as a short log holds, and that replica."""
+    story, db = _story(shards=1, segment_bytes=ROUND_BYTES // 2, short_log_bytes=2 * ROUND_BYTES, **shape)
+    _write(db), run(1)
+    absent = story.replicas_of_first_shard()[2]
+    story.faults.kill(absent, FOREVER_S), run(2)
+    _write(db, 12), run(2)
+    return story, absent
+
+
+def _snapshots_on_return(story, name):
+    story.faults.heal(), run(2)
+    story.admin.wait_ready(timeout=20)
+    return story.cluster.machines[name].process._replication.status()["snapshots"]
+
+
+def log_grows_for_an_absent_replica():
+    story, absent = _absence()
+    for node in _nodes(story):
+        node._replication.storage.segments._now_s += 7 * DAY_S
+    run(2)
+    expect(not _snapshots_on_return(story, absent), "A restart needs a full copy.")
+    return story
+
+
+def log_stays_within_a_limit_that_is_set():
+    story, absent = _absence(node={"replication_log_bytes": 2 * ROUND_BYTES})
+    expect(_log_bytes(story) <= 3 * ROUND_BYTES, f"The log exceeds its limit: {_log_bytes(story)} bytes.")
+    expect(_snapshots_on_return(story, absent), "The replica needs no full copy.")
+    return story
+
+
+def long_log_gives_way_to_other_files():
+    """A node also loses its power between two of the deletions."""
+    story, absent = _absence()
+    expect(_log_bytes(story) > 10 * ROUND_BYTES, "The log does not grow.")
+    story.faults.ambush(["log.trimmed"], lambda name: story.faults.power_loss(name, 0.5))
+    disks = [story.cluster.machines[name].disk for name in story.cluster.nodes]
+    for disk in disks:
+        disk.room = disk.size_bytes // 6
+    run(5)
+    expect(_log_bytes(story) < 6 * ROUND_BYTES, f"The log takes {_log_bytes(story)} bytes of a short disk.")
+    for disk in disks:
+        disk.room = None
+    expect(_snapshots_on_return(story, absent), "The replica needs no full copy.")
     return story

@@ -46,6 +46,8 @@ class Shape:
     """Two metadata processes in front of etcd, instead of one with the embedded store."""
     memtable_bytes: int = 64 << 10
     segment_bytes: int = 1 << 24
+    short_log_bytes: int = 1 << 30
+    """The default of `replication_log_bytes`: the log gives way down to this size, unless `node` sets that key."""
     sync_s: float = 0.003
     durability: str = "always"
     lease_ms: int = 0
@@ -198,9 +200,18 @@ class Cluster:
             disk_reserve_bytes=DISK_RESERVE_BYTES,
             **shape.engine,
         )
-        node = NodeSection(read_lease_ms=shape.lease_ms, **shape.node)
+        node = NodeSection(
+            read_lease_ms=shape.lease_ms, **{"replication_log_bytes": shape.short_log_bytes} | shape.node
+        )
         settings = NodeSettings(
-            **common, meta=meta, data_dir=str(machine.directory), engine=engine, node=node, host=name, zone=machine.zone
+            **common,
+            meta=meta,
+            data_dir=str(machine.directory),
+            engine=engine,
+            node=node,
+            given=frozenset(f"node.{key}" for key in shape.node),
+            host=name,
+            zone=machine.zone,
         )
         machine.process = NodeProcess(settings, SimulatedVfs(machine.disk, machine.loop), Syncer)
         if shape.skips_tablets and machine.process._store.catalog.state.next_tablet == 1:

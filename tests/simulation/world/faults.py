@@ -29,7 +29,7 @@ STEPS = [
     *(f"owner.{step}" for step in ["staged", "fencing", "fenced", "commit", "committed", "adopt", "serve", "drop"]),
     *(f"backup.{step}" for step in ["pinned", "resumed", "dump", "table"]),
     *(f"restore.{step}" for step in ["write", "fetched", "installed"]),
-    *["owner.unfence", "member.ready"],
+    *["owner.catch_up", "owner.last_rows", "owner.unfence", "member.ready", "log.trimmed"],
 ]
 """The failpoints."""
 OUTAGES = {"kill", "terminate", "pause", "power_loss"}

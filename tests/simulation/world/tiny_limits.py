@@ -17,6 +17,7 @@ CONSTANTS = {
     f"{ENGINE}.rows.merge": {"ROWS_EXAMINED_MAX": 32},
     f"{ENGINE}.rows.source": {"CHUNK_ROWS": 16, "CHUNK_BYTES": 1000, "SHORT_SCAN_ROWS": 5},
     f"{ENGINE}.split_merge.dedupe_merge": {"SESSIONS_MAX": 2},
+    f"{ENGINE}.split_merge.rewrite": {"FENCE_BYTES": 2000},
     f"{ENGINE}.tables.format": {"PARTITION_BLOCKS": 4},
     f"{ENGINE}.tables.reader": {"GROUP_BLOCKS": 2},
     f"{ENGINE}.tables.row_cache": {"CACHED_KEYS": 8, "FORGOTTEN_KEYS": 8},
@@ -65,7 +66,7 @@ def shrink_constants(chance):
         for name, small in constants.items():
             if rng.random() < (0.8 if name in MOSTLY_SMALL else chance):
                 note(f"LIMIT {name} = {small}")
-                _replace(name, getattr(owner, name), small)
+                replace_constant(name, getattr(owner, name), small)
     # Snapshots may keep a few memtables, which would be next to nothing.
     importlib.import_module("shardkv_node.snapshots.service").MEMTABLES_MAX = 1 << 20
 
@@ -76,11 +77,11 @@ def use_python_twins():
     for module in _modules():
         if getattr(module, "compiled", None) is not None:
             module.compiled = None
-    _replace("are_within", tokens.are_within, tokens.python_are_within)
+    replace_constant("are_within", tokens.are_within, tokens.python_are_within)
     Tablet.get, Tablet.stored = Tablet.get_in_python, Tablet.stored_in_python
 
 
-def _replace(name, old, new):
+def replace_constant(name, old, new):
     for module in _modules():
         if vars(module).get(name) is old:
             setattr(module, name, new)

@@ -2,6 +2,7 @@
 
     splitter      checks a request, and starts the work
     rewrite       creates the new tablets while writes continue
+    last_rows     flushes the fenced sources from memory
     dedupe_merge  merges the hidden tablets
 
 Invariants: whatever happens, the sources are unchanged or the new tablets are active. Rows keep their versions.

@@ -57,6 +57,11 @@ class DedupeMerge:
         """Whether to run another pass before the last one."""
         return self.passes == 0 or (self.passes < PASSES_MAX - 1 and self._sessions_left() > SESSIONS_MAX)
 
+    @property
+    def unread(self) -> list[TableMeta]:
+        """The tables that were flushed since the last pass."""
+        return [*self._unread[0], *self._unread[1]]
+
     def begin(self, on_done: Callable[[ShardKVError | None], None], *, last: bool = False) -> bool:
         """Start a pass. `on_done` is called when it finishes, with its error or None. Returns False if there is nothing
         to do."""
@@ -82,6 +87,7 @@ class DedupeMerge:
             right=self._jobs.inputs(runs[1]),
             looked_up=(looked_up[0], looked_up[1]),
             boundary=self._boundary,
+            urgent=last,
         )
         self._jobs.submit(job, partial(self._on_pass_done, pinned, level, on_done))
         return True
@@ -116,7 +122,7 @@ class DedupeMerge:
         """Return an upper bound for the number of sessions that no pass has read yet."""
         records = [tablet.records for tablet in self._sources if tablet.records is not None]
         in_memory = sum(len(memtable) for one in records for memtable in one.memtables())
-        return in_memory + sum(meta.count for metas in self._unread for meta in metas)
+        return in_memory + sum(meta.count for meta in self.unread)
 
     def _on_pass_done(
         self,

@@ -9,6 +9,7 @@ from functools import cache
 
 from shardkv.topology.tokens import hash_token
 from shardkv_node.engine.options import Options
+from shardkv_node.engine.split_merge.rewrite import TabletRewrite
 from shardkv_node.engine.store import Store
 from tests.node.engine.crash_vfs import CrashVfs, keep_everything
 from tests.node.engine.store_driver import STORE, TINY, Rows, commit, open_store
@@ -63,3 +64,12 @@ def sides(*, by_token: bool) -> Callable[[bytes], bool]:
 
 def boundary(*, by_token: bool) -> bytes | int:
     return TOKEN if by_token else KEY
+
+
+def lead_rounds(change: TabletRewrite, count: int) -> None:
+    """Do what the owner of a change that `waits` does: request `count` rounds, one after the other, then the last."""
+    if change.prepared and change.round < count:
+        change.catch_up(change.round + 1)
+    elif change.prepared:
+        change.waits = False
+        change.advance()

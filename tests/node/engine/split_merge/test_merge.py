@@ -16,6 +16,7 @@ from shardkv_node.engine.compaction.job import DedupeMergeJob
 from shardkv_node.engine.files.vfs import OsVfs
 from shardkv_node.engine.rows.columns import PUT
 from shardkv_node.engine.split_merge import dedupe_merge as uniting
+from shardkv_node.engine.split_merge import rewrite
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.tools.verify import verify_store
 from shardkv_node.engine.writes.dedupe import united
@@ -30,6 +31,7 @@ from tests.node.engine.split_merge.tablets import (
     TOKEN,
     boundary,
     filled,
+    lead_rounds,
     sides,
     table_paths,
     versions,
@@ -45,7 +47,7 @@ def kept_split(store: Store, tablet: int, *, by_token: bool) -> tuple[int, int]:
         store.tablets.fence(tablet)
         store.freezer.flush()
         return store.splitter.split_at_key(tablet, KEY, LABELS, keep_whole=True)
-    outcome = store.splitter.split_at_token(tablet, TOKEN, LABELS, keep_whole=True).outcome
+    outcome = store.splitter.split(tablet, TOKEN, LABELS, keep_whole=True).outcome
     assert isinstance(outcome, tuple)
     return outcome[0], outcome[1]
 
@@ -229,10 +231,13 @@ def paused_two(vfs: CrashVfs, seed: int, *, by_token: bool) -> tuple[Store, Paus
 @pytest.mark.parametrize(
     ("seed", "by_token"), combinations(range(8), (False, True), default=[(0, False), (1, True), (2, True)])
 )
-def test_tablets_are_written_to_while_they_are_merged_and_nothing_is_lost(seed: int, by_token: bool) -> None:
+def test_tablets_are_written_to_while_they_are_merged_and_nothing_is_lost(
+    seed: int, by_token: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(rewrite, "FENCE_BYTES", 100)
     store, runner, left, right, rows = paused_two(CrashVfs(), seed, by_token=by_token)
     is_right, chance = sides(by_token=by_token), random.Random(seed)
-    merge = store.splitter.merge(left, right, boundary(by_token=by_token), b"merged")
+    merge = store.splitter.merge(left, right, boundary(by_token=by_token), b"merged", waits=True)
     refused = taken = lane_number = 0
     made: dict[bool, WriteRequest] = {}
     while merge.outcome is None:
@@ -255,6 +260,7 @@ def test_tablets_are_written_to_while_they_are_merged_and_nothing_is_lost(seed: 
                     rows[key] = b"%d" % lane_number
         with pytest.raises(InvalidArgument, match="being split or merged"):
             store.splitter.lift_fence(chance.choice((left, right)))
+        lead_rounds(merge, 2)
         if runner.waiting:
             runner.run_next()
     assert isinstance(merge.outcome, tuple), merge.outcome

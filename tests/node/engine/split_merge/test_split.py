@@ -16,13 +16,14 @@ from shardkv_node.engine.compaction.job import CompactionJob
 from shardkv_node.engine.files.vfs import OsVfs
 from shardkv_node.engine.log.syncer import InlineSyncer
 from shardkv_node.engine.rows.columns import PUT, PUT_EXPIRING
+from shardkv_node.engine.split_merge import rewrite
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.tools.verify import verify_store
 from shardkv_node.engine.writes.write_request import WriteRequest
 from tests.cases import combinations
 from tests.node.engine.crash_vfs import CrashVfs, keep_everything, keep_nothing
 from tests.node.engine.held_work import HeldSyncer, paused_store
-from tests.node.engine.split_merge.tablets import DEEP, LABELS, filled, table_paths, versions
+from tests.node.engine.split_merge.tablets import DEEP, LABELS, filled, lead_rounds, table_paths, versions
 from tests.node.engine.store_driver import STORE, TINY, Rows, commit, commit_write, open_store, scan
 from tests.node.engine.table_builders import check_levels
 
@@ -62,7 +63,7 @@ def test_versions_rise_across_both_kinds_of_split_and_a_restart() -> None:
     store.freezer.flush()
     left, right = store.splitter.split_at_key(whole, b"k060", LABELS)
     versions = [newest, *(commit(store, half, [(b"k", b"v")]).version for half in (left, right))]
-    split = store.splitter.split_at_token(right, MIDDLE, LABELS)
+    split = store.splitter.split(right, MIDDLE, LABELS)
     assert isinstance(split.outcome, tuple)
     versions += [commit(store, half, [(b"k", b"v")]).version for half in split.outcome]
     store.close()
@@ -148,7 +149,7 @@ def test_a_snapshot_of_the_whole_outlives_its_split_in_every_way() -> None:
     vfs = CrashVfs()
     store, whole, rows = filled(vfs)
     other = store.snapshot([whole])
-    split = store.splitter.split_at_token(whole, MIDDLE, LABELS)
+    split = store.splitter.split(whole, MIDDLE, LABELS)
     assert isinstance(split.outcome, tuple)
     for half in split.outcome:
         store.tablets.drop(half)
@@ -163,7 +164,7 @@ def test_a_split_at_a_token_sends_each_key_where_the_topology_does() -> None:
     commit(store, whole, [(b"%d{tag}" % n, b"v") for n in range(20)])
     rows |= {b"%d{tag}" % n: b"v" for n in range(20)}
     before = versions(store, whole, rows)
-    split = store.splitter.split_at_token(whole, MIDDLE, LABELS)
+    split = store.splitter.split(whole, MIDDLE, LABELS)
     assert isinstance(split.outcome, tuple)
     left, right = split.outcome
     assert store.tablets.labels == {left: b"left", right: b"right"}
@@ -184,17 +185,17 @@ def test_a_split_at_a_token_sends_each_key_where_the_topology_does() -> None:
 @pytest.mark.parametrize("token", [0, 1 << 64])
 def test_a_split_at_the_end_of_the_tokens_leaves_one_half_empty(token: int) -> None:
     store, whole, rows = filled(CrashVfs())
-    split = store.splitter.split_at_token(whole, token, LABELS)
+    split = store.splitter.split(whole, token, LABELS)
     assert isinstance(split.outcome, tuple)
     assert [scan(store, half) for half in split.outcome] == ([rows, {}] if token else [{}, rows])
     with pytest.raises(InvalidArgument, match="hash token"):
-        store.splitter.split_at_token(split.outcome[0], -1, LABELS)
+        store.splitter.split(split.outcome[0], -1, LABELS)
 
 
 def test_an_empty_tablet_is_split_both_ways() -> None:
     store = open_store(CrashVfs())
     left, right = store.splitter.split_at_key(store.tablets.create(b"whole"), b"m", LABELS)
-    split = store.splitter.split_at_token(right, MIDDLE, LABELS)
+    split = store.splitter.split(right, MIDDLE, LABELS)
     assert isinstance(split.outcome, tuple) and len(store.tablets.labels) == 3
     assert all(scan(store, number) == {} for number in (left, *split.outcome))
 
@@ -206,7 +207,7 @@ def test_a_tablet_is_read_and_written_while_it_is_split_at_a_token_and_nothing_i
     other = store.tablets.create(b"other")
     store, runner = paused_store(vfs.crash(keep_everything), DEEP)
     group = store.writer.log_group([WriteRequest(whole, [b"k500"], PUT, [b"in flight when it began"])])
-    split = store.splitter.split_at_token(whole, MIDDLE, LABELS)
+    split = store.splitter.split(whole, MIDDLE, LABELS)
     store.writer.apply_group(group)
     rows[b"k500"] = b"in flight when it began"
     chance, taken, refused, newest = random.Random(seed), 0, 0, 0
@@ -254,39 +255,40 @@ def test_a_split_at_a_token_takes_writes_until_its_last_stretch() -> None:
     store, runner = paused_store(
         vfs, replace(DEEP, memtable_bytes_max=1 << 20, l0_compaction_trigger=11, l0_stall_tables=12)
     )
-    split = store.splitter.split_at_token(whole, MIDDLE, LABELS)
+    split = store.splitter.split(whole, MIDDLE, LABELS)
     outcomes = []
     while split.outcome is None:
         outcomes.append(commit(store, whole, [(b"k%d" % len(outcomes), b"v")]).applied)
         runner.run_next()
     parts, last_stretch = outcomes.count(True), outcomes.count(False)
     assert outcomes == [True] * parts + [False] * last_stretch
-    assert parts > 4 and 0 < last_stretch <= 3  # at its end, a flush and the rewriting of what that made
+    assert parts > 2 and 0 < last_stretch <= 3  # at its end, a flush and the rewriting of what that made
 
 
-def test_a_split_at_a_token_catches_up_with_a_writer_that_is_fast_at_first() -> None:
+def test_a_split_at_a_token_catches_up_with_a_writer_that_is_fast_at_first(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rewrite, "FENCE_BYTES", 2000)
     options = replace(DEEP, level1_bytes_max=1024, memtable_bytes_max=2000, l0_stall_tables=99, l0_slow_tables=99)
     vfs = CrashVfs()
     store, whole, rows = filled(vfs, options, writes=400)
     store.close()
     store, runner = paused_store(vfs, options)
-    depth = len(store.catalog.state.tablets[whole].levels) - 1
-    assert depth >= 4
     chance = random.Random(9)
-    split = store.splitter.split_at_token(whole, MIDDLE, LABELS)
+    split = store.splitter.split(whole, MIDDLE, LABELS, waits=True)
     stages: list[int] = []
     while split.outcome is None:
-        stages.append(split._round)
+        stages.append(split.round)
         for _ in range(max(0, 25 - len(stages) // 4)):
             if store.admission.stalled:
                 break
             key, value = b"k%03d" % chance.randrange(140), chance.randbytes(90)
             if commit(store, whole, [(key, value)]).error is None:
                 rows[key] = value
-        runner.run_next()
-    assert 3 <= stages[-1] <= depth
+        lead_rounds(split, rewrite.ROUNDS_MAX)
+        if runner.waiting:
+            runner.run_next()
     assert isinstance(split.outcome, tuple)
     left, right = split.outcome
+    assert all(store.catalog.levels_of(left)[2:]), "each round has a level, and one stays free"
     assert scan(store, left) | scan(store, right) == rows
     assert not check_levels(store.catalog.state.tablets[left].levels) + check_levels(
         store.catalog.state.tablets[right].levels
@@ -300,16 +302,16 @@ def test_a_tablet_that_was_fenced_before_its_split_stays_so_when_that_is_cancell
     tablet = store.tablets.create(b"t")
     commit(store, tablet, [(b"k", b"v")])
     store.tablets.fence(tablet)
-    split = store.splitter.split_at_token(tablet, MIDDLE, LABELS)
+    split = store.splitter.split(tablet, MIDDLE, LABELS)
     split.cancel()
-    again = store.splitter.split_at_token(tablet, MIDDLE, LABELS)
+    again = store.splitter.split(tablet, MIDDLE, LABELS)
     again.cancel()
     assert isinstance(commit(store, tablet, [(b"k", b"w")]).error, ShardUnavailable)
-    third = store.splitter.split_at_token(tablet, MIDDLE, LABELS)
+    third = store.splitter.split(tablet, MIDDLE, LABELS)
     third.cancel()
     store.splitter.lift_fence(tablet)
     assert commit(store, tablet, [(b"k", b"w")]).applied
-    fourth = store.splitter.split_at_token(tablet, MIDDLE, LABELS)
+    fourth = store.splitter.split(tablet, MIDDLE, LABELS)
     runner.run_all()
     assert isinstance(fourth.outcome, tuple) and scan(store, fourth.outcome[hash_token(b"k") >= MIDDLE]) == {b"k": b"w"}
 
@@ -329,7 +331,7 @@ def test_a_split_that_does_not_come_to_its_end_leaves_the_whole_and_no_file(end:
     store, runner = paused_store(vfs, DEEP)
     commit(store, whole, [(b"k000", b"in memory")])
     rows[b"k000"] = b"in memory"
-    split = store.splitter.split_at_token(whole, MIDDLE, LABELS)
+    split = store.splitter.split(whole, MIDDLE, LABELS)
     for _ in range(after_jobs):
         runner.run_next()
     assert split.outcome is None
@@ -373,7 +375,7 @@ def test_rows_that_ended_and_deletes_are_gone_after_a_split_at_a_token_and_times
     commit_write(store, WriteRequest(whole, [b"ends"], PUT_EXPIRING, [b"v"], expiries=now[0] + 100))
     store.freezer.flush()
     now[0] += 50
-    split = store.splitter.split_at_token(whole, hash_token(b"ends") + 1, LABELS)
+    split = store.splitter.split(whole, hash_token(b"ends") + 1, LABELS)
     assert isinstance(split.outcome, tuple)
     assert store.get(split.outcome[0], b"ends") == b"v" and store.tablets.size(split.outcome[0]).rows == 1
     assert scan(store, split.outcome[1]) == {}
@@ -381,14 +383,14 @@ def test_rows_that_ended_and_deletes_are_gone_after_a_split_at_a_token_and_times
     assert store.get(split.outcome[0], b"ends") is None
 
 
-@pytest.mark.parametrize("jobs", combinations(range(8), default=[(0,), (3,), (7,)]))
+@pytest.mark.parametrize("jobs", combinations(range(5), default=[(0,), (3,), (4,)]))
 def test_a_split_ends_when_the_store_is_poisoned(jobs: int) -> None:
     vfs = CrashVfs()
     store, whole, rows = filled(vfs)
     store.close()
     store, runner = paused_store(vfs, replace(DEEP, memtable_bytes_max=1 << 20))
     other = store.tablets.create(b"other")
-    split = store.splitter.split_at_token(whole, MIDDLE, LABELS)
+    split = store.splitter.split(whole, MIDDLE, LABELS)
     for _ in range(jobs):
         if commit(store, whole, [(b"k000", b"v")]).applied:
             rows[b"k000"] = b"v"
@@ -414,7 +416,7 @@ def test_a_split_at_a_token_by_a_worker_process_on_a_real_disk(tmp_path: Path) -
             while store.admission.stalled or not posted.empty():
                 posted.get(timeout=30)()
             if number == 300:
-                split = store.splitter.split_at_token(whole, MIDDLE, LABELS)
+                split = store.splitter.split(whole, MIDDLE, LABELS)
             key, value = b"k%04d" % number, b"%d" % number * 9
             if (split and split.outcome) or commit(store, whole, [(key, value)]).error is not None:
                 break  # its last stretch
@@ -436,9 +438,8 @@ def test_a_split_goes_on_by_itself_when_its_flush_had_to_wait_for_a_sync() -> No
     options = replace(TINY, durability="os", memtable_bytes_max=1 << 20)
     store = Store.open(STORE, options, vfs=CrashVfs(), post=lambda call: call(), syncer=syncer)
     whole = store.tablets.create(b"whole")
-    commit(store, whole, [(b"k", b"v" * 300_000)])  # too much to sync while the owner waits
-    split = store.splitter.split_at_token(whole, MIDDLE, LABELS)
+    commit(store, whole, [(b"k", b"v")])
+    split = store.splitter.split(whole, MIDDLE, LABELS)
     assert split.outcome is None
     syncer.run()
-    syncer.run()  # the end of the segment, and the next one
     assert isinstance(split.outcome, tuple)

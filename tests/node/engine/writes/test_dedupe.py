@@ -324,7 +324,7 @@ def test_both_halves_of_a_split_know_what_the_whole_has_made(*, by_token: bool) 
     first = commit_write(store, WriteRequest(whole, keys, DELETE, [b""] * 40, want_existed=True, token=(LANE, 1)))
     commit_write(store, incr(whole, 1, lane=OTHER))
     if by_token:
-        split = store.splitter.split_at_token(whole, MIDDLE, (b"left", b"right"))
+        split = store.splitter.split(whole, MIDDLE, (b"left", b"right"))
         assert isinstance(split.outcome, tuple)
         halves = split.outcome
     else:
@@ -369,7 +369,7 @@ def test_a_crash_in_a_split_leaves_the_records_with_the_whole_or_with_both_halve
     commit_write(store, incr(whole, 1))
     watching.append(True)
     if by_token:
-        assert isinstance(store.splitter.split_at_token(whole, MIDDLE, (b"left", b"right")).outcome, tuple)
+        assert isinstance(store.splitter.split(whole, MIDDLE, (b"left", b"right")).outcome, tuple)
     else:
         store.freezer.flush()
         store.splitter.split_at_key(whole, b"k20", (b"left", b"right"))
@@ -391,7 +391,7 @@ def test_a_split_by_token_waits_for_records_that_came_without_a_row() -> None:
     commit(store, whole, [(b"k", b"v")])
     store.freezer.flush()
     commit_write(store, put(whole, 1, b"w", conditions=[(b"k", 0)], again=True))  # refused, and recorded
-    split = store.splitter.split_at_token(whole, MIDDLE, (b"left", b"right"))
+    split = store.splitter.split(whole, MIDDLE, (b"left", b"right"))
     assert isinstance(split.outcome, tuple)
     for half in split.outcome:
         commit(store, half, [(b"k", None)])
