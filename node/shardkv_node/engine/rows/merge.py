@@ -38,6 +38,9 @@ from shardkv_node.engine.rows.source import Gaps, NotInMemory, Part, Piece, Rang
 ROWS_EXAMINED_MAX = 4 * 1024
 """A page ends after about this many rows, live or not, so that a long run of tombstones does not block the caller."""
 
+DROPPED_BYTES_MAX = 2 * 1024 * 1024
+"""Likewise, after about this many bytes that it has read and does not return: of dead rows, and with `keys_only`."""
+
 ROWS_AFTER_SKIP, ROWS_AFTER_DEAD = 2, 16
 """Minimum rows of a round after a known gap, and after a round without live rows. More dead rows are likely there."""
 
@@ -192,15 +195,16 @@ def merge_page(
     """Return the next live rows of [start, stop), and the frontier up to which the page is complete (see `ScanPage`).
 
     `sources`: oldest first. `limit`: maximum number of rows; None: unlimited. `bytes_max`: maximum size of keys and
-    values, but a page has at least one row. It also ends after `ROWS_EXAMINED_MAX` rows, and may then be empty. With
-    `keys_only`, values are neither returned nor counted. In a reverse page, keys are descending. `now_ms`: returns
-    the time that expiries are compared with. `tablets`: number of tablets that the sources belong to. `shards`: by the
-    `id` of a source, the shard outside of which its rows are skipped. `gaps`: the ranges that need not be read.
+    values, but a page has at least one row. It also ends after `ROWS_EXAMINED_MAX` rows or `DROPPED_BYTES_MAX`, and may
+    then be empty. With `keys_only`, values are not returned, and count only for the latter. In a reverse page, keys are
+    descending. `now_ms`: returns the time that expiries are compared with. `tablets`: number of tablets that the
+    sources belong to. `shards`: by the `id` of a source, the shard outside of which its rows are skipped. `gaps`: the
+    ranges that need not be read.
     """
     page = ScanPage([], [], None, expiries=[] if with_expiries else None, versions=[] if with_versions else None)
     if limit is not None and limit < 1:
         raise InvalidArgument(f"The limit of a page must be at least 1, got {limit}.")
-    room_bytes, rows, rounds = bytes_max, 0, 0
+    room_bytes, rows, rounds, dropped_bytes = bytes_max, 0, 0, 0
     while True:
         reached = stop if reverse else start
         if gaps is not None and reached is not None and (skipped := gaps.skip(reached)) != reached:
@@ -252,12 +256,20 @@ def merge_page(
         if not parts:
             page.examined += rows  # a snapshot has skipped keys that are newer
         room_bytes -= size
-        if len(page.keys) == limit or page.examined >= ROWS_EXAMINED_MAX or size > room_bytes:
+        if keys_only or examined > found:
+            dropped_bytes += _bytes_of(parts) - size
+        is_long = page.examined >= ROWS_EXAMINED_MAX or dropped_bytes >= DROPPED_BYTES_MAX
+        if len(page.keys) == limit or is_long or size > room_bytes:
             # Another round would probably not fit: most of it would be read again for the next page.
             page.frontier = edge
             return page
         start, stop = (start, edge) if reverse else (edge, stop)
         rows = 2 * rows if found else max(2 * rows, ROWS_AFTER_DEAD)
+
+
+def _bytes_of(parts: list[Part]) -> int:
+    """Return the size of the keys and values of these rows."""
+    return sum([sum(map(len, rows.keys[low:high])) + sum(map(len, rows.values[low:high])) for rows, low, high in parts])
 
 
 def _largest_share(rows: int, tablets: int) -> int:

@@ -28,6 +28,7 @@ never allocates more than RAW_BYTES_MAX for a block, whatever the block claims.
 from __future__ import annotations
 
 import struct
+import sys
 from collections.abc import Callable, Sequence
 
 import google_crc32c
@@ -96,10 +97,12 @@ def open_block(block: bytes, *, path: str, offset: int) -> bytes:
         raise undecodable(path, offset, error) from error
 
 
-def open_run(data: bytes, sizes: Sequence[int], checksums: Sequence[int], *, path: str, offset: int) -> list[bytes]:
+def open_run(
+    data: bytes, sizes: Sequence[int], checksums: Sequence[int], *, path: str, offset: int, bytes_max: int = sys.maxsize
+) -> list[bytes]:
     """Return the raw bodies of consecutive blocks that were read at once, or raise `Corruption`.
 
-    `checksums`: as `seal_listed` returned them.
+    `checksums`: as `seal_listed` returned them. The result ends early, with the body that exceeds `bytes_max`.
     """
     bodies: list[bytes] = []
     start = 0
@@ -111,6 +114,9 @@ def open_run(data: bytes, sizes: Sequence[int], checksums: Sequence[int], *, pat
                 raise bad_checksum(path, offset + start, checksum, got)
             bodies.append(DECOMPRESS[framed[0]](framed[1:]))
             start += size
+            bytes_max -= len(bodies[-1])
+            if bytes_max < 0:
+                break
     except UNDECODABLE as error:
         raise undecodable(path, offset + start, error) from error
     return bodies
