@@ -8,6 +8,7 @@ import time
 import pytest
 
 from shardkv.errors import DeadlineExceeded, RemoteProtocolError, ShardUnavailable, WrongShard
+from shardkv.topology.pages import frontier_after
 from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.frames import Request
 from shardkv.wire.messages import Page, ScanRequest
@@ -185,3 +186,37 @@ async def test_a_range_scan_with_rows_enough_ends_at_the_shards_end(
         page = await world.page(reverse=reverse, limit=1)
         assert (page.keys, page.frontier) == ([keys], frontier)
         assert len(node.asked) == 1
+
+
+def _with_rows(*rows: bytes, broken: int = 0):
+    """A node with these rows. Shard n has the keys that start with the nth letter. It refuses shard `broken`."""
+
+    def answer(node: Node, connection: ServerConnection, request: Request) -> None:
+        scan = ScanRequest.decode(request.payload)
+        shards = [shard for shard, _ in scan.shards]
+        keys = sorted((key for key in rows if key[0] - 96 in shards), reverse=scan.reverse)
+        if broken in shards:
+            connection.fail(request.id, WrongShard("Not mine."))
+        elif len(keys) > scan.limit:
+            keys = keys[: scan.limit]
+            connection.reply(request.id, Page(keys, keys, frontier_after(keys[-1], reverse=scan.reverse), shards))
+        else:
+            connection.reply(request.id, Page(keys, keys, None, shards))
+
+    return answer
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+@pytest.mark.parametrize("rows", [[], [b"l"], [b"h", b"k1", b"k2", b"r"], [b"a", b"x"]])
+async def test_a_range_scan_passes_empty_shards_with_few_requests(reverse: bool, rows: list[bytes]) -> None:
+    one, two = Node("node-1", _with_rows(*rows)), Node("node-2", _with_rows(*rows))
+    async with router_world(one, two, shards=24) as world:
+        page = await world.page(reverse=reverse)
+        assert (page.keys, page.frontier) == (sorted(rows, reverse=reverse), None)
+        assert len(one.asked) + len(two.asked) <= 3 + 3 * len({key[0] for key in rows})
+
+
+async def test_a_range_scan_does_not_need_a_shard_behind_its_rows() -> None:
+    node = Node("node-1", _with_rows(b"d", broken=9))
+    async with router_world(node, shards=10) as world:
+        assert (await world.page(limit=1)).keys == [b"d"]

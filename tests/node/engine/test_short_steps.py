@@ -1,0 +1,92 @@
+"""A page of a scan reads a bounded number of bytes, whether it returns them or not."""
+
+import random
+
+import pytest
+
+from shardkv.topology.documents import ShardDocument
+from shardkv_node.engine.options import Options
+from shardkv_node.engine.rows import merge
+from shardkv_node.engine.rows.columns import PUT_EXPIRING
+from shardkv_node.engine.tables import reader
+from shardkv_node.engine.writes.write_request import WriteRequest
+from tests.node.engine.crash_vfs import CrashVfs
+from tests.node.engine.store_driver import commit, open_store
+
+OPTIONS = Options(workers=0, durability="os", disk_reserve_bytes=0, scrub_bytes_per_s=0, l0_compaction_trigger=8)
+LARGE = 50_000
+"""The tests shrink the limits to a few such values."""
+KEYS = [b"doc:%03d" % number for number in range(100)]
+
+
+@pytest.fixture
+def decoded(monkeypatch):
+    """The sizes of the blocks that were decompressed."""
+    sizes, open_run = [], reader.open_run
+
+    def counted(*arguments, **options):
+        bodies = open_run(*arguments, **options)
+        sizes.extend(map(len, bodies))
+        return bodies
+
+    monkeypatch.setattr(reader, "open_run", counted)
+    monkeypatch.setattr(reader, "READ_BYTES_MAX", 2 * LARGE)
+    monkeypatch.setattr(merge, "DROPPED_BYTES_MAX", 4 * LARGE)
+    return sizes
+
+
+def pages(store, tablets, start=b"", stop=None, *, reverse=False, **options):
+    while True:
+        page = store.scan_page(tablets, start, stop, reverse=reverse, limit=1000, bytes_max=LARGE, **options)
+        yield page
+        if page.frontier is None:
+            return
+        start, stop = (start, page.frontier) if reverse else (page.frontier, stop)
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+@pytest.mark.parametrize("state", ["live", "deleted", "expired", "compressible", "among small rows"])
+def test_a_page_ends_after_some_large_values(decoded, state, reverse):
+    store = open_store(CrashVfs(), OPTIONS)
+    tablet = store.tablets.create(b"1")
+    value = bytes(LARGE) if state in ("compressible", "among small rows") else random.Random(1).randbytes(LARGE)
+    write = WriteRequest(tablet, KEYS, 1, [value] * len(KEYS))
+    if state == "expired":
+        write.kinds, write.expiries = PUT_EXPIRING, store.time_ms() + 60_000
+    store.writer.apply_group(store.writer.log_group([write]))
+    if state == "among small rows":
+        commit(store, tablet, [(b"small:%05d" % number, b"") for number in range(20_000)])
+    store.freezer.freeze()
+    if state == "deleted":
+        commit(store, tablet, [(key, None) for key in KEYS])
+    if state == "expired":
+        store.time_ms = lambda: write.expiries + 1
+
+    keys = []
+    decoded.clear()
+    for page in pages(store, [tablet], b"doc:", b"doc;", reverse=reverse, keys_only=True):
+        keys += page.keys
+        assert sum(decoded) <= 30 * LARGE  # in reverse, some blocks are decompressed in vain
+        decoded.clear()
+    assert keys == ([] if state in ("deleted", "expired") else sorted(KEYS, reverse=reverse))
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+def test_range_shards_are_read_in_order_and_only_as_far_as_needed(decoded, reverse):
+    store, chance = open_store(CrashVfs(), OPTIONS), random.Random(2)
+    bounds = [b"%02d" % number for number in range(0, 82, 2)]
+    shards = [ShardDocument(at, "k", bounds[at], bounds[at + 1], 1, "n") for at in chance.sample(range(40), 30)]
+    tablets, rows = [store.tablets.create(b"%d" % shard.id) for shard in shards], []
+    for tablet, shard in list(zip(tablets, shards, strict=True))[:20]:
+        commit(store, tablet, [(shard.start + b"a", b"v"), (shard.start + b"b", b"v")])
+        rows += [shard.start + b"a", shard.start + b"b"]
+    store.freezer.freeze()
+
+    decoded.clear()
+    store.scan_page(tablets, b"", None, reverse=reverse, limit=1, shards=shards)
+    assert len(decoded) == 1
+    for start, stop in [(b"", None), (b"11", b"60b"), (b"20b", b"21"), (b"90", None)]:
+        found = [
+            key for page in pages(store, tablets, start, stop, reverse=reverse, shards=shards) for key in page.keys
+        ]
+        assert found == sorted((key for key in rows if start <= key < (stop or b"~")), reverse=reverse)
