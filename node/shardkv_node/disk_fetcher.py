@@ -1,0 +1,96 @@
+"""`DiskFetcher`: brings pieces of files into the page cache, and reports on the event loop when they are there.
+
+The kernel does the work: each piece is announced at once, so the disk reads all of them in parallel. A thread is needed
+only to learn when that has ended, and waking one costs more than a get. So one thread waits for the piece that was
+announced last, and the event loop then checks the others, which are usually there too.
+
+Invariants: the threads touch nothing but their piece. Each wait ends one piece, so a fetch ends even if the page cache
+keeps nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from functools import partial
+
+from shardkv.transport.loop import tick_of
+from shardkv_node.engine.log.syncer import SWITCH_INTERVAL_S
+from shardkv_node.engine.rows.source import Piece
+
+THREADS_MAX = 32
+"""They start when they are needed."""
+SHARED_THREAD_S = 0.01
+"""The single pieces of one tick share a thread. If its piece takes longer than this, each gets its own."""
+
+
+@dataclass(slots=True)
+class _Fetch:
+    missing: list[Piece]
+    done: asyncio.Future[None]
+
+
+class DiskFetcher:
+    """The fetches of one node."""
+
+    def __init__(self) -> None:
+        self.pieces = 0
+        """Number of pieces so far."""
+        self._loop = asyncio.get_running_loop()
+        self._tick = tick_of(self._loop)
+        self._threads = ThreadPoolExecutor(THREADS_MAX, "reads")
+        self._singles: list[_Fetch] = []
+        """Those of this tick."""
+
+    def fetch(self, pieces: Sequence[Piece]) -> asyncio.Future[None]:
+        """Start to read these pieces. The future raises StorageError if one of them cannot be read."""
+        if not self.pieces:  # otherwise a thread can wait 5 ms for a busy event loop, before and after its read
+            sys.setswitchinterval(min(sys.getswitchinterval(), SWITCH_INTERVAL_S))
+        self.pieces += len(pieces)
+        for piece in pieces:
+            piece.announce()
+        fetch = _Fetch([*pieces], self._loop.create_future())
+        if len(pieces) > 1:
+            self._wait([fetch])
+            return fetch.done
+        self._singles.append(fetch)
+        if len(self._singles) == 1:
+            self._tick.defer(self._wait_for_singles)
+        return fetch.done
+
+    def _wait_for_singles(self) -> None:
+        singles, self._singles = self._singles, []
+        self._wait(singles)
+
+    def _wait(self, group: list[_Fetch]) -> None:
+        """Let a thread wait for the last piece of these fetches."""
+        loaded = self._loop.run_in_executor(self._threads, group[-1].missing.pop().load)
+        timer = self._loop.call_later(SHARED_THREAD_S, self._separate, group) if len(group) > 1 else None
+        loaded.add_done_callback(partial(self._on_loaded, group, timer))
+
+    def _separate(self, group: list[_Fetch]) -> None:
+        others, group[:-1] = group[:-1], []
+        for fetch in self._unfinished(others):
+            self._wait([fetch])
+
+    def _on_loaded(self, group: list[_Fetch], timer: asyncio.TimerHandle | None, loaded: asyncio.Future[None]) -> None:
+        if timer is not None:
+            timer.cancel()
+        done = group[-1].done
+        if (error := loaded.exception()) is not None and not done.done():
+            done.set_exception(error)
+            done.exception()  # marks it as retrieved: its call may have ended
+        if unfinished := self._unfinished(group):
+            self._wait(unfinished)
+
+    def _unfinished(self, group: list[_Fetch]) -> list[_Fetch]:
+        """End the fetches that have all their pieces, and return the others."""
+        for fetch in group:
+            if not fetch.done.done():
+                fetch.missing = [piece for piece in fetch.missing if not piece.is_loaded()]
+                if not fetch.missing:
+                    fetch.done.set_result(None)
+        return [fetch for fetch in group if not fetch.done.done()]
