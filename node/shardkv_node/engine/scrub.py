@@ -38,7 +38,10 @@ _JOIN_S = 2.0
 
 
 class Scrub:
-    """The scrub of one store. `tables` returns the current tables; the thread calls it. `bytes_per_s` 0: off."""
+    """The scrub of one store. `bytes_per_s` 0: off.
+
+    `tables` returns the current tables, and `is_used` whether a file name is among them. The thread calls both.
+    """
 
     def __init__(
         self,
@@ -47,6 +50,7 @@ class Scrub:
         *,
         bytes_per_s: int,
         tables: Callable[[], Sequence[TableMeta]],
+        is_used: Callable[[str], bool],
         start_delay_s: float = START_DELAY_S,
         pass_interval_s: float = PASS_INTERVAL_S,
     ) -> None:
@@ -55,6 +59,7 @@ class Scrub:
         self.bytes_per_s = bytes_per_s
         """May be changed while the scrub runs, but not to or from 0."""
         self._tables = tables
+        self._is_used = is_used
         self._start_delay_s = start_delay_s
         self._pass_interval_s = pass_interval_s
         self._slice_bytes = max(4096, min(SLICE_BYTES, bytes_per_s // 4))
@@ -79,7 +84,7 @@ class Scrub:
         """Add a finding if this error, from a read or a job, is damage in a table."""
         if isinstance(error, Corruption):
             name = os.path.basename(error.detail.get("path", ""))
-            if name not in self.findings and any(meta.file_name == name for meta in self._tables()):
+            if name not in self.findings and self._is_used(name):
                 self.findings[name] = error
 
     def check(self, meta: TableMeta) -> bool:
@@ -92,8 +97,9 @@ class Scrub:
 
     def forget_replaced(self) -> None:
         """Drop the findings of tables that are no longer in use."""
-        for name in set(self.findings) - {meta.file_name for meta in self._tables()}:
-            self.findings.pop(name, None)
+        for name in list(self.findings):
+            if not self._is_used(name):
+                self.findings.pop(name, None)
 
     def stats(self) -> dict[str, int]:
         """Return what was read since the store was opened, and the number of damaged tables."""
@@ -161,7 +167,7 @@ class Scrub:
         return Corruption(problem, path=path, offset=offset, expected=f"{meta.crc32c:08x}", got=f"{crc:08x}")
 
     def _add_finding(self, meta: TableMeta, error: StorageError) -> None:
-        if all(other.file_name != meta.file_name for other in self._tables()):
+        if not self._is_used(meta.file_name):
             return
         self.findings[meta.file_name] = error
         offset = error.offset if isinstance(error, Corruption) else 0

@@ -28,7 +28,11 @@ def tables(tmp_path: Path) -> list[TableMeta]:
 def scrub_of(directory: Path, tables: list[TableMeta], vfs: OsVfs | None = None, **options: float) -> Scrub:
     rate = int(options.pop("rate", 1 << 30))
     timing = {"start_delay_s": 0.0, "pass_interval_s": 0.0, **options}
-    return Scrub(vfs or OsVfs(), str(directory), bytes_per_s=rate, tables=lambda: tables, **timing)
+
+    def is_used(name):
+        return any(meta.file_name == name for meta in tables)
+
+    return Scrub(vfs or OsVfs(), str(directory), bytes_per_s=rate, tables=lambda: tables, is_used=is_used, **timing)
 
 
 def damage(path: Path, offset: int) -> None:
@@ -101,7 +105,10 @@ def test_a_disk_that_hangs_holds_nobody_up(tmp_path: Path) -> None:
         engine.put("a", "1")
         engine.flush()
         store = engine._store
-        scrub = Scrub(vfs, store.directory, bytes_per_s=1 << 20, tables=store.catalog.files.metas, start_delay_s=0.0)
+        files = store.catalog.files
+        scrub = Scrub(
+            vfs, store.directory, bytes_per_s=1 << 20, tables=files.metas, is_used=files.has, start_delay_s=0.0
+        )
         store.scrub = scrub
         scrub.start()
         assert vfs.hanging.wait(10)

@@ -124,7 +124,10 @@ _encode = msgspec.msgpack.Encoder().encode
 
 @dataclass(slots=True)
 class TabletState:
-    """The state of one tablet. In `levels`, level 0 is ordered from oldest to newest, the others by key."""
+    """The state of one tablet. In `levels`, level 0 is ordered from oldest to newest, the others by key.
+
+    An edit replaces the lists of `levels`; it never changes them.
+    """
 
     label: bytes
     created: Position
@@ -215,15 +218,21 @@ class ManifestState:
         return {meta.file_name for tablet in self.tablets.values() for level in tablet.levels for meta in level}
 
 
-def changed_levels(levels: Sequence[Sequence[TableMeta]], edit: TablesEdit) -> list[list[TableMeta]]:
-    """Return the levels after the edit. Raises `ValueError` if they would be inconsistent."""
+def changed_levels(levels: Sequence[list[TableMeta]], edit: TablesEdit) -> list[list[TableMeta]]:
+    """Return the levels after the edit. Raises `ValueError` if they would be inconsistent.
+
+    A level that the edit does not touch stays the same object, so that a flush costs nothing for the deeper levels.
+    """
     removed = set(edit.removed)
-    missing = removed - {meta.file_name for level in levels for meta in level}
-    if missing:
-        raise ValueError(f"table {min(missing)} is removed but was never added")
+    touched = {level for level, _ in edit.added}
+    if removed:
+        names = [{meta.file_name for meta in metas} for metas in levels]
+        if missing := removed.difference(*names):
+            raise ValueError(f"table {min(missing)} is removed but was never added")
+        touched.update(level for level, found in enumerate(names) if not removed.isdisjoint(found))
     pieces = [(level, meta) for level, meta in edit.added if meta.file_name in removed]
     after = [
-        [meta for old in metas for meta in _replace_table(old, level, removed, pieces)]
+        _without_removed(metas, level, removed, pieces) if level in touched else metas
         for level, metas in enumerate(levels)
     ]
     for level, meta in [*pieces, *((level, meta) for level, meta in edit.added if meta.file_name not in removed)]:
@@ -233,6 +242,8 @@ def changed_levels(levels: Sequence[Sequence[TableMeta]], edit: TablesEdit) -> l
             after.append([])
         after[level].append(meta)
     for number, metas in enumerate(after[1:], 1):
+        if number not in touched:
+            continue
         metas.sort(key=lambda meta: meta.low)
         for left, right in pairwise(metas):
             if left.high > right.low:
@@ -240,16 +251,26 @@ def changed_levels(levels: Sequence[Sequence[TableMeta]], edit: TablesEdit) -> l
     return after
 
 
-def _replace_table(
-    meta: TableMeta, level: int, removed: set[str], pieces: list[tuple[int, TableMeta]]
+def _without_removed(
+    metas: list[TableMeta], level: int, removed: set[str], pieces: list[tuple[int, TableMeta]]
 ) -> list[TableMeta]:
-    """Return what replaces `meta` after an edit, and remove it from `pieces`.
+    """Return a level without the removed tables. The pieces that take their places are removed from `pieces`."""
+    staying = {meta.file_name for place, meta in pieces if place == level}
+    after = []
+    for meta in metas:
+        if meta.file_name in staying:
+            after += _replace_table(meta, level, pieces)
+        elif meta.file_name not in removed:
+            after.append(meta)
+    return after
+
+
+def _replace_table(meta: TableMeta, level: int, pieces: list[tuple[int, TableMeta]]) -> list[TableMeta]:
+    """Return what replaces a removed table, and remove it from `pieces`.
 
     A table that is removed and added at the same level with narrower clips keeps its position, which on level 0 is its
     age. After a merge of tablets, a level may have several pieces of a file, each with its own position.
     """
-    if meta.file_name not in removed:
-        return [meta]
     clips = [
         piece
         for piece in pieces

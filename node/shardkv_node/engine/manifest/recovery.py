@@ -13,6 +13,7 @@ repeated any number of times. Damage raises `Corruption` and changes nothing.
 
 from __future__ import annotations
 
+import logging
 import os
 from bisect import bisect_right
 from collections.abc import Callable
@@ -38,6 +39,11 @@ from shardkv_node.engine.manifest.manifest import (
 )
 from shardkv_node.engine.memtable.memtable import Memtable
 from shardkv_node.engine.rows.columns import SEQNO_BITS, VERSION_MAX, expand_u64
+
+_log = logging.getLogger(__name__)
+
+BYTES_PER_PROGRESS = 32 * 1024 * 1024
+"""A replay logs its progress after this much of a segment. The launcher reads it."""
 
 
 @dataclass(slots=True)
@@ -154,10 +160,14 @@ class LogReplay:
     def _replay_segment(self, number: int, successor: FileHeader | None) -> None:
         closed = dict([self._state.closed] if self._state.closed is not None else [])
         end = closed.get(number) if successor is None else successor.previous_end
+        logged_offset = 0
         with closing(self._open(number, end)) as reader:
             for groups in reader.runs():
                 self.hlc = max(self.hlc, *groups.hlcs)
                 self._replay_groups(reader, groups)
+                if groups.offsets[0] >= logged_offset + BYTES_PER_PROGRESS:
+                    logged_offset = groups.offsets[0]
+                    _log.info("store_opening segment=%d offset=%d", number, logged_offset)
                 if end is None:
                     self._note_tail(groups, reader.synced_end)
         if reader.torn_tail is not None:

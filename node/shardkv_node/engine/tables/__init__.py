@@ -8,6 +8,7 @@
     lookup, sorted_run, clipped   read several tables, or a part of one
     block_cache, row_cache, open_files, table_files
                                   caches, descriptors, and the deletion of unused files
+    totals                        the number and size of files, for reports
     walk                          reads a damaged file for the tools
 
 Invariant: damage raises `Corruption`. It never makes a key look absent.

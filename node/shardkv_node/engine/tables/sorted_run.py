@@ -17,12 +17,18 @@ from shardkv_node.engine.tables.reader import SSTable
 class SortedRun(RangeSource):
     """A row source over disjoint tables. Requires: they are in key order and do not overlap."""
 
-    __slots__ = ("_highs", "_lows", "tables")
+    __slots__ = ("_highs", "_lows", "clipped", "raw_bytes", "rows", "size_bytes", "tables")
 
     def __init__(self, tables: Sequence[SSTable | ClippedTable]) -> None:
         self.tables = list(tables)
         self._lows = [table.meta.low for table in self.tables]
         self._highs = [table.meta.high for table in self.tables]
+        self.clipped = [table for table in self.tables if isinstance(table, ClippedTable)]
+        whole = [table.meta for table in self.tables if not isinstance(table, ClippedTable)]
+        self.rows = sum(meta.count for meta in whole)
+        self.raw_bytes = sum(meta.raw_bytes for meta in whole)
+        self.size_bytes = sum(meta.size for meta in whole)
+        """Totals of the tables that are not in `clipped`."""
 
     def __len__(self) -> int:
         return len(self.tables)

@@ -52,7 +52,13 @@ def size_of(tablet: Tablet) -> TabletSize:
     """Return the size of the tablet: tables and memtables."""
     rows = memtable_rows = sum(map(len, tablet.memtables()))
     raw_bytes = stored_bytes = 0.0
-    for table in tablet.tables():
+    others = list(tablet.level0)
+    for run in tablet.sorted_levels:
+        rows += run.rows
+        raw_bytes += run.raw_bytes
+        stored_bytes += run.size_bytes
+        others += run.clipped
+    for table in others:
         share = _share(table)
         rows += round(table.meta.count * share)
         raw_bytes += table.meta.raw_bytes * share
@@ -66,12 +72,12 @@ def middle_of(tables: Iterable[SSTable | ClippedTable]) -> bytes | None:
 
     Memtables are not counted.
     """
-    parts = [part for table in tables for part in _parts(table)]
+    parts = _parts_around_middle(tables)
     half = sum(part.size for part in parts) / 2
     low, high = _bracket(parts, half)
-    taken = sum(part.size for part in parts if part.last_key <= low)
+    taken = sum(part.size for part in parts if part.last_key < low)
     # Only partitions around the middle are counted by block.
-    points = sorted(point for part in parts if part.last_key > low and part.after < high for point in part.blocks())
+    points = sorted(point for part in parts if part.is_near(low, high) for point in part.blocks())
     best: tuple[float, bytes] | None = None
     last_key = max((part.last_key for part in parts), default=b"")
     for key, size in points:
@@ -86,7 +92,8 @@ class _Part:
     """The part of a partition inside the clip: keys in (`after`, `last_key`]."""
 
     table: SSTable
-    number: int
+    number: int | None
+    """None: the part is a whole table without a clip."""
     after: bytes
     last_key: bytes
     size: float
@@ -95,9 +102,15 @@ class _Part:
     start: bytes
     stop: bytes | None
 
+    def is_near(self, low: bytes, high: bytes) -> bool:
+        """Return whether it may have keys from `low` to `high`, both inclusive."""
+        return self.last_key >= low and self.after <= high
+
     def blocks(self) -> list[tuple[bytes, float]]:
         """Return (last key, stored bytes) of the blocks that may have rows inside the clip. Sizes include a share of
         the index."""
+        if self.number is None:
+            return [point for part in _parts(self.table) for point in part.blocks()]
         points = list(self.table.block_points(self.number))
         scale = self.whole_size / sum(size for _, size in points)
         found, after = [], self.after
@@ -108,10 +121,31 @@ class _Part:
         return found
 
 
+def _parts_around_middle(tables: Iterable[SSTable | ClippedTable]) -> list[_Part]:
+    """Return the partitions of the tables that may contain the middle, and each other table as a single part."""
+    parts = []
+    for table in tables:
+        if isinstance(table, ClippedTable):
+            parts += _parts(table)
+        else:
+            meta, size = table.meta, table.partitions_bytes
+            parts.append(_Part(table, None, _key_before(meta.first_key), meta.last_key, size, size, b"", None))
+    low, high = _bracket(parts, sum(part.size for part in parts) / 2)
+    divided = []
+    for part in parts:
+        divided += _parts(part.table) if part.number is None and part.is_near(low, high) else [part]
+    return divided
+
+
+def _key_before(key: bytes) -> bytes:
+    """Return a key close below this one; the empty key for itself."""
+    return key[:-1] + bytes([key[-1] - 1]) if key and key[-1] else key[:-1]
+
+
 def _parts(table: SSTable | ClippedTable) -> list[_Part]:
     whole, meta = (table.table, table.meta) if isinstance(table, ClippedTable) else (table, table.meta)
     start, stop = (meta.start, meta.high) if meta.clipped else (b"", None)
-    parts, after = [], b""
+    parts, after = [], _key_before(meta.first_key)
     for number, (last_key, size) in enumerate(whole.points()):
         if last_key >= start and (stop is None or after < stop):
             part = _Part(whole, number, after, last_key, size, size, start, stop)

@@ -65,7 +65,15 @@ def test_the_scrub_reads_a_shared_file_once_and_finds_its_damage(made: Made) -> 
     store = open_at(made.path)
     flip(damaged, 3)
     tables = store.catalog.files.metas
-    scrub = Scrub(VFS, str(made.path), bytes_per_s=1 << 30, tables=tables, start_delay_s=0.0, pass_interval_s=60.0)
+    scrub = Scrub(
+        VFS,
+        str(made.path),
+        bytes_per_s=1 << 30,
+        tables=tables,
+        is_used=lambda name: True,
+        start_delay_s=0.0,
+        pass_interval_s=60.0,
+    )
     scrub.start()
     deadline = time.monotonic() + 10
     while scrub.stats()["scrub_passes"] < 1:
