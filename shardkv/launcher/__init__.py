@@ -5,6 +5,7 @@
     lost_data, last_start             the checks and warnings before a start
     state, sockets, secure            the launcher's files, sockets and certificates
     supervisor, processes, readiness  keep the processes running
+    start_deadline                    how long to wait for a start
     running_cluster                   `cluster status`, `restart` and `down`, from another process
 
 Invariants: a data directory has at most one launcher. A recorded process id is never trusted: only a process that was

@@ -18,6 +18,7 @@ from shardkv.errors import InvalidArgument, LaunchError, ShardKVError, StorageEr
 from shardkv.launcher.plan import META, address_of
 from shardkv.launcher.processes import RunningProcess, find_running, is_running, take_over, wait_for_end
 from shardkv.launcher.sockets import remove_folder
+from shardkv.launcher.start_deadline import StartDeadline
 from shardkv.launcher.state import ClusterFile, ClusterPaths, ProcessesFile, ProcessRecord, read_state, write_state
 from shardkv.launcher.supervisor import KILL_WAIT_S, stop_in_order
 from shardkv.platform.data_directory import holds_lock, is_locked, lock_holder
@@ -159,29 +160,34 @@ class Restarted:
     seconds: float
 
 
-def restart_rolling(layout: ClusterPaths, *, timeout_s: float) -> Iterator[Restarted]:
+def restart_rolling(layout: ClusterPaths, *, timeout_s: float, patient: bool = False) -> Iterator[Restarted]:
     """Restart all processes, one after the other, while the cluster serves. Yields each when it is done.
 
     Each process gets SIGTERM, answers its open requests and exits; the launcher restarts it. In the meantime, routers
     park requests for the node, and clients that lose their router retry within their timeout.
 
+    `patient`: the timeout starts again whenever a node makes progress with opening its store.
     Raises LaunchError if a process does not serve in time; the rest is then not restarted.
     """
     _check_launcher(layout)
-    _wait_serving(layout, time.monotonic() + timeout_s, "Nothing was restarted, because the cluster is not healthy")
+    _wait_serving(layout, StartDeadline(timeout_s), "Nothing was restarted, because the cluster is not healthy")
     for role in (*RESTART_ORDER, "web"):
         for record in [record for record in _records(layout) if record.role == role and record.state != "stopped"]:
             started = time.monotonic()
             _end(record, layout, grace_s=0)
             pid = _wait_restarted(layout, record, started + timeout_s, timeout_s)
-            _wait_serving(layout, started + timeout_s, f"{record.name} was restarted, but the cluster is not healthy")
+            deadline = StartDeadline(timeout_s, [layout.log_of(record.name)] if patient else [], started=started)
+            _wait_serving(layout, deadline, f"{record.name} was restarted, but the cluster is not healthy")
             yield Restarted(record.name, pid, time.monotonic() - started)
 
 
-def restart_one(layout: ClusterPaths, name: str, *, timeout_s: float, grace_s: float) -> Restarted:
+def restart_one(
+    layout: ClusterPaths, name: str, *, timeout_s: float, grace_s: float, patient: bool = False
+) -> Restarted:
     """Restart one process, whatever state it and the others are in, and wait until it serves.
 
     It is killed if it does not stop within `grace_s`, or within HUNG_GRACE_S if it does not answer. Raises LaunchError.
+    `patient`: as for `restart_rolling`.
     """
     _files(layout)
     _check_launcher(layout)
@@ -193,10 +199,10 @@ def restart_one(layout: ClusterPaths, name: str, *, timeout_s: float, grace_s: f
         )
     is_serving = _status_of(layout, name)["state"] == SERVING
     _end(records[name], layout, grace_s=max(grace_s if is_serving else min(grace_s, HUNG_GRACE_S), POLL_INTERVAL_S))
-    end = time.monotonic() + timeout_s
-    _wait_restarted(layout, records[name], end, timeout_s)
+    deadline = StartDeadline(timeout_s, [layout.log_of(name)] if patient else [])
+    _wait_restarted(layout, records[name], time.monotonic() + timeout_s, timeout_s)
     while (status := _status_of(layout, name))["state"] != SERVING:
-        if time.monotonic() > end or (status["state"] == "failed" and not status["pid"]):
+        if deadline.has_passed() or (status["state"] == "failed" and not status["pid"]):
             raise LaunchError(
                 f"{name} was restarted, but its state is {status['state']!r}. {status['problem'] or ''}".rstrip(),
                 hint=f"See `shardkv cluster logs {name}`.",
@@ -251,14 +257,14 @@ def _wait_restarted(layout: ClusterPaths, record: ProcessRecord, end: float, tim
         time.sleep(POLL_INTERVAL_S)
 
 
-def _wait_serving(layout: ClusterPaths, end: float, complaint: str) -> None:
-    """Wait until all processes and shards serve, and are in sync. Raises LaunchError after `end` (monotonic)."""
+def _wait_serving(layout: ClusterPaths, deadline: StartDeadline, complaint: str) -> None:
+    """Wait until all processes and shards serve, and are in sync. Raises LaunchError after the deadline."""
     while True:
         status = cluster_status(layout, memory=False)
         problem = _problem(status)
         if not problem:
             return
-        if time.monotonic() > end:
+        if deadline.has_passed():
             raise LaunchError(f"{complaint}: {problem}", hint="See `shardkv cluster status`, and the logs.")
         time.sleep(POLL_INTERVAL_S)
 

@@ -33,6 +33,7 @@ from shardkv.launcher.secure import (
     with_last_security,
 )
 from shardkv.launcher.sockets import check_port, remove_folder, restore_folder, socket_folder
+from shardkv.launcher.start_deadline import StartDeadline
 from shardkv.launcher.state import ClusterFile, ClusterPaths, ProcessesFile, read_state, write_private, write_state
 from shardkv.launcher.supervisor import Report, Supervisor
 from shardkv.platform.data_directory import DirectoryLock, make_secret
@@ -250,12 +251,14 @@ def _wait_until_ready(
 ) -> HealthReport | None:
     """Wait until all processes serve, or no further one has for `ready_timeout_ms`. Returns None after a stop signal.
 
+    Unless that timeout is set, the wait also continues while a node makes progress with opening its store.
     Raises LaunchError if the processes that serve are not enough for a cluster and none was `adopted`.
     """
     from shardkv.launcher.readiness import check_health
 
-    timeout_s = plan.config.launcher.ready_timeout_ms / 1000
-    give_up_at = start_time + timeout_s
+    is_fixed = "launcher.ready_timeout_ms" in plan.config.given
+    logs = [] if is_fixed else map(plan.layout.log_of, plan.nodes)
+    deadline = StartDeadline(plan.config.launcher.ready_timeout_ms / 1000, logs, started=start_time)
     answered: set[str] = set()
     while not _must_stop(supervisor, signals):
         restore_folder(plan.layout, plan.file.sockets)
@@ -267,10 +270,10 @@ def _wait_until_ready(
             return health
         if health.addresses.keys() - answered:  # only the first answer counts, or a crash loop would never end the wait
             answered.update(health.addresses)
-            give_up_at = time.monotonic() + timeout_s
+            deadline.renew()
         failed = {child.spec.name: child.record.problem for child in supervisor.failed}
         can_succeed = supervisor.is_cluster(supervisor.children.keys() - failed.keys())
-        if can_succeed and problems.keys() - failed.keys() and time.monotonic() < give_up_at:
+        if can_succeed and problems.keys() - failed.keys() and not deadline.has_passed():
             continue
         if adopted or supervisor.is_cluster(health.addresses.keys()):
             crashes = _crash_reasons(supervisor)

@@ -185,7 +185,7 @@ def test_the_one_machine_file_holds_every_key_at_its_default() -> None:
 
 @pytest.mark.parametrize("name", SHIPPED)
 def test_shipped_files_let_the_limits_grow(name: str) -> None:
-    growing = {f"engine.{key}" for key in (*GROWING_OPTIONS, "open_files_max")}
+    growing = {f"engine.{key}" for key in (*GROWING_OPTIONS, "open_files_max")} | {"launcher.ready_timeout_ms"}
     assert not growing & load_config(CONFIGS / name).given
 
 

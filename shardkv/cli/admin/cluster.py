@@ -255,6 +255,8 @@ def restart(*, name: str | None, rolling: bool, data_dir: str | None, config_fil
     timeout. To apply new options or a new configuration, restart the launcher instead: `shardkv cluster down`, then
     `up`.
 
+    Without --timeout, it waits longer while a node makes progress with opening a large store.
+
     \b
     Example:
       shardkv cluster restart node-2
@@ -269,11 +271,12 @@ def restart(*, name: str | None, rolling: bool, data_dir: str | None, config_fil
 
     (config, layout), rows = _layout(data_dir, config_file), []
     grace_s = config.launcher.stop_grace_ms / 1000
+    patient = click.get_current_context().get_parameter_source("timeout") is click.core.ParameterSource.DEFAULT
     with message_when_slow(f"Restarting {name or 'the cluster'} in {layout.directory} ..."):
         for one in (
-            restart_rolling(layout, timeout_s=timeout)
+            restart_rolling(layout, timeout_s=timeout, patient=patient)
             if name is None
-            else [restart_one(layout, name, timeout_s=timeout, grace_s=grace_s)]
+            else [restart_one(layout, name, timeout_s=timeout, grace_s=grace_s, patient=patient)]
         ):
             rows.append({"name": one.name, "pid": one.pid, "seconds": round(one.seconds, 3)})
             if not wants_json():

@@ -1,22 +1,24 @@
 """How long `cluster up` waits for its processes."""
 
+from itertools import count
 from unittest.mock import MagicMock
 
 import pytest
 
 from shardkv.errors import LaunchError
-from shardkv.launcher import up
+from shardkv.launcher import start_deadline, up
 from shardkv.launcher.readiness import HealthReport
 from tests.worlds.commands import forked_command
 
 NAMES = ["meta", "node-1", "router-1"]
 
 
-def wait_for_processes(monkeypatch, ready_after_s):
+def wait_for_processes(monkeypatch, ready_after_s, given=()):
     """Wait with a timeout of 30 s, on a clock that advances by a second with each check."""
     clock, plan, supervisor = MagicMock(), MagicMock(), MagicMock()
     clock.monotonic.return_value = 0
     plan.config.launcher.ready_timeout_ms = 30_000
+    plan.config.given, plan.nodes = given, ["node-1"]
     supervisor.children = {name: MagicMock() for name in NAMES}
     supervisor.is_cluster = lambda names: len(names) == len(NAMES)
 
@@ -29,15 +31,25 @@ def wait_for_processes(monkeypatch, ready_after_s):
 
     monkeypatch.setattr("shardkv.launcher.readiness.check_health", check_health)
     monkeypatch.setattr(up, "time", clock)
+    monkeypatch.setattr(start_deadline, "time", clock)
     for name in ("_must_stop", "restore_folder", "_routing_problems"):
         monkeypatch.setattr(up, name, lambda *_: None)
     return up._wait_until_ready(plan, supervisor, MagicMock(), 0, adopted=False)
 
 
 def test_the_wait_starts_again_with_each_process_that_answers(monkeypatch):
+    monkeypatch.setattr(start_deadline, "last_log_line", lambda log: "")
     assert not wait_for_processes(monkeypatch, [25, 50, 75]).problems
     with pytest.raises(LaunchError, match="not ready after 55 s"):
         wait_for_processes(monkeypatch, [25, 60, 60])
+
+
+def test_a_node_that_is_opening_its_store_is_awaited_unless_a_timeout_is_set(monkeypatch):
+    lines = (f"INFO node-1 store_opening tables={tables}" for tables in count())
+    monkeypatch.setattr(start_deadline, "last_log_line", lambda log: next(lines))
+    assert not wait_for_processes(monkeypatch, [1, 100, 1]).problems
+    with pytest.raises(LaunchError, match="not ready after 31 s"):
+        wait_for_processes(monkeypatch, [1, 100, 1], given={"launcher.ready_timeout_ms"})
 
 
 def test_timeout_limits_the_wait_and_the_error_names_it(tmp_path):
