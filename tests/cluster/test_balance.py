@@ -19,6 +19,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(240)]
 def test_a_new_cluster_spreads_a_keyspace_but_keeps_what_was_placed_by_hand(tmp_path):
     with cluster_world(tmp_path, "--nodes", "3", "--shards", "1") as world, Admin(world.address) as admin:
         assert admin.settings().auto_balance is True
+        assert admin.settings().split_node_parts == 64
         admin.change_settings(balance_after_ms=0, balance_min_bytes=1 << 20)
         admin.create_keyspace("events", partition="range", shards=1)
         rows = {b"%03d" % number: os.urandom(10_000) for number in range(300)}

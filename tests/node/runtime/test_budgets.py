@@ -9,7 +9,12 @@ from types import SimpleNamespace
 import pytest
 
 from shardkv.limits import KIB, MIB
+from shardkv.platform.memory import REQUEST_VARIABLE
+from shardkv.server import startup
+from shardkv.server.config import load_config
 from shardkv.sizing import GROWING_OPTIONS, Growth
+from shardkv_node import __main__ as program
+from shardkv_node import process
 from shardkv_node.runtime import budgets
 from shardkv_node.runtime.budgets import UPDATES_PER_MEASUREMENT, BudgetKeeper
 from tests.node.engine.crash_vfs import CrashVfs
@@ -74,3 +79,25 @@ async def test_memtables_shrink_as_the_disk_fills(store):
     for free_bytes, expected_bytes in [(160 * KIB, 10 * KIB), (0, TINY.memtable_bytes_max)]:
         await BudgetKeeper(store, disk(free_bytes), FAST, lambda: 1024 * MIB).update()
         assert store.admission.memtable_bytes_max == expected_bytes
+
+
+def test_node_run_lets_only_the_options_grow_that_are_not_set(monkeypatch, tmp_path):
+    def settings_with(options):
+        def run_server(kind, create, given, more):
+            create(load_config(None, options | more), {"name": "a", "bind": "127.0.0.1", "port": 0})(None)
+
+        found = []
+        monkeypatch.setattr(program, "run_server", run_server)
+        monkeypatch.setattr(
+            process, "NodeProcess", lambda settings: SimpleNamespace(run=lambda _: found.append(settings))
+        )
+        program.run.main(["--name=a", "--meta=127.0.0.1:1", f"--data-dir={tmp_path}"], standalone_mode=False)
+        return found[0]
+
+    monkeypatch.setattr(startup, "open_files_max", lambda: 65_536)
+    monkeypatch.setenv(REQUEST_VARIABLE, "1000")
+    default = settings_with({})
+    assert (default.growth.options, default.requested_memory_bytes) == (GROWING_OPTIONS, 1000)
+    assert default.engine.open_files_max > 32_000
+    chosen = settings_with({"engine.block_cache_bytes": "64M", "engine.open_files_max": 256})
+    assert (chosen.growth.options, chosen.engine.open_files_max) == (GROWING_OPTIONS - {"block_cache_bytes"}, 256)

@@ -145,6 +145,8 @@ class Operator:
                 return admin.rebalance
             case "enable_balance":
                 return partial(admin.change_settings, auto_balance=True)
+            case "grow_shards":
+                return partial(admin.change_settings, split_node_parts=64)
             case "move_shard":
                 return partial(admin.move_shard, step.shard, names[0])
             case "set_replicas":

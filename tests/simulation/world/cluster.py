@@ -13,6 +13,7 @@ from shardkv.errors import ShardKVError, StorageError, StorePoisoned
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.metadata import service
 from shardkv.server.config import NodeSection, RouterSection
+from shardkv.sizing import Growth
 from shardkv.topology.documents import ClusterDocument
 from shardkv.topology.view import Topology
 from shardkv_node.engine.options import Options
@@ -34,6 +35,8 @@ ROUTERS = "router-1:1,router-2:1"
 ROOT, SPARE = Path("cluster"), Path("spare")
 """The data directories; and those that are elsewhere, such as snapshots."""
 RESTART_S = 1.0
+GROWTH = Growth(frozenset(["memtable_bytes_max", "block_cache_bytes"]), memtable_share=1, cache_share=2)
+"""So fast that a few hundred keys make a difference."""
 
 
 @dataclass(frozen=True)
@@ -63,7 +66,7 @@ class Shape:
     engine: dict = field(default_factory=dict)
     node: dict = field(default_factory=dict)
     router: dict = field(default_factory=dict)
-    """Further options."""
+    """Further options. With `grows` in `engine`, the budgets of the nodes follow their tables and their memory."""
 
 
 class Machine:
@@ -71,6 +74,8 @@ class Machine:
         self.name, self.directory = name, ROOT / name
         self.clock, self.disk = scheduler.Clock(), Disk(str(SPARE), sync_s)
         self.zone = ""
+        self.memory_bytes = None
+        """The share of its node. None: it keeps changing, as if other nodes came and went."""
         self.loop = self.stop = self.process = None
         self.router = None
         """Its `RouterProcess`, if it is a router. `process` is that of a node."""
@@ -85,6 +90,9 @@ class Machine:
         """The error with which its process last exited."""
         self.last_used = None
         """Where its directory is, while an old copy has taken its place."""
+
+    def measure_memory(self):
+        return rng.choice([0, 1 << 36, 1 << 36]) if self.memory_bytes is None else self.memory_bytes
 
     @property
     def runs(self):
@@ -192,13 +200,15 @@ class Cluster:
             options = RouterSection(**shape.router)
             machine.router = RouterProcess(RouterSettings(**common, meta=meta, reuse_port=False, options=options))
             return machine.router.run(stop)
+        options = dict(shape.engine)
+        growth = GROWTH if options.pop("grows", False) else Growth()
         engine = Options(
             workers=0,
             durability=shape.durability,
             scrub_bytes_per_s=0,
             memtable_bytes_max=shape.memtable_bytes,
             disk_reserve_bytes=DISK_RESERVE_BYTES,
-            **shape.engine,
+            **options,
         )
         node = NodeSection(
             read_lease_ms=shape.lease_ms, **{"replication_log_bytes": shape.short_log_bytes} | shape.node
@@ -208,12 +218,14 @@ class Cluster:
             meta=meta,
             data_dir=str(machine.directory),
             engine=engine,
+            growth=growth,
             node=node,
             given=frozenset(f"node.{key}" for key in shape.node),
             host=name,
             zone=machine.zone,
         )
         machine.process = NodeProcess(settings, SimulatedVfs(machine.disk, machine.loop), Syncer)
+        machine.process._budgets._measure_memory = machine.measure_memory
         if shape.skips_tablets and machine.process._store.catalog.state.next_tablet == 1:
             machine.process._store.tablets.reserve_numbers(100 * int(name.removeprefix("node-")))
         self.copies.watch(machine, machine.process._store, machine.process._replication.storage)

@@ -56,6 +56,7 @@ def draw_engine_options():
         "manifest_bytes_max": rng.choice([4000, 4 << 20]),
         "open_files_max": rng.choice([8, 256]),
         "bottom_compression": rng.choice(["lz4", "zstd"]),
+        "grows": rng.random() < 0.5,
     }
 
 
