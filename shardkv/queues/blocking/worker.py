@@ -13,7 +13,7 @@ from contextlib import nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from shardkv.errors import InvalidArgument, LeaseLost, OutcomeUnknown, TryAgain
+from shardkv.errors import InvalidArgument, LeaseLost, OutcomeUnknown, ShardKVError, StorageError, TryAgain
 from shardkv.queues.arguments import StopFlag, WantedJobs, WorkOptions
 from shardkv.queues.blocking.background import Wakeup, spawn
 from shardkv.queues.blocking.job import QueueJob
@@ -212,7 +212,9 @@ class QueueWorker:
                 ending = self._handle(runner, job) if self._admit(runner, job) else job.release
             if ending is not None:
                 self._end(job, ending)
-        except (LeaseLost, TryAgain, OutcomeUnknown) as problem:  # the job returns after its lease
+        except ShardKVError as problem:  # the job returns after its lease
+            if not (isinstance(problem, LeaseLost) or _is_outage(problem)):
+                raise
             log.warning("job_not_started queue=%r job=%s reason=%s", job.queue, job.id, problem)
         finally:
             self._end_isolation(runner)
@@ -290,7 +292,9 @@ class QueueWorker:
         while True:
             try:
                 return call()
-            except (TryAgain, OutcomeUnknown) as problem:
+            except ShardKVError as problem:
+                if not _is_outage(problem):
+                    raise
                 log.warning("queue_unavailable queue=%r action=%s reason=%s", self._queues[0].name, action, problem)
             if gives_up():
                 return None
@@ -309,6 +313,11 @@ class QueueWorker:
                     wait_s = self._through_outages(put, "schedule", lambda: self._is_stopping)
                     due_at[schedule] = time.monotonic() + min(wait_s or 0, CLOCK_CHECK_S)
             self._scheduler.wait(min(due_at.values()) - time.monotonic())
+
+
+def _is_outage(error: ShardKVError) -> bool:
+    """A plain StorageError passes too: a node blocks writes with it while its flushes fail."""
+    return isinstance(error, TryAgain | OutcomeUnknown) or type(error) is StorageError
 
 
 def _needs_asyncio() -> InvalidArgument:
