@@ -9,8 +9,9 @@ Left out: TLS, Lua, full socket buffers, worker processes, failed reads, and rac
     checks/         what must hold whatever they do
     story           all of these together
     transactions    a story with transactions, and the check for a serial order
-    schedule        one random story for each seed
-    churn           its densest kind
+    plan            what a seed draws
+    schedule        the story of that plan; `churn` is its densest kind
+    reach           the branches that no seed reaches; `important` lists the states that some seed must
     stage           a quiet story for scenarios; its `db` sends raw frames, without retries
     scenarios/      directed stories: every finding is kept as one
     interruptions   each fault at each step of each change of a shard

@@ -12,23 +12,33 @@ import signal
 import sys
 import tempfile
 import traceback
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from functools import partial
+from importlib import import_module
 from itertools import count
 from time import monotonic as real_monotonic
+from time import process_time as real_cpu_s
 
 CPU_S_MAX, REAL_S_MAX = 90, 400
 """For one story."""
 COMMAND = "python -m tests.simulation"
-_REPEATED = ("scenario", "without", "faults", "operations", "steps", "size", "kind", "crowds", "length")
+_PLANNED = ("kind", "size", "workloads", "crowds", "faults", "operations", "features", "steps", "length")
+_REPEATED = ("scenario", "without", *_PLANNED)
 
 
 def parse():
     parser = argparse.ArgumentParser(prog=COMMAND, description=__doc__)
     parser.add_argument("--seed", type=int, default=0, help="the first seed (default: 0)")
     parser.add_argument("--seconds", type=float, default=60, help="start no more seeds after this time (default: 60)")
+    parser.add_argument("--cpu-seconds", type=float, help="start no more seeds once they have used this much CPU time")
     parser.add_argument("--seeds", type=int, help="run this many seeds, however long that takes")
     parser.add_argument("--keep-going", action="store_true", help="continue after a finding")
+    parser.add_argument(
+        "--reach",
+        action="store_true",
+        help="at the end, list the branches that no run has reached; exit with 1 if an important one is among them",
+    )
+    parser.add_argument("--plans", action="store_true", help="print what each seed draws, also without a finding")
     parser.add_argument("--trace", action="store_true", help="print the logs of all processes")
     parser.add_argument(
         "--scenario",
@@ -36,7 +46,9 @@ def parse():
         "interruptions.py whose names start so, such as hand_over/",
     )
     parser.add_argument("--without", help="remove this rule of removals/__init__.py")
-    parser.add_argument("--faults", help="only these faults, separated by commas")
+    parser.add_argument("--workloads", help="only these workloads, separated by commas")
+    parser.add_argument("--features", help="these features, besides the drawn ones")
+    parser.add_argument("--faults", help="only these faults")
     parser.add_argument("--operations", help="only these operations")
     parser.add_argument("--steps", help="strike at these failpoints")
     parser.add_argument("--size", help="nodes and replicas, such as 4,3")
@@ -45,9 +57,6 @@ def parse():
     )
     parser.add_argument("--crowds", help="only these crowds")
     parser.add_argument("--length", type=float, default=0, help="the simulated seconds of a schedule, until faults end")
-    parser.add_argument("--transactions", action="store_true", help="only schedules with transactions")
-    parser.add_argument("--watchers", action="store_true", help="only schedules with watchers")
-    parser.add_argument("--balance", action="store_true", help="only schedules with automatic moves")
     return parser, parser.parse_args()
 
 
@@ -56,32 +65,35 @@ def main():
     if os.environ.get("PYTHONHASHSEED") != "0":  # the order of sets of strings
         os.execve(sys.executable, sys.orig_argv, os.environ | {"PYTHONHASHSEED": "0"})
     gc.disable()
-    from tests.simulation.world import seams
+    from tests.simulation.world import scheduler, seams
 
-    seams.install()
-    stories = _stories(parser, options)
+    reach = import_module("tests.simulation.reach").Reach() if options.reach else None
+    measuring = reach.measuring if reach else lambda *arguments: nullcontext()
+    with measuring("imports"):
+        seams.install()
+        stories = _stories(parser, options)
     seeds = options.seeds or (1 if options.scenario else None)
     end, runs, failures, cpu_s = real_monotonic() + options.seconds, 0, 0, 0.0
     for seed in range(options.seed, options.seed + seeds) if seeds else count(options.seed):
         for name, story in stories.items():
-            is_clean, used_s = _in_child(partial(_tell, story, name, seed, options))
+            is_clean, used_s = _in_child(partial(_tell, story, name, seed, options), measuring(runs, scheduler.states))
             runs, failures, cpu_s = runs + 1, failures + (not is_clean), cpu_s + used_s
             if not is_clean:
                 chosen = {each: getattr(options, each) for each in _REPEATED} | {"scenario": name}
                 arguments = "".join(f" --{option} {value}" for option, value in chosen.items() if value)
-                arguments += " --transactions" * options.transactions + " --watchers" * options.watchers
-                arguments += " --balance" * options.balance
                 print(f"  To replay it: {COMMAND} --seed {seed} --seeds 1{arguments} --trace")
-        if (failures and not options.keep_going) or (not seeds and real_monotonic() >= end):
+        is_over = cpu_s >= options.cpu_seconds if options.cpu_seconds else not seeds and real_monotonic() >= end
+        if is_over or (failures and not options.keep_going):
             break
     print(f"{runs} runs, {failures} with findings, {cpu_s:.1f} s of CPU: {60 * runs / cpu_s:.0f} per CPU-minute")
-    return 1 if failures else 0
+    has_gaps = reach and not reach.report()
+    return 1 if failures or has_gaps else 0
 
 
 def _stories(parser, options):
     """Return the stories to run for each seed, by name."""
-    from tests.simulation import interruptions, removals, scenarios, schedule
-    from tests.simulation.workloads import crowds, operations
+    from tests.simulation import interruptions, plan, removals, scenarios, schedule
+    from tests.simulation.workloads import catalog, crowds, operations
     from tests.simulation.world import faults
 
     def names(option, valid):
@@ -99,22 +111,21 @@ def _stories(parser, options):
     if chosen := names("scenario", ["all", *scenarios.SCENARIOS]):
         return {name: story for name, story in scenarios.SCENARIOS.items() if {name, "all"} & {*chosen}}
     names("without", removals.REMOVALS)
-    mix = schedule.Mix(
-        names("faults", faults.FAULTS),
-        names("operations", operations.OPERATIONS),
-        names("steps", faults.STEPS),
-        tuple(map(int, names("size", list("1234567")))),
-        options.transactions,
-        options.watchers,
-        options.kind or "",
-        names("crowds", crowds.CROWDS),
-        options.length,
-        options.balance,
+    given = plan.Plan(
+        kind=options.kind or "",
+        size=tuple(map(int, names("size", list("1234567")))),
+        workloads=names("workloads", catalog.WORKLOADS) or ("crowds",) * bool(options.crowds),
+        crowds=names("crowds", crowds.CROWDS),
+        faults=names("faults", faults.FAULTS),
+        operations=names("operations", operations.OPERATIONS),
+        features=names("features", plan.FEATURES),
+        steps=names("steps", faults.STEPS),
+        length=options.length,
     )
-    return {"": partial(schedule.run_schedule, mix)}
+    return {"": partial(schedule.run_schedule, given)}
 
 
-def _in_child(call):
+def _in_child(call, measuring):
     """Run `call` in a copy of this process, in a new directory. Returns its result, and its CPU time."""
     sys.stdout.flush()
     directory = tempfile.mkdtemp(prefix=f"shardkv-{real_monotonic()}-", dir=_memory_directory())
@@ -124,7 +135,8 @@ def _in_child(call):
         resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
         is_clean = False
         try:
-            is_clean = call()
+            with measuring:
+                is_clean = call()
         finally:
             sys.stdout.flush()
             os._exit(not is_clean)
@@ -145,10 +157,13 @@ def _tell(story, name, seed, options):
     from tests.simulation.checks import ending
     from tests.simulation.world import scheduler
 
-    digest = hashlib.sha256()
+    digest, drawn = hashlib.sha256(), []
+    scheduler.note.listeners.append(lambda line: drawn.extend(line.split(" DREW ")[1:]))
     scheduler.note.listeners += [lambda line: digest.update(line.encode()), *[print] * options.trace]
     logging.basicConfig(level=logging.INFO, handlers=[ending.LogChecker()], format="%(message)s")
-    signal.signal(signal.SIGXCPU, _give_up), signal.signal(signal.SIGALRM, _give_up), signal.alarm(REAL_S_MAX)
+    for number in signal.SIGXCPU, signal.SIGALRM:
+        signal.signal(number, partial(_give_up, drawn))
+    signal.alarm(REAL_S_MAX)
     scheduler.rng.seed(seed), random.seed(seed)
     calls = 0
     try:
@@ -161,14 +176,18 @@ def _tell(story, name, seed, options):
     except BaseException:  # noqa: BLE001
         scheduler.found(traceback.format_exc())
     seconds = scheduler.peek() - scheduler.START_S
-    print(f"{name or 'seed'} {seed}: {seconds:.0f} s, {calls} results, trace {digest.hexdigest()[:8]}")
+    times = f"{seconds:.0f} s in {real_cpu_s():.1f} s of CPU"
+    print(f"{name or 'seed'} {seed}: {times}, {calls} results, trace {digest.hexdigest()[:8]}")
     for finding in scheduler.findings[:3]:
         print(f"  FINDING {finding}")
+    for plan in drawn if scheduler.findings or options.plans else ():
+        print(f"  It drew: {plan}")
     return not scheduler.findings
 
 
-def _give_up(number, frame):
-    print(f"  FINDING The story does not end.\n{''.join(traceback.format_stack(frame))}", flush=True)
+def _give_up(drawn, number, frame):
+    print(f"  FINDING The story does not end.\n{''.join(traceback.format_stack(frame))}")
+    print("".join(f"  It drew: {plan}\n" for plan in drawn), end="", flush=True)
     os._exit(1)
 
 

@@ -8,5 +8,6 @@
 Invariants: at most one job of automatic moves exists, and it gives way to those of an operator. What is remembered here
 can only delay a decision, so a new controller decides the same.
 
-Test a decision in tests/shardkv/control/test_balancer.py, and its effect with `python -m tests.simulation --balance`.
+Test a decision in tests/shardkv/control/test_balancer.py, and its effect with
+`python -m tests.simulation --workloads balance`.
 """

@@ -16,7 +16,8 @@ class LogChecker(logging.Handler):
 
     def emit(self, record):
         if scheduler.current() is None or not scheduler.current().dead:
-            (scheduler.found if record.exc_info else scheduler.note)(self.format(record))
+            is_finding = record.exc_info and not getattr(record.exc_info[1], "is_planned", False)
+            (scheduler.found if is_finding else scheduler.note)(self.format(record))
 
 
 def at_the_end(cluster, clients):

@@ -19,6 +19,8 @@ GROUPS_PER_SIZE_CHECK = 10
 """It reads the whole shard."""
 EARLY_MS = 5_000
 """A row may stop counting this long before it expires: over 1/256 of any TTL that can end within a story."""
+steps_per_check = 1
+"""Random seeds raise it: what is broken mostly stays so, and the checks take a tenth of their time."""
 is_enabled = True
 """Most removals turn them off: a rule is needed only if a client would notice its absence."""
 
@@ -51,6 +53,7 @@ class _NodeInvariants:
             process._replication.storage.check_invariants,
             process._replication.core.primary.check_invariants,
         )
+        self._steps = count()
         self._served = {}
         """By tablet."""
         process._ownership.on_begin.append(self._on_begin)
@@ -60,6 +63,8 @@ class _NodeInvariants:
         self._served[period.tablet] = _ServedShard(period, self._store.tablets.find(period.tablet))
 
     def check(self):
+        if next(self._steps) % steps_per_check:
+            return
         if self._store.health.poisoned:  # it has given up in the middle of a step, and only its disk counts
             return
         try:

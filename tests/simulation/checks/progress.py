@@ -32,6 +32,10 @@ class Progress:
         """Of a node that the cluster can do without."""
         self._changed_at = 0.0
 
+    @property
+    def first_trouble_at(self):
+        return self._troubles[0][0] if self._troubles else math.inf
+
     def is_calm(self, since):
         """Whether the cluster has been calm from this time until now."""
         ends = [end for _, end in self._troubles]

@@ -1,17 +1,23 @@
 """The users of a queue."""
 
+from functools import partial
+from types import SimpleNamespace
+
+from shardkv import Client
 from tests.simulation.story import Story, expect
 from tests.simulation.workloads.load import Load
+from tests.simulation.workloads.operations import attempt
 from tests.simulation.workloads.queue_rounds import Rounds
 from tests.simulation.workloads.queues import SPLIT_KEY
 from tests.simulation.world import network, scheduler
-from tests.simulation.world.cluster import Shape
+from tests.simulation.world.cluster import ROUTERS, Shape
 
 
 def _use_a_queue(shape):
     story = Story(shape)
     story.cluster.is_strict, story.cluster.progress.is_checked = False, True
-    story.load = Load(story, ledgers=[], crowds=[], pause_s=0.015, has_ttls=True, has_queue=True)
+    story.load = Load(story, pause_s=0.015, has_ttls=True)
+    story.load.use_a_queue()
     for fault in "lose_replies", "kill":
         scheduler.run(2.5)
         story.faults.strike(fault, story.replicas_of_first_shard()[0], 0.5)
@@ -44,6 +50,22 @@ def slow_rounds_on_a_steady_cluster():
     end = scheduler.peek() + 1.5
     rounds = Rounds(story, expect, timeout_s=5).run(lambda: scheduler.peek() > end, 0.05, has_slow_ones=True)
     story.wait(scheduler.Loop("rounds").create_task(rounds).done)
+    return story
+
+
+def worker_outlasts_flushes_that_fail():
+    """The node blocks writes with a StorageError, until a flush succeeds."""
+    story = Story(Shape(nodes=1, replicas=1, shards=1, memtable_bytes=16 << 10))
+    story.clients.stop()
+    db, disk, handled = Client(ROUTERS), story.cluster.machines["node-1"].disk, []
+    queue, stop = db.queue("jobs"), SimpleNamespace(is_set=lambda: bool(handled))
+    queue.put("job")
+    story.cluster.had_io_errors = True
+    disk.fails = lambda operation, path: "/tables/" in path
+    while attempt(db.put, "filler", bytes(10_000)) is None:
+        pass
+    scheduler.after(1, setattr, disk, "fails", None)
+    expect(attempt(partial(queue.work, handled.append, stop=stop)) is None, "A worker has ended in an outage.")
     return story
 
 

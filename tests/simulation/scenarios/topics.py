@@ -14,7 +14,8 @@ def _use_topics(shape):
     story = Story(shape)
     story.cluster.is_strict = False
     story.cluster.progress.is_checked = True
-    story.load = Load(story, ledgers=[], crowds=[], pause_s=0.015, has_ttls=True, has_layers=False, has_topics=True)
+    story.load = Load(story, pause_s=0.015, has_ttls=True)
+    story.load.use_topics()
     scheduler.run(1.5)
     return story
 

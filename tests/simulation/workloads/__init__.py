@@ -1,7 +1,16 @@
 """What programs and the operator do to a cluster. Each workload checks its own results.
 
+catalog                         the workloads that seeds draw
 clients, programs               callers that record their calls; threads or tasks that share a client
 ledger, redis_ledger, rows      callers with keys of their own, and the model of each result. Add each new call here
+deep_ledger                     a ledger with enough data for several levels of tables
+solo                            the base of the next files, which each compare all results with an exact model
+redis_commands, redis_model     every Redis command on strings, and JSON lines
+table_ledger, queue_ledger      every call of a table and of a queue
+lock_ledger                     the holders and waiters of a lock
+quotas                          a keyspace with a maximum size; each refusal and eviction has a reason
+users                           a user with narrow rights
+archive                         backups, `follow`, `prune` and restores, also encrypted and with failing uploads
 crowds                          many callers on the same keys or locks; `load` runs them and the ledgers
 races                           rivals that write one key in different ways at once; exactly one wins
 tables                          programs on one table, and the check of its indexes

@@ -59,8 +59,8 @@ class Clients:
         self.quiet = True
         return scheduler.run(30, lambda: not self.busy)
 
-    def slow_down(self):
-        self._calls_s = min(self._calls_s, 2.0)
+    def slow_down(self, share):
+        self._calls_s = min(self._calls_s, 2.0 * share)
 
     async def _run(self, loop, *, direct):
         clients = {

@@ -191,9 +191,19 @@ class Ledger(Owner):
         """The reader of an open snapshot, when it was opened, and what closes it."""
         super().__init__(story, letter, **options)
 
-    async def run(self, pause_s, is_over):
-        single = [self._put, self._put, self._put_if, self._delete, self._pop, self._incr, self._expire]
-        calls = [*single, self._put_many, self._put_many, self._delete_many, self._batch, self._batch, self._at_once]
+    def _single_calls(self):
+        return [self._put, self._put, self._put_if, self._delete, self._pop, self._incr, self._expire]
+
+    def _calls(self):
+        calls = [
+            *self._single_calls(),
+            self._put_many,
+            self._put_many,
+            self._delete_many,
+            self._batch,
+            self._batch,
+            self._at_once,
+        ]
         calls += [
             self._delete_range,
             self._transact,
@@ -205,7 +215,10 @@ class Ledger(Owner):
             self._put_twice,
             *[self._read] * 8,
         ]
-        calls = [*calls, *rng.sample(calls, 3) * 3]  # each ledger has its favorites
+        return [*calls, *rng.sample(calls, 3) * 3]  # each ledger has its favorites
+
+    async def run(self, pause_s, is_over):
+        calls, single = self._calls(), self._single_calls()
         await self.attempt(self._fill)
         while not is_over():
             if rng.random() < (0.25 if self._snapshot else 0.03):
@@ -349,8 +362,8 @@ class Ledger(Owner):
         for key, value, ttl in zip(keys, values, ttls, strict=True):
             self.keys.rows.put(key, value, since(started_at), ttl=ttl)
 
-    async def _delete_many(self):
-        with self._writing(keys := self.keys.several(), is_atomic=False) as started_at:
+    async def _delete_many(self, keys=None):
+        with self._writing(keys := keys or self.keys.several(), is_atomic=False) as started_at:
             number = await self._db.delete_many(keys)
         self.keys.rows.saw_count(keys, since(started_at), number)
         self.keys.rows.delete(*keys)

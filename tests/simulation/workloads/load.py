@@ -2,6 +2,7 @@
 
 import asyncio
 
+from tests.simulation.workloads import deep_ledger
 from tests.simulation.workloads.crowds import Crowds
 from tests.simulation.workloads.ledger import TIMEOUT_S, Ledger
 from tests.simulation.workloads.programs import Program
@@ -14,44 +15,60 @@ from tests.simulation.world.scheduler import rng
 
 SPLIT_KEYS = [b"e0/3", b"e0/61", b"m", b"q0/4", SPLIT_KEY, b"v0/5"]
 """Bounds of range shards, most of them inside the keys of a ledger."""
-TABLE_CHANCE = 0.3
-QUEUE_CHANCE = 0.3
-TOPICS_CHANCE = 0.3
+SOLO_END_S = 120
 
 
 class Load:
-    """`ledgers`: the kind of each: "async", "blocking" or "redis". `crowds`: the names to draw from.
+    """`ledgers`: the kind of each: "async", "blocking", "deep" or "redis". `crowds`: the names to draw from.
 
     `pause_s`: the mean pause of a ledger. `has_ttls`: whether the clocks are right, so that expiry can be checked.
-    `has_queue`: whether programs use a queue for certain. `has_layers`: whether they may use a table or a queue.
-    `has_topics`: whether programs use topics for certain. With `has_layers`, they may.
     """
 
-    def __init__(
-        self, story, *, ledgers, crowds, pause_s, has_ttls, has_queue=False, has_layers=True, has_topics=False
-    ):
+    def __init__(self, story, *, pause_s, has_ttls, ledgers=(), crowds=()):
+        self.pause_s = pause_s
+        self.length_s = 1.0
+        """The time over which a `Solo` spreads its calls."""
         self._story, self._readers, self._is_over = story, [], False
+        self._has_ttls = has_ttls
         self._loop = scheduler.Loop("load")
-        for letter, kind in zip([b"e", b"q", b"v"], ledgers, strict=False):
-            self._loop.create_task(self._keep_ledger(letter, kind, pause_s, has_ttls=has_ttls))
-        if crowds:
-            self._loop.create_task(self._gather_crowds(crowds, 6 * pause_s))
         self._table_users = None
-        if has_layers and rng.random() < TABLE_CHANCE:
-            self._loop.create_task(self._use_a_table(3 * pause_s, has_ttls=has_ttls))
-        if has_queue or (has_layers and rng.random() < QUEUE_CHANCE):
-            users = QueueUsers(
-                story, lambda: self._is_over, timeout_s=TIMEOUT_S, pause_s=4 * pause_s, has_ttls=has_ttls
-            )
-            self._readers.append(users.check)
-        if has_topics or (has_layers and rng.random() < TOPICS_CHANCE):
-            self.topic_users = TopicUsers(story, lambda: self._is_over, timeout_s=TIMEOUT_S, pause_s=4 * pause_s)
-            self._readers.append(self.topic_users.check)
+        self._solos = []
+        for letter, kind in zip([b"e", b"q", b"v"], ledgers, strict=False):
+            self.keep_ledger(letter, kind)
+        if crowds:
+            self.gather_crowds(crowds)
+
+    def keep_ledger(self, letter, kind):
+        self._loop.create_task(self._keep_ledger(letter, kind, self.pause_s, has_ttls=self._has_ttls))
+
+    def gather_crowds(self, names):
+        self._loop.create_task(self._gather_crowds(names, 6 * self.pause_s))
+
+    def use_a_table(self):
+        self._loop.create_task(self._use_a_table(3 * self.pause_s, has_ttls=self._has_ttls))
+
+    def use_a_queue(self):
+        options = {"timeout_s": TIMEOUT_S, "pause_s": 6 * self.pause_s, "has_ttls": self._has_ttls}
+        self._readers.append(QueueUsers(self._story, lambda: self._is_over, **options).check)
+
+    def use_topics(self):
+        self.topic_users = TopicUsers(self._story, lambda: self._is_over, timeout_s=TIMEOUT_S, pause_s=6 * self.pause_s)
+        self._readers.append(self.topic_users.check)
 
     def add(self, caller):
         """Run one more caller, which has the methods `run` and `read_everything`."""
         self._loop.create_task(caller.run(lambda: self._is_over))
         self._readers.append(caller.read_everything)
+
+    def add_solo(self, solo):
+        """Run a `Solo`, in a process of its own."""
+        loop = scheduler.Loop(type(solo).__name__)
+        self._solos.append((solo, loop, loop.create_task(solo.run(self.length_s))))
+
+    def finish_solos(self):
+        """Let them end before the operator takes advice, which may be about their keyspaces."""
+        if not scheduler.run(SOLO_END_S, lambda: all(task.done() for _, _, task in self._solos)):
+            scheduler.found("A caller never ends, although the faults have.")
 
     def stop(self):
         self._is_over = True
@@ -61,14 +78,21 @@ class Load:
     def read_everything(self):
         """Requires: the calls have ended, and the cluster is ready."""
         tasks = [self._loop.create_task(read()) for read in self._readers]
+        tasks += [loop.create_task(solo.read_everything()) for solo, loop, _ in self._solos]
         if not scheduler.run(60, lambda: all(task.done() for task in tasks)):
             scheduler.found("The last reads never end.")
+        for solo, _, _ in self._solos:
+            solo.clean_up()
 
     async def _keep_ledger(self, letter, kind, pause_s, *, has_ttls):
         options = {"size": rng.choice([30, 100, 300]), "has_ttls": has_ttls}
         if kind == "redis":
             ledger = RedisLedger(self._story, letter, **options)
             start, pause_s = asyncio.ensure_future, 4 * pause_s
+        elif kind == "deep":
+            program = Program(is_blocking=False, timeout=TIMEOUT_S)
+            ledger = deep_ledger.DeepLedger(self._story, letter, program, size=deep_ledger.KEYS, has_ttls=has_ttls)
+            start, pause_s = program.start, 2 * pause_s
         else:
             program = Program(is_blocking=kind == "blocking", timeout=TIMEOUT_S)
             ledger, start = Ledger(self._story, letter, program, **options), program.start

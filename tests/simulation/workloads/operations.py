@@ -29,6 +29,8 @@ class Operations:
     def __init__(self, cluster):
         self._cluster, self._admin, self._history = cluster, cluster.admin, cluster.history
         self._backups = []
+        self.keyspaces = []
+        """Those of workloads. Their shards are moved, split and merged too."""
         self.history_freed_until = 0.0
         """Watches that started before this time may have lost their ranges."""
         self.has_unfollowed = False
@@ -40,9 +42,11 @@ class Operations:
     def _node(self):
         return rng.choice(self._cluster.nodes)
 
+    def _keyspace(self, *more):
+        return rng.choice(["default", *sorted(self._cluster.topology.keyspaces.keys() & {"default", OTHER}), *more])
+
     def _shards(self):
-        keyspaces = self._cluster.topology.keyspaces
-        return self._admin.shards(rng.choice(["default", *sorted(keyspaces.keys() & {"default", OTHER})]))
+        return self._admin.shards(self._keyspace(*self.keyspaces * 2))
 
     def _job(self):
         return rng.choice([job.id for job in self._cluster.topology.jobs.values() if not job.ended_ms] or [1])
@@ -181,7 +185,7 @@ class Operations:
     @operation
     def set_size(self):
         """The limit is never reached, so no key may go and no write fail. scenarios/sizes.py has full keyspaces."""
-        keyspace = rng.choice(self._shards()).keyspace
+        keyspace = self._keyspace()
         if rng.random() < 0.2:
             self._admin.set_size(keyspace, 0)
         else:

@@ -30,10 +30,11 @@ def lose_original(cluster, name):
 
 
 class Operator:
-    def __init__(self, cluster, operations):
+    def __init__(self, cluster, operations, on_step=lambda: None):
         self._cluster, self._admin, self._operations = cluster, cluster.admin, operations
         self._machines = cluster.machines
         self._tries = Counter()
+        self._on_step = on_step
         self._safekeeping = operations.safekeeping
 
     def make_ready(self):
@@ -97,6 +98,7 @@ class Operator:
             if self._tries[str(step)] < TRIES_MAX and (call := self._call_for(step)):
                 self._tries[str(step)] += step.action not in ("add_node", "restore_lost")
                 note(f"STEP {step}")
+                self._on_step()
                 error = attempt(call)
                 if error is None and step.then:
                     scheduler.run(1)

@@ -11,7 +11,7 @@ from contextlib import suppress
 from itertools import count
 from types import SimpleNamespace
 
-from shardkv import LeaseLost, OutcomeUnknown, TryAgain
+from shardkv import LeaseLost, OutcomeUnknown, StorageError, TryAgain
 from shardkv.queues.format import QueueKeys, decode_job
 from tests.simulation.workloads.programs import Program, drive
 from tests.simulation.workloads.queue_format_1 import OldWorker
@@ -146,7 +146,7 @@ class QueueUsers:
             await result_of(job.release())  # after a commit, this finds that the job is no longer held
 
         async def handle_quietly(job):
-            with suppress(LeaseLost, TryAgain, OutcomeUnknown):
+            with suppress(LeaseLost, TryAgain, OutcomeUnknown, StorageError):
                 await handle(job)
             if job._state == "held":  # or `work` would finish it, unknown to the checks
                 raise OutcomeUnknown("The job was not ended.")

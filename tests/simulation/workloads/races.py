@@ -22,13 +22,15 @@ PLAIN_WAYS = ["put", "batch", "batch", "atomic batch"]
 TRANSACTIONS = ["get", "scan", "frame"]
 """By how they look at the key. A `frame` scans too, but commits only what the protocol requires: our client adds checks
 that would hide the faults of a node."""
+FRAME_FAILURES = errors.TransactionConflict, errors.ShardUnavailable
+"""A `frame` is not retried, so it may fail on a calm cluster."""
 TIMEOUT_S = 2
 PATIENCE_S = 0.25
 """A race that a fault holds up does not delay the next one for longer."""
 
 
 class Racers:
-    """Requires a story that loses no data, and expects calls to fail."""
+    """Requires a story that loses no data."""
 
     def __init__(self, story):
         self._story = story
@@ -58,7 +60,8 @@ class Racers:
         results = []
 
         async def take_part(db, way):
-            results.append(await race.run(db, way))
+            with suppress(*FRAME_FAILURES if way == "frame" else ()):
+                results.append(await race.run(db, way))
 
         clients = rng.sample(self._clients, len(race.ways))
         calls = map(take_part, clients, race.ways)

@@ -115,7 +115,7 @@ class Cluster:
         self.store, self.metadata_lost = None, False
         self.was_outdated = False
         """Whether a fault has put the metadata back."""
-        self.had_only_copies = self.had_io_errors = False
+        self.had_only_copies = self.had_io_errors = self.had_full_disk = False
         self.unsynced_periods = []
         """A node, and from when until when it may have applied writes that it never acknowledged, and then lost."""
         self.is_strict = True

@@ -196,6 +196,11 @@ class Faults:
         self.cut_links([(name, meta)[::way] for meta in self._cluster.metas for way in ways], seconds)
 
     @fault
+    def cut_from_routers(self, name, seconds):
+        ways = rng.choice([(1,), (-1,), (1, -1)])
+        self.cut_links([(name, router)[::way] for router in ("router-1", "router-2") for way in ways], seconds)
+
+    @fault
     def depose(self, name, seconds):
         """A primary loses its peers and the metadata, but not its callers. A router may keep the old routes too."""
         cluster, seconds = self._cluster, max(seconds, membership.TAKEOVER_S + rng.uniform(0.5, 2.5))
@@ -297,6 +302,7 @@ class Faults:
 
     @fault
     def full_disk(self, name, seconds):
+        self._cluster.had_full_disk = True
         self._set(seconds, self._machines[name].disk, "room", rng.choice([0, 20_000, 4 << 20]), None)
 
     @fault

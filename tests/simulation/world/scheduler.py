@@ -19,6 +19,7 @@ SPEED_MAX = 1.09
 
 rng = random.Random()
 findings = []
+states = set()
 serial = itertools.count(1)
 
 _ready = deque()
@@ -85,6 +86,12 @@ def note(text):
 
 
 note.listeners = []
+
+
+def reached(state):
+    """Record a rare state that no branch of the product shows. reach.py lists those that seeds must reach."""
+    note(f"REACHED {state}")
+    states.add(state)
 
 
 def found(text):

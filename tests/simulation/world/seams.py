@@ -13,6 +13,7 @@ from tests.simulation.world import network, scheduler, threads
 
 on_failpoint = []
 """Calls that get the name of each failpoint that a node reaches."""
+real_flock = fcntl.flock
 
 
 def install():
@@ -40,6 +41,8 @@ def install():
     program_threads.install()
     background = importlib.import_module("shardkv.backup.background")
     background.start_thread, background.threading = threads.Thread, program_threads
+    # Users may log in only over a private link, as those of TLS are.
+    importlib.import_module("shardkv.transport.address").is_loopback = lambda host: True
     _hash_by_creation()
 
 

@@ -8,6 +8,7 @@ from shardkv_node.engine.tablets.tablet import Tablet
 from tests.simulation.world.scheduler import note, rng
 
 ENGINE = "shardkv_node.engine"
+FORMS = ["aio", "blocking"]
 CONSTANTS = {
     f"{ENGINE}.compaction.compaction": {"_GATHER_BYTES": 1000},
     f"{ENGINE}.compaction.flush": {"_WRITE_ROWS": 16},
@@ -39,6 +40,15 @@ CONSTANTS = {
     "shardkv.client.core.direct": {"CALLS_BEFORE_DIRECT": 2},
     "shardkv.client.aio.request_batcher": {"JOINED_ROWS_MAX": 4},
     "shardkv.client.core.requests": {"REQUEST_OPERATIONS": 16},
+    "shardkv.backup.following.series_writer": {"OBJECT_BYTES": 2000},
+    "shardkv.backup.prune": {"DELETES_PER_LOCK_CHECK": 2},
+    "shardkv.backup.restoring.put_back": {"BATCH_KEYS": 2},
+    "shardkv.backup.restoring.replay": {"SLICE_BYTES": 500, "BUFFERED_BYTES_MAX": 3000, "READ_AHEAD_BYTES": 3000},
+    "shardkv.tables.queries": {"BATCH_ROWS_MAX": 4},
+    **{f"shardkv.tables.{form}.bulk": {"LOAD_RECORDS": 4, "MIGRATE_RECORDS": 5} for form in FORMS},
+    **{f"shardkv.tables.{form}.client": {"FIRST_BATCH_ROWS": 2} for form in FORMS},
+    **{f"shardkv.tables.{form}.steps": {"STEP_KEYS": 12} for form in FORMS},
+    **{f"shardkv.tables.{form}.writes": {"COLUMN_RECORDS_MIN": 2} for form in FORMS},
     "shardkv.transport.open_requests": {"BULK_BYTES": 1000},
 }
 """By module: the small value of each."""

@@ -1,0 +1,233 @@
+"""`Plan`: what a seed draws. It takes a few workloads, faults, operations and features, so that they meet often.
+
+A broad mix finds less: its calls hide each other's rare states, and it takes much longer. The kind of a plan says how
+its faults strike:
+
+    calm      not at all, so every call must succeed
+    busy      now and then, with faults that a cluster survives by itself
+    churn     without a pause, and with quick failovers; see churn.py
+    outage    one of three replicas stays down
+    storm     with any faults and operations, also those that lose data
+
+Workloads, and the faults and operations of storms, are dealt like cards. So any 40 seeds in a row have nearly all.
+"""
+
+import random
+from dataclasses import asdict, dataclass, replace
+
+from tests.simulation import churn
+from tests.simulation.workloads.catalog import WORKLOADS
+from tests.simulation.workloads.crowds import CROWDS, NEED_CLOCKS
+from tests.simulation.workloads.operations import OPERATIONS
+from tests.simulation.workloads.safekeeping import LOSING, UNDOING
+from tests.simulation.world.faults import COMMIT_STEPS, FAULTS, OUTAGES, REPLICATION_STEPS, STEPS
+from tests.simulation.world.scheduler import rng
+
+KINDS = ["calm", "churn", "storm", "busy", "calm", "churn", "storm", "busy"]
+KINDS += ["calm", "churn", "storm", "busy", "outage"]
+"""Seeds take them in turn."""
+SECONDS = {"calm": 2.0, "busy": 3.0, "churn": 3.5, "outage": 2.0, "storm": 7.0}
+
+FEATURES = {
+    "tiny_limits": 0.7,
+    "python_twins": 0.3,
+    "etcd": 0.15,
+    "leases": 0.4,
+    "lazy_syncs": 0.3,
+    "cold_reads": 0.4,
+    "short_log": 0.4,
+    "quick_merges": 0.4,
+    "late_steps": 0.2,
+    "aimed_faults": 0.5,
+    "aimed_delays": 0.4,
+    "second_faults": 0.4,
+    "skew": 0.4,
+    "impatience": 0.4,
+    "safekeeping": 0.7,
+    "encryption": 0.5,
+    "failing_uploads": 0.4,
+    "redis_per_shard": 0.4,
+}
+"""The chance of each, where it fits. schedule.py says what they do."""
+
+SIZES = [(3, 3), (3, 3), (4, 3), (2, 1), (3, 1), (3, 1)]
+"""Nodes and replicas."""
+CALM_SIZES = [(1, 1), (2, 1), (2, 1), (3, 1), (3, 3)]
+"""Without faults, replicas show little, and double the cost of a call."""
+STORM_SIZES = [*SIZES * 2, (4, 3), (5, 3), (5, 5)]
+OUTAGE_SIZES = [(3, 3), (4, 3)]
+BALANCED_SIZES = [(4, 3), (4, 3), (5, 3), (3, 1), (4, 1)]
+"""With more nodes than replicas, so that there is somewhere to move."""
+
+RESHAPING = ["move_shard", "split_shard", "merge_shards"]
+BUSY_OPERATIONS = [*RESHAPING * 2, "compact", "create_backup", "set_replicas", "set_size"]
+BALANCED_OPERATIONS = ["move_shard", "split_shard", "rebalance", "add_node", "cancel_job", "pause_job"]
+STORM_OPERATIONS = [*RESHAPING * 2, "restore_backup", "follow_backup", "rebuild", "set_replicas", "drop_keyspace"]
+STORM_OPERATIONS += ["remove_node", "add_node", "recover"]
+BUSY_FAULTS = [
+    *["kill", "lose_replies", "depose", "kill_when_prepared", "power_loss_after_write"] * 2,
+    *["power_loss", "kill_at_disk", "terminate", "pause", "cut", "reset", "kill_router", "pause_router"],
+    *["slow_disk", "slow_link", "io_error", "meta_power_loss", "break_link", "failed_sync"],
+]
+STORM_FAULTS = [*FAULTS, *sorted(LOSING), "lose_metadata"]
+
+MOVE_STEPS = ("source.", "target.", "member.")
+SPLIT_STEPS = ("owner.", "member.")
+STEPS_OF = {
+    **dict.fromkeys(["move_shard", "rebalance", "add_node", "remove_node", "set_replicas"], MOVE_STEPS),
+    **dict.fromkeys(["split_shard", "merge_shards"], SPLIT_STEPS),
+    **dict.fromkeys(["create_backup", "follow_backup", "restore_backup", "archive"], ("backup.", "restore.")),
+}
+"""By operation or workload: how the names of the failpoints start that it reaches."""
+
+
+@dataclass(frozen=True)
+class Plan:
+    """The command line fills some fields, and `draw_plan` the empty ones."""
+
+    kind: str = ""
+    size: tuple[int, ...] = ()
+    """Nodes and replicas."""
+    workloads: tuple[str, ...] = ()
+    crowds: tuple[str, ...] = ()
+    faults: tuple[str, ...] = ()
+    operations: tuple[str, ...] = ()
+    features: tuple[str, ...] = ()
+    """The drawn ones are added."""
+    steps: tuple[str, ...] = ()
+    """The failpoints at which aimed faults and delays strike."""
+    length: float = 0.0
+    """In seconds, until the faults end."""
+
+    def __str__(self):
+        fields = {name: value if isinstance(value, tuple) else (value,) for name, value in asdict(self).items()}
+        return "; ".join(f"{name} {','.join(map(str, values))}" for name, values in fields.items() if values)
+
+    @property
+    def has_ttls(self):
+        """Whether the clocks of the nodes run evenly, so that expiry can be checked."""
+        return "step_clock" not in self.faults
+
+
+def draw_plan(given, seed):
+    kind = given.kind or _kind_for(given, seed)
+    turn = seed if kind != KINDS[seed % len(KINDS)] else _turn_of(seed)
+    plan = replace(given, kind=kind, length=given.length or SECONDS[kind])
+    plan = replace(plan, workloads=plan.workloads or _draw_workloads(kind, turn))
+    features = {*plan.features, *(name for name, chance in FEATURES.items() if rng.random() < chance)}
+    features |= {"aimed_faults"} if given.steps else set()
+    is_balanced = "balance" in plan.workloads
+    plan = replace(plan, size=plan.size or _draw_size(kind, is_balanced=is_balanced))
+    plan = replace(plan, faults=plan.faults or _draw_faults(plan, turn))
+    plan = replace(plan, operations=plan.operations or _draw_operations(kind, turn, is_balanced=is_balanced))
+    plan = replace(plan, features=tuple(sorted(_fitting(features, plan))))
+    if "crowds" in plan.workloads and not plan.crowds:
+        has_clocks = plan.has_ttls and "skew" not in plan.features
+        plan = replace(plan, crowds=_some([name for name in CROWDS if has_clocks or name not in NEED_CLOCKS], 4))
+    if {"aimed_faults", "aimed_delays"} & {*plan.features} and not plan.steps:
+        plan = replace(plan, steps=_draw_steps(plan))
+    return plan
+
+
+def _kind_for(given, seed):
+    kind = KINDS[seed % len(KINDS)]
+    if given.faults or given.operations or given.steps:
+        return "storm"
+    return kind if all(_cards_of(name, kind) for name in given.workloads) or _deck_of(kind) == "cards" else "busy"
+
+
+def _deck_of(kind):
+    return {"churn": "churn_cards", "storm": "storm_cards"}.get(kind, "cards")
+
+
+def _cards_of(workload, kind):
+    return getattr(WORKLOADS[workload], _deck_of(kind))
+
+
+def _turn_of(seed):
+    """Return the number of earlier seeds that were dealt from the same deck."""
+    rounds, place = divmod(seed, len(KINDS))
+    is_same = [_deck_of(kind) == _deck_of(KINDS[place]) for kind in KINDS]
+    return rounds * sum(is_same) + sum(is_same[:place])
+
+
+def _dealt(deck, turn, count):
+    """Return the cards of one turn. The deck is shuffled again whenever it is used up."""
+    cards = []
+    for position in range(turn * count, (turn + 1) * count):
+        shuffles, place = divmod(position, len(deck))
+        cards.append(random.Random(shuffles).sample(deck, len(deck))[place])
+    return tuple(dict.fromkeys(cards))
+
+
+def _some(names, count):
+    return tuple(dict.fromkeys(rng.sample(names, count)))
+
+
+def _draw_workloads(kind, turn):
+    deck = [name for name in WORKLOADS for _ in range(_cards_of(name, kind))]
+    return _dealt(deck, turn, 1 if kind == "storm" else 2)
+
+
+def _draw_size(kind, *, is_balanced):
+    if kind == "outage":
+        return rng.choice(BALANCED_SIZES[:3] if is_balanced else OUTAGE_SIZES)
+    return rng.choice(BALANCED_SIZES if is_balanced else {"storm": STORM_SIZES, "calm": CALM_SIZES}.get(kind, SIZES))
+
+
+def _draw_faults(plan, turn):
+    match plan.kind:
+        case "calm":
+            return ()
+        case "busy":
+            return _some(BUSY_FAULTS, rng.choice([1, 2, 3]))
+        case "outage":
+            return _some(sorted(OUTAGES), 1)
+        case "churn":
+            main = churn.RESTARTS if plan.size[1] == 1 else churn.FAILOVERS + churn.RESTARTS
+            return _some(main, 2) + _some(churn.OTHER_FAULTS, 1)
+    return _dealt(STORM_FAULTS, turn, 3)
+
+
+def _draw_operations(kind, turn, *, is_balanced):
+    if kind == "outage":
+        return ()
+    if kind == "storm":
+        names = _dealt(STORM_OPERATIONS, turn, 2) + _dealt(OPERATIONS, turn, 2)
+    elif kind == "churn":
+        names = _some(churn.OPERATIONS, rng.choice([1, 2, 3]))
+    else:
+        names = _some(BUSY_OPERATIONS, rng.choice([0, 1, 2, 3]))
+    return names + (_some(BALANCED_OPERATIONS, 2) if is_balanced else ())
+
+
+def _fitting(features, plan):
+    """Return those features that make sense with the rest of a plan, and those that it needs."""
+    has_random_faults = plan.kind in ("busy", "storm")
+    can_keep = "lazy_syncs" not in features and UNDOING.isdisjoint(plan.operations)
+    fits = {
+        "quick_merges": "split_shard" in plan.operations,
+        "leases": plan.size[1] > 1,
+        "short_log": plan.size[1] > 1,
+        "late_steps": has_random_faults,
+        "aimed_faults": has_random_faults,
+        "aimed_delays": has_random_faults,
+        "second_faults": has_random_faults,
+        "skew": plan.kind == "churn" and all(WORKLOADS[name].churn_cards for name in plan.workloads),
+        "impatience": plan.kind == "churn" and plan.size[1] > 1,
+        "encryption": "archive" in plan.workloads,
+        "failing_uploads": "archive" in plan.workloads,
+        "redis_per_shard": "crowds" not in plan.workloads and "redis_commands" in plan.workloads,
+        "safekeeping": can_keep and not LOSING.isdisjoint(plan.faults),
+    }
+    needed = {"etcd": "late_etcd" in plan.faults, "late_steps": plan.kind == "churn"}
+    return {name for name in FEATURES if needed.get(name) or (name in features and fits.get(name, True))}
+
+
+def _draw_steps(plan):
+    """Return failpoints that the plan is likely to reach."""
+    names = [*plan.operations, *plan.workloads, *["rebalance"] * ("balance" in plan.workloads)]
+    starts = tuple(start for name in names for start in STEPS_OF.get(name, ()))
+    steps = [step for step in STEPS if step.startswith(starts)] + REPLICATION_STEPS
+    steps += ["log.trimmed"] * ("short_log" in plan.features)
+    return _some(steps, rng.choice([2, 4, len(steps) // 2])) + _some(COMMIT_STEPS, 2)

@@ -1,0 +1,58 @@
+"""Aims faults and delays at the moments that scenarios choose by hand: a step of a protocol, a recovery, a remedy."""
+
+from tests.simulation.world import scheduler
+from tests.simulation.world.faults import COMMIT_STEPS, REPLICATION_STEPS
+from tests.simulation.world.scheduler import note, rng
+
+DELAYS = ["pause", "cut_from_meta", "cut_from_routers", "slow_link", "hung_disk"]
+"""A cut loses nothing, so a message that it holds back arrives late."""
+DELAYS_S = [0.05, 0.3, 0.7, 2.5]
+"""The longest one outlasts a failover, and the wait of a fence for its commit."""
+SECOND_FAULTS_MAX = 2
+"""Each causes another recovery, so they would never end."""
+
+
+def at_steps(faults, steps, strike):
+    """Call `strike` with some of the nodes that reach these failpoints."""
+    rare = [step for step in steps if step not in COMMIT_STEPS + REPLICATION_STEPS]
+    faults.ambush(rare, strike, chance=0.5, once=False)
+    faults.ambush([step for step in steps if step in REPLICATION_STEPS], strike, chance=0.2, once=False)
+    faults.ambush([step for step in steps if step in COMMIT_STEPS], strike, chance=rng.choice([0.01, 0.03]), once=False)
+
+
+def hold_up(faults, name):
+    faults.strike(rng.choice(DELAYS), name, rng.choice(DELAYS_S))
+
+
+def at_recoveries(cluster, strike):
+    """Call `strike` with a node on which a shard depends just now: after a failover, a restart, or a loss of sync."""
+    left = [None] * SECOND_FAULTS_MAX
+
+    def observe(before, after):
+        names = [name for name, node in after.nodes.items() if _has_restarted(before.nodes.get(name), node)]
+        for shard in after.shards.values():
+            earlier = before.shards.get(shard.id)
+            if earlier is not None and (earlier.node, earlier.isr) != (shard.node, shard.isr):
+                names += [shard.node, *shard.isr]
+        if names and left and rng.random() < 0.5:
+            left.pop()
+            note("SECOND FAULT")
+            scheduler.after(rng.choice([0, 0.003, 0.03]), strike, rng.choice(names))
+
+    cluster.observers.append(observe)
+
+
+def _has_restarted(earlier, node):
+    return earlier is not None and earlier.incarnation != node.incarnation
+
+
+def disturb_remedy(cluster):
+    """Maybe restart a process during the step that the operator is about to take. No data is lost."""
+
+    def restart(name):
+        note(f"SECOND FAULT restarts {name}")
+        cluster.kill(name)
+        cluster.start(name)
+
+    if rng.random() < 0.4:
+        scheduler.after(rng.expovariate(20), restart, rng.choice([*cluster.nodes, *cluster.metas]))
