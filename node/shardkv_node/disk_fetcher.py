@@ -2,7 +2,8 @@
 
 The kernel does the work: each piece is announced at once, so the disk reads all of them in parallel. A thread is needed
 only to learn when that has ended, and waking one costs more than a get. So one thread waits for the piece that was
-announced last, and the event loop then checks the others, which are usually there too.
+announced last, and the event loop then checks the others, which are usually there too. Single pieces on a fast disk need
+no thread at all: they arrive within a few turns of the loop.
 
 Invariants: the threads touch nothing but their piece. Each wait ends one piece, so a fetch ends even if the page cache
 keeps nothing.
@@ -16,6 +17,7 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
+from time import monotonic
 
 from shardkv.transport.loop import tick_of
 from shardkv_node.engine.log.syncer import SWITCH_INTERVAL_S
@@ -23,6 +25,11 @@ from shardkv_node.engine.rows.source import Piece
 
 THREADS_MAX = 32
 """They start when they are needed."""
+POLL_S = 0.0003
+"""How long the loop checks for single pieces in each of its turns, before a thread waits. That costs about as much as
+the thread, and is enough for a local SSD."""
+UNPOLLED_WAITS = 16
+"""After such a time has passed in vain, this many waits go to a thread at once. So a slow disk wastes little."""
 SHARED_THREAD_S = 0.01
 """The single pieces of one tick share a thread. If its piece takes longer than this, each gets its own."""
 
@@ -44,6 +51,7 @@ class DiskFetcher:
         self._threads = ThreadPoolExecutor(THREADS_MAX, "reads")
         self._singles: list[_Fetch] = []
         """Those of this tick."""
+        self._unpolled_waits = 0
 
     def fetch(self, pieces: Sequence[Piece]) -> asyncio.Future[None]:
         """Start to read these pieces. The future raises StorageError if one of them cannot be read."""
@@ -63,7 +71,21 @@ class DiskFetcher:
 
     def _wait_for_singles(self) -> None:
         singles, self._singles = self._singles, []
-        self._wait(singles)
+        if self._unpolled_waits:
+            self._unpolled_waits -= 1
+            self._wait(singles)
+        else:
+            self._loop.call_soon(self._poll, singles, monotonic() + POLL_S)
+
+    def _poll(self, group: list[_Fetch], until: float) -> None:
+        is_last = monotonic() >= until
+        if not (group := self._unfinished(group)):
+            return
+        if is_last:
+            self._unpolled_waits = UNPOLLED_WAITS
+            self._wait(group)
+        else:
+            self._loop.call_soon(self._poll, group, until)
 
     def _wait(self, group: list[_Fetch]) -> None:
         """Let a thread wait for the last piece of these fetches."""
