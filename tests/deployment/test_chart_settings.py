@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from shardkv.platform.memory import REQUEST_VARIABLE
 from tests.router.protocols.peers import needs
 
 PROJECT = Path(__file__).parents[2]
@@ -31,6 +32,13 @@ def test_a_switch_means_the_same_as_a_string(name, sign):
             assert (sign in rendered.stdout) == (value == "true")
     assert f"{name} must be true or false" in render("--set", f"{name}=flase").stderr
     assert (sign in render().stdout) == (name != "backup.follow")
+
+
+@needs("helm")
+def test_nodes_learn_their_memory_request():
+    variable = f"{{name: {REQUEST_VARIABLE}, valueFrom: {{resourceFieldRef: {{resource: requests.memory}}}}}}"
+    [found] = [document for document in render().stdout.split("\n---") if variable in document]
+    assert "name: kv-node\n" in found
 
 
 def test_the_image_has_every_extra():

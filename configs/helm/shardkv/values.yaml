@@ -26,7 +26,7 @@ nodes:
   first: 0
   storage: 20Gi
   storageClass: ""
-  # Memtables and cache grow with the data, within the memory request. Request about 4% of `storage`, and 768Mi at least.
+  # Memtables and cache grow with the data, within the memory request. A large node should get 4% of its data on top.
   resources:
     requests: {cpu: 500m, memory: 768Mi}
 
