@@ -2,8 +2,8 @@
 
 The kernel does the work: each piece is announced at once, so the disk reads all of them in parallel. A thread is needed
 only to learn when that has ended, and waking one costs more than a get. So one thread waits for the piece that was
-announced last, and the event loop then checks the others, which are usually there too. Single pieces on a fast disk need
-no thread at all: they arrive within a few turns of the loop.
+announced last, and the event loop then checks the others, which are usually there too. Single pieces on a fast disk
+need no thread at all: they arrive within a few turns of the loop.
 
 Invariants: the threads touch nothing but their piece. Each wait ends one piece, so a fetch ends even if the page cache
 keeps nothing.
