@@ -18,7 +18,7 @@ import psutil
 import pytest
 
 from shardkv.errors import Corruption, StorageError
-from shardkv_node.engine.compaction.job import CompactionInput, CompactionJob, FlushJob, SegmentSpan
+from shardkv_node.engine.compaction.job import CompactionInput, CompactionJob, DedupeMergeJob, FlushJob, SegmentSpan
 from shardkv_node.engine.compaction.runner import JobRunner
 from shardkv_node.engine.compaction.worker_process import WorkerProcess, worker_command
 from shardkv_node.engine.compaction.worker_protocol import (
@@ -384,6 +384,22 @@ def test_jobs_and_answers_survive_the_pipe(tmp_path: Path) -> None:
     assert decode_reply(encode_reply(result)) == result
     bug = decode_reply(encode_reply(ZeroDivisionError("oops")))
     assert type(bug) is StorageError and "ZeroDivisionError: oops" in str(bug)
+
+
+@pytest.mark.parametrize(
+    ("kind", "own_fields"),
+    [
+        (FlushJob, "segments tablets"),
+        (CompactionJob, "tablet runs drop_tombstones start stop split sides"),
+        (DedupeMergeJob, "tablet left right looked_up boundary"),
+    ],
+)
+def test_jobs_begin_with_the_fields_that_a_store_of_0_5_0_sends(kind: type[msgspec.Struct], own_fields: str) -> None:
+    """After an installation, a running store starts workers of the new release."""
+    sent = f"job_id output_directory file_number options now_ms bytes_per_s {own_fields}".split()
+    fields = msgspec.structs.fields(kind)
+    assert [field.name for field in fields[: len(sent)]] == sent
+    assert not any(field.required for field in fields[len(sent) :])
 
 
 @pytest.mark.parametrize("times", [2])
