@@ -220,3 +220,12 @@ async def test_a_range_scan_does_not_need_a_shard_behind_its_rows() -> None:
     node = Node("node-1", _with_rows(b"d", broken=9))
     async with router_world(node, shards=10) as world:
         assert (await world.page(limit=1)).keys == [b"d"]
+
+
+async def test_a_range_scan_does_not_time_out_for_a_silent_shard_behind_its_rows() -> None:
+    def answer(node: Node, connection: ServerConnection, request: Request) -> None:
+        if 9 not in dict(ScanRequest.decode(request.payload).shards):
+            _with_rows(b"d")(node, connection, request)
+
+    async with router_world(Node("node-1", answer), shards=10) as world:
+        assert (await world.page(limit=1, timeout_s=2)).keys == [b"d"]
