@@ -4,6 +4,7 @@
 
 A loader sends batches of 2,000 random keys with values of 500 bytes, without a pause. Beside it, a caller puts single
 keys into the shard that is being split. The splits start after 400 MB, so flushes and compactions are running.
+After each split, the caller continues for as long again, which shows what the load and the machine cost without one.
 """
 
 import os
@@ -63,7 +64,7 @@ def _key_in(shard):
 
 
 def _split(world, admin):
-    """Split the largest shard. Returns the longest put to it, and the time until its job has ended."""
+    """Split the largest shard. Returns the longest put to it during the split and after it, and the time of its job."""
     shard = max(admin.shards(), key=lambda each: each.bytes or 0)
     key, started = _key_in(shard), time.monotonic()
     with _repeating(world, lambda db: (db.put(key, b"v"), time.sleep(0.002))) as puts:
@@ -71,7 +72,11 @@ def _split(world, admin):
         took_s = time.monotonic() - started
         assert job.state == "done", job.problem
         time.sleep(AFTER_S)
-    return max(puts), took_s
+        ended = len(puts)
+        until(lambda: len(puts) > ended, timeout_s=TIMEOUT_S)
+        during = len(puts)
+        time.sleep(took_s + AFTER_S)
+    return max(puts[:during]), max(puts[during:], default=0), took_s
 
 
 def _measure(title, scale, splits, *options):
@@ -86,14 +91,17 @@ def _measure(title, scale, splits, *options):
         with _repeating(world, lambda db: db.batch_put([_random_key() for _ in values], values)) as batches:
             until(lambda: len(batches) * BATCH_ROWS * VALUE_BYTES >= scale * FIRST_BYTES, timeout_s=10 * TIMEOUT_S)
             first, started = len(batches), time.monotonic()
-            puts_s, splits_s = zip(*(_split(world, admin) for _ in range(max(1, round(scale * splits)))), strict=True)
+            results = [_split(world, admin) for _ in range(max(1, round(scale * splits)))]
+            puts_s, usual_s, splits_s = zip(*results, strict=True)
             rate = (len(batches) - first) * BATCH_ROWS * VALUE_BYTES / 10**6 / (time.monotonic() - started)
         aborts = sum(path.read_text().count("change_aborted") for path in world.data_dir.glob("logs/node-*.log"))
     show(f"{title}: longest put in {len(puts_s)} splits, s", WITHIN, 1, [max(puts_s)])
     show("  median of the splits", WITHIN, None, puts_s)
+    show("  longest put between the splits, s", WITHIN, None, [max(usual_s)])
+    show("  median of those periods", WITHIN, None, usual_s)
     show("  aborted attempts", WITHIN, None, [aborts])
     show("  time of a split, s", WITHIN, None, splits_s)
-    show("  load during the splits, MB/s", WITHIN, None, [rate])
+    show("  load, MB/s", WITHIN, None, [rate])
     show("  load average of the machine", WITHIN, None, [os.getloadavg()[0]])
 
 
