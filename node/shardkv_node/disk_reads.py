@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Generator, Iterable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from itertools import chain, islice
 from typing import Any, TypeVar
@@ -32,8 +32,8 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 Lookup = tuple[Callable[[Any], object], Any]
 """A function that reads one row, and its argument."""
-_Tried = tuple[Lookup, int]
-"""A lookup, and how often it has missed."""
+_Tried = tuple[Lookup, tuple[Piece, ...]]
+"""A lookup, and the pieces that it has missed so far."""
 
 ATTEMPTS_MAX = 32
 """A get needs up to three pieces of each table, one after the other. Only a page cache that evicts them before they are
@@ -48,7 +48,8 @@ BATCHES_MAX = 4
 """Batches whose pieces are fetched at the same time. More would fill the queue of the disk, where single gets would
 wait behind them, and where even an attempt can block."""
 SHARED_WAIT_S = 0.02
-"""How long a frame with the rows of several callers waits. Then it is refused, and each row is sent alone."""
+"""How long a frame with the rows of several callers waits for one step. Then it is refused, and each row is sent alone.
+That costs several times the CPU time, so a frame whose steps advance is left whole."""
 
 
 class DiskReads:
@@ -127,12 +128,12 @@ class DiskReads:
             self.files.may_wait = True
         return True
 
-    async def fetch_all(self, lookups: Iterable[Lookup]) -> None:
+    async def fetch_all(self, lookups: Iterable[Lookup], on_step: Callable[[], None] = lambda: None) -> None:
         """Run lookups in short steps, and fetch what they lack, many pieces at a time. Raises ShardKVError.
 
         It does not suspend if they are few, and in memory.
         """
-        waiting: Iterator[_Tried] = ((lookup, 0) for lookup in lookups)
+        waiting: Iterator[_Tried] = ((lookup, ()) for lookup in lookups)
         missed: list[_Tried] = []
         is_batch = False
         while True:
@@ -141,6 +142,7 @@ class DiskReads:
                 count, missed, pieces = self._step(step, STEP_LOOKUPS if is_batch else FEW_MISSES, missed)
                 if pieces:
                     await self.fetch(pieces)
+            on_step()
             is_batch = is_batch or len(pieces) >= FEW_MISSES
             if not pieces:
                 if count < STEP_LOOKUPS:
@@ -157,13 +159,14 @@ class DiskReads:
         pieces: list[Piece] = []
         self.files.may_wait = False
         try:
-            for lookup, misses in lookups:
+            for lookup, fetched in lookups:
                 count += 1
                 try:
                     lookup[0](lookup[1])
                 except NotInMemory as miss:
-                    if misses < ATTEMPTS_MAX:
-                        missed.append((lookup, misses + 1))
+                    if miss.pieces[0] in fetched:  # evicted before it was used: another fetch would not help
+                        continue
+                    missed.append((lookup, (*fetched, *miss.pieces)))
                     pieces += miss.pieces
                     size += sum(piece.size for piece in miss.pieces)
                     if len(pieces) >= misses_max or size >= STEP_BYTES:
@@ -173,20 +176,21 @@ class DiskReads:
         return count, missed + earlier[count:], pieces
 
     async def prepare(self, lookups: Iterable[Lookup]) -> None:
-        """Fetch what a write or a transaction will read. Errors are left to those reads: a put may not need its row."""
+        """Fetch what a later step will read. Errors are left to that step."""
         with suppress(ShardKVError):
             await self.fetch_all(lookups)
 
     # Requests
 
-    async def wait_for(self, incoming: Incoming, rows: Rows, fetching: Awaitable[None], *, is_shared: bool) -> bool:
-        """Let a frame that has had no effect wait for its fetch. Returns whether to handle it now; if not, it was
+    async def wait_for(self, incoming: Incoming, rows: Rows, lookups: Iterable[Lookup], *, is_shared: bool) -> bool:
+        """Let a frame that has had no effect wait for its lookups. Returns whether to handle it now; if not, it was
         answered with an error, or its connection is closed.
 
         `is_shared`: it has the rows of several callers. The fetch then continues after the refusal, for their retries.
         """
         connection, request, deadline = incoming
         is_open = True
+        timer: asyncio.TimerHandle | None = None
 
         def answer(reply: Refused | Values | Written) -> None:
             nonlocal is_open
@@ -197,15 +201,22 @@ class DiskReads:
         def refuse(error: ShardKVError) -> None:
             answer(refused(request.id, 0, error))
 
-        timer = self._loop.call_later(SHARED_WAIT_S, lambda: answer(_held_up(rows))) if is_shared else None
+        def restart_timer() -> None:
+            nonlocal timer
+            if timer is not None:
+                timer.cancel()
+            timer = self._loop.call_later(SHARED_WAIT_S, lambda: answer(_held_up(rows))) if is_shared else None
+
+        restart_timer()
         try:
             async with asyncio.timeout_at(deadline):
-                await fetching
+                await self.fetch_all(lookups, on_step=restart_timer)
         except TimeoutError:
             refuse(DeadlineExceeded("The deadline passed while the request waited for the disk of its node."))
         except ShardKVError as error:
             self._scrub.report(error)
-            refuse(error)
+            if isinstance(rows, Read):  # a write may not need its row, and reports the error itself if it does
+                refuse(error)
         except Exception as error:
             log.exception("fetch_failed")
             refuse(internal_error(error))

@@ -1,5 +1,6 @@
 """Requests that wait for the disk: they delay no other, overlap, and answer as if they had not waited."""
 
+import asyncio
 import os
 
 import pytest
@@ -196,6 +197,33 @@ async def test_the_callers_of_a_shared_frame_are_sent_back_to_wait_alone(tmp_pat
         assert (await node.ask(get(2, b"0100", b"0200"))).values == [ROWS[b"0100"], ROWS[b"0200"]]
 
 
+async def test_a_shared_frame_stays_whole_while_its_steps_advance(tmp_path, monkeypatch):
+    timers = []
+    async with cold_node(tmp_path, ROWS) as node:
+        loop = asyncio.get_running_loop()
+
+        def call_later(delay_s, *call, real=loop.call_later):
+            """Let a timer of a shared frame expire when the third step after its start begins, not by the clock."""
+            if delay_s != disk_reads.SHARED_WAIT_S:
+                return real(delay_s, *call)
+            timers.append((real(60, *call), call[0], len(steps)))
+            return timers[-1][0]
+
+        def step(*arguments, real=disk_reads.DiskReads._step):
+            steps.append(None)
+            for handle, expire, started in timers:
+                if not handle.cancelled() and len(steps) > started + 2:
+                    expire()
+            return real(*arguments)
+
+        steps = []
+        monkeypatch.setattr(loop, "call_later", call_later)
+        monkeypatch.setattr(disk_reads.DiskReads, "_step", step)
+        reply = await node.ask(get(1, *SPREAD, want=WANT_SOON, apart=True))
+        assert len(steps) > 3
+        assert reply.values == [*map(ROWS.get, SPREAD)]
+
+
 async def test_a_write_whose_deadline_passes_during_the_wait_is_not_applied(tmp_path):
     async with cold_node(tmp_path, ROWS) as node:
         late = write(1, int(Kind.INCR), {b"0100": b"1"}, [ONE])
@@ -214,7 +242,7 @@ async def test_a_failed_read_is_reported_without_a_second_try_on_the_loop(tmp_pa
         assert node.disk.reads_on_loop == 0
 
 
-@pytest.mark.parametrize("name", ["get", "scan", "increment"])
+@pytest.mark.parametrize("name", ["get", "batch", "scan", "increment"])
 async def test_a_request_ends_although_the_page_cache_keeps_nothing(tmp_path, name):
     request, is_right = COLD[name]
     async with cold_node(tmp_path, ROWS) as node:

@@ -51,8 +51,7 @@ class ColdWrites:
         return True
 
     async def _fetch(self, incoming: Incoming, frame: Write) -> None:
-        fetching = self._disk.prepare(self._lookups(frame))
-        if await self._disk.wait_for(incoming, frame, fetching, is_shared=is_shared(incoming[0], frame)):
+        if await self._disk.wait_for(incoming, frame, self._lookups(frame), is_shared=is_shared(incoming[0], frame)):
             self._repeat(incoming)
 
     def _lookups(self, frame: Write) -> Iterator[Lookup]:
