@@ -53,7 +53,7 @@ def parse():
     parser.add_argument("--steps", help="strike at these failpoints")
     parser.add_argument("--size", help="nodes and replicas, such as 4,3")
     parser.add_argument(
-        "--kind", choices=["churn", "calm", "busy", "outage", "storm"], help="only schedules of this kind"
+        "--kind", choices=["churn", "calm", "steered", "busy", "outage", "storm"], help="only schedules of this kind"
     )
     parser.add_argument("--crowds", help="only these crowds")
     parser.add_argument("--length", type=float, default=0, help="the simulated seconds of a schedule, until faults end")

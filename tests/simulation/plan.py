@@ -4,6 +4,7 @@ A broad mix finds less: its calls hide each other's rare states, and it takes mu
 its faults strike:
 
     calm      not at all, so every call must succeed
+    steered   neither, and the workload `commands` is the only operator
     busy      now and then, with faults that a cluster survives by itself
     churn     without a pause, and with quick failovers; see churn.py
     outage    one of three replicas stays down
@@ -23,10 +24,10 @@ from tests.simulation.workloads.safekeeping import LOSING, UNDOING
 from tests.simulation.world.faults import COMMIT_STEPS, FAULTS, OUTAGES, REPLICATION_STEPS, STEPS
 from tests.simulation.world.scheduler import rng
 
-KINDS = ["calm", "churn", "storm", "busy", "calm", "churn", "storm", "busy"]
-KINDS += ["calm", "churn", "storm", "busy", "outage"]
+KINDS = ["calm", "churn", "storm", "busy", "steered", "calm", "churn", "storm", "busy"]
+KINDS += ["calm", "churn", "storm", "busy", "steered", "outage"]
 """Seeds take them in turn."""
-SECONDS = {"calm": 2.0, "busy": 3.0, "churn": 3.5, "outage": 2.0, "storm": 7.0}
+SECONDS = {"calm": 2.0, "steered": 1.0, "busy": 3.0, "churn": 3.5, "outage": 2.0, "storm": 7.0}
 
 FEATURES = {
     "tiny_limits": 0.7,
@@ -131,13 +132,17 @@ def draw_plan(given, seed):
 
 def _kind_for(given, seed):
     kind = KINDS[seed % len(KINDS)]
+    if "commands" in given.workloads:
+        return "steered"
+    if kind == "steered" and given.workloads:
+        kind = "calm"
     if given.faults or given.operations or given.steps:
         return "storm"
     return kind if all(_cards_of(name, kind) for name in given.workloads) or _deck_of(kind) == "cards" else "busy"
 
 
 def _deck_of(kind):
-    return {"churn": "churn_cards", "storm": "storm_cards"}.get(kind, "cards")
+    return {"churn": "churn_cards", "storm": "storm_cards", "steered": ""}.get(kind, "cards")
 
 
 def _cards_of(workload, kind):
@@ -165,11 +170,15 @@ def _some(names, count):
 
 
 def _draw_workloads(kind, turn):
+    if kind == "steered":
+        return ("commands",)
     deck = [name for name in WORKLOADS for _ in range(_cards_of(name, kind))]
     return _dealt(deck, turn, 1 if kind == "storm" else 2)
 
 
 def _draw_size(kind, *, is_balanced):
+    if kind == "steered":
+        return rng.choice([(3, 1), (3, 1), (4, 3)])
     if kind == "outage":
         return rng.choice(BALANCED_SIZES[:3] if is_balanced else OUTAGE_SIZES)
     return rng.choice(BALANCED_SIZES if is_balanced else {"storm": STORM_SIZES, "calm": CALM_SIZES}.get(kind, SIZES))
@@ -177,7 +186,7 @@ def _draw_size(kind, *, is_balanced):
 
 def _draw_faults(plan, turn):
     match plan.kind:
-        case "calm":
+        case "calm" | "steered":
             return ()
         case "busy":
             return _some(BUSY_FAULTS, rng.choice([1, 2, 3]))
@@ -190,7 +199,7 @@ def _draw_faults(plan, turn):
 
 
 def _draw_operations(kind, turn, *, is_balanced):
-    if kind == "outage":
+    if kind in ("outage", "steered"):
         return ()
     if kind == "storm":
         names = _dealt(STORM_OPERATIONS, turn, 2) + _dealt(OPERATIONS, turn, 2)

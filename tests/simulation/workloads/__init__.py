@@ -10,6 +10,8 @@ table_ledger, queue_ledger      every call of a table and of a queue
 lock_ledger                     the holders and waiters of a lock
 quotas                          a keyspace with a maximum size; each refusal and eviction has a reason
 users                           a user with narrow rights
+lifetimes                       histories and snapshots last as long as promised, and no longer
+commands                        the effect of each command of the operator, and each refusal
 archive                         backups, `follow`, `prune` and restores, also encrypted and with failing uploads
 crowds                          many callers on the same keys or locks; `load` runs them and the ledgers
 races                           rivals that write one key in different ways at once; exactly one wins

@@ -4,7 +4,6 @@ It knows the rows at every time. So it knows the content of each backup and mome
 reports, and which backups `prune` must keep.
 """
 
-import math
 import time
 from contextlib import contextmanager
 from itertools import count
@@ -30,6 +29,8 @@ COPY = "archive-copy"
 KEYS = [b"%c%b" % (letter, ending) for letter in b"0am" for ending in (b"", b"1", b"2", b"3", b"4", b"\xff")]
 TTLS_S = [None] * 4 + [0.3, 1000, 9000]
 SECRET = b"not for strangers"
+FREED_BYTES = 8000
+"""Less than a few rounds of writes."""
 
 
 class Archive(OperatingSolo):
@@ -61,7 +62,7 @@ class Archive(OperatingSolo):
             self._put_back,
             self._put_back,
         ]
-        upkeep = [self._back_up, self._back_up, self._prune, self._prune, self._damage]
+        upkeep = [self._back_up, self._prune, self._prune, self._damage]
         return [*restores, *upkeep, self._restart_follow]
 
     async def run(self, length_s):
@@ -132,6 +133,8 @@ class Archive(OperatingSolo):
         with self._uploading():
             backup = self.admin.create_backup(PATH, **options, **self._key)
             self._own_backups.add(backup.id)
+            listed = [each.taken_ms for each in self._backups() if each.id == backup.id]
+            equal(listed, [backup.taken_ms], "The listed time of a new backup")
             require(not options["full"] or backup.copied_bytes == backup.bytes, f"A full backup shares files: {backup}")
 
     def _must_keep(self, backups, keep):
@@ -147,6 +150,7 @@ class Archive(OperatingSolo):
         return kept
 
     def _prune(self):
+        self._back_up()
         keep, dry_run, before, moments = rng.choice([1, 2]), rng.random() < 0.2, self._backups(), self._listed_moments()
         with self._uploading():
             pruned = prune_backups(PATH, keep=keep, dry_run=dry_run, **self._key)
@@ -300,12 +304,23 @@ class Archive(OperatingSolo):
         self._location.chance = 0
         self._restart_follow()
         self._restore_a_moment()
+        self._expect_freed_history()
         self._stop_follow()
         self._verify()
         self.admin.unfollow_backup()
         time.sleep(0.1)
-        kept = [each for each in self.admin.history(self.keyspace) if each.until_ms < math.inf]
+        kept = [each for each in self.admin.history(self.keyspace) if each.keep_ms > 3_600_000]
         equal(kept, [], "The history that the nodes keep after `unfollow`")
+
+    def _expect_freed_history(self):
+        if self.cluster.progress.is_calm(scheduler.START_S) and self.story.watchers is None:
+            started_at = scheduler.peek()
+            for _ in range(8):
+                if (kept := sum(each.bytes for each in self.admin.history(self.keyspace))) < FREED_BYTES:
+                    return
+                time.sleep(0.7)
+            is_excused = self._may_start_over or not self.cluster.progress.is_steady(started_at)
+            require(is_excused, f"The nodes keep {kept} bytes of changes that `follow` has stored.")
 
     def clean_up(self):
         for name in list(self.cluster.topology.keyspace_documents):

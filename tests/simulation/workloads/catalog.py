@@ -4,8 +4,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from tests.simulation.workloads.archive import Archive
+from tests.simulation.workloads.commands import Commands
 from tests.simulation.workloads.deep_ledger import with_small_tables
 from tests.simulation.workloads.latecomer import Latecomer
+from tests.simulation.workloads.lifetimes import Lifetimes
 from tests.simulation.workloads.lock_ledger import LockLedger
 from tests.simulation.workloads.queue_ledger import QueueLedger
 from tests.simulation.workloads.quotas import Quota
@@ -81,5 +83,7 @@ WORKLOADS = {
     "lock_ledger": Workload(_solo(LockLedger), 1),
     "quota": Workload(_solo(Quota), 2),
     "users": Workload(_solo(NarrowUser), 2),
+    "lifetimes": Workload(_solo(Lifetimes), 1),
+    "commands": Workload(_solo(Commands)),  # only in the kind `steered`
     "archive": Workload(_archive, 3),
 }

@@ -6,6 +6,7 @@ Its timeout outlasts most faults, so nearly all its writes are retried until the
 import asyncio
 import math
 from contextlib import AsyncExitStack, contextmanager, suppress
+from dataclasses import replace
 from itertools import count
 
 from shardkv import WriteBatch, errors
@@ -213,6 +214,9 @@ class Ledger(Owner):
             self._scan_everything,
             self._scan_in_pieces,
             self._put_twice,
+            self._keep_ttl,
+            self._incr_in_vain,
+            self._read_partially,
             *[self._read] * 8,
         ]
         return [*calls, *rng.sample(calls, 3) * 3]  # each ledger has its favorites
@@ -265,6 +269,46 @@ class Ledger(Owner):
                 await self._db.put(key, self.keys.value(key), timeout=rng.choice([0.002, 0.005, 0.2]))
             await self._put(key)
 
+    async def _keep_ttl(self):
+        key, rows = self._key(None), self.keys.rows
+        value, row = self.keys.value(key), rows.rows.get(key)
+        if row is not None and row.expiry[0] < scheduler.peek() + 1000:  # it might expire during the call
+            return
+        with self._writing([key]) as started_at:
+            version = await self._db.put(key, value, keep_ttl=True)
+        with self._writing([key], is_atomic=False):
+            ttl = await self._db.ttl(key)
+        row = row and replace(row, expiry=(row.expiry[0], row.expiry[1] + scheduler.peek() - started_at))
+        rows.put(key, value, since(started_at), ttl_of=row, version=version)
+        rows.saw(key, since(started_at), ttl=ttl)
+
+    async def _incr_in_vain(self):
+        """A value that is no number, and a sum that is too large, are refused and stay as they are."""
+        key, ttl = self._key(None), rng.choice([None, 3600]) if self.keys.has_ttls else None
+        value = self.keys.value(key) or b"x"
+        with self._writing([key]) as started_at:
+            version = await self._db.put(key, value, ttl=ttl)
+        self.keys.rows.put(key, value, since(started_at), ttl=ttl, version=version)
+        with self._writing([key]), suppress(errors.InvalidNumber):
+            total = await self._db.incr(key, 2**63 - int(value) if key in self.keys.counters else 1, ttl=1)
+            require(key in self.keys.rows.unknown, f"An increment of {key} from {value[:20]} returns {total}.")
+        await self._reader().get(key)
+
+    async def _read_partially(self):
+        """What a partial read returns is right. If it names no shard as missing, it is also complete."""
+        (bounds, keys), rows, started_at = self.keys.range(width=50), self.keys.rows, scheduler.peek()
+        if rng.random() < 0.5:
+            result = await self._db.count(**bounds, on_shard_error="partial")
+            low, high = rows.count_bounds(keys, since(started_at))
+            require(low * (not result.missing) <= result <= high, f"{result!r} keys are counted, not {low} to {high}.")
+        else:
+            result = await self._db.get_many(keys, on_shard_error="partial")
+            require(result.missing or [*result] == keys, f"A partial get of {keys} silently returns {[*result]}.")
+            for key, value in result.items():
+                rows.saw(key, since(started_at), value=value)
+        is_steady = self._story.cluster.progress.is_steady(started_at)
+        require(not (result.missing and is_steady), f"A steady cluster misses shards: {result.missing}")
+
     async def _put_as_batch(self, key):
         """A write of several rows keeps a frame of its own, whereas those of one row are joined."""
         batch, ttl = WriteBatch(), self.keys.ttl()
@@ -301,8 +345,10 @@ class Ledger(Owner):
                 else:
                     condition = {"if_version": expected} if expected or rng.random() < 0.5 else {"if_absent": True}
                     version = await self._db.put(key, value, ttl=ttl, **condition)
-            except errors.ConditionFailed:
+            except errors.ConditionFailed as error:
                 check(since(started_at), has_held=False)
+                if found := error.detail.get("found"):
+                    rows.saw(key, since(started_at), exists=True, version=found)
                 return
         check(since(started_at), has_held=True)
         rows.delete(key) if deletes else rows.put(key, value, since(started_at), ttl=ttl, version=version)

@@ -15,7 +15,7 @@ from tests.simulation.world.scheduler import rng
 
 SPLIT_KEYS = [b"e0/3", b"e0/61", b"m", b"q0/4", SPLIT_KEY, b"v0/5"]
 """Bounds of range shards, most of them inside the keys of a ledger."""
-SOLO_END_S = 120
+SOLO_END_S = 300
 
 
 class Load:

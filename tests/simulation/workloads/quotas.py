@@ -33,6 +33,8 @@ class Quota(OperatingSolo):
         self._rows = {}
         """Those that may exist, the least recently used first."""
         self._numbers = count()
+        self._evicted_keys = None
+        """As reported together with the right size."""
         self._has_overflowed = False
         """Whether it was above the maximum while it evicted, since the model has last seen all rows."""
 
@@ -95,10 +97,12 @@ class Quota(OperatingSolo):
         time.sleep(0.3)
         while self._size < 1.1 * self._max_bytes:
             self._write(self._new_rows(8))
-        recent = {*used, *list(self._rows)[-8:]}
+        recent, number, evicted = {*used, *list(self._rows)[-8:]}, len(self._rows), self._evicted_keys
         self.check_everything()
         if self.cluster.progress.is_steady(started_at - SETTLE_S):
             equal(sorted(recent - self._rows.keys()), [], "The list of evicted keys that were just used")
+            if evicted is not None and self._evicted_keys is not None:
+                equal(self._evicted_keys - evicted, number - len(self._rows), "The reported number of evicted keys")
             least = (EVICTED_TO - 0.07) * self._max_bytes
             require(self._size >= least, f"Eviction leaves {self._size} of {self._max_bytes} bytes.")
 
@@ -131,7 +135,7 @@ class Quota(OperatingSolo):
         self.check_everything()
 
     def check_everything(self):
-        started_at = scheduler.peek()
+        started_at, self._evicted_keys = scheduler.peek(), None
         time.sleep(SETTLE_S)
         found = dict(self.db.scan())
         require(found.items() <= self._rows.items(), "The keyspace has a row that was refused, deleted or replaced.")
@@ -149,7 +153,8 @@ class Quota(OperatingSolo):
 
     def _expect_reported_size(self, started_at):
         for _ in range(6):
-            [used] = (each.used_bytes for each in self.admin.keyspaces() if each.name == self.keyspace)
+            [listed] = (each for each in self.admin.keyspaces() if each.name == self.keyspace)
+            used, self._evicted_keys = listed.used_bytes, listed.evicted_keys
             if used == self._size or not self.cluster.progress.is_steady(started_at):
                 return
             time.sleep(0.5)
