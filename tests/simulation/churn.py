@@ -19,6 +19,7 @@ CLOCK_OFFSETS_S = (0, 20, 40)
 FAILOVERS = ["isolate", "isolate", "depose", "kill_when_prepared", "failed_sync", "pause", "break_link"]
 RESTARTS = ["kill_when_prepared", "kill_at_disk", "power_loss_after_write", "failed_sync"]
 OTHER_FAULTS = ["kill", "terminate", "lose_replies", "slow_link", "slow_disk", "full_disk", "break_link", "io_error"]
+OTHER_FAULTS += ["abort_changes", "cut_from_meta"]
 SLOW_FAULTS = {"isolate", "depose", "pause", "break_link", "slow_link"}
 """They have to last for a second to cause a failover, or to make a follower lag."""
 OPERATIONS = [*["split_shard", "merge_shards", "move_shard"] * 2, "create_backup", "compact"]

@@ -44,7 +44,6 @@ FEATURES = {
     "second_faults": 0.4,
     "skew": 0.4,
     "impatience": 0.4,
-    "safekeeping": 0.7,
     "encryption": 0.5,
     "failing_uploads": 0.4,
     "redis_per_shard": 0.4,
@@ -69,6 +68,7 @@ BUSY_FAULTS = [
     *["kill", "lose_replies", "depose", "kill_when_prepared", "power_loss_after_write"] * 2,
     *["power_loss", "kill_at_disk", "terminate", "pause", "cut", "reset", "kill_router", "pause_router"],
     *["slow_disk", "slow_link", "io_error", "meta_power_loss", "break_link", "failed_sync"],
+    *["abort_changes", "cut_from_meta", "cut_from_routers", "kill_meta"],
 ]
 STORM_FAULTS = [*FAULTS, *sorted(LOSING), "lose_metadata"]
 
@@ -117,6 +117,8 @@ def draw_plan(given, seed):
     plan = replace(plan, workloads=plan.workloads or _draw_workloads(kind, turn))
     features = {*plan.features, *(name for name, chance in FEATURES.items() if rng.random() < chance)}
     features |= {"aimed_faults"} if given.steps else set()
+    if "safekeeping" in plan.workloads:
+        plan = _with_a_loss(plan, turn)
     is_balanced = "balance" in plan.workloads
     plan = replace(plan, size=plan.size or _draw_size(kind, is_balanced=is_balanced))
     plan = replace(plan, faults=plan.faults or _draw_faults(plan, turn))
@@ -128,6 +130,17 @@ def draw_plan(given, seed):
     if {"aimed_faults", "aimed_delays"} & {*plan.features} and not plan.steps:
         plan = replace(plan, steps=_draw_steps(plan))
     return plan
+
+
+def _with_a_loss(plan, turn):
+    """Backups are needed only if all copies of a shard are lost, and no operation takes the data back on purpose."""
+    operations = [name for name in _draw_operations("storm", turn, is_balanced=False) if name not in UNDOING]
+    return replace(
+        plan,
+        size=plan.size or rng.choice([(2, 1), (3, 1), (3, 1), (3, 3)]),
+        faults=plan.faults or (rng.choice(sorted(LOSING - {"revert_disk"})), *_dealt(STORM_FAULTS, turn, 1)),
+        operations=plan.operations or (*operations, "split_shard"),
+    )
 
 
 def _kind_for(given, seed):
@@ -213,7 +226,6 @@ def _draw_operations(kind, turn, *, is_balanced):
 def _fitting(features, plan):
     """Return those features that make sense with the rest of a plan, and those that it needs."""
     has_random_faults = plan.kind in ("busy", "storm")
-    can_keep = "lazy_syncs" not in features and UNDOING.isdisjoint(plan.operations)
     fits = {
         "quick_merges": "split_shard" in plan.operations,
         "leases": plan.size[1] > 1,
@@ -227,7 +239,7 @@ def _fitting(features, plan):
         "encryption": "archive" in plan.workloads,
         "failing_uploads": "archive" in plan.workloads,
         "redis_per_shard": "crowds" not in plan.workloads and "redis_commands" in plan.workloads,
-        "safekeeping": can_keep and not LOSING.isdisjoint(plan.faults),
+        "lazy_syncs": "safekeeping" not in plan.workloads,
     }
     needed = {"etcd": "late_etcd" in plan.faults, "late_steps": plan.kind == "churn"}
     return {name for name in FEATURES if needed.get(name) or (name in features and fits.get(name, True))}

@@ -35,7 +35,7 @@ FREED_BYTES = 8000
 
 class Archive(OperatingSolo):
     keyspace = "archived"
-    calls_max = 9
+    calls_max = 10
 
     def __init__(self, story, *, is_encrypted, has_failing_uploads):
         super().__init__(story)
@@ -58,6 +58,7 @@ class Archive(OperatingSolo):
     def calls(self):
         restores = [
             self._restore_a_copy,
+            self._restore_the_latest,
             self._restore_a_moment,
             self._put_back,
             self._put_back,
@@ -247,7 +248,10 @@ class Archive(OperatingSolo):
         return restored
 
     def _any_backup(self):
-        return rng.choice([each for each in self._backups() if self.keyspace in each.keyspaces])
+        return rng.choice(self._own())
+
+    def _own(self):
+        return [each for each in self._backups() if self.keyspace in each.keyspaces]
 
     def _restore_a_copy(self):
         backup = self._any_backup()
@@ -265,6 +269,12 @@ class Archive(OperatingSolo):
             at_ms = ms + (rng.choice([0, 40]) if ms < listed[-1] and not self._may_start_over else 0)
             taken_ms = self._check_copy(at=format_time(at_ms)).taken_ms
             require(ms <= taken_ms <= at_ms, f"A restore to {at_ms} takes the moment {taken_ms}, not {ms}.")
+
+    def _restore_the_latest(self):
+        stored_ms = max([*self._listed_moments(), *(each.taken_ms for each in self._own())])
+        if not self._may_start_over:  # or the choice needs a confirmation
+            taken_ms = self._check_copy(at="latest").taken_ms
+            require(taken_ms >= stored_ms, f"The latest state is that of {taken_ms}, although {stored_ms} is stored.")
 
     def _put_back(self):
         """Restore the keys with a prefix, or all of them, or only count the differences."""

@@ -65,9 +65,9 @@ def _part_of_the_story(story, plan):
 
 
 WORKLOADS = {
-    "ledger": Workload(_ledger, 1, churn_cards=3, storm_cards=2),
+    "ledger": Workload(_ledger, 1, churn_cards=3, storm_cards=1),
     "deep": Workload(_deep, 1, churn_cards=1, reshape=with_small_tables),
-    "bank": Workload(_part_of_the_story, 1, churn_cards=2, storm_cards=2),
+    "bank": Workload(_part_of_the_story, 1, churn_cards=2, storm_cards=1),
     "crowds": Workload(lambda story, plan: story.load.gather_crowds(plan.crowds), 2, churn_cards=1, storm_cards=1),
     "watchers": Workload(lambda story, plan: story.check_watchers().start(), 1, churn_cards=2, storm_cards=2),
     "retries": Workload(_retries, churn_cards=2),
@@ -77,6 +77,7 @@ WORKLOADS = {
     "queues": Workload(lambda story, plan: story.load.use_a_queue(), 1, storm_cards=1),
     "topics": Workload(lambda story, plan: story.load.use_topics(), 1, storm_cards=1),
     "balance": Workload(_part_of_the_story, 1, storm_cards=2),
+    "safekeeping": Workload(_part_of_the_story, storm_cards=3),
     "redis_commands": Workload(_solo(RedisCommands), 2),
     "table_ledger": Workload(_solo(TableLedger), 2),
     "queue_ledger": Workload(_solo(QueueLedger), 2),

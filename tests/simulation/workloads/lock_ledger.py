@@ -23,8 +23,8 @@ class LockLedger(Solo):
         super().__init__(story)
         self._numbers = count()
 
-    def connect(self):
-        super().connect()
+    def connect(self, *, is_blocking):
+        super().connect(is_blocking=is_blocking)
         self._rivals = [Program(is_blocking=rng.random() < 0.5, timeout=TIMEOUT_S) for _ in range(2)]
 
     def calls(self):

@@ -5,6 +5,7 @@ Delays and backoffs are long, and end when the caller advances its own clock.
 
 import asyncio
 import time
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import count
 from types import SimpleNamespace
@@ -54,13 +55,13 @@ class QueueLedger(Solo):
 
     def calls(self):
         changes = [self._put, self._put, self._put_unique, self._cancel, self._pass_time, self._end_dead_letters]
-        changes += [self._take, self._end] * 5 + [self._fail_until_dead, self._purge]
+        changes += [self._take, self._end] * 5 + [self._fail_until_dead, self._purge, self._transact, self._use_a_block]
         rounds = [self._let_a_lease_end, self._catch_up_periods, self._work]
         return [*changes, *rounds, self._find, self._find, self._list, self._list, self.check_everything]
 
     async def start_over(self):
         self._queue = self._new_queue(max_attempts=ATTEMPTS_MAX, backoff=BACKOFF_S, backoff_max=BACKOFF_MAX_S)
-        self._jobs, self._gone = {}, []
+        self._name, self._jobs, self._gone = self._queue.name, {}, []
         await self._put()
 
     def _new_queue(self, **options):
@@ -154,7 +155,7 @@ class QueueLedger(Solo):
 
     async def _fail_until_dead(self):
         """One job has all its attempts, each after a longer pause."""
-        main = self._queue, self._jobs
+        main = self._queue, self._name, self._jobs
         await self.start_over()
         await result_of(self._queue.purge_waiting())
         id = await result_of(self._queue.put("doomed"))
@@ -165,7 +166,40 @@ class QueueLedger(Solo):
             await self._fail(job, held)
             await self._find(id)
             scheduler.current().clock.offset_s += 10_000
-        self._queue, self._jobs = main
+        self._queue, self._name, self._jobs = main
+
+    async def _transact(self):
+        """Put and finish jobs, all or none."""
+        payload, priority, started_at = self._payload(), rng.choice([0, 7]), time.time()
+        finished, is_abandoned = self._in("running")[:1], rng.random() < 0.3
+
+        async def function(tx):
+            queue = unwrapped(tx).queue(self._name)
+            for job in finished:
+                await result_of(queue.finish(job.held))
+            id = queue.put(payload, priority=priority)
+            if is_abandoned:
+                raise _HandlerFailed
+            return id
+
+        with suppress(_HandlerFailed):
+            id = await self.db.transact(function)
+            self._jobs[id] = _Job(id, payload, priority, (started_at, time.time()))
+            self._remove(*finished)
+        await self.check_everything()
+
+    async def _use_a_block(self):
+        """It finishes its job, or after an interruption returns it with its attempt."""
+        for job in self._in("running")[:1]:
+            held, job.held, error = job.held, None, rng.choice([None, SystemExit()])
+            prefix = "__" if self.program.is_blocking else "__a"
+            await result_of(getattr(held, f"{prefix}enter__")())
+            await result_of(getattr(held, f"{prefix}exit__")(error and type(error), error, None))
+            if error is None:
+                self._remove(job)
+            else:
+                job.attempts -= 1
+            await self._find(job.id)
 
     async def _cancel(self):
         id, running = self._any_id(), rng.random() < 0.5
@@ -230,6 +264,8 @@ class QueueLedger(Solo):
         dead = [(job.id, job.attempts, job.error, job.payload) for job in self._in("dead")]
         letters = await result_of(self._queue.dead_letters())
         equal([(each.id, each.attempts, each.error, each.payload) for each in letters], sorted(dead), "Dead letters")
+        is_listed = self._name in await self.db.queue_names()
+        equal(is_listed, bool(self._jobs), "Whether the queue is listed")
         if not self._jobs:
             equal(await self.db.count(prefix=self._queue._store.keys.prefix), 0, "The number of keys of an empty queue")
 

@@ -11,7 +11,6 @@ from fnmatch import fnmatchcase
 from itertools import count
 
 from shardkv import errors
-from tests.simulation.workloads.programs import Program
 from tests.simulation.workloads.redis_model import MS_OF, STEP_S, RedisModel, Refusal
 from tests.simulation.workloads.rows import require
 from tests.simulation.workloads.solo import Solo, equal
@@ -35,15 +34,13 @@ PERSIST key; TTL key; PTTL key; EXPIRETIME key; PEXPIRETIME key
 
 
 class RedisCommands(Solo):
+    forms = (False,)
     calls_max = 130
 
     def __init__(self, story):
         super().__init__(story)
         self._numbers, self._steps = count(), count()
         self._forms = [form.split() for line in FORMS.strip().splitlines() for form in line.split(";")]
-
-    def connect(self):
-        self.program = Program(is_blocking=False)
 
     def calls(self):
         return [*[self._pipeline] * 6, *[self._multi] * 3, self._watch, self._list, self._send_json, self._discard]

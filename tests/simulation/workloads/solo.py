@@ -20,6 +20,8 @@ class Solo:
     After a call has failed, the model no longer knows the state, so the caller starts over. No data may be lost.
     """
 
+    forms = (True, False)
+    """For each client that it uses in turn: whether it is the blocking one."""
     calls_max = 0
     """How many calls it makes, even if that outlasts the faults. With replicas, which cost more, it makes half."""
 
@@ -29,18 +31,22 @@ class Solo:
         self.is_known = False
         """Whether the model knows the state."""
 
-    def connect(self):
-        self.program = Program(is_blocking=rng.random() < 0.5, timeout=TIMEOUT_S)
+    def connect(self, *, is_blocking):
+        self.program = Program(is_blocking=is_blocking, timeout=TIMEOUT_S)
         self.db = self.program.db
 
     async def run(self, length_s):
-        self.connect()
-        await self.program.start(self._run(length_s))
+        total = self.calls_max // (2 if self.cluster.shape.replicas > 1 else 1) // len(self.forms)
+        for is_blocking in rng.sample(self.forms, len(self.forms)):
+            if self.program:
+                await self.read_everything()
+                self.is_known = False
+            self.connect(is_blocking=is_blocking)
+            await self.program.start(self._run(total, length_s / len(self.forms)))
 
-    async def _run(self, length_s):
-        calls, deck = self.calls(), []
-        calls += rng.sample(calls, 2) * 2  # each seed has its favorites
-        started_at, total = scheduler.peek(), self.calls_max // (2 if self.cluster.shape.replicas > 1 else 1)
+    async def _run(self, total, length_s):
+        calls, deck, started_at = self.calls(), [], scheduler.peek()
+        calls += rng.sample(calls, 2)  # each seed has its favorites
         for number in range(total):
             await asyncio.sleep(max(0, started_at + length_s * number / total - scheduler.peek()))
             if scheduler.findings or not (self.is_known or self.start_over):
@@ -91,6 +97,7 @@ class OperatingSolo(Solo):
     """
 
     keyspace = ""
+    forms = (True,)
     start_over = None
 
     def __init__(self, story, **options):
@@ -103,8 +110,8 @@ class OperatingSolo(Solo):
         self.admin = Admin(ROUTERS, timeout=TIMEOUT_S)
         self.is_known = True
 
-    def connect(self):
-        self.program = Program(is_blocking=True, keyspace=self.keyspace, timeout=TIMEOUT_S)
+    def connect(self, *, is_blocking):
+        self.program = Program(is_blocking=is_blocking, keyspace=self.keyspace, timeout=TIMEOUT_S)
         self.db = self.program.db._target
 
     def excuses(self):

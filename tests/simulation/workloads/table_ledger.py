@@ -9,6 +9,7 @@ from itertools import count
 from math import inf
 
 from shardkv import Table, errors
+from tests.simulation.workloads.queue_rounds import result_of, unwrapped
 from tests.simulation.workloads.rows import PRECISION_S, require
 from tests.simulation.workloads.solo import Solo, equal, refused
 from tests.simulation.world import scheduler
@@ -42,13 +43,20 @@ class Address:
 
 
 @dataclass
-class Order:
+class OlderOrder:
     customer: str
     number: int
     state: str
     total: float | None
     day: date
     code: str | None
+
+
+OLDER_FIELDS = [*OlderOrder.__annotations__]
+
+
+@dataclass
+class Order(OlderOrder):
     tags: list[str] = field(default_factory=list)
     address: Address | None = None
 
@@ -108,7 +116,7 @@ class _Abandoned(Exception):
 
 
 class TableLedger(Solo):
-    calls_max = 56
+    calls_max = 60
 
     def __init__(self, story):
         super().__init__(story)
@@ -125,25 +133,25 @@ class TableLedger(Solo):
         ]
         reads = [self._get, self._get_by_code, self._scan, self._scan, self._count, *[self._read_pages] * 3]
         upkeep = [self._migrate, self._repair, self._rebuild_an_index, self._let_expire, self.check_everything]
-        return [*writes, *reads, *upkeep, self._drop]
+        return [*writes, *reads, *upkeep, self._drop, self._put_as_older_code, self._watch]
 
     async def start_over(self):
         self._name, self._format = f"orders{next(self._numbers)}", rng.choice([1, 2, 2])
         names = rng.sample(["by_state", "by_day", *["by_tag", "by_city"] * (self._format == 2)], 2)
         self._indexes = [*names, "code"]
-        self._declared = Table(
-            self._name,
-            Order,
-            key=FIELDS[""],
-            indexes={name: FIELDS[name] for name in names},
-            unique={"code": "code"},
-            tag=rng.random() < 0.4,
-            tag_indexes=["by_state"] * ("by_state" in names and rng.random() < 0.3),
-            initial_format=self._format,
-        )
+        shared = {"key": FIELDS[""], "unique": {"code": "code"}, "tag": rng.random() < 0.4}
+        shared["tag_indexes"] = ["by_state"] * ("by_state" in names and rng.random() < 0.3)
+        shared["initial_format"] = self._format
+        later = [name for name in names if name in ("by_tag", "by_city")]
+        earlier = {name: FIELDS[name] for name in names if name not in later}
+        self._older = Table(self._name, OlderOrder, indexes=earlier, **shared)
+        self._declared = Table(self._name, Order, indexes={name: FIELDS[name] for name in names}, **shared)
         self._table = self.db.table(self._declared)
         self._orders, self._expiries = {}, {}
+        await self._store_as_older_code(replace(self._new_order(), tags=[], address=None))
         await self._load(14)
+        for name in later:
+            await self._table.add_index(name)
 
     # The model
 
@@ -252,7 +260,30 @@ class TableLedger(Solo):
         await self._table.delete(*_key_of(heir))
         del self._orders[_key_of(heir)]
 
+    async def _put_as_older_code(self):
+        """A program without the later fields keeps them, and their index entries."""
+        if self._orders and self._format == 2:
+            await self._store_as_older_code(replace(rng.choice([*self._orders.values()]), state="new"))
+            await self.check_everything()
+
+    async def _store_as_older_code(self, order):
+        started_at = scheduler.peek()
+        await self.db.table(self._older).put(OlderOrder(**{name: vars(order)[name] for name in OLDER_FIELDS}))
+        self._store(order, started_at)
+
     # Reads
+
+    async def _watch(self):
+        """It lists the records of one customer, and not those of another whose name starts alike."""
+        customer, found = rng.choice(CUSTOMERS), {}
+        watch = await result_of(unwrapped(self._table).watch(customer, initial=True, keep=10))
+        try:
+            while None not in found:
+                found |= {event.key: event.value for event in await result_of(watch.poll(1))}
+        finally:
+            await result_of(watch.close())
+        expected = {key: order for key, order in self._orders.items() if key[0] == customer}
+        equal(found, expected | {None: None}, f"What a watch of {customer!r} lists")
 
     async def _get(self, table=None):
         keys = list(dict.fromkeys(self._key() for _ in range(rng.choice([1, 4]))))

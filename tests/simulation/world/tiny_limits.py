@@ -15,7 +15,7 @@ CONSTANTS = {
     f"{ENGINE}.log.writer": {"JOINED_PAYLOADS": 2},
     f"{ENGINE}.memtable.key_runs": {"RUN_KEYS": 16},
     f"{ENGINE}.memtable.memtable": {"PART_ROWS": 40, "SMALL_READ_ROWS": 4, "DISMANTLED_ROWS": 16},
-    f"{ENGINE}.rows.merge": {"ROWS_EXAMINED_MAX": 32},
+    f"{ENGINE}.rows.merge": {"ROWS_EXAMINED_MAX": 32, "ROUNDS_REPEATED_MAX": 1},
     f"{ENGINE}.rows.source": {"CHUNK_ROWS": 16, "CHUNK_BYTES": 1000, "SHORT_SCAN_ROWS": 5},
     f"{ENGINE}.split_merge.dedupe_merge": {"SESSIONS_MAX": 2},
     f"{ENGINE}.split_merge.rewrite": {"FENCE_BYTES": 2000},
@@ -25,6 +25,8 @@ CONSTANTS = {
     f"{ENGINE}.tablets.cleared": {"DEAD_ROWS_MIN": 2},
     f"{ENGINE}.transfer.memtable_dump": {"SLICE_ROWS": 16, "SLICE_BYTES": 2000},
     f"{ENGINE}.writes.history": {"CHANGE_ROW_BYTES": 200},
+    "shardkv_node.disk_reads": {"STEP_LOOKUPS": 4, "FEW_MISSES": 2, "ATTEMPTS_MAX": 3},
+    "shardkv_node.reads.cold_gets": {"KEPT_BYTES_MAX": 200},
     "shardkv_node.reads.long_calls": {"STEP_ROWS": 10, "STEP_BYTES": 4000},
     "shardkv_node.replication.log.storage": {"GROUPS_PER_STEP": 2},
     "shardkv_node.replication.log.stream": {"GROUPS_PER_READ": 3},
@@ -59,7 +61,7 @@ MOSTLY_SMALL = {"NODE_PAGE_BYTES_MIN"}
 def draw_engine_options():
     return {
         "block_bytes": rng.choice([128, 600, 3072]),
-        "block_cache_bytes": rng.choice([0, 200_000, 64 << 20]),
+        "block_cache_bytes": rng.choice([0, 30_000, 200_000, 64 << 20]),
         "table_bytes_max": rng.choice([8000, 32 << 20]),
         "compaction_bytes_max": rng.choice([16_000, 128 << 20]),
         "l0_compaction_trigger": rng.choice([2, 2, 4]),
