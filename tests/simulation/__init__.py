@@ -2,7 +2,7 @@
 
 Real: the metadata process with its controller, nodes, routers, clients, `Admin`, backups and `meta rebuild`. Simulated:
 time, randomness, threads, the network, what a disk makes durable and when, etcd, the launcher, and the operator.
-Left out: TLS, Lua, full socket buffers, worker processes, failed reads, and races inside one step of a thread.
+Left out: TLS, Lua, full socket buffers, worker processes, S3, failed reads, and races inside one step of a thread.
 
     world/          the machines, and what can go wrong with them
     workloads/      what programs and the operator do, each with the model of its results

@@ -3,7 +3,30 @@
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-LINES = {}
+NODE, BACKUP = "node/shardkv_node", "shardkv/backup"
+LINES = {
+    "a follower takes over": (
+        f"{NODE}/replication/core/membership.py",
+        "> TAKEOVER_REFUSED_S else",
+    ),
+    "a replica is refilled by a full copy": (f"{NODE}/replication/refill.py", '"snapshot_installed shard'),
+    "a new period restores the locks of a commit": (f"{NODE}/transactions/parts.py", "self._claims.restore(lock)"),
+    "a node deletes a tablet": (f"{NODE}/shard_changes/reconciler.py", '"tablet_dropped label'),
+    "a read waits for the disk": (f"{NODE}/disk_reads.py", "await self.fetch(pieces)"),
+    "a write is refused for its size": (f"{NODE}/sizes/admission.py", "return KeyspaceFull("),
+    "a write waits for room": (f"{NODE}/sizes/admission.py", "self._waiting.append(_HeldWrite("),
+    "keys are evicted": (f"{NODE}/sizes/evictor.py", "write = Eviction("),
+    "a history is trimmed": (f"{NODE}/watch/keeper.py", "self._trim(await self.hands.page(None, self._oldest_key"),
+    "`follow` confirms its changes": (f"{NODE}/watch/holds.py", "self._first_needed[reader] = change_key("),
+    "a router parks a request": ("router/shardkv_router/forwarding.py", "self._park(row_slice, part)"),
+    "the metadata is rebuilt": ("shardkv/control/recovery/rebuilding.py", "doubt=Doubt(rebuilds(saved))"),
+    "a prune deletes files": (f"{BACKUP}/prune.py", "repository.objects.delete(names[first"),
+    "a backup is encrypted": (f"{BACKUP}/location/encrypted.py", "encrypted = cipher.encrypt(name, chunks)"),
+    "`follow` outlasts a failure": (f"{BACKUP}/following/follow.py", "problems[name] = self._passing(error)"),
+    "a restore of a prefix deletes a key": (f"{BACKUP}/restoring/put_back.py", "self._deletes.append(key)"),
+    "the job of a dead worker is buried": ("shardkv/queues/job_changes.py", "bury(keys, job, LEASE_ENDED, now_us)"),
+    "a user is denied a key": ("shardkv/security/access.py", "may {right} only keys that start with"),
+}
 """For each state: a file, and the text of its only line that runs in that state."""
 MARKED = ["three levels below level 0"]
 """The states that no line shows. The simulation marks them with `scheduler.reached`."""

@@ -24,8 +24,9 @@ AREAS = {
     "layers": [f"shardkv/{name}" for name in LAYERS],
     "rights": ["shardkv/security", "shardkv/transport/guard.py"],
 }
-LEFT_OUT = ["*/__main__.py", "*/blocking/*", "*/blocking.py", "*/lua/*", "*/location/s3*.py"]
-"""Commands, the generated twins of asyncio code, and what needs other processes or a server."""
+LEFT_OUT = ["*/__main__.py", "*/engine/tools/*", "*/engine/embedded/*", "*/blocking/*", "*/blocking.py"]
+LEFT_OUT += ["*/compaction/worker*", "*/redis/scripts/*", "*/location/s3*.py"]
+"""Commands, `Engine`, the generated twins of asyncio code, and what needs other processes or a server."""
 RISKY = re.compile(r"delet|remov|drop|prun|trim|purg|expir|evict|refus|den[yi]|raise|retr[yi]|again", re.IGNORECASE)
 
 

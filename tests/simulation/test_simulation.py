@@ -8,8 +8,11 @@ from pathlib import Path
 import pytest
 
 from shardkv import Admin
+from tests.simulation import important
 from tests.simulation.interruptions import CASES
+from tests.simulation.plan import Plan, draw_plan
 from tests.simulation.scenarios import SCENARIOS
+from tests.simulation.workloads.catalog import WORKLOADS
 from tests.simulation.workloads.operations import OPERATIONS
 from tests.simulation.world.faults import STEPS
 from tests.worlds.change_steps import SHARD_OPERATIONS
@@ -69,9 +72,33 @@ def test_a_scenario_replays_exactly_also_after_another_one_and_with_its_trace():
     assert assert_no_finding(1, "--scenario", second, "--trace") == traces[1:]
 
 
+def test_each_important_state_names_one_line():
+    assert all(important.line_of(path, text) for path, text in important.LINES.values())
+
+
+@pytest.mark.long
+@pytest.mark.timeout(2400)
+def test_random_seeds_reach_the_important_states():
+    result = simulate("--reach", "--seeds", 90)
+    assert "All important states were reached." in result.stdout, result.stdout[-2000:] + result.stderr
+
+
+def test_any_45_seeds_draw_nearly_every_workload():
+    for first in 0, 1007:
+        drawn = {name for seed in range(first, first + 45) for name in draw_plan(Plan(), seed).workloads}
+        assert len(WORKLOADS.keys() - drawn) <= 1
+
+
+@pytest.mark.long
+def test_a_finding_names_what_its_seed_has_drawn():
+    result = simulate("--workloads", "quota", "--kind", "calm", "--seeds", 9, "--without", "Z7/shrinks")
+    assert result.returncode == 1, result.stdout + result.stderr
+    assert re.search(r"It drew: kind calm; size [\d,]+; workloads quota", result.stdout), result.stdout
+
+
 @pytest.mark.timeout(600)
 def test_a_short_random_schedule():
-    assert_no_finding(1, "--seed", 1, "--seeds", 1, "--kind", "busy", "--length", 1)
+    assert_no_finding(1, "--seed", 1, "--seeds", 1, "--kind", "busy", "--workloads", "ledger", "--length", 1)
 
 
 @pytest.mark.long
@@ -93,6 +120,6 @@ def test_a_change_ends_whatever_strikes_at_any_step(change):
 
 @pytest.mark.long
 @pytest.mark.timeout(2400)
-@pytest.mark.parametrize("first", range(0, 100, 10))
+@pytest.mark.parametrize("first", range(0, 300, 30))
 def test_random_schedules(first):
-    assert_no_finding(10, "--seed", first, "--seeds", 10)
+    assert_no_finding(30, "--seed", first, "--seeds", 30)
