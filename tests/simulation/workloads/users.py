@@ -173,9 +173,8 @@ class NarrowUser(OperatingSolo):
                     return source.count(start, stop)
                 return sorted(source.scan(start, stop, reverse=rng.random() < 0.5))
 
-        was_allowed, found = self._expect(
-            f"a {way} of {start, stop}", read, is_allowed=self._may_range("read", start, stop)
-        )
+        is_allowed = self._may_range("read", start, stop) or (way == "watch" and self._has("backup"))  # for `follow`
+        was_allowed, found = self._expect(f"a {way} of {start, stop}", read, is_allowed=is_allowed)
         if was_allowed:
             equal(found, len(rows) if way == "count" else rows, f"A {way} of {start, stop}")
 
