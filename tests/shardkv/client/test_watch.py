@@ -33,19 +33,26 @@ from shardkv.client.core.scan import encode_cursor
 from shardkv.client.core.watch import WatchCursor, WatchPlan, plan_watch
 from shardkv.errors import WrongShard
 from shardkv.wire.watch import WatchPart
+from tests.worlds.forms import clients_in, parametrize_form
 from tests.worlds.waiting import until
+
+pytestmark = pytest.mark.both_forms
+
+
+def pytest_generate_tests(metafunc):
+    parametrize_form(metafunc)
 
 
 @pytest.fixture(params=["hash", "range"])
-def any_db(shared_cluster, request):
-    with shared_cluster.client(keyspace=shared_cluster.new_keyspace(request.param, shards=3), timeout=60) as db:
-        yield db
+def any_db(shared_cluster, request, form):
+    with clients_in(form) as connect:
+        yield connect(shared_cluster.address, keyspace=shared_cluster.new_keyspace(request.param, shards=3), timeout=60)
 
 
 @pytest.fixture
-def db(shared_cluster):
-    with shared_cluster.client(keyspace=shared_cluster.new_keyspace(shards=1), timeout=60) as db:
-        yield db
+def db(shared_cluster, form):
+    with clients_in(form) as connect:
+        yield connect(shared_cluster.address, keyspace=shared_cluster.new_keyspace(shards=1), timeout=60)
 
 
 def take(watch, count):
@@ -222,6 +229,7 @@ def test_another_thread_can_close_a_watch(db):
         watch.poll(0)
 
 
+@pytest.mark.blocking_only
 def test_a_client_may_be_closed_at_any_line_while_its_watch_connects(shared_cluster, db):
     def trace(frame, event, _):
         if frame.f_code is not Watch._connect.__code__:
@@ -256,6 +264,7 @@ async def test_closing_an_async_client_ends_the_start_of_its_watch(shared_cluste
             await client.watch("k")
 
 
+@pytest.mark.blocking_only
 def test_parent_and_child_each_continue_a_watch_after_a_fork(db):
     def in_child():
         with db, db.watch("new") as new:
@@ -276,6 +285,7 @@ def test_parent_and_child_each_continue_a_watch_after_a_fork(db):
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+@pytest.mark.blocking_only
 def test_a_child_that_closes_its_client_does_not_interrupt_a_waiting_thread(db):
     with ThreadPoolExecutor(1) as pool, db.watch("k") as watch:
         connection, event = watch._connection, pool.submit(next, watch)

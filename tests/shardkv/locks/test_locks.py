@@ -12,9 +12,12 @@ from contextlib import ExitStack, asynccontextmanager, contextmanager
 
 import pytest
 
-from shardkv import AsyncClient, Client, InvalidArgument, LockHeld, LockLost
+from shardkv import AsyncClient, InvalidArgument, LockHeld, LockLost
 from shardkv_node.engine import Engine
+from tests.worlds.forms import clients_in, parametrize_form
 from tests.worlds.waiting import until
+
+pytestmark = pytest.mark.both_forms
 
 
 @pytest.fixture(autouse=True)
@@ -24,15 +27,20 @@ def patient_queues(monkeypatch):
         monkeypatch.setattr(f"shardkv.client.{module}.POSITION_TIMEOUT_S", 60)
 
 
-@pytest.fixture(params=["engine", "client"])
-def db(request, tmp_path):
-    if request.param == "engine":
-        opened = Engine.open(tmp_path, workers=0, durability="os")
-    else:
-        cluster = request.getfixturevalue("shared_cluster")
-        opened = Client(cluster.address, keyspace=cluster.new_keyspace(shards=2), timeout=60, connections_max=1)
-    with opened:
-        yield opened
+def pytest_generate_tests(metafunc):
+    parametrize_form(metafunc, ["engine", "blocking"])
+
+
+@pytest.fixture
+def db(request, form, tmp_path):
+    if form == "engine":
+        with Engine.open(tmp_path, workers=0, durability="os") as engine:
+            yield engine
+        return
+    cluster = request.getfixturevalue("shared_cluster")
+    options = {"connections_max": 1} if form == "blocking" else {}
+    with clients_in(form) as connect:
+        yield connect(cluster.address, keyspace=cluster.new_keyspace(shards=2), timeout=60, **options)
 
 
 @pytest.fixture
@@ -106,6 +114,7 @@ def test_a_lock_lives_as_long_as_its_thread(db, caplog):
     until(lambda: not db.exists("l") and "lock_abandoned" in caplog.text)
 
 
+@pytest.mark.blocking_only
 def test_the_lock_of_a_thread_that_c_code_has_started_expires_with_it(db, caplog):
     _thread.start_new_thread(lambda: db.lock("l", ttl=0.3, auto_extend=True).acquire(), ())
     until(lambda: "lock_abandoned" in caplog.text and not db.exists("l"))
@@ -165,6 +174,7 @@ async def test_the_lock_of_a_failed_task_expires(async_db):
         assert await async_db.lock("l", ttl=600, wait=30).acquire()
 
 
+@pytest.mark.blocking_only
 def test_a_lock_inside_its_own_block_fails_at_once(db):
     @contextmanager
     def locked():
@@ -198,6 +208,7 @@ async def test_a_nested_lock_fails_but_a_task_of_the_block_waits(async_db):
 
 
 @pytest.mark.parametrize("has_contexts", [False, True])
+@pytest.mark.blocking_only
 def test_a_thread_that_entered_a_block_for_another_request_waits(db, has_contexts):
     first, second = db.lock("l", ttl=600), db.lock("l", ttl=600, wait=0)
     with pytest.raises(LockHeld, match="held by another"):

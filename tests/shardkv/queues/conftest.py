@@ -1,6 +1,13 @@
 import pytest
 
 from shardkv_node.engine import Engine
+from tests.worlds.forms import clients_in, parametrize_form
+
+
+def pytest_generate_tests(metafunc):
+    """A test with `db` also runs on an engine. One with `engine` has only that as its blocking form."""
+    names = metafunc.fixturenames
+    parametrize_form(metafunc, ["engine"] if "engine" in names else ["blocking", *["engine"] * ("db" in names)])
 
 
 @pytest.fixture(scope="package")
@@ -9,26 +16,27 @@ def keyspace(shared_cluster):
 
 
 @pytest.fixture
-def connect(shared_cluster, keyspace):
+def connect(shared_cluster, keyspace, form):
     """Returns new clients of an empty keyspace. Each stands for another process."""
-    clients = []
+    with clients_in(form) as new_client:
 
-    def connect(**options):
-        clients.append(shared_cluster.client(keyspace=keyspace, **{"timeout": 60} | options))
-        return clients[-1]
+        def connect(**options):
+            return new_client(shared_cluster.address, keyspace=keyspace, **{"timeout": 60} | options)
 
-    connect().delete_range(all=True)
-    yield connect
-    for client in clients:
-        client.close()
+        connect().delete_range(all=True)
+        yield connect
 
 
 @pytest.fixture
-def engine(tmp_path):
-    with Engine.open(tmp_path / "store", durability="os", workers=0) as engine:
-        yield engine
+def db(request, form, tmp_path):
+    if form == "engine":
+        with Engine.open(tmp_path / "store", durability="os", workers=0) as engine:
+            yield engine
+    else:
+        yield request.getfixturevalue("connect")()
 
 
-@pytest.fixture(params=["client", "engine"])
-def db(request):
-    return request.getfixturevalue("connect")() if request.param == "client" else request.getfixturevalue("engine")
+@pytest.fixture
+def engine(db):
+    """An engine needs no cluster. It has no asyncio form, so there a client takes its place."""
+    return db

@@ -10,9 +10,9 @@ from shardkv.queues.aio.background import AsyncWakeup
 from shardkv.queues.blocking.background import Wakeup
 
 
-@pytest.mark.parametrize("form", [AsyncWakeup, Wakeup])
-async def test_a_wakeup_is_set_only_by_set_and_until_clear(form):
-    wakeup = form()
+@pytest.mark.parametrize("kind", [AsyncWakeup, Wakeup])
+async def test_a_wakeup_is_set_only_by_set_and_until_clear(kind):
+    wakeup = kind()
 
     async def time_of_wait(seconds):
         started = time.monotonic()

@@ -48,6 +48,7 @@ def test_a_new_job_that_is_ready_or_unique_is_found_without_a_scan(connect):
     assert ([queue.cancel(id) for id in ids], calls) == ([True, True], {})
 
 
+@pytest.mark.blocking_only
 def test_dead_letters_are_in_the_order_of_their_puts_despite_a_delay(db, monkeypatch):
     queue = db.queue("q")
     with monkeypatch.context() as earlier:

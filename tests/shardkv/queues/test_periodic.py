@@ -8,11 +8,14 @@ import pytest
 
 from shardkv import InvalidArgument, Periodic
 
+pytestmark = pytest.mark.both_forms
+
 
 @pytest.fixture
 def set_clock(monkeypatch):
     def set_clock(seconds):
-        monkeypatch.setattr("shardkv.queues.blocking.store.wall_us", lambda: round(seconds * 1e6))
+        for twin in "aio", "blocking":
+            monkeypatch.setattr(f"shardkv.queues.{twin}.store.wall_us", lambda: round(seconds * 1e6))
 
     return set_clock
 
@@ -82,6 +85,7 @@ def test_a_bad_schedule_is_refused_at_once(options, message):
         Periodic("job", **options)
 
 
+@pytest.mark.blocking_only
 def test_a_put_returns_although_each_write_takes_longer_than_a_period(engine, set_clock, monkeypatch):
     queue, periodic = engine.queue("q"), Periodic("tick", every=1)
     set_clock(100)

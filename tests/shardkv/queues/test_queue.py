@@ -328,14 +328,15 @@ def test_a_transaction_refuses_the_job_of_another_queue(db):
         db.transact(lambda tx: tx.queue("other").finish(job))
 
 
+@pytest.mark.both_forms
 def test_one_wait_serves_several_queues(db):
     queues = [db.queue("urgent"), db.queue("other")]
     queues[1].put("other")
     queues[0].put("urgent")
-    assert [Queue.take_any(queues, 9)[0].queue for _ in range(2)] == ["urgent", "other"]
-    assert Queue.take_any(queues, wait=0.01) == []
+    assert [queues[0].take_any(queues, 9)[0].queue for _ in range(2)] == ["urgent", "other"]
+    assert queues[0].take_any(queues, wait=0.01) == []
     threading.Timer(0.02, db.transact, [lambda tx: tx.queue("other").put("late")]).start()
-    assert [job.payload for job in Queue.take_any(queues, wait=WAIT_S)] == ["late"]
+    assert [job.payload for job in queues[0].take_any(queues, wait=WAIT_S)] == ["late"]
 
 
 def test_idle_threads_each_get_one_job(db):

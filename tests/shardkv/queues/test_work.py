@@ -12,12 +12,14 @@ from contextlib import contextmanager
 
 import pytest
 
-from shardkv import AsyncClient, AuthError, InvalidArgument, LeaseLost, Periodic, Queue, RouterUnavailable
+from shardkv import AsyncClient, AuthError, InvalidArgument, LeaseLost, Periodic, RouterUnavailable
 from shardkv.queues.aio.background import AsyncWakeup
 from shardkv.queues.arguments import to_work_options
 from shardkv.queues.blocking.worker import QueueWorker
 from tests.shardkv.queues.jobs import WAIT_S, end_leases, numbers
 from tests.worlds.waiting import until
+
+pytestmark = pytest.mark.both_forms
 
 
 @pytest.fixture(autouse=True)
@@ -67,6 +69,7 @@ def test_jobs_run_side_by_side_and_end_as_their_handler_does(db, caplog):
     assert [record.getMessage().split()[0] for record in caplog.records] == ["job_failed"]
 
 
+@pytest.mark.blocking_only
 def test_a_stop_waits_for_the_running_job_and_takes_no_other(engine):
     queue = engine.queue("q")
     queue.put_many(range(3))
@@ -122,6 +125,7 @@ def test_a_job_fails_at_its_time_limit_and_the_next_one_runs(engine):
         engine.transact(lambda tx: tx.queue("q").finish(jobs[0]))
 
 
+@pytest.mark.blocking_only
 def test_a_worker_whose_threads_all_hang_says_so_and_recovers(engine, caplog):
     queue = engine.queue("q", max_attempts=1)
     queue.put_many(range(3))
@@ -208,6 +212,7 @@ def test_a_long_job_does_not_keep_the_others_waiting_for_a_suspect(engine):
         assert seen.wait(WAIT_S / 2)
 
 
+@pytest.mark.blocking_only
 def test_a_handler_that_returns_a_coroutine_stops_a_blocking_worker_and_fails_no_job(engine):
     queue = engine.queue("q", max_attempts=1)
     queue.put_many(range(3))
@@ -219,6 +224,7 @@ def test_a_handler_that_returns_a_coroutine_stops_a_blocking_worker_and_fails_no
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+@pytest.mark.blocking_only
 def test_the_children_of_a_handler_leave_its_job_alone_and_die_of_sigterm(connect):
     queue, seen = connect().queue("q"), []
     queue.put("job")
@@ -238,11 +244,20 @@ def test_the_children_of_a_handler_leave_its_job_alone_and_die_of_sigterm(connec
 def test_workers_put_their_periodic_jobs_and_serve_several_queues(engine):
     queues, seen = [engine.queue("q"), engine.queue("other")], []
     periodic = [Periodic("tick", "tick", every=0.02)]
-    with working(queues[0].work, seen.append, periodic=periodic), working(Queue.work_any, queues, seen.append):
+    with working(queues[0].work, seen.append, periodic=periodic), working(queues[0].work_any, queues, seen.append):
         queues[1].put("other")
         until(lambda: len(seen) > 4 and "other" in [job.payload for job in seen[:]])
     ticks = [job.scheduled_at for job in seen if job.payload == "tick"]
     assert len(set(ticks)) == len(ticks) > 3
+
+
+def test_a_worker_takes_jobs_while_it_waits_for_its_next_period(engine):
+    queue, seen, waits_s = engine.queue("q"), [], [3600, 0.01]
+    queue.put_periodic = lambda periodic: waits_s.pop()
+    with working(queue.work, seen.append, periodic=[Periodic("tick", every=3600)]):
+        until(lambda: not waits_s)
+        queue.put("job")
+        until(lambda: seen)
 
 
 @pytest.mark.parametrize(
@@ -259,6 +274,7 @@ def test_workers_put_their_periodic_jobs_and_serve_several_queues(engine):
         ({"periodic": [Periodic("a", every=1), Periodic("a", every=2)]}, "same name"),
     ],
 )
+@pytest.mark.blocking_only
 def test_bad_arguments_are_refused_before_a_job_is_taken(engine, arguments, message):
     with pytest.raises(InvalidArgument, match=message):
         engine.queue("q").work(**{"handler": print} | arguments)
@@ -329,6 +345,7 @@ Client(sys.argv[1], keyspace=sys.argv[2], timeout=60).queue("q").work(handle)
 
 @pytest.mark.long
 @pytest.mark.parametrize(("number", "status"), [(signal.SIGTERM, 0), (signal.SIGINT, -signal.SIGINT)])
+@pytest.mark.blocking_only
 def test_a_signal_lets_the_running_job_finish(shared_cluster, keyspace, connect, number, status):
     queue = connect().queue("q")
     queue.put_many(range(2))

@@ -6,19 +6,22 @@ import threading
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
+from itertools import product
 
 import pytest
 
-from shardkv import Admin, AsyncClient, AsyncQueue, ClientClosed, InvalidArgument, LeaseLost, Overloaded, Queue
+from shardkv import Admin, AsyncClient, AsyncQueue, ClientClosed, InvalidArgument, LeaseLost, Overloaded
 from tests.shardkv.queues.jobs import LARGE, WAIT_S, count_calls, end_leases, numbers
 from tests.worlds.waiting import until
+
+pytestmark = pytest.mark.both_forms
 
 HOUR_US = 3600 * 10**6
 
 
 def shift_clock(monkeypatch, offset_us):
-    for module in ("job", "lookups", "queue", "store", "taker"):
-        monkeypatch.setattr(f"shardkv.queues.blocking.{module}.wall_us", lambda: time.time_ns() // 1000 + offset_us)
+    for twin, module in product(["aio", "blocking"], ["job", "lookups", "queue", "store", "taker"]):
+        monkeypatch.setattr(f"shardkv.queues.{twin}.{module}.wall_us", lambda: time.time_ns() // 1000 + offset_us)
 
 
 def test_rivals_take_each_job_once(connect):
@@ -153,10 +156,10 @@ def test_empty_queues_cost_a_waiting_worker_no_requests_and_no_threads(connect):
     calls = count_calls(db, "_move", "scan", "watch")
     for number in 299, 7:
         producer.queue(f"tenant-{number}").put("early")
-    assert [Queue.take_any(queues, wait=WAIT_S)[0].queue for _ in range(2)] == ["tenant-7", "tenant-299"]
+    assert [queues[0].take_any(queues, wait=WAIT_S)[0].queue for _ in range(2)] == ["tenant-7", "tenant-299"]
     with ThreadPoolExecutor() as pool:
         for number in 150, 0:
-            take = pool.submit(Queue.take_any, queues, wait=WAIT_S)
+            take = pool.submit(queues[0].take_any, queues, wait=WAIT_S)
             until(lambda: db._transport.watches)
             producer.queue(f"tenant-{number}").put("late", delay=number / 3000)
             assert take.result()[0].queue == f"tenant-{number}"
@@ -195,6 +198,7 @@ def test_closing_the_client_ends_every_wait(connect):
         assert [type(take.exception(WAIT_S)) for take in takes] == [ClientClosed] * 3
 
 
+@pytest.mark.blocking_only
 def test_one_thread_renews_many_leases_in_one_write(connect):
     db = connect()
     db.queue("q").put_many(range(50))
@@ -224,6 +228,7 @@ def test_a_kept_job_learns_that_it_is_lost(connect):
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+@pytest.mark.blocking_only
 def test_a_forked_child_waits_and_renews_on_its_own(connect):
     db = connect()
     queue = db.queue("q")
@@ -320,6 +325,7 @@ def test_lost_jobs_do_not_cost_a_write_each(connect):
     assert (calls["write"], db.count()) == (2, 0)
 
 
+@pytest.mark.blocking_only
 def test_a_purge_ends_although_a_producer_continues(connect):
     queue = connect().queue("q")
     queue.put_many(range(3))
@@ -332,6 +338,7 @@ def test_a_purge_ends_although_a_producer_continues(connect):
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+@pytest.mark.blocking_only
 def test_a_forked_child_keeps_a_job_that_its_parent_has_taken(connect):
     db = connect()
     db.queue("q").put_many(["parent", "child"])
@@ -351,6 +358,7 @@ def test_a_forked_child_keeps_a_job_that_its_parent_has_taken(connect):
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+@pytest.mark.blocking_only
 def test_the_exit_of_a_forked_child_does_not_fail_the_job_of_its_parent(connect):
     db, parent = connect(), os.getpid()
     db.queue("q").put("job")

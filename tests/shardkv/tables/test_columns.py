@@ -30,6 +30,7 @@ class Mixed:
 
 @pytest.mark.parametrize("ttl", [None, 3600])
 @pytest.mark.parametrize("options", [{}, {"tag": True, "tag_indexes": ["due", "code"]}, {"initial_format": 1}])
+@pytest.mark.blocking_only
 def test_the_same_keys_are_stored(engine, monkeypatch, options, ttl):
     def stored():
         rows = engine.scan(with_ttl=True)

@@ -38,6 +38,7 @@ def test_a_put_claims_its_unchanged_unique_value_while_the_index_is_built(engine
         orders.put(Order("ann", 2, invoice="A"))
 
 
+@pytest.mark.blocking_only
 def test_drop_leaves_the_unique_entry_of_a_record_that_it_has_not_reached(engine, monkeypatch):
     def check(step):
         if step[:2] == ("records", 1):
@@ -51,6 +52,7 @@ def test_drop_leaves_the_unique_entry_of_a_record_that_it_has_not_reached(engine
     assert (orders.drop(progress=check), found) == (2, [holder])
 
 
+@pytest.mark.blocking_only
 def test_drop_keeps_the_definition_if_other_keys_may_hide_a_record(engine, monkeypatch):
     def write_late(step):
         if step.phase == "entries":
@@ -73,6 +75,7 @@ def test_a_resumed_comparison_checks_the_earlier_records_again(engine):
         new.add_index("email")
 
 
+@pytest.mark.blocking_only
 def test_a_builder_renews_its_lease(engine, monkeypatch):
     def note_version(step):
         versions.add(engine.get("orders:!builder.by_state", with_version=True)[1])

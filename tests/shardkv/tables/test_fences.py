@@ -148,6 +148,7 @@ def test_a_guard_is_read_again_in_case_a_new_keyspace_repeats_its_version(old, n
     assert numbers(new.table(ORDERS).index("by_state").scan("paid")) == [1]
 
 
+@pytest.mark.blocking_only
 def test_a_table_from_an_engine_works_without_fences_until_its_upgrade(engine, old, new):
     engine.table(BARE).put(Order("ann", 1))
     old.put_many(dict(engine.scan()))
@@ -182,6 +183,7 @@ def test_one_of_the_programs_that_add_an_index_does_the_work(old, new, monkeypat
     assert {each.phase for each in waits} == {"waiting"} and not old.exists("orders:!builder.by_state")
 
 
+@pytest.mark.blocking_only
 def test_a_frozen_builder_is_replaced_and_spoils_no_later_table(engine, monkeypatch):
     monkeypatch.setattr(leases, "LEASE_S", 0.001)
     orders = engine.table(ORDERS)

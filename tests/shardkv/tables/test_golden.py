@@ -112,6 +112,7 @@ def test_format_2_is_written(options):
 WITH_NOTES = GOLDEN.with_name("format-2-notes.json")
 
 
+@pytest.mark.blocking_only
 def test_a_reading_and_its_notes_are_written(engine):
     open_table(engine, Renamed, **UNIQUE).put(Renamed(id=1, email="ann@x"))
     open_table(engine, User, **UNIQUE).put_many([User(id=2, email="bob@x"), User(id=3, email="cy@x")])
@@ -127,6 +128,7 @@ def test_a_reading_and_its_notes_are_read(engine):
         open_table(engine, Renamed, **UNIQUE).index("email").get("ann@x")
 
 
+@pytest.mark.blocking_only
 def test_the_golden_copy_of_format_1_is_upgraded(engine):
     engine.put_many(json.loads(GOLDEN.read_text(encoding="utf-8")))
     assert all(engine.table(table).upgrade() for table in TABLES)

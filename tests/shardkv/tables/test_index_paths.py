@@ -161,6 +161,7 @@ def test_a_field_of_a_typed_dict(engine):
     assert ids(table.index("level").scan(3)) == [1]
 
 
+@pytest.mark.blocking_only
 def test_records_with_many_items_are_indexed_in_smaller_steps(engine, monkeypatch):
     monkeypatch.setattr(engine, "_limits", replace(engine._limits, operations_max=30))
     engine.table(Table("people", Person, key="id")).load(Person(n, tags=[*"abcdefgh"]) for n in range(8))

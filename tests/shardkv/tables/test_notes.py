@@ -75,6 +75,7 @@ def test_readers_stop_checking_when_old_code_has_stopped_and_notice_its_return(d
         new.index("email").get("cy@x")
 
 
+@pytest.mark.blocking_only
 def test_a_write_behind_the_comparison_is_noticed(engine, monkeypatch):
     def write_behind(*arguments, compare=agreement.compare_records):
         compare(*arguments)
@@ -191,6 +192,7 @@ def test_a_resumed_comparison_is_complete_even_if_another_task_resumes_it_too(en
         new.index("email").page("ann@x")
 
 
+@pytest.mark.blocking_only
 def test_the_puts_of_a_transaction_share_their_notes(engine, monkeypatch):
     def put_all(tx):
         for number in range(7):
@@ -203,6 +205,7 @@ def test_the_puts_of_a_transaction_share_their_notes(engine, monkeypatch):
     assert noted == [b"a0#\na1#\na2#", b"a3#\na4#\na5#", b"a6#"]
 
 
+@pytest.mark.blocking_only
 def test_an_index_is_read_while_its_notes_cannot_be_deleted(engine, monkeypatch):
     def refuse(*arguments, **options):
         raise DiskFull("The disk is read-only.")

@@ -27,6 +27,7 @@ FIELDS = {None: ("owner", "number"), "own": ("owner", "rank"), "other": ("label"
 
 
 @pytest.mark.parametrize("tag", [pytest.param(False, marks=pytest.mark.long), True])
+@pytest.mark.blocking_only
 def test_queries_agree_with_a_sorted_list(engine, tag):
     rng, rows = Random(tag), {}
     indexes = {name: fields for name, fields in FIELDS.items() if name}
@@ -139,6 +140,7 @@ def test_a_forged_or_damaged_token_stays_within_its_query(engine, reverse):
             assert damaged == forged
 
 
+@pytest.mark.blocking_only
 def test_a_small_page_skips_the_entries_of_expired_records_in_large_steps(engine):
     orders, scans, scan = engine.table(ORDERS), [], engine.scan
     orders.put_many(Order("ann", number, placed=day(number)) for number in range(402))
@@ -151,6 +153,7 @@ def test_a_small_page_skips_the_entries_of_expired_records_in_large_steps(engine
 
 
 @pytest.mark.parametrize("in_transaction", [False, True])
+@pytest.mark.blocking_only
 def test_a_scan_yields_a_record_once_although_its_loop_moves_it_ahead(engine, monkeypatch, in_transaction):
     monkeypatch.setattr("shardkv.tables.blocking.client.FIRST_BATCH_ROWS", 2)
 
@@ -164,6 +167,7 @@ def test_a_scan_yields_a_record_once_although_its_loop_moves_it_ahead(engine, mo
     assert [order.placed for order in engine.table(ORDERS).scan()] == [day(10 + number) for number in range(5)]
 
 
+@pytest.mark.blocking_only
 def test_a_scan_can_be_closed_like_a_generator(engine):
     engine.table(ORDERS).put_many(Order("ann", number) for number in range(2))
     with closing(engine.table(ORDERS).scan()) as scan:

@@ -10,6 +10,8 @@ from shardkv.limits import DEFAULT_LIMITS
 from shardkv.tables.blocking import steps
 from tests.shardkv.tables.shop import INDEXES, KEY, ORDERS, Order, numbers
 
+pytestmark = pytest.mark.blocking_only  # their `progress` functions use the table, and they shrink blocking steps
+
 FORMAT_1 = Table("orders", Order, key=KEY, indexes=INDEXES, unique={"invoice": "invoice"}, initial_format=1)
 
 

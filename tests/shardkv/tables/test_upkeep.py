@@ -8,6 +8,8 @@ from shardkv import Client, InvalidArgument, Table, UniqueViolation, Unsupported
 from shardkv.tables.blocking import steps as table_steps
 from tests.shardkv.tables.shop import INDEXES, KEY, ORDERS, Order, numbers
 
+pytestmark = pytest.mark.blocking_only  # their `progress` functions use the table, and they shrink blocking steps
+
 BARE = Table("orders", Order, key=KEY)
 
 

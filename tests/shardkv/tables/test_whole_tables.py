@@ -19,6 +19,8 @@ from shardkv.limits import Limits
 from shardkv.tables.blocking import bulk, definitions
 from tests.shardkv.tables.shop import INDEXES, KEY, ORDERS, Order, numbers
 
+pytestmark = pytest.mark.blocking_only  # their `progress` functions use the table, and they shrink blocking steps
+
 BARE = Table("orders", Order, key=KEY)
 
 

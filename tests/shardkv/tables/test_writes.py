@@ -46,6 +46,7 @@ def test_a_unique_value_has_one_holder_until_it_is_given_up(engine):
     orders.put(Order("ann", 2, invoice="A"))
 
 
+@pytest.mark.blocking_only
 def test_a_transaction_sees_its_writes_and_can_commit_after_a_refusal(engine):
     def work(tx):
         orders = tx.table(ORDERS)
@@ -64,6 +65,7 @@ def test_a_transaction_sees_its_writes_and_can_commit_after_a_refusal(engine):
     assert entries(engine) == []
 
 
+@pytest.mark.blocking_only
 def test_entries_expire_with_their_record(engine):
     orders = engine.table(ORDERS)
 
@@ -99,6 +101,7 @@ def test_update_changes_only_the_given_fields_and_keeps_the_expiry(engine):
     assert (orders.update("ann", 3, state="sent"), orders.count(), orders.get("ann", 2)) == (None, 2, Order("ann", 2))
 
 
+@pytest.mark.blocking_only
 def test_the_tag_keeps_the_keys_of_one_customer_in_one_shard(engine):
     tagged = Table("orders", Order, key=KEY, indexes={"own": ("customer", "state")}, tag=True)
     engine.table(tagged).put_many([Order("}", 1), Order("}", 2)])

@@ -1,5 +1,11 @@
 import pytest
 
+from tests.worlds.forms import clients_in, parametrize_form
+
+
+def pytest_generate_tests(metafunc):
+    parametrize_form(metafunc)
+
 
 @pytest.fixture(scope="package")
 def keyspace(shared_cluster):
@@ -7,6 +13,6 @@ def keyspace(shared_cluster):
 
 
 @pytest.fixture
-def db(shared_cluster, keyspace):
-    with shared_cluster.client(keyspace=keyspace, timeout=60) as client:
-        yield client
+def db(shared_cluster, keyspace, form):
+    with clients_in(form) as connect:
+        yield connect(shared_cluster.address, keyspace=keyspace, timeout=60)

@@ -22,6 +22,8 @@ from shardkv import (
 from shardkv_node.engine import Engine
 from tests.worlds.waiting import until
 
+pytestmark = pytest.mark.both_forms
+
 
 def payloads(subscription, count):
     return [message.payload for message in islice(subscription, count)]
@@ -144,6 +146,7 @@ def test_a_message_that_cannot_be_decoded_fails_alone(db):
         assert payloads(subscription, 1) == [3]
 
 
+@pytest.mark.blocking_only
 def test_closing_ends_a_read_in_another_thread(db):
     with ThreadPoolExecutor(2) as pool:
         first = db.subscribe("close")
