@@ -15,6 +15,7 @@ import logging
 from collections.abc import Callable, Coroutine, Generator, Iterable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from itertools import chain, islice
+from time import monotonic
 from typing import Any, TypeVar
 
 from shardkv.errors import DeadlineExceeded, ShardKVError
@@ -39,7 +40,10 @@ ATTEMPTS_MAX = 32
 """A get needs up to three pieces of each table, one after the other. Only a page cache that evicts them before they are
 used makes a read miss this often."""
 STEP_LOOKUPS = 48
-"""Lookups between two turns of the event loop. They take about a millisecond."""
+"""Lookups whose missing pieces are fetched together."""
+TURN_S = 0.0005
+"""A step lets the event loop turn after this time. The first lookup in a partition decodes its index, which takes ten
+times as long as the others."""
 STEP_BYTES = 4 * MIB
 """A step ends once its missing pieces have this size."""
 FEW_MISSES = 8
@@ -131,7 +135,7 @@ class DiskReads:
     async def fetch_all(self, lookups: Iterable[Lookup], on_step: Callable[[], None] = lambda: None) -> None:
         """Run lookups in short steps, and fetch what they lack, many pieces at a time. Raises ShardKVError.
 
-        It does not suspend if they are few, and in memory.
+        It usually does not suspend if they are few, and in memory.
         """
         waiting: Iterator[_Tried] = ((lookup, ()) for lookup in lookups)
         missed: list[_Tried] = []
@@ -139,7 +143,7 @@ class DiskReads:
         while True:
             async with self._batches if is_batch else nullcontext():
                 step = islice(chain(missed, waiting), STEP_LOOKUPS)
-                count, missed, pieces = self._step(step, STEP_LOOKUPS if is_batch else FEW_MISSES, missed)
+                count, missed, pieces = await self._step(step, STEP_LOOKUPS if is_batch else FEW_MISSES, missed)
                 if pieces:
                     await self.fetch(pieces)
             on_step()
@@ -149,7 +153,7 @@ class DiskReads:
                     return
                 await asyncio.sleep(0)
 
-    def _step(
+    async def _step(
         self, lookups: Iterator[_Tried], misses_max: int, earlier: list[_Tried]
     ) -> tuple[int, list[_Tried], list[Piece]]:
         """Attempt lookups, which start with the `earlier` ones. Returns how many ran, those to repeat, and what they
@@ -157,22 +161,24 @@ class DiskReads:
         count, size = 0, 0
         missed: list[_Tried] = []
         pieces: list[Piece] = []
-        self.files.may_wait = False
-        try:
-            for lookup, fetched in lookups:
-                count += 1
-                try:
-                    lookup[0](lookup[1])
-                except NotInMemory as miss:
-                    if miss.pieces[0] in fetched:  # evicted before it was used: another fetch would not help
-                        continue
+        turn_ends = monotonic() + TURN_S
+        for lookup, fetched in lookups:
+            count += 1
+            self.files.may_wait = False
+            try:
+                lookup[0](lookup[1])
+            except NotInMemory as miss:
+                if miss.pieces[0] not in fetched:  # else it was evicted before its use: do not fetch it again
                     missed.append((lookup, (*fetched, *miss.pieces)))
                     pieces += miss.pieces
                     size += sum(piece.size for piece in miss.pieces)
-                    if len(pieces) >= misses_max or size >= STEP_BYTES:
-                        break
-        finally:
-            self.files.may_wait = True
+            finally:
+                self.files.may_wait = True
+            if len(pieces) >= misses_max or size >= STEP_BYTES:
+                break
+            if monotonic() >= turn_ends:
+                await asyncio.sleep(0)
+                turn_ends = monotonic() + TURN_S
         return count, missed + earlier[count:], pieces
 
     async def prepare(self, lookups: Iterable[Lookup]) -> None:
