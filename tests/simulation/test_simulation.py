@@ -91,7 +91,7 @@ def test_any_45_seeds_draw_nearly_every_workload():
 
 @pytest.mark.long
 def test_a_finding_names_what_its_seed_has_drawn():
-    result = simulate("--workloads", "quota", "--kind", "calm", "--seeds", 9, "--without", "Z7/shrinks")
+    result = simulate("--workloads", "quota", "--kind", "calm", "--seeds", 40, "--without", "Z7/shrinks")
     assert result.returncode == 1, result.stdout + result.stderr
     assert re.search(r"It drew: kind calm; size [\d,]+; workloads quota", result.stdout), result.stdout
 

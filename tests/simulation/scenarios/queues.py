@@ -16,7 +16,7 @@ from tests.simulation.world.cluster import ROUTERS, Shape
 def _use_a_queue(shape):
     story = Story(shape)
     story.cluster.is_strict, story.cluster.progress.is_checked = False, True
-    story.load = Load(story, pause_s=0.015, has_ttls=True)
+    story.load = Load(story, pause_s=0.01, has_ttls=True)
     story.load.use_a_queue()
     for fault in "lose_replies", "kill":
         scheduler.run(2.5)

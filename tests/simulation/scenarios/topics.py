@@ -14,7 +14,7 @@ def _use_topics(shape):
     story = Story(shape)
     story.cluster.is_strict = False
     story.cluster.progress.is_checked = True
-    story.load = Load(story, pause_s=0.015, has_ttls=True)
+    story.load = Load(story, pause_s=0.01, has_ttls=True)
     story.load.use_topics()
     scheduler.run(1.5)
     return story
