@@ -12,7 +12,7 @@ from types import SimpleNamespace
 
 from shardkv import LeaseLost, Periodic
 from tests.simulation.workloads.programs import drive
-from tests.simulation.workloads.queue_rounds import LONG_S, result_of, unwrapped
+from tests.simulation.workloads.queue_rounds import LONG_S, HandlerFailed, result_of, unwrapped
 from tests.simulation.workloads.rows import PRECISION_S, require
 from tests.simulation.workloads.solo import Solo, equal, refused
 from tests.simulation.world import scheduler
@@ -179,10 +179,10 @@ class QueueLedger(Solo):
                 await result_of(queue.finish(job.held))
             id = queue.put(payload, priority=priority)
             if is_abandoned:
-                raise _HandlerFailed
+                raise HandlerFailed
             return id
 
-        with suppress(_HandlerFailed):
+        with suppress(HandlerFailed):
             id = await self.db.transact(function)
             self._jobs[id] = _Job(id, payload, priority, (started_at, time.time()))
             self._remove(*finished)
@@ -309,7 +309,7 @@ class QueueLedger(Solo):
         async def handle(job):
             handled.append(job.payload)
             if job.payload == "raises":
-                raise _HandlerFailed
+                raise HandlerFailed
             if job.payload == payloads[-1]:
                 stops_at.append(scheduler.peek() + 0.5 * (job.payload == "is slow"))
                 await asyncio.sleep(1)
@@ -324,7 +324,3 @@ class QueueLedger(Solo):
             for id, payload in zip(ids, payloads, strict=True):
                 info = await result_of(queue.find(id))
                 equal(info and (info.state, info.attempts), outcomes.get(payload), f"The job whose handler {payload}")
-
-
-class _HandlerFailed(Exception):
-    is_planned = True

@@ -21,6 +21,11 @@ SHORT_LEASE_S = 0.1
 WAIT_S = 2.0
 
 
+class HandlerFailed(Exception):
+    is_planned = True
+    """So it is no finding that `work` logs it."""
+
+
 async def result_of(call):
     """Lets the same code use the blocking and the asyncio queue."""
     return await call if inspect.isawaitable(call) else call

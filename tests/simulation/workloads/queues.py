@@ -15,7 +15,7 @@ from shardkv import LeaseLost, OutcomeUnknown, StorageError, TryAgain
 from shardkv.queues.format import QueueKeys, decode_job
 from tests.simulation.workloads.programs import Program, drive
 from tests.simulation.workloads.queue_format_1 import OldWorker
-from tests.simulation.workloads.queue_rounds import Rounds, result_of, unwrapped
+from tests.simulation.workloads.queue_rounds import HandlerFailed, Rounds, result_of, unwrapped
 from tests.simulation.world import scheduler
 from tests.simulation.world.scheduler import note, rng
 
@@ -149,7 +149,7 @@ class QueueUsers:
             with suppress(LeaseLost, TryAgain, OutcomeUnknown, StorageError):
                 await handle(job)
             if job._state == "held":  # or `work` would finish it, unknown to the checks
-                raise OutcomeUnknown("The job was not ended.")
+                raise HandlerFailed("The job was not ended.")
 
         async def work():
             handler = (lambda job: drive(handle_quietly(job))) if program.is_blocking else handle_quietly
