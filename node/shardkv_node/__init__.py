@@ -4,6 +4,7 @@
     service                        passes each request to one of the next packages
     ownership                      the shards that the node serves now
     reads, writes                  the way of a read, and of a write
+    disk_reads, disk_fetcher       let both wait for the disk beside the event loop
     engine                         the storage engine, which can also be embedded
     replication                    keeps the replicas of a shard equal
     shard_changes, metadata_guard  follow the topology: move, split, merge and drop shards

@@ -21,7 +21,7 @@ from time import monotonic
 
 from shardkv.transport.loop import tick_of
 from shardkv_node.engine.log.syncer import SWITCH_INTERVAL_S
-from shardkv_node.engine.rows.source import Piece
+from shardkv_node.engine.rows.source import MissingPiece
 
 THREADS_MAX = 32
 """They start when they are needed."""
@@ -36,7 +36,7 @@ SHARED_THREAD_S = 0.01
 
 @dataclass(slots=True)
 class _Fetch:
-    missing: list[Piece]
+    missing: list[MissingPiece]
     done: asyncio.Future[None]
 
 
@@ -53,7 +53,7 @@ class DiskFetcher:
         """Those of this tick."""
         self._unpolled_waits = 0
 
-    def fetch(self, pieces: Sequence[Piece]) -> asyncio.Future[None]:
+    def fetch(self, pieces: Sequence[MissingPiece]) -> asyncio.Future[None]:
         """Start to read these pieces. The future raises StorageError if one of them cannot be read."""
         if not self.pieces:  # otherwise a thread can wait 5 ms for a busy event loop, before and after its read
             sys.setswitchinterval(min(sys.getswitchinterval(), SWITCH_INTERVAL_S))

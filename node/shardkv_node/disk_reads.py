@@ -25,7 +25,7 @@ from shardkv.transport.server_connection import Incoming
 from shardkv.wire.frames import Read, Refused, Rows, Values, Written, problem, refused
 from shardkv.wire.held_up import behind_slow_disk
 from shardkv_node.disk_fetcher import DiskFetcher
-from shardkv_node.engine.rows.source import NotInMemory, Piece
+from shardkv_node.engine.rows.source import MissingPiece, NotInMemory
 from shardkv_node.engine.store import Store
 
 log = logging.getLogger(__name__)
@@ -33,7 +33,7 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 Lookup = tuple[Callable[[Any], object], Any]
 """A function that reads one row, and its argument."""
-_Tried = tuple[Lookup, tuple[Piece, ...]]
+_Tried = tuple[Lookup, tuple[MissingPiece, ...]]
 """A lookup, and the pieces that it has missed so far."""
 
 ATTEMPTS_MAX = 32
@@ -79,7 +79,7 @@ class DiskReads:
         finally:
             self.files.may_wait = True
 
-    def _fetch_for_reclaimer(self, pieces: Sequence[Piece], resume: Callable[[], None]) -> None:
+    def _fetch_for_reclaimer(self, pieces: Sequence[MissingPiece], resume: Callable[[], None]) -> None:
         def on_fetched(_: object) -> None:
             if not self._is_closed:
                 resume()
@@ -155,12 +155,12 @@ class DiskReads:
 
     async def _step(
         self, lookups: Iterator[_Tried], misses_max: int, earlier: list[_Tried]
-    ) -> tuple[int, list[_Tried], list[Piece]]:
+    ) -> tuple[int, list[_Tried], list[MissingPiece]]:
         """Attempt lookups, which start with the `earlier` ones. Returns how many ran, those to repeat, and what they
         lack."""
         count, size = 0, 0
         missed: list[_Tried] = []
-        pieces: list[Piece] = []
+        pieces: list[MissingPiece] = []
         turn_ends = monotonic() + TURN_S
         for lookup, fetched in lookups:
             count += 1

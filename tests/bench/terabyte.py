@@ -34,7 +34,7 @@ from shardkv.control.shards.node_report import ShardReport
 from shardkv.launcher.running_cluster import launcher_pid
 from shardkv.launcher.state import ClusterPaths
 from shardkv.limits import MIB
-from shardkv.sizing import MEMTABLE_BYTES_MAX, SPLIT_NODE_PARTS, Growth
+from shardkv.sizing import MEMTABLE_BYTES_MAX, SPLIT_NODE_PARTS, BudgetGrowth
 from shardkv.topology.documents import CONTROLLER_SETTINGS, HASH_TOKENS, ControllerSettings, ShardDocument
 from shardkv_node.engine import Engine
 from shardkv_node.engine.compaction.flusher import Flusher
@@ -167,7 +167,7 @@ def gets(home: Path, port: int) -> None:
     print(f"{size_bytes / 1e6:.0f} MB in {tables} tables, {len(store.tablets.find(tablet).view.tables._runs)} runs")
     store.close()
     rows = TERABYTE * len(keys) // size_bytes
-    grown_bytes = Growth(frozenset(["block_cache_bytes"])).wanted(INLINE, TERABYTE, rows).block_cache_bytes
+    grown_bytes = BudgetGrowth(frozenset(["block_cache_bytes"])).wanted(INLINE, TERABYTE, rows).block_cache_bytes
     contenders = {
         "a cache of a tenth": (0.1, tables, 30_000),
         "grown limits": (grown_bytes / TERABYTE, tables, 30_000),

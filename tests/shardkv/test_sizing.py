@@ -7,7 +7,7 @@ import pytest
 from shardkv.limits import MIB, Limits
 from shardkv.server import startup
 from shardkv.server.config import EngineSection
-from shardkv.sizing import GROWING_OPTIONS, PROCESS_BYTES, TOP_INDEX_SHARE, Budgets, Growth, within_memory
+from shardkv.sizing import GROWING_OPTIONS, PROCESS_BYTES, TOP_INDEX_SHARE, BudgetGrowth, Budgets, within_memory
 
 GIB = 1024 * MIB
 TIB = 1024 * GIB
@@ -15,7 +15,7 @@ TIB = 1024 * GIB
 
 def budgets(table_bytes, memory_bytes, *, row_bytes=576, **given) -> Budgets:
     options = EngineSection(**given)
-    wanted = Growth(GROWING_OPTIONS - given.keys()).wanted(options, table_bytes, table_bytes // row_bytes)
+    wanted = BudgetGrowth(GROWING_OPTIONS - given.keys()).wanted(options, table_bytes, table_bytes // row_bytes)
     return within_memory(wanted, options, table_bytes, memory_bytes)
 
 

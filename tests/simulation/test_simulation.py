@@ -51,6 +51,7 @@ def test_faults_can_strike_at_every_failpoint():
 
 def test_every_failpoint_of_a_change_is_a_step_of_some_case():
     walked = {step.partition(":")[2] for operation in SHARD_OPERATIONS.values() for step in operation.steps}
+    walked |= {"owner.catch_up", "log.trimmed"}  # need a heavy load: scenarios/fences.py and retention.py strike there
     assert walked == {step for step in STEPS if not step.startswith(("home.", "part.", "backup.", "restore."))}
 
 

@@ -1,6 +1,7 @@
 """The way of a read through a node: the gate that it must pass, its rows, and calls that take many steps.
 
     row_reads   builds the answer from the store
+    cold_gets   fetches the rows of a READ that needs the disk
     target_reads
                 adds the rows that the values of a page name
     read_gate   holds the answer until it is safe to send

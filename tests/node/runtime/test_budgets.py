@@ -12,7 +12,7 @@ from shardkv.limits import KIB, MIB
 from shardkv.platform.memory import REQUEST_VARIABLE
 from shardkv.server import startup
 from shardkv.server.config import load_config
-from shardkv.sizing import GROWING_OPTIONS, Growth
+from shardkv.sizing import GROWING_OPTIONS, BudgetGrowth
 from shardkv_node import __main__ as program
 from shardkv_node import process
 from shardkv_node.runtime import budgets
@@ -21,7 +21,7 @@ from tests.node.engine.crash_vfs import CrashVfs
 from tests.node.engine.store_driver import TINY, commit, open_store
 
 ROWS = {b"%05d" % number: random.Random(number).randbytes(200) for number in range(1000)}
-FAST = Growth(GROWING_OPTIONS, memtable_share=0.5, cache_share=10)
+FAST = BudgetGrowth(GROWING_OPTIONS, memtable_share=0.5, cache_share=10)
 
 
 @pytest.fixture
@@ -44,7 +44,7 @@ def read_all(store) -> int:
 
 
 async def test_a_small_node_keeps_its_options_and_measures_nothing(store):
-    await BudgetKeeper(store, disk(), Growth(GROWING_OPTIONS, memtable_share=0.001), pytest.fail).update()
+    await BudgetKeeper(store, disk(), BudgetGrowth(GROWING_OPTIONS, memtable_share=0.001), pytest.fail).update()
     stats = store.stats()
     assert (stats["memtable_bytes_max"], stats["cache_bytes_max"]) == (TINY.memtable_bytes_max, TINY.block_cache_bytes)
 

@@ -11,6 +11,7 @@ from itertools import product
 import pytest
 
 from shardkv import Admin, AsyncClient, AsyncQueue, ClientClosed, InvalidArgument, LeaseLost, Overloaded
+from shardkv.errors import OutcomeUnknown
 from tests.shardkv.queues.jobs import LARGE, WAIT_S, count_calls, end_leases, numbers
 from tests.worlds.waiting import until
 
@@ -195,7 +196,8 @@ def test_closing_the_client_ends_every_wait(connect):
         takes = [pool.submit(db.queue("q").take, wait=None) for _ in range(3)]
         until(lambda: db._transport.watches)
         db.close()
-        assert [type(take.exception(WAIT_S)) for take in takes] == [ClientClosed] * 3
+        # A take that is not waiting yet may have a write in flight.
+        assert {type(take.exception(WAIT_S)) for take in takes} <= {ClientClosed, OutcomeUnknown}
 
 
 @pytest.mark.blocking_only

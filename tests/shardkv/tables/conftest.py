@@ -9,6 +9,12 @@ def pytest_generate_tests(metafunc):
 
 
 @pytest.fixture
+def form():
+    """For tests that request `engine` at run time, and so are not parametrized."""
+    return "engine"
+
+
+@pytest.fixture
 def engine(request, form, tmp_path):
     """An engine needs no cluster. It has no asyncio form, so there a client takes its place."""
     if form == "asyncio":

@@ -13,7 +13,7 @@ from shardkv.errors import ShardKVError, StorageError, StorePoisoned
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.metadata import service
 from shardkv.server.config import NodeSection, RouterSection
-from shardkv.sizing import Growth
+from shardkv.sizing import BudgetGrowth
 from shardkv.topology.documents import ClusterDocument
 from shardkv.topology.view import Topology
 from shardkv_node.engine.options import Options
@@ -35,7 +35,7 @@ ROUTERS = "router-1:1,router-2:1"
 ROOT, SPARE = Path("cluster"), Path("spare")
 """The data directories; and those that are elsewhere, such as snapshots."""
 RESTART_S = 1.0
-GROWTH = Growth(frozenset(["memtable_bytes_max", "block_cache_bytes"]), memtable_share=1, cache_share=2)
+GROWTH = BudgetGrowth(frozenset(["memtable_bytes_max", "block_cache_bytes"]), memtable_share=1, cache_share=2)
 """So fast that a few hundred keys make a difference."""
 
 
@@ -201,7 +201,7 @@ class Cluster:
             machine.router = RouterProcess(RouterSettings(**common, meta=meta, reuse_port=False, options=options))
             return machine.router.run(stop)
         options = dict(shape.engine)
-        growth = GROWTH if options.pop("grows", False) else Growth()
+        growth = GROWTH if options.pop("grows", False) else BudgetGrowth()
         engine = Options(
             workers=0,
             durability=shape.durability,

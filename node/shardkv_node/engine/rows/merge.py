@@ -33,7 +33,7 @@ from shardkv_node.engine.rows.columns import (
     expand_u64,
     pack_u64,
 )
-from shardkv_node.engine.rows.source import Gaps, NotInMemory, Part, Piece, RangeSource, RowSource, ScanPage
+from shardkv_node.engine.rows.source import Gaps, MissingPiece, NotInMemory, Part, RangeSource, RowSource, ScanPage
 
 ROWS_EXAMINED_MAX = 4 * 1024
 """A page ends after about this many rows, live or not, so that a long run of tombstones does not block the caller."""
@@ -317,7 +317,7 @@ def _read_round(
         sources, low_edge, high_edge = _nearest(sources, start, stop, reverse=reverse, rows=rows)
     parts: list[Part] = []
     part_shards: list[ShardDocument | None] = []
-    lacking: list[Piece] = []
+    lacking: list[MissingPiece] = []
     for source in sources:
         try:
             found, end = source.read(low_edge, high_edge, reverse=reverse, rows=rows_each, bytes_max=bytes_max)
