@@ -59,7 +59,7 @@ class Clients:
         self.quiet = True
         return scheduler.run(30, lambda: not self.busy)
 
-    def slow_down(self, share):
+    def slow_down(self, share=1.0):
         self._calls_s = min(self._calls_s, 2.0 * share)
 
     async def _run(self, loop, *, direct):
