@@ -21,6 +21,13 @@ class LoopStarved(BaseException):
     """Raised in the callback, so that the test can end."""
 
 
+def _stack_of(thread_id: int) -> str:
+    """The thread keeps running, and a coroutine that returns before its frame is read has lost its callers."""
+    while len(lines := traceback.format_stack(sys._current_frames()[thread_id])) < 4:
+        pass
+    return "".join(lines[-8:])
+
+
 @contextmanager
 def no_starvation(loop: asyncio.AbstractEventLoop, thread_id: int, cpu_s_max: float = CPU_S_MAX) -> Iterator[None]:
     """Watch a loop that runs in this thread. Raises AssertionError at the end if it was starved."""
@@ -39,7 +46,7 @@ def no_starvation(loop: asyncio.AbstractEventLoop, thread_id: int, cpu_s_max: fl
                     last_run_s = time.clock_gettime(clock)
                     loop.call_soon_threadsafe(has_run.set)
                 elif time.clock_gettime(clock) > last_run_s + cpu_s_max and loop.is_running():
-                    stacks.append("".join(traceback.format_stack(sys._current_frames()[thread_id])[-8:]))
+                    stacks.append(_stack_of(thread_id))
                     last_run_s = time.clock_gettime(clock)
                     ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread_id), ctypes.py_object(LoopStarved))
 
