@@ -14,6 +14,8 @@ from types import FrameType
 from typing import Any
 
 calls: collections.Counter[str] = collections.Counter()
+earlier: list[collections.Counter[str]] = []
+"""In a server, the calls from each arrival of a request to the next one."""
 timers: list[FrameType] = []
 """The timer of asyncio that is running. On a busy machine, periodic ones run as often as the operations."""
 
@@ -27,20 +29,33 @@ def count(frame: FrameType, event: str, argument: Any) -> None:
         if code.co_qualname == "Handle._run" and type(frame.f_locals["self"]).__name__ == "TimerHandle":
             timers.append(frame)
             return
+        if code.co_qualname == "FrameConnection.data_received":
+            earlier.append(calls.copy())
+            calls.clear()
         calls[f"{os.path.basename(code.co_filename)}:{code.co_qualname}"] += 1
 
 
 def begin(*_: object) -> None:
     calls.clear()
+    earlier.clear()
     timers.clear()
     sys.setprofile(count)
+
+
+def without_bursts() -> dict[str, int]:
+    """Count each function with its usual calls for a request. The timers of uvloop add many calls to a few requests."""
+    counts = collections.defaultdict(list)
+    for request in (*earlier, calls):
+        for name, number in request.items():
+            counts[name].append(number)
+    return {name: len(each) * sorted(each)[(len(each) - 1) // 2] for name, each in counts.items()}
 
 
 def end(*_: object) -> None:
     sys.setprofile(None)
     path = os.path.join(os.environ["CALLS_DIRECTORY"], str(os.getpid()))
     with open(path + ".new", "w") as file:
-        json.dump(calls, file)
+        json.dump(without_bursts(), file)
     os.rename(path + ".new", path)
 
 
