@@ -349,8 +349,10 @@ class Archive(OperatingSolo):
         self._expect_freed_history()
         self._stop_follow()
         self._verify()
-        if not self.admin.unfollow_backup():  # it has never stored a moment, so do what the command advises
-            self.admin.free_history(keyspace=self.keyspace)
+        if not self.admin.unfollow_backup():
+            is_report_due = self._moments and self.cluster.progress.is_steady(scheduler.START_S)
+            require(not is_report_due, "`unfollow` finds no report, although `follow` has stored moments.")
+            self.admin.free_history(keyspace=self.keyspace)  # as the command advises
         time.sleep(0.1)
         kept = [each for each in self.admin.history(self.keyspace) if each.keep_ms > 3_600_000]
         equal(kept, [], "The history that the nodes keep after `unfollow`")
