@@ -75,4 +75,5 @@ def _heirs(cluster: ClusterState, shard: ShardDocument, leaving: Collection[str]
     if shard.dropped or shard.min_isr == 1:
         return []
     reports = (cluster.last_reports[name].report for name in cluster.in_sync(shard) if name not in leaving)
-    return [report.name for report in reports if report is not None and not report.replication.sick]
+    well = (report for report in reports if report is not None and not report.replication.sick)
+    return [report.name for report in well if shard.id not in report.replication.damaged]

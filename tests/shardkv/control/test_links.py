@@ -38,6 +38,15 @@ def test_both_ends_give_way_until_the_link_is_mended():
     assert {*world.led().values()} == {4} and not steps_of(world)
 
 
+def test_no_shard_gives_way_to_a_damaged_replica():
+    world = ReplicaWorld("abc")
+    shard = next(each for each in world.shards if each.node == "n1")
+    break_link(world, ("n1", "n2"))
+    world.reported["n3"]["replication"] = replace(world.reported["n3"]["replication"], damaged=[shard.id])
+    world.tick(5)
+    assert world.led() == {"n1": 1, "n3": 11}
+
+
 def test_only_the_badly_connected_node_gives_way():
     assert giving_way({("a", "b"), ("b", "a"), ("c", "a"), ("a", "d")}) == {"a"}
 
