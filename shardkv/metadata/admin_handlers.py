@@ -71,6 +71,8 @@ ATTEMPTS_MAX = 20
 TOKEN = re.compile(r"[0-9A-Za-z_-]{8,64}")
 ANSWER_TIMEOUT_S = 1.0
 """Timeout of a request to another process."""
+REMOVE_KEYSPACES = ("drop_keyspace", "restore_end")
+"""A router that has yet to see such a command would refuse requests that are meant for the keyspace's successor."""
 
 Handler = Callable[[dict[str, Any]], Awaitable[dict[str, Any]]]
 """Converts arguments to a reply. May raise any ShardKVError, which is returned to the client."""
@@ -101,10 +103,6 @@ class AdminHandlers:
             "compare": self._compare,
             **{name: partial(self._apply_once, command) for name, command in ADMIN_COMMANDS.items()},
             **{name: partial(self._apply_everywhere, command) for name, command in USER_COMMANDS.items()},
-            # A router that has yet to see a keyspace vanish would refuse requests that are meant for its successor.
-            **{
-                name: partial(self._apply_everywhere, ADMIN_COMMANDS[name]) for name in ("drop_keyspace", "restore_end")
-            },
             "users": self._users,
             "user_documents": self._user_documents,
             "forget": partial(self._apply_once, self._forget),
@@ -115,13 +113,19 @@ class AdminHandlers:
             "restore_document": partial(self._apply_everywhere, partial(restore_document, self._view)),
         }
 
-    async def handle(self, request: dict[str, Any]) -> dict[str, Any]:
+    async def handle(self, request: dict[str, Any], deadline: float | None = None) -> dict[str, Any]:
         """Run the command named by `verb` in the request. Raises UnknownOperation, and what the command raises."""
         handler = self._commands.get(request["verb"])
         if handler is None:
             known = ", ".join(sorted(self._commands))
             raise UnknownOperation(f"Unknown admin command {request['verb']!r}. Valid: {known}.")
-        return await handler({key: value for key, value in request.items() if key != "verb"})
+        reply = await handler({key: value for key, value in request.items() if key != "verb"})
+        if request["verb"] in REMOVE_KEYSPACES:
+            # The caller keeps half of its time, so that a silent router does not fail a change that is made.
+            wait_s = None if deadline is None else (deadline - asyncio.get_running_loop().time()) / 2
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._wait_until_in_force(), wait_s)
+        return reply
 
     def close(self) -> None:
         self._reports.stop()
@@ -155,10 +159,13 @@ class AdminHandlers:
     async def _apply_everywhere(self, command: AdminCommand, arguments: dict[str, Any]) -> dict[str, Any]:
         """Answer only when the change is in force, so that the caller's next request meets it."""
         reply = await self._apply_once(command, arguments)
+        await self._wait_until_in_force()
+        return reply
+
+    async def _wait_until_in_force(self) -> None:
         with suppress(MetadataUnavailable):
             await self._service.catch_up()
             await self._access.wait_for_users()
-        return reply
 
     def _with_reply(self, txn: MetaTxn, token: str, reply: dict[str, Any]) -> MetaTxn:
         now_ms = wall_ms()

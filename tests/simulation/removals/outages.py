@@ -94,7 +94,7 @@ OUTAGE_REMOVALS = {
     "keyspace/dropped": (
         "keyspace_is_created_again",
         "refuses a new keyspace",
-        (AdminHandlers._apply_everywhere, "await self._access.wait_for_users()", "pass"),
+        (AdminHandlers._wait_until_in_force, "await self._access.wait_for_users()", "pass"),
     ),
     "status/own-pauses": (
         "metadata_process_is_starved",

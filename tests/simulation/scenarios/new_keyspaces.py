@@ -54,6 +54,17 @@ def keyspace_is_created_again():
     return s.end()
 
 
+def keyspace_is_dropped_beside_a_silent_router():
+    s = Stage(etcd=rng.random() < 0.5)
+    s.admin.create_keyspace("brief", shards=1)
+    s.faults.pause("router-2", 3)
+    with Admin(CREATOR, timeout=1) as admin:
+        error = attempt(admin.drop_keyspace, "brief")
+    expect(error is None, f"A silent router fails the drop of a keyspace: {error!r}")
+    run(3)
+    return s.end()
+
+
 def unknown_keyspace_is_refused_quickly():
     s = Stage()
 
