@@ -7,6 +7,7 @@ import shutil
 from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import msgspec
 import pytest
@@ -25,6 +26,7 @@ from shardkv.metadata.client import MetaClient
 from shardkv.metadata.control_loop import LEADER_KEY
 from shardkv.metadata.meta_addresses import MetaRegistration, registered_metas
 from shardkv.metadata.registration import register_node
+from shardkv.metadata.service import STORE_TIMEOUT_S, MetaService
 from shardkv.topology.documents import KeyspaceDocument, RouterDocument, encode_document
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import MetaCompare, MetaEntries, MetaPut, MetaTxn, MetaTxnReply, MetaWatch, Op
@@ -416,3 +418,20 @@ def test_metadata_processes_are_listed_while_they_are_wanted(tmp_path: Path) -> 
             assert registered_metas(world.service.view) == {"meta-1": "10.0.0.9:7401"}
 
     run(story, tmp_path)
+
+
+async def test_the_wait_for_a_running_read_leaves_the_next_one_all_its_time(monkeypatch):
+    service, loop = MetaService(mock.Mock(), me=mock.Mock(), on_poisoned=mock.Mock()), asyncio.get_running_loop()
+    clock = [0.0]
+
+    async def slow_read():
+        done = asyncio.Event()
+        loop.call_later(0.6 * STORE_TIMEOUT_S, done.set)
+        clock[0] += 0.6 * STORE_TIMEOUT_S
+        await done.wait()
+        return 7
+
+    service._read_newest = slow_read
+    with monkeypatch.context() as patch:
+        patch.setattr(loop, "time", lambda: clock[0])
+        assert await asyncio.gather(service.catch_up(), service.catch_up()) == [7, 7]
