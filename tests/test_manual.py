@@ -73,6 +73,12 @@ def test_the_reference_gives_the_default_of_every_setting():
     assert shown == {name: repr(getattr(Settings(), name)) for name in Settings.__struct_fields__}
 
 
+def test_no_page_has_a_control_character():
+    """An escape in a docstring needs two backslashes. With one, `--help` sends the character to the terminal."""
+    texts = {page.name: page.read_text(encoding="utf-8") for page in DOCS.glob("*.md")}
+    assert [name for name, text in texts.items() if re.search(r"[\x00-\x08\x0b-\x1f\x7f]", text)] == []
+
+
 def test_the_index_lists_every_page():
     index = (DOCS / "README.md").read_text(encoding="utf-8")
     assert [page.name for page in DOCS.glob("*.md") if f"({page.name})" not in index] == ["README.md"]

@@ -80,7 +80,7 @@ def export(target: ClientOptions, file: str, *, prefix: bytes | None, snapshot: 
 
     - Pipes and devices receive the rows directly. `-` is standard output.
 
-    On a terminal, commands show control characters in keys and values as escapes, such as `\x1b`. In a file or a pipe,
+    On a terminal, commands show control characters in keys and values as escapes, such as `\\x1b`. In a file or a pipe,
     `get`, `pop`, `export` and `scan --json` preserve every byte.
 
     \b
