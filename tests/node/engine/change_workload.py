@@ -53,7 +53,7 @@ class ChangeDriver(TabletDriver):
         rows = {**self.states[-1][label], key: b"t"}
         write = WriteRequest(self.number(label), [key], PUT, [b"t"], token=(LANE, number))
         after = {**self.states[-1], label: dict(sorted(rows.items()))}
-        self.change(after, lambda: commit_write(self.store, write))
+        self.change(after, lambda: self.require_applied(commit_write(self.store, write)))
 
     def split_beside(self, whole: bytes, halves: tuple[bytes, bytes], *, by_token: bool) -> None:
         rows, after = self.states[-1][whole], dict(self.states[-1])

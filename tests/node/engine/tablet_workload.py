@@ -10,6 +10,7 @@ from shardkv.errors import StorageError
 from shardkv.topology.tokens import hash_token
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.tools.verify import verify_store
+from shardkv_node.engine.writes.write_request import WriteRequest
 from tests.node.engine.crash_vfs import CrashVfs, SnapshotVfs, keep_some
 from tests.node.engine.store_driver import STORE, TINY, Rows, commit, open_store, scan
 
@@ -44,7 +45,13 @@ class TabletDriver:
             if value is not None:
                 rows[key] = value
         after = {**self.states[-1], label: dict(sorted(rows.items()))}
-        self.change(after, lambda: commit(self.store, self.number(label), operations))
+        self.change(after, lambda: self.require_applied(commit(self.store, self.number(label), operations)))
+
+    def require_applied(self, write: WriteRequest) -> None:
+        """A failed read refuses only its own write, which must then leave no trace."""
+        if write.error:
+            self.states.pop()
+            raise write.error
 
     def split(self, whole: bytes, halves: tuple[bytes, bytes], *, by_token: bool) -> None:
         after = dict(self.states[-1])
