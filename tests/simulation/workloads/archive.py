@@ -261,7 +261,8 @@ class Archive(OperatingSolo):
         started_at, started_ms = scheduler.peek(), 1000 * time.time()
         while max(self._moments, default=0) < started_ms and scheduler.peek() < started_at + 4 and self._follow:
             time.sleep(0.05)
-        if self._follow and self.cluster.progress.is_steady(scheduler.START_S) and not self._location.failures:
+        is_due = self.cluster.progress.is_calm(scheduler.START_S) and self.cluster.progress.is_steady(started_at)
+        if self._follow and is_due and not self._location.failures:
             require(max(self._moments, default=0) >= started_ms, "`follow` stores no moment.")
 
     # Restores
@@ -350,9 +351,9 @@ class Archive(OperatingSolo):
         self._stop_follow()
         self._verify()
         if not self.admin.unfollow_backup():
-            is_report_due = self._moments and self.cluster.progress.is_steady(scheduler.START_S)
+            is_report_due = self._moments and self.cluster.progress.is_calm(scheduler.START_S)
             require(not is_report_due, "`unfollow` finds no report, although `follow` has stored moments.")
-            self.admin.free_history(keyspace=self.keyspace)  # as the command advises
+            self.admin.free_history(None, keyspace=self.keyspace)  # as the command advises
         time.sleep(0.1)
         kept = [each for each in self.admin.history(self.keyspace) if each.keep_ms > 3_600_000]
         equal(kept, [], "The history that the nodes keep after `unfollow`")
