@@ -372,6 +372,7 @@ def test_a_computed_default_is_stored_before_it_is_indexed(engine):
     tokened = make_dataclass("Tokened", [("token", UUID, field(default_factory=uuid4))], bases=(Cart,))
     old, new = open_table(engine, Cart), open_table(engine, tokened, unique={"token": "token"})
     old.put(Cart(1))
+    assert new.get(1).token != new.get(1).token
     with pytest.raises(InvalidRecord, match="migrate"):
         new.add_index("token")
     new.migrate()
@@ -381,6 +382,16 @@ def test_a_computed_default_is_stored_before_it_is_indexed(engine):
     assert new.index("token").get(token).lines == [Line("a")]
     with pytest.raises(TableMismatch, match="lacks the field token"):
         old.put(Cart(2))
+
+
+def test_a_record_without_a_removed_field_is_read_only_by_programs_with_a_default_for_it(engine):
+    requiring = open_table(engine, make_dataclass("Person", [("id", int), ("fax", str)]))
+    defaulting = open_table(engine, make_dataclass("Person", [("id", int), ("fax", str, "")]))
+    without_fax = make_dataclass("Person", [("id", int)])
+    open_table(engine, without_fax).put(without_fax(1))
+    assert defaulting.get(1).fax == ""
+    with pytest.raises(InvalidRecord, match="fax"):
+        requiring.get(1)
 
 
 def test_a_changed_default_needs_a_migration(engine):
