@@ -16,7 +16,7 @@ import os
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, cast
 
 from shardkv.errors import InvalidArgument, ShardKVError, ShardUnavailable
 from shardkv.topology.coverage import check_progress
@@ -24,7 +24,7 @@ from shardkv.topology.documents import ShardDocument
 from shardkv.topology.scatter import DISPENSABLE, missing_shard
 from shardkv.topology.view import KeyspaceView
 from shardkv.wire.frames import SESSION_ID_BYTES
-from shardkv.wire.messages import Count, CountReply, CountSoFar, DeleteRange, DeleteRangeReply, Op
+from shardkv.wire.messages import Count, CountReply, CountSoFar, DeletePlace, DeleteRange, DeleteRangeReply, Op
 from shardkv_router.node_calls import NodeCalls, ShardReplaced
 from shardkv_router.scanner import gather_all
 
@@ -133,7 +133,7 @@ class Ranges:
             except ShardKVError as error:
                 error.detail = {**error.detail, "deleted": deletion.deleted}
                 raise
-            return DeleteRangeReply(deletion.deleted, frontier)
+            return DeleteRangeReply(deletion.deleted, frontier, deletion.place)
         return DeleteRangeReply(deletion.deleted, request.start)
 
 
@@ -149,6 +149,8 @@ class _Deletion:
     """Number of requests to nodes whose outcome is unknown."""
     deleted: int = 0
     """Number of keys deleted so far."""
+    place: DeletePlace | None = None
+    """How far `_from_place` has come."""
 
     @property
     def remaining(self) -> int | None:
@@ -157,7 +159,10 @@ class _Deletion:
 
     async def run(self, view: KeyspaceView) -> bytes | None:
         shards = view.shards_in(self._request.start, self._request.stop)
-        return await (self._in_order(shards) if view.partition == "range" else self._everywhere(shards))
+        if view.partition == "range":
+            return await self._in_order(shards)
+        place = self.place or self._request.place
+        return await (self._everywhere(shards) if place is None else self._from_place(shards, place))
 
     async def _in_order(self, shards: list[ShardDocument]) -> bytes | None:
         """Delete from adjacent shards, in order, until the step has deleted enough keys."""
@@ -191,9 +196,32 @@ class _Deletion:
             raise min(errors, key=lambda error: (error.retriable, isinstance(error, ShardReplaced)))
         return min((frontier for frontier in frontiers if frontier is not None), default=None)
 
-    async def _delete_from(self, shard: ShardDocument) -> bytes | None:
+    async def _from_place(self, shards: list[ShardDocument], place: DeletePlace) -> bytes | None:
+        """Delete from one hash shard after another, until the step has deleted enough keys."""
+        start, stop = self._request.start, self._request.stop
+        finished = sum(isinstance(shard.stop, int) and shard.stop <= place.token for shard in shards)
+        for shard in shards[finished:]:
+            token = cast(int, shard.start)
+            # The successors of a shard that was split or merged start over. No place leads out of the range.
+            key = max(start, place.key) if shard.id == place.shard else start
+            self.place = DeletePlace(token, shard.id, key)
+            if self.remaining == 0 or self.deleted >= STEP_KEYS:
+                return start
+            frontier = await self._delete_from(shard, (key, stop))
+            if frontier is not None:
+                self.place = DeletePlace(token, shard.id, frontier)
+                return start
+        if self._request.again:
+            # A router of an earlier release would send the lost request to these shards too. Make them refuse it.
+            for shard in shards[:finished]:
+                await self._delete_from(shard, (start, start))
+        return None
+
+    async def _delete_from(self, shard: ShardDocument, span: tuple[bytes, bytes | None] | None = None) -> bytes | None:
+        """Delete the first keys of `span` in one shard; by default, of the whole range."""
         request = self._request
-        step, repeatable = self._step(), request.limit is None
+        start, stop = span or (request.start, request.stop)
+        step, repeatable = self._step(start, stop), request.limit is None
         reply = await self._calls.call(
             Op.DELETE_RANGE,
             step,
@@ -201,19 +229,20 @@ class _Deletion:
             self._deadline,
             DeleteRangeReply,
             repeatable=repeatable,
-            on_unknown=self._retry,
+            on_unknown=lambda: self._retry(start, stop),
         )
         self.deleted += reply.deleted
         if reply.frontier is not None:
-            check_progress(request.start, reply.frontier, shard.id)
+            check_progress(start, reply.frontier, shard.id)
         return reply.frontier
 
-    def _step(self) -> DeleteRange:
+    def _step(self, start: bytes, stop: bytes | None) -> DeleteRange:
         request = self._request
         number, again = request.number << ATTEMPT_BITS | self._lost, request.again or self._lost > 0
-        return DeleteRange(request.start, request.stop, self.remaining, self._session, number, again)
+        limit = None if start == stop else self.remaining  # a node refuses a limit of 0
+        return DeleteRange(start, stop, limit, self._session, number, again)
 
-    def _retry(self) -> DeleteRange:
+    def _retry(self, start: bytes, stop: bytes | None) -> DeleteRange:
         """Return a step that supersedes all earlier ones."""
         self._lost += 1
-        return self._step()
+        return self._step(start, stop)

@@ -16,6 +16,7 @@ from shardkv_node.engine.rows.columns import DELETE, PUT, PUT_EXPIRING
 from shardkv_node.engine.writes.write_reads import WriteReads
 from shardkv_node.engine.writes.write_request import WriteRequest
 from shardkv_node.ownership import Ownership
+from shardkv_node.reads import long_calls
 from shardkv_node.service import NodeService
 from shardkv_node.writes.committer import Committer
 from tests.node.committer_world import ONE
@@ -50,8 +51,8 @@ class HeldDelete:
 
 
 @asynccontextmanager
-async def held_delete():
-    step = HeldDelete()
+async def held_delete(step=None):
+    step = step or HeldDelete()
     ownership = Ownership("node-1")
     ownership.serve(1, 1, step.tablet)
     service = NodeService(step.store, ownership, step.committer, DEFAULT_LIMITS)
@@ -94,3 +95,20 @@ async def test_a_key_that_vanishes_after_the_scan_is_not_counted(change):
     async with held_delete() as step:
         change(step)
         assert await step.finish() == 2
+
+
+@pytest.mark.parametrize("flushes", [False, True])
+async def test_one_commit_has_the_keys_of_several_short_steps(monkeypatch, flushes):
+    monkeypatch.setattr(long_calls, "DELETE_GATHER_S", 3600)
+    step = HeldDelete()
+    scan_page = step.store.scan_page
+
+    def scan_one_key(tablets, start, stop, **options):  # as among very large values
+        if flushes and start:
+            delete_one_and_flush(step)
+        return scan_page(tablets, start, stop, **options | {"limit": 1})
+
+    step.store.scan_page = scan_one_key
+    async with held_delete(step):
+        assert step.write.keys == ([b"b"] if flushes else KEYS)
+        assert bool(step.write.found.first_expiry) != flushes

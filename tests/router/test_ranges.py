@@ -11,6 +11,8 @@ from shardkv.topology.documents import Partition
 from shardkv.wire.messages import (
     Count,
     CountReply,
+    DeletePlace,
+    DeleteRange,
     DeleteRangeReply,
 )
 from shardkv_router import ranges
@@ -166,3 +168,22 @@ async def test_nobody_counts_on_for_someone_who_has_gone() -> None:
         with pytest.raises(ShardUnavailable):
             await world.ranges.count(world.view, Count(b"", None), world.loop.time() + 5, lambda: next(gone))
         assert len(shards.asked) == 2
+
+
+@pytest.mark.parametrize(("is_replaced", "left"), [(False, [b"c"]), (True, [])])
+@pytest.mark.parametrize("again", [False, True])
+async def test_a_delete_continues_at_its_place(is_replaced: bool, left: list[bytes], again: bool) -> None:
+    shards = Shards(s1="ab", s2="cd")
+    async with router_world(*two_nodes(shards), partition="hash") as world:
+        place = DeletePlace(world.view().shards[1].start, 77 if is_replaced else 2, b"d")
+        reply = await world.ranges.delete(world.view, DeleteRange(b"a", None, 2, again=again, place=place), None)
+        assert reply.frontier is None
+        assert shards.keys == {1: [b"a", b"b"], 2: left}
+        assert [each.again for each in shards.asked] == ([True, True] if again else [False])
+
+
+async def test_a_place_cannot_widen_the_range() -> None:
+    shards = Shards(s1="ab", s2="")
+    async with router_world(*two_nodes(shards), partition="hash") as world:
+        await world.ranges.delete(world.view, DeleteRange(b"b", None, 9, place=DeletePlace(0, 1, b"")), None)
+        assert shards.keys[1] == [b"a"]

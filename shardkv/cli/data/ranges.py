@@ -198,7 +198,7 @@ def delete_range(
         what = "Deleting keys" if yes else f"This would delete {counted(total, 'key')}"
         if not (yes and quiet):
             confirm(f"{what}{_bounds(low, stop, prefix)} in {target}.", yes=yes)
-        step_keys = None if rate is None else max(1, rate // STEPS_PER_S)
+        step_keys = None if rate is None else max(1, min(rate // STEPS_PER_S, sys.maxsize))
 
         def start_call() -> Iterator[int]:
             return db._delete_range_in_steps(low, stop, prefix=prefix, limit=limit, all=delete_all, step_keys=step_keys)

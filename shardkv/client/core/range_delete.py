@@ -8,7 +8,7 @@ from shardkv.client.core.calls import CallState, ClientCall
 from shardkv.client.core.outcome import ConnectionLost
 from shardkv.errors import OutcomeUnknown, RemoteProtocolError, RouterUnavailable, ShardKVError, from_wire
 from shardkv.wire.frames import SESSION_ID_BYTES, Request
-from shardkv.wire.messages import NOTHING, DeleteRange, DeleteRangeReply, Op
+from shardkv.wire.messages import NOTHING, DeletePlace, DeleteRange, DeleteRangeReply, Op
 
 
 class DeleteRangeCall(ClientCall):
@@ -37,17 +37,23 @@ class DeleteRangeCall(ClientCall):
         self._pauses = False
         self._step_remaining: int | None = None
         """How many more keys may be deleted before the pause; None: any number."""
+        self._place: DeletePlace | None = None
 
     def run_one_step(self, keys_max: int | None) -> None:
         """Make the call wait for one more step, which deletes at most `keys_max` keys, apart from lost attempts."""
         self.state = CallState.WAITING
         self._pauses = True
         self._step_remaining = keys_max
+        if keys_max is not None and self._place is None:
+            # Such a step does not reach every shard of a hash keyspace, so the frontier alone would never advance.
+            self._place = DeletePlace()
 
     def request(self) -> Request:
         self._requests += 1
         limit = min((each for each in (self._remaining, self._step_remaining) if each is not None), default=None)
-        self._message = DeleteRange(self._start, self._stop, limit, self._id, self._requests, self._outcome_unknown)
+        self._message = DeleteRange(
+            self._start, self._stop, limit, self._id, self._requests, self._outcome_unknown, self._place
+        )
         return super().request()
 
     def on_result(self, result: DeleteRangeReply) -> None:
@@ -57,7 +63,9 @@ class DeleteRangeCall(ClientCall):
             self.is_complete = True
         elif result.frontier > self._start:
             self._start = result.frontier
-        elif self._step_remaining != 0:  # otherwise it has ended before it reached all shards of a hash keyspace
+        elif result.place not in (None, self._place):
+            self._place = result.place
+        elif self._step_remaining != 0:  # otherwise a router without places has not reached all shards
             raise RemoteProtocolError(f"A step of a delete covered nothing: it ended at {result.frontier[:40]!r}.")
         if self.is_complete or self._pauses:
             self._finish()

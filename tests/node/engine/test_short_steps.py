@@ -174,3 +174,15 @@ def test_a_full_page_takes_fewer_steps_over_more_shards(shards, steps):
     builder = PageBuilder(store, scan, ())
     assert [builder.add(builder.read_step(tablets)) for _ in range(steps)] == [False] * (steps - 1) + [True]
     assert builder.bytes > 0.9 * PAGE_BYTES_MAX
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+@pytest.mark.parametrize("small_rows", [0, 2000])
+def test_pages_of_keys_stay_full_once_the_large_values_are_known(reverse, small_rows):
+    store = open_store(CrashVfs(), OPTIONS)
+    rows = [(key, bytes(LARGE)) for key in KEYS] + [(b"small:%d" % number, b"") for number in range(small_rows)]
+    tablets = hash_tablets(store, 1, rows)
+    for _ in range(2):
+        sizes = [len(page.keys) for page in pages(store, tablets, b"doc:", b"doc;", reverse=reverse, keys_only=True)]
+        assert sum(sizes) == len(KEYS)
+        assert len(sizes) <= 1 + len(KEYS) * LARGE // merge.DROPPED_BYTES_MAX

@@ -146,6 +146,22 @@ def test_delete_range_with_a_rate_reaches_all_shards(run, shared_cluster):
         assert db.count() == db.count(prefix="b") == 300
 
 
+def test_delete_range_with_a_rate_passes_each_key_once(run, shared_cluster, monkeypatch):
+    keyspace, rows, pauses_s = shared_cluster.new_keyspace(shards=4), {f"k{number}": "v" for number in range(60)}, []
+    with shared_cluster.client(keyspace=keyspace) as db:
+
+        def write_again(seconds):
+            pauses_s.append(seconds)
+            assert len(pauses_s) < 30
+            db.put_many(rows)
+
+        monkeypatch.setattr(ranges, "time", SimpleNamespace(monotonic=lambda: 0, sleep=write_again))
+        db.put_many(rows)
+        command = "delete-range", "--router", shared_cluster.address, "--keyspace", keyspace, "--all", "--yes"
+        assert run(*command, "--rate", "70").lines == ["Deleted 60 keys."]
+        assert run(*command, "--rate", "9" * 400).lines == ["Deleted 60 keys."]
+
+
 def test_delete_range_shows_its_progress_unless_it_is_quiet(run, router, monkeypatch):
     monkeypatch.setattr(progress, "FIRST_LINE_S", 0)
     router.store = {b"%03d" % number: b"v" for number in range(60)}

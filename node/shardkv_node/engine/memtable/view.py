@@ -19,6 +19,8 @@ class MemtableView(RangeSource):
 
     __slots__ = ("_memtable", "_newer", "_older", "undo")
 
+    hides_keys = True
+
     def __init__(self, memtable: Memtable) -> None:
         self._memtable = memtable
         self._newer: MemtableView | None = None

@@ -220,7 +220,7 @@ def merge_page(
                 raise
             page.frontier = stop if reverse else start
             return page
-        rounds += 1
+        rounds += bool(parts)
         keys, values = _live_rows(parts, now_ms, keys_only=options.keys_only)
         _put_in_scan_order(keys, values, edge, reverse=reverse)
         found, examined = len(keys), sum([high - low for _, low, high in parts])
@@ -235,7 +235,7 @@ def merge_page(
         if edge is None:
             return page
         if not parts:
-            page.examined += rows  # the sources have skipped keys, as a snapshot does with newer ones
+            page.examined += 1  # a table has only moved the edge, to the key of its next large value
         room_bytes -= size
         if options.keys_only or examined > found:
             dropped_bytes += _bytes_of(parts) - size
@@ -245,7 +245,7 @@ def merge_page(
             page.frontier = edge
             return page
         start, stop = (start, edge) if reverse else (edge, stop)
-        rows = 2 * rows if found else max(2 * rows, ROWS_AFTER_DEAD)
+        rows = min(2 * rows if found else max(2 * rows, ROWS_AFTER_DEAD), ROWS_EXAMINED_MAX)
 
 
 def _add_fitting(
@@ -326,6 +326,8 @@ def _read_round(
             parts += found
             part_shards += [shard] * len(found)
             if end is not None:
+                if not found and source.hides_keys:
+                    page.examined += rows_each
                 low_edge, high_edge = (end, high_edge) if reverse else (low_edge, end)
     if lacking:
         raise NotInMemory(lacking)

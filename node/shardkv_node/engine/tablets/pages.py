@@ -13,7 +13,8 @@ from shardkv.topology.bounds import clip, owns_tag
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.tokens import are_within
 from shardkv_node.engine.rows.merge import DROPPED_BYTES_MAX, FETCHED_BYTES_MAX, ROWS_EXAMINED_MAX, merge_page
-from shardkv_node.engine.rows.source import NotInMemory, PageOptions, ScanPage
+from shardkv_node.engine.rows.source import NotInMemory, PageOptions, RangeSource, ScanPage
+from shardkv_node.engine.tables.sorted_run import SortedRun
 from shardkv_node.engine.tablets.cleared import ClearedGaps
 from shardkv_node.engine.tablets.tablet import Tablet
 
@@ -28,6 +29,8 @@ EMPTY_SHARDS_MAX = 16
 """A page ends after this many range shards that have tables or memtables, but no rows in its range."""
 REPEATED_BYTES_MAX = 128 * 1024
 """The compiled merge's `ROUNDS_REPEATED_MAX`, in examined bytes. It also fetches up to this much ahead in a table."""
+LARGE_ROW_BYTES = 8 * 1024
+"""Above this mean size, many blocks may be large ones, for each of which the merge in Python takes two rounds."""
 
 
 class MergeRules(msgspec.Struct, gc=False):
@@ -58,12 +61,20 @@ def read_page(
     sources = [tablet.sources() for tablet in tablets]
     gaps = ClearedGaps(tablets, start, stop, reverse=options.reverse)
     # A long page of one tablet is faster in batches: it needs many consecutive blocks of the same table.
-    if compiled is None or (len(tablets) == 1 and not options.is_short):
+    if compiled is None or (len(tablets) == 1 and not options.is_short and not _has_large_rows(sources[0])):
         return merge_page(sources, start, stop, options, shards=shards, now_ms=now_ms, gaps=gaps)
     page = options.new_page()
     rules = MergeRules(ROWS_EXAMINED_MAX, DROPPED_BYTES_MAX, REPEATED_BYTES_MAX, FETCHED_BYTES_MAX)
     compiled.fill_page(page, sources, shards, start, stop, options, now_ms, gaps, rules)
     return page
+
+
+def _has_large_rows(sources: Sequence[RangeSource]) -> bool:
+    """Return whether the oldest source, which usually has most rows, has too few in each block for batches."""
+    if not sources or not isinstance(sources[0], SortedRun):
+        return False
+    tables = [table.meta for table in sources[0].whole_tables]
+    return sum(table.raw_bytes for table in tables) > LARGE_ROW_BYTES * sum(table.count for table in tables)
 
 
 def _first_page(
