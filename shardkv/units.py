@@ -1,4 +1,4 @@
-"""Numbers as users write them: sizes, TTLs, and the integers of `incr`; and tables of text. Pure.
+"""Numbers as users write them: sizes, durations, TTLs, and the integers of `incr`; and tables of text. Pure.
 
 A size is a string such as "64M", "1.5 GiB" or "500MB". A TTL is in seconds, with `math.inf` for "never", in the API; in
 milliseconds, with 0 for "never", on the wire and on disk. The value of an `incr` is a signed 64-bit integer in decimal
@@ -29,6 +29,15 @@ Ttl = float | timedelta
 Ttls = Ttl | Sequence[Ttl]
 """One TTL for all keys, or a list with one for each."""
 
+_DURATION_LENGTH_MAX = 100
+_UNITS_S = {
+    **dict.fromkeys(("s", "sec", "secs", "second", "seconds"), 1),
+    **dict.fromkeys(("m", "min", "mins", "minute", "minutes"), 60),
+    **dict.fromkeys(("h", "hr", "hrs", "hour", "hours"), 3600),
+    **dict.fromkeys(("d", "day", "days"), 86_400),
+    **dict.fromkeys(("w", "week", "weeks"), 7 * 86_400),
+}
+_AMOUNT = re.compile(r"(\d+(?:\.\d+)?) ?([a-z]+) ?", re.ASCII)
 _TEXT = re.compile(rb"0|-?[1-9][0-9]{0,18}")
 
 
@@ -97,6 +106,24 @@ def to_timeout_s(timeout: float | None, default: float) -> float:
 def ms_to_seconds(ttl_ms: int) -> float:
     """Convert the remaining TTL of a key to seconds; 0 becomes `math.inf`."""
     return ttl_ms / 1000 if ttl_ms else math.inf
+
+
+def read_seconds(text: str) -> float | None:
+    """Return the seconds of a duration with units, such as 1h30m; None: it is none."""
+    amounts = _AMOUNT.findall(text[:_DURATION_LENGTH_MAX])
+    if not amounts or _AMOUNT.sub("", text[:_DURATION_LENGTH_MAX]) or len(text) > _DURATION_LENGTH_MAX:
+        return None
+    is_known = all(unit in _UNITS_S for _, unit in amounts)
+    return sum(float(number) * _UNITS_S[unit] for number, unit in amounts) if is_known else None
+
+
+def parse_seconds(text: str) -> float:
+    """Return the seconds of "90", "0.5", "10m" or "1h30m". Raises ValueError with a sentence."""
+    try:
+        return float(text) if (found := read_seconds(text.strip())) is None else found
+    except ValueError:
+        hint = "Write a number of seconds, or a duration such as 10m, 1h30m or 2d."
+        raise ValueError(f"{text!r:.60} is not a time. {hint}") from None
 
 
 def parse_size(text: str) -> int:

@@ -13,6 +13,7 @@ from decimal import Decimal
 from zoneinfo import ZoneInfo, available_timezones
 
 from shardkv.errors import InvalidArgument
+from shardkv.units import read_seconds
 
 When = datetime | timedelta | str
 """A time, how long ago it was, or either as text. Without a zone, it is local time."""
@@ -22,14 +23,6 @@ HINT = (
     "Jan 31 14:01 Europe/Berlin, @1801404060 or the output of `LC_ALL=C date`."
 )
 LENGTH_MAX = 100
-_UNITS_S = {
-    **dict.fromkeys(("s", "sec", "secs", "second", "seconds"), 1),
-    **dict.fromkeys(("m", "min", "mins", "minute", "minutes"), 60),
-    **dict.fromkeys(("h", "hr", "hrs", "hour", "hours"), 3600),
-    **dict.fromkeys(("d", "day", "days"), 86_400),
-    **dict.fromkeys(("w", "week", "weeks"), 7 * 86_400),
-}
-_AMOUNT = re.compile(r"(\d+(?:\.\d+)?) ?([a-z]+) ?", re.ASCII)
 _TIME_OF_DAY = re.compile(r"\d\d:\d\d.*")
 _MISREAD = re.compile(r"^\d{4}-?\d\d-?\d\d[+-]|(?:[T _]|^)\d\d(?::?\d\d)?[.,]|^\d{4}-?\d\d-?\d\d.\d\d-\d\d(?:\d\d)?$")
 """Python takes the zone after a date for its time, 14.30 for 0.3 seconds after 14:00, and 14-01 for 14:00 -01:00."""
@@ -86,15 +79,6 @@ def read_time(when: When, now_ms: int) -> tuple[int, str]:
 def is_latest(when: When) -> bool:
     """Return whether it stands for the newest stored state, instead of a time."""
     return isinstance(when, str) and when.strip().lower() == "latest"
-
-
-def read_seconds(text: str) -> float | None:
-    """Return the seconds of a duration with units, such as 1h30m; None: it is none."""
-    amounts = _AMOUNT.findall(text[:LENGTH_MAX])
-    if not amounts or _AMOUNT.sub("", text[:LENGTH_MAX]) or len(text) > LENGTH_MAX:
-        return None
-    is_known = all(unit in _UNITS_S for _, unit in amounts)
-    return sum(float(number) * _UNITS_S[unit] for number, unit in amounts) if is_known else None
 
 
 def format_time(at_ms: int) -> str:

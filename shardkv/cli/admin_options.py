@@ -14,7 +14,16 @@ from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
 import click
 
 from shardkv.cli.main import NOT_FOUND, UNAVAILABLE
-from shardkv.cli.options import confirm, json_option, printable, router_address, router_options, show, wants_json
+from shardkv.cli.options import (
+    SECONDS,
+    confirm,
+    json_option,
+    printable,
+    router_address,
+    router_options,
+    show,
+    wants_json,
+)
 from shardkv.cli.progress import ProgressBar, cancel_slow_message, message_when_slow
 from shardkv.server.server_command import combined
 from shardkv.units import counted, parse_size, table
@@ -68,7 +77,7 @@ def with_admin(command: Callable[Concatenate[Admin, P], R]) -> Callable[..., R]:
     """Add --router, --data-dir and --timeout. The command gets an Admin as its first argument."""
 
     @router_options
-    @click.option("--timeout", type=float, default=30.0, help="Request timeout in seconds.")
+    @click.option("--timeout", type=SECONDS, default=30.0, help="Request timeout in seconds.")
     @click.pass_context
     @functools.wraps(command)
     def with_connection(ctx: click.Context, /, *args: Any, **options: Any) -> R:

@@ -124,7 +124,7 @@ def cli(ctx: click.Context, router: str | None, keyspace: str | None) -> None:
     """shardkv: a sharded, ordered, durable key-value cluster.
 
     Every command finds its cluster in the same way: by --router, else by the environment variable SHARDKV_ROUTER, else
-    in ./shardkv-data, else at 127.0.0.1:7400.
+    in ./shardkv-data, else at 127.0.0.1:7400. Options that take seconds also take 10m, 1h30m or 2d.
 
     Exit codes: 0 success, 1 not found or condition not met, 2 invalid usage or rejected, 3 unavailable or failed.
 

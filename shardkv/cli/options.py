@@ -10,6 +10,7 @@ from __future__ import annotations
 import base64
 import functools
 import json
+import math
 import os
 import sys
 from collections.abc import Callable, Iterable
@@ -23,7 +24,7 @@ import click
 from shardkv.cli.progress import cancel_slow_message, message_when_slow
 from shardkv.cli.terminal import echo
 from shardkv.server.server_command import combined
-from shardkv.units import parse_size
+from shardkv.units import parse_seconds, parse_size
 
 if TYPE_CHECKING:
     from shardkv.admin import Admin
@@ -39,6 +40,30 @@ _JSON = "shardkv.json"
 
 PARTITION_HELP = "How keys are assigned to shards."
 SPLIT_AT_HELP = "Key at which a new shard starts (range only); repeatable."
+
+
+class SecondsType(click.ParamType):  # type: ignore[type-arg]  # generic only in newer versions of click
+    """A duration as a float of seconds: 90, 0.5, 10m, 1h30m. `bounds`: for a value that no later step checks."""
+
+    name = "seconds"
+
+    def __init__(self, bounds: click.FloatRange | None = None) -> None:
+        self._bounds = bounds
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
+        try:
+            seconds = parse_seconds(str(value))
+        except ValueError as error:
+            self.fail(str(error), param, ctx)
+        if self._bounds is None:
+            return seconds
+        if math.isnan(seconds):  # it would pass any bounds
+            self.fail("nan is not a time.", param, ctx)
+        return float(self._bounds.convert(seconds, param, ctx))
+
+
+SECONDS = SecondsType()
+"""The type of every option and argument that takes a duration."""
 
 C = TypeVar("C", bound=Callable[..., Any])
 P = ParamSpec("P")
@@ -129,7 +154,7 @@ def with_target(command: Callable[Concatenate[ClientOptions, P], R]) -> Callable
 
     @router_options
     @click.option("--keyspace", metavar="NAME", shell_complete=keyspaces, help="Keyspace to use.  [default: default]")
-    @click.option("--timeout", type=float, help=f"Request timeout in seconds.  [default: {DEFAULT_TIMEOUT_S:g}]")
+    @click.option("--timeout", type=SECONDS, help=f"Request timeout in seconds.  [default: {DEFAULT_TIMEOUT_S:g}]")
     @click.pass_context
     @functools.wraps(command)
     def with_connection(ctx: click.Context, /, *args: Any, **options: Any) -> R:

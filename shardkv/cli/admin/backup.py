@@ -18,7 +18,7 @@ from shardkv.cli.admin.restore import run_restore
 from shardkv.cli.admin_options import parse_rate, plain, size_text, with_admin
 from shardkv.cli.ending_signals import unwinding_on_signals
 from shardkv.cli.main import NOT_FOUND, UNAVAILABLE
-from shardkv.cli.options import BYTES, confirm, in_shell, json_option, quiet_option, show, yes_option
+from shardkv.cli.options import BYTES, SECONDS, confirm, in_shell, json_option, quiet_option, show, yes_option
 from shardkv.cli.progress import FIRST_LINE_S, LINE_INTERVAL_S, ByteProgress, cancel_slow_message, message_when_slow
 from shardkv.cli.terminal import escaped
 from shardkv.errors import StoreLocked
@@ -35,15 +35,6 @@ NAMES_SHOWN = 3
 LOCK_PAUSE_MIN_S, LOCK_PAUSE_MAX_S = 0.2, 30.0
 
 T = TypeVar("T")
-
-
-def seconds(text: str | float) -> float:
-    """Convert an option in seconds, or with units: 90, 10m, 1h30m."""
-    from shardkv.backup.times import read_seconds
-
-    with suppress(ValueError):
-        return float(text) if (found := read_seconds(str(text))) is None else found
-    raise click.BadParameter("Write a number of seconds, or a duration such as 10m or 2d.")
 
 
 def parse_share(text: str) -> tuple[int, int]:
@@ -74,7 +65,7 @@ rate_option = click.option(
 wait_option = click.option(
     "--wait",
     "wait_s",
-    type=seconds,
+    type=SECONDS,
     default="0s",
     show_default=False,
     metavar="TIME",
@@ -260,8 +251,8 @@ def create(
 @backup.command(short_help="Store all changes, to restore any moment.")
 @location_argument
 @key_option
-@click.option("--every", type=seconds, default="10s", metavar="TIME", help="The time between two stored moments.")
-@click.option("--keep", type=seconds, default="1d", metavar="TIME", help="How long it may be down and still continue.")
+@click.option("--every", type=SECONDS, default="10s", metavar="TIME", help="The time between two stored moments.")
+@click.option("--keep", type=SECONDS, default="1d", metavar="TIME", help="How long it may be down and still continue.")
 @click.option("--keyspace", "keyspaces", metavar="NAME", multiple=True, help="Only this keyspace. Can be repeated.")
 @rate_option
 @quiet_option

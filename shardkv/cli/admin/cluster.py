@@ -20,6 +20,8 @@ import click
 
 from shardkv.cli.main import UNAVAILABLE
 from shardkv.cli.options import (
+    SECONDS,
+    SecondsType,
     as_json,
     json_option,
     router_address,
@@ -108,7 +110,7 @@ def cluster() -> None:
 @config_option
 @click.option(
     "--timeout",
-    type=click.IntRange(0, 86_400),
+    type=SecondsType(click.FloatRange(0, 86_400)),
     metavar="SECONDS",
     help="Time to wait for the next process to start.  [default: 30]",
 )
@@ -120,7 +122,7 @@ def up(
     memtable_bytes: int | None,
     durability: str | None,
     lua: bool | None,
-    timeout: int | None,
+    timeout: float | None,
     detach: bool,
     **cluster_options: Any,
 ) -> int:
@@ -149,7 +151,7 @@ def up(
         cluster_options["web"] = True
     options = {f"cluster.{key}": value for key, value in cluster_options.items()}
     options |= {"engine.memtable_bytes_max": memtable_bytes, "engine.durability": durability, "router.lua": lua}
-    options["launcher.ready_timeout_ms"] = None if timeout is None else 1000 * timeout
+    options["launcher.ready_timeout_ms"] = None if timeout is None else round(1000 * timeout)
     config = load_config(config_file, options)
     if warning := lua_warning(config):
         click.echo(warning, err=True)
@@ -285,7 +287,7 @@ def _status(ctx: click.Context, data_dir: str | None, config_file: str | None, r
 @click.option("--rolling", is_flag=True, help="Restart all processes, one at a time.")
 @_data_dir
 @config_option
-@click.option("--timeout", type=float, default=60.0, help="Seconds to wait for each process to restart.")
+@click.option("--timeout", type=SECONDS, default=60.0, help="Seconds to wait for each process to restart.")
 @json_option()
 def restart(*, name: str | None, rolling: bool, data_dir: str | None, config_file: str | None, timeout: float) -> None:
     """Restart the process NAME of the cluster on this machine. It is killed if it hangs.

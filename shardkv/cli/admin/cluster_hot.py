@@ -8,7 +8,7 @@ import click
 
 from shardkv.cli.admin_options import plain, with_admin
 from shardkv.cli.main import UNAVAILABLE
-from shardkv.cli.options import as_fields, json_option, keyspaces, printable, show
+from shardkv.cli.options import SECONDS, as_fields, json_option, keyspaces, printable, show
 from shardkv.cli.progress import ProgressBar, cancel_slow_message
 from shardkv.cli.terminal import echo
 from shardkv.units import size_text, table
@@ -22,7 +22,7 @@ LISTS = ("keys_by_calls", "keys_by_bytes", "prefixes_by_calls", "prefixes_by_byt
 @click.command(short_help="Name the hottest keys and prefixes.")
 @click.option("--keyspace", metavar="NAME", shell_complete=keyspaces, help="Sample this keyspace.  [default: default]")
 @click.option("--shard", type=int, metavar="ID", help="Sample only this shard.")
-@click.option("--seconds", type=float, default=5.0, help="How long to sample.")
+@click.option("--seconds", type=SECONDS, default=5.0, help="How long to sample.")
 @click.option("-n", "--limit", default=10, type=click.IntRange(1), help="Length of each list.")
 @json_option()
 @with_admin

@@ -11,7 +11,7 @@ import click
 
 from shardkv.cli.admin_options import plain
 from shardkv.cli.main import USAGE
-from shardkv.cli.options import as_json, json_option, show
+from shardkv.cli.options import SecondsType, as_json, json_option, show
 from shardkv.cli.terminal import echo
 from shardkv.limits import SHARDS_MAX
 from shardkv.names import check_zone
@@ -54,7 +54,12 @@ def host() -> None:
     help="Zone of this machine, such as a data center; replicas go to different ones. It is remembered; '' removes it.",
 )
 @click.option("--dry-run", is_flag=True, help="Only check the machine, and list the changes.")
-@click.option("--timeout", default=600, type=click.IntRange(0), help="Seconds to wait for the cluster; 0: do not wait.")
+@click.option(
+    "--timeout",
+    default=600,
+    type=SecondsType(click.FloatRange(0)),
+    help="Seconds to wait for the cluster; 0: do not wait.",
+)
 @json_option()
 def up(
     address: str,
@@ -64,7 +69,7 @@ def up(
     shards: int | None,
     zone: str | None,
     dry_run: bool,
-    timeout: int,
+    timeout: float,
 ) -> int:
     """Install and start this machine's part of a cluster with etcd, TLS, users and three replicas, under systemd.
 

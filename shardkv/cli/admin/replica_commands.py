@@ -17,7 +17,17 @@ from shardkv.cli.admin_options import (
     show_plan,
     with_admin,
 )
-from shardkv.cli.options import confirm, json_option, keyspaces, nodes, router_address, router_options, show, yes_option
+from shardkv.cli.options import (
+    SECONDS,
+    confirm,
+    json_option,
+    keyspaces,
+    nodes,
+    router_address,
+    router_options,
+    show,
+    yes_option,
+)
 from shardkv.cli.progress import cancel_slow_message
 from shardkv.errors import ShardKVError
 from shardkv.units import counted, table
@@ -91,7 +101,7 @@ def confirm_clocks(ttl_cut_ms: int, *, yes: bool) -> None:
 
 @click.command(short_help="Wait until the cluster is healthy and idle.")
 @router_options
-@click.option("--timeout", type=float, default=600.0, metavar="SECONDS", help="How long to wait.")
+@click.option("--timeout", type=SECONDS, default=600.0, metavar="SECONDS", help="How long to wait.")
 @json_option("Print the cluster's status as JSON.")
 @click.pass_context
 def wait(ctx: click.Context, router: str | None, data_dir: str | None, timeout: float) -> None:

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import click
 
 from shardkv.cli.main import UNAVAILABLE
-from shardkv.cli.options import ClientOptions, json_option, show, size, with_target
+from shardkv.cli.options import ClientOptions, SecondsType, json_option, show, size, with_target
 from shardkv.cli.progress import cancel_slow_message
 from shardkv.errors import ShardKVError
 from shardkv.loadgen.workloads import INSERT, MODIFY, READ, SCAN, WORKLOADS, Chooser, key_of
@@ -49,7 +49,9 @@ PEER_OPERATIONS: dict[str, Literal["set", "get"]] = {"fill": "set", "read": "get
     "--operations", type=click.IntRange(min=1), help="Stop after this many operations.  [default for fill: one per key]"
 )
 @click.option(
-    "--seconds", type=click.FloatRange(min=0, min_open=True), help="Stop after this many seconds.  [default: 10]"
+    "--seconds",
+    type=SecondsType(click.FloatRange(min=0, min_open=True)),
+    help="Stop after this many seconds.  [default: 10]",
 )
 @click.option("--seed", type=int, help="Request the same keys in each run.  [default: random]")
 @click.option("--peer", metavar="URL", help="Compare fill and read with this server: redis://HOST:PORT.")

@@ -12,6 +12,7 @@ from shardkv.cli.main import NOT_FOUND
 from shardkv.cli.options import (
     BYTES,
     KEY,
+    SECONDS,
     VALUE,
     ClientOptions,
     WordsCommand,
@@ -40,7 +41,9 @@ existence_option = json_option("Print whether the key exists as a JSON object.")
 @click.command(cls=WordsCommand)
 @click.argument("key", type=KEY)
 @click.argument("value", type=VALUE)
-@click.option("--ttl", type=float, metavar="SECONDS", help="Expire the key after this many seconds.  [default: never]")
+@click.option(
+    "--ttl", type=SECONDS, metavar="SECONDS", help="Expire the key after this many seconds.  [default: never]"
+)
 @click.option("--keep-ttl", is_flag=True, help="Let the key expire when it would have without this write.")
 @click.option("--if-absent", is_flag=True, help="Write only if the key does not exist.")
 @click.option(
@@ -158,8 +161,8 @@ def pop(target: ClientOptions, key: bytes, *, default: bytes | None) -> int:
 @click.argument("key", type=KEY)
 @click.argument("amount", type=int, required=False)
 @click.option("--by", type=int, help="Same as AMOUNT.")
-@click.option("--ttl", type=float, metavar="SECONDS", help="Set a new TTL.  [default: keep the current one]")
-@click.option("--ttl-if-new", type=float, metavar="SECONDS", help="Set a TTL only if the key does not exist yet.")
+@click.option("--ttl", type=SECONDS, metavar="SECONDS", help="Set a new TTL.  [default: keep the current one]")
+@click.option("--ttl-if-new", type=SECONDS, metavar="SECONDS", help="Set a TTL only if the key does not exist yet.")
 @json_option()
 @with_target
 def incr(target: ClientOptions, /, key: bytes, amount: int | None, *, by: int | None, **ttls: float | None) -> None:
@@ -243,7 +246,7 @@ def ttl(target: ClientOptions, key: bytes) -> int:
 
 @click.command(cls=WordsCommand)
 @click.argument("key", type=KEY)
-@click.argument("seconds", type=float)
+@click.argument("seconds", type=SECONDS)
 @existence_option
 @with_target
 def expire(target: ClientOptions, key: bytes, seconds: float) -> int:

@@ -11,6 +11,7 @@ from typing import Any
 
 import click
 
+from shardkv.cli.options import SECONDS
 from shardkv.errors import InvalidArgument
 from shardkv.queues.arguments import DEFAULT_GRACE_S, DEFAULT_LEASE_S
 
@@ -19,12 +20,16 @@ from shardkv.queues.arguments import DEFAULT_GRACE_S, DEFAULT_LEASE_S
 @click.argument("queues", metavar="MODULE:QUEUES")
 @click.argument("handler", metavar="MODULE:HANDLER")
 @click.option("--concurrency", type=int, default=1, help="The number of jobs at a time.")
-@click.option("--time-limit", type=float, metavar="SECONDS", help="Fail a job that runs for longer. Default: none.")
+@click.option("--time-limit", type=SECONDS, metavar="SECONDS", help="Fail a job that runs for longer. Default: none.")
 @click.option(
-    "--lease", type=float, default=DEFAULT_LEASE_S, metavar="SECONDS", help="How soon jobs return if this process dies."
+    "--lease",
+    type=SECONDS,
+    default=DEFAULT_LEASE_S,
+    metavar="SECONDS",
+    help="How soon jobs return if this process dies.",
 )
 @click.option(
-    "--grace", type=float, default=DEFAULT_GRACE_S, metavar="SECONDS", help="How long running jobs get after a stop."
+    "--grace", type=SECONDS, default=DEFAULT_GRACE_S, metavar="SECONDS", help="How long running jobs get after a stop."
 )
 def work(queues: str, handler: str, **options: Any) -> None:
     """Call a function for each job, until SIGTERM or Ctrl-C. Modules are also found in the current directory.

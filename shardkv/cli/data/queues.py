@@ -20,6 +20,7 @@ from shardkv.cli.data.job_texts import (
 )
 from shardkv.cli.data.queue_worker import work
 from shardkv.cli.options import (
+    SECONDS,
     VALUE,
     ClientOptions,
     ListingGroup,
@@ -105,7 +106,7 @@ def list_queues(target: ClientOptions, names: tuple[str, ...]) -> None:
     default="text",
     help="What the worker gets: a string, the parsed JSON value, or bytes.",
 )
-@click.option("--delay", type=float, default=0, metavar="SECONDS", help="Make the job ready after this many seconds.")
+@click.option("--delay", type=SECONDS, default=0, metavar="SECONDS", help="Make the job ready after this many seconds.")
 @click.option("--priority", type=click.IntRange(0, PRIORITY_MAX), default=0, help="Higher ones are taken first.")
 @click.option("--unique", metavar="KEY", help="If a job with this key exists, print its id and add none.")
 @json_option("Print the id as a JSON object.")

@@ -9,7 +9,6 @@ from __future__ import annotations
 import logging
 import math
 import os
-import re
 import subprocess
 import sys
 from collections.abc import Callable
@@ -23,6 +22,7 @@ import click
 from shardkv.cli.ending_signals import unwinding_on_signals
 from shardkv.cli.options import (
     KEY,
+    SECONDS,
     ClientOptions,
     WordsCommand,
     as_fields,
@@ -45,14 +45,6 @@ if TYPE_CHECKING:
 KEEP_S_WITHOUT_FILE, KEEP_S_WITH_FILE = 60, 3600
 POLL_S = 1.0
 CURSOR_BYTES_MAX = 64 * 1024 * 1024
-UNITS_S = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400}
-
-
-def _seconds(text: str) -> float:
-    found = re.fullmatch(r"([0-9]{1,12}(?:\.[0-9]+)?) ?([smhd]?)", text.strip())
-    if found is None:
-        raise click.BadParameter(f"{text!r} is not a time. Write seconds, or for example 90s, 10m, 6h or 2d.")
-    return float(found[1]) * UNITS_S[found[2]]
 
 
 @click.command(cls=WordsCommand)
@@ -70,7 +62,7 @@ def _seconds(text: str) -> float:
 )
 @click.option(
     "--keep",
-    type=_seconds,
+    type=SECONDS,
     metavar="TIME",
     help="How far the watch may fall behind, from 10s to 7d.  [default: 1m; with --cursor-file 1h]",
 )

@@ -80,7 +80,7 @@ def test_the_shell_has_the_same_words(kv: Run) -> None:
     done = kv("shell", stdin=lines.encode())
     assert done.lines == ["ok", "yes", "inf", "ok", "ok", "v"]
     assert done.err.count("Not found: s\n") == 2 and "0 of 2 keys existed" in done.err
-    assert "'x' is not a valid float" in done.err
+    assert "'x' is not a time" in done.err
 
 
 def test_a_command_runs_while_the_lock_is_held(kv: Run, shared_cluster: ClusterWorld, keyspace: str) -> None:

@@ -15,6 +15,7 @@ from shardkv.contrib.tasks.framework import task_backends
 from shardkv.contrib.tasks.runner import TaskRunner
 from shardkv.errors import ShardKVError
 from shardkv.queues.arguments import DEFAULT_GRACE_S, DEFAULT_LEASE_S
+from shardkv.units import parse_seconds
 
 
 class TaskWorkerCommand(BaseCommand):
@@ -35,7 +36,7 @@ class TaskWorkerCommand(BaseCommand):
             ("--lease", DEFAULT_LEASE_S, "Time until the tasks of a dead worker return. Default: %(default)g."),
             ("--grace", DEFAULT_GRACE_S, "Time that running tasks get after a stop. Default: %(default)g."),
         ):
-            parser.add_argument(flag, type=float, default=default, metavar="SECONDS", help=meaning)
+            parser.add_argument(flag, type=parse_seconds, default=default, metavar="SECONDS", help=meaning)
 
     def handle(self, *_: Any, **options: Any) -> None:
         try:
