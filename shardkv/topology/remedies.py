@@ -22,6 +22,7 @@ _WORDS = {
     "connect": "check the network to {names}",
     "free_disk": "free space on the disk of {names}",
     "wipe_directory": "start {names} on an empty data directory",
+    "repair_store": "stop {names}, run `shardkv store repair DIR --replace` on its data directory, and start it again",
     "replace_machine": "run `shardkv host up ADDRESS --join cluster.join --replace {words}` on an empty machine",
     "correct_clock": "correct the clock of {names}",
     "accept_clock": "run `shardkv cluster recover --accept-clock {words}`",
@@ -51,7 +52,7 @@ if TYPE_CHECKING:
         "wait", "retry", "start", "restart", "stop", "upgrade", "connect", "free_disk", "wipe_directory",
         "correct_clock", "accept_clock", "recover", "add_node", "remove_node", "forget", "rebalance", "move_shard",
         "set_replicas", "drop_keyspace", "resume_job", "cancel_job", "restore", "rebuild", "restore_lost",
-        "forget_loss", "enable_balance", "replace_machine", "grow_shards",
+        "forget_loss", "enable_balance", "replace_machine", "grow_shards", "repair_store",
     ]  # fmt: skip
 else:
     Action = str  # a program must be able to read the actions of a later version
@@ -72,6 +73,7 @@ class Step(msgspec.Struct, frozen=True, omit_defaults=True):
       it last used.
     - `connect`, `free_disk`, `correct_clock`: Repair the network, the disk space or the clock of these processes.
     - `wipe_directory`: Stop the node, and start it on an empty data directory.
+    - `repair_store`: Stop the node, run `store repair --replace` on its data directory, and start it again.
     - `replace_machine`: Replace the machine whose address is in `names`.
     - `recover`, `accept_clock`: Run `cluster recover` with `--accept-data-loss` or `--accept-clock`.
     - `add_node`, `remove_node`, `forget`, `rebalance`: Run that command of `cluster`. If the step has

@@ -26,7 +26,7 @@ from shardkv.transport.loop import Tasks
 from shardkv.transport.meter import Meter
 from shardkv.transport.server import reply_with
 from shardkv.transport.server_connection import ServerConnection
-from shardkv.wire.frames import Call, route_of
+from shardkv.wire.frames import Call, route_of, shard_of
 from shardkv.wire.messages import ReportRequest
 from shardkv_node.engine.tablets.size import size_of
 from shardkv_node.runtime.node_context import NodeContext
@@ -237,10 +237,17 @@ class ShardReporter:
             in_doubt_s=max(ages, default=0.0),
             busy=min(1.0, self._busy.rate),
             evicted_keys=dict(self.evicted_keys),
+            damaged=self._damaged_shards(),
             **self._disk(),
             **(self._disk_use or self.disk_use()),
             **self.watches(),
         )
+
+    def _damaged_shards(self) -> list[int]:
+        damaged = self._store.damaged_tablets()
+        if not damaged:
+            return []
+        return sorted(shard_of(route) for route, tablet in self._ownership.tablets.items() if tablet in damaged)
 
     def _disk(self) -> dict[str, Any]:
         """Return the fields of the report that are about its disk; none if that cannot be checked."""

@@ -91,7 +91,9 @@ class LiveLayout:
             moves_max=moves_max,
             node_moves_max=NODE_MOVES_MAX,
             searches_max=SEARCHES_MAX,
-            leave_out=cluster.reserved.union(leave_out, (move.shard for move in self._pending)),
+            leave_out=cluster.reserved.union(
+                leave_out, cluster.damaged_shards(), (move.shard for move in self._pending)
+            ),
             goals=goals,
             is_busy=is_busy,
             is_urgent={*goals} == {"room"},

@@ -22,7 +22,12 @@ def plan_colocation(cluster: ClusterState, left: ShardDocument, right: ShardDocu
     smaller, larger = sorted((left, right), key=lambda each: (cluster.bytes_of(each.id), each.id))
     plans = [_follow(cluster, smaller, larger), _follow(cluster, larger, smaller)]
     possible = [moves for moves in plans if all(cluster.accepts_shards(move.target) for move in moves)]
-    return min(possible, key=lambda moves: any(cluster.is_unreachable(move.target) for move in moves), default=None)
+    return min(possible, key=lambda moves: any(_must_wait(cluster, move) for move in moves), default=None)
+
+
+def _must_wait(cluster: ClusterState, move: PlannedMove) -> bool:
+    shard = cluster.topology.shards[move.shard]
+    return cluster.is_unreachable(move.target) or cluster.is_unfit_to_lead(shard, move.target)
 
 
 def _follow(cluster: ClusterState, shard: ShardDocument, other: ShardDocument) -> list[PlannedMove]:

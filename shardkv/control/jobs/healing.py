@@ -216,7 +216,8 @@ def spread_primaries(
         led = primaries[name]
         for shard in sorted(shards, key=loads.of):
             if shard.successor:
-                if shard.successor in shard.isr and not cluster.is_unreachable(shard.successor):
+                is_ready = shard.successor in shard.isr and not cluster.is_unreachable(shard.successor)
+                if is_ready and not cluster.is_unfit_to_lead(shard, shard.successor):
                     continue
                 successor = ""
             elif (
@@ -235,7 +236,7 @@ def _damaged_replicas(cluster: ClusterState) -> dict[int, list[str]]:
     """Return the nodes with a damaged replica, by shard."""
     damaged: dict[int, list[str]] = {}
     for name, last in cluster.last_reports.items():
-        for shard in last.report.replication.damaged if last.report is not None else ():
+        for shard in last.damaged:
             damaged.setdefault(shard, []).append(name)
     return damaged
 

@@ -428,7 +428,10 @@ class JobRun(JobTxn):
         if shard.dropped or move.source not in shard.holders or not cluster.accepts_shards(move.target):
             return True
         if move.target in shard.holders:  # a handover, unless another job has put a copy there
-            wanted = "source" not in args if self._job.kind == "move" else shard.node == move.source
+            if self._job.kind == "move":
+                wanted = "source" not in args
+            else:
+                wanted = shard.node == move.source and not cluster.is_unfit_to_lead(shard, move.target)
             return shard.change is None and not wanted
         if "repair" in args:
             return cluster.is_unreachable(move.target) or not needs_repair(cluster, shard, move.source)

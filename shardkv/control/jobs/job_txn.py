@@ -150,8 +150,9 @@ class JobTxn:
             return
         if cluster.is_unreachable(shard.node) and (survivors := cluster.in_sync(shard)):
             # With too few replicas left, no follower takes over by itself. But only a primary can fill the target.
-            self._builder.require_unchanged(f"{NODES}{survivors[0]}")
-            self._builder.put_shard(appointed(shard, self._topology.nodes[survivors[0]]))
+            heir = min(survivors, key=lambda name: cluster.is_damaged(shard, name))
+            self._builder.require_unchanged(f"{NODES}{heir}")
+            self._builder.put_shard(appointed(shard, self._topology.nodes[heir]))
             cluster.reserve([shard])
         elif not cluster.may_change(shard.node, target) or self._waits_its_turn(shard.node, target):
             self._wait_for(shard, shard.node, target)
@@ -172,6 +173,9 @@ class JobTxn:
             self._wait_for(shard, shard.node, *shard.holders)
         elif not self._may_start(shard):
             return
+        elif self._cluster.is_unfit_to_lead(shard, follower):
+            problem = f"The replica of shard {shard.id} on node {follower} is damaged. "
+            self._explain(problem, Step("wait"), " for its new copy, or ", Step("cancel_job", job=self._job.id), ".")
         elif follower in self._cluster.in_sync(shard):
             self._builder.put_shard(msgspec.structs.replace(shard, successor=follower))
             self._on_started([shard])

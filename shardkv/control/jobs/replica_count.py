@@ -166,7 +166,7 @@ def _no_room(layout: Layout, shard: ShardDocument) -> Advice:
 def _removals(cluster: ClusterState, layout: Layout, shard: ShardDocument, replicas: int) -> list[str]:
     """The followers to remove. Those that stay are in sync, and in different zones and hosts, as far as possible."""
     load = cluster.load_of(shard)
-    in_sync = [node for node in cluster.in_sync(shard) if not _is_damaged(cluster, shard, node)]
+    in_sync = [node for node in cluster.in_sync(shard) if not cluster.is_damaged(shard, node)]
     kept = [load.node]
     while len(kept) < min(replicas, len(load.holders)):
         others = [node for node in load.holders if node not in kept]
@@ -192,14 +192,14 @@ def _shrink(
     """Remove followers once the copies that stay are checked. Return why that cannot happen, if it cannot."""
     checked = [name for name in cluster.in_sync(shard) if is_checked(cluster, shard, name, since_ms)]
     after = without_followers(shard, removed)
-    if checked and (cluster.is_unreachable(shard.node) or _is_damaged(cluster, shard, shard.node)):
+    if checked and (cluster.is_unreachable(shard.node) or cluster.is_damaged(shard, shard.node)):
         # The primary always stays. With too few replicas left, no follower takes over by itself.
         builder.require_unchanged(f"{NODES}{checked[0]}")
         builder.put_shard(appointed(shard, cluster.topology.nodes[checked[0]]))
     elif after is not None and shard.node in checked and len({*checked} - {*removed}) >= majority(len(after.holders)):
         builder.require_unchanged(*(f"{NODES}{name}" for name in checked if name not in removed))
         builder.put_shard(after)
-    elif damaged := [name for name in shard.holders if name not in removed and _is_damaged(cluster, shard, name)]:
+    elif damaged := [name for name in shard.holders if name not in removed and cluster.is_damaged(shard, name)]:
         return advice(f"The copy of shard {shard.id} on node {damaged[0]} is damaged, so the others are kept.")
     else:
         return None
@@ -210,14 +210,9 @@ def _shrink(
 def is_checked(cluster: ClusterState, shard: ShardDocument, node: str, since_ms: int) -> bool:
     """Whether a running member of the ISR has reported since this time that it has read its copy, without damage."""
     last = cluster.last_reports[node]
-    if last.report is None or last.at_ms < since_ms:
+    if last.report is None or last.at_ms < since_ms or shard.id in last.damaged:
         return False
     if last.report.replication.checked is None:  # it cannot check, but at least the shard is served
         return cluster.is_up(shard.node) and cluster.report_of(shard) is not None
     is_current = node != shard.node or last.report.revision >= cluster.topology.revision_of(f"{SHARDS}{shard.id}")
     return is_current and last.report.replication.checked.get(shard.id, False)
-
-
-def _is_damaged(cluster: ClusterState, shard: ShardDocument, node: str) -> bool:
-    report = cluster.last_reports[node].report if cluster.is_up(node) else None
-    return report is not None and (report.replication.checked or {}).get(shard.id) is False

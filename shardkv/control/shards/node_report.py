@@ -185,3 +185,5 @@ class NodeReport(msgspec.Struct, frozen=True):
     """Share of about the last 15 seconds in which its event loop used a core, from 0 to 1."""
     evicted_keys: dict[str, int] = {}
     """By keyspace: the keys that it has evicted since its start."""
+    damaged: list[int] = []
+    """The shards that it serves, and in whose tables it has found damage. 0.6.0 reports only damaged replicas."""

@@ -49,6 +49,15 @@ class LastReport:
         return {*self.report.replication.lost} if self.report is not None else set()
 
     @cached_property
+    def damaged(self) -> set[int]:
+        """The shards whose copy on the node is damaged."""
+        if self.report is None:
+            return set()
+        checked = self.report.replication.checked or {}
+        failed = [shard for shard, is_intact in checked.items() if not is_intact]
+        return {*self.report.damaged, *self.report.replication.damaged, *failed}
+
+    @cached_property
     def lags(self) -> dict[tuple[int, str], tuple[int | None, float | None]]:
         """By shard and node: the batches and seconds that a replica is behind this primary."""
         lags = self.report.replication.lag if self.report is not None else []
@@ -191,6 +200,19 @@ class ClusterState:
         intact = [each.node for each in running if each.disk == self.topology.nodes[each.node].disk]
         return [node for node in intact if shard.id not in self.last_reports[node].lost]
 
+    def is_damaged(self, shard: ShardDocument, node: str) -> bool:
+        """Return whether a running node has reported damage in its copy of a shard."""
+        last = self.last_reports.get(node)
+        return last is not None and shard.id in last.damaged and self.is_up(node)
+
+    def damaged_shards(self) -> set[int]:
+        """Return the shards with a damaged copy. Plans leave them out: that copy can neither lead nor be copied."""
+        return {shard for name, last in self.last_reports.items() if self.is_up(name) for shard in last.damaged}
+
+    def is_unfit_to_lead(self, shard: ShardDocument, node: str) -> bool:
+        """Return whether a copy is damaged while a sound one is in sync. As the primary it would soon refuse writes."""
+        return self.is_damaged(shard, node) and not all(self.is_damaged(shard, each) for each in self.in_sync(shard))
+
     def load_of(self, shard: ShardDocument) -> ShardLoad:
         """Return the size and load of a shard; a moving copy counts for its target."""
         report = self.report_of(shard) or self.last_measured.get(shard.id) or ShardReport(shard.id, 0)
@@ -225,7 +247,7 @@ class ClusterState:
             slack=self.settings.balance_slack,
             moves_max=moves_max,
             only_to=only_to,
-            leave_out=self.reserved,
+            leave_out=self.reserved | self.damaged_shards(),
             sites=self.sites,
             pending=self.pending_moves() if only_to is not None else (),
         )

@@ -5,7 +5,7 @@
     job_progress, repairs       the bytes, rate and time left of a job, and of a node that fetches its shards again
     advice                      each problem, with what to do about it
     copy_advice, balance_advice, certificate_expiry, disk_advice, growth_advice, link_advice, machine_advice,
-    log_notes, repair_advice, slow_nodes, stalled_follow, zone_status
+    damage_advice, log_notes, repair_advice, slow_nodes, stalled_follow, zone_status
                                 one subject of advice each
     keyspace_sizes              the fields and the advice for keyspaces with a maximum size
     comparison, recorded_range, hot_keys

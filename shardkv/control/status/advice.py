@@ -15,6 +15,7 @@ from shardkv.control.state.links import witnesses
 from shardkv.control.state.replica_status import has_user_data, listed, only_copies, replica_advice
 from shardkv.control.status.balance_advice import balance_advice
 from shardkv.control.status.copy_advice import copy_advice
+from shardkv.control.status.damage_advice import damage_advice
 from shardkv.control.status.disk_advice import disk_advice
 from shardkv.control.status.growth_advice import growth_advice
 from shardkv.control.status.keyspace_sizes import size_advice
@@ -42,6 +43,7 @@ def advise(
         *(_process_advice(cluster, process) for process in processes if process.problem),
         *_placement_advice(cluster),
         *_clock_advice(cluster),
+        *damage_advice(cluster),
         *copy_advice(cluster),
         *link_advice(cluster),
         *doubt_advice(cluster),

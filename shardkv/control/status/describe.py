@@ -23,6 +23,7 @@ from shardkv.control.state.replica_status import (
 from shardkv.control.status.advice import advise
 from shardkv.control.status.balance_advice import balance_notes
 from shardkv.control.status.copy_advice import disk_problem
+from shardkv.control.status.damage_advice import damaged_shards
 from shardkv.control.status.job_progress import job_progress, resized_shards
 from shardkv.control.status.keyspace_sizes import size_fields
 from shardkv.control.status.link_advice import link_problems
@@ -204,6 +205,7 @@ def _describe_node(cluster: ClusterState, name: str, held: list[ShardDocument]) 
         history_bytes=report.history_bytes if report else 0,
         locks_in_doubt=report.locks_in_doubt if report else 0,
         in_doubt_s=report.in_doubt_s if report else 0.0,
+        damaged=[shard.id for shard in damaged_shards(cluster, name)],
     )
 
 

@@ -249,6 +249,8 @@ class Node(msgspec.Struct, frozen=True, omit_defaults=True):
     """Size of its write-ahead log and its replication log."""
     disk_history_bytes: int | None = None
     """Size of the files with its history for watches, its write ids and the state of its transactions."""
+    damaged: list[int] = []
+    """The shards in whose copy it has found damage. The advice of the status has the remedy."""
 
 
 class Compaction(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -121,10 +121,13 @@ def _write_beside_damage(shape):
     shard = DamagedShard(story, shape.replicas, is_cache=False)
     loop, end = scheduler.Loop("damaged"), peek() + 6
     writing = loop.create_task(shard.run(lambda: peek() > end))
+    advice = []
     with Client(ROUTERS, timeout=1) as db:
         while peek() < end:
             expect(attempt(db.put, "healthy", "") is None, "A damaged shard stops the writes of another.")
             run(0.2)
+            advice += story.admin.status().advice
+    expect(shape.replicas > 1 or "node-1 has damaged data" in str(advice), "The status omits the damage.")
     story.wait(writing.done)
     story.wait(loop.create_task(shard.read_everything()).done, 60)
     with Client(ROUTERS, keyspace=NAME, timeout=10) as db:

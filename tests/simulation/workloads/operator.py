@@ -116,6 +116,8 @@ class Operator:
         lost = copies.lost_nodes | (copies.misled_nodes if step.action == "recover" else set())
         lost = {*self._cluster.nodes} if self._cluster.history.is_void else lost
         lost = lost | {each.name for each in machines if each.refusal and REUSED_ID in each.refusal.message}
+        if step.action == "repair_store" and present:  # `DamagedShard` has restored the block, so only this is left
+            return partial(self._each, self._restart, present)
         if step.destroys_only_copy and step.action != "accept_clock" and not lost.issuperset(names or [None]):
             return None
         match step.action:
