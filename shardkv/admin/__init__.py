@@ -24,6 +24,7 @@ from shardkv.control.shards.node_report import ChangeReport
 from shardkv.control.state.replica_status import Behind, ReplicaStatus
 from shardkv.control.status.comparison import Comparison, ReplicaDigest
 from shardkv.control.status.hot_keys import HotKey, HotKeys
+from shardkv.control.status.machine_status import MachineStatus, MachineSurvival
 from shardkv.control.status.recorded_range import RecordedRange
 from shardkv.control.status.repairs import Repair
 from shardkv.control.status.status import Compaction, Job, Keyspace, Node, Process, Settings, Shard, Status
@@ -47,6 +48,8 @@ __all__ = [
     "Job",
     "Keyspace",
     "Latency",
+    "MachineStatus",
+    "MachineSurvival",
     "Node",
     "Plan",
     "PlannedMove",

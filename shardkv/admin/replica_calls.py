@@ -6,6 +6,7 @@ import secrets
 import time
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
+from typing import Literal
 
 import msgspec
 
@@ -13,9 +14,11 @@ from shardkv.admin.admin_connection import AdminConnection
 from shardkv.control.planning.planner import Plan
 from shardkv.control.recovery.recovery import Recovered
 from shardkv.control.status.comparison import Comparison
-from shardkv.control.status.status import Job, Shard, Status
-from shardkv.errors import DeadlineExceeded, UnavailableError
+from shardkv.control.status.machine_status import copies_in_listing, with_machines
+from shardkv.control.status.status import Job, Settings, Shard, Status
+from shardkv.errors import DeadlineExceeded, InvalidArgument, UnavailableError
 from shardkv.rates import progress_text
+from shardkv.topology.remedies import refusal
 from shardkv.units import counted, to_timeout_s
 
 READY_POLL_S = 0.1
@@ -74,6 +77,20 @@ class ReplicaCalls:
 
         `on_wait` is called with the reason after each check that fails. Raises DeadlineExceeded with the last one.
         """
+        return self._wait_until("ready", timeout, on_wait)
+
+    def wait_safe(self, *, timeout: float | None = None, on_wait: Callable[[str], object] | None = None) -> Status:
+        """Wait as `wait_ready` does, and until the cluster survives the loss of any one machine.
+
+        Keyspaces with one copy do not count; `machine_survival.one_copy` of the result names them. Raises
+        InvalidArgument, with the reasons, once the cluster is ready and only an operator can make it safe. This also
+        works with servers of 0.6.0.
+        """
+        return self._wait_until("safe", timeout, on_wait)
+
+    def _wait_until(
+        self, goal: Literal["ready", "safe"], timeout: float | None, on_wait: Callable[[str], object] | None
+    ) -> Status:
         timeout_s = to_timeout_s(timeout, self._timeout_s)
         end = time.monotonic() + timeout_s
         status_s = STATUS_TIMEOUT_S
@@ -81,6 +98,9 @@ class ReplicaCalls:
             try:
                 status = self._connection.query("status", Status, timeout_s=status_s, fresh=True)
                 reason = next(_unready(status), "")
+                if goal == "safe" and not reason:
+                    status = self._with_verdict(status, status_s)
+                    reason = _unsafe(status)
             except (UnavailableError, DeadlineExceeded) as error:
                 reason = error.message
                 if isinstance(error, DeadlineExceeded):  # the machine may be slow
@@ -89,11 +109,19 @@ class ReplicaCalls:
                 return status
             if time.monotonic() >= end:
                 raise DeadlineExceeded(
-                    f"The cluster is not ready after {timeout_s:g} s. {reason}", hint="See `shardkv cluster status`."
+                    f"The cluster is not {goal} after {timeout_s:g} s. {reason}", hint="See `shardkv cluster status`."
                 )
             if on_wait is not None:
                 on_wait(reason)
             time.sleep(READY_POLL_S)
+
+    def _with_verdict(self, status: Status, timeout_s: float) -> Status:
+        """Add the verdict about machines to the status of a ready cluster, if its metadata process is too old."""
+        if status.machine_survival is not None:
+            return status
+        shards = self._connection.query("shards", list[Shard], timeout_s=timeout_s)
+        settings = self._connection.query("settings", Settings, timeout_s=timeout_s)
+        return with_machines(status, copies_in_listing(shards), auto_balance=settings.auto_balance)
 
     def verify(
         self,
@@ -166,6 +194,24 @@ class ReplicaCalls:
         Keys that have expired by that clock are deleted. This cannot be undone.
         """
         return self._connection.change("accept_clock", {"node": node}, token, int, field="clock_ms")
+
+
+def _unsafe(status: Status) -> str:
+    """Return why a ready cluster is not safe yet; empty if it is. Raises InvalidArgument if waiting would not help."""
+    problem = "The cluster is ready, but waiting will not make it survive the loss of a machine."
+    if status.machine_survival is None:
+        raise InvalidArgument(
+            f"{problem} All its nodes are on one machine, or have the same `--host`.",
+            hint="To add machines, see docs/several-machines.md. On one machine, use `shardkv cluster wait`.",
+        )
+    reasons = {each.advice.text: each.advice for each in status.machine_survival.machines if each.advice is not None}
+    for reason in reasons.values():
+        if reason.steps and reason.steps[0].action == "wait":
+            return reason.text
+    if reasons:
+        first, *others = reasons.values()
+        raise refusal(InvalidArgument, problem, first, *((" ", other) for other in others))
+    return ""
 
 
 def _unready(status: Status) -> Iterator[str]:

@@ -147,18 +147,24 @@ def show_plan(plan: Plan) -> None:
             f"No other running node can take {listed(plan.unplaced)}: each has a copy already, or no room. "
             "The removal waits until you start or add a node, or free disk space."
         )
+    if plan.survives_machine is not None:
+        outlook = "all replicated shards survive" if plan.survives_machine else "some shards do not survive"
+        click.echo(f"With this plan, {outlook} the loss of a machine.")
 
 
-def confirm_zones(plan: Plan, *, yes: bool) -> None:
-    """Warn if a plan gives up the protection of zones, and ask in a terminal. Scripts continue, as they always have."""
-    if plan.exposed:
-        from shardkv.control.state.replica_status import listed
+def confirm_exposure(plan: Plan, *, yes: bool) -> None:
+    """Warn if a plan gives up the protection of zones or machines, and ask in a terminal. Scripts continue."""
+    from shardkv.control.state.replica_status import listed
 
-        confirm(
-            f"Afterward, the loss of one zone would make {listed(plan.exposed)} unavailable, because that zone would "
-            "have most of the copies. To avoid this, keep the copies of each shard on nodes in three zones.",
-            yes=yes or not sys.stdin.isatty(),
-        )
+    places = ("zone", plan.exposed, "nodes in three zones"), ("machine", plan.exposed_to_machine, "three machines")
+    warnings = [
+        f"Afterward, the loss of one {place} would make {listed(shards)} unavailable, because that {place} would "
+        f"have most of the copies. To avoid this, keep the copies of each shard on {spread}."
+        for place, shards, spread in places
+        if shards
+    ]
+    if warnings:
+        confirm("\n".join(warnings), yes=yes or not sys.stdin.isatty())
 
 
 def _show_moves(plan: Plan) -> None:

@@ -112,7 +112,7 @@ def test_a_fourth_machine_joins_by_the_command_that_is_printed_and_another_outla
             assert words[words.index("--port") + 1] == str(NODE_PORT)
             world.start_command("node-4", words, host="host-4")
             with world.admin(timeout=60) as admin:
-                assert admin.wait_joined("node-4").host == "host-4"
+                assert admin.wait_joined("node-4").host == world.net.addresses["host-4"]
                 job = admin.wait_job(max(each.id for each in admin.jobs()))
             assert (job.kind, job.state) == ("add", "done")
             cut_off_for_a_while(world, hot, "host-2")

@@ -20,8 +20,8 @@ from tests.worlds.change_steps import SHARD_OPERATIONS
 ROOT = Path(__file__).parents[2]
 CHANGE_NOTHING = {
     *["close", "job", "jobs", "keyspaces", "nodes", "settings", "shards", "slow_requests", "status", "users"],
-    *["plan_add", "plan_merge", "plan_move", "plan_remove", "plan_replicas", "plan_resize"],
-    *["wait_job", "wait_joined", "wait_ready", "watch_job"],
+    *["plan_add", "plan_merge", "plan_move", "plan_remove", "plan_remove_host", "plan_replicas", "plan_resize"],
+    *["wait_job", "wait_joined", "wait_ready", "wait_safe", "watch_job"],
     "history",  # `free_history` runs it
     "watch_compaction",  # `compact` runs it
 }

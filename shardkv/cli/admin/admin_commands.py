@@ -11,7 +11,7 @@ from shardkv.cli.admin.keyspace_sizes import limit_text, size_options, size_tabl
 from shardkv.cli.admin.replica_commands import set_keyspace
 from shardkv.cli.admin_options import (
     about,
-    confirm_zones,
+    confirm_exposure,
     exit_code_of,
     follow_job,
     job_line,
@@ -230,7 +230,7 @@ def move(
     """
     plan = admin.plan_move(shard_id, node, source=source, rate_bytes_s=rate_bytes_s)
     show_plan(plan)
-    confirm_zones(plan, yes=yes)
+    confirm_exposure(plan, yes=yes)
     job = admin.move_shard(shard_id, node, source=source, rate_bytes_s=rate_bytes_s)
     return follow_job(admin, job, no_wait=no_wait, plan=plan)
 
@@ -282,7 +282,7 @@ def merge(admin: Admin, left: int, right: int, *, rate_bytes_s: int, no_wait: bo
     """
     plan = admin.plan_merge(left, right, rate_bytes_s=rate_bytes_s)
     show_plan(plan)
-    confirm_zones(plan, yes=yes)
+    confirm_exposure(plan, yes=yes)
     job = admin.merge_shards(left, right, rate_bytes_s=rate_bytes_s)
     return follow_job(admin, job, no_wait=no_wait, plan=plan)
 

@@ -12,9 +12,10 @@ import click
 
 from shardkv.cli.admin.replica_commands import RESTORE_HINT
 from shardkv.cli.admin_options import (
-    confirm_zones,
+    confirm_exposure,
     exit_code_of,
     follow_job,
+    job_line,
     job_options,
     plain,
     selected_address,
@@ -113,7 +114,8 @@ def _start_instructions(admin: Admin, names: list[str], host: str) -> str:
     from shardkv.platform.data_directory import SECRET_VARIABLE
     from shardkv.transport.address import is_loopback, parse_address
 
-    meta = admin.status().meta
+    status = admin.status()
+    meta = status.meta
     addresses = ",".join(meta) or f"META-HOST:{META_PORT}"
     secret = os.environ.get(SECRET_VARIABLE)
     lines = [f"Copy the secret of the cluster, {secret}, to {host} with mode 0600."] if secret else []
@@ -121,6 +123,7 @@ def _start_instructions(admin: Admin, names: list[str], host: str) -> str:
     for name, port in zip(names, _free_ports(admin, host), strict=False):
         command = ["shardkv", "node", "run", "--name", name, "--meta", addresses]
         command += ["--data-dir", f"/var/lib/shardkv/{name}", "--bind", host, "--port", str(port), "--insecure"]
+        command += ["--host", _machine_at(host, status.nodes)]
         command += ["--secret-file", secret] if secret else []
         lines.append(f"  {shlex.join(command)}")
     lines.append("Add --config if the other nodes use a configuration file.")
@@ -129,6 +132,16 @@ def _start_instructions(admin: Admin, names: list[str], host: str) -> str:
             f"The metadata process listens on {addresses}, which {host} cannot reach: see docs/several-machines.md."
         )
     return "\n".join(lines)
+
+
+def _machine_at(host: str, nodes: list[Node]) -> str:
+    """Return the name for a machine. The nodes that it has already may use another one, such as its host name."""
+    from shardkv.control.status.machine_names import LOCAL, host_in
+
+    local = {LOCAL, "127.0.0.1", "::1"}
+    addresses = local if host in local else {host}
+    beside = (node for node in nodes if node.wish != "removed" and host_in(node.address) in addresses)
+    return next((node.host for node in beside if node.host), host)
 
 
 def _free_ports(admin: Admin, host: str) -> Iterator[int]:
@@ -141,7 +154,8 @@ def _free_ports(admin: Admin, host: str) -> Iterator[int]:
 
 
 @click.command("remove-node", short_help="Move all shards off a node, then stop it.")
-@click.argument("name", shell_complete=node_names)
+@click.argument("name", required=False, shell_complete=node_names)
+@click.option("--host", metavar="HOST", help="Remove all nodes of this machine together, so that each copy moves once.")
 @click.option("--force", is_flag=True, help="Do not wait for a node that is down.")
 @click.option("--accept-data-loss", metavar="NAME", help="Confirm data loss by repeating the node's name.")
 @job_options
@@ -149,8 +163,9 @@ def _free_ports(admin: Admin, host: str) -> Iterator[int]:
 @with_admin
 def remove_node(
     admin: Admin,
-    name: str,
+    name: str | None,
     *,
+    host: str | None,
     force: bool,
     accept_data_loss: str | None,
     rate_bytes_s: int,
@@ -174,10 +189,17 @@ def remove_node(
     Example:
       shardkv cluster remove-node node-3
       shardkv cluster remove-node node-3 --force --accept-data-loss node-3
+      shardkv cluster remove-node --host 10.0.0.4
     """
+    if host is not None and name is None:
+        if force or accept_data_loss is not None:
+            raise click.UsageError("--force and --accept-data-loss apply to one node. Pass its NAME instead of --host.")
+        return _remove_host(admin, host, rate_bytes_s=rate_bytes_s, no_wait=no_wait, yes=yes)
+    if host is not None or name is None:
+        raise click.UsageError("Pass either the NAME of a node or --host.")
     plan = admin.plan_remove(name, rate_bytes_s=rate_bytes_s)
     show_plan(plan)
-    confirm_zones(plan, yes=yes)
+    confirm_exposure(plan, yes=yes)
     if accept_data_loss is not None:
         confirm(
             f"Data that exists only on {accept_data_loss}, in the cluster at {selected_address()}, will be permanently "
@@ -191,6 +213,20 @@ def remove_node(
         if accept_data_loss is not None:
             click.echo(RESTORE_HINT)
     return code
+
+
+def _remove_host(admin: Admin, host: str, *, rate_bytes_s: int, no_wait: bool, yes: bool) -> int:
+    plan = admin.plan_remove_host(host, rate_bytes_s=rate_bytes_s)
+    show_plan(plan)
+    confirm_exposure(plan, yes=yes)
+    jobs = admin.remove_host(host, rate_bytes_s=rate_bytes_s)
+    if not no_wait:
+        jobs = [watch(admin, job) for job in jobs]
+    names = ", ".join(dict.fromkeys(job.asked["node"] for job in jobs))
+    unfinished = "\n".join(job_line(job) for job in jobs if job.state != "done")
+    done = f"Removed {names}. Stop the nodes on {host}, and delete their data directories."
+    show(plain({"plan": plan, "jobs": jobs}), unfinished or done)
+    return max(map(exit_code_of, jobs))
 
 
 def _after_removal(admin: Admin, name: str) -> str:

@@ -8,7 +8,7 @@ import click
 
 from shardkv.cli.admin.replica_commands import confirm_clocks
 from shardkv.cli.admin_options import (
-    confirm_zones,
+    confirm_exposure,
     exit_code_of,
     job_line,
     plain,
@@ -58,7 +58,7 @@ def set_replicas(admin: Admin, replicas: str, *, dry_run: bool, no_wait: bool, y
         rows = [(each.name, size_text(each.bytes), str(each.replicas), replicas) for each in keyspaces]
         click.echo(table(("keyspace", "size", "replicas now", "after"), rows))
     for plan in plans:
-        confirm_zones(plan, yes=True)  # fewer replicas are confirmed next
+        confirm_exposure(plan, yes=True)  # fewer replicas are confirmed next
     if lowered := [each.name for each in keyspaces if each.replicas > count]:
         confirm(
             f"These keyspaces at {selected_address()} will lose replicas: {', '.join(lowered)}.", yes=yes or dry_run

@@ -16,10 +16,10 @@ TIMEOUT_S = 6.0
 ROUTER_TIMEOUT_S = 5.0
 ROLES = {"meta", "router"}
 """A cluster needs at least one process of each role to serve."""
-ZONE_VERDICTS = {
-    "survived": "The cluster survives the loss of any one zone.",
-    "unknown": "It is not known whether the cluster survives the loss of any one zone:",
-    "not survived": "The loss of one zone can cause an outage:",
+VERDICTS = {
+    "survived": "The cluster survives the loss of any one {}.",
+    "unknown": "It is not known whether the cluster survives the loss of any one {}:",
+    "not survived": "The loss of one {} can cause an outage:",
 }
 
 
@@ -144,7 +144,8 @@ def cluster_text(status: dict[str, Any]) -> str:
     if cluster is not None:
         shown = {process["name"] for process in status.get("processes", ())}
         parts += _others([process for process in cluster["processes"] if process["name"] not in shown])
-        parts += [_nodes(cluster), *_disks(cluster), *_watches(cluster), *_replicas(cluster), *_zones(cluster)]
+        parts += [_nodes(cluster), *_disks(cluster), *_watches(cluster), *_replicas(cluster)]
+        parts += [*_machines(cluster), *_zones(cluster)]
         parts += [*size_tables(cluster["keyspaces"]), *cluster.get("notes", ()), *_jobs(cluster), *_repairs(cluster)]
         parts += [*backup_lines(cluster, time.time()), *_advice(cluster)]
     hung = [each["name"] for each in status.get("processes", ()) if each["state"] == "not answering"]
@@ -323,6 +324,29 @@ def _replicas(cluster: dict[str, Any]) -> list[str]:
     ]
 
 
+def _machines(cluster: dict[str, Any]) -> list[str]:
+    survival = cluster.get("machine_survival")
+    if survival is None:
+        return []
+    rows = [
+        (each["name"], each["loss"], str(len(each["nodes"])), ", ".join(each["processes"]) or "-")
+        for each in survival["machines"]
+    ]
+    return [table(("machine", "its loss is", "nodes", "other processes"), rows), machine_verdict(survival)]
+
+
+def machine_verdict(survival: dict[str, Any]) -> str:
+    """Format `Status.machine_survival` as a sentence, with its reasons."""
+    from shardkv.control.status.machine_status import one_copy_text
+
+    headline = VERDICTS[survival["loss"]].format("machine")
+    if survival["safe"] and survival["one_copy"]:
+        headline = "Only keyspaces with replicas survive the loss of any one machine:"
+    reasons = [each["advice"]["text"] for each in survival["machines"] if each["advice"]]
+    reasons.append(one_copy_text(survival["one_copy"]))
+    return "\n  ".join([headline, *filter(None, dict.fromkeys(reasons))])
+
+
 def _zones(cluster: dict[str, Any]) -> list[str]:
     survival = cluster.get("zone_survival")
     if survival is None:
@@ -331,7 +355,7 @@ def _zones(cluster: dict[str, Any]) -> list[str]:
         (zone["name"], zone["loss"], ", ".join(zone["nodes"]) or "-", ", ".join(zone["processes"]) or "-")
         for zone in survival["zones"]
     ]
-    lines = [ZONE_VERDICTS[survival["loss"]], *(f"  {reason['text']}" for reason in survival["reasons"])]
+    lines = [VERDICTS[survival["loss"]].format("zone"), *(f"  {reason['text']}" for reason in survival["reasons"])]
     return [table(("zone", "its loss is", "nodes", "other processes"), rows), "\n".join(lines)]
 
 

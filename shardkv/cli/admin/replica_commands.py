@@ -10,7 +10,7 @@ import click
 from shardkv.cli.admin.keyspace_sizes import change_size, size_options
 from shardkv.cli.admin_options import (
     MOVES_SHOWN,
-    confirm_zones,
+    confirm_exposure,
     follow_job,
     plain,
     selected_address,
@@ -56,8 +56,8 @@ def set_keyspace(
     keyspaces, including later ones, use `shardkv cluster set-replicas`.
 
     The setting refill_bytes_s limits the rate of the copies. The command asks for confirmation only if the clocks of
-    the nodes differ by more than a second, if the keyspace would no longer survive the loss of a zone, or if it starts
-    to evict or becomes a cache.
+    the nodes differ by more than a second, if the keyspace would no longer survive the loss of a zone or a machine, or
+    if it starts to evict or becomes a cache.
 
     \b
     Example:
@@ -76,7 +76,7 @@ def set_keyspace(
         raise click.UsageError("Pass --replicas, or some of --max-size, --when-full and --cache.")
     plan = admin.plan_replicas(name, replicas)
     show_plan(plan)
-    confirm_zones(plan, yes=yes or dry_run)
+    confirm_exposure(plan, yes=yes or dry_run)
     confirm_clocks(plan.ttl_cut_ms, yes=yes or dry_run)
     if dry_run:
         show(plain({"plan": plan, "job": None}))
@@ -102,18 +102,24 @@ def confirm_clocks(ttl_cut_ms: int, *, yes: bool) -> None:
 @click.command(short_help="Wait until the cluster is healthy and idle.")
 @router_options
 @click.option("--timeout", type=SECONDS, default=600.0, metavar="SECONDS", help="How long to wait.")
+@click.option("--safe", is_flag=True, help="Also wait until the cluster survives the loss of any one machine.")
 @json_option("Print the cluster's status as JSON.")
 @click.pass_context
-def wait(ctx: click.Context, router: str | None, data_dir: str | None, timeout: float) -> None:
+def wait(ctx: click.Context, router: str | None, data_dir: str | None, timeout: float, *, safe: bool) -> None:
     """Wait until every process serves, every replica is in sync and no job runs. Exits with 3 after the timeout.
+
+    Pass --safe before you stop a machine. It names keyspaces with one copy, but does not wait for them. If only you can
+    make the cluster safe, it says how, and exits with 2.
 
     \b
     Example:
       shardkv cluster wait --timeout 60
+      shardkv cluster wait --safe
     """
     from time import monotonic
 
     from shardkv.admin import Admin
+    from shardkv.cli.admin.cluster_status import machine_verdict
 
     shown, shown_at = "", monotonic()
 
@@ -124,7 +130,10 @@ def wait(ctx: click.Context, router: str | None, data_dir: str | None, timeout: 
             click.echo(f"Waiting: {reason}", err=True)
 
     with Admin(router_address(ctx, router, data_dir)) as admin:
-        show(plain(admin.wait_ready(timeout=timeout, on_wait=on_wait)), "The cluster is ready.")
+        wait_for = admin.wait_safe if safe else admin.wait_ready
+        status = plain(wait_for(timeout=timeout, on_wait=on_wait))
+    verdict = f"\n{machine_verdict(status['machine_survival'])}" if safe else ""
+    show(status, f"The cluster is ready.{verdict}")
 
 
 @click.command(short_help="Continue after all in-sync replicas are lost, or clocks disagree.")

@@ -29,7 +29,7 @@ from shardkv.control.state.balance_holds import (
 from shardkv.control.state.busy_shards import has_busy_node
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.state.job_documents import ENDED, submit_job
-from shardkv.topology.documents import JOBS, JobDocument
+from shardkv.topology.documents import JOBS, JobDocument, PlannedMove
 from shardkv.units import counted, size_text
 from shardkv.wire.messages import MetaTxn
 
@@ -114,7 +114,7 @@ class Balancer:
             return []
         recent = [*recent_moves(cluster.topology, wall_ms)]
         left = {(move.shard, move.source) for move in recent}
-        failed = {move.shard for move in recent if move.target not in cluster.topology.shards[move.shard].holders}
+        failed = _failed_shards(cluster, recent)
         repeated = {move.shard for move in moves if (move.shard, move.target) in left or move.shard in failed}
         new = [move for move in moves if move.shard not in repeated]
         return new or self._next_moves(cluster, [ROOM], stuck | {move.shard for move in recent}, unfit)
@@ -128,7 +128,9 @@ class Balancer:
         goals = {*REASONS} - {ROOM}
         if max(self._layout.layout.stored.values(), default=0) < settings.balance_min_bytes:
             goals -= GOALS_OF_LARGE_CLUSTERS
-        moves = self._next_moves(cluster, goals, {move.shard for move in recent_moves(topology, wall_ms)})
+        recent = [*recent_moves(topology, wall_ms)]
+        moves = self._separating_moves(cluster, recent)
+        moves = moves or self._next_moves(cluster, goals, {move.shard for move in recent})
         reasons: set[str] = {move.reason for move in moves}
         if not self._layout.has_searched_all:
             reasons |= self._uneven_since.keys()
@@ -139,6 +141,12 @@ class Balancer:
             return []
         shards = {move.shard for move in moves if move.reason == moves[0].reason}
         return [move for move in moves if move.shard in shards]
+
+    def _separating_moves(self, cluster: ClusterState, recent: list[PlannedMove]) -> list[Move]:
+        """The moves that separate copies, even if a repair has just put them together. No other goal undoes them."""
+        if not recent or not self._layout.layout.crowded:
+            return []
+        return self._next_moves(cluster, ["zone"], _failed_shards(cluster, recent))
 
     def _has_lasted(self, cluster: ClusterState, reason: str) -> bool:
         wait_ms = cluster.settings.balance_after_ms * (LOAD_WAIT_FACTOR if reason == "load" else 1)
@@ -201,6 +209,10 @@ class Balancer:
             if not unfit.isdisjoint((move.source, move.target)) or not can_move(cluster, shard):
                 return reason
         return ""
+
+
+def _failed_shards(cluster: ClusterState, recent: list[PlannedMove]) -> set[int]:
+    return {move.shard for move in recent if move.target not in cluster.topology.shards[move.shard].holders}
 
 
 def _gives_way(job: JobDocument, other: JobDocument) -> bool:

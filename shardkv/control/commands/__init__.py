@@ -2,6 +2,7 @@
 
     commands                 most commands, and `ADMIN_COMMANDS`, the table of their names
     cluster_replicas, users  the number of replicas of the whole cluster; users and their rights
+    host_removal             the removal of all nodes of a machine
     sizes                    the maximum size of a keyspace
     restore, losses          the transactions of a restore; the record of accepted losses
 

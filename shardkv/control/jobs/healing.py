@@ -158,7 +158,15 @@ def plan_repair(cluster: ClusterState, node: str) -> list[PlannedMove]:
     leave_out = cluster.reserved | {shard.id for shard in held if not needs_repair(cluster, shard, node)}
     sites = repair_sites(cluster, node)
     loads, nodes = cluster.loads(planned=True), cluster.available_nodes()
-    return plan_drain(loads, node, nodes, leave_out=leave_out, sites=sites, pending=cluster.pending_moves())
+    return plan_drain(
+        loads,
+        node,
+        nodes,
+        leave_out=leave_out,
+        sites=sites,
+        pending=cluster.pending_moves(),
+        may_share_hosts=cluster.settings.replace_on_same_host,
+    )
 
 
 def repair_sites(cluster: ClusterState, node: str) -> dict[str, NodeSite]:

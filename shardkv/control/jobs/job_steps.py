@@ -246,9 +246,12 @@ class JobRun(JobTxn):
         pending = [move for move in self._job.moves if usable(move) and not owned[move.shard].dropped]
         covered = {move.shard for move in pending} | self._cluster.reserved
         unplanned = {number for number, shard in owned.items() if not shard.dropped} - covered
-        if unplanned and len(pending) <= LIST_MAX // 2:  # else the list has too little room
+        list_has_room = len(pending) <= LIST_MAX // 2
+        if unplanned and list_has_room and not self._cluster.has_planned:
+            pending += self._moves_of_other_removals(node)
             loads = after_moves(self._cluster.loads(), pending)
             moves = plan_drain(loads, node, available, leave_out=covered, sites=self._cluster.sites, pending=pending)
+            self._cluster.has_planned = bool(moves)
             finished = [move for move in self._job.moves if move.shard not in owned]
             kept = [move for move in self._job.moves if move.shard in owned and move.shard not in unplanned]
             self._set(moves=[*finished, *kept, *moves[: LIST_MAX - len(kept)]][-LIST_MAX:])
@@ -262,6 +265,14 @@ class JobRun(JobTxn):
                     self._explain(problem, more_nodes(self._cluster))
         for move in filter(usable, self._job.moves):
             self._start_move(owned[move.shard], node, move.target)
+
+    def _moves_of_other_removals(self, node: str) -> list[PlannedMove]:
+        """Without these, the nodes of a machine that leave together would all choose the same targets."""
+        shards = self._topology.shards
+        moves = (move for move in self._cluster.pending_moves() if not self._cluster.accepts_shards(move.source))
+        return [
+            move for move in moves if move.source != node and move.shard in shards and not shards[move.shard].dropped
+        ]
 
     def _stop_node(self, node: str) -> None:
         """Remove the empty node. No new move can target it, since moves compare the document that this changes."""

@@ -53,6 +53,11 @@ class Plan(msgspec.Struct, frozen=True, omit_defaults=True):
     """Shards of a removed node that no other running node can take now. The removal would wait for them."""
     exposed: list[int] = []
     """Shards that survive the loss of any one zone now, and would not after the moves."""
+    exposed_to_machine: list[int] = []
+    """Shards that survive the loss of any one machine now, and would not after the moves."""
+    survives_machine: bool | None = None
+    """Whether all replicated shards survive the loss of any one machine after the moves, once their copies are in sync.
+    None if there are no such shards, all nodes are on one machine, or the machine of a new node is not known."""
 
 
 def preview(
@@ -76,18 +81,35 @@ def preview(
 
 def exposed_shards(loads: list[ShardLoad], moves: list[PlannedMove], zones: Mapping[str, str]) -> list[int]:
     """Return the shards that stop surviving the loss of a zone. `zones`: by node; empty if it is unknown."""
-
-    def survives(shard: ShardLoad) -> bool:
-        copies = Counter(zones.get(node, "") for node in shard.holders)
-        return "" not in copies and 2 * max(copies.values()) < len(shard.holders)
-
     moved = {move.shard for move in moves}
-    safe = [shard for shard in loads if shard.shard in moved and survives(shard)]
-    by_id = {shard.shard: shard for shard in safe}
+    safe = [shard for shard in loads if shard.shard in moved and _survives(shard, zones)]
+    return sorted(shard.shard for shard in _after_plan(safe, moves) if not _survives(shard, zones))
+
+
+def with_machine_verdict(plan: Plan, loads: list[ShardLoad], hosts: Mapping[str, str]) -> Plan:
+    """Add what the loss of a machine would do after the moves. `hosts`: by node."""
+    if len({*hosts.values()}) < 2 or any(move.target and move.target not in hosts for move in plan.moves):
+        return plan
+    replicated = [shard for shard in _after_plan(loads, plan.moves) if shard.followers]
+    return msgspec.structs.replace(
+        plan,
+        exposed_to_machine=exposed_shards(loads, plan.moves, hosts),
+        survives_machine=all(_survives(shard, hosts) for shard in replicated) if replicated else None,
+    )
+
+
+def _survives(shard: ShardLoad, places: Mapping[str, str]) -> bool:
+    """Whether a majority of the copies is left without any one place. `places`: the zone or host of each node."""
+    copies = Counter(places.get(node, "") for node in shard.holders)
+    return "" not in copies and 2 * max(copies.values()) < len(shard.holders)
+
+
+def _after_plan(shards: list[ShardLoad], moves: list[PlannedMove]) -> Iterable[ShardLoad]:
+    by_id = {shard.shard: shard for shard in shards}
     for move in moves:
         if (shard := by_id.get(move.shard)) is not None:
             by_id[move.shard] = _after_move(shard, move)
-    return sorted(shard.shard for shard in by_id.values() if not survives(shard))
+    return by_id.values()
 
 
 def _after_move(shard: ShardLoad, move: PlannedMove) -> ShardLoad:
@@ -170,17 +192,20 @@ def plan_drain(
     leave_out: Collection[int] = (),
     sites: Mapping[str, NodeSite] | None = None,
     pending: Iterable[PlannedMove] = (),
+    may_share_hosts: bool = True,
 ) -> list[PlannedMove]:
     """Plan moves of the copies on `source` to the best other `nodes`. Omits those that no node can take.
 
     `leave_out`: shards that are already planned or moving. `pending`: see `plan_rebalance`.
+    `may_share_hosts`: whether a copy may get more others on its host than it has now.
     """
     layout, moves = Layout(shards), []
     layout.survey([name for name in nodes if name != source], sites, pending)
     layout.expect()
     leaving = [shard for shard in shards if source in shard.holders and shard.shard not in leave_out]
     for shard in sorted(leaving, key=lambda each: (-each.disk_bytes, each.shard)):
-        target = layout.best_node(shard, beside=[name for name in shard.holders if name != source])
+        among = None if may_share_hosts else layout.spread.hosts_apart(shard.holders, source)
+        target = layout.best_node(shard, beside=[name for name in shard.holders if name != source], among=among)
         if target is not None:
             layout.change(shard.moved(source, target))
             moves.append(PlannedMove(shard.shard, source, target, shard.bytes))

@@ -41,6 +41,12 @@ class Spread:
             hosts += self.host.get(other) == host
         return zones, hosts
 
+    def hosts_apart(self, holders: Collection[str], source: str) -> list[str]:
+        """Return the nodes on which the copy of `source` would share its host with no more copies than now."""
+        hosts = [self.host.get(name) for name in holders if name != source]
+        most = hosts.count(self.host.get(source))
+        return [name for name in self.nodes if name not in holders and hosts.count(self.host[name]) <= most]
+
     def is_crowded(self, holders: Collection[str]) -> bool:
         """Whether these copies share more zones or hosts than the nodes make necessary."""
         crowding = self.crowding(holders)

@@ -87,7 +87,7 @@ class ClusterState:
     ids_reserved: bool = field(init=False, default=False)
     """Whether a transaction of this tick already uses new shard ids. A second one would be rejected."""
     has_planned: bool = field(init=False, default=False)
-    """Whether the moves to a new node were planned in this tick. The plan for another one must know them."""
+    """Whether the moves of an added or removed node were planned in this tick. The next such plan must know them."""
     hosts: dict[str, str] = field(init=False)
     """The host of each node."""
     _held: set[int] | None = field(init=False, default=None)

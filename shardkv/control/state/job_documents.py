@@ -60,9 +60,14 @@ def new_job(
     now_ms: int,
     rate_bytes_s: int = 0,
     moves: Sequence[PlannedMove] = (),
+    *,
+    number: int = 0,
 ) -> None:
-    """Create a job with the next id. At most one per transaction. Arguments that are None are omitted."""
-    number = next_job_id(builder.topology)
+    """Create a job with the next id. Arguments that are None are omitted.
+
+    `number`: its id, for several jobs in one transaction. These count up from `next_job_id`.
+    """
+    number = number or next_job_id(builder.topology)
     args = {name: value for name, value in args.items() if value is not None}
     job = JobDocument(number, kind, args=args, moves=[*moves], created_ms=now_ms, rate_bytes_s=rate_bytes_s)
     builder.put(JOB_ID_COUNTER, CounterDocument(number + 1))
@@ -130,10 +135,15 @@ def submit_remove(
             finish = Step("resume_job" if job.state == "paused" else "wait", job=job.id)
             raise refusal(InvalidArgument, f"Job {job.id} is already removing node {node}.", finish, ".")
     builder = MetaTxnBuilder(topology)
-    node_document = topology.wanted.get(node) or DesiredNodeDocument(node, started_by=starter_of(topology, node))
-    builder.put(f"{WANTED}{node}", msgspec.structs.replace(node_document, state="draining"))
+    mark_draining(builder, node)
     new_job(builder, "remove", args, now_ms, rate_bytes_s)
     return builder.txn()
+
+
+def mark_draining(builder: MetaTxnBuilder, node: str) -> None:
+    topology = builder.topology
+    node_document = topology.wanted.get(node) or DesiredNodeDocument(node, started_by=starter_of(topology, node))
+    builder.put(f"{WANTED}{node}", msgspec.structs.replace(node_document, state="draining"))
 
 
 def check_removable(topology: Topology, node: str, *, added: int = 0, removed: Sequence[str] = ()) -> None:

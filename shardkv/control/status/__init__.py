@@ -7,6 +7,8 @@
     copy_advice, balance_advice, certificate_expiry, disk_advice, growth_advice, link_advice, machine_advice,
     damage_advice, log_notes, repair_advice, slow_nodes, stalled_follow, zone_status
                                 one subject of advice each
+    machine_names, machine_status
+                                the machine of each process, and whether its loss is survived
     keyspace_sizes              the fields and the advice for keyspaces with a maximum size
     comparison, recorded_range, hot_keys
                                 the results of `cluster verify`, `cluster history` and `cluster hot`

@@ -21,6 +21,7 @@ from shardkv.control.status.growth_advice import growth_advice
 from shardkv.control.status.keyspace_sizes import size_advice
 from shardkv.control.status.link_advice import link_advice, unheard_advice
 from shardkv.control.status.machine_advice import peer_replacement, replacement, upgrade_advice
+from shardkv.control.status.machine_names import name_advice
 from shardkv.control.status.repair_advice import repair_advice
 from shardkv.errors import InvalidArgument
 from shardkv.topology.history import OUTDATED_HINT, has_ended
@@ -48,6 +49,7 @@ def advise(
         *link_advice(cluster),
         *doubt_advice(cluster),
         *replica_advice(cluster),
+        *name_advice(nodes),
         *_restore_advice(cluster),
         *(each for node in nodes for each in _node_advice(cluster, node)),
         *repair_advice(cluster),

@@ -28,6 +28,8 @@ from shardkv.control.status.job_progress import job_progress, resized_shards
 from shardkv.control.status.keyspace_sizes import size_fields
 from shardkv.control.status.link_advice import link_problems
 from shardkv.control.status.log_notes import log_notes
+from shardkv.control.status.machine_names import name_notes
+from shardkv.control.status.machine_status import copies_in_state, with_machines
 from shardkv.control.status.repair_advice import repair_notes
 from shardkv.control.status.repairs import describe_repairs
 from shardkv.control.status.slow_nodes import slow_links, slow_nodes
@@ -241,13 +243,20 @@ def describe_status(
         placing=not topology.shards and SHARD_ID_COUNTER not in topology.counters,
         store_problem=store_problem,
         default_replicas=topology.cluster.replicas if topology.cluster else None,
-        notes=[*one_copy_notes(topology), *repair_notes(cluster), *log_notes(cluster), *balance_notes(cluster)],
+        notes=[
+            *one_copy_notes(topology),
+            *repair_notes(cluster),
+            *log_notes(cluster),
+            *balance_notes(cluster),
+            *name_notes(nodes),
+        ],
         pinned_shards=sorted(pinned_shards(topology)),
         pinned_nodes=sorted(pinned_nodes(topology)),
         zone_survival=describe_zones(cluster, processes, store_problem),
         repairs=describe_repairs(cluster, resized),
     )
-    return with_advice(status, advise(cluster, nodes, jobs, processes, store_problem))
+    status = with_advice(status, advise(cluster, nodes, jobs, processes, store_problem))
+    return with_machines(status, copies_in_state(cluster), auto_balance=cluster.settings.auto_balance)
 
 
 def with_advice(status: Status, more: Sequence[Advice]) -> Status:

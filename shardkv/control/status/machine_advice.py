@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
+from shardkv.control.status.machine_names import host_in
 from shardkv.topology.remedies import Advice, Step, advice
 from shardkv.topology.view import Topology
 
@@ -16,14 +17,14 @@ if TYPE_CHECKING:
 def replacement(topology: Topology, address: str) -> Step | None:
     """Return the step that replaces the machine of a process. None: `host up` has not set up this cluster."""
     if address and any(meta.by_host_up for meta in topology.metas.values()):
-        return Step("replace_machine", [_machine_of(address)])
+        return Step("replace_machine", [host_in(address)])
     return None
 
 
 def peer_replacement(topology: Topology, address: str) -> Step | None:
     """The same, only for a machine with etcd. It cannot be removed, and no other step brings back its member."""
-    peers = {_machine_of(meta.address) for meta in topology.metas.values()}
-    return replacement(topology, address) if _machine_of(address) in peers else None
+    peers = {host_in(meta.address) for meta in topology.metas.values()}
+    return replacement(topology, address) if host_in(address) in peers else None
 
 
 def upgrade_advice(nodes: Sequence[Node], processes: Sequence[Process]) -> Iterator[Advice]:
@@ -36,11 +37,6 @@ def upgrade_advice(nodes: Sequence[Node], processes: Sequence[Process]) -> Itera
             f"An upgrade to version {newest} is not finished, so automatic balance rests and new features may be off. ",
             (Step("upgrade", older), ", one at a time; see docs/upgrading.md."),
         )
-
-
-def _machine_of(address: str) -> str:
-    """Return the host in HOST:PORT, or in the URL of a member of etcd."""
-    return address.rpartition("/")[2].rpartition(":")[0].strip("[]")
 
 
 def _numbers_of(version: str) -> list[int]:

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 
 from shardkv.control.jobs.healing import HOLD_MS, is_drained, needs_repair, repair_sites
 from shardkv.control.planning.disks import Disks
+from shardkv.control.planning.spread import Spread
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.state.replica_status import listed
 from shardkv.topology.documents import JobDocument, ShardDocument
@@ -30,9 +31,26 @@ def repair_advice(cluster: ClusterState) -> Iterator[Advice]:
 def repair_notes(cluster: ClusterState) -> Iterator[str]:
     """Name the repairs that lack a spare node. That is normal in a small cluster, and the absent node has advice."""
     available = {*cluster.available_nodes()}
+    spread = Spread(cluster.sites, available)
+    waiting: set[str] = set()
     for node, shards in _due_repairs(cluster):
         if stuck := [shard.id for shard in shards if available <= {*shard.holders}]:
             yield f"{_cannot_replace(node, stuck)}: every running node that takes shards already has a copy."
+        elif not all(_targets(cluster, spread, shard, node) for shard in shards):
+            waiting.add(cluster.hosts[node])
+    for host in sorted(waiting):
+        yield (
+            f"Replicas on machine {host} are not replaced: the other machines have a copy already, and "
+            "replace_on_same_host is false."
+        )
+
+
+def _targets(cluster: ClusterState, spread: Spread, shard: ShardDocument, node: str) -> list[str]:
+    """The nodes that may replace the replica on `node`, in the order of `spread`."""
+    holders = shard.holders
+    if cluster.settings.replace_on_same_host:
+        return [name for name in spread.nodes if name not in holders]
+    return spread.hosts_apart(holders, node)
 
 
 def _due_repairs(cluster: ClusterState) -> Iterator[tuple[str, list[ShardDocument]]]:
@@ -47,12 +65,12 @@ def _due_repairs(cluster: ClusterState) -> Iterator[tuple[str, list[ShardDocumen
 def _room_advice(cluster: ClusterState, node: str, shards: list[ShardDocument]) -> Advice | None:
     available = cluster.available_nodes()
     disks = Disks(repair_sites(cluster, node), available, stored={}, arriving={})
-    roomiest_first = sorted(available, key=lambda name: -disks.spare(name, 0))
+    roomiest_first = Spread(cluster.sites, sorted(available, key=lambda name: -disks.spare(name, 0)))
     stuck: list[int] = []
     targets: set[str] = set()
     needed_bytes = 0
     for shard in shards:
-        target = next((name for name in roomiest_first if name not in shard.holders), None)
+        target = next(iter(_targets(cluster, roomiest_first, shard, node)), None)
         size = cluster.disk_bytes_of(shard)
         if target is not None and not disks.takes(target, size):
             stuck.append(shard.id)

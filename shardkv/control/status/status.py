@@ -16,6 +16,7 @@ from shardkv.control.state.replica_status import (
     Behind,
     ReplicaStatus,
 )
+from shardkv.control.status.machine_status import MachineSurvival
 from shardkv.control.status.repairs import Repair
 from shardkv.control.status.zone_status import ZoneSurvival
 from shardkv.metrics import Latency
@@ -295,6 +296,8 @@ class Process(msgspec.Struct, frozen=True, omit_defaults=True):
     """For a member of etcd: the host at which the other members reach it."""
     is_learner: bool = False
     """Whether it is a member of etcd without a vote."""
+    machine: str = ""
+    """For a router or metadata process: the machine that its variable SHARDKV_MACHINE names, if any."""
 
 
 class Status(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -346,6 +349,9 @@ class Status(msgspec.Struct, frozen=True, omit_defaults=True):
     """Nodes that were added with `rebalance=False`. Automatic balance skips them until the next rebalance."""
     repairs: list[Repair] = []
     """The nodes that fetch whole copies of their shards again, and how far they are."""
+    machine_survival: MachineSurvival | None = None
+    """The machines, and whether the loss of any one is survived. None if all nodes are on one machine, or the metadata
+    process runs 0.6.0 or earlier."""
 
 
 Settings = ControllerSettings

@@ -74,10 +74,10 @@ class _Quorum:
     def without_any(self) -> ZoneOutlook:
         if len(self.zones) <= self.needed:  # whichever zones they are in, none can be spared
             return "not survived"
-        return _worst(self.without(zone) for zone in self.zones)
+        return worst_outlook(self.without(zone) for zone in self.zones)
 
 
-def _worst(outlooks: Iterable[ZoneOutlook]) -> ZoneOutlook:
+def worst_outlook(outlooks: Iterable[ZoneOutlook]) -> ZoneOutlook:
     return max(outlooks, key=_BEST_FIRST.index)
 
 
@@ -121,7 +121,7 @@ def describe_zones(cluster: ClusterState, processes: Sequence[Process], store_pr
     for role in ("etcd", "meta", "router"):
         group = [each for each in processes if each.role == role and not each.is_learner]
         if group or role != "etcd":  # the embedded store is a part of its metadata process
-            quorums.append(_quorum_of(role, group, filter(_works, group)))
+            quorums.append(_quorum_of(role, group, filter(works, group)))
             if quorums[-1].without_any() != "survived":
                 reasons.append(_process_reason(role, group))
     doubts: list[ZoneOutlook] = []
@@ -136,11 +136,11 @@ def describe_zones(cluster: ClusterState, processes: Sequence[Process], store_pr
             name=name,
             nodes=sorted((node.name for node in nodes.values() if node.zone == name), key=lambda n: (len(n), n)),
             processes=[each.name for each in processes if each.zone == name],
-            loss=_worst([*doubts, *(quorum.without(name) for quorum in quorums)]),
+            loss=worst_outlook([*doubts, *(quorum.without(name) for quorum in quorums)]),
         )
         for name in names
     ]
-    return ZoneSurvival(_worst([*doubts, *(quorum.without_any() for quorum in quorums)]), zones, reasons)
+    return ZoneSurvival(worst_outlook([*doubts, *(quorum.without_any() for quorum in quorums)]), zones, reasons)
 
 
 # Shards
@@ -149,12 +149,12 @@ def describe_zones(cluster: ClusterState, processes: Sequence[Process], store_pr
 def _shards_by_quorum(cluster: ClusterState) -> dict[_Quorum, list[ShardDocument]]:
     found = defaultdict(list)
     for shard in filter(has_user_data, cluster.topology.shards.values()):
-        zones = sorted(_zone_of(cluster, node) for node in _working_copies(cluster, shard))
+        zones = sorted(_zone_of(cluster, node) for node in working_copies(cluster, shard))
         found[_Quorum(tuple(zones), shard.min_isr)].append(shard)
     return found
 
 
-def _working_copies(cluster: ClusterState, shard: ShardDocument) -> list[str]:
+def working_copies(cluster: ClusterState, shard: ShardDocument) -> list[str]:
     reports = {node: cluster.last_reports[node].report for node in cluster.in_sync(shard)}
     return [node for node, report in reports.items() if report is not None and shard.id not in report.missing]
 
@@ -178,7 +178,7 @@ def _shard_reasons(cluster: ClusterState, at_risk: list[ShardDocument]) -> Itera
     for shard in at_risk:
         if copies_of(shard) < 3:
             single.add(shard.keyspace)
-        elif absent := {*shard.holders} - {*_working_copies(cluster, shard)}:
+        elif absent := {*shard.holders} - {*working_copies(cluster, shard)}:
             missing |= absent
             lacking.append(shard.id)
         elif nodes := {node for node in shard.holders if not _zone_of(cluster, node)}:
@@ -198,7 +198,7 @@ def _shard_reasons(cluster: ClusterState, at_risk: list[ShardDocument]) -> Itera
     if lacking:
         stopped = sorted(node for node in missing if not cluster.is_up(node))
         step = Step("start", stopped) if stopped else Step("wait", sorted(missing))
-        yield advice(f"Copies of {listed(lacking)} are not in sync on {_shown(missing)}. ", step, ".")
+        yield advice(f"Copies of {listed(lacking)} are not in sync on {shown_names(missing)}. ", step, ".")
     if unzoned:
         yield _zone_unknown(sorted(unzoned))
     if changing:
@@ -218,7 +218,7 @@ def _shard_reasons(cluster: ClusterState, at_risk: list[ShardDocument]) -> Itera
 
 # Other processes
 
-_TITLES = {"etcd": "a majority of etcd", "meta": "a metadata process", "router": "a router"}
+PROCESS_TITLES = {"etcd": "a majority of etcd", "meta": "a metadata process", "router": "a router"}
 _SPREAD = {
     "etcd": "Run the members of etcd in three zones, with fewer than half of them in each.",
     "meta": "Run metadata processes in at least two zones, with etcd as their store.",
@@ -226,7 +226,7 @@ _SPREAD = {
 }
 
 
-def _works(process: Process) -> bool:
+def works(process: Process) -> bool:
     return process.state == "serving" and not process.alarm
 
 
@@ -235,7 +235,7 @@ def _quorum_of(role: str, group: list[Process], working: Iterable[Process]) -> _
 
 
 def _process_reason(role: str, group: list[Process]) -> Advice:
-    problem = f"The loss of a zone could leave the cluster without {_TITLES[role]}. "
+    problem = f"The loss of a zone could leave the cluster without {PROCESS_TITLES[role]}. "
     if_all_worked = _quorum_of(role, group, group).without_any()
     if if_all_worked == "not survived":
         return advice(problem, _SPREAD[role])
@@ -247,19 +247,20 @@ def _process_reason(role: str, group: list[Process]) -> Advice:
     if role != "etcd":
         return _zone_unknown(unzoned)
     return advice(
-        f"The zone of {_shown(unzoned)} is not known. A member of etcd gets that of the processes at its address. ",
+        f"The zone of {shown_names(unzoned)} is not known. ",
+        "A member of etcd gets that of the processes at its address. ",
         "If there are none, name it in `etcd_zones` of [metadata], and restart the metadata processes.",
     )
 
 
 def _zone_unknown(names: list[str]) -> Advice:
     return advice(
-        f"The zone of {_shown(names)} is not known. ",
+        f"The zone of {shown_names(names)} is not known. ",
         (Step("restart", names), " with `--zone`, one at a time; `shardkv host up ADDRESS --zone NAME` does that."),
     )
 
 
-def _shown(names: Iterable[str]) -> str:
+def shown_names(names: Iterable[str]) -> str:
     ordered = sorted(names)
     more = f" and {len(ordered) - NAMES_SHOWN_MAX:,} more" if len(ordered) > NAMES_SHOWN_MAX else ""
     return ", ".join(ordered[:NAMES_SHOWN_MAX]) + more

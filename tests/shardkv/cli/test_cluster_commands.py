@@ -140,6 +140,7 @@ def test_jobs_are_steered_and_end_with_their_exit_code(world: ClusterWorld, comm
     out = commands("cluster", "add-node", "--host", "10.1.2.3", "--no-wait")
     name = out.text.partition("Added ")[2].partition(";")[0]
     assert f"--name {name} --meta " in out.err
+    assert " --host 10.1.2.3" in out.err
     assert "cannot reach: see docs/" in out.err
     job = str(commands.json("job", "list")["jobs"][-1]["id"])
     until(lambda: "has not joined yet" in commands("job", "show", job).text)
@@ -271,6 +272,7 @@ def test_a_node_of_another_host_joins_with_the_command_that_is_printed(
         name = found["added"][0]["node"]
         assert [job["state"] for job in found["jobs"]] == ["done"]
         assert name not in world.records()
+        assert "All its nodes are on one machine" in commands("cluster", "wait", "--safe", code=2).err
         removed = commands("cluster", "remove-node", name).text
         assert "is empty. Stop it on" in removed
         everything_is_there(world)

@@ -167,6 +167,10 @@ class Operations:
         self._admin.wait_job(self._admin.remove_node(name, accept_data_loss=name).id)
 
     @operation
+    def remove_host(self, host=None):
+        self._admin.remove_host(host or rng.choice(self._admin.nodes()).host)
+
+    @operation
     def forget(self, name=None):
         self._admin.forget(name or rng.choice(["router-1", "router-2", *self._cluster.metas]))
 
