@@ -13,7 +13,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from shardkv.platform.kernels import KERNELS, load_kernel
+from shardkv.platform.kernels import KERNELS, checksum_of, load_kernel
 
 ROOT = Path(__file__).parents[2]
 TWIN_TESTS = [
@@ -58,6 +58,15 @@ def test_a_missing_or_outdated_module_is_not_used(name, reason, monkeypatch):
     monkeypatch.setitem(sys.modules, KERNELS[name], outdated if reason == "outdated" else None)
     compiled, description = load_kernel(name)
     assert compiled is None and reason in description
+
+
+def test_a_change_of_an_included_file_outdates_a_module(tmp_path):
+    (source := tmp_path / "_a.pyx").write_text('\ninclude "_b.pxi"')
+    checksums = set()
+    for text in ("old", "new"):
+        (tmp_path / "_b.pxi").write_text(text)
+        checksums.add(checksum_of(str(source)))
+    assert len(checksums) == 2
 
 
 def test_each_source_is_listed_and_declares_its_interface():

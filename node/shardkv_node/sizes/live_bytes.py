@@ -19,7 +19,6 @@ class LiveBytes:
 
     def __init__(self) -> None:
         self.total = 0
-        self.has_had_ttls = False
         self._buckets: dict[int, int] = {}
         """By time: the bytes that leave then."""
         self._times: list[int] = []
@@ -29,7 +28,6 @@ class LiveBytes:
         if not expiry_ms:
             self.total += size
             return
-        self.has_had_ttls = True
         if not is_fleeting(expiry_ms, now_ms):
             self.total += size
             shift = _shift_for(expiry_ms - now_ms)

@@ -65,13 +65,8 @@ class ShardSize:
     def _applied(self, key: bytes) -> Row:
         if (noted := self._tablet.noted(key)) is not None:  # reading many large values again would be a long step
             return ABSENT if noted.has_expired(self._tablet.clock) else (len(key) + noted.value_bytes, noted.expiry_ms)
-        value = self._tablet.get(key)  # far faster than `get_row` for a new key
-        if value is None:
-            return ABSENT
-        if not self.live.has_had_ttls:
-            return len(key) + len(value), 0
         row = self._tablet.get_row(key)
-        return ABSENT if row is None else (len(key) + len(value), row[2])
+        return ABSENT if row is None else (len(key) + len(row[0]), row[2])
 
     def write(self, rows: Mapping[bytes, Row]) -> int:
         """Count the rows of a group that was just sequenced. Returns the growth, or for uncounted keys, the most that

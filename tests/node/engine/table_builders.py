@@ -12,6 +12,7 @@ import msgspec
 
 from shardkv_node.engine.compaction.picker import Levels
 from shardkv_node.engine.files.vfs import Vfs
+from shardkv_node.engine.memtable.cells import cell_value
 from shardkv_node.engine.rows.columns import DELETE, PUT, Columns, collapse, pack_u64
 from shardkv_node.engine.tables import filter as key_filter
 from shardkv_node.engine.tables.block import CODEC_LZ4, Compressor
@@ -111,20 +112,8 @@ def rows_of(columns: Columns) -> Iterator[tuple[bytes, bytes | None]]:
 
 def value_in(table: SSTable, key: bytes) -> bytes | str | None:
     """The value, None for a delete, "absent" when the table has no such key."""
-    lookup = TableLookup([table])
-    got, found = lookup.get(key), lookup.find(key)
-    if found is None:
-        assert got is None
-        return "absent"
-    columns, row = found
-    assert columns.keys[row] == key
-    value = None if columns.kind(row) == DELETE else columns.values[row]
-    if not isinstance(got, bytes):
-        assert got is not None
-        columns, row = got
-        got = None if columns.kind(row) == DELETE else columns.values[row]
-    assert got == value
-    return value
+    cell = TableLookup([table]).find(key)
+    return "absent" if cell is None else cell_value(cell, int)
 
 
 def open_table(vfs: Vfs, path: str, meta: TableMeta, *, cache_bytes: int | None = 1 << 20) -> SSTable:

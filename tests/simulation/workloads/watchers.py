@@ -361,7 +361,7 @@ def _raw_version(tablet, key):
     if (cell := tablet._cell(key)) is not None:
         return cell_version(cell)
     stored = tablet.view.tables.find(key)
-    return 0 if stored is None else stored[0].version(stored[1])
+    return 0 if stored is None else cell_version(stored)
 
 
 class Observer:

@@ -144,7 +144,7 @@ def use_python_twins():
         if getattr(module, "compiled", None) is not None:
             module.compiled = None
     replace_constant("are_within", tokens.are_within, tokens.python_are_within)
-    Tablet.get, Tablet.stored = Tablet.get_in_python, Tablet.stored_in_python
+    Tablet.get, Tablet.values_of, Tablet.stored = Tablet.IN_PYTHON
 
 
 def replace_constant(name, old, new):

@@ -28,7 +28,6 @@ from shardkv_node.engine.rows.columns import (
 )
 from shardkv_node.engine.rows.merge import merge_newest, merge_rounds
 from shardkv_node.engine.tables.block_cache import BlockCache
-from shardkv_node.engine.tables.lookup import TableLookup
 from shardkv_node.engine.tables.open_files import OpenFiles
 from shardkv_node.engine.tables.output import TableOutput
 from shardkv_node.engine.writes import history_rows
@@ -82,7 +81,7 @@ class _Lookups:
         self, vfs: Vfs, sides: Sequence[Sequence[Sequence[CompactionInput]]], files: OpenFiles, now_ms: int
     ) -> None:
         cache = BlockCache(_CACHE_BYTES)
-        self._sides = [TableLookup(open_runs(vfs, runs, files, cache)[::-1]) if runs else None for runs in sides]
+        self._sides = [open_runs(vfs, runs, files, cache)[::-1] for runs in sides]
         self._now_ms = now_ms
 
     def complete(self, parts: Sequence[Columns]) -> tuple[_Rows, _Rows]:
@@ -92,14 +91,14 @@ class _Lookups:
         return left | looked_up[LEFT], right | looked_up[RIGHT]
 
     def _look_up(self, side: int, sessions: Iterable[bytes]) -> _Rows:
-        lookup = self._sides[side]
-        if lookup is None:
-            return {}
         found: _Rows = {}
         for session in sorted(sessions):
-            columns, row = lookup.find(session) or (EMPTY, 0)
-            if len(columns) and (columns.kind(row) == PUT or columns.expiry(row) > self._now_ms):
-                found[session] = (columns.version(row), columns.expiry(row), columns.values[row])
+            # Not `TableLookup`: a worker of an earlier release may load this file after an installation, and has its
+            # own `SSTable`. Scans are the same in all of them.
+            chunks = (chunk for run in self._sides[side] for chunk in run.chunks(session, session + b"\0"))
+            row = next(chunks, EMPTY)
+            if len(row) and (row.kind(0) == PUT or row.expiry(0) > self._now_ms):
+                found[session] = (row.version(0), row.expiry(0), row.values[0])
         return found
 
 

@@ -1,4 +1,4 @@
-"""The rows of a memtable.
+"""The rows of a memtable and of the row cache, and the result of a lookup.
 
 A row is one packed `bytes` cell, which the garbage collector does not need to traverse:
 
@@ -34,6 +34,7 @@ LARGE_VALUE_BYTES = 64 * 1024
 
 _PUT_STAMP = PUT << 64
 _pack_version = struct.Struct(">Q").pack
+_unpack_header = struct.Struct(">BQ").unpack_from
 _kind_of = itemgetter(0)
 _version_of = itemgetter(slice(8, 0, -1))  # little-endian, as in `Columns`
 _value_of = itemgetter(slice(CELL_HEADER_BYTES, None))
@@ -56,6 +57,20 @@ def cell_value(cell: bytes, clock: Callable[[], int]) -> bytes | None:
     if kind == PUT_EXPIRING and int.from_bytes(cell[9:17], "big") > clock():
         return cell[EXPIRING_HEADER_BYTES:]
     return None
+
+
+def cell_row(cell: bytes, clock: Callable[[], int]) -> tuple[bytes, int, int] | None:
+    """As `cell_value`, but return (value, version, expiry)."""
+    kind, version = _unpack_header(cell)
+    if kind == PUT:
+        return cell[CELL_HEADER_BYTES:], version, NO_EXPIRY
+    if kind == PUT_EXPIRING and (expiry := int.from_bytes(cell[9:17], "big")) > clock():
+        return cell[EXPIRING_HEADER_BYTES:], version, expiry
+    return None
+
+
+def cell_value_bytes(cell: bytes) -> int:
+    return len(cell) - (EXPIRING_HEADER_BYTES if cell[0] == PUT_EXPIRING else CELL_HEADER_BYTES)
 
 
 def put_cell_in_python(version: int, value: bytes) -> bytes:

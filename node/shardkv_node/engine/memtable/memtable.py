@@ -25,8 +25,8 @@ from shardkv_node.engine.files.cleanup import BackgroundTasks
 from shardkv_node.engine.memtable.cells import CELL_HEADER_BYTES, pack_cells, put_cell, span_of
 from shardkv_node.engine.memtable.key_runs import RUN_KEYS, KeyRuns
 from shardkv_node.engine.rows.columns import (
+    DELETE,
     NO_EXPIRY,
-    PUT,
     PUT_EXPIRING,
 )
 from shardkv_node.engine.rows.source import RangeSource, Span
@@ -221,10 +221,10 @@ class Memtable(RangeSource):
             if cells is self._cells:  # else another thread has started a new part
                 return found
 
-    def plain_value(self, key: bytes) -> bytes | None:
-        """Return the value of the key, or None if it has none here or an expiry."""
+    def get_put(self, key: bytes) -> bytes | None:
+        """As `get`, but return None for a delete too."""
         cell = self.get(key)
-        return cell[CELL_HEADER_BYTES:] if cell is not None and cell[0] == PUT else None
+        return cell if cell is not None and cell[0] != DELETE else None
 
     def read(self, start: bytes, stop: bytes | None, *, reverse: bool, rows: int, bytes_max: int) -> Span:
         """See `RangeSource`.

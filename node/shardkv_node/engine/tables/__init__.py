@@ -9,7 +9,7 @@
     lookup, sorted_run, clipped   read several tables, or a part of one
     block_cache, row_cache, open_files, table_files
                                   caches, descriptors, and the deletion of unused files
-    totals                        the number and size of files, for reports
+    totals, read_counts           the number and size of files, and the cost of reads, for reports
     walk                          reads a damaged file for the tools
 
 Invariant: damage raises `Corruption`. It never makes a key look absent.

@@ -12,7 +12,6 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from shardkv_node.engine.rows.columns import Columns
 from shardkv_node.engine.rows.source import RangeSource, Span
 from shardkv_node.engine.tables.meta import TableMeta
 from shardkv_node.engine.tables.reader import SSTable
@@ -32,13 +31,9 @@ class ClippedTable(RangeSource):
         self._stop = meta.high
         self.blocks = replace(table.blocks, clip=(self._start, self._stop))
 
-    def find_in(self, slot: Slot, key: bytes) -> tuple[Columns, int] | None:
+    def find_in(self, slot: Slot, key: bytes) -> bytes | None:
         """As `SSTable.find_in`."""
         return self.table.find_in(slot, key) if self._start <= key < self._stop else None
-
-    def get_in(self, slot: Slot, key: bytes) -> bytes | tuple[Columns, int] | None:
-        """As `SSTable.get_in`."""
-        return self.table.get_in(slot, key) if self._start <= key < self._stop else None
 
     def partition_stops(self) -> tuple[list[bytes], int]:
         """As `SSTable.partition_stops`, for the partitions that may have rows inside the clip."""

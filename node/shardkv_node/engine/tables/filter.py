@@ -50,11 +50,6 @@ def build(hashes: Sequence[int], bits_per_key: int) -> array[int]:
     return array("Q", words)
 
 
-def has_bits(word: int, h: int) -> bool:
-    """Return whether a key with this hash may be present, given its word. `TableLookup.get` does the same inline."""
-    return all(word & BITS[h >> shift & 63] for shift in (0, 6, 12, 18))
-
-
 def to_bytes(words: array[int]) -> bytes:
     if sys.byteorder == "big":
         words = words[:]

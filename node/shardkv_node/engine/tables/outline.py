@@ -18,7 +18,7 @@ import msgspec
 from shardkv_node.engine.tables import filter as key_filter
 from shardkv_node.engine.tables.block import CODEC_NONE, bad_checksum, crc32c, open_block
 from shardkv_node.engine.tables.open_files import OpenFiles
-from shardkv_node.engine.tables.partition import Partition
+from shardkv_node.engine.tables.partition import BlockEntry, Partition
 
 SECTION_BLOCKS = 32
 """A search of the index decodes the entries of this many data blocks."""
@@ -26,9 +26,6 @@ PAGE_BYTES = 1024
 """A test of the filter reads this much of it."""
 OUTLINE_BYTES = 900
 """Memory of an outline."""
-
-BlockEntry = tuple[int, int, int, int]
-"""Offset, size, checksum and width of a data block."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_keys = msgspec.msgpack.Decoder(list[bytes]).decode

@@ -5,7 +5,7 @@
     kinds, versions, expiries = columns, as in `Columns`
     width = bytes of each row, if all are puts without an expiry and of equal size; else 0. In the partition block
 
-`find_value` searches the body for the key in its msgpack encoding, which starts with the length, so it does not match
+`find_cell` searches the body for the key in its msgpack encoding, which starts with the length, so it does not match
 part of a longer key. A match counts only at a multiple of `width` inside the rows. So the search is exact, whatever
 bytes the values contain.
 
@@ -25,6 +25,7 @@ from operator import add
 import msgspec
 
 from shardkv.platform.kernels import load_kernel
+from shardkv_node.engine.memtable.cells import put_cell
 from shardkv_node.engine.rows.columns import NO_EXPIRY, PUT, Columns, collapse, concat, join_column
 
 compiled = load_kernel("gets")[0]
@@ -44,6 +45,7 @@ _pack_count, _read_count = _COUNT.pack, _COUNT.unpack_from
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(tuple[list[bytes], int | bytes, int | bytes, int | bytes]).decode
+_decode_tail = msgspec.msgpack.Decoder(tuple[int, int | bytes, int]).decode
 _decode_1 = msgspec.msgpack.Decoder(Columns).decode
 
 
@@ -149,18 +151,24 @@ def decode_rows(bodies: list[bytes], start: bytes = b"", rows_max: int = sys.max
     return columns
 
 
-def find_value(body: bytes, key: bytes, width: int) -> bytes | None:
-    """Return the value of a key, or None if the block does not have it. Requires: `width` > 0."""
+def find_cell(body: bytes, key: bytes, width: int) -> bytes | None:
+    """Return the cell of a key, or None if the block does not have it. Raises `ValueError`. Requires: `width` > 0."""
     packed_key = _encode(key)
     at = body.find(packed_key, _ROWS_AT)
-    while at >= 0:
-        if not (at - _ROWS_AT) % width:
-            if 2 * (at - _ROWS_AT) >= width * _read_count(body, 2)[0]:
-                return None  # past the rows, among the versions
-            start, end = at + len(packed_key), at + width
-            return body[start + (2 if end - start < 258 else 3 if end - start < 65539 else 5) : end]
+    while at >= 0 and (at - _ROWS_AT) % width:
         at = body.find(packed_key, at + 1)
-    return None
+    if at < 0:
+        return None
+    rows_end = _ROWS_AT + width * _read_count(body, 2)[0] // 2
+    if at >= rows_end:
+        return None  # among the versions
+    version = _decode_tail(b"\x93" + body[rows_end:])[1]
+    if isinstance(version, bytes):
+        place = 8 * (at - _ROWS_AT) // width
+        version = int.from_bytes(version[place : place + 8], "little")
+    start, end = at + len(packed_key), at + width
+    cell: bytes = put_cell(version, body[start + (2 if end - start < 258 else 3 if end - start < 65539 else 5) : end])
+    return cell
 
 
 def _packed_sizes(sizes: list[int]) -> list[int]:

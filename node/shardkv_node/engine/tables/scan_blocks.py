@@ -28,6 +28,7 @@ from shardkv_node.engine.tables.block_cache import BlockCache, body_charge
 from shardkv_node.engine.tables.large_blocks import LARGE_BLOCK_BYTES, LEARNED_BYTES_MAX
 from shardkv_node.engine.tables.open_files import FilePiece, OpenFiles
 from shardkv_node.engine.tables.partition import Partition
+from shardkv_node.engine.tables.read_counts import BLOCKS_READ, ROWS_DECODED
 from shardkv_node.engine.tables.rows_body import EncodedRows, compiled, decode_rows
 
 CACHED_BODY_BYTES_MAX = 256 * 1024
@@ -41,7 +42,7 @@ _BODY = 1
 class ScanBlocks:
     """The data blocks of the table at `path`. `cache_base`: see `BlockCache.new_base`."""
 
-    __slots__ = ("_cache", "_cache_base", "_files", "_path", "_stored_row_bytes", "has_large")
+    __slots__ = ("_cache", "_cache_base", "_files", "_path", "_stored_row_bytes", "counts", "has_large")
 
     def __init__(
         self, path: str, files: OpenFiles, cache: BlockCache | None, cache_base: int, stored_row_bytes: float
@@ -51,6 +52,7 @@ class ScanBlocks:
         self._cache = cache
         self._cache_base = cache_base
         self._stored_row_bytes = stored_row_bytes
+        self.counts = files.counts
         self.has_large = False
         """Whether a scan has met a large block here. If not, `skip_large` skips nothing."""
 
@@ -98,9 +100,11 @@ class ScanBlocks:
     def decode(self, bodies: list[bytes], offset: int, start: bytes = b"", rows: int = sys.maxsize) -> Columns:
         """As `decode_rows`, for blocks from this offset on. Raises `Corruption`."""
         try:
-            return decode_rows(bodies, start, rows)
+            columns = decode_rows(bodies, start, rows)
         except (msgspec.MsgspecError, ValueError) as error:
             raise self.malformed(offset, error) from error
+        self.counts[ROWS_DECODED] += len(columns.keys)
+        return columns
 
     def learn(self, offset: int, body: bytes) -> None:
         """Keep the keys of a large block."""
@@ -139,13 +143,19 @@ class ScanBlocks:
 
     def _open(self, partition: Partition, block: int) -> bytes:
         offset, size, checksums = partition.offsets[block], partition.sizes[block], partition.checksums
-        if checksums is None:
-            old_body = open_block(self._files.read(self._path, offset, size), path=self._path, offset=offset)
-            rows = self.decode([old_body], offset)
-            return EncodedRows(rows).body(0, len(rows))[0]
-        framed = _read(self._files, self._path, offset, size - CHECK_BYTES)
-        if crc32c(framed) != checksums[block]:
-            raise bad_checksum(self._path, offset, checksums[block], crc32c(framed))
+        if checksums is not None:
+            return self.read(offset, size, checksums[block])
+        rows = self.decode([self.read(offset, size, None)], offset)
+        return EncodedRows(rows).body(0, len(rows))[0]
+
+    def read(self, offset: int, size: int, checksum: int | None) -> bytes:
+        """Read the body of a block from the file. Without the checksum from the index, use the block's own."""
+        framed = _read(self._files, self._path, offset, size if checksum is None else size - CHECK_BYTES)
+        self.counts[BLOCKS_READ] += 1
+        if checksum is None:
+            return open_block(framed, path=self._path, offset=offset)
+        if crc32c(framed) != checksum:
+            raise bad_checksum(self._path, offset, checksum, crc32c(framed))
         try:
             return DECOMPRESS[framed[0]](framed[1:])
         except UNDECODABLE as error:

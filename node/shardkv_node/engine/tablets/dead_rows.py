@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable
 from itertools import accumulate
 from typing import NamedTuple
 
+from shardkv_node.engine.memtable.cells import cell_version
 from shardkv_node.engine.rows.columns import DELETE, NO_EXPIRY, Columns, concat
 from shardkv_node.engine.tables.clipped import ClippedTable
 from shardkv_node.engine.tables.reader import SSTable
@@ -46,9 +47,9 @@ def sample_at(tablet: Tablet, position: float, *, is_shared: Callable[[str], boo
         return RowSample(is_dead=not is_shared(name), read_bytes=sum(sizes))
     if rows.kind(row) == DELETE or NO_EXPIRY != expiry_ms <= tablet.clock():
         return RowSample(is_dead=True, read_bytes=sum(sizes))
-    newest = tablet.view.tables.find(key)
-    if newest is not None and newest[0].version(newest[1]) != rows.version(row):
-        return RowSample(is_dead=True, read_bytes=sum(sizes) + len(newest[0].values[newest[1]]))
+    newest = tablet.view.tables.find(key)  # a sample is not worth caching
+    if newest is not None and cell_version(newest) != rows.version(row):
+        return RowSample(is_dead=True, read_bytes=sum(sizes) + len(newest))
     is_hidden = any(memtable.get(key) is not None for memtable in tablet.memtables())
     return RowSample(is_dead=False, is_hidden=is_hidden, expiry_ms=expiry_ms, read_bytes=2 * sum(sizes))
 

@@ -12,28 +12,29 @@ from collections.abc import Callable
 from typing import NoReturn
 
 from shardkv_node.engine.memtable.memtable import Memtable
-from shardkv_node.engine.rows.columns import Columns
 from shardkv_node.engine.tables.lookup import TableLookup
+from shardkv_node.engine.tables.read_counts import UNREPORTED
 
 
 class ReadView:
     """One view. Newer rows of a key are in earlier parts: `active`, `frozen` from first to last, then `tables`."""
 
-    __slots__ = ("active", "cached", "frozen", "tables")
+    __slots__ = ("active", "cached", "counts", "frozen", "tables")
 
     def __init__(
         self,
         active: Memtable,
         frozen: tuple[Memtable, ...],
         tables: TableLookup | ClosedTables,
-        cached: Callable[[bytes], bytes | None],
+        cached: dict[bytes, bytes],
     ) -> None:
         self.active = active
         self.frozen = frozen
         """Newest first."""
         self.tables = tables
         self.cached = cached
-        """Returns a value that a get found in `tables`, if it is cached."""
+        """Cells that lookups have found in `tables`."""
+        self.counts = tables.counts
 
     def frozen_cell(self, key: bytes) -> bytes | None:
         """Return the newest cell of a key in the frozen memtables, or None."""
@@ -49,13 +50,11 @@ class ClosedTables:
 
     def __init__(self, error: Callable[[], Exception]) -> None:
         self._error = error
+        self.counts = UNREPORTED
 
     @property
     def ends(self) -> NoReturn:
         raise self._error()
 
-    def get(self, key: bytes) -> NoReturn:
-        raise self._error()
-
-    def find(self, key: bytes) -> tuple[Columns, int] | None:
+    def find(self, key: bytes) -> bytes | None:
         raise self._error()

@@ -16,6 +16,7 @@ from shardkv_node.engine.compaction.compaction import run
 from shardkv_node.engine.compaction.job import CompactionInput, CompactionJob, SegmentSpan
 from shardkv_node.engine.log.entries import RowsEntry
 from shardkv_node.engine.log.writer import LogWriter
+from shardkv_node.engine.memtable.cells import cell_version
 from shardkv_node.engine.rows.columns import DELETE, PUT, collapse
 from shardkv_node.engine.tables.lookup import TableLookup
 from shardkv_node.engine.tables.meta import JobResult, TableMeta
@@ -103,7 +104,7 @@ def test_a_flush_keeps_versions_and_splits_tables() -> None:
     assert all(one.last_key < two.first_key for one, two in pairwise(metas))
     found = TableLookup([open_table(vfs, f"{TABLES}/{metas[0].file_name}", metas[0])]).find(b"k00007")
     assert found is not None
-    assert found[0].version(found[1]) == 3001
+    assert cell_version(found) == 3001
     assert metas[0].max_version == 3001
 
 

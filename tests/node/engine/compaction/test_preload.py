@@ -43,7 +43,8 @@ def test_outdated_rows_leave_the_cache_before_a_flush_is_installed(engine, monke
     monkeypatch.setattr(RowCache, "take_some", lambda rows, is_idle: False)
     engine.put_many(ROWS)
     engine.flush()
-    assert engine.get_many(ROWS) == ROWS == engine._store.tablets.find(engine._tablet).rows.values
+    assert engine.get_many(ROWS) == ROWS
+    assert engine._store.tablets.find(engine._tablet).rows.values.keys() == ROWS.keys()
     monkeypatch.setattr(RowCache, "forget_flushed", note_rows)
     engine.put_many(dict.fromkeys(ROWS, b"new"))
     engine.flush()

@@ -6,6 +6,7 @@ import random
 
 import pytest
 
+from shardkv_node.engine.memtable.cells import cell_value
 from shardkv_node.engine.tables.block_cache import RESERVED_SHARE
 from shardkv_node.engine.tables.lookup import TableLookup
 from shardkv_node.engine.tables.reader import SSTable
@@ -34,8 +35,7 @@ def test_a_lookup_finds_the_newest_row_whatever_is_held(cache_bytes: int, clips:
             found = lookup.find(key)
             assert (found is not None) == (key in world.rows)
             if found is not None:
-                columns, row = found
-                assert (columns.keys[row], columns.values[row]) == (key, world.rows[key] or b"")
+                assert cell_value(found, int) == world.rows[key]
             assert world.cache.charged_bytes <= cache_bytes
             assert world.cache.reserved_bytes <= cache_bytes * RESERVED_SHARE
 

@@ -130,7 +130,7 @@ def test_flushed_rows_are_read_without_a_file_while_they_fit() -> None:
     engine.close()
 
 
-def test_a_snapshot_and_the_engine_do_not_share_rows() -> None:
+def test_a_snapshot_does_not_see_newer_rows_in_the_cache() -> None:
     engine = open_engine(CrashVfs())
     engine.put_many({"a": "1", "b": "1"})
     engine.flush()
@@ -146,7 +146,7 @@ def test_a_snapshot_and_the_engine_do_not_share_rows() -> None:
     engine.close()
 
 
-def test_an_expiring_row_is_not_held() -> None:
+def test_a_cached_row_expires() -> None:
     engine = open_engine(CrashVfs())
     engine.put("short", "v", ttl=0.04)
     engine.flush()
@@ -324,3 +324,39 @@ def test_flushed_rows_are_cached_only_while_no_write_follows(monkeypatch) -> Non
         assert cached_after_freeze({b"k": b"v"}) == {b"k": b"v"}
         engine.put("other", "v")
         assert cached_after_freeze({b"k": b"newer", b"added": b"v"}) == {}
+
+
+@pytest.mark.parametrize("kind", ["put", "expiring", "deleted"])
+@pytest.mark.parametrize("way", ["get", "get_row", "touch", "note", "version_of"])
+@pytest.mark.parametrize("in_snapshot", [False, True])
+def test_every_way_to_read_every_kind_of_row_reads_its_block_once(kind: str, way: str, in_snapshot: bool) -> None:
+    with open_engine(CrashVfs()) as engine:
+        engine.put_many({"key": "value", "other": "value"}, ttl=1000 if kind == "expiring" else None)
+        if kind == "deleted":
+            engine.delete("key")
+        row = engine._store.tablets.find(engine._tablet).get_row(b"key")
+        engine.flush()
+        tablet = engine._store.tablets.find(engine._tablet)
+        tablet.rows.clear()
+        source = engine._store.snapshot([tablet.number])._tablet(tablet.number) if in_snapshot else tablet
+        for _ in range(3):
+            getattr(source, way)(b"key")
+        assert tablet.get_row(b"key") == row
+        stats = engine.stats()
+        assert (stats["blocks_read"], stats["row_cache_misses"], stats["row_cache_hits"]) == (1, 1, 3)
+        assert 0 < stats["rows_decoded"] <= 2 and 0 < stats["table_read_bytes"] < 200
+
+
+def test_a_snapshot_neither_sees_nor_replaces_the_cached_row_of_a_later_memtable() -> None:
+    with open_engine(CrashVfs()) as engine:
+        engine.put_many({"put": "old", "deleted": "old"})
+        engine.flush()
+        with engine.snapshot() as before:
+            engine.put("put", "new")
+            engine.delete("deleted")
+            tablet = engine._store.tablets.find(engine._tablet)
+            tablet.freeze(cached=True)
+            while tablet.rows.take_some(is_idle=True):
+                pass
+            assert before.get("put") == before.get("deleted") == b"old"
+            assert tablet.rows.values == {b"put": tablet.frozen[0].get(b"put")}

@@ -9,13 +9,19 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from shardkv_node.engine.memtable.cells import cell_value
 from shardkv_node.engine.rows.columns import DELETE, NO_EXPIRY, PUT, Columns, collapse, pack_u64
-from shardkv_node.engine.tables.rows_body import EncodedRows, decode_rows, find_value
+from shardkv_node.engine.tables.rows_body import EncodedRows, decode_rows, find_cell
 from tests.cases import examples
 
 pack_key = msgspec.msgpack.encode
 SIZES = (0, 1, 255, 256, 65535, 65536)
 """Around the sizes at which msgpack takes a longer header."""
+
+
+def find_value(body: bytes, key: bytes, width: int) -> bytes | None:
+    cell = find_cell(body, key, width)
+    return cell and cell_value(cell, int)
 
 
 def body_of(rows: dict[bytes, bytes], versions: int | bytes = 7) -> tuple[bytes, int]:

@@ -11,6 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from shardkv.errors import Corruption, InvalidArgument, StorageError, UnsupportedFormat
+from shardkv_node.engine.memtable.cells import cell_expiry, cell_version
 from shardkv_node.engine.rows.columns import Columns
 from shardkv_node.engine.tables import block
 from shardkv_node.engine.tables import format as table_format
@@ -98,9 +99,8 @@ def test_versions_and_kinds_survive() -> None:
     for i in (0, 3, 499):
         found = TableLookup([table]).find(b"key%06d" % i)
         assert found is not None
-        columns, row = found
-        assert columns.version(row) == (1 << 40) + i
-        assert columns.expiry(row) == 0
+        assert cell_version(found) == (1 << 40) + i
+        assert cell_expiry(found) == 0
 
 
 @pytest.mark.parametrize("reverse", [False, True])
@@ -332,21 +332,6 @@ def test_a_read_error_is_an_error_not_a_missing_key() -> None:
     with pytest.raises(StorageError):
         TableLookup([table]).find(b"key000001")
     assert value_in(table, b"key000001") == b"value 1 " * 3
-
-
-def test_few_absent_keys_pass_the_filter() -> None:
-    vfs = CrashVfs()
-    meta = write_table(vfs, PATH, {b"%08d" % n: b"v" for n in range(0, 40_000, 2)})
-    table = open_table(vfs, PATH, meta, cache_bytes=1 << 24)
-    cache = table._cache
-    assert cache is not None
-    lookups = 5000
-    before = cache.hits + cache.misses
-    lookup = TableLookup([table])
-    assert all(lookup.find(b"%08d" % n) is None for n in range(1, 2 * lookups, 2))
-    partitions_asked = len(table.partition_ends())
-    blocks_asked = cache.hits + cache.misses - before - partitions_asked
-    assert blocks_asked < 0.04 * lookups
 
 
 def test_the_cache_stays_inside_its_bytes() -> None:

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from shardkv.errors import Corruption
+from shardkv_node.engine.memtable.cells import cell_value
 from shardkv_node.engine.tables.block_cache import BlockCache
 from shardkv_node.engine.tables.lookup import TableLookup
 from shardkv_node.engine.tables.open_files import OpenFiles
@@ -65,12 +66,11 @@ def test_a_small_cache_does_not_make_lookups_decode_partitions(cache_bytes, monk
     cache = BlockCache(cache_bytes)
     lookup, keys = TableLookup([table_of(ROWS, cache)[0]]), random.Random(1).sample(list(ROWS), 500)
     for key in keys:
-        lookup.get(key)
+        lookup.find(key)
     monkeypatch.delattr(SSTableIndex, "read")
     for key in keys:
-        columns, row = lookup.find(key)
-        assert lookup.get(key) == columns.values[row] == ROWS[key]
-        assert lookup.get(key + b"x") is None
+        assert cell_value(lookup.find(key), int) == ROWS[key]
+        assert lookup.find(key + b"x") is None
         assert cache.charged_bytes <= cache_bytes
 
 
@@ -81,7 +81,7 @@ def test_filters_take_the_place_of_rows_and_scans_do_not_evict_them():
         rows.hold(key, b"v")
     before, lookup = len(rows.values), TableLookup([table])
     for key in list(ROWS)[::500]:
-        lookup.get(key)
+        lookup.find(key)
         table.read(key, None, reverse=False, rows=5, bytes_max=1000)
         assert cache.charged_bytes <= cache.bytes_max
     assert all(slot.filter for slot in table.index.slots)
@@ -92,8 +92,8 @@ def test_a_filter_that_is_tested_often_returns_to_memory():
     table = table_of(ROWS, BlockCache(16_000))[0]
     lookup, slot = TableLookup([table]), table.index.slots[0]
     for key in list(ROWS)[::500]:
-        lookup.get(key)
+        lookup.find(key)
     assert slot.filter is None
     for _ in range(FILTER_MISSES_MAX):
-        lookup.get(b"0")
+        lookup.find(b"0")
     assert slot.filter is not None

@@ -10,8 +10,10 @@ import pytest
 
 from shardkv.errors import Corruption
 from shardkv_node.engine import Engine, store
+from shardkv_node.engine.memtable.cells import pack_cells
 from shardkv_node.engine.rows.columns import DELETE, PUT, PUT_EXPIRING, Columns, pack_u64
 from shardkv_node.engine.tables import rows_body
+from shardkv_node.engine.tables.lookup import TableLookup
 from shardkv_node.engine.tables.rows_body import EncodedRows
 from shardkv_node.engine.tablets.tablet import Tablet, compiled
 
@@ -30,7 +32,6 @@ def test_same_values(seed, tmp_path, monkeypatch):
     prefix = chance.choice([b"", b"p" * 60, b"p" * 70])
     keys = [prefix + bytes(chance.choices(b"\0\1a\xc4\xff", k=chance.choice([9, 1 + seed % 9]))) for _ in range(200)]
     engine, tablet = open_engine(tmp_path, [0, 20_000, 1 << 24][seed % 3])
-    monkeypatch.setattr(Tablet, "stored_in_python", None)  # intact tables need no help
     with engine:
         for turn in range(4):
             for key in chance.sample(keys, 70):
@@ -43,8 +44,15 @@ def test_same_values(seed, tmp_path, monkeypatch):
             if turn < 3:
                 engine.flush()
             expected = list(map(model.get, keys))
-            assert list(map(tablet.get, keys)) == tablet.get_many(keys) == expected
-            assert list(map(tablet.get_in_python, keys)) == expected
+            with monkeypatch.context() as patch:
+                patch.setattr(TableLookup, "find", None)  # intact tables need no help
+                assert list(map(tablet.get, keys)) == tablet.get_many(keys) == expected
+                cells = [tablet.stored(tablet.view, key) for key in keys]
+            assert list(map(tablet.view.tables.find, keys)) == cells
+            with monkeypatch.context() as patch:
+                for twin in Tablet.IN_PYTHON:
+                    patch.setattr(Tablet, twin.__name__, twin)
+                assert list(map(tablet.get, keys)) == tablet.get_many(keys) == expected
         for bytes_max in (0, 500, 1 << 30):
             found = engine._store.get_rows([tablet.number] * len(keys), keys, bytes_max=bytes_max)
             with monkeypatch.context() as patch:
@@ -60,7 +68,7 @@ def test_a_damaged_table_gives_the_error_that_python_gives(tmp_path):
         with open(next(tablet.tables()).path, "r+b") as file:
             file.seek(file.read().index(b"value"))
             file.write(b"V")
-        for get in (tablet.get, tablet.get_in_python):
+        for get in (tablet.get, tablet.view.tables.find):
             with pytest.raises(Corruption, match="Bad block checksum"):
                 get(b"key")
 
@@ -69,18 +77,17 @@ def test_damaged_bodies_do_not_crash():
     kinds, expiries = bytes([PUT, DELETE, PUT_EXPIRING]), pack_u64([0, 0, 5])
     rows = Columns([b"a", b"b", b"c"], kinds, pack_u64([1, 2, 3]), expiries, [b"v", b"", b"w"])
     body, _ = EncodedRows(rows).body(0, 3)
-    found = [compiled.find_in_body(body, key, lambda: 4) for key in (b"a", b"b", b"c", b"d")]
-    assert found == [b"v", None, b"w", False]
-    assert compiled.find_in_body(body, b"c", lambda: 5) is None
+    found = [compiled.find_in_body(body, key) for key in (b"a", b"b", b"c", b"d")]
+    assert found == [*pack_cells(kinds, rows.versions, expiries, rows.values), None]
     for at in range(len(body)):
         with pytest.raises(ValueError):
-            compiled.find_in_body(body[:at], b"c", int)
+            compiled.find_in_body(body[:at], b"c")
         with pytest.raises(ValueError):
             compiled.decode_rows([body[:at]], b"", 3)
         for byte in range(256):
             damaged = body[:at] + bytes([byte]) + body[at + 1 :]
             with suppress(ValueError):
-                compiled.find_in_body(damaged, b"c", int)
+                compiled.find_in_body(damaged, b"c")
             with suppress(ValueError):
                 compiled.decode_rows([damaged], b"b", 2)
 
