@@ -1,18 +1,20 @@
 """Replicas that differ or are damaged, and metadata that is lost: `cluster verify`, `store`, and `meta rebuild`."""
 
 import json
+import os
 import shutil
 import subprocess
 from contextlib import closing
 
 import pytest
 
+from shardkv import Admin, StorageError
 from shardkv_node.engine.log.entries import RowsEntry
 from shardkv_node.engine.options import Options
 from shardkv_node.engine.rows.columns import PUT
 from shardkv_node.engine.store import Store
 from shardkv_node.offline.meta_rebuild import rebuild
-from tests.worlds.cluster import frozen, shardkv
+from tests.worlds.cluster import cluster_world, frozen, shardkv
 from tests.worlds.replicated import ROWS, command, filled, in_sync, working
 from tests.worlds.waiting import until
 
@@ -134,3 +136,38 @@ def test_fewer_replicas_keep_no_copy_whose_damage_was_unknown(tmp_path):
         until(lambda: admin.job(job.id).state == "done", timeout_s=60)
         with world.client(timeout=30) as db:
             assert dict(db.scan()) == ROWS
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("remedy", ["store repair", "backup restore"])
+def test_the_status_names_the_damage_of_an_only_copy_until_its_advice_is_followed(tmp_path, remedy):
+    node, backups = "node-1", str(tmp_path / "backups")
+    rows = {key: os.urandom(1000) for key in ROWS}
+    with cluster_world(tmp_path, "--nodes", "1", "--shards", "1") as world, Admin(world.address, timeout=45) as admin:
+        with world.client(timeout=30) as db:
+            db.put_many(rows)
+        admin.compact()
+        admin.create_backup(backups)
+        world.stop()
+        world.start()  # deletes the tables that the compaction has replaced
+        world.stop()
+        table = max((world.data_dir / node).rglob("*.sst"), key=lambda path: path.stat().st_size)
+        flip(table, table.stat().st_size // 2)
+        world.start()
+        with world.client(timeout=30) as db, pytest.raises(StorageError):
+            dict(db.scan())
+        until(lambda: admin.nodes()[0].damaged == [1])
+        status = command(world, "cluster", "status")
+        assert status.returncode == 0
+        assert "node-1 has damaged data in shard 1" in status.stdout and remedy in status.stdout
+        if remedy == "store repair":
+            world.stop()
+            offline("store", "repair", world.data_dir / node, "--replace")
+            world.start()
+        else:
+            done = command(world, "backup", "restore", backups, "--keyspace", "default", "--replace", "--yes")
+            assert done.returncode == 0, done
+        with world.client(timeout=30) as db:
+            db.put_many(rows)
+            assert dict(db.scan()) == rows
+        until(lambda: not admin.status().advice)
