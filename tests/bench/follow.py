@@ -54,7 +54,9 @@ def store_month(s3, topology, manifest, writes_per_day):
     bucket = SimpleNamespace(location=LOCATION, write=lambda name, chunks: s3.put(f"kv/{name}", b"".join(chunks)))
     watch = MadeUpWatch()
     db = SimpleNamespace(watch=lambda **options: nullcontext(watch))
-    context = WriterContext(bucket, lambda name: nullcontext(db), lambda: None, EVERY_S, keep_s=86_400, timeout_s=30)
+    context = WriterContext(
+        bucket, lambda name: nullcontext(db), lambda: None, EVERY_S, keep_s=86_400, timeout_s=30, tag=b""
+    )
     writer = SeriesWriter(context, topology, "default")
     [keyspace] = manifest.keyspaces
     [shard] = keyspace.shards

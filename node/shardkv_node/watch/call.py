@@ -60,13 +60,14 @@ class Surroundings:
 class _Place:
     """A part of a call, and its shard. It is a `Waiter` while `keeper` is set."""
 
-    __slots__ = ("call", "keeper", "keys", "part", "route", "shard", "since")
+    __slots__ = ("call", "has_waited", "keeper", "keys", "part", "route", "shard", "since")
 
     def __init__(self, call: WatchCall, shard: int, route: int, part: WatchPart) -> None:
         self.call, self.shard, self.route, self.part = call, shard, route, part
         self.keys = call.keys
         self.since: Position | None = part.position
         self.keeper: Keeper | None = None
+        self.has_waited = False
 
     def wake(self) -> None:
         self.call.wake()
@@ -237,7 +238,10 @@ class WatchCall:
     ) -> list[_Place]:
         """Read the next changes or rows of a started part. Returns the places that have more to read."""
         around, request, part = self._around, self._request, place.part
-        adding, head = keeper.record(request, around.context.store.time_ms()), keeper.history.position()
+        head = keeper.history.position()
+        # A waiting call outlives its `follow`, and must not bring back the hold that `unfollow` has ended since.
+        may_be_orphan = request.reader and place.has_waited and head is not None
+        adding = None if may_be_orphan else keeper.record(request, around.context.store.time_ms())
         if head is None:
             assert adding is not None
             self._await(adding, place, keeper, found)
@@ -318,6 +322,7 @@ class WatchCall:
             assert place.part.position is not None
             keeper.waiting.add(place, place.part.position)
             place.keeper = keeper
+            place.has_waited = True
         for future in found.awaited:
             future.add_done_callback(self.wake)
         self._is_running = False

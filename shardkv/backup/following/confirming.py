@@ -9,10 +9,12 @@ from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, closing, suppress
+from pathlib import Path
 from typing import NamedTuple
 
 from shardkv.backup.cluster import STEP_TIMEOUT_S, Cluster
 from shardkv.backup.cut import connect
+from shardkv.backup.location.changes_format import FOLLOW_LOCK
 from shardkv.backup.location.s3_settings import read_settings
 from shardkv.client.core.watch_cursor import WatchCursor
 from shardkv.errors import ShardKVError
@@ -25,6 +27,8 @@ from shardkv.wire.messages import Op, decode_any
 from shardkv.wire.watch import Position, has_tokens_like
 
 READER_BYTES = 12
+"""A reader is a name of this length, followed by the tag of its location. Releases up to 0.6.0 add no tag."""
+TAG_BYTES = 8
 
 
 class Predecessor(NamedTuple):
@@ -35,20 +39,48 @@ class Predecessor(NamedTuple):
     """Empty: 0.4.0 has stored it, without a hold."""
 
 
+def tag_of(location: str) -> bytes:
+    """Return what tells a location from its copies, which have the same contents. Requires: its FOLLOW_LOCK is held.
+
+    A directory is known by its inodes, since its path changes with a rename or a mount, and a copy on another machine
+    may have the same one. That of the directory alone would not do: it is the same for the root of each disk.
+    """
+    identity: object = _server_of(location), location
+    if not location.startswith("s3://"):
+        with suppress(OSError):  # the next access reports it
+            paths = [Path(location), *sorted(Path(location).glob(f"{FOLLOW_LOCK}*"))]
+            identity = [path.stat().st_ino for path in paths]
+    return hashlib.sha256(repr(identity).encode()).digest()[:TAG_BYTES]
+
+
+def tagged(reader: bytes, tag: bytes) -> bytes:
+    """Return the reader under which the location with this tag continues a series of `reader`."""
+    return reader[:READER_BYTES] + tag
+
+
+def is_foreign(reader: bytes, tag: bytes) -> bool:
+    """Return whether a stored reader is known to be that of another location, of which this one is a copy (F10)."""
+    return reader[READER_BYTES:] not in (b"", tag)
+
+
+def _server_of(location: str) -> object:
+    return read_settings(os.environ).config.get("endpoint") if location.startswith("s3://") else None
+
+
 def reader_of(location: str, predecessor: Predecessor | None = None) -> bytes:
-    """Return the name under which the nodes keep changes for a location that has no series to continue.
+    """Return the name, without its tag, under which the nodes keep changes for a location that starts a series.
 
     It is the same at each start, so that a `follow` that fails again and again leaves only one hold behind. With a
     predecessor, that is so even under changing host names, as in Kubernetes. Two locations must not share it, or each
     would free what the other has not stored yet. So it never adopts the reader of a location that was copied here.
     """
-    server = read_settings(os.environ).config.get("endpoint") if location.startswith("s3://") else None
+    server = _server_of(location)
 
     def named(origin: str) -> bytes:
         return hashlib.sha256(repr((origin, server, location)).encode()).digest()[:READER_BYTES]
 
     own = named(socket.gethostname())
-    return own if predecessor is None or predecessor.reader in (own, b"") else named(predecessor.series)
+    return own if predecessor is None or predecessor.reader[:READER_BYTES] in (own, b"") else named(predecessor.series)
 
 
 def end_holds(cluster: Cluster, readers: Mapping[str, bytes]) -> list[str]:
@@ -62,6 +94,14 @@ def end_holds(cluster: Cluster, readers: Mapping[str, bytes]) -> list[str]:
             if not (knows_holds and decode_any(link.call(Op.CONFIRM_HISTORY, ConfirmHistory([], ended)))):
                 outdated.append(link.name)
     return outdated
+
+
+def end_own_holds(cluster: Cluster, stored: Mapping[str, bytes], tag: bytes) -> list[str]:
+    """End the holds of the location with this tag, given its stored readers. Returns as `end_holds` does."""
+    untagged = {name: reader for name, reader in stored.items() if len(reader) == READER_BYTES}
+    if untagged:
+        end_holds(cluster, untagged)
+    return end_holds(cluster, {name: tagged(reader, tag) for name, reader in stored.items() if reader})
 
 
 def confirm(cluster: Cluster, topology: Topology, stored: Mapping[str, WatchCursor]) -> None:

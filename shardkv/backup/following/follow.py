@@ -12,6 +12,7 @@ F6  Healthy keyspaces share a cut. If that fails, each takes its own, until one 
 F7  Cuts hold the writes of a keyspace for a bounded share of the time (`CutBudget`).
 F9  After a moment, it confirms the cursor of the last stored object, where a restart would continue. The nodes free the
     changes before that. A series that starts over under another reader first ends the hold of its predecessor.
+F10 A reader has the tag of its location. A copy continues under its own tag, and never confirms or ends the original's.
 
 Only the thread that calls `follow` changes the state of `BackupFollower`, and reports progress.
 """
@@ -30,13 +31,14 @@ from shardkv.backup.background import BackgroundCall
 from shardkv.backup.cluster import RETRIED, Cluster
 from shardkv.backup.create import checked_keyspaces
 from shardkv.backup.cut import Cut, CutBudget, caches_of, check_chosen, cut_patiently, saved_keyspaces, take_cut
-from shardkv.backup.following.confirming import Predecessor, confirm
+from shardkv.backup.following.confirming import Predecessor, confirm, tag_of
 from shardkv.backup.following.history import stop_recording
 from shardkv.backup.following.series_upkeep import (
     BackupIndex,
     Checked,
     StartedSeries,
     check_series,
+    end_untagged_holds,
     resume_series,
     start_series,
 )
@@ -119,7 +121,8 @@ def follow(
     for concern in concerns + give_to_services(location, cluster.secret_file):
         cluster.on_progress(Progress("preparing", warning=concern))
     with objects.locked(FOLLOW_LOCK) as check_lock:
-        context = WriterContext(objects, client, check_lock, how.every_s, how.keep_s, cluster.timeout_s)
+        tag = tag_of(objects.location)
+        context = WriterContext(objects, client, check_lock, how.every_s, how.keep_s, cluster.timeout_s, tag)
         with closing(BackupFollower(cluster, location, context, how.keyspaces)) as follower:
             while stop is None or not stop.is_set():
                 _run_interval(follower, how.every_s, stop)
@@ -476,7 +479,14 @@ class BackupFollower:
             self._confirming.result()
         cursors = {name: each.writer.stored_cursor for name, each in self._keyspaces.items() if each.writer}
         stored = {name: cursor for name, cursor in cursors.items() if cursor is not None}
-        self._confirming = BackgroundCall(partial(confirm, self._cluster, self._topology, stored))
+        caught_up = [each.writer for each in self._keyspaces.values() if each.writer and each.writer.has_moment]
+        topology = self._topology
+
+        def tell_nodes() -> None:
+            confirm(self._cluster, topology, stored)
+            end_untagged_holds(self._cluster, caught_up)
+
+        self._confirming = BackgroundCall(tell_nodes)
         self._confirm_at = time.monotonic() + CONFIRM_INTERVAL_S
 
     def _report(self) -> None:

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from shardkv.backup.cluster import UPGRADE_HINT, Cluster, NodeLink
 from shardkv.backup.cut import caches_of, connect, saved_keyspaces
-from shardkv.backup.following.confirming import end_holds
+from shardkv.backup.following.confirming import end_own_holds, is_foreign, tag_of
 from shardkv.backup.following.series_upkeep import newest_series
 from shardkv.backup.following.series_writer import cluster_id_of
 from shardkv.backup.location.changes_format import FOLLOW_LOCK
@@ -107,9 +107,16 @@ def unfollow_location(cluster: Cluster, location: Location) -> None:
                 f"Version 0.4.0 has followed into {objects.location}, so the nodes cannot tell its history apart.",
                 hint="Leave out the location, or wait: the nodes free them after twice the `--keep` of that `follow`.",
             )
-        if outdated := cluster.retrying(partial(end_holds, cluster, readers), lambda error: None):
+        tag = tag_of(objects.location)
+        if outdated := cluster.retrying(partial(end_own_holds, cluster, readers, tag), lambda error: None):
             problem = f"These nodes cannot free the history of a single location: {', '.join(outdated)}."
             raise UnknownOperation(problem, hint=UPGRADE_HINT)
+        if all(is_foreign(reader, tag) for reader in readers.values()):
+            raise InvalidArgument(
+                f"{objects.location} is a copy. The nodes keep history only for the original, which may still need it.",
+                hint="Pass the location that `follow` has used, on S3 with the same endpoint. If that is gone and no "
+                "other `follow` runs, leave out the location.",
+            )
 
 
 def stop_recording(cluster: Cluster, keyspace: str, keep_ms: int) -> None:

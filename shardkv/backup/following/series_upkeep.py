@@ -10,7 +10,7 @@ from shardkv.backup.background import read_ahead
 from shardkv.backup.cluster import RETRIED, Cluster
 from shardkv.backup.create import create
 from shardkv.backup.cut import CutBudget, cut_patiently, saved_keyspaces
-from shardkv.backup.following.confirming import Predecessor, end_holds
+from shardkv.backup.following.confirming import Predecessor, end_holds, end_own_holds, is_foreign
 from shardkv.backup.following.series_writer import LATE_S, SeriesWriter, WriterContext, cluster_id_of
 from shardkv.backup.location.changes_format import first_backup_of, is_format_1
 from shardkv.backup.location.ends import SeriesEnd, lost_ends
@@ -34,6 +34,11 @@ from shardkv.backup.results import OnProgress, Progress
 from shardkv.client.core.watch_cursor import decode_watch_cursor
 from shardkv.errors import ShardKVError, StoreLocked, UnknownKeyspace
 from shardkv.topology.view import Topology
+
+COPY_NOTICE = (
+    "This location is a copy. If you give up the original, run `shardkv backup unfollow LOCATION` for that one, or "
+    "the nodes keep its changes for up to twice `--keep`."
+)
 
 
 class BackupIndex:
@@ -103,6 +108,8 @@ def resume_series(context: WriterContext, topology: Topology, keyspaces: list[st
         warning = f"{changes.ends_error.message} It is replaced; the idle times after the last changes may be lost."
         on_progress(Progress("following", warning=warning))
     predecessors = newest_series(changes, cluster_id_of(topology))
+    if any(is_foreign(predecessors[name].reader, context.tag) for name in keyspaces if name in predecessors):
+        on_progress(Progress("following", notice=COPY_NOTICE))
     newest = {name: each.series for name, each in predecessors.items()}
     writers = []
     for name in [name for name in keyspaces if name in newest and not is_format_1(newest[name])]:
@@ -113,6 +120,15 @@ def resume_series(context: WriterContext, topology: Topology, keyspaces: list[st
             writer.resume(last, changes.header(last), changes.quiet_ms(last))
             writers.append(writer)
     return Resumed(writers, changes.ends, backups, predecessors)
+
+
+def end_untagged_holds(cluster: Cluster, writers: Iterable[SeriesWriter]) -> None:
+    """End the holds of an earlier release. Requires: the writers have stored a moment, so they have their own."""
+    for writer in writers:
+        if writer.untagged_reader:
+            with suppress(ShardKVError):  # it is tried again after the next moment
+                end_holds(cluster, {writer.keyspace: writer.untagged_reader})
+                writer.untagged_reader = b""
 
 
 @dataclass(frozen=True)
@@ -148,7 +164,8 @@ def start_series(
             cut_patiently(cluster, [name], budgets.get(name) or CutBudget(), patience_s, is_mark=True).close()
             if name in writers:
                 if name in predecessors and predecessors[name].reader != writers[name].reader:
-                    end_holds(cluster, {name: predecessors[name].reader})  # nothing would confirm it any more
+                    # Nothing would confirm them any more.
+                    end_own_holds(cluster, {name: predecessors[name].reader}, context.tag)
                 writers[name].watch()
         except (*RETRIED, UnknownKeyspace) as error:
             assert isinstance(error, ShardKVError)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from shardkv.backup.cut import Cut, existing_keyspaces
-from shardkv.backup.following.confirming import Predecessor, reader_of
+from shardkv.backup.following.confirming import READER_BYTES, Predecessor, reader_of, tagged
 from shardkv.backup.following.unstored import UnstoredChanges
 from shardkv.backup.location.changes_format import (
     ChangesHeader,
@@ -61,6 +61,8 @@ class WriterContext:
     every_s: float
     keep_s: float
     timeout_s: float
+    tag: bytes
+    """See `tag_of`."""
 
     @property
     def keep_ms(self) -> int:
@@ -89,7 +91,9 @@ class SeriesWriter:
         self._context = context
         self._resources = ExitStack()
         self._watch: Watch[bytes, bytes] | None = None
-        self.reader = reader_of(context.objects.location, predecessor)
+        self.reader = tagged(reader_of(context.objects.location, predecessor), context.tag)
+        self.untagged_reader = b""
+        """That of the earlier release whose series it continues, until its hold is ended."""
         self._cursor = self._first_cursor()
         self._stored_cursor = ""
         self._unstored = UnstoredChanges()
@@ -109,6 +113,11 @@ class SeriesWriter:
         """The cursor of the last object that this writer has stored."""
         return decode_watch_cursor(self._stored_cursor, self.keyspace) if self._stored_cursor else None
 
+    @property
+    def has_moment(self) -> bool:
+        """Whether the last object that this writer has stored is a moment. Its watch has then reached all shards."""
+        return self._end is not None
+
     def close(self) -> None:
         """Any thread may call this."""
         self._resources.close()
@@ -119,7 +128,8 @@ class SeriesWriter:
     def resume(self, last: Stored, header: ChangesHeader, quiet_ms: int) -> None:
         self.last = last
         cursor = decode_watch_cursor(header.cursors[self.keyspace], self.keyspace)
-        self.reader = cursor.reader or self.reader  # 0.4.0 has stored none
+        self.untagged_reader = cursor.reader if len(cursor.reader) == READER_BYTES else b""
+        self.reader = tagged(cursor.reader or self.reader, self._context.tag)  # 0.4.0 has stored none
         self._cursor = encode_cursor(replace(cursor, reader=self.reader))
         self._mark = header.mark
         self._quiet_ms = quiet_ms

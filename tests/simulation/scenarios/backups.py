@@ -1,11 +1,14 @@
 """Backups through restarts, the followers that they read (F10), and the holds of a `follow` that ends."""
 
+import shutil
 from itertools import count
 from types import SimpleNamespace
+from unittest.mock import patch
 
 from shardkv import Client, errors
 from shardkv.backup.background import BackgroundCall
 from shardkv.backup.create import CUTS_WITHOUT_PROGRESS_MAX
+from shardkv.backup.following import confirming
 from shardkv.backup.restoring.put_back import wait_usable
 from shardkv_node.watch import keepers
 from tests.simulation.story import Story, expect
@@ -189,6 +192,37 @@ def one_of_two_locations_is_given_up():
     _follow(story, 1.5, old)
     _follow(story, 1.5, new)
     db.put("while both are stopped", "x")
+    story.admin.unfollow_backup(old)
+    _expect_no_history_stays(story, db, new)
+    return story
+
+
+def original_of_a_copied_location_is_given_up():
+    keepers.FIRST_MINUTE_MS = keepers.RETURN_MS = 0
+    story, db = _filled()
+    old, new, mirror = SPARE / "old", SPARE / "new", SPARE / "mirror"
+    _follow(story, 1.5, old)
+    shutil.copytree(old, new)
+    for location in new, old:  # neither frees what the other needs
+        db.put(f"before {location.name}", "x")
+        expect(not _follow(story, 4, location), "It has started over.")
+    story.admin.unfollow_backup(old)
+    shutil.copytree(new, mirror)
+    error = attempt(story.admin.unfollow_backup, mirror)
+    _expect_no_history_stays(story, db, new)
+    expect("is a copy" in str(error), f"`unfollow` of a copy reports: {error}")
+    return story
+
+
+def follow_continues_a_series_whose_reader_has_no_tag():
+    """As release 0.6.0 has stored it."""
+    keepers.FIRST_MINUTE_MS = keepers.RETURN_MS = 0
+    story, db = _filled()
+    old, new = SPARE / "old", SPARE / "new"
+    with patch.object(confirming, "TAG_BYTES", 0):
+        _follow(story, 1.5, old)
+    shutil.copytree(old, new)
+    _expect_no_history_stays(story, db, new)
     story.admin.unfollow_backup(old)
     _expect_no_history_stays(story, db, new)
     return story
