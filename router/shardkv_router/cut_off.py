@@ -1,14 +1,16 @@
 """`CutOffWatch`: finds out that the router has lost the metadata and most nodes, and sends clients to other routers.
 
 The cluster may just as well be down, and the shards that the router still reaches may be all that is left. So it
-refuses nobody. It closes the connections of the clients that know other routers, and answers their next hello late.
+refuses nobody, and does nothing unless another router may be better off.
+
+Then it closes the connections of the clients that know other routers, and answers their next hello late.
 They try their routers in overlapping attempts (`shardkv.transport.overlap`), so they return only if no other answers.
 A client whose timeout is too short for that says so after its first attempt, and is answered at once.
 
 Other clients may have an alternative without saying so: Redis clients, those of earlier releases, and all behind a load
-balancer. While another router may be better off, this one fails its readiness probe, and closes those connections that
-wait for what it cannot serve. Their clients try their next address. One that has no other returns, and is served as
-before: a request that is near its deadline stays, and gets its error.
+balancer. For them it fails its readiness probe, and closes those connections that wait for what it cannot serve. Their
+clients try their next address. One that has no other returns, and is served as before: a request that is near its
+deadline stays, and gets its error.
 
 Invariant: no safety depends on the verdict. A wrong one only costs clients new connections.
 """
@@ -46,6 +48,8 @@ METADATA_FIRST_S = 0.2
 """If the metadata answers within this time, the nodes are not pinged. So a node that stays down costs little."""
 HELLO_DELAY_S = 1.0
 """Longer than a client takes to try two other routers."""
+NOTICE_S = 3.0
+"""Time that another router gets to notice the same outage. Until then, it means nothing that it seems well."""
 ROUND_S = 10.0
 """Interval at which clients that have returned are sent away again, since another router may be back."""
 STUCK_S = 1.0
@@ -81,6 +85,7 @@ class CutOffWatch:
         self._metadata_answers = True
         self._leaving: list[ServerConnection] = []
         self._next_round_at = -inf
+        self._cut_off_at = -inf
         self._links.has_metadata = lambda: self._metadata_answers and meta.connected
 
     async def run(self) -> None:
@@ -93,7 +98,10 @@ class CutOffWatch:
             peers = [*self._links.peers.values()]
             seems_well = self._metadata_answers and self._links.reaches_all_nodes
             if peers and not (seems_well and await _answers(peers[turn % len(peers)])):
+                was_cut_off = self._links.cut_off
                 await self._check(peers)
+                if self._links.cut_off and not was_cut_off:
+                    await self._look_for_alternative()
                 self._send_clients_away()
 
     async def _check(self, peers: list[Channel]) -> None:
@@ -126,6 +134,7 @@ class CutOffWatch:
         routers = self._forwarder.calls.topology.routers
         others = [routers[name] for name in sorted(routers) if name != self._server.me().name]
         self.has_alternative = any(await asyncio.gather(*map(self._may_serve, others)))
+        self._server.hello_delay_s = HELLO_DELAY_S if self.has_alternative else 0.0
 
     async def _may_serve(self, router: RouterDocument) -> bool:
         """Return False if a router is known to be stopped or cut off. A silent one may be on the other side."""
@@ -134,29 +143,29 @@ class CutOffWatch:
             answer = await call_once(peer, router.address, Op.METRICS, NOTHING, me=self._server.me, timeout_s=ANSWER_S)
         except ShardKVError as error:
             return not isinstance(error.__cause__, ConnectionRefusedError | FileNotFoundError)
-        return not msgspec.msgpack.decode(answer, type=_Metrics).details.get("cut_off")
+        had_time = self._loop.time() - self._cut_off_at >= NOTICE_S
+        return had_time and not msgspec.msgpack.decode(answer, type=_Metrics).details.get("cut_off")
 
     def _set_verdict(self, cut_off: str) -> None:
         if cut_off and not self._links.cut_off:
             log.warning("router_cut_off reason=%r", cut_off)
+            self._cut_off_at = self._loop.time()
         elif self._links.cut_off and not cut_off:
             log.info("router_reconnected")
+            self.has_alternative = False
+            self._server.hello_delay_s = 0.0
         self._links.cut_off = cut_off
-        self.has_alternative &= bool(cut_off)
-        self._server.hello_delay_s = HELLO_DELAY_S if cut_off else 0.0
 
     def _send_clients_away(self) -> None:
-        if not self._links.cut_off:
+        if not self.has_alternative:
             self._leaving = []
             return
         if self._loop.time() >= self._next_round_at:
             self._next_round_at = self._loop.time() + ROUND_S
             connections = (each for each in self._server.connections if each.peer and each.peer.has_other_routers)
             self._leaving = sorted(connections, key=lambda each: each.number)
-        stuck = []
-        if self.has_alternative:
-            self._end_subscriptions()
-            stuck = sorted(filter(self._waits_in_vain, self._server.connections), key=lambda each: each.number)
+        self._end_subscriptions()
+        stuck = sorted(filter(self._waits_in_vain, self._server.connections), key=lambda each: each.number)
         retrying = {connection for connection in self._leaving + stuck if connection.peer_retries}
         # A client that reads Draining knows that its rows were not applied, and does not use the connection again.
         reason = Draining(self._links.cut_off, hint=CUT_OFF_HINT)

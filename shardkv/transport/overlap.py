@@ -8,6 +8,8 @@ The idea is that of RFC 8305, "Happy Eyeballs".
 from __future__ import annotations
 
 ATTEMPT_TIMEOUT_S = 5.0
+HURRIED_S = 1.5
+"""With less time left, a client cannot wait for the late hello of a router that is cut off. All of them may be."""
 OVERLAP_MIN_S = 0.25
 OVERLAP_MAX_S = 2.0
 OVERLAP_SHARE = 1 / 8

@@ -52,6 +52,7 @@ from shardkv.topology.scatter import NodeRows
 from shardkv.transport.address import Address, format_address
 from shardkv.transport.channel import Channel
 from shardkv.transport.loop import Tasks
+from shardkv.transport.overlap import HURRIED_S, OVERLAP_MIN_S
 from shardkv.wire import frames
 from shardkv.wire.frames import Refused, Reply, Request, Rows
 from shardkv.wire.hello import Identity
@@ -108,6 +109,8 @@ class AsyncTransport:
         self._watch_peer: Channel | None = None
         self.watches: WeakSet[Any] = WeakSet()
         """The open watches. They share a channel of their own."""
+        self._hurried_from: list[float] = []
+        """For each call that waits for a router: the time from which it cannot wait for a late hello."""
         self._outgoing = RequestBatcher()
         self._nodes: NodeChannels | None = None
         if self._direct:
@@ -216,6 +219,10 @@ class AsyncTransport:
         if self._closed:
             raise closed_error()  # closing fails calls in flight: their retries must not connect again
         peer = (start or self._started_peer)()
+        # Never in the first attempt, or it would stay with a router that is cut off without trying another.
+        hurried_from = max(deadline - HURRIED_S, _running().time() + OVERLAP_MIN_S / 2)
+        waiting = self._hurried_from
+        waiting.append(hurried_from)
         try:
             if peer.remote is None and not self.expects_router:
                 await self._wait_first_connection(peer, deadline)
@@ -228,7 +235,14 @@ class AsyncTransport:
             reasons = dict.fromkeys(self._addresses, "no answer")
             reasons |= {format_address(*each): why.message.rstrip(".") for each, why in peer.problems.items()}
             raise no_router_error(reasons, timeout_s) from None
+        finally:
+            waiting.remove(hurried_from)
         return peer
+
+    def _identity(self) -> Identity:
+        """Return what the client says in its next hello to a router."""
+        is_hurried = bool(self._hurried_from) and min(self._hurried_from) <= _running().time()
+        return replace(self._me, is_hurried=True) if is_hurried else self._me
 
     async def _wait_first_connection(self, peer: Channel, deadline: float) -> None:
         """Wait briefly for the client's first connection. Raises RouterUnavailable if no router is running."""
@@ -252,7 +266,7 @@ class AsyncTransport:
         self._use_running_loop()
         if self._watch_peer is None:
             self._watch_peer = peer = Channel(
-                self._addresses, me=lambda: self._me, limits=self._limits, on_up=lambda: self._on_watch_peer_up(peer)
+                self._addresses, me=self._identity, limits=self._limits, on_up=lambda: self._on_watch_peer_up(peer)
             )
             peer.start()
         return self._watch_peer
@@ -267,7 +281,7 @@ class AsyncTransport:
         self._use_running_loop()
         if self._peer is None:
             limits = self._failover_limits if len(self._addresses) > 1 else self._limits
-            self._peer = Channel(self._addresses, me=lambda: self._me, limits=limits, on_up=self._register_keyspace)
+            self._peer = Channel(self._addresses, me=self._identity, limits=limits, on_up=self._register_keyspace)
             self._peer.start()
         return self._peer
 

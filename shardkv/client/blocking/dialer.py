@@ -24,7 +24,7 @@ from shardkv.client.core.retries import CONNECT_NEEDS_S, pause_s
 from shardkv.errors import DeadlineExceeded, ShardKVError
 from shardkv.limits import Limits
 from shardkv.transport.address import Address, format_address
-from shardkv.transport.overlap import ATTEMPT_TIMEOUT_S, overlap_after_s
+from shardkv.transport.overlap import ATTEMPT_TIMEOUT_S, HURRIED_S, overlap_after_s
 from shardkv.wire.hello import Identity, TlsError
 
 log = logging.getLogger("shardkv.client.connection_pool")
@@ -33,8 +33,6 @@ ALONE_TIMEOUT_S = 0.5
 """Timeout of an attempt in the calling thread, but at most half of the remaining time."""
 AVOID_SILENT_ROUTER_S = 10.0
 """Time for which a silent router is tried last."""
-HURRIED_S = 1.5
-"""With less time left, a client cannot wait for the late hello of a router that is cut off. All of them may be."""
 
 
 class Dialer:

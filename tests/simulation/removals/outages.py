@@ -1,5 +1,6 @@
 """What keeps a fault from spreading, removed by edits of the real code."""
 
+from shardkv.client.aio.transport import AsyncTransport
 from shardkv.client.blocking.dialer import _Search
 from shardkv.control.jobs import healing
 from shardkv.metadata.admin_handlers import AdminHandlers
@@ -17,6 +18,8 @@ from shardkv_router.protocols.text_connection import TextConnection
 
 _CUT_OFF = "router_is_cut_off_with_its_machine"
 _OLD_CLIENTS = "old_clients_leave_a_router_that_is_cut_off"
+_ALL_ALIKE = "clients_stay_if_no_router_is_better_off"
+_SILENT = "hurried_clients_are_served_if_the_other_router_is_silent"
 _ONE_ADDRESS = "clients_with_one_address_are_served_by_a_router_that_is_cut_off"
 
 OUTAGE_REMOVALS = {
@@ -60,9 +63,15 @@ OUTAGE_REMOVALS = {
         "pile up",
         (WriteAdmission.note_foreign_rows, "for entry in rows:", "for entry in ():"),
     ),
-    "cut-off/closes": (_CUT_OFF, "stays", (CutOffWatch._send_clients_away, "if not self._links.cut_off:", "if True:")),
-    "cut-off/late-hello": (_CUT_OFF, "stays", (CutOffWatch._set_verdict, "HELLO_DELAY_S", "0.0")),
-    "cut-off/hurried": ("routers_are_left_with_one_node", "locked out", (_Search._attempt, "HURRIED_S", "0.0")),
+    "cut-off/closes": (_CUT_OFF, "stays", (CutOffWatch._send_clients_away, "if not self.has_alternative:", "if True:")),
+    "cut-off/late-hello": (_CUT_OFF, "stays", (CutOffWatch._look_for_alternative, "HELLO_DELAY_S", "0.0")),
+    "cut-off/no-alternative": (
+        _ALL_ALIKE,
+        "sent away",
+        (CutOffWatch._send_clients_away, "self.has_alternative", "self._links.cut_off"),
+    ),
+    "cut-off/hurried-asyncio": (_SILENT, "locked out", (AsyncTransport._identity, "=True", "=False")),
+    "cut-off/hurried": (_SILENT, "locked out", (_Search._attempt, "HURRIED_S", "0.0")),
     "cut-off/says-so": (_CUT_OFF, "blames others", (NodeLinks.explained, "if not self.cut_off:", "if True:")),
     "cut-off/advice": (
         "router_without_metadata_advises_no_loss",

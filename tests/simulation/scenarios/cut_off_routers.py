@@ -4,7 +4,7 @@ from contextlib import ExitStack
 from functools import partial
 from unittest.mock import patch
 
-from shardkv import Client, errors
+from shardkv import AsyncClient, Client, errors
 from shardkv.client.blocking import dialer
 from tests.simulation.stage import Stage
 from tests.simulation.story import FOREVER_S, expect
@@ -98,6 +98,46 @@ def routers_stay_ready_if_none_is_better_off():
     s.faults.kill("router-2", FOREVER_S)
     run(3)
     expect(not run(5, lambda: _unready(s)), "The last router is not ready.")
+    s.faults.heal()
+    s.admin.wait_ready(timeout=30)
+    return s.end()
+
+
+def clients_stay_if_no_router_is_better_off():
+    """Also in the seconds in which only one of the routers has noticed the outage."""
+    s = Stage()
+    servers = [s.cluster.machines[name].router._server for name in ("router-1", "router-2")]
+    with Client(ROUTERS, timeout=3, direct=False, retry_writes=False) as db:
+        db.put(s.a, "0")
+        connections = [each for server in servers for each in server.connections if each.peer.has_other_routers]
+        for name in s.node_of(s.b), s.node_of(s.c), "meta":
+            s.faults.kill(name, FOREVER_S)
+        for _ in range(40):
+            error = attempt(db.incr, s.a)
+            expect(error is None and not any(each.closed for each in connections), f"A client is sent away: {error}")
+            expect(not any(server.hello_delay_s for server in servers), "New clients are sent away.")
+            run(0.3)
+    s.faults.heal()
+    s.admin.wait_ready(timeout=30)
+    return s.end()
+
+
+def hurried_clients_are_served_if_the_other_router_is_silent():
+    """That one may be on the other side of a partition, so this one answers hellos late."""
+    s, loop = Stage(), scheduler.Loop("hurried")
+
+    async def get():
+        async with AsyncClient(ROUTERS, timeout=0.9, direct=False) as db:
+            await db.get(s.a)
+
+    for name in s.node_of(s.b), s.node_of(s.c), "meta":
+        s.faults.kill(name, FOREVER_S)
+    s.faults.pause("router-2", 20)
+    s.story.wait(lambda: _unready(s))
+    for _ in range(4):
+        expect(_result(s, get(), loop) is None, "An asyncio client with a short timeout is locked out.")
+        with Client(ROUTERS, timeout=1.3, direct=False) as db:
+            expect(not isinstance(attempt(db.get, s.a), Exception), "A client with a short timeout is locked out.")
     s.faults.heal()
     s.admin.wait_ready(timeout=30)
     return s.end()
