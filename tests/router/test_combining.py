@@ -33,9 +33,9 @@ def test_only_frames_without_options_are_combined():
 async def test_each_node_gets_one_frame_and_each_member_its_own_answer():
     one, two = Node("node-1"), Node("node-2")
     async with router_world(one, two) as world:
-        callers = send(world, sets(b"a1", b"b1"), gets(b"b2", b"a2"), sets(b"a3", b"a1"), gets(b"a4", b"b4"))
+        callers = send(world, sets(b"a1", b"b1"), gets(b"b2", b"a2"), sets(b"a3", b"a5"), gets(b"a4", b"b4"))
         answers = [await caller.answered() for caller in callers]
-        assert [frame.keys for frame in one.asked] == [[b"a1", b"a3", b"a1"], [b"a2", b"a4"]]
+        assert [frame.keys for frame in one.asked] == [[b"a1", b"a3", b"a5"], [b"a2", b"a4"]]
         assert [frame.keys for frame in two.asked] == [[b"b1"], [b"b2", b"b4"]]
         assert [answer.values for answer in answers] == [None, [b"b2", b"a2"], None, [b"a4", b"b4"]]
         assert not any(answer.problems for answer in answers)
@@ -46,7 +46,7 @@ async def test_a_combined_request_is_limited(limit, value, monkeypatch):
     monkeypatch.setattr(combining, limit, value)
     node = Node("node-1")
     async with router_world(node) as world:
-        await send(world, *(sets(b"a1", b"a2") for _ in range(5)))[-1].answered()
+        await send(world, *(sets(b"a%d" % each, b"a%d" % (5 + each)) for each in range(5)))[-1].answered()
         assert [len(frame.keys) for frame in node.asked] == [4, 4, 2]
 
 

@@ -1,6 +1,7 @@
 """Runs: consecutive GETs, or consecutive SETs without conditions, as one frame. Pure.
 
 A run of SETs also takes a GET of a key that it has just set, which returns that value once the write is acknowledged.
+It ends before a SET that gives one of its keys another value, because a watch gets only the last value of a write.
 """
 
 from __future__ import annotations
@@ -70,6 +71,7 @@ def _run_of_sets(commands: Iterable[Words]) -> CommandRun | None:
     values: list[bytes] = []
     ttls: dict[int, int] = {}
     gets: list[tuple[int, int, bytes]] = []
+    value_of: dict[bytes, bytes] = {}
     for words in commands:
         if len(words) == 3 and words[0] in SET:
             values.append(words[2])
@@ -80,6 +82,9 @@ def _run_of_sets(commands: Iterable[Words]) -> CommandRun | None:
             gets.append((len(keys) + len(gets), len(keys) - 1, values[-1]))
             continue
         else:
+            break
+        if value_of.setdefault(words[1], values[-1]) != values[-1]:
+            del values[-1]
             break
         keys.append(words[1])
     if not keys:
