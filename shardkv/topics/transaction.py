@@ -34,11 +34,12 @@ class TransactionTopic(Generic[Published]):
         """Buffer a message. Do not await this. Together, those of one topic must fit into the limit for a value."""
         message = encode_payload(payload, self._codec)
         unpublished = self._tx._layers.state(_Unpublished)
-        if self._key not in unpublished:
+        with self._tx._step_lock:
             self._write([message])  # now too, since a transaction that has ended or cannot write must refuse it
-            unpublished[self._key] = []
-            self._tx._layers.before_commit.append(lambda: self._write(unpublished[self._key]))
-        unpublished[self._key].append(message)
+            if self._key not in unpublished:
+                unpublished[self._key] = []
+                self._tx._layers.before_commit.append(lambda: self._write(unpublished[self._key]))
+            unpublished[self._key].append(message)
 
     def _write(self, messages: list[StoredMessage]) -> None:
         self._tx.put(self._key, encode_value(messages), ttl=TTL_MS / 1000)

@@ -7,6 +7,7 @@ The protocol and its rules, which have the letter T, are in node/shardkv_node/tr
     arguments                  converts what the function passes and gets
     retries                    the attempts of one call
     attempt                    the operations of one run of the function
+    overlaps                   what calls see of each other, if tasks or threads share an attempt
     footprint, buffered_write  what an attempt has read and written, and its limits
     backend                    what an attempt needs from a store
     cluster, reads             provide that with requests to a cluster
@@ -20,5 +21,5 @@ Invariants: the function sees one moment, even in an attempt that fails. An atte
 whatever the function did with the error.
 
 A new operation goes into attempt.py and aio.py. Test it in tests/shardkv/transactions/, and add it to
-tests/model/transaction_operations.py.
+tests/model/transaction_operations.py and to the calls of tests/shardkv/transactions/test_overlaps.py.
 """

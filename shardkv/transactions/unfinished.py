@@ -43,6 +43,11 @@ class Awaits:
         """Limits the calls that overlap with the one in the first slot."""
         return self.semaphore(OVERLAPPING_CALLS_MAX - 1)
 
+    @cached_property
+    def turn(self) -> AbstractAsyncContextManager[None]:
+        """Held by a write of a layer; see overlaps.py."""
+        return self.semaphore(1)
+
     def add(self, call: Coroutine[Any, Any, Any], *, writes: bool) -> None:
         self._forget_finished()
         self._calls.append((call, writes))

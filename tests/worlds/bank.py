@@ -12,6 +12,7 @@ from dataclasses import replace
 from itertools import count
 
 from shardkv import ConditionFailed, OutcomeUnknown, WriteBatch
+from shardkv.wire.messages import ScanRequest
 from tests.worlds import serializability
 from tests.worlds.linearizability import FOREVER, UNKNOWN, Operation
 from tests.worlds.serializability import Add, Effect
@@ -23,6 +24,13 @@ CALLS = []
 def call(method):
     CALLS.append(method.__name__)
     return method
+
+
+async def together(*calls):
+    """Run calls at once. Unlike `gather`, it raises the first error only after all have ended."""
+    for result in await asyncio.gather(*calls, return_exceptions=True):
+        if isinstance(result, BaseException):
+            raise result
 
 
 class Book:
@@ -55,8 +63,10 @@ class Recorded:
         return list(rows.values())
 
     async def get_each(self, keys):
-        """Read in any order, together or one by one."""
+        """Read in any order: in one call, in overlapping calls, or one by one."""
         order = self._bank.rng.sample(keys, len(keys))
+        if self._bank.rng.random() < 0.15:
+            await together(*map(self.get, order))
         for some in [order] if self._bank.rng.random() < 0.3 else zip(order):
             await self.get(*some)
         return [self.reads[key] for key in keys]
@@ -198,6 +208,38 @@ class Bank:
     @call
     async def look_at_slots(self, db, book):
         await self._transact(db, book, lambda run: run.get_each(book.slots[:3]))
+
+    @call
+    async def overlap_reads(self, db, book):
+        """A scan is overtaken by a later read, of a slot that may have been filled in between."""
+        slot, value, is_scanned = self.rng.choice(book.slots), self._new_value(), asyncio.Event()
+
+        async def fill():
+            await is_scanned.wait()
+            await self._write(book, {}, {slot: value}, db.put(slot, value))
+
+        async def function(run):
+            async def send_with_late_pages(request, timeout_s):
+                answer = await send(request, timeout_s)
+                if isinstance(request, ScanRequest):
+                    is_scanned.set()
+                    await asyncio.sleep(3 * self.think_s * self.rng.random())
+                return answer
+
+            async def get_later():
+                await asyncio.sleep(2 * self.think_s * self.rng.random())
+                await run.get(slot)
+
+            send, run.tx._send = run.tx._send, send_with_late_pages
+            await together(run.scan(SLOTS_START, SLOTS_STOP), get_later())
+
+        async def read():
+            try:
+                await self._transact(db, book, function)
+            finally:
+                is_scanned.set()
+
+        await together(read(), fill())
 
     @call
     async def use_lease(self, db, book):

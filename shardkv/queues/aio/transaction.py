@@ -47,7 +47,7 @@ class AsyncTransactionQueue(Generic[Payload]):
 
     def put_many(self, payloads: Iterable[Payload], *, delay: Ttl = 0, priority: int = 0) -> list[str]:
         """Buffer a job for each payload, and return their ids."""
-        return self._buffer(new_jobs(self._keys, payloads, self._codec, delay=delay, priority=priority))
+        return self._buffer(self._tx, new_jobs(self._keys, payloads, self._codec, delay=delay, priority=priority))
 
     @must_be_awaited  # asyncio only
     async def put_unique(
@@ -55,16 +55,21 @@ class AsyncTransactionQueue(Generic[Payload]):
     ) -> str:
         """Like `put`, but if a job holds the key `unique`, return its id and add none. Unlike `put`, it reads."""
         check_unique_while(unique_while, unique)
-        row = await self._tx.get(self._keys.unique_key(unique, unique_while))
+        key = self._keys.unique_key(unique, unique_while)
         changes = new_jobs(
             self._keys, [payload], self._codec, delay=delay, priority=priority, unique=unique, unique_while=unique_while
         )
-        holder = await holder_for_put(self._tx, self._outside.db, self._keys, row, unique_while)
-        return holder or self._buffer(changes)[0]
+        return await self._tx._in_turn(self._put_unique, key, unique_while, changes)
 
-    def _buffer(self, changes: dict[str, JobChange]) -> list[str]:
+    async def _put_unique(
+        self, tx: AsyncRawTransaction, key: bytes, scope: UniqueWhile, changes: dict[str, JobChange]
+    ) -> str:
+        holder = await holder_for_put(tx, self._outside.db, self._keys, await tx.get(key), scope)
+        return holder or self._buffer(tx, changes)[0]
+
+    def _buffer(self, tx: AsyncRawTransaction, changes: dict[str, JobChange]) -> list[str]:
         self._outside.warn_of_eviction()
-        self._tx.put_many(dict(put for change in changes.values() for put in change.puts))
+        tx.put_many(dict(put for change in changes.values() for put in change.puts))
         for id, change in changes.items():
             self._own_jobs[self.name, id] = [key for key, _ in change.puts]
         return list(changes)
@@ -77,7 +82,10 @@ class AsyncTransactionQueue(Generic[Payload]):
         """
         if (id is None) == (unique is None):
             raise InvalidArgument("cancel needs either the id of a job or `unique`.")
-        wanted = to_id(id) if id is not None else await id_of(self._tx, self._keys, unique or "")
+        return await self._tx._in_turn(self._cancel, id, unique)
+
+    async def _cancel(self, tx: AsyncRawTransaction, id: str | None, unique: str | None) -> bool:
+        wanted = to_id(id) if id is not None else await id_of(tx, self._keys, unique or "")
         if wanted is None:
             return False
         keys = self._own_jobs.get((self.name, wanted.decode()))
@@ -87,10 +95,10 @@ class AsyncTransactionQueue(Generic[Payload]):
             if found is None or found[1] == "running":
                 return False
             change = job_changes.cancel(self._keys, found[0])
-            self._tx._layers.required_versions.update(change.versions)
+            tx._layers.required_versions.update(change.versions)
             keys = [*change.deletes]
         if keys:
-            self._tx.delete(*keys)
+            tx.delete(*keys)
         self._own_jobs[self.name, wanted.decode()] = []
         return bool(keys)
 
@@ -101,7 +109,10 @@ class AsyncTransactionQueue(Generic[Payload]):
         Raises LeaseLost if the job has gone back to its queue, or is finished. Let that error end the transaction.
         """
         require_job_of(self._tx._store, self._keys, job)
-        if await self._tx.get(job._stored.key) is None:
+        await self._tx._in_turn(self._finish, job)
+
+    async def _finish(self, tx: AsyncRawTransaction, job: AsyncQueueJob[Any]) -> None:
+        if await tx.get(job._stored.key) is None:
             raise job._not_held()
-        self._tx.delete(*job_changes.remove(self._keys, job._stored).deletes)
+        tx.delete(*job_changes.remove(self._keys, job._stored).deletes)
         job._is_in_transaction = True

@@ -44,23 +44,26 @@ class TransactionQueue(Generic[Payload]):
 
     def put_many(self, payloads: Iterable[Payload], *, delay: Ttl = 0, priority: int = 0) -> list[str]:
         """Buffer a job for each payload, and return their ids."""
-        return self._buffer(new_jobs(self._keys, payloads, self._codec, delay=delay, priority=priority))
+        return self._buffer(self._tx, new_jobs(self._keys, payloads, self._codec, delay=delay, priority=priority))
 
     def put_unique(
         self, payload: Payload, *, unique: str, delay: Ttl = 0, priority: int = 0, unique_while: UniqueWhile = "exists"
     ) -> str:
         """Like `put`, but if a job holds the key `unique`, return its id and add none. Unlike `put`, it reads."""
         check_unique_while(unique_while, unique)
-        row = self._tx.get(self._keys.unique_key(unique, unique_while))
+        key = self._keys.unique_key(unique, unique_while)
         changes = new_jobs(
             self._keys, [payload], self._codec, delay=delay, priority=priority, unique=unique, unique_while=unique_while
         )
-        holder = holder_for_put(self._tx, self._outside.db, self._keys, row, unique_while)
-        return holder or self._buffer(changes)[0]
+        return self._tx._in_turn(self._put_unique, key, unique_while, changes)
 
-    def _buffer(self, changes: dict[str, JobChange]) -> list[str]:
+    def _put_unique(self, tx: RawTransaction, key: bytes, scope: UniqueWhile, changes: dict[str, JobChange]) -> str:
+        holder = holder_for_put(tx, self._outside.db, self._keys, tx.get(key), scope)
+        return holder or self._buffer(tx, changes)[0]
+
+    def _buffer(self, tx: RawTransaction, changes: dict[str, JobChange]) -> list[str]:
         self._outside.warn_of_eviction()
-        self._tx.put_many(dict(put for change in changes.values() for put in change.puts))
+        tx.put_many(dict(put for change in changes.values() for put in change.puts))
         for id, change in changes.items():
             self._own_jobs[self.name, id] = [key for key, _ in change.puts]
         return list(changes)
@@ -72,7 +75,10 @@ class TransactionQueue(Generic[Payload]):
         """
         if (id is None) == (unique is None):
             raise InvalidArgument("cancel needs either the id of a job or `unique`.")
-        wanted = to_id(id) if id is not None else id_of(self._tx, self._keys, unique or "")
+        return self._tx._in_turn(self._cancel, id, unique)
+
+    def _cancel(self, tx: RawTransaction, id: str | None, unique: str | None) -> bool:
+        wanted = to_id(id) if id is not None else id_of(tx, self._keys, unique or "")
         if wanted is None:
             return False
         keys = self._own_jobs.get((self.name, wanted.decode()))
@@ -82,10 +88,10 @@ class TransactionQueue(Generic[Payload]):
             if found is None or found[1] == "running":
                 return False
             change = job_changes.cancel(self._keys, found[0])
-            self._tx._layers.required_versions.update(change.versions)
+            tx._layers.required_versions.update(change.versions)
             keys = [*change.deletes]
         if keys:
-            self._tx.delete(*keys)
+            tx.delete(*keys)
         self._own_jobs[self.name, wanted.decode()] = []
         return bool(keys)
 
@@ -95,7 +101,10 @@ class TransactionQueue(Generic[Payload]):
         Raises LeaseLost if the job has gone back to its queue, or is finished. Let that error end the transaction.
         """
         require_job_of(self._tx._store, self._keys, job)
-        if self._tx.get(job._stored.key) is None:
+        self._tx._in_turn(self._finish, job)
+
+    def _finish(self, tx: RawTransaction, job: QueueJob[Any]) -> None:
+        if tx.get(job._stored.key) is None:
             raise job._not_held()
-        self._tx.delete(*job_changes.remove(self._keys, job._stored).deletes)
+        tx.delete(*job_changes.remove(self._keys, job._stored).deletes)
         job._is_in_transaction = True

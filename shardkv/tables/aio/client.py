@@ -6,11 +6,12 @@ Defines what each method takes and returns.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterable
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast
 
 from shardkv.errors import BatchTooLarge, InvalidArgument, InvalidRecord, TableMismatch
 from shardkv.layers.aio import AsyncRawClient, AsyncRawReader, AsyncRawStore, AsyncRawTransaction
 from shardkv.layers.coroutines import must_be_awaited
+from shardkv.layers.views import copy_with
 from shardkv.tables.aio.agreement import misread_in, require_agreement
 from shardkv.tables.aio.audit import verify_table
 from shardkv.tables.aio.bulk import AsyncTableMigration, Repair, load_records
@@ -90,7 +91,9 @@ class AsyncTableReader(Generic[Record]):
         query = plan_query(self._table, self._index, values, start, stop, text_prefix=prefix, reverse=reverse)
         limit = check_limit(limit)
         first_rows = limit or FIRST_BATCH_ROWS
-        return AsyncTableScan(self._batch, query, first_rows=first_rows, limit=limit, on_invalid=on_invalid)
+        return AsyncTableScan(
+            lambda: self._frozen()._batch, query, first_rows=first_rows, limit=limit, on_invalid=on_invalid
+        )
 
     async def page(
         self,
@@ -126,7 +129,8 @@ class AsyncTableReader(Generic[Record]):
         walk = query.reversed() if before_key else query
         rest = walk if origin is None else walk.after(origin)
         first_rows = limit + 1  # one more shows whether there is a further page
-        scan = AsyncTableScan[Record](self._batch, rest, first_rows=first_rows, limit=limit, on_invalid=on_invalid)
+        read = self._frozen()._batch
+        scan = AsyncTableScan[Record](lambda: read, rest, first_rows=first_rows, limit=limit, on_invalid=on_invalid)
         items = [record async for record in scan]
         onward = query.token(scan._position) if await scan._has_more() else None
         back = None if origin is None else query.token(scan._first_position or walk.end)
@@ -144,17 +148,24 @@ class AsyncTableReader(Generic[Record]):
         """
         table = self._table
         query: TableQuery | None = plan_query(table, self._index, values, start, stop, text_prefix=prefix)
+        frozen = self._frozen()
         if self._index is not None:
-            return await self._count_entries(query)
+            return await frozen._count_entries(query)
         await require_key(self._store, table)
         total = 0
         while query is not None and not query.is_empty:
             keys = [
-                key async for key in self._reader.scan(query.start, query.stop, limit=BATCH_ROWS_MAX, keys_only=True)
+                key async for key in frozen._reader.scan(query.start, query.stop, limit=BATCH_ROWS_MAX, keys_only=True)
             ]
             total += len(table.records_among(keys))
             query = query.after(keys[-1]) if len(keys) == BATCH_ROWS_MAX else None
         return total
+
+    def _frozen(self) -> Self:
+        """Return this object for one query. In a transaction, that must not see half of a write that overlaps it."""
+        if self._reader is self._store:
+            return self
+        return copy_with(self, _reader=cast(AsyncRawTransaction, self._reader)._frozen())
 
     async def _count_entries(self, query: TableQuery | None) -> int:
         total = 0
@@ -263,7 +274,10 @@ class AsyncTableIndex(AsyncTableReader[Record]):
             fields = ", ".join(table.index_names[name])
             message = f"get needs a value other than None for each field of the unique index {name}: ({fields})."
             raise InvalidArgument(message, hint=hint)
-        entry = plan_query(table, name, values).prefix
+        return await self._frozen()._holder_of(plan_query(table, name, values).prefix)
+
+    async def _holder_of(self, entry: bytes) -> Record | None:
+        name, table = self._index or "", self._table
         tried = None
         while True:
             copy = await self._ready_copy()
@@ -339,17 +353,18 @@ class AsyncTransactionTable(AsyncTableRecords[Record]):
     ) -> None:
         """Store a record and its index entries at the commit. Takes and raises what `put` of a client's table does."""
         put = plan_put(self._table, record, ttl, keep_ttl=keep_ttl, if_absent=if_absent)
-        await put_records(self._tx, self._table, [put])
+        await self._tx._in_turn(put_records, self._table, [put])
 
     @must_be_awaited  # asyncio only
     async def update(self, /, *key: KeyPart, **fields: Any) -> Record | None:
         """Change some fields of a record at the commit. Takes and returns what `update` of a client's table does."""
-        return await update_record(self._tx, self._table, self._table.id(key), self._table.check_changes(fields))
+        record_id = self._table.id(key)
+        return await self._tx._in_turn(update_record, self._table, record_id, self._table.check_changes(fields))
 
     @must_be_awaited  # asyncio only
     async def delete(self, *key: KeyPart) -> bool:
         """Delete a record and its index entries at the commit; return whether it exists."""
-        return await delete_record(self._tx, self._table, self._table.id(key))
+        return await self._tx._in_turn(delete_record, self._table, self._table.id(key))
 
 
 class AsyncTableStore(AsyncTableRecords[Record]):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable
 
@@ -14,12 +15,13 @@ from shardkv.tables.reports import OnInvalid
 class AsyncTableScan(AsyncIterator[Record]):
     """Unlike a generator, it continues after an error, such as that for an invalid record.
 
-    `read`: reads the next keys of a query. `first_rows`: how many it reads first.
+    `reader`: returns the function that reads the next keys of a query, until one record is found. `first_rows`: how
+    many it reads first. Tasks or threads that share it get each record once.
     """
 
     def __init__(
         self,
-        read: Callable[[TableQuery, int], Awaitable[QueryBatch]],
+        reader: Callable[[], Callable[[TableQuery, int], Awaitable[QueryBatch]]],
         query: TableQuery,
         *,
         first_rows: int,
@@ -28,7 +30,8 @@ class AsyncTableScan(AsyncIterator[Record]):
     ) -> None:
         if on_invalid is not None and not callable(on_invalid):
             raise InvalidArgument(f"`on_invalid` must be a function, got {on_invalid!r:.40}.")
-        self._read = read
+        self._reader = reader
+        self._turn = asyncio.Lock()
         self._rest: TableQuery | None = query
         self._rows = first_rows
         self._left = limit
@@ -41,20 +44,35 @@ class AsyncTableScan(AsyncIterator[Record]):
         self._first_position = b""
 
     async def __anext__(self) -> Record:
-        while self._left != 0 and (self._found or await self._has_more()):
-            found = self._found.popleft()
-            if isinstance(found.outcome, InvalidRecord) and self._on_invalid is not None:
-                self._on_invalid(found.outcome)
-                continue
+        while True:
+            outcome: Record | InvalidRecord
+            # Only a thread can be interrupted while it takes a record.  # asyncio only
+            outcome = self._take() if self._found else await self._take_in_turn()  # asyncio only
+            # Client: outcome = self._take_in_turn()
+            if not isinstance(outcome, InvalidRecord):
+                return outcome
+            if self._on_invalid is None:
+                raise outcome
+            self._on_invalid(outcome)
+
+    async def _take_in_turn(self) -> Record | InvalidRecord:
+        async with self._turn:
+            if self._left != 0 and not self._found:
+                await self._has_more()
+            return self._take()
+
+    def _take(self) -> Record | InvalidRecord:
+        """Take the next of the records that were fetched, or end the scan."""
+        if self._left == 0 or not self._found:
+            raise StopAsyncIteration
+        found = self._found.popleft()
+        outcome: Record | InvalidRecord = found.outcome
+        if self._on_invalid is None or not isinstance(outcome, InvalidRecord):  # a skipped record does not count
             self._position = found.position
             self._first_position = self._first_position or found.position
             if self._left is not None:
                 self._left -= 1
-            if isinstance(found.outcome, InvalidRecord):
-                raise found.outcome
-            record: Record = found.outcome
-            return record
-        raise StopAsyncIteration
+        return outcome
 
     async def aclose(self) -> None:
         """End the scan, as for a generator."""
@@ -62,8 +80,10 @@ class AsyncTableScan(AsyncIterator[Record]):
 
     async def _has_more(self) -> bool:
         """Return whether another record follows, valid or not, and whatever the limit."""
+        read = None
         while not self._found and self._rest is not None:
-            batch, self._rest = await self._read(self._rest, min(self._rows, BATCH_ROWS_MAX))
+            read = read or self._reader()
+            batch, self._rest = await read(self._rest, min(self._rows, BATCH_ROWS_MAX))
             self._rows = min(4 * self._rows, BATCH_ROWS_MAX)  # many records may have expired
             for found in batch:
                 if self._seen is None or found.record_id not in self._seen:

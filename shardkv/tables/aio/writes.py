@@ -5,7 +5,6 @@ Invariant: every check comes before the first write, so a program that catches a
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from itertools import repeat
@@ -115,37 +114,24 @@ def entry_ttl(record_ttl_s: float) -> float | None:
     return None if record_ttl_s == inf else min(record_ttl_s + grace_s, TTL_MS_MAX / 1000)
 
 
-class _WriteMutex:
-    """Keeps the tasks of one transaction from reading an entry that another is about to write."""
-
-    def __init__(self) -> None:
-        self.lock = asyncio.Lock()
-
-
-async def put_records(tx: AsyncRawTransaction, table: TableSchema[Any], puts: Sequence[RecordPut]) -> None:
-    """Write records, in order. Raises UniqueViolation, ConditionFailed, InvalidArgument, KeyTooLarge."""
-    async with tx._layers.state(_WriteMutex).lock:
-        await _put_records(tx, table, puts)
-
-
 async def update_record(
     tx: AsyncRawTransaction, table: TableSchema[Record], record_id: bytes, changes: dict[str, Any]
 ) -> Record | None:
     """Change some fields of a record, and return the new record; None if there is none."""
-    async with tx._layers.state(_WriteMutex).lock:
-        await definition_for_writes(tx, table, record_id)  # a wrong key must not look like a missing record
-        data = await tx.get(table.keys.prefix + record_id)
-        if data is None:
-            return None
-        record = table.codec.changed(table.decode(data, record_id), changes)
-        put = plan_put(table, record, None, keep_ttl=True)
-        if put.record_id != record_id:
-            raise table.misplaced(record_id, data)
-        await _put_records(tx, table, [put])
-        return table.decode(put.data, record_id)
+    await definition_for_writes(tx, table, record_id)  # a wrong key must not look like a missing record
+    data = await tx.get(table.keys.prefix + record_id)
+    if data is None:
+        return None
+    record = table.codec.changed(table.decode(data, record_id), changes)
+    put = plan_put(table, record, None, keep_ttl=True)
+    if put.record_id != record_id:
+        raise table.misplaced(record_id, data)
+    await put_records(tx, table, [put])
+    return table.decode(put.data, record_id)
 
 
-async def _put_records(tx: AsyncRawTransaction, table: TableSchema[Any], puts: Sequence[RecordPut]) -> None:
+async def put_records(tx: AsyncRawTransaction, table: TableSchema[Any], puts: Sequence[RecordPut]) -> None:
+    """Write records, in order. Raises UniqueViolation, ConditionFailed, InvalidArgument, KeyTooLarge."""
     if not puts:
         return
     copy = await definition_for_writes(tx, table, puts[0].record_id)
@@ -441,14 +427,13 @@ async def _put_record(
 
 async def delete_record(tx: AsyncRawTransaction, table: TableSchema[Any], record_id: bytes) -> bool:
     """Delete a record, and return whether it existed."""
-    async with tx._layers.state(_WriteMutex).lock:
-        key = table.keys.prefix + record_id
-        indexes = (await definition_for_writes(tx, table, record_id)).definition.maintained()
-        data = await tx.get(key)
-        if data is not None:
-            entries = _storable(table.keys.entries_if_any(indexes, record_id, data), tx._store._layers.key_bytes_max)
-            tx.delete(key, *await _own_entries(tx, indexes, entries, record_id))
-        return data is not None
+    key = table.keys.prefix + record_id
+    indexes = (await definition_for_writes(tx, table, record_id)).definition.maintained()
+    data = await tx.get(key)
+    if data is not None:
+        entries = _storable(table.keys.entries_if_any(indexes, record_id, data), tx._store._layers.key_bytes_max)
+        tx.delete(key, *await _own_entries(tx, indexes, entries, record_id))
+    return data is not None
 
 
 async def _own_entries(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from itertools import repeat
@@ -112,37 +111,24 @@ def entry_ttl(record_ttl_s: float) -> float | None:
     return None if record_ttl_s == inf else min(record_ttl_s + grace_s, TTL_MS_MAX / 1000)
 
 
-class _WriteMutex:
-    """Keeps the tasks of one transaction from reading an entry that another is about to write."""
-
-    def __init__(self) -> None:
-        self.lock = threading.Lock()
-
-
-def put_records(tx: RawTransaction, table: TableSchema[Any], puts: Sequence[RecordPut]) -> None:
-    """Write records, in order. Raises UniqueViolation, ConditionFailed, InvalidArgument, KeyTooLarge."""
-    with tx._layers.state(_WriteMutex).lock:
-        _put_records(tx, table, puts)
-
-
 def update_record(
     tx: RawTransaction, table: TableSchema[Record], record_id: bytes, changes: dict[str, Any]
 ) -> Record | None:
     """Change some fields of a record, and return the new record; None if there is none."""
-    with tx._layers.state(_WriteMutex).lock:
-        definition_for_writes(tx, table, record_id)  # a wrong key must not look like a missing record
-        data = tx.get(table.keys.prefix + record_id)
-        if data is None:
-            return None
-        record = table.codec.changed(table.decode(data, record_id), changes)
-        put = plan_put(table, record, None, keep_ttl=True)
-        if put.record_id != record_id:
-            raise table.misplaced(record_id, data)
-        _put_records(tx, table, [put])
-        return table.decode(put.data, record_id)
+    definition_for_writes(tx, table, record_id)  # a wrong key must not look like a missing record
+    data = tx.get(table.keys.prefix + record_id)
+    if data is None:
+        return None
+    record = table.codec.changed(table.decode(data, record_id), changes)
+    put = plan_put(table, record, None, keep_ttl=True)
+    if put.record_id != record_id:
+        raise table.misplaced(record_id, data)
+    put_records(tx, table, [put])
+    return table.decode(put.data, record_id)
 
 
-def _put_records(tx: RawTransaction, table: TableSchema[Any], puts: Sequence[RecordPut]) -> None:
+def put_records(tx: RawTransaction, table: TableSchema[Any], puts: Sequence[RecordPut]) -> None:
+    """Write records, in order. Raises UniqueViolation, ConditionFailed, InvalidArgument, KeyTooLarge."""
     if not puts:
         return
     copy = definition_for_writes(tx, table, puts[0].record_id)
@@ -438,14 +424,13 @@ def _put_record(
 
 def delete_record(tx: RawTransaction, table: TableSchema[Any], record_id: bytes) -> bool:
     """Delete a record, and return whether it existed."""
-    with tx._layers.state(_WriteMutex).lock:
-        key = table.keys.prefix + record_id
-        indexes = (definition_for_writes(tx, table, record_id)).definition.maintained()
-        data = tx.get(key)
-        if data is not None:
-            entries = _storable(table.keys.entries_if_any(indexes, record_id, data), tx._store._layers.key_bytes_max)
-            tx.delete(key, *_own_entries(tx, indexes, entries, record_id))
-        return data is not None
+    key = table.keys.prefix + record_id
+    indexes = (definition_for_writes(tx, table, record_id)).definition.maintained()
+    data = tx.get(key)
+    if data is not None:
+        entries = _storable(table.keys.entries_if_any(indexes, record_id, data), tx._store._layers.key_bytes_max)
+        tx.delete(key, *_own_entries(tx, indexes, entries, record_id))
+    return data is not None
 
 
 def _own_entries(

@@ -1,6 +1,7 @@
 """The rules of TRANSACTIONS.md, clause by clause: (scenario, finding, edits), as in __init__.py."""
 
 from shardkv.transactions.cluster import ClusterBackend
+from shardkv.transactions.footprint import Footprint
 from shardkv.transactions.marks import OldKeys
 from shardkv.transactions.pinned_rows import PinnedRows
 from shardkv.transactions.reads import AttemptReads
@@ -167,6 +168,7 @@ COMMIT_REMOVALS = {
     "T16/ranges": ("scans_meet_transfers", "The total is", (AttemptReads._check, "yield check, self._timeout_s", "")),
     "T16/brief": (DEPOSED, "confirms a check", (LeasedClaims.claim, "    if is_brief:", "    if False:")),
     "T16/released": (DEPOSED, "confirms a lock", (LeasedClaims.release, "await self._shards.confirm(checked)", "pass")),
+    "T36": ("overlapping_reads_meet_writes", "not repeatable", _returns(Footprint._require_found_keys, None)),
     "T19/lease": (FROZEN, "blocks a writer", _returns(LeasedClaims._run_out, None)),
     "T19/client": (FROZEN, "blocks a writer", (LeasedClaims._run_out, "self._claims.refuse(waiting)", "pass")),
     "T19/deadline": (ENDING, "end of its request", (LeasedClaims._reserve, "claim, timeout_s)", "claim, inf)")),

@@ -22,9 +22,7 @@ RIVALS = "rivals_take_jobs_while_replies_are_lost"
 STEADY = "slow_rounds_on_a_steady_cluster"
 SPANNING = "workers_share_a_queue_that_spans_shards"
 _VERSIONS = "versions={job.key: job.version}"
-_TRANSACTIONS = AsyncTransactionQueue.finish.__wrapped__, TransactionQueue.finish
-_UNDECORATED = _TRANSACTIONS[0], "@must_be_awaited", ""
-"""Or the new code would be that of the decorator."""
+_TRANSACTIONS = AsyncTransactionQueue._finish, TransactionQueue._finish
 
 QUEUE_REMOVALS = {
     "M1": (
@@ -82,13 +80,11 @@ QUEUE_REMOVALS = {
     "queue/transaction": (
         SCENARIO,
         "late worker",
-        _UNDECORATED,
         *((each, "is None:", "is None and False:") for each in _TRANSACTIONS),
     ),
     "queue/once": (
         SCENARIO,
         "finished twice",
-        _UNDECORATED,
-        *((each, "self._tx.delete(*", "list(") for each in _TRANSACTIONS),
+        *((each, "tx.delete(*", "list(") for each in _TRANSACTIONS),
     ),
 }

@@ -68,6 +68,13 @@ def scans_meet_transfers():
     return _beside_transfers("scan_everything")
 
 
+def overlapping_reads_meet_writes():
+    story = TransactionStory(Shape(nodes=4, shards=8), calls=["overlap_reads", "insert"], tasks=1, rate_s=8)
+    run(3)
+    story.expect_no_failures(since=0)
+    return story
+
+
 def absent_key_comes_and_goes_between_reads():
     """A token is in one of two keys. It moves before each request of the first attempt that looks for it."""
     story = _quiet_story()
