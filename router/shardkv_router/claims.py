@@ -161,6 +161,7 @@ class Claims:
             rows.values += answer.values
             rows.versions += answer.versions
             rows.ttls += answer.ttls
+            rows.first_id = answer.first_id
         check_key_count(len(rows.keys), self._limits)
         return fit_into_frame(rows, self._limits)
 
@@ -206,4 +207,5 @@ def _to_node(
         writes=bool(request.exclusive),
         age_ms=request.age_ms,
         value_bytes=request.value_bytes,
+        first_id=request.first_id,
     )

@@ -45,6 +45,7 @@ from shardkv.wire.snapshot import (
     EndCut,
     InSnapshot,
     Keep,
+    OpenedSnapshot,
     OpenSnapshot,
     SnapshotName,
     snapshot_lost,
@@ -70,13 +71,15 @@ class Snapshots:
         self._cached: dict[bytes, _Pins] = {}
         self._hold = CutHold()
 
-    async def open(self, keyspace: str, request: OpenSnapshot, deadline: float | None) -> SnapshotName:
+    async def open(self, keyspace: str, request: OpenSnapshot, deadline: float | None) -> OpenedSnapshot:
         """Take a snapshot. Retries while shards are unavailable or locked, for at most `park_ms`."""
         check_range(request.start, request.stop, self._limits)
         wait, answer_by = self._wait_until(deadline)
         while True:
             try:
-                return self._cache(await self._cut(keyspace, request, answer_by)).plan.name
+                plan = self._cache(await self._cut(keyspace, request, answer_by)).plan
+                first_id = self._calls.topology.first_id_at(plan.shards[0].id) if plan.shards else None
+                return OpenedSnapshot(plan.name.start, plan.name.stop, plan.name.id, first_id)
             except DeadlineExceeded as error:
                 problem: ShardKVError = ShardUnavailable(error.message, detail=error.detail)
             except ShardKVError as error:

@@ -50,6 +50,8 @@ def page_for(scan: ScanRequest, pages: Sequence[Page], page_bytes: int) -> Page:
     """Return the answer to a scan, from the pages of its nodes."""
     bytes_max = max(page_bytes, NODE_PAGE_BYTES_MIN)
     page = merge_pages(pages, reverse=scan.reverse, limit=scan.limit, bytes_max=bytes_max, keys_only=scan.keys_only)
+    if scan.with_versions:
+        page.first_id = next((each.first_id for each in pages if each.first_id is not None), None)
     if scan.follow is not None:
         page.targets = merged_targets(page, pages, bytes_max)
     return page

@@ -48,7 +48,7 @@ from shardkv.topology.documents import (
 from shardkv.topology.shard_map import ShardMap
 from shardkv.topology.tokens import TOKEN_OF, TOKENS_OF, compiled, has_one_tag
 from shardkv.topology.users import UserDocument
-from shardkv.wire.frames import route_of
+from shardkv.wire.frames import REPLACED, route_of
 
 DEFAULT_SETTINGS = ControllerSettings()
 NO_SHARD_IDS = ShardIdsDocument()
@@ -73,8 +73,12 @@ _BYTES_WITH = [bytes(256)[:number] + b"\1" + bytes(255 - number) for number in r
 class KeyspaceView:
     """The shards of a keyspace in token order."""
 
-    def __init__(self, name: str, partition: Partition, shards: Iterable[ShardDocument]) -> None:
+    def __init__(
+        self, name: str, partition: Partition, shards: Iterable[ShardDocument], first_id: int | None = None
+    ) -> None:
         self.name = name
+        self.first_id = first_id
+        """Tells apart the keyspaces that this name has had. None: the view was not built from the metadata."""
         self.partition = partition
         self.shards: list[ShardDocument] = sorted(shards, key=lambda shard: shard.start)
         self._starts: list[Any] = [shard.start for shard in self.shards]
@@ -254,6 +258,12 @@ class Topology(msgspec.Struct, frozen=True):
             changed[SHARD_IDS_KEY] = self.shard_ids if self.revision_of(SHARD_IDS_KEY) else None
         return changed
 
+    def first_id_at(self, shard_id: int) -> int | None:
+        """Return the `first_id` of the keyspace of a shard, or REPLACED if that is not in use."""
+        shard = self.shards.get(shard_id)
+        view = None if shard is None or shard.dropped else self.keyspaces.get(shard.keyspace)
+        return REPLACED if view is None else view.first_id
+
     def _with_keyspace_views(self, changed: Iterable[str]) -> Topology:
         """Return this topology with new views of the changed keyspaces."""
         keyspaces, unfinished = dict(self.keyspaces), dict(self.unfinished_keyspaces)
@@ -264,7 +274,7 @@ class Topology(msgspec.Struct, frozen=True):
             if document is not None and (document.dropped or document.placing or document.restoring):
                 unfinished[name] = document
             elif document is not None and (present := [shard for shard in shards.values() if not shard.dropped]):
-                keyspaces[name] = KeyspaceView(name, document.partition, present)
+                keyspaces[name] = KeyspaceView(name, document.partition, present, document.first_id)
         return msgspec.structs.replace(self, keyspaces=keyspaces, unfinished_keyspaces=unfinished)
 
 

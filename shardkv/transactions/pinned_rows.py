@@ -20,7 +20,7 @@ from shardkv.transactions.footprint import Footprint, changed, merged
 from shardkv.wire.checks import next_prefix
 from shardkv.wire.frames import WANT_NO_VALUES, WANT_VERSIONS, Message, Read, Values
 from shardkv.wire.messages import Page, ScanRequest
-from shardkv.wire.snapshot import OpenSnapshot, SnapshotName
+from shardkv.wire.snapshot import OpenedSnapshot, OpenSnapshot, SnapshotName
 from shardkv.wire.transactions import Range
 
 KEEP_MS = 10_000
@@ -40,7 +40,8 @@ class PinnedRequest(Message):
 class PinnedRows:
     """One snapshot. `timeout_s`: for each request. All methods but `close` raise ShardKVError."""
 
-    def __init__(self, name: SnapshotName, timeout_s: float) -> None:
+    def __init__(self, name: OpenedSnapshot, timeout_s: float) -> None:
+        self.first_id = name.first_id
         self._name = name
         self._timeout_s = timeout_s
         self._versions: dict[bytes, int] = {}

@@ -20,6 +20,7 @@ class ReservedRows:
         self._rows = dict(zip(answer.keys, map(StoredRow, values, answer.versions, answer.ttls), strict=True))
         self._without_values = {key for key, value in zip(answer.keys, answer.values, strict=True) if value is None}
         self._sorted_keys = sorted(self._rows) if reserved.ranges else []
+        self.first_id = answer.first_id
         self.has_ttls = any(answer.ttls)
 
     def read(self, keys: Sequence[bytes], *, values: bool) -> dict[bytes, StoredRow]:

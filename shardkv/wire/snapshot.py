@@ -53,6 +53,13 @@ class SnapshotName(Message):
         )
 
 
+class OpenedSnapshot(SnapshotName):
+    """The answer to OPEN_SNAPSHOT."""
+
+    first_id: int | None = None
+    """That of the keyspace (T37). nil: unknown."""
+
+
 def _shown(start: bytes, stop: bytes | None) -> str:
     return f"from {start[:40]!r} to {'the end' if stop is None else repr(stop[:40])}"
 

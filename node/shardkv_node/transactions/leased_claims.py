@@ -24,6 +24,7 @@ from shardkv.wire.transactions import (
     Part,
     Release,
     fit_into_frame,
+    keyspace_replaced,
 )
 from shardkv_node.ownership import ServingPeriod
 from shardkv_node.runtime.node_context import NodeContext
@@ -95,6 +96,7 @@ class LeasedClaims:
         for lease in leases:
             self._renew(lease, request.lease_ms)
         read = ReservedRead(self._context, request.value_bytes)
+        read.rows.first_id = self._shards.view_of(leases[0].period).first_id if leases else None
         await read.add([(period, part, reservations[period]) for period, part in parts], deadline)
         if not all(lease.claim.is_granted for lease in leases):
             return ClaimedRows(is_held=False)
@@ -113,6 +115,8 @@ class LeasedClaims:
             raise InvalidArgument("A claim sent to a node must name its shards.", hint="Send it to a router.")
         periods = {shard: self._ownership.period_at(route_of(shard, epoch)) for shard, epoch in request.shards}
         view = self._shards.view_of(next(iter(periods.values())))
+        if request.first_id not in (None, view.first_id):  # T37
+            raise keyspace_replaced()
         for period in periods.values():
             if self._shards.view_of(period) is not view:
                 raise StaleEpoch("The shards of a claim are not in one keyspace.")

@@ -27,7 +27,7 @@ def check_inner_calls(scope: object, calls: Sequence[ClientCall]) -> None:
 def _writes_of(write: Write) -> Iterator[InnerWrite]:
     kinds = repeat(write.kinds) if isinstance(write.kinds, int) else write.kinds
     rows = list(zip(kinds, write.keys, write.expected or repeat(None), strict=False))
-    conditions = {key: version for _, key, version in rows if version is not None}
+    conditions = {key: version for kind, key, version in rows if version is not None and kind != Kind.HOME}
     for kind, key, _ in rows:
         if kind in _CHANGING:
             yield InnerWrite(key, needs_key=kind not in _CREATING, if_version=conditions.get(key))

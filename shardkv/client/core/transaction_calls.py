@@ -22,7 +22,7 @@ from shardkv.wire.checks import DELETE, INCR, PUT
 from shardkv.wire.frames import Message, Problem, Read, Write
 from shardkv.wire.messages import Op, ScanRequest, decode_any
 from shardkv.wire.rows import Gathered
-from shardkv.wire.snapshot import OpenSnapshot, SnapshotName
+from shardkv.wire.snapshot import OpenedSnapshot, OpenSnapshot
 from shardkv.wire.transactions import CLIENT_BYTES, OWNER_BYTES, Claimed, ClaimedRows, ClaimKind, ClaimRequest, rows_of
 
 
@@ -99,7 +99,7 @@ def call_for(request: Message) -> ClientCall:
     if isinstance(request, ClaimRequest):
         return ClaimCall(request)
     if isinstance(request, OpenSnapshot):
-        return ClientCall(Op.OPEN_SNAPSHOT, request, SnapshotName.decode)
+        return ClientCall(Op.OPEN_SNAPSHOT, request, OpenedSnapshot.decode)
     if isinstance(request, PinnedRequest):
         return _call_in_snapshot(request)
     return ClientCall(Op.RELEASE, request, decode_any)

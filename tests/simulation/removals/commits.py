@@ -32,6 +32,7 @@ def _returns(function, value):
 
 TORN, TWICE, MISSED = "is torn", "applied twice", "misses an acknowledged commit"
 LOCKED, OUTDATED = "writes_wait_for_what_a_part_has_read", "outdated_reads_are_refused"
+SWAP = "keyspace_is_replaced_during_an_attempt"
 LATE_TTL = "ttls_start_at_the_commit_although_a_part_is_late"
 EXPIRY, BETWEEN = "rows_expire_between_prepare_and_finish", "reads_come_between_commit_and_finish"
 AGAIN, DEPOSED = "commit_is_sent_again", "deposed_primary_confirms_nothing"
@@ -169,6 +170,12 @@ COMMIT_REMOVALS = {
     "T16/brief": (DEPOSED, "confirms a check", (LeasedClaims.claim, "    if is_brief:", "    if False:")),
     "T16/released": (DEPOSED, "confirms a lock", (LeasedClaims.release, "await self._shards.confirm(checked)", "pass")),
     "T36": ("overlapping_reads_meet_writes", "not repeatable", _returns(Footprint._require_found_keys, None)),
+    "T37/reads": (SWAP, "before a read", _returns(AttemptReads.require_one_keyspace, None)),
+    "T37/keys": (SWAP, "a check of keys", (AttemptReads._check, " | WANT_FIRST_IDS", "")),
+    "T37/ranges": (SWAP, "a check of a range", (LeasedClaims._parts_of, "raise keyspace_replaced()", "pass")),
+    "T37/snapshot": (SWAP, "before a snapshot", (AttemptReads.pin, "self._pinned.first_id", "None")),
+    "T37/commit": (SWAP, "before the commit", (Home.commit, "raise keyspace_replaced()", "pass")),
+    "T37/reserved": (SWAP, "reserved rows", (ClusterBackend.reserve, "rows.first_id", "None")),
     "T19/lease": (FROZEN, "blocks a writer", _returns(LeasedClaims._run_out, None)),
     "T19/client": (FROZEN, "blocks a writer", (LeasedClaims._run_out, "self._claims.refuse(waiting)", "pass")),
     "T19/deadline": (ENDING, "end of its request", (LeasedClaims._reserve, "claim, timeout_s)", "claim, inf)")),

@@ -2,11 +2,17 @@
 
 import asyncio
 from contextlib import suppress
+from itertools import count
 
 from shardkv import AsyncClient, Client, WriteBatch
+from shardkv.backup.restoring.put_back import wait_usable
+from shardkv.wire.frames import Read, Write
+from shardkv.wire.snapshot import OpenSnapshot
+from shardkv.wire.transactions import ClaimRequest
 from tests.simulation.stage import Stage, put
 from tests.simulation.story import expect
 from tests.simulation.transactions import TransactionStory
+from tests.simulation.workloads.operations import LOCATION
 from tests.simulation.world import scheduler
 from tests.simulation.world.cluster import ROUTERS, Shape
 from tests.simulation.world.network import BlockingSocket
@@ -91,6 +97,50 @@ def absent_key_comes_and_goes_between_reads():
 
         db._send = send_after_a_move
         expect(db.transact(lambda tx: any(map(tx.get, HOT))), "The function saw the token in neither key.")
+    return story
+
+
+def keyspace_is_replaced_during_an_attempt():
+    """The restored rows have the versions that the attempt has read. The swap comes before each kind of request."""
+    story = _quiet_story()
+    story.clients.stop()
+    story.admin.create_keyspace("built", partition=rng.choice(["hash", "range"]), shards=2)
+    many = [b"row:%d" % number for number in range(140)]
+
+    def restore():
+        story.admin.restore_backup(LOCATION, keyspace="built", replace=True)
+
+    def expect_a_repeat(what, function, kind, *, skipped=0, runs=2):
+        """Swap before a request of this kind, after `skipped` others."""
+        requests, results = count(), []
+
+        def send_after_a_swap(request, timeout_s):
+            if isinstance(request, kind) and next(requests) == skipped:
+                restore()
+            return Client._send(db, request, timeout_s)
+
+        db._send = send_after_a_swap
+        db.transact(lambda tx: (results.append(None), function(tx)))
+        expect(len(results) >= runs, f"A function has not run again after a swap before {what}.")
+
+    def conflict_first(tx):
+        if tx.get("a") == b"changed":
+            restore()
+        tx.put("result", "")
+
+    with Client(ROUTERS, keyspace="built", timeout=60, direct=rng.random() < 0.5) as db:
+        wait_usable(db, 5)
+        db.put_many(dict.fromkeys([b"a", b"z", *many], "built"))
+        story.admin.create_backup(LOCATION)
+        expect_a_repeat("a read", lambda tx: (tx.get("a"), tx.get("z")), Read, skipped=1)
+        expect_a_repeat("a check of keys", lambda tx: (tx.get("a"), tx.get("absent")), Read, skipped=2)
+        expect_a_repeat("a check of a range", lambda tx: tx.count(prefix="a"), ClaimRequest)
+        expect_a_repeat("a snapshot", lambda tx: [tx.get(key) for key in [b"row:", *many]], OpenSnapshot)
+        expect_a_repeat("the commit", lambda tx: tx.put("result", tx.get("a")), Write)
+        expect_a_repeat("the commit of a scan", lambda tx: tx.add("empty", tx.count(prefix="b")), Write)
+        db.put("a", "changed")
+        expect_a_repeat("the commit of reserved rows", conflict_first, Write, skipped=1, runs=3)
+    story.admin.drop_keyspace("built")
     return story
 
 
