@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from shardkv.errors import BatchTooLarge, OutcomeUnknown, ShardFenced, ValueTooLarge
+from shardkv.errors import BatchTooLarge, KeyTooLarge, OutcomeUnknown, ShardFenced, ValueTooLarge
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.wire.messages import Kind
 from shardkv_router import combining, forwarding
@@ -118,3 +118,18 @@ async def test_the_slow_log_names_the_shards_of_each_member():
         await async_until(lambda: world.forwarder.awaited)
         found = [explain(caller.rows, world.forwarder.awaited, world.topology) for caller in callers]
         assert [(one.shards, one.nodes) for one in found] == [([1], ["node-1"]), ([1, 2], ["node-1", "node-2"])]
+
+
+async def test_a_node_with_a_lower_limit_fails_only_one_of_the_requests_in_a_joined_frame():
+    async with router_world(Node("node-1", refuse_frames_with(b"a-bad", KeyTooLarge("Too large.")))) as world:
+        good, bad = world.send(read(b"a1"), read(b"a-bad"))
+        assert not (await good.answered()).problems
+        assert (await bad.error()).code == KeyTooLarge.code
+
+
+async def test_members_that_write_the_same_key_are_not_combined():
+    node = Node("node-1")
+    async with router_world(node) as world:
+        for caller in send(world, sets(b"a1", b"a2"), sets(b"a3", b"a1"), sets(b"a4", b"a5")):
+            await caller.answered()
+        assert sorted(frame.keys for frame in node.asked) == [[b"a1", b"a2", b"a4", b"a5"], [b"a3", b"a1"]]

@@ -21,6 +21,7 @@ from shardkv.client.core.outcome import ConnectionLost, Outcome
 from shardkv.errors import (
     AuthError,
     BatchTooLarge,
+    InvalidArgument,
     KeyTooLarge,
     ShardKVError,
     UnavailableError,
@@ -41,7 +42,7 @@ JOINED_ROWS_MAX = 1000
 """Maximum number of rows in a joined frame: a server handles a frame without interruption."""
 JOINED_VALUE_BYTES_MAX = 64 * 1024
 """Maximum size of a value in a joined frame. Copying a larger one would cost more than it saves."""
-RETRIED_APART = {error.code for error in (AuthError, BatchTooLarge, KeyTooLarge, ValueTooLarge)}
+RETRIED_APART = {error.code for error in (AuthError, BatchTooLarge, InvalidArgument, KeyTooLarge, ValueTooLarge)}
 """Codes of refusals that may concern a single row of a joined frame, or only all rows together."""
 NOT_CONNECTED = ConnectionLost("A node is not connected.", sent=False)
 """Outcome of a request that was not sent, because it must go through a router."""

@@ -7,9 +7,9 @@ import asyncio
 
 from shardkv.client.aio.request_batcher import Deadlines, RequestBatcher
 from shardkv.client.core.outcome import ConnectionLost
-from shardkv.errors import BatchTooLarge
+from shardkv.errors import BatchTooLarge, InvalidArgument
 from shardkv.transport.channel import Channel, OnReply
-from shardkv.wire.frames import Read, Request, Values, problem
+from shardkv.wire.frames import Read, Request, Values, problem, refused
 from shardkv.wire.hello import Identity
 
 
@@ -110,3 +110,14 @@ async def test_a_request_that_fails_inside_the_client_gets_an_outcome_that_does_
     deadline = asyncio.get_running_loop().time() + 10
     outcome = await RequestBatcher().send(BrokenPeer(), Read(0, 0, 0, None, [b"k"]), deadline)
     assert isinstance(outcome, ConnectionLost) and outcome.sent and "cannot be encoded" in outcome.reason
+
+
+async def test_an_argument_that_the_server_refuses_fails_only_its_own_request() -> None:
+    """During an upgrade, a router refuses a frame with an option that some nodes lack."""
+    batcher, peer = RequestBatcher(), SilentPeer()
+    deadline = asyncio.get_running_loop().time() + 10
+    _, other = [batcher.send(peer, Read(0, 0, 0, None, [key]), deadline) for key in (b"a", b"b")]
+    await asyncio.sleep(0)
+    peer.on_reply(refused(1, 0, InvalidArgument("Upgrade all nodes.")))
+    peer.on_reply(Values(3, 0, [b"B"]))
+    assert await other == Values(3, 0, [b"B"])
