@@ -7,11 +7,15 @@ unless a later type has it. So each type must still enter the history before it 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from typing import Literal
+from typing import Literal, TypeVar
 from zlib import crc32
 
 import msgspec
 from msgspec.structs import replace
+
+from shardkv.tables.forms import JsonForm
+
+T = TypeVar("T")
 
 READINGS_MAX = 100
 """Forgetting a reading only means that it is compared again."""
@@ -50,16 +54,18 @@ class TypeHistory(msgspec.Struct, frozen=True, omit_defaults=True):
     """By their marks, the oldest first."""
     choices: dict[str, tuple[str | int, ...]] = {}
     """By field of the record: the values that the enums and literals of all types allow. Empty: one allows any."""
+    forms: dict[str, tuple[JsonForm, ...]] = {}
+    """Likewise, the JSON that the fields of the kind "json" can have."""
 
     def with_choices(self, fields: Collection[str], own: Mapping[str, tuple[str | int, ...]]) -> TypeHistory:
         """Return the history that allows the values of a type's fields; itself if it does. Choices only ever widen."""
-        changes: dict[str, tuple[str | int, ...]]
-        changes = {name: () for name, stored in self.choices.items() if stored and name in fields and name not in own}
-        for name, values in own.items():
-            stored = self.choices.get(name)
-            if stored is None or (stored and not {*values} <= {*stored}):
-                changes[name] = tuple(dict.fromkeys((*(stored or ()), *values)))
+        changes = _widened(self.choices, fields, own)
         return replace(self, choices=self.choices | changes) if changes else self
+
+    def with_forms(self, fields: Collection[str], own: Mapping[str, tuple[JsonForm, ...]]) -> TypeHistory:
+        """Do what `with_choices` does, for the forms."""
+        changes = _widened(self.forms, fields, own)
+        return replace(self, forms=self.forms | changes) if changes else self
 
     def with_type(self, mark: str, fields: Mapping[str, KnownField]) -> TypeHistory:
         """Return the history in which a type has written."""
@@ -81,6 +87,19 @@ class TypeHistory(msgspec.Struct, frozen=True, omit_defaults=True):
         """Return the fields of the types that first wrote after this one."""
         position = self.types.index(mark) if mark in self.types else len(self.types)
         return {path for path, each in self.fields.items() if each.type > position}
+
+
+def _widened(
+    known: Mapping[str, tuple[T, ...]], fields: Collection[str], own: Mapping[str, tuple[T, ...]]
+) -> dict[str, tuple[T, ...]]:
+    """Return the entries that must change to allow a type's `own`. Its other `fields` allow anything."""
+    changes: dict[str, tuple[T, ...]]
+    changes = {name: () for name, stored in known.items() if stored and name in fields and name not in own}
+    for name, values in own.items():
+        stored = known.get(name)
+        if stored is None or (stored and not {*values} <= {*stored}):
+            changes[name] = tuple(dict.fromkeys((*(stored or ()), *values)))
+    return changes
 
 
 def type_mark(fields: Mapping[str, KnownField]) -> str:

@@ -26,6 +26,7 @@ from shardkv.tables.definition import (
     untagged,
 )
 from shardkv.tables.field_paths import FieldPath, resolve_path
+from shardkv.tables.forms import JsonForm, forms_of
 from shardkv.tables.history import KnownField, KnownReading, mark_of, type_mark
 from shardkv.tables.keys import NONE, decode_key, encode_column, kind_of
 from shardkv.tables.readings import choices_of, reading_of
@@ -132,6 +133,13 @@ class TableSchema(Generic[Record]):
         """The values of the record's own enums and literals. They are no part of the mark, which 0.5.0 shares."""
         fields = {name: field for each in self.shape.objects for name, field in each.fields.items()}
         return {name: values for name, field in fields.items() if (values := choices_of(self.record_type, field))}
+
+    @cached_property
+    def forms(self) -> dict[str, tuple[JsonForm, ...]]:
+        """The forms of the record's own fields whose kind says too little. They are no part of the mark either."""
+        nested = {field.json_name for field in self.codec.fields.values() if field.kind == "json"}
+        fields = {name: field for each in self.shape.objects for name, field in each.fields.items() if name in nested}
+        return {name: forms for name, field in fields.items() if (forms := forms_of(self.record_type, field))}
 
     @cached_property
     def type_mark(self) -> str:

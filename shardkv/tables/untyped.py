@@ -72,6 +72,7 @@ class _UntypedSchema(TableSchema[bytes]):
         self.shape = JsonShape()
         self.paths = {}
         self.choices = {}
+        self.forms = {}
         self.type_mark = ""
         self.removed = frozenset()
         self.drop_unknown = True

@@ -152,7 +152,7 @@ def stored_copy(store: RawStore, table: TableSchema[Any]) -> DefinitionCopy:
     store._layers.state(_Empty).discard(table.name)  # ready indexes need proof that there is no record
     while not ((copy := read_copy(store, table)).version and _is_listed(store, table, copy)):
         history = copy.definition.history.with_type(table.type_mark, table.paths)
-        history = history.with_choices(table.paths, table.choices)
+        history = history.with_choices(table.paths, table.choices).with_forms(table.paths, table.forms)
         if copy.definition is table.declared:  # the table has no record that the type could misread
             marks = [table.reading_mark(name, index) for name, index in table.declared.indexes.items()]
             history = history.with_readings({mark: new_reading("alone") for mark in marks if mark})
@@ -185,7 +185,8 @@ def _is_listed(store: RawStore, table: TableSchema[Any], copy: DefinitionCopy) -
     history = copy.definition.history
     if not table.type_mark:
         return True
-    if table.type_mark in history.types and history.with_choices(table.paths, table.choices) is history:
+    widened = history.with_choices(table.paths, table.choices).with_forms(table.paths, table.forms)
+    if table.type_mark in history.types and widened is history:
         return True
     return (table.name, table.type_mark) in store._layers.state(_Unlisted)
 

@@ -263,3 +263,19 @@ def test_export_and_import_warn_of_migrations_that_would_run_again(items, comman
     assert "each named migration will run" in command("import", "items", "-", stdin=exported.out).err
     items.migrate(name="cents")  # as both advise
     assert items.migrate(pytest.fail, name="cents") == 0 and list(items.scan()) == STORED
+
+
+def test_an_import_warns_of_what_programs_will_not_read_as_it_is_written(db, command):
+    db.table(Table("items", Item, key="id")).migrate()
+    header = b"shop,id,price,tags,at\nw,1,1,[],2027-01-01T00:00:00.000001000Z\n"
+    rows = header + b"w,2,1,2027,\nw,3,1,[5],2027-01-01T00:00:00.00000025Z\n"
+    assert "Warning: line" not in command("import", "items", "-", stdin=header).err
+    for ending, code in ((b"", 0), (b"w,x,1,,\n", 2)):
+        done = command("import", "items", "-", stdin=rows + ending)
+        assert done.code == code
+        assert re.findall(r"Warning: line (.) gives the field (\w+)", done.err) == [("3", "tags"), ("4", "at")]
+    assert json.loads(db.get("items:a2#"))["tags"] == 2027
+
+    wider = make_dataclass("Wider", [("id", int), ("tags", int | list[int])])
+    db.table(Table("items", wider, key="id")).put(wider(9, 9))
+    assert "field tags" not in command("import", "items", "-", stdin=rows).err

@@ -43,6 +43,11 @@ SALES = [
 ]
 
 
+def without_forms(rows):
+    """Remove the last field of each history, which has a golden copy of its own."""
+    return {key: re.sub(r',"forms":\{.*\]\}', "", value) for key, value in rows.items()}
+
+
 def test_format_1_is_read(engine):
     engine.put_many(json.loads(GOLDEN.read_text(encoding="utf-8")))
     for table in map(engine.table, TABLES):
@@ -75,7 +80,7 @@ def test_the_history_and_migrations_of_format_1_are_written(engine):
     engine.table(TABLES[0]).put_many(SALES)
     engine.table(Table("sales", LaterSale, **DECLARED)).migrate(name="parts")
     golden = json.loads(WITH_HISTORY.read_text(encoding="utf-8"))
-    assert {key.decode(): value.decode() for key, value in engine.scan()} == golden
+    assert without_forms({key.decode(): value.decode() for key, value in engine.scan()}) == golden
 
 
 def test_the_history_and_migrations_of_format_1_are_read(engine):
@@ -107,7 +112,7 @@ def test_format_2_is_written(options):
             db.table(table).put_many(SALES_2)
             stamp = re.search(r'"stamp":"(\w{16})"', db.get(f"{table.name}:!definition"))[1]
             stored |= {key: value.replace(stamp, "0123456789abcdef") for key, value in db.scan(prefix=table.name)}
-    assert stored == json.loads(FORMAT_2.read_text(encoding="utf-8"))
+    assert without_forms(stored) == json.loads(FORMAT_2.read_text(encoding="utf-8"))
 
 
 WITH_NOTES = GOLDEN.with_name("format-2-notes.json")
@@ -139,6 +144,18 @@ def test_the_choices_of_a_type_are_written_beside_its_mark_of_0_5_0(engine):
     open_table(engine, Ticket).migrate()
     stored = re.sub(rb"[\da-f]{16}", b"0123456789abcdef", engine.get("t:!definition"))
     assert json.loads(stored) == json.loads(GOLDEN.with_name("format-2-choices.json").read_text())
+
+
+@dataclass
+class Board:
+    id: int
+    tickets: list[Ticket] | None
+
+
+def test_the_forms_of_a_type_are_written(engine):
+    open_table(engine, Board).migrate()
+    stored = re.sub(rb"[\da-f]{16}", b"0123456789abcdef", engine.get("t:!definition"))
+    assert json.loads(stored) == json.loads(GOLDEN.with_name("format-2-forms.json").read_text())
 
 
 @pytest.mark.blocking_only

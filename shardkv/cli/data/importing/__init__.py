@@ -4,7 +4,7 @@
     reader                        detects the format of a file, and passes it through the next four lines
     decoding, lines               bytes to text, with the position that errors name
     json_records, table, header   text to records, from JSON, CSV or TSV
-    rows, repeated_keys           records to keys and values
+    rows, padding, repeated_keys  records to keys and values
     blocks                        the same for many ordinary records at once
     storing, checkpoint           store the batches; the progress file for --resume
     redis_import, redis_progress  the same for a Redis

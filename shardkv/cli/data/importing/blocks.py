@@ -115,7 +115,10 @@ def templated_rows(template: KeyTemplate, block: RecordBlock) -> RowColumns:
     for literal, name, spec in template.parts:
         parts.append(repeat(literal, count))
         if name is not None:
-            parts.append(_formatted(block, name, spec))
+            texts = list(_formatted(block, name, spec))
+            if (padded := template.padded.get((name, spec))) and padded.problem(texts):
+                raise ValueError("a number needs a warning")
+            parts.append(texts)
     keys = list(map(str.encode, map("".join, zip(*parts, strict=True))))
     if block.texts is None:
         values = list(map(msgspec.json.encode, block.records))

@@ -116,7 +116,8 @@ class ImportReader(ColumnReader):
     """
 
     def __init__(self, file: BinaryIO, name: str, options: ReadOptions) -> None:
-        template = None if options.key is None else KeyTemplate(options.key)
+        self._warnings: list[str] = []
+        self._template = template = None if options.key is None else KeyTemplate(options.key)
         self._to_row = stored_row if template is None else template.row
         self._to_rows = stored_rows if template is None else partial(templated_rows, template)
         needed = ["key", "value"] if template is None else template.names
@@ -132,7 +133,12 @@ class ImportReader(ColumnReader):
                 check_sizes(len(row.key), len(row.value))
             except ValueError as error:
                 raise self.lines.bad(str(error)) from None
+            if self._template is not None and self._template.padded:
+                self._warnings += self._template.order_warnings(columns, self.lines.number)
             yield row
+
+    def notes(self) -> list[str]:
+        return super().notes() + self._warnings
 
     def batches(self, rows_max: int, bytes_min: int) -> Iterator[ImportBatch]:
         """Iterate over the same rows, much faster. After each batch but the last, `lines` is at the end of its rows.

@@ -22,6 +22,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from shardkv.cli.data.importing.padding import PaddedColumn, is_padded
 from shardkv.errors import InvalidArgument
 from shardkv.limits import DEFAULT_LIMITS
 
@@ -164,6 +165,21 @@ class KeyTemplate:
         self.parts = [(literal, name, spec or "") for literal, name, spec, _ in parts]
         """Literal text, the column that follows it, if any, and the format of that column."""
         self.names = [name for _, name, _ in self.parts if name]
+        self.padded = {(name, spec): PaddedColumn(spec) for _, name, spec in self.parts if name and is_padded(spec)}
+        """By name and format: the padded columns that have not had a warning yet."""
+
+    def order_warnings(self, columns: Columns, line: int) -> list[str]:
+        """Return the first warning of each column whose number may sort out of place. Requires: `row` accepts it."""
+        warnings = []
+        for (name, spec), column in [*self.padded.items()]:
+            text = format_column(name, columns, spec)
+            if problem := column.problem([text]):
+                del self.padded[name, spec]
+                warnings.append(
+                    f"Warning: the keys may not sort by {quoted(name)}. Line {line} has {quoted(text)}, and {problem}. "
+                    "If the order matters, delete these keys and import the file again."
+                )
+        return warnings
 
     def row(self, columns: Columns, text: str) -> ImportRow:
         """Build the row of a record. Raises ValueError with the reason."""

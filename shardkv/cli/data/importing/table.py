@@ -71,6 +71,9 @@ class DelimitedFile:
         self._width = self._check_header()
         """The number of columns, without the unnamed ones that spreadsheets add at the end."""
         self._note_spaces(self._names)
+        self._header_cells = {*self._names, ""}
+        self._reordered_line = 0
+        """The first line that has the header's names in another order."""
 
     def _check_header(self) -> int:
         names = list(self._names)
@@ -117,11 +120,21 @@ class DelimitedFile:
             else:
                 if cells == names:  # in a list of words, "word" is one of them
                     self._remarks.setdefault("equals the header, and was imported as a row.", lines.number)
+                elif not self._reordered_line and self._is_reordered_header(cells):
+                    self._reordered_line = lines.number
                 columns = dict(zip(names, cells[:width], strict=False))
                 if self._whole and lines.offset - offset > DEFAULT_LIMITS.value_bytes_max // 8:
                     self._check_size(columns)
                 offset = lines.offset
                 yield columns, msgspec.json.encode(columns).decode() if self._whole else ""
+
+    def _is_reordered_header(self, cells: list[str]) -> bool:
+        if cells[0].startswith(BOM):  # the mark hides the quotes of its cell from the csv module
+            cells = [cells[0].removeprefix(BOM).strip('"'), *cells[1:]]
+        if not self._header_cells.issuperset(cells):
+            return False
+        found, names = cells[: self._width], self._names[: self._width]
+        return found != names and sorted(found) == sorted(names)
 
     def block(self, records_max: int) -> RecordBlock:
         """Parse the next lines together. Raises ValueError unless each is one row that needs no note."""
@@ -160,7 +173,7 @@ class DelimitedFile:
         return (
             not self._has_seen_row
             or not all(cells[0].strip() or "".join(cells).strip() for cells in rows)
-            or self._names in rows
+            or any(map(self._header_cells.issuperset, rows))
             or BOM in joined
             or (bool(self._titles) and not set(self._titles).isdisjoint(map(str.strip, texts)))
             or (may_be_quoted and any(map(self._has_quoted_cell, texts)))
@@ -196,6 +209,12 @@ class DelimitedFile:
         if self._titles:
             titles = listed(filter(None, self._titles))
             notes.insert(0, f"Skipped {counted(len(self._titles), 'line')} above the header, with {titles}.")
+        if self._reordered_line:
+            notes.append(
+                f"Warning: line {self._reordered_line} has the header's names in another order. It was read as a row, "
+                "and the rows after it may have their values under the wrong names. If another file starts there, "
+                "delete those rows, and import each file separately."
+            )
         return notes + [f"Line {line} {remark}" for remark, line in self._remarks.items()]
 
     def _skip(self, what: str) -> None:

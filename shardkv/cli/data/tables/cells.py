@@ -44,6 +44,7 @@ _INTEGER = re.compile(r"([+-]?\d+)(?:\.0)?", re.ASCII)
 _NUMBER = re.compile(r"[+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d{1,3})?", re.ASCII)
 _POSTGRES_TIME = re.compile(r"(?P<time>.*\d:\d\d:\d\d(?:\.\d+)?[+-]\d\d)(?P<seconds>:\d\d:\d\d)?", re.ASCII)
 """The offsets that PostgreSQL writes and RFC 3339 lacks: only hours, or with the seconds of a historical zone."""
+_BELOW_MICROSECONDS = re.compile(r":\d\d\.\d{6}0*[1-9]", re.ASCII)
 _FORMULA = re.compile(r"\s*[=+\-@]|[\t\r]")
 """What a spreadsheet may compute, if a cell starts with it."""
 TEXT_MARK = "'"
@@ -93,6 +94,11 @@ def check_json(data: msgspec.Raw, kind: str) -> None:
         _DECODERS[kind].decode(data)
     except msgspec.DecodeError:
         raise ValueError(_FORMS[kind]) from None
+
+
+def loses_digits(text: str) -> bool:
+    """Return whether the text of a time is more precise than the microseconds of a datetime."""
+    return _BELOW_MICROSECONDS.search(text) is not None
 
 
 def cell_of(data: bytes, kind: str) -> str:

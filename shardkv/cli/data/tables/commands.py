@@ -366,6 +366,8 @@ def _load(db: Client[bytes], stored: UntypedTable, records: RecordFile) -> tuple
         try:
             count = db.table(stored).load(noting_keys(), progress=lambda step: bar.show(0, step.done))
         except ShardKVError as error:
+            for line in records.notes():  # they concern records that may be stored, and may explain the error
+                echo(line, err=True)
             if isinstance(error, UniqueViolation):
                 error.hint = "Change one of them, in the file or in the table."
             loaded = counted(error.detail.get("loaded", 0), "record")

@@ -13,9 +13,10 @@ from shardkv.cli.data.importing.lines import BadRow
 from shardkv.cli.data.importing.reader import ColumnReader, ReadOptions
 from shardkv.cli.data.importing.rows import Columns, folded, listed, quoted
 from shardkv.cli.data.importing.table import DelimitedFile
-from shardkv.cli.data.tables.cells import KINDS, check_json, json_of, unmarked
+from shardkv.cli.data.tables.cells import KINDS, check_json, json_of, loses_digits, unmarked
 from shardkv.errors import InvalidArgument
 from shardkv.tables.definition import TableDefinition, parse_document
+from shardkv.tables.forms import fits
 from shardkv.tables.history import KnownField
 from shardkv.tables.table import schema_of
 from shardkv.tables.untyped import UntypedTable
@@ -65,6 +66,9 @@ class RecordFile:
         self._cells = cells
         self._fields = known_fields(table.definition, cells.types)
         self._choices = {field: each for field, each in history.choices.items() if each and field not in cells.types}
+        self._forms = {field: each for field, each in history.forms.items() if each and field not in cells.types}
+        self._warnings: dict[str, str] = {}
+        """The first of each field."""
         indexed = [field for index in table.definition.maintained().values() for field in index.fields]
         self._unchecked = [
             field for field in indexed if field.path or field.name not in history.fields or field.name in cells.types
@@ -87,10 +91,11 @@ class RecordFile:
 
     def notes(self) -> list[str]:
         """Describe what was skipped or interpreted so far."""
+        notes = [*self.reader.notes(), *self._warnings.values()]
         if len(self._empty_lines) < 2 or self._cells.quoted_empty:
-            return self.reader.notes()
+            return notes
         return [
-            *self.reader.notes(),
+            *notes,
             f'Warning: line {self._empty_lines[True]} has a quoted empty cell, "", and line {self._empty_lines[False]} '
             "a bare one. Both were read alike. If the first is an empty text and the second is null, as PostgreSQL "
             "writes them, import the file again with --quoted-empty.",
@@ -183,7 +188,27 @@ class RecordFile:
             if isinstance(cell, str) and cell.lstrip(" ") in choices:
                 hint = "If a space follows each delimiter, pass --skip-spaces."
             raise self._wrong_value(name, cell, f"one of {listed(map(str, choices))}", hint)
+        if field.kind in ("json", "datetime") and name not in self._warnings:
+            self._note_misreading(name, field.kind, cell if isinstance(cell, str) else bytes(cell).decode(), data)
         return data
+
+    def _note_misreading(self, name: str, kind: str, text: str, data: msgspec.Raw) -> None:
+        if kind == "datetime" and loses_digits(text):
+            problem = "which is rounded to microseconds. To keep all digits, use an integer field of nanoseconds"
+        elif kind == "json" and not self._is_readable(name, data):
+            problem = "which no known record type can read. Correct such lines, and import the file again"
+        else:
+            return
+        shown = " ".join(text[:60].split())
+        self._warnings[name] = (
+            f"Warning: line {self.reader.lines.number} gives the field {name} the value {shown}, {problem}."
+        )
+
+    def _is_readable(self, name: str, data: msgspec.Raw) -> bool:
+        try:
+            return name not in self._forms or fits(msgspec.json.decode(data), self._forms[name])
+        except (ValueError, RecursionError, msgspec.DecodeError):  # such as a number that no float can hold
+            return False
 
     def _has_value(self, cell: str, field: KnownField, choices: Collection[object] | None, *, is_quoted: bool) -> bool:
         if field.kind != "text":

@@ -1,0 +1,44 @@
+"""An import names the first line that it stores differently from what the user probably meant."""
+
+import io
+import random
+
+import pytest
+
+from shardkv.cli.data.importing.reader import ImportReader, ReadOptions
+
+
+def read(lines, key):
+    reader = ImportReader(io.BytesIO("\n".join([*lines, ""]).encode()), "in.csv", ReadOptions(key=key))
+    keys = [key for batch in reader.batches(7, 10**6) for key in batch.keys]
+    assert len(keys) == len(lines) - 1
+    return keys, reader.notes()
+
+
+@pytest.mark.parametrize("header", ["a,c,b", "c,b,a", '\ufeff"b","a","c"'])
+def test_a_header_in_another_order(header):
+    _, (note,) = read(["a,b,c", *["1,2,3"] * 20, header, "4,5,6", header], "a")
+    assert note.startswith("Warning: line 22 has the header's names in another order")
+    assert not read(["a,b,c", "1,2,3", "b,b,a", "b,a,"], "a")[1]
+
+
+@pytest.mark.parametrize(
+    ("spec", "odd", "reason"), [("04d", "-3", "negative"), ("04d", "10000", "wider"), ("06f", "1.5", "decimals")]
+)
+def test_the_first_number_out_of_place(spec, odd, reason):
+    lines = ["n", *map(str, range(20)), odd, "5", odd]
+    _, (note,) = read(lines, f"{{n:{spec}}}")
+    assert "Line 22 " in note
+    assert reason in note
+    assert not read(lines, "{n}")[1]
+    assert not read(lines[:21], f"{{n:{spec}}}")[1]
+
+
+@pytest.mark.parametrize("spec", ["03d", "3d", "+04d", "<3d", "_>3d", "02x", "06,d", "06.2f", "06f", "012.5e"])
+def test_keys_without_a_warning_sort_by_their_numbers(spec):
+    rng = random.Random(spec)
+    for _ in range(60):
+        numbers = [rng.randint(-2, 10 ** rng.randint(1, 4)) for _ in range(3)]
+        numbers = sorted(number / rng.choice([1, 4]) if spec[-1] in "ef" else number for number in numbers)
+        keys, notes = read(["n", *map(str, numbers)], f"{{n:{spec}}}")
+        assert notes or keys == sorted(keys)
