@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from shardkv.wire.transactions import ClaimedRows, Part, check_key_count
 from shardkv_node.ownership import ServingPeriod
 from shardkv_node.runtime.node_context import NodeContext
-from shardkv_node.transactions.locking import LookupStep, fetch_rows, keys_in
+from shardkv_node.transactions.locking import LookupStep, fetch_rows, pages_in
 from shardkv_node.writes.claims.queue import Claim, Row
 from shardkv_node.writes.claims.table import conflict_of
 
@@ -47,8 +47,8 @@ class ReservedRead:
         """Return the keys of a part, and those in its ranges."""
         in_ranges: list[bytes] = []
         for span in part.ranges:
-            async for found in keys_in(self._context, period, span):
-                in_ranges += found
+            async for page in pages_in(self._context, period, span):
+                in_ranges += page.keys
                 check_key_count(len(in_ranges), self._context.limits)
         return [*dict.fromkeys(part.read_keys + in_ranges)]
 

@@ -2,6 +2,7 @@
 
 import asyncio
 
+from shardkv.errors import ConditionFailed, TransactionConflict
 from shardkv.limits import MIB
 from shardkv.wire.messages import Op
 from shardkv.wire.transactions import Claimed, ClaimedRows, ClaimKind, ClaimRequest
@@ -38,3 +39,24 @@ async def test_checks_and_reservations_read_few_large_values_in_one_turn(tmp_pat
         reserved = await claim(ClaimKind.RESERVATION, Claimed.decode, lease_ms=2000)
         rows = await claim(ClaimKind.READ, ClaimedRows.decode, lease_ms=2000, tickets=reserved.tickets)
         assert rows.versions == versions
+
+
+async def test_the_check_of_a_range_looks_up_only_the_keys_that_have_changed(tmp_path, monkeypatch):
+    looked_up = []
+
+    def noting(method):
+        return lambda tablet, key: looked_up.append(key) or method(tablet, key)
+
+    async with serving(tmp_path) as world:
+        tag = tag_in(world, 1)
+        keys = [tag + b"%d" % number for number in range(40)]
+        await world.ask(put(*keys, value=b"v"))
+        versions = [version for _, version in await found(world, *keys)]
+        for name in ("get_row", "touch"):
+            monkeypatch.setattr(Tablet, name, noting(getattr(Tablet, name)))
+        request = ClaimRequest(ClaimKind.CHECK, OWNER, keys, versions, [], [(tag, tag + b"~")], shards=[(1, 1)])
+        assert isinstance(await ask(world, Op.CLAIM, request, Claimed.decode), Claimed)
+        assert not looked_up
+        await world.ask(put(keys[7], value=b"new"))
+        assert isinstance(await ask(world, Op.CLAIM, request, Claimed.decode), ConditionFailed | TransactionConflict)
+        assert {*looked_up} == {keys[7]}
