@@ -15,6 +15,7 @@ from itertools import accumulate
 from typing import Any
 
 from shardkv.errors import InvalidArgument
+from shardkv.units import plain_number
 
 MARKER = b"\xffjson:"
 NESTING_MAX = 100
@@ -72,9 +73,24 @@ def parse_json(text: bytes, *, nesting_max: int = NESTING_MAX) -> Any:
 def compact_json(value: object) -> bytes:
     """Return a value as JSON in UTF-8, without spaces. Raises InvalidArgument."""
     try:
-        return _to_utf8(_encode(value))
+        return _to_utf8(json_text(value))
     except (TypeError, ValueError, RecursionError) as error:
         raise InvalidArgument(f"The value cannot be stored as JSON: {error}.") from None
+
+
+def json_text(value: object) -> str:
+    """Return a value as JSON, without spaces. Raises the errors of `json`."""
+    try:
+        return _encode(value)
+    except TypeError:
+        return _encode(_with_plain_numbers(value))
+
+
+def _with_plain_numbers(value: Any) -> Any:
+    """Copy nested dicts and lists with `plain_number`, for `json`, which has no hook for the keys of a dict."""
+    if isinstance(value, dict):
+        return {plain_number(key): _with_plain_numbers(item) for key, item in value.items()}
+    return [*map(_with_plain_numbers, value)] if isinstance(value, list | tuple) else plain_number(value)
 
 
 def structure_of(text: bytes) -> Iterator[bytes]:

@@ -5,11 +5,13 @@ The stored format, number 1, is a JSON array of the tag and the value: `["mail",
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any
 
 import msgspec
 
 from shardkv.errors import InvalidArgument
+from shardkv.units import encode_number
 
 _decode_tagged = msgspec.json.Decoder(tuple[str, msgspec.Raw]).decode
 _MASK = "**********"
@@ -38,8 +40,8 @@ class TypedCodec:
         if type(value) not in self._tags:
             raise TypeError(f"it has only the classes {', '.join(each.__name__ for each in self._classes.values())}")
         is_model = hasattr(value, "model_dump_json")
-        body = msgspec.Raw(value.model_dump_json(by_alias=True, round_trip=True)) if is_model else value
-        data = msgspec.json.encode([self._tags[type(value)], body])
+        body = msgspec.Raw(model_json(value)) if is_model else value
+        data = msgspec.json.encode([self._tags[type(value)], body], enc_hook=encode_number)
         returned = self.decode(data)
         if is_model and returned != value:
             _require_fields(value, returned)
@@ -54,6 +56,16 @@ class TypedCodec:
         if hasattr(kind, "model_validate_json"):
             return kind.model_validate_json(bytes(body))
         return msgspec.json.decode(body, type=kind)
+
+
+def model_json(model: Any, **options: Any) -> str:
+    """Return the JSON of a pydantic model. A field that was assigned without validation may hold a number of numpy."""
+    try:
+        return str(model.model_dump_json(by_alias=True, round_trip=True, **options))
+    except ValueError:
+        with suppress(TypeError, ValueError):  # also before pydantic 2.11, which lacks `fallback`
+            return str(model.model_dump_json(by_alias=True, round_trip=True, warnings=False, fallback=encode_number))
+        raise
 
 
 def _require_fields(given: Any, returned: Any) -> None:

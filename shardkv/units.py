@@ -12,8 +12,11 @@ import math
 import re
 from collections.abc import Sequence
 from datetime import timedelta
+from typing import Any, TypeVar, cast
 
 from shardkv.errors import InvalidArgument
+
+T = TypeVar("T")
 
 LEAST, MOST = -(1 << 63), (1 << 63) - 1
 """Smallest and largest signed 64-bit integer."""
@@ -38,7 +41,25 @@ _UNITS_S = {
     **dict.fromkeys(("w", "week", "weeks"), 7 * 86_400),
 }
 _AMOUNT = re.compile(r"(\d+(?:\.\d+)?) ?([a-z]+) ?", re.ASCII)
+_TYPE_OF_DTYPE_KIND = {"i": int, "u": int, "f": float, "b": bool}
+"""Not `numbers.Integral`: a timedelta64 is one too, and its unit would be lost."""
 _TEXT = re.compile(rb"0|-?[1-9][0-9]{0,18}")
+
+
+def plain_number(value: T) -> T:
+    """Return a number of numpy as the int, float or bool that it equals, and any other value as it is."""
+    dtype = getattr(value, "dtype", None)
+    if dtype is None or getattr(value, "ndim", None) != 0:
+        return value
+    convert = _TYPE_OF_DTYPE_KIND.get(getattr(dtype, "kind", ""))
+    return value if convert is None else cast(T, convert(value))
+
+
+def encode_number(value: Any) -> Any:
+    """Let an encoder take the numbers of numpy, as its hook for unknown types. Raises TypeError for the others."""
+    if (number := plain_number(value)) is value:
+        raise TypeError(f"Encoding objects of type {type(value).__name__} is unsupported")
+    return number
 
 
 def parse_number(text: bytes) -> int | None:
@@ -68,6 +89,7 @@ def from_ttl_ms(ttl_ms: int, ttl: Ttl | None) -> float:
     """Convert the argument `ttl_ms` to seconds. Raises InvalidArgument, also if `ttl` is given as well."""
     if ttl is not None:
         raise InvalidArgument("Pass ttl or ttl_ms, not both.")
+    ttl_ms = plain_number(ttl_ms)
     if not isinstance(ttl_ms, int) or isinstance(ttl_ms, bool) or not 0 < ttl_ms <= TTL_MS_MAX:
         raise InvalidArgument(f"ttl_ms is an integer from 1 to {TTL_MS_MAX}, not {ttl_ms!r}.")
     return ttl_ms / 1000
@@ -75,7 +97,7 @@ def from_ttl_ms(ttl_ms: int, ttl: Ttl | None) -> float:
 
 def to_seconds(ttl: Ttl) -> float:
     """Return a TTL in seconds."""
-    return ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
+    return ttl.total_seconds() if isinstance(ttl, timedelta) else plain_number(ttl)
 
 
 def seconds_to_ms(ttl: Ttl) -> int:
@@ -96,6 +118,7 @@ def to_timeout_s(timeout: float | None, default: float) -> float:
     """Return the timeout of a call in seconds; None: `default`. Raises InvalidArgument."""
     if timeout is None:
         return default
+    timeout = plain_number(timeout)
     if isinstance(timeout, bool) or not isinstance(timeout, int | float) or not 0 < timeout <= TIMEOUT_S_MAX:
         raise InvalidArgument(
             f"A timeout must be greater than 0 and at most {TIMEOUT_S_MAX:g} seconds, got {timeout!r}."

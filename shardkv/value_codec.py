@@ -6,14 +6,14 @@ failure of any codec raises InvalidArgument. Keys never pass through a codec.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Literal, Protocol, TypeVar
 
 import msgspec
 
 from shardkv.errors import InvalidArgument
-from shardkv.units import format_number, in_range, parse_number
+from shardkv.json_values import json_text
+from shardkv.units import encode_number, format_number, in_range, parse_number
 
 Item = TypeVar("Item")
 CodecName = Literal["json", "msgpack"]
@@ -31,6 +31,7 @@ class Codec(Protocol[Item]):
 
     | you write | `"json"` returns | `"msgpack"` returns |
     |---|---|---|
+    | a number of numpy | an int, float or bool | an int, float or bool |
     | a tuple | a list | a list |
     | a set | rejected | a list |
     | a dict with integer keys | a dict with string keys | the same value |
@@ -109,8 +110,7 @@ def to_codec(codec: CodecName | Codec[Any] | None) -> CheckedCodec | None:
         return codec
     if codec == "json":
         # msgspec's encoder would silently turn NaN into null, and bytes into a string.
-        encoder = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"))
-        return CheckedCodec("json", encoder.encode, msgspec.json.decode)
+        return CheckedCodec("json", json_text, msgspec.json.decode)
     if codec == "msgpack":
         return CheckedCodec("msgpack", _to_msgpack, _from_msgpack)
     encode, decode = getattr(codec, "encode", None), getattr(codec, "decode", None)
@@ -127,7 +127,7 @@ _MSGPACK_INTEGERS = frozenset((*range(0x80), *range(0xCC, 0xD4), *range(0xE0, 0x
 
 
 def _to_msgpack(value: Any) -> bytes:
-    data = msgspec.msgpack.encode(str(value) if type(value) is LockValue else value)
+    data = msgspec.msgpack.encode(str(value) if type(value) is LockValue else value, enc_hook=encode_number)
     if data[0] in _MSGPACK_INTEGERS and in_range(number := msgspec.msgpack.decode(data)):
         return format_number(number)
     return data

@@ -12,6 +12,7 @@ from shardkv.admin.admin_connection import AdminConnection
 from shardkv.control.status.hot_keys import HotKeys, rank_loads
 from shardkv.control.status.status import Shard
 from shardkv.errors import InvalidArgument, UnknownOperation
+from shardkv.units import plain_number
 from shardkv.wire.hot_keys import WINDOW_MS_MAX, KeySample, SampleReply, SampleRequest
 from shardkv.wire.messages import Op
 
@@ -44,8 +45,10 @@ class HotKeyCalls:
         Counts, range deletes, watches, and reads of snapshots are not. A shard's keys are followed through a split or
         move. Raises UnknownKeyspace, and AuthError if the caller may read none of the keyspace.
         """
+        seconds = plain_number(seconds)
         if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not 0 < seconds <= SECONDS_MAX:
             raise InvalidArgument(f"A sample takes more than 0 and at most {SECONDS_MAX} seconds, not {seconds!r}.")
+        limit = plain_number(limit)
         if isinstance(limit, bool) or not isinstance(limit, int) or limit < 1:
             raise InvalidArgument(f"The limit is an integer of at least 1, not {limit!r}.")
         request = self._sample_request(keyspace, shard)

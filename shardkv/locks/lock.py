@@ -31,7 +31,7 @@ from shardkv.locks.blocks import LockBlock, is_inside_block
 from shardkv.locks.calls import Calls, await_calls, make_calls
 from shardkv.locks.takers import LockReference
 from shardkv.locks.waiting import Face, LockWaiter, WantedLock, holder_value
-from shardkv.units import DEFAULT_TIMEOUT_S, Ttl, seconds_to_ms, to_seconds, to_timeout_s
+from shardkv.units import DEFAULT_TIMEOUT_S, Ttl, plain_number, seconds_to_ms, to_seconds, to_timeout_s
 from shardkv.write_batch import Text, pack_text
 
 EXTEND_TIMEOUT_S = 30.0
@@ -103,6 +103,7 @@ class _Lock(Generic[Store]):
     ) -> None:
         if not seconds_to_ms(ttl):
             raise InvalidArgument("A lock needs a TTL, or a holder that crashes would hold it forever.")
+        wait = plain_number(wait)
         if wait is not None and (isinstance(wait, bool) or not isinstance(wait, int | float) or not wait >= 0):
             raise InvalidArgument(f"`wait` must be a number of seconds >= 0, got {wait!r}.")
         self.name = name

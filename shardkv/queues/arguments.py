@@ -12,7 +12,7 @@ from msgspec import Struct
 from shardkv.backoff import backoff_s
 from shardkv.errors import InvalidArgument
 from shardkv.queues.format import ID_LENGTH, JobHeader
-from shardkv.units import Ttl, to_seconds
+from shardkv.units import Ttl, plain_number, to_seconds
 
 DEFAULT_LEASE_S = 30.0
 DEFAULT_GRACE_S = 25.0
@@ -95,11 +95,12 @@ def to_policy(max_attempts: int | None, backoff: Ttl, backoff_max: Ttl, max_inte
         backoff_s=to_duration_s(backoff, "backoff"),
         backoff_max_s=to_duration_s(backoff_max, "backoff_max"),
         max_interruptions=to_integer(interruptions, "max_interruptions", least=0),
-        takes_once=max_attempts == 1 and max_interruptions is None,
+        takes_once=plain_number(max_attempts) == 1 and max_interruptions is None,
     )
 
 
 def to_integer(number: int, name: str, *, least: int, most: float = math.inf) -> int:
+    number = plain_number(number)
     if isinstance(number, bool) or not isinstance(number, int) or not least <= number <= most:
         allowed = f"of at least {least}" if most == math.inf else f"from {least} to {most}"
         raise InvalidArgument(f"`{name}` must be an integer {allowed}, not {number!r:.60}.")

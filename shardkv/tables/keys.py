@@ -21,6 +21,7 @@ from uuid import UUID
 import msgspec
 
 from shardkv.errors import InvalidArgument
+from shardkv.units import plain_number
 
 log = logging.getLogger(__name__)
 
@@ -112,6 +113,7 @@ def encode_part(value: object, kind: str | None = None) -> str:
             return NONE
         if isinstance(value, Enum):
             return encode_part(value.value, kind)
+        value = plain_number(value)
         found = kind_of(type(value))
     if kind is not None and found != kind:
         raise InvalidArgument(f"Expected a value of the kind {kind}, got the {type(value).__name__} {value!r:.40}.")

@@ -21,6 +21,8 @@ import msgspec
 
 from shardkv.errors import InvalidArgument, InvalidRecord
 from shardkv.tables.keys import kind_of
+from shardkv.typed_codec import model_json
+from shardkv.units import encode_number
 
 Record = TypeVar("Record")
 
@@ -69,7 +71,7 @@ class RecordCodec(Generic[Record]):
                 self._decode = model.model_validate_json
             else:
                 self.fields = _fields_of_class(record_type)
-                self._encode = msgspec.json.Encoder().encode
+                self._encode = msgspec.json.Encoder(enc_hook=encode_number).encode
                 self._decode = msgspec.json.Decoder(record_type).decode
         except (TypeError, NameError) as error:
             raise InvalidArgument(f"{record_type!r} cannot be the record type of a table: {error}.") from None
@@ -189,7 +191,7 @@ def _is_json_object(data: bytes) -> bool:
 
 
 def _dump_model(model: Any) -> bytes:
-    return str(model.model_dump_json(by_alias=True, round_trip=True, warnings=False)).encode()
+    return model_json(model, warnings=False).encode()
 
 
 def _fields_of_model(model: Any) -> dict[str, RecordField]:
@@ -256,8 +258,8 @@ def _has_json(value: object) -> bool:
     return True
 
 
-def _dump_nested_model(value: object) -> msgspec.Raw:
-    return msgspec.Raw(_dump_model(value))
+def _dump_nested_model(value: object) -> object:
+    return msgspec.Raw(_dump_model(value)) if hasattr(value, "model_dump_json") else encode_number(value)
 
 
 def _is_same(given: Any, returned: Any) -> bool:

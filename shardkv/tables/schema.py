@@ -32,6 +32,7 @@ from shardkv.tables.keys import NONE, decode_key, encode_column, kind_of
 from shardkv.tables.readings import choices_of, reading_of
 from shardkv.tables.records import Record, RecordCodec
 from shardkv.tables.shapes import JsonShape, fields_by_path, shape_of
+from shardkv.units import plain_number
 
 NAME = re.compile(r"[\w./-]{1,100}", re.ASCII)
 
@@ -56,6 +57,7 @@ class TableSchema(Generic[Record]):
         drop_unknown: bool,
     ) -> None:
         self.name = check_name(name, "a table")
+        initial_format = plain_number(initial_format)
         if initial_format not in FORMATS or type(initial_format) is not int:
             raise InvalidArgument(f"`initial_format` must be 1 or 2, got {initial_format!r:.40}.")
         self.record_type = record_type

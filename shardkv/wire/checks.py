@@ -12,7 +12,7 @@ from itertools import compress
 
 from shardkv.errors import BatchTooLarge, InvalidArgument, InvalidKey, InvalidRange, KeyTooLarge, ValueTooLarge
 from shardkv.limits import Limits
-from shardkv.units import LEAST, MOST, TTL_MS_MAX, in_range, parse_number
+from shardkv.units import LEAST, MOST, TTL_MS_MAX, in_range, parse_number, plain_number
 from shardkv.wire.frames import KEEP_TTL, ONLY_EXISTING, SESSION_ID_BYTES, Read, Write
 from shardkv.wire.messages import Kind
 from shardkv.wire.moves import is_move, move_of
@@ -187,6 +187,7 @@ def to_expected(if_version: object, *, if_absent: bool = False) -> int:
 
 def to_version(version: object) -> int:
     """Check a version: one returned by `get` with `with_version`, or 0 for "does not exist". Raises InvalidArgument."""
+    version = plain_number(version)
     if isinstance(version, bool) or not isinstance(version, int) or not 0 <= version <= VERSION_MAX:
         raise InvalidArgument(
             f"A version must be an integer >= 0, got {version!r}.",
@@ -197,6 +198,7 @@ def to_version(version: object) -> int:
 
 def to_amount(by: object) -> int:
     """Check the increment of `incr`. Raises InvalidArgument."""
+    by = plain_number(by)
     if isinstance(by, bool) or not isinstance(by, int) or not in_range(by):
         raise InvalidArgument(f"The increment must be an integer from {LEAST} to {MOST}, got {by!r}.")
     return by
@@ -211,6 +213,7 @@ def check_with_version(*, with_version: bool, keys_only: bool, with_ttl: bool) -
 
 def check_limit(limit: int | None) -> int | None:
     """Check the `limit` of a scan or delete. Raises InvalidArgument."""
+    limit = plain_number(limit)
     if limit is not None and (isinstance(limit, bool) or not isinstance(limit, int) or limit < 0):
         raise InvalidArgument(f"A limit must be an integer >= 0, got {limit!r}.")
     return limit

@@ -68,6 +68,16 @@ def test_the_command_prints_the_whole_keys_of_one_shard_as_text(shared_cluster, 
     assert (listed["shard"], listed["key_b64"][:8], listed["writes_s"]) == (first, "ARtbMkoK", 0)
 
 
+def test_a_very_long_key_is_whole_only_in_json(shared_cluster, run):  # noqa: F811
+    keyspace, key = shared_cluster.new_keyspace(shards=1), "x" * 59_997 + "end"
+    hot = ("--router", shared_cluster.address, "cluster", "hot", "--keyspace", keyspace, "--seconds", str(SECONDS))
+    with shared_cluster.client(keyspace=keyspace) as db, repeating(lambda stop: db.get(key)):
+        text = first_result(lambda: "Keys by calls" in (text := run(*hot).text) and text)
+        [listed] = first_result(lambda: json.loads(run(*hot, "--json").text)["keys_by_calls"])
+    assert "xend (60,000 bytes)" in text and len(text) < 2000
+    assert listed["key"] == key
+
+
 def test_bad_arguments_are_refused(shared_cluster):
     with Admin(shared_cluster.address) as admin:
         with pytest.raises(UnknownKeyspace):

@@ -11,11 +11,12 @@ from shardkv.cli.main import UNAVAILABLE
 from shardkv.cli.options import SECONDS, as_fields, json_option, keyspaces, printable, show
 from shardkv.cli.progress import ProgressBar, cancel_slow_message
 from shardkv.cli.terminal import echo
-from shardkv.units import size_text, table
+from shardkv.units import shortened, size_text, table
 
 if TYPE_CHECKING:
     from shardkv.admin import Admin, HotKey, HotKeys
 
+KEY_CHARACTERS_MAX = 1000
 LISTS = ("keys_by_calls", "keys_by_bytes", "prefixes_by_calls", "prefixes_by_bytes")
 
 
@@ -88,9 +89,15 @@ def _table(found: HotKeys, name: str, hottest: list[HotKey]) -> str:
         calls_s = each.reads_s + each.writes_s
         share = calls_s / found.calls_s if name.endswith("calls") else each.bytes_s / found.bytes_s
         figures = f"{share:.1%}", _rate(each.reads_s), _rate(each.writes_s), size_text(each.bytes_s)
-        rows.append((*figures, *([str(each.shard)] if are_keys else []), printable(each.key)))
+        rows.append((*figures, *([str(each.shard)] if are_keys else []), _key_text(each.key)))
     header = ("share", "reads/s", "writes/s", "bytes/s", *(("shard", "key") if are_keys else ("prefix",)))
     return f"{name.replace('_', ' ').capitalize()}:\n{table(header, rows)}"
+
+
+def _key_text(key: bytes) -> str:
+    """Keep both ends of a long key, since its neighbors may differ at either. --json has all of it."""
+    text = printable(key)
+    return text if len(text) <= KEY_CHARACTERS_MAX else f"{shortened(text)} ({len(key):,} bytes)"
 
 
 def _rate(per_second: float) -> str:

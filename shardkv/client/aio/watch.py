@@ -59,7 +59,7 @@ class AsyncWatch(WatchState, Generic[Key, Value]):
         The list is empty after that time, or if the watch has caught up or was closed in the meantime. `limit`: return
         at most this many. Raises CursorExpired.
         """
-        check_limit(limit)
+        limit = check_limit(limit)
         await self._read(self._loop.time() + to_wait_s(wait))
         return [] if self._closed else self._plan.events(self._loop.time(), limit)
 

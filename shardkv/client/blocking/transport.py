@@ -49,6 +49,7 @@ from shardkv.platform.forks import SAME_PROCESS, call_on_fork, notice_fork
 from shardkv.platform.system import has_spare_descriptors
 from shardkv.topology.scatter import NodeRows, Routes
 from shardkv.transport.address import Address, format_address, parse_address
+from shardkv.units import plain_number
 from shardkv.wire.frames import Rows, Write
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Op, RoutesReply
@@ -71,6 +72,7 @@ class BlockingTransport:
         retry_writes: bool,
         direct: bool,
     ) -> None:
+        connections_max = plain_number(connections_max)
         to_routers = CONNECTIONS_DEFAULT if connections_max is None else connections_max
         if isinstance(to_routers, bool) or not isinstance(to_routers, int) or to_routers < 1:
             raise InvalidArgument(f"connections_max must be an integer > 0, got {connections_max!r}.")

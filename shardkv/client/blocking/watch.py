@@ -88,7 +88,7 @@ class Watch(WatchState, Generic[Key, Value]):
         The list is empty after that time, or if the watch has caught up or was closed in the meantime. `limit`: return
         at most this many. Raises CursorExpired.
         """
-        check_limit(limit)
+        limit = check_limit(limit)
         self._read(time.monotonic() + to_wait_s(wait))
         return [] if self._closed else self._plan.events(time.monotonic(), limit)
 

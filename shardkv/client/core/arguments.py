@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable
+from functools import wraps
 from pathlib import Path
-from typing import TypeAlias, TypeVar, cast
+from typing import Any, TypeAlias, TypeVar, cast
 
 import msgspec
 
@@ -20,6 +21,7 @@ from shardkv.wire.messages import NAME_LENGTH_MAX
 from shardkv.write_batch import Text, pack_texts
 
 Out = TypeVar("Out", bytes, str)
+Init = TypeVar("Init", bound=Callable[..., None])
 Decode: TypeAlias = Callable[[bytes], Out]
 """Converts a stored value to what the user gets: bytes, or str with `decode_responses`."""
 
@@ -38,6 +40,22 @@ def to_column(values: Iterable[Text], what: str) -> list[bytes]:
         except (TypeError, UnicodeEncodeError):
             pass  # not all are valid str: convert them one by one, so that the error names the wrong one
     return pack_texts(items, what)
+
+
+def explaining_host_and_port(init: Init) -> Init:
+    """Let a constructor explain its address to a caller who passes a host and a port, as other clients take them."""
+
+    @wraps(init)
+    def checked(self: object, *arguments: Any, **options: Any) -> None:
+        if len(arguments) > 1 or "host" in options or "port" in options:
+            name = type(self).__name__
+            raise InvalidArgument(
+                f"{name} takes the host and the port in one string, and its other arguments by name.",
+                hint=f'Write {name}("HOST:PORT"), or pass a list of such addresses.',
+            )
+        init(self, *arguments, **options)
+
+    return cast(Init, checked)
 
 
 def to_addresses(addresses: str | Iterable[str] | None) -> list[Address]:

@@ -332,7 +332,8 @@ def delete_range(
     """
     check_bounded(start, stop, prefix, open_wanted=open_wanted)
     low, high = to_bounds(start, stop, prefix, limits)
-    if check_limit(limit) == 0 or (high is not None and low >= high):
+    limit = check_limit(limit)
+    if limit == 0 or (high is not None and low >= high):
         return []
     return [DeleteRangeCall(low, high, limit)]
 

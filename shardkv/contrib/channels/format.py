@@ -21,6 +21,7 @@ from typing import Any
 import msgspec
 
 from shardkv.errors import UnsupportedFormat
+from shardkv.units import plain_number
 
 FORMAT = 1
 """Never renumber."""
@@ -73,6 +74,8 @@ def _as_plain(value: object) -> object:
     """Convert subclasses, such as the SafeString of a rendered template."""
     if isinstance(value, str):
         return str.__str__(value)
+    if (number := plain_number(value)) is not value:
+        return number
     kind: Any
     for kind in (int, float, bytes):
         if isinstance(value, kind):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass
-from datetime import timedelta
 from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
@@ -13,6 +12,7 @@ from django.core.exceptions import ImproperlyConfigured
 from shardkv.client.blocking.client import Client
 from shardkv.contrib.clients import shared_client
 from shardkv.errors import ConfigError, InvalidArgument
+from shardkv.units import to_seconds
 
 OWN_OPTIONS = ("location", "prefix", "result_ttl")
 CLIENT_OPTIONS = ("keyspace", "timeout", "user", "password", "ca_file", "direct", "connections_max", "limits")
@@ -39,7 +39,7 @@ def to_task_options(alias: str, given: Mapping[str, Any]) -> TaskOptions:
     if not isinstance(prefix, str) or not prefix:
         raise ImproperlyConfigured(f"The prefix in {where} must be a string that is not empty, got {prefix!r}.")
     ttl = given.get("result_ttl", DEFAULT_RESULT_TTL_S)
-    ttl_s = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
+    ttl_s = to_seconds(ttl)
     if type(ttl_s) not in (int, float) or not 0 < ttl_s < math.inf:
         raise ImproperlyConfigured(f"The result_ttl in {where} must be a positive number of seconds, got {ttl!r}.")
     location = given.get("location")

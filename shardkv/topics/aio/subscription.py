@@ -57,7 +57,7 @@ class AsyncTopicSubscription(Generic[Published]):
         The list is empty after that time, or if the subscription was closed in the meantime. `limit`: return at most
         this many. Raises MessagesMissed, after which you can continue to read.
         """
-        check_limit(limit)
+        limit = check_limit(limit)
         seconds = inf if wait is None else to_seconds(wait)
         if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not seconds >= 0:
             raise InvalidArgument(f"`wait` must be a number of seconds >= 0, got {wait!r}.")

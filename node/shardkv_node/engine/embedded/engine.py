@@ -38,7 +38,7 @@ from shardkv.tables.table import Table
 from shardkv.transactions.arguments import Conversion
 from shardkv.transactions.backend import Arguments, Result
 from shardkv.transactions.blocking import Transaction, TransactionLoop
-from shardkv.units import Ttl
+from shardkv.units import Ttl, plain_number
 from shardkv.value_codec import Codec, CodecName, Item, to_codec
 from shardkv.write_batch import In, Text
 from shardkv_node.engine.embedded.fast_path import StoreGate
@@ -113,6 +113,7 @@ class Engine(EngineWriter[Value, In], EngineMaintenance):
         if unknown:
             known = ", ".join(sorted(Options.__dataclass_fields__))
             raise ConfigError([f"Unknown option {name}. Valid: {known}." for name in unknown])
+        options = {name: plain_number(value) for name, value in options.items()}
         return cls(pack_path(directory), Options(**options), vfs, codec)
 
     def __init__(

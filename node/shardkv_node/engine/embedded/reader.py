@@ -206,7 +206,7 @@ class EngineReader(ABC, Generic[Value]):
         Raises `InvalidRange` if `stop` is before `start`.
         """
         low, high = pack_bounds(start, stop, prefix)
-        check_limit(limit)
+        limit = check_limit(limit)
         self._check_usable()
         if with_version:
             check_with_version(with_version=with_version, keys_only=keys_only, with_ttl=with_ttl)

@@ -159,7 +159,7 @@ class EngineWriter(EngineReader[Value], Generic[Value, In]):
 
         Raises `InvalidNumber` if the value is not a 64-bit integer or the sum would overflow.
         """
-        to_amount(by)
+        by = to_amount(by)
         if ttl_ms is not None:
             ttl = from_ttl_ms(ttl_ms, ttl)
         if ttl is not None and ttl_if_new is not None:
@@ -232,12 +232,12 @@ class EngineWriter(EngineReader[Value], Generic[Value, In]):
         self.write(batch, if_versions=if_versions)
 
     def put_many(
-        self, items: Iterable[tuple[Text, In]] | dict[Any, Any], *, ttl: Ttl | None = None, ttl_ms: int | None = None
+        self, items: Iterable[tuple[Text, In]] | Mapping[Any, Any], *, ttl: Ttl | None = None, ttl_ms: int | None = None
     ) -> int:
-        """Store all pairs atomically; return their version. `ttl`: as in `put`, for all of them."""
+        """Store a mapping, or pairs, atomically; return their version. `ttl`: as in `put`, for all of them."""
         if ttl_ms is not None:
             ttl = from_ttl_ms(ttl_ms, ttl)
-        if isinstance(items, dict):
+        if isinstance(items, Mapping):
             return self.batch_put(items.keys(), items.values(), ttl=ttl)
         return self.batch_put(*pair_columns(items), ttl=ttl)
 
@@ -292,7 +292,7 @@ class EngineWriter(EngineReader[Value], Generic[Value, In]):
         """
         check_bounded(start, stop, prefix, open_wanted=all)
         low, high = pack_bounds(start, stop, prefix)
-        check_limit(limit)
+        limit = check_limit(limit)
         removed = 0
         for page in self._pages(low, high, limit, reverse=False, keys_only=True):
             for first in range(0, len(page.keys), RANGE_BATCH_KEYS):
