@@ -203,7 +203,7 @@ class AdminHandlers:
         for name in names:
             if name not in members:
                 raise InvalidArgument(f"There is no node {name}. Valid: {', '.join(sorted(members))}.")
-        return {"nodes": await asyncio.gather(*(_compact_node(members[name], args.run, self._me) for name in names))}
+        return {"nodes": await asyncio.gather(*(_compact_node(members[name], args, self._me) for name in names))}
 
     async def _compare(self, arguments: dict[str, Any]) -> dict[str, Any]:
         """Start to compare the replicas of a shard, unless that has happened, and return the progress."""
@@ -375,15 +375,17 @@ class CompactRequest(msgspec.Struct, forbid_unknown_fields=True):
     """The first request with this name starts the compaction, further ones return its progress."""
     nodes: list[str] | None = None
     """None: all nodes."""
+    rewrite_filters: bool = False
 
 
-async def _compact_node(node: NodeDocument, run: str, me: Callable[[], Identity]) -> Compaction:
+async def _compact_node(node: NodeDocument, args: CompactRequest, me: Callable[[], Identity]) -> Compaction:
+    request = Compact(args.run, args.rewrite_filters)
     try:
-        reply = CompactReply.decode(
-            await _call(Identity("node", node.name), node.address, Op.COMPACT, Compact(run), me)
-        )
+        reply = CompactReply.decode(await _call(Identity("node", node.name), node.address, Op.COMPACT, request, me))
     except ShardKVError as error:
         return Compaction(node.name, "not answering", problem=error.message)
+    if args.rewrite_filters and not reply.rewrites_filters:
+        return Compaction(node.name, "running", problem="Its release cannot rewrite filters. Upgrade it first.")
     return Compaction(
         node.name,
         "done" if reply.done else "running",

@@ -32,6 +32,8 @@ FIFTH = "075c68f0"
 """Version 0.4.0, the first with tables and queues."""
 SIXTH = "1dc77b90"
 """Version 0.5.0, the first whose tables keep the fields of later types."""
+SEVENTH = "8965beaf"
+"""Version 0.6.0."""
 
 
 @dataclass(frozen=True)

@@ -104,6 +104,8 @@ def check_table_sizes(vfs: Vfs, path: str, meta: TableMeta, bytes_max: int) -> N
                         opened(data[start : start + length], end + start)
                 end = offset + size
             check_size(total, meta.raw_bytes + ROW_OVERHEAD_BYTES * meta.count)
+            for offset, size in zip(index.filter_offsets(), index.filter_sizes, strict=False):
+                check_size(len(body_at(offset, size)), size)  # a filter is never compressed
         except (*UNDECODABLE, msgspec.MsgspecError, OverflowError, Corruption) as error:
             reason = error.message if isinstance(error, Corruption) else str(error)
             raise InvalidArgument(f"Invalid table {meta.file_name}: {reason.rstrip('.')}.", hint=HINT) from error

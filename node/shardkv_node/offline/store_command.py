@@ -183,12 +183,17 @@ def repair(path: str, to: str | None, replace: bool, labels: tuple[str, ...], as
 @store.command(epilog="Example: shardkv store compact shardkv-data/node-1")
 @click.argument("path", type=click.Path())
 @click.option("--json", "as_json", is_flag=True, help="Print the result as a JSON object.")
-def compact(path: str, as_json: bool) -> int:
+@click.option(
+    "--rewrite-filters",
+    is_flag=True,
+    help="Also rewrite the tables of releases up to 0.6.0, whose filters do not speed up gets in hash keyspaces.",
+)
+def compact(path: str, as_json: bool, rewrite_filters: bool) -> int:
     """Merge all tables into one level. This frees the space of overwritten and deleted rows."""
     from shardkv_node.engine.tools.store_paths import find_store
 
     found = find_store(path)
-    report = _compact(found, "Compacting")
+    report = _compact(found, "Compacting", rewrite_filters=rewrite_filters)
     if as_json:
         click.echo(_json({"store": found, **asdict(report)}))
     else:
@@ -250,7 +255,7 @@ def upgrade(path: str, as_json: bool) -> int:
     return 0
 
 
-def _compact(found: str, what: str) -> CompactReport:
+def _compact(found: str, what: str, *, rewrite_filters: bool = False) -> CompactReport:
     """Compact the store and show the progress."""
     from shardkv_node.engine.files.vfs import OsVfs
     from shardkv_node.engine.tools.compact import compact_store
@@ -263,7 +268,7 @@ def _compact(found: str, what: str) -> CompactReport:
             before, shown = shown, size * merged // total if total else 0
             progress(shown - before)
 
-        return compact_store(OsVfs(), found, on_progress)
+        return compact_store(OsVfs(), found, on_progress, rewrite_filters=rewrite_filters)
 
 
 def _labels(given: tuple[str, ...]) -> dict[int, bytes]:

@@ -320,9 +320,14 @@ def settings(admin: Admin, changes: tuple[str, ...]) -> None:
 
 @click.command(short_help="Free the disk space of deleted and expired data now.")
 @click.argument("nodes", nargs=-1, metavar="[NODE]...", shell_complete=node_names)
+@click.option(
+    "--rewrite-filters",
+    is_flag=True,
+    help="Also rewrite the tables of releases up to 0.6.0, whose filters do not speed up gets in hash keyspaces.",
+)
 @json_option()
 @with_admin
-def compact(admin: Admin, nodes: tuple[str, ...]) -> int:
+def compact(admin: Admin, nodes: tuple[str, ...], rewrite_filters: bool) -> int:
     """Free the disk space of deleted, overwritten and expired rows now, on all nodes or only on each NODE.
 
     The nodes also do this automatically over time. Reads and writes continue. If a node is down, the command compacts
@@ -333,7 +338,7 @@ def compact(admin: Admin, nodes: tuple[str, ...]) -> int:
       shardkv cluster compact
       shardkv cluster compact node-1 node-2
     """
-    compactions = _watch_compaction(admin, nodes or None)
+    compactions = _watch_compaction(admin, nodes or None, rewrite_filters=rewrite_filters)
     freed = sum(map(_freed_bytes, compactions))
     failed = [each for each in compactions if each.state != "done"]
     rows = [
@@ -357,13 +362,13 @@ def _freed_bytes(compaction: Compaction) -> int:
     return max(0, compaction.bytes_before - compaction.bytes_after) if compaction.state == "done" else 0
 
 
-def _watch_compaction(admin: Admin, nodes: tuple[str, ...] | None) -> list[Compaction]:
+def _watch_compaction(admin: Admin, nodes: tuple[str, ...] | None, *, rewrite_filters: bool) -> list[Compaction]:
     """Show the progress on stderr until all nodes are done, and return the results."""
     compactions: list[Compaction] = []
     problems: dict[str, str] = {}
     with ProgressBar("compacting", None) as progress:
         try:
-            for compactions in admin.watch_compaction(nodes):
+            for compactions in admin.watch_compaction(nodes, rewrite_filters=rewrite_filters):
                 cancel_slow_message()
                 done = sum(each.state == "done" for each in compactions)
                 merged, total = (sum(getattr(each, name) for each in compactions) for name in ("merged", "total"))

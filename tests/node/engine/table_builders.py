@@ -5,7 +5,10 @@ from __future__ import annotations
 import os
 import random
 from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from functools import partial
 from itertools import pairwise
+from unittest.mock import patch
 
 import google_crc32c
 import msgspec
@@ -18,7 +21,7 @@ from shardkv_node.engine.tables import filter as key_filter
 from shardkv_node.engine.tables.block import CODEC_LZ4, Compressor
 from shardkv_node.engine.tables.block_cache import BlockCache
 from shardkv_node.engine.tables.clipped import ClippedTable, view
-from shardkv_node.engine.tables.format import Footer, PartitionBody1, Properties, TopIndex, encode_footer
+from shardkv_node.engine.tables.format import Footer, PartitionBody, PartitionBody1, Properties, TopIndex, encode_footer
 from shardkv_node.engine.tables.lookup import TableLookup
 from shardkv_node.engine.tables.meta import TableMeta, TableOptions
 from shardkv_node.engine.tables.reader import SSTable
@@ -58,6 +61,29 @@ def write_table(
     return writer.finish()
 
 
+def old_filter(keys: list[bytes], options: TableOptions) -> bytes:
+    return key_filter.to_bytes(key_filter.build([*map(key_filter.hash_of, keys)], options.filter_bits_per_key, 1))
+
+
+@contextmanager
+def old_filters() -> Iterator[None]:
+    """Write filters of format 1, as releases up to 0.6.0 did."""
+    end_partition = TableWriter._end_partition
+
+    def with_filter(writer: TableWriter) -> None:
+        def body(*columns, **_):
+            return PartitionBody(*columns, writer._filters.pop())
+
+        with (
+            patch(f"{TableWriter.__module__}.PartitionBody", body),
+            patch.multiple(key_filter, MULTIPLIER=1, build=partial(key_filter.build, multiplier=1)),
+        ):
+            end_partition(writer)
+
+    with patch.object(TableWriter, "_end_partition", with_filter):
+        yield
+
+
 def write_table_1(
     vfs: Vfs, path: str, rows: Rows, *, tablet: int = 1, version: int = 1, options: TableOptions = DEFAULT_OPTIONS
 ) -> TableMeta:
@@ -77,7 +103,7 @@ def write_table_1(
         blocks = [columns.slice(at, min(at + rows_per_block, len(columns))) for at in starts]
         offsets, sizes = map(list, zip(*[write(encode(block)) for block in blocks], strict=True))
         keys = [key for block in blocks for key in block.keys]
-        words = key_filter.to_bytes(key_filter.build(list(map(key_filter.hash_of, keys)), options.filter_bits_per_key))
+        words = old_filter(keys, options)
         offset, size = write(encode(PartitionBody1([block.keys[-1] for block in blocks], offsets, sizes, words)))
         top.last_keys.append(keys[-1])
         top.offsets.append(offset)

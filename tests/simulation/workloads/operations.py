@@ -106,7 +106,7 @@ class Operations:
 
     @operation
     def compact(self):
-        self._admin.compact([self._node()])
+        self._admin.compact([self._node()], rewrite_filters=rng.random() < 0.5)
 
     @operation
     def verify(self):

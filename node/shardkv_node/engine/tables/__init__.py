@@ -4,7 +4,8 @@
     block, rows_body, partition, filter, meta
                                   its parts
     writer, output, merger        write one table; write all tables of a job; the compiled merge
-    reader, table_index, outline  `SSTable`, an open file, and its index
+    reader, table_index, sketch, outline
+                                  `SSTable`, an open file, and its index
     scan_blocks, large_blocks     single data blocks for scans, and the keys of large ones
     lookup, sorted_run, clipped   read several tables, or a part of one
     block_cache, row_cache, open_files, table_files

@@ -1,16 +1,17 @@
 """The table file, format version 2: sorted rows of one tablet, one row per key, immutable once written.
 
-    table      = partition+ top-index properties footer
+    table      = partition+ filter-block* top-index properties footer
     partition  = data-block+ partition-block
-    data-block, partition-block, top-index, properties = block            see block.py for the frame
+    data-block, partition-block, filter-block, top-index, properties = block        see block.py for the frame
 
 Raw bodies, msgpack:
     data-block       see rows_body.py
     partition-block  [last_keys, offset, sizes, checksums, widths, filter]
                      one entry per data block of the partition: its last key; u32 each: its size, the crc32c of its
                      codec and body, its width (rows_body.py). The first block is at `offset`, the others follow
-                     without gaps. filter = words over the partition's keys as bytes, see filter.py
-    top-index        [last_keys, offsets, sizes]                          one entry per partition block
+                     without gaps. filter = one of format 1; empty if the table has filter blocks
+    filter-block     the filter over the keys of one partition. Not msgpack, see filter.py
+    top-index        [last_keys, offsets, sizes, filter_sizes]            one entry per partition
     properties       [tablet, first_key, last_key, min_version, max_version, count, tombstones, expiring,
                       raw_bytes, stored_bytes]                            stored_bytes: size of all partitions
 
@@ -23,17 +24,21 @@ Worked example: tablet 5, one put of "k" -> "v" with version 7, no compression, 
     00 94 dd 00 00 00 02 c4 01 6b c4 01 76 01 07 00 b6 21 75 6c            data block at 0
     00 96 91 c4 01 6b 00 c4 04 14 00 00 00 c4 04 b6 21 75 6c               partition block at 20
     c4 04 06 00 00 00 c4 00 de 2b 10 fa
-    00 93 91 c4 01 6b 91 14 91 1f 06 28 ea a5                              top index at 51
-    00 9a 05 c4 01 6b c4 01 6b 07 07 01 00 00 02 33 83 88 38 77            properties at 65
-    33 00 00 00 00 00 00 00 0e 00 00 00 14 00 00 00 ef 7f fa 08            footer at 85
+    00 02 16 07 5a 10                                                      filter block at 51
+    00 94 91 c4 01 6b 91 14 91 1f 91 06 8b c7 07 5d                        top index at 57
+    00 9a 05 c4 01 6b c4 01 6b 07 07 01 00 00 02 33 8b 88 38 77            properties at 73
+    39 00 00 00 00 00 00 00 10 00 00 00 14 00 00 00 88 48 c3 15            footer at 93
     02 00 00 00 73 6b 76 74 62 6c 0d 0a
 
-Index and filter are divided into partition blocks, so that they share the size-limited cache with the data. Only the
+Index and filter are divided by partition, so that they share the size-limited cache with the data. Only the
 top index stays in memory: some 40 bytes per 256 data blocks.
 
 Blocks are small, about 3 KB: a point read decompresses one, finds its row with a byte search, and decodes nothing. With
 rows of 400 bytes or more they are up to twice as large, so that scans do not open a block for every few rows.
 Checksum and width are in the partition block, so that this takes one read, one checksum and one search.
+
+Releases up to 0.6.0 wrote neither filter blocks nor `filter_sizes`. They skip both, and read a table that has them as
+one without filters. The blocks follow the last partition because their restore accepts a gap only there.
 
 Format 1 can still be read. Its data blocks hold `Columns`, are about 6 KB, and are listed as [last_keys, offsets,
 sizes, filter]. Compactions replace tables of format 1 with tables of format 2.
@@ -49,6 +54,7 @@ import struct
 import sys
 from array import array
 from collections.abc import Iterable
+from itertools import accumulate
 
 import google_crc32c
 import msgspec
@@ -74,6 +80,13 @@ class TopIndex(msgspec.Struct, array_like=True, frozen=True, gc=False):
     last_keys: list[bytes]
     offsets: list[int]
     sizes: list[int]
+    filter_sizes: list[int] = []
+    """Empty if the filters have format 1."""
+
+    def filter_offsets(self) -> list[int]:
+        """Return where each filter block starts, and where the last one ends."""
+        start = self.offsets[-1] + self.sizes[-1] if self.offsets and self.sizes else 0
+        return list(accumulate(self.filter_sizes, initial=start))
 
 
 class PartitionBody(msgspec.Struct, array_like=True, frozen=True, gc=False):

@@ -1,8 +1,8 @@
 """The outline of a partition block: enough to use a small piece of the block without decoding the rest.
 
 Decoding a whole partition block costs several times as much as a get. Its outline takes a fiftieth of the memory, and
-has the positions and checksums of its pieces: the index, and the pages of the filter. It is computed from a block of
-format 2 that passed its check, and is never stored.
+has the positions and checksums of its pieces: the index, and the pages of a filter of format 1. It is computed
+from a block of table format 2 that passed its check, and is never stored.
 
 Invariant: only bytes with a correct checksum are used.
 """

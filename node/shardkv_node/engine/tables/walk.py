@@ -19,6 +19,7 @@ from shardkv.errors import Corruption, UnsupportedFormat
 from shardkv_node.engine.files.damage import Damage, SalvageFile, damage_of, text_of
 from shardkv_node.engine.files.vfs import ReadableFile, Vfs
 from shardkv_node.engine.rows.columns import Columns
+from shardkv_node.engine.tables import filter as key_filter
 from shardkv_node.engine.tables.block import OVERHEAD_BYTES, open_block
 from shardkv_node.engine.tables.format import FOOTER_BYTES, Footer, Properties, TopIndex, decode_footer
 from shardkv_node.engine.tables.meta import TableMeta
@@ -85,6 +86,11 @@ class TableWalk:
             for offset, size in zip(self.index.offsets, self.index.sizes, strict=False):
                 yield from self._partition_blocks(base, offset, size)
                 base = offset + size
+            for offset, size in zip(self.index.filter_offsets(), self.index.filter_sizes, strict=False):
+                try:
+                    key_filter.from_body(self._body(offset, size))
+                except (Corruption, ValueError) as error:
+                    yield self._damage(error, offset, size, "a filter block")
         finally:
             self._file.close()
 

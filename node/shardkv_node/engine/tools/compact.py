@@ -28,7 +28,9 @@ class CompactReport:
     compactions: int
 
 
-def compact_store(vfs: Vfs, store: str, progress: Progress, options: Options | None = None) -> CompactReport:
+def compact_store(
+    vfs: Vfs, store: str, progress: Progress, options: Options | None = None, *, rewrite_filters: bool = False
+) -> CompactReport:
     """Flush the log and compact everything. If it is interrupted or fails, the store stays intact.
 
     Raises `StoreLocked`, `Corruption`, `DiskFull`, and the other errors of opening and compacting a store.
@@ -52,7 +54,7 @@ def compact_store(vfs: Vfs, store: str, progress: Progress, options: Options | N
 
         opened.freezer.flush()
         run_until(lambda: opened.maintenance.flushed)
-        opened.request_compaction()
+        opened.request_compaction(rewrite_filters=rewrite_filters)
         total = compactor.full_bytes
         run_until(lambda: opened.maintenance.idle)
         progress(total, total)

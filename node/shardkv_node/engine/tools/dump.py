@@ -158,7 +158,9 @@ def _dump_table(vfs: Vfs, path: str) -> Iterator[Item]:
             yield {"what": "footer", **msgspec.structs.asdict(walk.footer)}
         if walk.properties is not None:
             yield _struct_item(walk.properties, "")
+        filter_sizes = iter(walk.index.filter_sizes if walk.index else ())
         for offset, size, body in walk.partitions():
+            filter_bytes = next(filter_sizes, 0)
             if isinstance(body, Damage):
                 continue  # reported below, in order with the blocks
             yield {
@@ -166,7 +168,8 @@ def _dump_table(vfs: Vfs, path: str) -> Iterator[Item]:
                 "offset": offset,
                 "bytes": size,
                 "blocks": len(body.offsets),
-                "filter_bytes": len(body.filter),
+                "filter_bytes": filter_bytes or 8 * len(body.filter),
+                "filter_format": 2 if filter_bytes else 1,
                 "last_key": text_of(body.last_keys[-1]) if body.last_keys else "",
             }
         for step in walk.steps():

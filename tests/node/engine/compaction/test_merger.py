@@ -94,6 +94,6 @@ def test_randomly_damaged_bodies_are_refused_or_read_as_python_reads_them() -> N
         merge = merger.compiled.Merger([iter([found])], drop_tombstones=False, now_ms=0)
         written, expected = decode_rows([merge.block(1 << 20)[0]]), decode_rows([bytes(body)])
         assert (written.keys, written.values) == (expected.keys, expected.values)
-        assert merge.take_filter(10)
+        assert merge.take_filter(10, 1)
         accepted += 1
     assert 100 < accepted < 2900

@@ -89,8 +89,13 @@ def test_tables_that_do_not_overlap_move_down_unread() -> None:
     for rewritten in ([[], upper, [table("z", "b", "d")]], [[], [table("x", "a", "b", tombstones=1)], lower]):
         task = pick_all(rewritten)
         assert task is not None and not task.move
-    task = pick_all([[], upper, lower], outdated=True)
+    task = pick_all([[], upper, lower], outdated={"z"})
     assert task is not None and not task.move
+
+
+def test_only_the_outdated_tables_of_a_merged_tablet_are_rewritten() -> None:
+    task = pick_all([[], [table("x", "a", "b"), table("y", "c", "d"), table("z", "e", "f")]], outdated={"y"})
+    assert task is not None and not task.move and names(task) == [["y"]]
 
 
 def split(merged: list[int], pieces: int, name: int) -> list[TableMeta]:

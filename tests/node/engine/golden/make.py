@@ -2,8 +2,9 @@
 
     python -m tests.node.engine.golden.make DIRECTORY
 
-`v1` has tables of format 1, `v2` of format 2. Each was made once, by the code of its time, and is not made again when
-the code changes: that every later release reads it is the point. A new format gets a new directory.
+`v1` has tables of format 1, `v2` of format 2, and `v2-filters2` also filters of format 2.
+Each was made once, by the code of its time, and is not made again when the code changes:
+that every later release reads it is the point. A new format gets a new directory.
 """
 
 from __future__ import annotations

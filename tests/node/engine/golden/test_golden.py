@@ -30,8 +30,8 @@ from tests.node.engine.store_driver import STORE, commit, open_store, scan
 from tests.node.engine.tools.stores import image, open_at
 
 HERE = Path(__file__).parent
-FORMATS = (1, 2)
-"""Of the tables in `v1` and `v2`."""
+FORMATS = ("1", "2", "2-filters2")
+"""The directories, without their `v`."""
 
 
 @dataclass
@@ -39,7 +39,7 @@ class Golden:
     """A copy of a golden store, and what it must give."""
 
     path: Path
-    table_format: int
+    table_format: str
     facts: dict[str, Any]
 
     @property
@@ -51,7 +51,7 @@ class Golden:
         }
 
 
-def copy_of(table_format: int, target: Path) -> Golden:
+def copy_of(table_format: str, target: Path) -> Golden:
     source = HERE / f"v{table_format}"
     facts = json.loads((source / "rows.json").read_text())
     return Golden(Path(shutil.copytree(source / "store", target)), table_format, facts)
@@ -85,7 +85,7 @@ def test_it_opens_and_gives_its_rows_and_versions(golden: Golden) -> None:
     assert [[level["level"] for level in tablet["levels"]] for tablet in facts["tablets"]] == [[0, 1], [0, 1]]
     store = open_at(golden.path)
     # The manifest of v2 says where its log ends, so what is behind that is no torn tail.
-    assert len(store.recovery.torn_tails) == (golden.table_format == 1) and store.recovery.rows_replayed > 10
+    assert len(store.recovery.torn_tails) == (golden.table_format == "1") and store.recovery.rows_replayed > 10
     store.close()
     check(golden)
 
@@ -111,7 +111,7 @@ def test_an_upgrade_rewrites_tables_of_format_1_only(golden: Golden, capsys: pyt
     tables = sorted(golden.path.glob("tables/*"))
     upgrade = ["upgrade", str(golden.path)]
     store_command.main(upgrade, standalone_mode=False)
-    if golden.table_format == 1:
+    if golden.table_format == "1":
         assert "upgraded 6 tables to format 2" in capsys.readouterr().out
         assert not set(golden.path.glob("tables/*")) & set(tables)
         tables = sorted(golden.path.glob("tables/*"))
@@ -124,7 +124,7 @@ def test_an_upgrade_rewrites_tables_of_format_1_only(golden: Golden, capsys: pyt
 
 def test_a_crash_at_any_moment_of_an_upgrade_loses_nothing(tmp_path: Path) -> None:
     """On the way there are tables of both formats."""
-    golden = copy_of(1, tmp_path / "store")
+    golden = copy_of("1", tmp_path / "store")
     survivors: list[CrashVfs] = []
     vfs = SnapshotVfs(lambda vfs: survivors.append(vfs.crash(keep_some(vfs.operations, 50))))
     for path in (path for path in sorted(golden.path.rglob("*")) if path.is_file()):
@@ -136,7 +136,7 @@ def test_a_crash_at_any_moment_of_an_upgrade_loses_nothing(tmp_path: Path) -> No
     store = open_store(vfs)
     store.freezer.flush()
     store.request_compaction()
-    assert not store.catalog.files.any_outdated([store.catalog.files.metas()])
+    assert not store.catalog.files.outdated([store.catalog.files.metas()])
     store.close()
     assert len(survivors) > 50
     for survivor in survivors[::5]:

@@ -409,7 +409,7 @@ def test_a_sorted_run_is_one_source(keys: set[int], bounds: tuple[int, int]) -> 
 def hex_lines(text: str | None) -> bytes:
     """All bytes of the lines of an example: groups of two hex digits before the remarks."""
     assert text is not None
-    lines = re.findall(r"^ {4}(?:example = )?((?:[0-9a-f]{2} ?){8,})(?: .*)?$", text, re.MULTILINE)
+    lines = re.findall(r"^ {4}(?:example = )?((?:[0-9a-f]{2} ?){6,})(?: .*)?$", text, re.MULTILINE)
     return bytes.fromhex("".join(lines))
 
 

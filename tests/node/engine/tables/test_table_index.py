@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
@@ -13,15 +14,23 @@ from shardkv_node.engine.tables.block_cache import BlockCache
 from shardkv_node.engine.tables.lookup import TableLookup
 from shardkv_node.engine.tables.open_files import OpenFiles
 from shardkv_node.engine.tables.outline import Outline
+from shardkv_node.engine.tables.read_counts import BLOCKS_READ, BYTES_READ
 from shardkv_node.engine.tables.reader import SSTable
 from shardkv_node.engine.tables.row_cache import RowCaches
+from shardkv_node.engine.tables.sketch import sketch_of
 from shardkv_node.engine.tables.table_index import FILTER_MISSES_MAX, SSTableIndex
 from tests.node.engine.crash_vfs import CrashVfs
-from tests.node.engine.table_builders import WRITERS, options
+from tests.node.engine.table_builders import WRITERS, old_filters, options
 
 PATH = "/000001-00000000.sst"
 ROWS = {b"%06d" % n: b"%03d" % (n % 999) for n in range(20_000)}
 """Eight partitions, with 25 KB of filters."""
+
+
+@pytest.fixture(autouse=True, params=[nullcontext, old_filters])
+def filter_format(request):
+    with request.param():
+        yield
 
 
 def table_of(rows, cache=None, **settings):
@@ -50,6 +59,7 @@ def test_an_outline_gives_the_answers_of_the_whole_block(blocks, key_bytes, bits
         assert outline.filter_word(file, high) == partition.filter[high * len(partition.filter) >> 32]
 
 
+@pytest.mark.parametrize("filter_format", [old_filters], indirect=True)
 def test_damage_after_the_outline_was_computed_is_reported():
     table, file = table_of(ROWS)
     outline = first_outline(table)[1]
@@ -97,3 +107,30 @@ def test_a_filter_that_is_tested_often_returns_to_memory():
     for _ in range(FILTER_MISSES_MAX):
         lookup.find(b"0")
     assert slot.filter is not None
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_a_sketch_names_the_block_of_every_key(seed):
+    chance = random.Random(seed)
+    keys = [b"p" * (seed % 2) + bytes(chance.choices(b"\0\1a\xff", k=chance.randrange(1, 12))) for _ in range(600)]
+    rows = dict.fromkeys([b"a", *keys[: (1, 30, 400)[seed % 3]]], bytes(20))
+    partition = table_of(rows)[0].partition(0)
+    sketch = sketch_of(partition)
+    for key in filter(partition.last_keys[-1].__ge__, [b"", b"a", *keys]):
+        assert partition.block_of(key)[:2] in [entry[:2] for entry in sketch.blocks_of(key)]
+
+
+@pytest.mark.parametrize("keys", [[b"a", b"a\0"], [b"a" * 40 + b"1", b"a" * 40 + b"2", b"b"]])
+def test_blocks_with_equal_fences_have_no_sketch(keys):
+    assert sketch_of(table_of(dict.fromkeys(keys, bytes(300)))[0].partition(0)) is None
+
+
+def test_a_get_reads_only_its_block_although_no_index_fits():
+    table = table_of(ROWS, BlockCache(52_000))[0]
+    lookup, keys = TableLookup([table]), list(ROWS)[::97]
+    for _ in range(2):
+        before = lookup.counts[:]
+        assert [cell_value(lookup.find(key), int) for key in keys] == [ROWS[key] for key in keys]
+    assert not any(slot.index for slot in table.index.slots)
+    assert lookup.counts[BLOCKS_READ] - before[BLOCKS_READ] == len(keys)
+    assert lookup.counts[BYTES_READ] - before[BYTES_READ] < 250 * len(keys)
