@@ -13,9 +13,9 @@ from shardkv_node.engine.compaction.job import CompactionInput, CompactionJob, D
 from shardkv_node.engine.compaction.worker_process import WorkerProcess
 from shardkv_node.engine.files.vfs import OsVfs
 from shardkv_node.engine.writes.dedupe import DedupeRecord
-from tests.node.engine.table_builders import DEFAULT_OPTIONS, write_table
+from tests.node.engine.table_builders import DEFAULT_OPTIONS, open_table, read_all, write_table
 from tests.releases.launched_cluster import UpgradableInstallation, old_cluster
-from tests.worlds.releases import FIFTH, FIRST, FOURTH, SECOND, SIXTH, THIRD, release
+from tests.worlds.releases import FIFTH, FIRST, FOURTH, SECOND, SEVENTH, SIXTH, THIRD, release
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 
@@ -121,7 +121,7 @@ def test_clients_of_an_earlier_release_work(shared_cluster, partition, commit):
 
 @pytest.mark.parametrize(
     ("commit", "event"),
-    [(commit, event) for commit in (FOURTH, FIFTH, SIXTH) for event in LATE_IMPORTS]
+    [(commit, event) for commit in (FOURTH, FIFTH, SIXTH, SEVENTH) for event in LATE_IMPORTS]
     + [(THIRD, event) for event in LATE_IMPORTS if "login" in event],
 )
 def test_a_running_server_finds_its_late_imports_in_the_new_files(tmp_path, commit, event):
@@ -139,7 +139,11 @@ def test_a_running_server_finds_its_late_imports_in_the_new_files(tmp_path, comm
         assert server.communicate(b"\n")[0] == b"passed\n"
 
 
-def test_a_running_storage_worker_merges_write_ids_with_the_new_files(tmp_path):
+@pytest.mark.parametrize("commit", [FOURTH, SEVENTH])
+def test_a_running_storage_worker_merges_write_ids_with_the_new_files(tmp_path, commit):
+    def rows_in(directory, result):
+        return [read_all(open_table(OsVfs(), str(directory / meta.file_name), meta)) for meta in result.tables[1]]
+
     def table(name, session):
         record = msgspec.msgpack.encode(DedupeRecord(number=1, version=1, operations=1, keys=bytes(8)))
         path = str(tmp_path / name)
@@ -147,7 +151,7 @@ def test_a_running_storage_worker_merges_write_ids_with_the_new_files(tmp_path):
 
     left, right = table("left", b"a" * 16), table("right", b"b" * 16)
     output = {"output_directory": str(tmp_path), "file_number": 1, "options": DEFAULT_OPTIONS, "tablet": 1}
-    installation = UpgradableInstallation.of(FOURTH, tmp_path / "venv")
+    installation = UpgradableInstallation.of(commit, tmp_path / "venv")
     worker = WorkerProcess((installation.python, "-I", "-m", "shardkv_node.engine.compaction.worker"))
     try:
         assert worker.run(CompactionJob(job_id="00000001", runs=left, drop_tombstones=True, **output))
@@ -156,7 +160,8 @@ def test_a_running_storage_worker_merges_write_ids_with_the_new_files(tmp_path):
         merged = worker.run(job)
     finally:
         worker.stop()
-    assert merged == run(OsVfs(), msgspec.structs.replace(job, output_directory=str(tmp_path / "venv")))
+    expected = run(OsVfs(), msgspec.structs.replace(job, output_directory=str(tmp_path / "venv")))
+    assert rows_in(tmp_path, merged) == rows_in(tmp_path / "venv", expected)
 
 
 @pytest.mark.parametrize(("commit", "options"), [(SECOND, "--nodes 2"), (THIRD, "--replicas 3 --secure")])

@@ -33,7 +33,7 @@ FIFTH = "075c68f0"
 SIXTH = "1dc77b90"
 """Version 0.5.0, the first whose tables keep the fields of later types."""
 SEVENTH = "8965beaf"
-"""Version 0.6.0."""
+"""Version 0.6.0, the last with one node on each machine of `host up`."""
 
 
 @dataclass(frozen=True)

@@ -29,7 +29,7 @@ from shardkv_node.engine.rows.columns import (
     NO_EXPIRY,
     PUT_EXPIRING,
 )
-from shardkv_node.engine.rows.source import RangeSource, Span
+from shardkv_node.engine.rows.source import RangeSource, ScanRange, Span
 
 if TYPE_CHECKING:
     from shardkv_node.engine.memtable.view import MemtableView
@@ -226,7 +226,9 @@ class Memtable(RangeSource):
         cell = self.get(key)
         return cell if cell is not None and cell[0] != DELETE else None
 
-    def read(self, start: bytes, stop: bytes | None, *, reverse: bool, rows: int, bytes_max: int) -> Span:
+    def read(
+        self, start: bytes, stop: bytes | None, *, reverse: bool, rows: int, bytes_max: int, scan: ScanRange = None
+    ) -> Span:
         """See `RangeSource`.
 
         First sorts all keys that are not sorted yet. To avoid a long step, call `feed_order` until it returns True.

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from shardkv_node.engine.memtable.cells import span_of
 from shardkv_node.engine.memtable.memtable import Memtable
-from shardkv_node.engine.rows.source import RangeSource, Span
+from shardkv_node.engine.rows.source import RangeSource, ScanRange, Span
 
 
 class MemtableView(RangeSource):
@@ -39,7 +39,9 @@ class MemtableView(RangeSource):
             view = view._newer
         return self._memtable.get(key)
 
-    def read(self, start: bytes, stop: bytes | None, *, reverse: bool, rows: int, bytes_max: int) -> Span:
+    def read(
+        self, start: bytes, stop: bytes | None, *, reverse: bool, rows: int, bytes_max: int, scan: ScanRange = None
+    ) -> Span:
         """See `RangeSource`."""
         keys, end = self._memtable.read_keys(start, stop, reverse=reverse, rows=rows, bytes_max=bytes_max)
         cells = self.cells_before(keys, self._memtable.cells_of(keys))

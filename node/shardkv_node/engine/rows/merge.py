@@ -33,6 +33,7 @@ from shardkv_node.engine.rows.columns import (
     pack_u64,
 )
 from shardkv_node.engine.rows.source import (
+    SHORT_SCAN_ROWS,
     Gaps,
     MissingPiece,
     NotInMemory,
@@ -310,6 +311,7 @@ def _read_round(
     source usually has most rows, so the others are read only up to its last one.
     """
     low_edge, high_edge = start, stop
+    scan = (start, stop) if rows > SHORT_SCAN_ROWS else None
     rows_each = largest_share(rows, 1 / len(tablets)) if len(tablets) > 1 else rows
     parts: list[Part] = []
     part_shards: list[ShardDocument | None] = []
@@ -317,7 +319,9 @@ def _read_round(
     for sources, shard in zip_longest(tablets, shards):
         for source in sources:
             try:
-                found, end = source.read(low_edge, high_edge, reverse=reverse, rows=rows_each, bytes_max=bytes_max)
+                found, end = source.read(
+                    low_edge, high_edge, reverse=reverse, rows=rows_each, bytes_max=bytes_max, scan=scan
+                )
             except NotInMemory as miss:  # continue, so that the disk can read for all sources at once
                 lacking += miss.pieces
                 if not miss.pieces or sum([piece.size for piece in lacking]) >= FETCHED_BYTES_MAX:

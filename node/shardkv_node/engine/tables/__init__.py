@@ -7,6 +7,7 @@
     reader, table_index, sketch, outline
                                   `SSTable`, an open file, and its index
     scan_blocks, large_blocks     single data blocks for scans, and the keys of large ones
+    scan_places, read_ahead       what scans keep between pages, and what they fetch next
     lookup, sorted_run, clipped   read several tables, or a part of one
     block_cache, row_cache, open_files, table_files
                                   caches, descriptors, and the deletion of unused files

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from shardkv_node.engine.rows.source import RangeSource, Span
+from shardkv_node.engine.rows.source import RangeSource, ScanRange, Span
 from shardkv_node.engine.tables.meta import TableMeta
 from shardkv_node.engine.tables.reader import SSTable
 from shardkv_node.engine.tables.table_index import Slot
@@ -41,13 +41,15 @@ class ClippedTable(RangeSource):
         first, last = bisect_right(stops, self._start), bisect_left(stops, self._stop)
         return [*stops[first:last], self._stop], first
 
-    def read(self, start: bytes, stop: bytes | None, *, reverse: bool, rows: int, bytes_max: int) -> Span:
+    def read(
+        self, start: bytes, stop: bytes | None, *, reverse: bool, rows: int, bytes_max: int, scan: ScanRange = None
+    ) -> Span:
         """See `RangeSource`."""
         start = max(start, self._start)
         stop = self._stop if stop is None else min(stop, self._stop)
         if start >= stop:
             return [], None
-        return self.table.read(start, stop, reverse=reverse, rows=rows, bytes_max=bytes_max)
+        return self.table.read(start, stop, reverse=reverse, rows=rows, bytes_max=bytes_max, scan=scan)
 
     def partition_ends(self) -> list[bytes]:
         """As `SSTable.partition_ends`, including partitions outside the clip."""

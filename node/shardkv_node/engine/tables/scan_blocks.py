@@ -28,6 +28,7 @@ from shardkv_node.engine.tables.block_cache import BlockCache, body_charge
 from shardkv_node.engine.tables.large_blocks import LARGE_BLOCK_BYTES, LEARNED_BYTES_MAX
 from shardkv_node.engine.tables.open_files import FilePiece, OpenFiles
 from shardkv_node.engine.tables.partition import Partition
+from shardkv_node.engine.tables.read_ahead import Course, ReadAhead
 from shardkv_node.engine.tables.read_counts import BLOCKS_READ, ROWS_DECODED
 from shardkv_node.engine.tables.rows_body import EncodedRows, compiled, decode_rows
 
@@ -42,36 +43,46 @@ _BODY = 1
 class ScanBlocks:
     """The data blocks of the table at `path`. `cache_base`: see `BlockCache.new_base`."""
 
-    __slots__ = ("_cache", "_cache_base", "_files", "_path", "_stored_row_bytes", "counts", "has_large")
+    __slots__ = ("_cache", "_cache_base", "_files", "_path", "_stored_row_bytes", "ahead", "counts", "has_large")
 
     def __init__(
-        self, path: str, files: OpenFiles, cache: BlockCache | None, cache_base: int, stored_row_bytes: float
+        self,
+        path: str,
+        files: OpenFiles,
+        cache: BlockCache | None,
+        cache_base: int,
+        stored_row_bytes: float,
+        ahead: ReadAhead,
     ) -> None:
         self._path = path
         self._files = files
         self._cache = cache
         self._cache_base = cache_base
         self._stored_row_bytes = stored_row_bytes
+        self.ahead = ahead
         self.counts = files.counts
         self.has_large = False
         """Whether a scan has met a large block here. If not, `skip_large` skips nothing."""
 
-    def body(self, partition: Partition, block: int, is_short: bool) -> bytes:  # noqa: FBT001  # called for each block
+    def body(self, partition: Partition, block: int, course: Course) -> bytes:
         """Return the body of a block, in format 2. Raises `Corruption`, `NotInMemory`.
 
-        A full cache keeps it if short scans read it repeatedly. The blocks of a long scan stay only for a while: its
-        next pages need the rest of their rows.
+        A full cache keeps it if short scans read it repeatedly. Otherwise it stays among the `ScanPlaces`: the
+        next pages of a long scan need the rest of its rows.
         """
         cache, offset = self._cache, partition.offsets[block]
         if cache is None:
             return self._open(partition, block)
         key = self._cache_base + offset + _BODY
-        body: bytes | None = cache.get(key)
+        body: bytes | None = cache.get(key) or cache.places.get(key)
         if body is not None:
             return body
         if cache.large_blocks.learned_bytes >= LEARNED_BYTES_MAX:
             self.pause_if_due()
         body = self._open(partition, block)
+        is_short = not course.window_bytes
+        if not is_short:
+            self.ahead.passed(partition, offset, offset + partition.sizes[block], course)
         if len(body) >= LARGE_BLOCK_BYTES:
             self.learn(offset, body)
             if len(body) > CACHED_BODY_BYTES_MAX:
@@ -79,19 +90,13 @@ class ScanBlocks:
         if cache.admits(key, again=is_short):
             cache.put(key, body, body_charge(len(body)))
         elif not is_short:
-            cache.put_passing(key, body, body_charge(len(body)))
+            cache.places.keep(key, body, body_charge(len(body)))
         return body
 
-    def piece(self, partition: Partition, block: int, rows: int, bytes_max: int, *, reverse: bool) -> FilePiece:
-        """Return what to fetch from the disk for a block and the next `rows` rows, which take at most `bytes_max`."""
-        offsets, sizes = partition.offsets, partition.sizes
-        ahead_bytes = min(int(rows * self._stored_row_bytes), bytes_max)
-        start, end = offsets[block], offsets[block] + sizes[block]
-        if reverse:
-            start = max(start - ahead_bytes, offsets[0])
-        else:
-            end = min(end + ahead_bytes, offsets[-1] + sizes[-1])
-        return FilePiece(self._files.get(self._path), start, end - start)
+    def piece(self, partition: Partition, block: int, course: Course, rows: int, bytes_max: int) -> FilePiece:
+        """Return what to fetch from the disk for a block. A short scan needs `rows` more, of at most `bytes_max`."""
+        offset, ahead_bytes = partition.offsets[block], min(int(rows * self._stored_row_bytes), bytes_max)
+        return self.ahead.piece(partition, offset, offset + partition.sizes[block], course, ahead_bytes)
 
     def malformed(self, offset: int, error: Exception) -> Corruption:
         """Return the error for a block whose checksum is correct, but whose body is not one."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 
-from shardkv_node.engine.rows.source import RangeSource, Span
+from shardkv_node.engine.rows.source import RangeSource, ScanRange, Span
 from shardkv_node.engine.tables.clipped import ClippedTable
 from shardkv_node.engine.tables.reader import SSTable
 
@@ -35,21 +35,23 @@ class SortedRun(RangeSource):
     def __len__(self) -> int:
         return len(self.tables)
 
-    def read(self, start: bytes, stop: bytes | None, *, reverse: bool, rows: int, bytes_max: int) -> Span:
+    def read(
+        self, start: bytes, stop: bytes | None, *, reverse: bool, rows: int, bytes_max: int, scan: ScanRange = None
+    ) -> Span:
         """See `RangeSource`. Reads one table."""
         lows, highs = self.lows, self.highs
         if reverse:
             place = (len(lows) if stop is None else bisect_left(lows, stop)) - 1
             if place < 0 or highs[place] <= start:
                 return [], None
-            parts, end = self.tables[place].read(start, stop, reverse=True, rows=rows, bytes_max=bytes_max)
+            parts, end = self.tables[place].read(start, stop, reverse=True, rows=rows, bytes_max=bytes_max, scan=scan)
             if end is None and place and highs[place - 1] > start:
                 end = highs[place - 1]
         else:
             place = bisect_right(highs, start)
             if place == len(lows) or (stop is not None and lows[place] >= stop):
                 return [], None
-            parts, end = self.tables[place].read(start, stop, reverse=False, rows=rows, bytes_max=bytes_max)
+            parts, end = self.tables[place].read(start, stop, reverse=False, rows=rows, bytes_max=bytes_max, scan=scan)
             if end is None and place + 1 < len(lows) and (stop is None or lows[place + 1] < stop):
                 end = lows[place + 1]
         return parts, end

@@ -14,6 +14,7 @@ from shardkv.topology.documents import ShardDocument
 from shardkv.topology.tokens import are_within
 from shardkv_node.engine.rows.merge import DROPPED_BYTES_MAX, FETCHED_BYTES_MAX, ROWS_EXAMINED_MAX, merge_page
 from shardkv_node.engine.rows.source import NotInMemory, PageOptions, RangeSource, ScanPage
+from shardkv_node.engine.tables.read_ahead import Course, window_for
 from shardkv_node.engine.tables.sorted_run import SortedRun
 from shardkv_node.engine.tablets.cleared import ClearedGaps
 from shardkv_node.engine.tablets.tablet import Tablet
@@ -28,7 +29,7 @@ else:
 EMPTY_SHARDS_MAX = 16
 """A page ends after this many range shards that have tables or memtables, but no rows in its range."""
 REPEATED_BYTES_MAX = 128 * 1024
-"""The compiled merge's `ROUNDS_REPEATED_MAX`, in examined bytes. It also fetches up to this much ahead in a table."""
+"""The compiled merge's `ROUNDS_REPEATED_MAX`, in examined bytes. A short scan also fetches up to this much ahead."""
 LARGE_ROW_BYTES = 8 * 1024
 """Above this mean size, many blocks may be large ones, for each of which the merge in Python takes two rounds."""
 
@@ -40,6 +41,7 @@ class MergeRules(msgspec.Struct, gc=False):
     dropped_bytes_max: int
     repeated_bytes_max: int
     fetched_bytes_max: int
+    course: Course
     not_in_memory: type[NotInMemory] = NotInMemory
     are_within: Callable[[Sequence[bytes], int, int | None], bool] = are_within
 
@@ -64,7 +66,9 @@ def read_page(
     if compiled is None or (len(tablets) == 1 and not options.is_short and not _has_large_rows(sources[0])):
         return merge_page(sources, start, stop, options, shards=shards, now_ms=now_ms, gaps=gaps)
     page = options.new_page()
-    rules = MergeRules(ROWS_EXAMINED_MAX, DROPPED_BYTES_MAX, REPEATED_BYTES_MAX, FETCHED_BYTES_MAX)
+    window_bytes = 0 if options.is_short else window_for(options.bytes_max / max(1, len(tablets)))
+    course = Course(start if options.reverse else stop, options.reverse, window_bytes)
+    rules = MergeRules(ROWS_EXAMINED_MAX, DROPPED_BYTES_MAX, REPEATED_BYTES_MAX, FETCHED_BYTES_MAX, course)
     compiled.fill_page(page, sources, shards, start, stop, options, now_ms, gaps, rules)
     return page
 

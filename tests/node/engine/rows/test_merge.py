@@ -13,7 +13,7 @@ from shardkv.errors import InvalidArgument
 from shardkv_node.engine.rows import merge
 from shardkv_node.engine.rows.columns import DEDUPE, PUT, Columns
 from shardkv_node.engine.rows.merge import merge_newest, merge_page
-from shardkv_node.engine.rows.source import PageOptions, RangeSource, Span
+from shardkv_node.engine.rows.source import PageOptions, RangeSource, ScanRange, Span
 from tests.cases import examples
 from tests.node.engine.table_builders import columns_of, rows_of
 
@@ -29,7 +29,9 @@ class Chunked(RangeSource):
         self.columns = columns_of(rows)
         self.reads = 0
 
-    def read(self, start: bytes, stop: bytes | None, *, reverse: bool, rows: int, bytes_max: int) -> Span:
+    def read(
+        self, start: bytes, stop: bytes | None, *, reverse: bool, rows: int, bytes_max: int, scan: ScanRange = None
+    ) -> Span:
         keys = self.columns.keys
         low, high = bisect_left(keys, start), len(keys) if stop is None else bisect_left(keys, stop)
         size = self.sizes[self.reads % len(self.sizes)]
@@ -155,7 +157,9 @@ def test_a_small_page_reads_a_source_once() -> None:
 class Counted(Chunked):
     """One that returns as many rows as it is asked for, as tables do."""
 
-    def read(self, start: bytes, stop: bytes | None, *, reverse: bool, rows: int, bytes_max: int) -> Span:
+    def read(
+        self, start: bytes, stop: bytes | None, *, reverse: bool, rows: int, bytes_max: int, scan: ScanRange = None
+    ) -> Span:
         self.sizes = [rows]
         return super().read(start, stop, reverse=reverse, rows=rows, bytes_max=bytes_max)
 

@@ -1,0 +1,89 @@
+"""What a node fetches ahead of a scan in one table. The kernel would do that too, but does not know where it ends.
+
+A file is divided into *windows* of equal size. A scan that enters one announces the next, and one that misses fetches
+up to the end of the next. So scans need no state for this, and do not disturb each other.
+
+Invariant: nothing is fetched beyond the block in which the range ends, except the index that finds this block.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+
+import msgspec
+
+from shardkv_node.engine.tables.format import TopIndex
+from shardkv_node.engine.tables.open_files import FilePiece, OpenFiles
+from shardkv_node.engine.tables.partition import Partition
+
+WINDOW_BYTES_MIN = 16 * 1024
+WINDOW_BYTES_MAX = 256 * 1024
+
+
+class Course(msgspec.Struct, frozen=True, gc=False):
+    """Where a scan is going."""
+
+    end: bytes | None
+    """Its `stop`; in reverse, its `start`."""
+    reverse: bool
+    window_bytes: int
+    """0 for a short scan, which fetches only what its rows probably need."""
+
+
+def window_for(page_bytes: float) -> int:
+    """Return the window of a scan that takes about this much from the table for each page."""
+    return min(max(1 << int(page_bytes).bit_length(), WINDOW_BYTES_MIN), WINDOW_BYTES_MAX)
+
+
+class ReadAhead:
+    """That of the table at `path`. In its methods, [low, high) are bytes of the partition's data blocks."""
+
+    __slots__ = ("_files", "_path", "_top")
+
+    def __init__(self, path: str, files: OpenFiles, top: TopIndex) -> None:
+        self._path = path
+        self._files = files
+        self._top = top
+
+    def piece(self, partition: Partition, low: int, high: int, course: Course, ahead_bytes: int = 0) -> FilePiece:
+        """Return what to fetch for a scan that has missed these bytes. `ahead_bytes`: what a short one needs too."""
+        window, limit = course.window_bytes, self._limit(partition, course)
+        if course.reverse:
+            wanted = (low // window - 1) * window if window else low - ahead_bytes
+            low = min(low, max(wanted, limit))
+        else:
+            wanted = (high // window + 2) * window if window else high + ahead_bytes
+            high = max(high, min(wanted, limit))
+        return FilePiece(self._files.get(self._path), low, high - low)
+
+    def passed(self, partition: Partition, low: int, high: int, course: Course) -> None:
+        """Announce what a long scan needs next, if it has entered a window by reading these bytes."""
+        window = course.window_bytes
+        if high > partition.offsets[-1]:  # a window may also start within the index that follows
+            high += self._top.sizes[bisect_left(self._top.offsets, low)]
+        if low // window == high // window or self._files.may_wait:
+            return
+        file, start, size = self.piece(partition, low, high, course)
+        stop = start + size
+        if course.reverse:
+            stop = min(low, (high // window - 1) * window)
+        else:
+            start = max(high, (low // window + 2) * window)
+        if start < stop:
+            file.announce(start, stop - start)
+            # An index follows its data blocks, so only a reverse scan finds the next one in its windows.
+            top = self._top
+            number = bisect_left(top.offsets, stop)
+            if not course.reverse and bisect_left(top.offsets, start) < number < len(top.offsets):
+                file.announce(top.offsets[number], top.sizes[number])
+
+    def _limit(self, partition: Partition, course: Course) -> int:
+        """Return the offset up to which the file is known to be within the range."""
+        top, end = self._top, course.end
+        last = len(top.offsets) if end is None else bisect_left(top.last_keys, end)
+        if end is None or last == len(top.offsets):
+            return top.offsets[-1]
+        if top.last_keys[last] == partition.last_keys[-1]:
+            block = bisect_left(partition.last_keys, end)
+            return partition.offsets[block] + (0 if course.reverse else partition.sizes[block])
+        return top.offsets[last if course.reverse else max(last - 1, 0)]

@@ -1,0 +1,117 @@
+"""What scans fetch from a disk, and how often they read it."""
+
+from __future__ import annotations
+
+import random
+from contextlib import closing
+
+import pytest
+
+from shardkv_node.engine.files.vfs import OsVfs
+from shardkv_node.engine.log.syncer import InlineSyncer
+from shardkv_node.engine.options import Options
+from shardkv_node.engine.rows.source import NotInMemory
+from shardkv_node.engine.store import Store
+from shardkv_node.engine.tables import scan_places
+from shardkv_node.engine.tablets import pages
+from tests.node.engine.store_driver import commit
+
+KEYS = [b"%05d" % number for number in range(12_000)]
+
+
+class FetchedFile:
+    """A file on a disk that has completed each announced read at once."""
+
+    def __init__(self, file):
+        self.pread, self.size, self.close, self.path = file.pread, file.size, file.close, file.path
+        self.fetched = bytearray(file.size())
+
+    def pread_cached(self, offset, size):
+        return None if 0 in self.fetched[offset : offset + size] else self.pread(offset, size)
+
+    def announce(self, offset, size):
+        assert 0 <= offset < offset + size <= len(self.fetched)
+        self.fetched[offset : offset + size] = b"\1" * size
+
+
+class FetchingVfs(OsVfs):
+    def open_read(self, path):
+        return FetchedFile(super().open_read(path))
+
+
+def opened(path, cache_bytes):
+    options = Options(workers=0, durability="os", block_bytes=512, block_cache_bytes=cache_bytes, scrub_bytes_per_s=0)
+    return closing(Store.open(str(path), options, post=lambda call: call(), syncer=InlineSyncer(), vfs=FetchingVfs()))
+
+
+@pytest.fixture(scope="module")
+def path(tmp_path_factory):
+    """A store with all keys in its first tablet, and again spread over eight others."""
+    path, chance = tmp_path_factory.mktemp("store"), random.Random(1)
+    with opened(path, 0) as store:
+        for number, keys in enumerate([KEYS, *(KEYS[first::8] for first in range(8))]):
+            commit(store, store.tablets.create(b"%d" % number), [(key, chance.randbytes(200)) for key in keys])
+        store.freezer.flush()
+    return path
+
+
+def cold_scan(store, tablets, start, stop, **options):
+    """Scan as a node does. Returns the keys in ascending order, and how often it has waited."""
+    keys, waits = [], 0
+    store.catalog.files.descriptors.may_wait = False
+    while True:
+        try:
+            page = store.scan_page(tablets, start, stop, bytes_max=16_000, **options)
+        except NotInMemory as miss:
+            waits += 1
+            for piece in miss.pieces:
+                piece.announce()
+            continue
+        keys += page.keys
+        if page.frontier is None:
+            store.catalog.files.descriptors.may_wait = True
+            return sorted(keys), waits
+        start, stop = (start, page.frontier) if options["reverse"] else (page.frontier, stop)
+
+
+def tablets_of(store, count):
+    numbers = sorted(store.tablets.labels)
+    return numbers[:1] if count == 1 else numbers[1:]
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+@pytest.mark.parametrize("count", [1, 8])
+@pytest.mark.parametrize(("rows", "limit"), [(10, None), (10, 100), (3000, None)])
+def test_a_scan_fetches_no_block_beyond_its_range(path, count, reverse, rows, limit):
+    keys = KEYS[7003 : 7003 + rows]
+    with opened(path, 0 if rows > 10 else 1 << 26) as store:
+        tablets = tablets_of(store, count)
+        assert cold_scan(store, tablets, keys[0], keys[-1] + b"x", reverse=reverse, limit=limit)[0] == keys
+        for number in tablets:
+            [table] = store.tablets.find(number).tables()
+            fetched = store.catalog.files.descriptors.get(table.path).fetched
+            partitions = [table.partition(slot.number) for slot in table.index.slots]
+            ends = [
+                key for each in partitions for key, at in zip(each.last_keys, each.offsets, strict=True) if fetched[at]
+            ]
+            assert keys[0] <= ends[0] and all(end <= keys[-1] for end in ends[:-1])
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+@pytest.mark.parametrize("count", [1, 8])
+def test_a_long_scan_without_a_cache_reads_each_byte_about_once_and_rarely_waits(path, count, reverse):
+    with opened(path, 0) as store:
+        keys, waits = cold_scan(store, tablets_of(store, count), b"", None, reverse=reverse)
+        assert keys == KEYS and waits <= 3 * count + 2
+        if pages.compiled is not None or count == 1:  # the merge in Python reads up to a page from each tablet
+            assert store.stats()["table_read_bytes"] < 1.2 * store.catalog.files.size_bytes / 2
+
+
+def test_places_stay_within_their_budget_and_expire(path, monkeypatch):
+    monkeypatch.setattr(scan_places, "KEPT_BYTES_MAX", 100_000)
+    with opened(path, 0) as store:
+        assert cold_scan(store, tablets_of(store, 8), b"", KEYS[500], reverse=False)[0] == KEYS[:500]
+        assert 0 < store.stats()["scan_places_bytes"] <= 100_000
+        for _ in range(scan_places.IDLE_TICKS + 1):
+            store.tick()
+        assert store.stats()["scan_places_bytes"] == 0
