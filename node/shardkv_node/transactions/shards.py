@@ -10,7 +10,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from shardkv.errors import OutcomeUnknown, ShardFenced, ShardKVError, ShardUnavailable
+from shardkv.errors import ConditionFailed, OutcomeUnknown, ShardFenced, ShardKVError, ShardUnavailable
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.view import KeyspaceView
 from shardkv_node.engine.writes.hidden_keys import RECORD
@@ -92,6 +92,15 @@ class Shards:
         if token < shard.start or (shard.stop is not None and token >= shard.stop):  # type: ignore[operator]
             raise ShardUnavailable(f"The keyspace of shard {period.shard} lacks a shard.")
         return shard
+
+    def require_unwatched(self, period: ServingPeriod, keys: list[bytes]) -> None:
+        """Raise ConditionFailed if the changes of one of these keys are recorded (W32).
+
+        Requires: they are locked. A watch that starts later cannot read them before the commit, so it misses nothing.
+        """
+        history = self._context.store.writer.history.recorded.get(period.tablet)
+        if history is not None and any(map(history.ranges().has, keys)):
+            raise ConditionFailed("A key of a shared commit is watched. Nothing was written.", detail={"watched": True})
 
     def submit(
         self, period: ServingPeriod, write: WriteRequest, deadline: float | None = None, *, lingers: bool = False

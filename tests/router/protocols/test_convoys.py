@@ -8,6 +8,7 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
+from shardkv import Client
 from tests.router.protocols.peers import NIL_ARRAY, RedisPeer, pack
 from tests.worlds.cluster import cluster_world
 from tests.worlds.waiting import until
@@ -57,14 +58,23 @@ def number_in(reply):
 
 def test_blocks_and_scripts_share_commits_and_get_their_own_results(world, callers):
     calls = [BLOCK, SCRIPT, ["MULTI", *SCRIPT, "EXEC"]] * 4
-    with world.client(keyspace="1", timeout=60) as db, db.watch("hot") as watch:
+    with Client(world.address_of("router-1"), timeout=60) as db:
+        writes_before = db.status()["router"]["requests"]["write"]
         with stopped_nodes(world):
             send_each(world, callers, calls)
         assert sorted(map(number_in, last_replies(callers, calls))) == [*range(1, 13)]
-        writes = 1
-        while next(iter(watch)).value != b"12":
-            writes += 1
-    assert writes <= 4
+        assert db.status()["router"]["requests"]["write"] - writes_before <= 8  # with those that meet a conflict
+
+
+@pytest.mark.parametrize("keys", [["seen"], [*"abcdefg", "seen"]], ids=["at the home", "in another shard"])
+def test_a_watch_gets_the_write_of_each_member(world, callers, keys):
+    calls = [["MULTI", *(f"INCR {key}" for key in keys), "EXEC"]] * 12
+    with world.client(keyspace="1", timeout=60) as db, db.watch("seen") as watch:
+        with stopped_nodes(world):
+            send_each(world, callers, calls)
+        assert sorted(map(number_in, last_replies(callers, calls))) == [*range(1, 13)]
+        for number, event in zip(range(1, 13), watch, strict=False):
+            assert int(event.value) == number
 
 
 def test_scripts_in_a_row_see_the_changes_of_those_before_them(world, callers):

@@ -13,6 +13,7 @@ from shardkv.control.state.features import FeatureGate
 from shardkv.transport.server_connection import ServerConnection
 from shardkv_node.engine.writes import history, history_rows
 from shardkv_node.engine.writes.history import History, Recorder
+from shardkv_node.transactions.shards import Shards
 from shardkv_node.watch import keepers
 from shardkv_node.watch.call import WatchCall
 from shardkv_node.watch.expiries import Expiries, NearTimers
@@ -137,6 +138,7 @@ WATCH_REMOVALS = {
     ),
     "W15": ("history_outgrows_its_limit", EXPIRED, _returns(Keeper._release_waiters, None)),
     "W16": ("watch_takes_no_connection_of_its_client", "has taken", (Watch._connect, "uncounted(", "acquire(")),
+    "W32": ("redis_clients_count_a_watched_key", "has missed", _returns(Shards.require_unwatched, None)),
     "W17/listings": (LOCKED, "was listed", (WatchCall._read, "keeper.reader.unlisted(request, part)", "None")),
     "W17/reviews": (LOCKED, "has expired", (_Update._review, "is_locked(history.tablet.number, key)", "False")),
     "W18/wait": (

@@ -20,6 +20,7 @@ from tests.simulation.workloads.operations import attempt
 from tests.simulation.workloads.watchers import STAMPED_KEYS, Watched
 from tests.simulation.world import cluster, network, scheduler, threads
 from tests.simulation.world.cluster import ROUTERS, Shape
+from tests.simulation.world.redis_connection import RedisConnection
 from tests.simulation.world.scheduler import rng, run
 
 KEYS = [b"%c-key" % letter for letter in b"0258cfhkmprtwz"]
@@ -842,4 +843,29 @@ def keyspace_is_restored_or_dropped():
     story.operations.restore_backup("default", replicas=1)
     expect(_hidden_letters(story) == set() or run(5, lambda: not _hidden_letters(story)), "A backup has a history.")
     _expect_expired(connected), _expect_expired(suspended)
+    return story
+
+
+def redis_clients_count_a_watched_key():
+    """The watch starts while they share commits."""
+    story, db = _story()
+    keys, loop, numbers = rng.sample(KEYS, rng.choice([1, 3])), scheduler.Loop("redis"), []
+
+    async def count_up():
+        connection = RedisConnection()
+        for _ in range(12):
+            numbers.append((await connection.multi([("INCR", key) for key in keys]))[0])
+        connection.close()
+
+    tasks = [loop.create_task(count_up()) for _ in range(8)]
+    story.wait(lambda: len(numbers) > 4)
+    with db.watch(keys[0]) as watch:
+        start = int(db.get(keys[0]))
+        story.wait(lambda: all(task.done() for task in tasks))
+        missed = {number for number in numbers if number > start}
+        watch.catch_up()
+        while not watch.is_caught_up:
+            missed -= {int(event.value) for event in watch.poll(1)}
+    expect(sorted(numbers) == [*range(1, 97)], "A Redis client has failed, or counted twice.")
+    expect(not missed, f"The watch has missed {sorted(missed)}.")
     return story

@@ -3,7 +3,10 @@
 So they share a read and a commit instead of conflicting. They run one after another on one draft, in the order of their
 arrival. An `Errand` sends the frames, so no member depends on the connection of another.
 
-Invariants: the members of a convoy have the same rights, and name keys on the same nodes. If it fails without a write,
+A shared commit has only the last value of each key, so the nodes refuse it if a watch records one of them (W32 in
+WATCH.md). The members then take turns, with a commit each.
+
+Invariants: the members of a convoy have the same rights, and name keys in the same shards. If it fails without a write,
 and any of them may be the cause, each runs alone. A member holds nothing while it waits. If their nodes do not answer,
 its time in the queue counts toward its timeout.
 """
@@ -26,6 +29,7 @@ from shardkv.errors import (
     OutcomeUnknown,
     RequestError,
     ShardKVError,
+    StorageError,
     TransactionConflict,
     TryAgain,
     UnavailableError,
@@ -37,7 +41,7 @@ from shardkv_router.protocols.redis.database import CONTEXTS, Database
 from shardkv_router.protocols.redis.draft import Draft
 from shardkv_router.protocols.redis.replies import RedisError
 from shardkv_router.protocols.redis.scripts.prepared import PreparedScript
-from shardkv_router.protocols.redis.sending import answer_to
+from shardkv_router.protocols.redis.sending import KeysWatched, answer_to
 from shardkv_router.protocols.redis.transaction import RedisAttempt, transact
 from shardkv_router.protocols.steps import Steps, let_others_run, wait_for
 
@@ -140,8 +144,8 @@ def _run(works: list[Work], attempt: RedisAttempt) -> Steps[tuple[Draft, list[An
 def _join(work: Work, hottest: Hashable) -> _Member:
     db, member = work.db, _Member(work, joined_at=monotonic())
     view = db.backend.topology.keyspaces.get(db.keyspace)
-    nodes = view and frozenset(view.shard_for(key).node for key in {*work.reads, *work.writes} if key)
-    name = hottest, db.login.rights, nodes
+    shards = view and frozenset(view.shard_for(key).id for key in {*work.reads, *work.writes} if key)
+    name = hottest, db.login.rights, shards
     if name in db.server.convoys:
         db.server.convoys[name].append(member)
     else:
@@ -150,22 +154,28 @@ def _join(work: Work, hottest: Hashable) -> _Member:
     return member
 
 
-def _start_next(db: Database, name: Hashable) -> None:
+def _start_next(db: Database, name: Hashable, turns: int = 0) -> None:
     """`db`: that of the first waiting member. It runs no other command meanwhile, so its login stays."""
-    Errand(db.login, db.backend, CONTEXTS).start(_serve(db, name))
+    Errand(db.login, db.backend, CONTEXTS).start(_serve(db, name, turns))
 
 
-def _serve(db: Database, name: Hashable) -> Steps[bytes]:
-    """Commit the work of the members that wait, and pass the convoy on to those that came in the meantime."""
+def _serve(db: Database, name: Hashable, turns: int) -> Steps[bytes]:
+    """Commit the work of the members that wait, and pass the convoy on to those that came in the meantime.
+
+    `turns`: how many members commit one by one, because of a watch, before sharing is tried again.
+    """
     waiting: list[_Member] = db.server.convoys[name]
     yield from let_others_run(None)  # those of this tick join
-    members = waiting[:MEMBERS_MAX]
-    del waiting[:MEMBERS_MAX]
+    members = waiting[: 1 if turns else MEMBERS_MAX]
+    del waiting[: len(members)]
+    turns = max(0, turns - 1)
     has_draft, rows = False, dict[bytes, Any]()
 
     def run_all(attempt: RedisAttempt) -> Steps[tuple[Draft, list[Any]]]:
         nonlocal has_draft, rows
         has_draft, rows = False, attempt.rows
+        if len(members) > 1:
+            attempt.shared_keys = {key for member in members for key in member.work.writes}
         drafted = yield from _run([member.work for member in members], attempt)
         has_draft = True
         return drafted
@@ -174,6 +184,10 @@ def _serve(db: Database, name: Hashable) -> Steps[bytes]:
         outcomes = yield from transact(db, run_all)
         for member, outcome in zip(members, outcomes, strict=True):
             member.outcome = outcome
+    except KeysWatched:
+        waiting[:0] = members
+        members = []
+        turns = MEMBERS_MAX
     except Exception as error:  # noqa: BLE001 - the members raise it
         has_script = bool(rows) and any(member.work.has_script for member in members)
         shared = _shared_error(error, has_script=has_script, has_draft=has_draft)
@@ -188,7 +202,7 @@ def _serve(db: Database, name: Hashable) -> Steps[bytes]:
     for member in members:
         member.ended.set()
     if waiting:
-        _start_next(waiting[0].work.db, name)
+        _start_next(waiting[0].work.db, name, turns)
     else:
         del db.server.convoys[name]
     return b""
@@ -206,6 +220,8 @@ def _shared_error(error: Exception, *, has_script: bool, has_draft: bool) -> Sha
         return internal_error(error)
     if isinstance(error.__cause__, TransactionConflict):
         return None
-    if isinstance(error, UnavailableError | DeadlineExceeded):  # they need the same nodes, and have waited for them
+    if isinstance(error, UnavailableError | DeadlineExceeded):  # they need the same shards, and have waited for them
         return None if has_script else error
-    return None if not has_draft or isinstance(error, RequestError | AuthError | TryAgain) else error
+    # A node reports a failure of its disk during a commit as OutcomeUnknown, so a StorageError is a refusal too.
+    is_refusal = isinstance(error, RequestError | AuthError | TryAgain | StorageError)
+    return None if is_refusal or not has_draft else error

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, TypeVar
 
 from shardkv.errors import ConditionFailed, ShardKVError
@@ -18,11 +19,17 @@ T = TypeVar("T")
 _OPS: dict[type, Op] = {ClaimRequest: Op.CLAIM, Release: Op.RELEASE, ScanRequest: Op.SCAN}
 
 
-def sent(db: Database, steps: backend.TransactionSteps[T]) -> Steps[T]:
-    """Send the requests of an operation, and return its result."""
+class KeysWatched(Exception):
+    """A commit with WANT_UNWATCHED was refused. Nothing was written."""
+
+
+def sent(db: Database, steps: backend.TransactionSteps[T], adjust: Callable[[Write], None] | None = None) -> Steps[T]:
+    """Send the requests of an operation, and return its result. `adjust` may change each write first."""
     try:
         request, timeout_s = next(steps)
         while True:
+            if adjust is not None and isinstance(request, Write):
+                adjust(request)
             try:
                 answer = yield from answer_to(db, request, max(1, round(1000 * timeout_s)))
             except ShardKVError as error:
@@ -45,6 +52,8 @@ def answer_to(db: Database, request: Message, deadline_ms: int | None) -> Steps[
             raise error
         checked(reply)
     except ConditionFailed as error:
+        if error.detail.get("watched"):
+            raise KeysWatched from error
         raise changed(error.detail.get("key")) from error
     return reply if frame is request else reply.payload
 
