@@ -17,7 +17,7 @@ from shardkv_node.engine.tables.reader import SSTable
 class SortedRun(RangeSource):
     """A row source over disjoint tables. Requires: they are in key order and do not overlap."""
 
-    __slots__ = ("clipped", "highs", "lows", "raw_bytes", "rows", "size_bytes", "tables", "whole_tables")
+    __slots__ = ("clipped", "highs", "lows", "raw_bytes", "row_bytes", "rows", "size_bytes", "tables", "whole_tables")
 
     def __init__(self, tables: Sequence[SSTable | ClippedTable]) -> None:
         self.tables = list(tables)
@@ -31,6 +31,9 @@ class SortedRun(RangeSource):
         self.raw_bytes = sum(meta.raw_bytes for meta in whole)
         self.size_bytes = sum(meta.size for meta in whole)
         """Totals of the tables that are not in `clipped`."""
+        files = [table.meta for table in self.whole_tables]
+        self.row_bytes = sum(meta.raw_bytes for meta in files) / max(1, sum(meta.count for meta in files))
+        """Mean size of a row."""
 
     def __len__(self) -> int:
         return len(self.tables)

@@ -75,10 +75,7 @@ def read_page(
 
 def _has_large_rows(sources: Sequence[RangeSource]) -> bool:
     """Return whether the oldest source, which usually has most rows, has too few in each block for batches."""
-    if not sources or not isinstance(sources[0], SortedRun):
-        return False
-    tables = [table.meta for table in sources[0].whole_tables]
-    return sum(table.raw_bytes for table in tables) > LARGE_ROW_BYTES * sum(table.count for table in tables)
+    return bool(sources) and isinstance(sources[0], SortedRun) and sources[0].row_bytes > LARGE_ROW_BYTES
 
 
 def _first_page(

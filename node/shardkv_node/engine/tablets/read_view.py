@@ -19,7 +19,7 @@ from shardkv_node.engine.tables.read_counts import UNREPORTED
 class ReadView:
     """One view. Newer rows of a key are in earlier parts: `active`, `frozen` from first to last, then `tables`."""
 
-    __slots__ = ("active", "cached", "counts", "frozen", "tables")
+    __slots__ = ("active", "cached", "counts", "frozen", "in_memory", "tables")
 
     def __init__(
         self,
@@ -35,6 +35,8 @@ class ReadView:
         self.cached = cached
         """Cells that lookups have found in `tables`."""
         self.counts = tables.counts
+        self.in_memory = active, frozen, cached, self.counts
+        """For the compiled get, which would spend much of a hit on reading these attributes one by one."""
 
     def frozen_cell(self, key: bytes) -> bytes | None:
         """Return the newest cell of a key in the frozen memtables, or None."""
