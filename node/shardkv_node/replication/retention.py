@@ -1,4 +1,4 @@
-"""How much of its replication log a node keeps for other replicas (S11).
+"""How much of its replication log a node keeps for other replicas (S11, S13, S16).
 
 No safety depends on it: a replica that the log cannot bring up to date fetches a snapshot.
 """
@@ -18,6 +18,7 @@ from shardkv.errors import StorageError
 from shardkv.limits import MIB
 from shardkv.server.config import NodeSection
 from shardkv.topology.documents import ShardDocument
+from shardkv_node.replication.absences import Absences
 from shardkv_node.replication.core.state import NodeState
 from shardkv_node.replication.log_holds import COPY_BYTES_MIN, room_taken
 from shardkv_node.runtime.failpoints import failpoint
@@ -38,6 +39,7 @@ class Retention:
         self._node = node
         self._segments = node.storage.segments
         self._settings = settings
+        self._absences = Absences(node)
         self._bytes_grow = "node.replication_log_bytes" not in given
         self._age_grows = "node.replication_log_ms" not in given
         self._tablet_sizes: dict[int, int] = {}
@@ -51,6 +53,7 @@ class Retention:
     def trim(self, elapsed_s: float) -> None:
         """Expire the segments beyond the limits, and start to delete them. Call it about once a second."""
         segments, size = self._segments, self._segments.size
+        self._absences.review()
         with suppress(StorageError):
             self._expired += segments.expire(elapsed_s, *(self._limits() if segments.closed else (0, 0, 0)))
         self._expired_bytes += size - segments.size
@@ -80,7 +83,8 @@ class Retention:
                 age_s_max = inf
         # Even a transfer, or a limit that is set, gets only half of the room, so that no write is refused for the log.
         held_bytes_max = room_bytes // 2 if self._node.storage.chains else 0
-        return min(bytes_max, useful_log_bytes(self._node, self._tablet_sizes)), age_s_max, held_bytes_max
+        useful_bytes = useful_log_bytes(self._node, self._tablet_sizes, self._absences)
+        return min(bytes_max, useful_bytes), age_s_max, held_bytes_max
 
     def _measure_tablets(self) -> None:
         """A large node does this less often, since it blocks the event loop for a time that grows with its tables."""
@@ -101,8 +105,8 @@ class Retention:
         self._deleting = None
 
 
-def useful_log_bytes(node: NodeState, sizes: Mapping[int, int]) -> int:
-    """Return how much of the log is worth keeping: what the copies would cost that it saves. `sizes`: by shard.
+def useful_log_bytes(node: NodeState, sizes: Mapping[int, int], absences: Absences) -> int:
+    """Return how much of the log is worth keeping to save full copies. `sizes`: by shard.
 
     Followers keep it too, because one of them may be the primary by the time that an absent replica returns.
     """
@@ -113,7 +117,8 @@ def useful_log_bytes(node: NodeState, sizes: Mapping[int, int]) -> int:
         return segments.size - segments.closed_bytes + (last.size if last else 0)
     # Before its first view, a node cannot tell which of its shards have a replica that is behind.
     in_sync = {shard for shard, replica in node.replicas.items() if _is_in_sync(replica.document)}
-    return max(COPY_BYTES_MIN, sum(size for shard, size in sizes.items() if shard not in in_sync))
+    copy_bytes = sum(size for shard, size in sizes.items() if shard not in in_sync)
+    return max(COPY_BYTES_MIN, copy_bytes, absences.needed_bytes(sizes, COPY_BYTES_MIN))
 
 
 def _are_all_in_sync(node: NodeState) -> bool:

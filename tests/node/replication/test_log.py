@@ -145,6 +145,23 @@ def test_old_segments_go_by_size_or_age_unless_a_transfer_holds_them():
     assert not segments.closed
 
 
+def test_a_catch_up_skips_the_segments_that_other_shards_have_filled():
+    replica = Replica(CrashVfs())
+    replica.follow({}, 1)
+    quiet, busy = replica.storage.chains.values()
+    versions = [make_version(1, number) for number in range(1, 302)]
+    for version in versions:
+        chain = quiet if version in versions[::150] else busy
+        replica.log([chain], 1, version, b"committed")
+        replica.storage.commit(chain, version)
+        replica.storage.apply()
+    reader, reads = StreamReader(replica.segments, {quiet: ORIGIN}), []
+    while reader.cursors:
+        reads.append(reader.read(1 << 20))
+    assert [group.version for groups in reads for group in groups] == versions[::150]
+    assert len(reads) <= 7 < 40 < len(replica.segments.closed)
+
+
 def test_the_term_rises_to_that_of_the_rows_and_no_further():
     replica = Replica(CrashVfs())
     replica.follow({}, 11)

@@ -1,8 +1,8 @@
-"""The rules by which history and replication logs are freed (F9, F10, S11, S13, S14), as arguments of `Removal`."""
+"""The rules by which history and logs are freed (F9, F10, S11, S13, S14, S16), as arguments of `Removal`."""
 
 from shardkv.backup.following import confirming
 from shardkv.backup.following.series_writer import SeriesWriter
-from shardkv_node.replication import log_holds, retention
+from shardkv_node.replication import absences, log_holds, retention
 
 BEHIND = "log_is_kept_only_for_a_replica_that_is_behind"
 LIMITS = retention.Retention._limits
@@ -43,6 +43,11 @@ RETENTION_REMOVALS = {
         (USEFUL, "not is_paused and not self._is_stalled(hold)", "False"),
     ),
     "S11/behind": (PAUSED, "A paused move keeps", (retention.useful_log_bytes, "shard not in in_sync", "True")),
+    "S16": (
+        "writes_to_other_shards_cost_an_absent_replica_nothing",
+        "needs a full copy",
+        (absences.Absences.needed_bytes, "if missed_bytes <=", "if segments.size <="),
+    ),
     "S11/copy": (
         "absent_replica_misses_more_than_a_full_copy",
         "more than a full copy",

@@ -1,4 +1,4 @@
-"""History and replication logs leave the disk once nobody needs them, and no sooner (W30, W31, F9, S11, S13, S14)."""
+"""History and logs leave the disk once nobody needs them, and no sooner (W30, W31, F9, S11, S13, S14, S16)."""
 
 import asyncio
 from types import SimpleNamespace
@@ -172,7 +172,7 @@ def log_is_kept_only_for_a_replica_that_is_behind():
 def absent_replica_misses_more_than_a_full_copy():
     retention.COPY_BYTES_MIN = ROUND_BYTES
     story, db = _story(shards=1, segment_bytes=ROUND_BYTES // 2)
-    story.faults.kill(story.replicas_of_first_shard()[2], 6)
+    story.faults.kill(story.replicas_of_first_shard()[2], 8), run(2)
     _write(db, 20), run(3)
     expect(_log_bytes(story) < 10 * ROUND_BYTES, f"The log costs more than a full copy: {_log_bytes(story)} bytes.")
     return story
@@ -200,6 +200,32 @@ def log_grows_for_an_absent_replica():
         node._replication.storage.segments._now_s += 7 * DAY_S
     run(2)
     expect(not _snapshots_on_return(story, absent), "A restart needs a full copy.")
+    return story
+
+
+def writes_to_other_shards_cost_an_absent_replica_nothing():
+    """Both shards have one primary, so their writes share groups. The nodes with the log may restart in between."""
+    retention.COPY_BYTES_MIN = ROUND_BYTES
+    story, db = _story(nodes=4, shards=2, partition="range", split_at=(b"-",), segment_bytes=ROUND_BYTES // 2)
+    admin = story.admin
+    admin.change_settings(auto_spread=False)
+    quiet, busy = story.cluster.topology.keyspaces["default"].shards
+    if busy.node != quiet.node:
+        admin.wait_job(admin.move_shard(busy.id, quiet.node).id)
+    absent, holders = story.replicas_of_first_shard()[2], story.cluster.topology.shards[busy.id].holders
+    if absent in holders:
+        (free,) = {*story.cluster.nodes} - {*holders}
+        admin.wait_job(admin.move_shard(busy.id, free, source=absent).id)
+    story.faults.kill(absent, FOREVER_S), run(2)
+    for _ in range(6):
+        db.put_many({b"+quiet": b"1"} | {key: rng.randbytes(VALUE_BYTES) for key in KEYS})
+    for name in story.replicas_of_first_shard() if rng.random() < 0.5 else ():
+        story.faults.kill(name, 0.1), run(3)
+    _write(db, 12), run(2)
+    db.put(b"+quiet", b"2")
+    expect(not _snapshots_on_return(story, absent), "A restart needs a full copy.")
+    run(2)
+    expect(_log_bytes(story) < 6 * ROUND_BYTES, f"The log is kept for nobody: {_log_bytes(story)} bytes.")
     return story
 
 

@@ -36,7 +36,17 @@ class Batch(msgspec.Struct, eq=False, gc=False):
 class Chain:
     """The batches of one tablet. *Pending* ones are logged, but not applied to the engine yet."""
 
-    __slots__ = ("applied", "committed", "end", "engine_min", "epoch_ends", "pending", "shard", "tablet")
+    __slots__ = (
+        "applied",
+        "applied_bytes",
+        "committed",
+        "end",
+        "engine_min",
+        "epoch_ends",
+        "pending",
+        "shard",
+        "tablet",
+    )
 
     def __init__(self, start: TabletPosition) -> None:
         self.shard, self.tablet = start.shard, start.tablet
@@ -48,6 +58,8 @@ class Chain:
         self.pending: deque[Batch] = deque()
         self.committed = 0
         """How many of the pending batches are known to be committed."""
+        self.applied_bytes = 0
+        """The size of the batches that were applied while `Storage.counts_bytes` was set."""
 
     @property
     def commit(self) -> int:

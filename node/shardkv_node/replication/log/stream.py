@@ -37,6 +37,8 @@ class StreamReader:
         self._number = 0
         """The segment to continue in; 0: not determined yet."""
         self._offset = HEADER_BYTES
+        self._found_in = 0
+        """The last segment that had a batch for a cursor."""
 
     def read(self, bytes_max: int) -> list[Group]:
         """Return the next batches, from about `bytes_max` of the log. There may be none in that part."""
@@ -87,10 +89,13 @@ class StreamReader:
                 for record in reader.decode(logged):
                     if isinstance(record, Group) and (links := self._next_links(record)):
                         found.append(record.part(links))
+                        self._found_in = self._number
                 if not self.cursors or logged.end >= stop or len(found) >= GROUPS_PER_READ or count >= RECORDS_PER_READ:
                     return
         if end is None:
-            self._number, self._offset = self._number + 1, HEADER_BYTES
+            # Other shards may have filled thousands of segments before the next batch.
+            skip_to = 0 if self._found_in == self._number else self._first_segment()
+            self._number, self._offset = max(self._number + 1, skip_to), HEADER_BYTES
         else:
             self._give_up(list(self.cursors))  # they are from before a snapshot
 
