@@ -67,6 +67,12 @@ async def check_replacement(topology: Topology, name: str, me: Callable[[], Iden
     return [MetaCompare(key, topology.revision_of(key)) for key in keys]
 
 
+def is_in_sync_elsewhere(topology: Topology, name: str) -> bool:
+    """Whether the metadata lists another in-sync replica for each shard of a node."""
+    shards = (shard for shard in topology.shards.held_by(name) if not shard.dropped)
+    return all(shard.doubt is None and _other_members(topology, shard, name) for shard in shards)
+
+
 def _other_members(topology: Topology, shard: ShardDocument, name: str) -> list[str]:
     """Without a replica that the abort of a move removes: the registration causes that abort."""
     return [member for member in intact_members(next_epoch(shard, ""), topology.nodes) if member != name]
