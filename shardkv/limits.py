@@ -61,7 +61,7 @@ class Limits:
     """Time after which a connection is reopened if the peer owes an answer and does not even answer a ping. Increase it
     for links slower than about a megabyte per second."""
     connections_max: Count = 10_000
-    """Maximum number of connections of a process."""
+    """Number of connections from which a process refuses clients. The cluster's own processes may open a tenth more."""
     watches_max: Count = 50_000
     """Maximum number of waiting calls of watches in a process. A watch has one for each node with its keys."""
 
@@ -85,3 +85,11 @@ class Limits:
 Limits.__setstate__ = Limits._load_pickle  # type: ignore[attr-defined]
 
 DEFAULT_LIMITS = Limits()
+
+
+def reserved_connections(connections_max: int) -> int:
+    """Return how many connections the cluster's own processes may open to a process that is at its limit.
+
+    Each needs a few, so the default is enough for hundreds that restart together. Low limits get more than a tenth.
+    """
+    return max(connections_max // 10, min(connections_max // 4, 64), 4)

@@ -28,7 +28,7 @@ from shardkv.errors import (
     StorePoisoned,
     VersionMismatch,
 )
-from shardkv.limits import Limits
+from shardkv.limits import Limits, reserved_connections
 from shardkv.platform.data_directory import PRIVATE_UMASK
 from shardkv.platform.system import raise_open_files_limit
 from shardkv.sizing import open_tables
@@ -143,9 +143,10 @@ def share_open_files(limits: Limits, tables: int = 0, *, growing: bool = False) 
     """
     available = open_files_max() - OPEN_FILES_KEPT
     tables = min(tables, available // 2)
-    connections = min(limits.connections_max, available - tables)
+    reserved = reserved_connections(min(limits.connections_max, available - tables))
+    connections = min(limits.connections_max, available - tables - reserved)
     if growing:
-        tables = open_tables(tables, available - tables - connections)
+        tables = open_tables(tables, available - tables - connections - reserved)
     return replace(limits, connections_max=connections), tables
 
 

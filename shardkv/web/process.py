@@ -23,6 +23,7 @@ from shardkv.web.collector import Collector
 from shardkv.web.connections import WebConnections
 from shardkv.web.login import WebLogin
 from shardkv.web.queue_survey import QueueSurveyor
+from shardkv.wire.hello import WEB_PROCESS
 
 log = logging.getLogger(__name__)
 
@@ -54,7 +55,7 @@ class WebProcess:
             )
         target = to_target([cluster] if cluster.startswith("unix:") else cluster)
         self._addresses = [format_address(*address) for address in target.addresses]
-        self._me = target.with_identity(name="web", secret=secret, tls=tls or target.me.tls, login=None).me
+        self._me = target.with_identity(name=WEB_PROCESS, secret=secret, tls=tls or target.me.tls, login=None).me
         self._any_host = insecure or is_protected
         try:
             self._socket = socket.create_server((bind, port), family=socket.AF_INET6 if ":" in bind else socket.AF_INET)

@@ -35,6 +35,8 @@ from shardkv.wire.messages import MAGIC, PROTOCOL_VERSION, Hello, Login, Op
 
 CHALLENGE_BYTES = 16
 ROLES = ("client", "router", "node", "meta", "launcher")
+WEB_PROCESS = "web"
+"""The name of the web process, whose role is that of a client."""
 
 Exchange = Generator[tuple[Op, Hello | Login], msgspec.Raw, Hello]
 """A part of the client's handshake. It yields calls, is sent their answers, and returns the server's hello."""

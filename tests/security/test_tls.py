@@ -13,15 +13,16 @@ from shardkv import Admin, AsyncClient, Client
 from shardkv.client.blocking.tls_socket import TlsSocket
 from shardkv.control.status.certificate_expiry import expiry_warnings
 from shardkv.errors import AuthError, ConfigError, Overloaded, UnknownOperation
-from shardkv.limits import Limits
+from shardkv.limits import Limits, reserved_connections
 from shardkv.server.config import load_config
 from shardkv.topology.users import Credential
 from shardkv.transport import passwords
+from shardkv.transport.channel import Channel
 from shardkv.transport.server import Server
 from shardkv.wire.hello import Carrier, Identity, answer_challenge, authenticate, prove
-from shardkv.wire.messages import Login
+from shardkv.wire.messages import NOTHING, Login, Op
 from tests.cases import combinations
-from tests.worlds.echo_server import Echo
+from tests.worlds.echo_server import Echo, call, frame
 from tests.worlds.secure import Pki
 from tests.worlds.waiting import async_until
 
@@ -122,10 +123,37 @@ async def test_stalled_peers_make_room(pki, start):
             writers.append((await asyncio.open_connection("127.0.0.1", server.port, ssl=context))[1])
             writers[-1].write(start or b"")
         assert await echo(Admin, server.address, ca_file=pki.ca, secret_file=zero_secret(pki)) == b"k"
-        assert len(server.connections) + len(server.arrivals) <= 21
+        assert len(server.connections) + len(server.arrivals) <= 21 + reserved_connections(20)
         for writer in writers:
             writer.transport.abort()
         await async_until(lambda: not (server.arrivals or server.newcomers))
+
+
+async def test_the_own_processes_of_a_cluster_get_past_its_limit_of_connections(pki):
+    """Peers that only claim to be one make way for them."""
+    async with serving(pki.tls(), connections_max=8) as server, contextlib.AsyncExitStack() as stack:
+
+        async def connect(role, name="peer", secret=None):
+            me = Identity(role, name, tls=pki.tls(), secret=secret)
+            channel = Channel([server.address], me=lambda: me)
+            channel.start()
+            stack.push_async_callback(channel.close)
+            await channel.call(Op.PING, NOTHING, timeout_s=5)
+
+        for _ in range(8):
+            await connect("client")
+        await connect("router", secret=bytes(32))
+        await connect("client", "web", secret=bytes(32))
+        kept = {*server.connections}
+        for _ in range(6):
+            context = ssl.create_default_context(cafile=pki.ca)
+            reader, writer = await asyncio.open_connection("127.0.0.1", server.port, ssl=context)
+            stack.callback(writer.transport.abort)
+            writer.write(frame(call(Op.HELLO, Identity("node", "without-secret").hello())))
+            assert await reader.read(1000)
+        await connect("node", secret=bytes(32))
+        assert len(kept) == 10 and kept < server.connections
+        assert len(server.connections) <= 8 + reserved_connections(8)
 
 
 def zero_secret(pki):

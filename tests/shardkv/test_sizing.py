@@ -51,7 +51,7 @@ def test_growth_leaves_room_for_what_was_set(given):
     assert PROCESS_BYTES + TIB * TOP_INDEX_SHARE + sets * found.memtable_bytes_max + found.block_cache_bytes < 8 * GIB
 
 
-@pytest.mark.parametrize(("files_max", "tables"), [(256, 96), (4096, 256), (65_536, 54_448), (1 << 30, 1 << 18)])
+@pytest.mark.parametrize(("files_max", "tables"), [(256, 96), (4096, 256), (65_536, 53_448), (1 << 30, 1 << 18)])
 def test_more_open_tables_cost_no_connections(monkeypatch, files_max, tables):
     monkeypatch.setattr(startup, "open_files_max", lambda: files_max)
     limits, fixed = startup.share_open_files(Limits(), 256)

@@ -64,6 +64,7 @@ async def test_one_connection_too_many_is_told_so_and_closed() -> None:
     server, _, first = await serve(Limits(connections_max=1))
     second = Raw(first.port)
     second.reader, second.writer = await asyncio.open_connection("127.0.0.1", first.port)
+    second.send(call(Op.HELLO, Identity("client", "second").hello()))
     assert (await second.refusal()).code == "overloaded"
     assert await second.reader.read() == b""
     first.send(call(Op.PING))
