@@ -50,6 +50,14 @@ groups:
           summary: "{{ $value }} shards have a replica that is out of sync."
           description: "Start or replace the node that `shardkv cluster status` names."
 
+      - alert: ShardkvMachineLossNotSurvived
+        expr: max by (job) (shardkv_machine_loss_survived{keyspaces="replicated"}) == 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The loss of one machine can cause an outage."
+          description: "Stop no machine now. `shardkv cluster status` has advice for each one."
+
       - alert: ShardkvReplicaLag
         expr: shardkv_replica_lag_seconds > 10
         for: 5m

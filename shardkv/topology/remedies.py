@@ -6,6 +6,7 @@ Both structs are sent and stored as maps, so new fields need a default.
 
 from __future__ import annotations
 
+import shlex
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 import msgspec
@@ -29,6 +30,7 @@ _WORDS = {
     "recover": "run `shardkv cluster recover --accept-data-loss {words}`",
     "add_node": "run `shardkv cluster add-node`",
     "remove_node": "run `shardkv cluster remove-node {words}`",
+    "remove_host": "run `shardkv cluster remove-node --host {quoted}`",
     "forget": "run `shardkv cluster forget {words}`",
     "rebalance": "run `shardkv cluster rebalance`",
     "enable_balance": "run `shardkv cluster settings auto_balance=true`",
@@ -53,6 +55,7 @@ if TYPE_CHECKING:
         "correct_clock", "accept_clock", "recover", "add_node", "remove_node", "forget", "rebalance", "move_shard",
         "set_replicas", "drop_keyspace", "resume_job", "cancel_job", "restore", "rebuild", "restore_lost",
         "forget_loss", "enable_balance", "replace_machine", "grow_shards", "repair_store",
+        "remove_host",
     ]  # fmt: skip
 else:
     Action = str  # a program must be able to read the actions of a later version
@@ -78,6 +81,7 @@ class Step(msgspec.Struct, frozen=True, omit_defaults=True):
     - `recover`, `accept_clock`: Run `cluster recover` with `--accept-data-loss` or `--accept-clock`.
     - `add_node`, `remove_node`, `forget`, `rebalance`: Run that command of `cluster`. If the step has
       `destroys_only_copy`, the removal must accept the loss.
+    - `remove_host`: Run `cluster remove-node --host` for the machine in `names`.
     - `enable_balance`: Run `cluster settings auto_balance=true`.
     - `grow_shards`: Run `cluster settings split_node_parts=64`.
     - `move_shard`, `set_replicas`, `drop_keyspace`: Run `shard move`, `keyspace set` or `keyspace drop`.
@@ -109,6 +113,7 @@ class Step(msgspec.Struct, frozen=True, omit_defaults=True):
         is_forced = self.action == "remove_node" and self.destroys_only_copy
         template = _FORCED_REMOVAL if is_forced else _WORDS.get(self.action, self.action)
         fields = msgspec.structs.asdict(self) | {"names": ", ".join(self.names), "words": " ".join(self.names)}
+        fields["quoted"] = shlex.join(self.names)  # the name of a machine can be any text
         fields["accepted"] = "".join(f" --accept-data-loss {name}" for name in self.names)
         text = template.format_map(fields).rstrip() + (f" with {self.option}=True" if self.option else "")
         text += _WARNING if self.destroys_only_copy else ""

@@ -221,6 +221,9 @@ def _add_cluster(out: _Families, snapshot: ClusterSample, status: Status) -> Non
     shards = Counter(shard_states(snapshot).values())
     for state in ("healthy", "under_replicated", "unavailable"):
         out.add("shards", {"state": state}, shards[state])
+    if (survival := status.machine_survival) is not None and not snapshot.problem:  # an old verdict proves nothing
+        out.add("machine_loss_survived", {"keyspaces": "all"}, survival.loss == "survived")
+        out.add("machine_loss_survived", {"keyspaces": "replicated"}, survival.safe)
     for keyspace in (each for each in status.keyspaces if each.max_bytes):
         labels = {"keyspace": keyspace.name, "when_full": str(keyspace.when_full)}
         out.add("keyspace_max_bytes", labels, keyspace.max_bytes)

@@ -93,6 +93,8 @@ CLUSTER = {
         " missing, as are those that start with `node_`."
     ),
     "shards": "Shards of all keyspaces, by `state`: healthy, under_replicated or unavailable.",
+    "machine_loss_survived": "1 if the loss of any one machine is survived, by `keyspaces`: all, or replicated. A "
+    "cluster on one machine does not have it.",
     "keyspace_max_bytes": "Maximum size of each `keyspace` that has one, with the label `when_full`.",
     "keyspace_used_bytes": "Live keys and values of each `keyspace` that has a maximum size.",
     "jobs": "Unfinished jobs, by `state`.",

@@ -38,6 +38,7 @@ def overview(snapshot: ClusterSample, queues: QueueSample | None = None) -> byte
             "health": health_of(snapshot),
             "advice": [*status.advice, *status.notes] if status and not snapshot.problem else [],
             "zones": status.zone_survival if status and not snapshot.problem else None,  # an old verdict proves nothing
+            "machines": status.machine_survival if status and not snapshot.problem else None,
             "last_backup": status and status.last_backup,
             "processes": [_process(process, slow) for process in snapshot.processes],
             "shards": [_shard(shard, states[shard.id]) for shard in snapshot.shards],

@@ -55,6 +55,7 @@ FEATURES = {
     "no_lone_calls": 0.3,
     "no_redis_crowds": 0.3,
     "no_convoys": 0.3,
+    "shared_hosts": 0.5,
 }
 """The chance of each, where it fits. schedule.py says what they do."""
 
@@ -62,7 +63,7 @@ SIZES = [(3, 3), (3, 3), (4, 3), (2, 1), (3, 1), (3, 1)]
 """Nodes and replicas."""
 CALM_SIZES = [(1, 1), (2, 1), (2, 1), (3, 1), (3, 3)]
 """Without faults, replicas show little, and double the cost of a call."""
-STORM_SIZES = [*SIZES * 2, (4, 3), (5, 3), (5, 5)]
+STORM_SIZES = [*SIZES * 2, (4, 3), (5, 3), (6, 3), (5, 5)]
 OUTAGE_SIZES = [(3, 3), (4, 3)]
 BALANCED_SIZES = [(4, 3), (4, 3), (5, 3), (3, 1), (4, 1)]
 """With more nodes than replicas, so that there is somewhere to move."""
@@ -83,7 +84,7 @@ STORM_FAULTS = [*FAULTS, *sorted(LOSING), "lose_metadata"]
 MOVE_STEPS = ("source.", "target.", "member.")
 SPLIT_STEPS = ("owner.", "member.")
 STEPS_OF = {
-    **dict.fromkeys(["move_shard", "rebalance", "add_node", "remove_node", "set_replicas"], MOVE_STEPS),
+    **dict.fromkeys(["move_shard", "rebalance", "add_node", "remove_node", "remove_host", "set_replicas"], MOVE_STEPS),
     **dict.fromkeys(["split_shard", "merge_shards"], SPLIT_STEPS),
     **dict.fromkeys(["create_backup", "follow_backup", "restore_backup", "archive"], ("backup.", "restore.")),
 }
@@ -132,11 +133,21 @@ def draw_plan(given, seed):
     plan = replace(plan, faults=plan.faults or _draw_faults(plan, turn))
     plan = replace(plan, operations=plan.operations or _draw_operations(kind, turn, is_balanced=is_balanced))
     plan = replace(plan, features=tuple(sorted(_fitting(features, plan))))
+    if "shared_hosts" in plan.features:
+        plan = _with_shared_hosts(plan, given)
     if "crowds" in plan.workloads and not plan.crowds:
         has_clocks = plan.has_ttls and "skew" not in plan.features
         plan = replace(plan, crowds=_some([name for name in CROWDS if has_clocks or name not in NEED_CLOCKS], 4))
     if {"aimed_faults", "aimed_delays"} & {*plan.features} and not plan.steps:
         plan = replace(plan, steps=_draw_steps(plan))
+    return plan
+
+
+def _with_shared_hosts(plan, given):
+    if plan.kind in ("busy", "storm") and not given.faults:
+        plan = replace(plan, faults=(*plan.faults, "host_power_loss"))
+    if plan.kind == "storm" and not given.operations:
+        plan = replace(plan, operations=(*plan.operations, "remove_host"))
     return plan
 
 
@@ -240,6 +251,7 @@ def _fitting(features, plan):
         "growth": plan.kind in ("calm", "busy", "storm") and "balance" not in plan.workloads,
         "old_losses": is_reshaped and plan.kind != "storm" and "archive" not in plan.workloads,
         "quick_merges": "split_shard" in plan.operations,
+        "shared_hosts": plan.size[0] > 3,
         "leases": plan.size[1] > 1,
         "short_log": plan.size[1] > 1,
         "late_steps": has_random_faults,

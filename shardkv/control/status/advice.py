@@ -13,6 +13,7 @@ from shardkv.control.state.job_documents import check_removable, removals
 from shardkv.control.state.keyspaces import may_be_launched
 from shardkv.control.state.links import witnesses
 from shardkv.control.state.replica_status import has_user_data, listed, only_copies, replica_advice
+from shardkv.control.status.absent_machines import absent_machine_advice, absent_machines
 from shardkv.control.status.balance_advice import balance_advice
 from shardkv.control.status.copy_advice import copy_advice
 from shardkv.control.status.damage_advice import damage_advice
@@ -37,11 +38,13 @@ WITHOUT_METADATA = "No node can start, no shard can move or fail over, and a sha
 def advise(
     cluster: ClusterState, nodes: list[Node], jobs: list[Job], processes: Sequence[Process], store_problem: str
 ) -> list[Advice]:
+    machines = absent_machines(cluster, nodes, processes)
+    covered = [each for machine in machines for each in (*machine.nodes, *machine.processes)]
     return [
         *_store_advice(store_problem, processes),
         *map(Advice, sorted({process.alarm for process in processes if process.alarm})),
         *_outdated_advice(nodes),
-        *(_process_advice(cluster, process) for process in processes if process.problem),
+        *(_process_advice(cluster, process) for process in processes if process.problem and process not in covered),
         *_placement_advice(cluster),
         *_clock_advice(cluster),
         *damage_advice(cluster),
@@ -51,7 +54,8 @@ def advise(
         *replica_advice(cluster),
         *name_advice(nodes),
         *_restore_advice(cluster),
-        *(each for node in nodes for each in _node_advice(cluster, node)),
+        *(absent_machine_advice(cluster, machine) for machine in machines),
+        *(each for node in nodes if node not in covered for each in _node_advice(cluster, node)),
         *repair_advice(cluster),
         *_job_advice(jobs),
         *disk_advice(cluster),

@@ -11,6 +11,7 @@ from shardkv.control.state.balance_holds import pinned_nodes, pinned_shards
 from shardkv.control.state.busy_shards import BusyShard, busy_shards
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.state.replica_status import listed
+from shardkv.control.status.shard_count_advice import shard_count_advice, shard_count_notes
 from shardkv.topology.remedies import Advice, Step, advice
 
 
@@ -20,11 +21,12 @@ def balance_advice(cluster: ClusterState) -> Iterator[Advice]:
     for shard in busy_shards(cluster, cluster.settings.split_busy_share):
         if shard.report.split_obstacle:
             yield _hot_shard_advice(cluster, shard)
+    yield from shard_count_advice(cluster)
 
 
 def balance_notes(cluster: ClusterState) -> list[str]:
     """Return what keeps automatic balance from acting, though it is no problem by itself."""
-    topology, notes = cluster.topology, []
+    topology, notes = cluster.topology, [*shard_count_notes(cluster)]
     if _is_undecided(cluster) and not _has_much_data(cluster):
         notes.append(_setting_advice().text)
     if not cluster.settings.auto_balance:

@@ -6,6 +6,7 @@ can have several, and several machines can be behind one.
 
 from __future__ import annotations
 
+import shlex
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING
@@ -60,7 +61,7 @@ def shared_address_advice(address: str, names: list[str]) -> Advice:
     name = address if address in names else names[0]
     return Advice(
         f"The nodes at {address} name different machines ({shown_names(names)}), so copies of a shard can end up "
-        f"together there. If that is one machine, restart its nodes with `--host {name}`, one at a time."
+        f"together there. If that is one machine, restart its nodes with `--host {shlex.quote(name)}`, one at a time."
     )
 
 

@@ -1,4 +1,4 @@
-// The verdict, the headline figures, jobs, transactions, processes, zones and slow requests.
+// The verdict, the headline figures, jobs, transactions, processes, machines, zones and slow requests.
 
 import { byId, h, render, swatch, table, withCode } from "./dom.js";
 import { clock, counted, latency, percent, period, rate, size, sum } from "./format.js";
@@ -8,10 +8,10 @@ const CAUSE_COLORS = {
   paused: "--bad", sync: "--series-3", stall: "--series-4", node: "--series-0", network: "--series-2", replicas: "--series-1",
 };
 
-const ZONE_LOSSES = {
-  "survived": ["ok", "The loss of any one zone is survived"],
-  "unknown": ["warn", "Not known whether the loss of a zone is survived"],
-  "not survived": ["warn", "The loss of one zone can cause an outage"],
+const LOSSES = {
+  "survived": ["ok", (place) => `The loss of any one ${place} is survived`],
+  "unknown": ["warn", (place) => `Not known whether the loss of a ${place} is survived`],
+  "not survived": ["warn", (place) => `The loss of one ${place} can cause an outage`],
 };
 
 export function showHealth({ level, title, findings }, notes = []) {
@@ -41,6 +41,8 @@ export function showPanels(cluster) {
   render(byId("processes"), processTable(cluster));
   byId("zones-card").hidden = !cluster.zones;
   if (cluster.zones) showZones(cluster.zones);
+  byId("machines-card").hidden = !cluster.machines;
+  if (cluster.machines) showMachines(cluster.machines);
   render(byId("slow"), cluster.slow.length ? slowTable(cluster) : h("p", { class: "muted" }, "None so far."));
 }
 
@@ -129,16 +131,27 @@ function processTable({ processes, at_ms }) {
 }
 
 function showZones({ loss, zones, reasons }) {
-  const [level, verdict] = ZONE_LOSSES[loss];
-  render(byId("zones-verdict"), h("span", { class: `state ${level}` }, verdict));
-  render(byId("zones"),
+  showLosses("Zone", loss, zones, reasons.map((reason) => reason.text));
+}
+
+function showMachines({ loss, machines, one_copy }) {
+  const reasons = new Set(machines.filter((each) => each.advice).map((each) => each.advice.text));
+  if (one_copy.length) reasons.add(`Keyspaces with one copy: ${one_copy.join(", ")}.`);
+  showLosses("Machine", loss, machines, [...reasons]);
+}
+
+function showLosses(title, loss, places, reasons) {
+  const [level, verdict] = LOSSES[loss];
+  const place = title.toLowerCase();
+  render(byId(`${place}s-verdict`), h("span", { class: `state ${level}` }, verdict(place)));
+  render(byId(`${place}s`),
     table([
-      ["Zone", "", (each) => h("b", {}, each.name)],
-      ["Its loss is", "", (each) => h("span", { class: `state ${ZONE_LOSSES[each.loss][0]}` }, each.loss)],
+      [title, "", (each) => h("b", {}, each.name)],
+      ["Its loss is", "", (each) => h("span", { class: `state ${LOSSES[each.loss][0]}` }, each.loss)],
       ["Nodes", "", (each) => each.nodes.join(", ") || "–"],
       ["Other processes", "", (each) => each.processes.join(", ") || "–"],
-    ], zones),
-    reasons.map((reason) => h("p", { class: "muted" }, withCode(reason.text))));
+    ], places),
+    reasons.map((reason) => h("p", { class: "muted" }, withCode(reason))));
 }
 
 function transactionTable(nodes) {

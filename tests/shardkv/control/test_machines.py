@@ -1,5 +1,6 @@
 """Machines with several nodes: the verdict about their loss, their repair, their return and their removal."""
 
+import json
 import random
 from collections import Counter
 
@@ -15,6 +16,9 @@ from shardkv.control.status.status import Process
 from shardkv.errors import DeadlineExceeded, InvalidArgument
 from shardkv.topology.documents import FEATURES, ClusterDocument, MetaDocument
 from shardkv.topology.remedies import Step, advice_of
+from shardkv.web.collector import ClusterSample
+from shardkv.web.exposition import exposition
+from shardkv.web.overview import overview
 from tests.shardkv.control.replica_world import ReplicaWorld
 
 
@@ -149,6 +153,46 @@ def test_a_contradiction_that_can_be_meant_is_a_note(hosts, addresses, note):
     status = status_of(world_of(hosts, addresses))
     assert note in status.notes[0]
     assert status.advice == []
+
+
+def test_the_page_and_the_metric_have_only_a_current_verdict():
+    world = world_of("abc")
+    world.ask("create_keyspace", name="pages", shards=1, replicas=1)
+    sample = ClusterSample(0, [], status_of(world), [])
+    assert json.loads(overview(sample))["machines"]["one_copy"] == ["pages"]
+    for line in b'{keyspaces="all"} 0', b'{keyspaces="replicated"} 1':
+        assert b"shardkv_machine_loss_survived" + line in exposition(sample)
+    outdated = ClusterSample(0, [], sample.status, [], problem="No answer.")
+    assert json.loads(overview(outdated))["machines"] is None
+    assert b"machine_loss" not in exposition(outdated)
+
+
+@pytest.mark.parametrize(
+    ("replicas", "if_lost"), [(3, ["wipe_directory", "remove_host"]), (1, ["recover", "restore_lost"])]
+)
+def test_a_machine_that_is_off_has_one_advice_for_all_its_processes(replicas, if_lost):
+    world = world_of("abcabc", replicas=replicas)
+    world.fail("n1", "n4")
+    ((start, *others),) = [each.steps for each in status_of(world, stopped="a").remedies]
+    assert start == Step("start", ["n1", "n4", "etcd-1", "meta-1", "router-1"])
+    assert [step.action for step in others] == if_lost
+    assert others[0].destroys_only_copy == (replicas == 1)
+
+
+@pytest.mark.parametrize(("nodes", "shards", "is_noted"), [(6, 4, False), (12, 16, True), (12, 24, False)])
+def test_a_keyspace_with_too_few_shards_for_the_nodes_is_noted(nodes, shards, is_noted):
+    status = status_of(world_of("abc" * (nodes // 3), shards=shards))
+    assert any("fewer: default. Create busy keyspaces with `--shards 24`" in note for note in status.notes) == is_noted
+    assert status.advice == []
+
+
+def test_splits_are_advised_until_each_node_can_lead_a_shard_of_a_large_keyspace():
+    world = world_of("abc" * 6, shards=16, settings={"merge_bytes": 1000})
+    for _ in range(2):
+        (text,) = status_of(world).advice
+        world.ask("split_shard", shard=int(text.partition("shard split ")[2].partition("`")[0]))
+        world.finish()
+    assert status_of(world).advice == []
 
 
 # Waiting for it

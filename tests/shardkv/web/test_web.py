@@ -127,7 +127,7 @@ def test_the_manual_lists_exactly_the_metrics(world):
     only_with_a_size = {"keyspace_max_bytes", "keyspace_used_bytes", "evicted_keys_total"}  # see test_sizes.py
     only_with_tls = {"certificate_expiry_timestamp_seconds"}
     scraped = set(re.findall(r"^# TYPE shardkv_(\w+)", world.web.get("/metrics"), re.M))
-    assert listed == scraped | only_with_a_size | only_with_tls
+    assert listed == scraped | only_with_a_size | only_with_tls | {"machine_loss_survived"}
 
 
 @needs_prometheus
@@ -141,6 +141,21 @@ def test_the_alert_for_certificates_fires_30_days_before(tmp_path):
     metric = "shardkv_certificate_expiry_timestamp_seconds"
     series = [{"series": f'{metric}{{process="{days}"}}', "values": str(days * 86400)} for days in (29, 31)]
     firing = {"expr": "count by (process) (ALERTS)", "exp_samples": [{"labels": '{process="29"}', "value": 1}]}
+    tests = [{"interval": "1m", "input_series": series, "promql_expr_test": [firing]}]
+    (tmp_path / "test.yml").write_text(json.dumps({"rule_files": [str(CONFIGS / "alerts.yml")], "tests": tests}))
+    subprocess.run(["promtool", "test", "rules", tmp_path / "test.yml"], check=True)
+
+
+@needs_prometheus
+def test_the_alert_for_machines_ignores_a_reboot_and_keyspaces_with_one_copy(tmp_path):
+    cases = [("exposed", "replicated", "0x20"), ("reboot", "replicated", "1x10 0x10"), ("cache", "all", "0x20")]
+    metric = "shardkv_machine_loss_survived"
+    series = [{"series": f'{metric}{{job="{job}", keyspaces="{kind}"}}', "values": each} for job, kind, each in cases]
+    firing = {
+        "expr": 'count by (job) (ALERTS{alertstate="firing"})',
+        "eval_time": "16m",
+        "exp_samples": [{"labels": '{job="exposed"}', "value": 1}],
+    }
     tests = [{"interval": "1m", "input_series": series, "promql_expr_test": [firing]}]
     (tmp_path / "test.yml").write_text(json.dumps({"rule_files": [str(CONFIGS / "alerts.yml")], "tests": tests}))
     subprocess.run(["promtool", "test", "rules", tmp_path / "test.yml"], check=True)
@@ -205,7 +220,7 @@ def test_prometheus_has_data_for_every_query_of_the_dashboard_and_the_alerts(wor
     queries = [target["expr"] for panel in panels for target in panel.get("targets", ())]
     for rule in prometheus("rules")["groups"][0]["rules"]:
         prometheus("query", query=rule["query"])
-        if "certificate" not in rule["query"]:  # this cluster has no TLS
+        if not re.search("certificate|machine_loss", rule["query"]):  # this cluster has no TLS, and one machine
             queries += re.sub(r" (>|<|==) ", r" \1 bool ", rule["query"]).split(" or ")  # a result even if all is well
     assert len(queries) > 40
     for query in queries:

@@ -51,6 +51,13 @@ def _comparisons(cluster, down):
             yield f"the replicas of {node.name}", node.replicas, len(held)
             yield f"the sole copies of {node.name}", node.sole_copies, sum(each.isr == [node.name] for each in held)
             yield f"the zone of {node.name}", node.zone, machine.zone
+    for host in status.machine_survival.machines if status.machine_survival else ():
+        if host.nodes:
+            lost = {down, *cluster.nodes_on(host.name)}
+            shards = [shard for view in topology.keyspaces.values() for shard in view.shards]
+            affected = [shard for shard in shards if shard.replicated or shard.node in host.nodes]
+            survives = all(len({*shard.isr} - lost) >= shard.min_isr for shard in affected)
+            yield f"whether the loss of {host.name} is survived", host.loss == "survived", survives
     for keyspace in status.keyspaces:
         if keyspace.state == "serving" and keyspace.name in topology.keyspaces:
             shards = topology.keyspaces[keyspace.name].shards

@@ -124,7 +124,7 @@ class Balance:
         """Yield a description of each move that would plainly improve the placement."""
         machines = self._cluster.machines
         nodes = [node.name for node in self._admin.nodes() if node.state == "serving" and node.wish == "active"]
-        zone = {name: machines[name].zone or name for name in machines}
+        zone = {name: machines[name].zone or machines[name].host for name in machines}
         roomy = [name for name in nodes if not machines[name].disk.is_crowded]
         shards = [(shard, [each.node for each in shard.replicas]) for shard in self._admin.shards()]
         stored, held = Counter(), Counter()
@@ -134,7 +134,7 @@ class Balance:
         size = {name: machines[name].disk.size_bytes - DISK_RESERVE_BYTES for name in nodes}
         mean = sum(stored[name] for name in roomy) / (sum(size[name] for name in roomy) or 1)
         # Spreading the copies fixes what each zone holds, whatever its disks.
-        are_zones_bound = any(machines[name].zone for name in nodes) and any(len(holders) > 1 for _, holders in shards)
+        are_zones_bound = any(zone[name] != name for name in nodes) and any(len(holders) > 1 for _, holders in shards)
         for shard, holders in shards:
             weight = SHARD_BYTES + (shard.bytes or 0)
             for source in holders if {*holders} <= {*nodes} else ():

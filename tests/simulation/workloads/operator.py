@@ -143,6 +143,8 @@ class Operator:
                 return operations.add_node
             case "remove_node":
                 return partial(operations.remove_node, names[0])
+            case "remove_host":
+                return partial(operations.remove_host, names[0])
             case "forget" if not present:
                 return partial(operations.forget, names[0])
             case "rebalance":

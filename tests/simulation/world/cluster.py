@@ -57,6 +57,8 @@ class Shape:
     """With read leases, the clocks of the machines run at different speeds."""
     split_at: tuple[bytes, ...] = ()
     latency_s: float = 0.002
+    hosts: tuple[str, ...] = ()
+    """Nodes on one host lose their power together. By default, each node has its own."""
     zones: tuple[str, ...] = ()
     disk_bytes: tuple[int, ...] = (PLENTY_BYTES,)
     clock_offsets_s: tuple[float, ...] = (0,)
@@ -73,7 +75,8 @@ class Machine:
     def __init__(self, name, sync_s):
         self.name, self.directory = name, ROOT / name
         self.clock, self.disk = scheduler.Clock(), Disk(str(SPARE), sync_s)
-        self.zone = ""
+        self.disk.name = name
+        self.host, self.zone = name, ""
         self.memory_bytes = None
         """The share of its node. None: it keeps changing, as if other nodes came and went."""
         self.loop = self.stop = self.process = None
@@ -139,12 +142,17 @@ class Cluster:
             self.machines[name].clock.set_speed(rng.choice([1, scheduler.SPEED_MAX]))
         if name.startswith("node"):
             zones, sizes = self.shape.zones or ("",), self.shape.disk_bytes
+            hosts = self.shape.hosts or (name,)
+            self.machines[name].host = hosts[len(self.nodes) % len(hosts)]
             self.machines[name].zone = zones[len(self.nodes) % len(zones)]
             self.machines[name].disk.size_bytes = sizes[len(self.nodes) % len(sizes)]
             offsets_s = self.shape.clock_offsets_s
             self.machines[name].clock.offset_s = offsets_s[len(self.nodes) % len(offsets_s)]
             self.nodes.append(name)
         self.start(name)
+
+    def nodes_on(self, host):
+        return [name for name in self.nodes if self.machines[name].host == host]
 
     def is_removed(self, name):
         return name in self.topology.wanted and self.topology.wanted[name].state == "removed"
@@ -221,7 +229,7 @@ class Cluster:
             growth=growth,
             node=node,
             given=frozenset(f"node.{key}" for key in shape.node),
-            host=name,
+            host=machine.host,
             zone=machine.zone,
         )
         machine.process = NodeProcess(settings, SimulatedVfs(machine.disk, machine.loop), Syncer)

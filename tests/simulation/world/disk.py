@@ -25,6 +25,7 @@ DISK_RESERVE_BYTES = 8 << 20
 
 class Disk:
     def __init__(self, trash, sync_s):
+        self.name = "disk"
         self.size_bytes = PLENTY_BYTES
         self.is_crowded = False
         """Whether its node reports no room above the reserve. It still takes writes: a story has too little data to
@@ -220,7 +221,9 @@ class SimulatedVfs(OsVfs):
     def file_system(self, directory):
         free_bytes = self.free_bytes(directory)
         return FileSystem(
-            "disk", self.disk.size_bytes, min(free_bytes, DISK_RESERVE_BYTES) if self.disk.is_crowded else free_bytes
+            self.disk.name,
+            self.disk.size_bytes,
+            min(free_bytes, DISK_RESERVE_BYTES) if self.disk.is_crowded else free_bytes,
         )
 
     def takes_writes(self, directory):

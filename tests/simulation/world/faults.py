@@ -251,6 +251,12 @@ class Faults:
         else:  # `os` promises nothing for an only copy
             self.kill(name, seconds)
 
+    @fault
+    def host_power_loss(self, name, seconds):
+        """Of all nodes on its host."""
+        for each in self._cluster.nodes_on(self._machines[name].host):
+            self.power_loss(each, seconds)
+
     def _lose_unsynced(self, machine, seconds):
         """With `interval`, a node that was not held up has by now synced what it acknowledged before the cut."""
         held_up_until = max(machine.started_at, machine.paused_until, machine.disk.was_slow_until)
