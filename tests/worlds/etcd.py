@@ -12,7 +12,7 @@ import signal
 import subprocess
 import time
 import urllib.request
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -27,7 +27,9 @@ HOST = "127.0.0.1"
 class EtcdWorld:
     """Members named by number, from 0. Use `etcd_world`."""
 
-    def __init__(self, directory: Path, members: int = 1) -> None:
+    def __init__(self, directory: Path, members: int = 1, peer_hosts: Sequence[str] = ()) -> None:
+        """`peer_hosts`: loopback addresses by which the members count as being on different machines."""
+        self._peer_hosts = peer_hosts or [HOST] * members
         self.directory = directory
         ports = [kept_port() for _ in range(2 * members)]
         self.clients, self.peers = ports[:members], ports[members:]
@@ -51,8 +53,9 @@ class EtcdWorld:
                 time.sleep(0.02)
 
     def _start(self, member: int) -> None:
-        everybody = ",".join(f"m{number}=http://127.0.0.1:{port}" for number, port in enumerate(self.peers))
-        client, peer = (f"http://127.0.0.1:{port}" for port in (self.clients[member], self.peers[member]))
+        peers = [f"http://{host}:{port}" for host, port in zip(self._peer_hosts, self.peers, strict=True)]
+        everybody = ",".join(f"m{number}={url}" for number, url in enumerate(peers))
+        client, peer = f"http://127.0.0.1:{self.clients[member]}", peers[member]
         command = ["etcd", "--name", f"m{member}", "--data-dir", str(self.directory / f"m{member}")]
         command += ["--listen-client-urls", client, "--advertise-client-urls", client]
         command += ["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]
@@ -102,12 +105,12 @@ class EtcdWorld:
 
 
 @contextmanager
-def etcd_world(directory: Path, members: int = 1) -> Iterator[EtcdWorld]:
+def etcd_world(directory: Path, members: int = 1, peer_hosts: Sequence[str] = ()) -> Iterator[EtcdWorld]:
     """A running etcd; the test is skipped where there is none to run."""
     if shutil.which("etcd") is None:
         pytest.skip("etcd is not installed; on Debian: apt install etcd-server")
     directory.mkdir(parents=True, exist_ok=True)
-    world = EtcdWorld(directory, members)
+    world = EtcdWorld(directory, members, peer_hosts)
     try:
         world.start()
         yield world
