@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import os
+
 import msgspec
 
 from shardkv import __version__
 from shardkv.errors import DeadlineExceeded, OutcomeUnknown, StorageError, UnavailableError
 from shardkv.metadata.client import MetaClient
-from shardkv.topology.documents import ROUTERS, RouterDocument, encode_document
+from shardkv.topology.documents import MACHINE_VARIABLE, ROUTERS, RouterDocument, encode_document
 from shardkv.transport.loop import Backoff
 from shardkv.wire.messages import MetaCompare, MetaPut
 
@@ -18,7 +20,7 @@ async def register_router(client: MetaClient, document: RouterDocument) -> int:
     The newest start replaces earlier ones, since a router has no data. Returns the revision for `sign_off_router`.
     Raises ClusterMismatch, VersionMismatch.
     """
-    document = msgspec.structs.replace(document, version=__version__)
+    document = msgspec.structs.replace(document, version=__version__, machine=os.environ.get(MACHINE_VARIABLE, ""))
     backoff = Backoff()
     while True:
         try:

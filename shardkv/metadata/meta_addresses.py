@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from contextlib import suppress
 
 import msgspec
 
 from shardkv.errors import DiskFull, OutcomeUnknown, ShardKVError, UnavailableError
 from shardkv.metadata.store import MetaStore, StoreView
-from shardkv.topology.documents import FEATURES, METAS, MetaDocument, encode_document
+from shardkv.topology.documents import FEATURES, MACHINE_VARIABLE, METAS, MetaDocument, encode_document
 from shardkv.transport.loop import Backoff
 from shardkv.version import __version__
 from shardkv.wire.messages import MetaCompare, MetaPut
@@ -33,7 +34,13 @@ class MetaRegistration:
     ) -> None:
         """Register the process; retry until the store is available. Raises StorageError."""
         document = MetaDocument(
-            address, FEATURES, version=__version__, zone=zone, etcd_zones=etcd_zones or {}, by_host_up=by_host_up
+            address,
+            FEATURES,
+            version=__version__,
+            zone=zone,
+            etcd_zones=etcd_zones or {},
+            by_host_up=by_host_up,
+            machine=os.environ.get(MACHINE_VARIABLE, ""),
         )
         put = MetaPut(self._key, encode_document(document))
         backoff = Backoff()

@@ -91,11 +91,12 @@ def test_the_next_machine_can_stop_after_the_wait_for_one_that_was_long_away(mac
         assert db.get_many(list(ROWS)) == [*ROWS.values()]
 
 
-def test_one_command_removes_a_machine(machines):
+def test_one_command_removes_a_machine(machines, monkeypatch):
     for host in HOSTS:
+        monkeypatch.setenv("SHARDKV_MACHINE", host)
         machines.start(host, shardkv())
     with Admin(machines.routers, timeout=200) as admin:
-        admin.wait_ready()
+        assert [each.machine for each in admin.wait_safe().processes if each.role != "etcd"] == HOSTS * 2
         machines.start("127.0.4.1", shardkv())
         until(lambda: sum(node.state == "serving" for node in admin.nodes()) == 8, timeout_s=120)
         assert "either the NAME" in machines.command(f"remove-node node-1a --host {HOSTS[0]}", code=2)

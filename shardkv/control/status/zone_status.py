@@ -82,11 +82,18 @@ def worst_outlook(outlooks: Iterable[ZoneOutlook]) -> ZoneOutlook:
 
 
 def with_zones(topology: Topology, processes: Sequence[Process]) -> list[Process]:
-    """Add the zone to each process."""
+    """Add the zone to each process, and the machine if it has registered one."""
     zones = {("meta", name): meta.zone for name, meta in topology.metas.items()}
     zones |= {("router", name): router.zone for name, router in topology.routers.items()}
     zones |= {("etcd", each.name): _zone_of_member(topology, each) for each in processes if each.role == "etcd"}
-    return [msgspec.structs.replace(each, zone=zones.get((each.role, each.name), "")) for each in processes]
+    machines = {("meta", name): meta.machine for name, meta in topology.metas.items()}
+    machines |= {("router", name): router.machine for name, router in topology.routers.items()}
+    return [
+        msgspec.structs.replace(
+            each, zone=zones.get((each.role, each.name), ""), machine=machines.get((each.role, each.name), "")
+        )
+        for each in processes
+    ]
 
 
 def _zone_of_member(topology: Topology, member: Process) -> str:

@@ -128,13 +128,14 @@ def test_the_verdict_is_what_happens_when_the_machine_fails():
 
 
 def test_pods_are_on_the_machines_that_they_name():
-    processes = []
+    world, processes = world_of("abc", "xyz"), []
     for number, machine in enumerate("aab"):
         name = f"meta-{number}"
-        processes.append(Process(name, "meta", f"pod-{number}:1", "serving", machine=machine))
+        processes.append(Process(name, "meta", f"pod-{number}:1", "serving"))
+        world.book.put(**{f"metas/{name}": MetaDocument(f"pod-{number}:1", FEATURES, machine=machine)})
         processes.append(Process(name, "etcd", "proxy:1", "serving", host=f"{name}.kv.svc"))
-        processes.append(Process(f"router-{number}", "router", f"other-{number}:1", "serving", machine=machine))
-    machines = describe_status(world_of("abc", "xyz").state(), processes).machine_survival.machines
+        processes.append(Process(f"router-{number}", "router", f"{'xyz'[number]}:1", "serving"))
+    machines = describe_status(world.state(), processes).machine_survival.machines
     assert [each.loss for each in machines] == ["not survived", "survived", "survived"]
 
 

@@ -72,6 +72,7 @@ env:
   - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
   - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
   - {name: MACHINE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+  - {name: SHARDKV_MACHINE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
   # Kubernetes 1.35 copies this label from the machine to the pod. Without it, the variable is empty.
   - {name: SHARDKV_ZONE, valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}}
   {{- if eq (last .) 7402 }}
