@@ -22,6 +22,8 @@ from shardkv.topology.remedies import refusal
 from shardkv.units import counted, to_timeout_s
 
 READY_POLL_S = 0.1
+READY_POLL_S_MAX = 1.0
+"""A wait polls less often as it lasts, since each status asks every process."""
 COMPARE_ATTEMPTS = 3
 """A comparison can meet a handover or a move."""
 STATUS_TIMEOUT_S = 5.0
@@ -92,7 +94,8 @@ class ReplicaCalls:
         self, goal: Literal["ready", "safe"], timeout: float | None, on_wait: Callable[[str], object] | None
     ) -> Status:
         timeout_s = to_timeout_s(timeout, self._timeout_s)
-        end = time.monotonic() + timeout_s
+        started = time.monotonic()
+        end = started + timeout_s
         status_s = STATUS_TIMEOUT_S
         while True:
             try:
@@ -113,7 +116,8 @@ class ReplicaCalls:
                 )
             if on_wait is not None:
                 on_wait(reason)
-            time.sleep(READY_POLL_S)
+            pause_s = min((time.monotonic() - started) / 20, READY_POLL_S_MAX, end - time.monotonic())
+            time.sleep(max(READY_POLL_S, pause_s))
 
     def _with_verdict(self, status: Status, timeout_s: float) -> Status:
         """Add the verdict about machines to the status of a ready cluster, if its metadata process is too old."""

@@ -88,7 +88,7 @@ def test_the_next_machine_can_stop_after_the_wait_for_one_that_was_long_away(mac
         machines.command("wait --safe --timeout 200")
         assert [copies_on(admin, host) for host in HOSTS] == [6, 6, 6]
         machines.kill(HOSTS[1])
-        assert db.get_many(list(ROWS)) == [*ROWS.values()]
+        assert db.get_many(list(ROWS)) == ROWS
 
 
 def test_one_command_removes_a_machine(machines, monkeypatch):

@@ -162,11 +162,11 @@ class JobRun(JobTxn):
         limit: int | None = self._job.args.get("moves_left", self._job.args.get("moves_max"))
         return limit
 
-    def _needs_reports(self) -> bool:
-        """Whether to wait for reports: without the sizes of the shards, the plan would be poor."""
-        owners = self._topology.shards.per_node
+    def _needs_reports(self, nodes: Iterable[str] | None = None) -> bool:
+        """Whether to wait for reports, without which the plan would be poor. `nodes`: by default those with shards."""
+        awaited = self._topology.shards.per_node if nodes is None else nodes
         unreported = sorted(
-            name for name in owners if not self._cluster.is_up(name) and not self._cluster.is_unreachable(name)
+            name for name in awaited if not self._cluster.is_up(name) and not self._cluster.is_unreachable(name)
         )
         if unreported:
             self._explain(f"Waiting for shard reports from {', '.join(unreported)}.")
@@ -247,7 +247,9 @@ class JobRun(JobTxn):
         covered = {move.shard for move in pending} | self._cluster.reserved
         unplanned = {number for number, shard in owned.items() if not shard.dropped} - covered
         list_has_room = len(pending) <= LIST_MAX // 2
-        if unplanned and list_has_room and not self._cluster.has_planned:
+        # A node that has just joined may be the only good target, as when a machine is replaced.
+        targets = filter(self._cluster.accepts_shards, self._topology.nodes)
+        if unplanned and list_has_room and not self._cluster.has_planned and not self._needs_reports(targets):
             pending += self._moves_of_other_removals(node)
             loads = after_moves(self._cluster.loads(), pending)
             moves = plan_drain(loads, node, available, leave_out=covered, sites=self._cluster.sites, pending=pending)

@@ -293,6 +293,17 @@ def test_the_copies_of_a_removed_machine_move_once_and_evenly():
     assert status_of(world).machine_survival.safe
 
 
+def test_a_removal_waits_for_the_first_report_of_a_new_machine():
+    world = world_of("abcabc")
+    world.book.put(**{"nodes/n7": replace(world.book.topology.nodes["n1"], name="n7", host="d", address="d:7")})
+    world.unheard = {"n7"}
+    world.ask("remove_host", host="a")
+    world.tick(3)
+    world.unheard = set()
+    world.finish()
+    assert {move.target for job in world.jobs for move in job.moves} == {"n7"}
+
+
 def test_a_plan_names_the_shards_that_lose_their_third_machine(capsys, monkeypatch):
     world = world_of("abcabc", shards=2)
     plan = commands.plan(world.state(), {"kind": "remove", "host": "c"})
