@@ -209,7 +209,7 @@ def test_a_compaction_prints_the_space_that_came_back(world: ClusterWorld, comma
     text = commands("cluster", "compact").text
     assert re.search(r"node-1( +\d\S* [kM]B){3}", text)
     assert re.search(r"Freed \d.* [kM]B\.", text)
-    (node,) = commands.json("cluster", "compact", "node-2")["nodes"]
+    (node,) = commands.json("cluster", "compact", "node-2", "--rewrite-filters")["nodes"]
     assert (node["node"], node["state"]) == ("node-2", "done")
     everything_is_there(world)
 
