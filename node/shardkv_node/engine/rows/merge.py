@@ -33,7 +33,6 @@ from shardkv_node.engine.rows.columns import (
     pack_u64,
 )
 from shardkv_node.engine.rows.source import (
-    SHORT_SCAN_ROWS,
     Gaps,
     MissingPiece,
     NotInMemory,
@@ -215,7 +214,7 @@ def merge_page(
         missing = ROWS_EXAMINED_MAX if limit is None else limit - len(page.keys)
         rows = max(rows, missing)
         try:
-            parts, edge = _read_round(tablets, shards, start, stop, rows, room_bytes, page, reverse=reverse)
+            parts, edge = _read_round(tablets, shards, start, stop, rows, room_bytes, page, options)
         except NotInMemory:
             if rounds < ROUNDS_REPEATED_MAX:
                 raise
@@ -302,8 +301,7 @@ def _read_round(
     rows: int,
     bytes_max: int,
     page: ScanPage,
-    *,
-    reverse: bool,
+    options: PageOptions,
 ) -> tuple[list[Part], bytes | None]:
     """Return the rows of the first part of [start, stop), oldest source first, and the end of this part; see `Span`.
 
@@ -311,7 +309,8 @@ def _read_round(
     source usually has most rows, so the others are read only up to its last one.
     """
     low_edge, high_edge = start, stop
-    scan = (start, stop) if rows > SHORT_SCAN_ROWS else None
+    reverse = options.reverse
+    scan = None if options.is_short else (start, stop)
     rows_each = largest_share(rows, 1 / len(tablets)) if len(tablets) > 1 else rows
     parts: list[Part] = []
     part_shards: list[ShardDocument | None] = []
