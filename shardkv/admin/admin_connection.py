@@ -32,6 +32,7 @@ from shardkv.errors import (
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.platform.forks import call_on_fork, notice_fork
 from shardkv.transport.address import Address, parse_address
+from shardkv.units import encode_number
 from shardkv.wire.frames import Call, Message, payload_of
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Op
@@ -92,7 +93,7 @@ class AdminConnection:
         """
         notice_fork()
         try:
-            payload = msgspec.Raw(msgspec.msgpack.encode(request))
+            payload = msgspec.Raw(msgspec.msgpack.encode(request, enc_hook=encode_number))
         except (TypeError, ValueError, OverflowError) as error:
             raise InvalidArgument(f"The arguments cannot be sent: {error}.") from None
         deadline = time.monotonic() + timeout_s

@@ -7,7 +7,7 @@ from types import MappingProxyType
 import pytest
 from pydantic import BaseModel
 
-from shardkv import AsyncClient, Client, InvalidArgument, Table, TypedCodec, encode_key
+from shardkv import Admin, AsyncClient, Client, InvalidArgument, Table, TypedCodec, encode_key
 from shardkv.value_codec import to_codec
 from shardkv_node.engine import Engine
 from tests.worlds.forms import clients_in
@@ -125,3 +125,11 @@ def test_a_separate_port_is_explained(kind):
     for arguments, options in [(("127.0.0.1", 7630), {}), ((), {"host": "127.0.0.1", "port": 7630})]:
         with pytest.raises(InvalidArgument, match=f'{kind.__name__}."HOST:PORT"'):
             kind(*arguments, **options)
+
+
+def test_admin_takes_numbers_of_numpy(np, shared_cluster):
+    keyspace = shared_cluster.new_keyspace(shards=1)
+    with Admin(shared_cluster.address, timeout=np.int8(60)) as admin:
+        job = admin.split_shard(np.int64(admin.shards(keyspace)[0].id), at=np.uint64(2**63 + 1))
+        admin.wait_job(np.int64(job.id))
+        assert admin.shards(keyspace)[1].start == 2**63 + 1
