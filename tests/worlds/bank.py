@@ -19,6 +19,8 @@ from tests.worlds.serializability import Add, Effect
 
 SLOTS_START, SLOTS_STOP = b"l~", b"n"
 CALLS = []
+NEED_TASKS = {"cancel", "overlap_reads", "audit_at_once"}
+"""The calls that a blocking client cannot make."""
 
 
 def call(method):
@@ -63,10 +65,8 @@ class Recorded:
         return list(rows.values())
 
     async def get_each(self, keys):
-        """Read in any order: in one call, in overlapping calls, or one by one."""
+        """Read in any order, together or one by one."""
         order = self._bank.rng.sample(keys, len(keys))
-        if self._bank.rng.random() < 0.15:
-            await together(*map(self.get, order))
         for some in [order] if self._bank.rng.random() < 0.3 else zip(order):
             await self.get(*some)
         return [self.reads[key] for key in keys]
@@ -178,6 +178,10 @@ class Bank:
     @call
     async def audit(self, db, book):
         await self._transact(db, book, lambda run: run.get_each(book.accounts))
+
+    @call
+    async def audit_at_once(self, db, book):
+        await self._transact(db, book, lambda run: together(*map(run.get, book.accounts)))
 
     @call
     async def scan_everything(self, db, book):

@@ -14,6 +14,7 @@ from tests.simulation.workloads.rows import PRECISION_S, Rows
 from tests.simulation.world import network, scheduler
 from tests.simulation.world.redis_connection import RedisConnection, checked
 from tests.simulation.world.scheduler import note, rng
+from tests.worlds.bank import NEED_TASKS
 from tests.worlds.linearizability import UNKNOWN
 from tests.worlds.serializability import Add
 
@@ -242,7 +243,7 @@ class Crowds:
         bank = self._story.bank
 
         async def call(db, _):
-            await bank.run_one(db, rng.choice([name for name in bank._calls if name != "cancel"]))  # it needs a task
+            await bank.run_one(db, rng.choice([name for name in bank._calls if name not in NEED_TASKS]))
 
         if bank:
             await self._all(call, 5)
