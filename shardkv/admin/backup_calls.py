@@ -105,13 +105,13 @@ class BackupCalls:
         Other watches with the same `keep` may expire. Returns False if none has ever reported.
 
         `location`: free only the history of this one. Any other `follow_backup` continues, and so does the monitoring.
+        Returns False for a copy that was never followed: the history of its original stays.
         """
         from shardkv.backup.following.history import unfollow, unfollow_location
         from shardkv.backup.location.key_file import with_key
 
         if location is not None:
-            unfollow_location(self._for_backup(0, None), with_key(location, key_file))
-            return True
+            return unfollow_location(self._for_backup(0, None), with_key(location, key_file))
         if key_file is not None:
             raise InvalidArgument("Got a key, but no location.", hint="Pass the location, or leave out the key.")
         followed = self.status().followed

@@ -59,7 +59,7 @@ def tagged(reader: bytes, tag: bytes) -> bytes:
 
 
 def is_foreign(reader: bytes, tag: bytes) -> bool:
-    """Return whether a stored reader is known to be that of another location, of which this one is a copy (F10)."""
+    """Return whether a stored reader is known to be that of another location, of which this one is a copy (F11)."""
     return reader[READER_BYTES:] not in (b"", tag)
 
 

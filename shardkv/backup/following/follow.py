@@ -12,7 +12,7 @@ F6  Healthy keyspaces share a cut. If that fails, each takes its own, until one 
 F7  Cuts hold the writes of a keyspace for a bounded share of the time (`CutBudget`).
 F9  After a moment, it confirms the cursor of the last stored object, where a restart would continue. The nodes free the
     changes before that. A series that starts over under another reader first ends the hold of its predecessor.
-F10 A reader has the tag of its location. A copy continues under its own tag, and never confirms or ends the original's.
+F11 A reader has the tag of its location. A copy continues under its own tag, and never confirms or ends the original's.
 
 Only the thread that calls `follow` changes the state of `BackupFollower`, and reports progress.
 """

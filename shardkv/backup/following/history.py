@@ -93,7 +93,7 @@ def unfollow(cluster: Cluster, keep_ms: int) -> None:
     cluster.change("follow_ended")
 
 
-def unfollow_location(cluster: Cluster, location: Location) -> None:
+def unfollow_location(cluster: Cluster, location: Location) -> bool:
     """End the holds of one location, and leave those of others. Raises StoreLocked while its `follow` runs."""
     objects = open_objects(location, cluster.on_progress)
     cluster_id = cluster_id_of(cluster.topology())
@@ -111,12 +111,7 @@ def unfollow_location(cluster: Cluster, location: Location) -> None:
         if outdated := cluster.retrying(partial(end_own_holds, cluster, readers, tag), lambda error: None):
             problem = f"These nodes cannot free the history of a single location: {', '.join(outdated)}."
             raise UnknownOperation(problem, hint=UPGRADE_HINT)
-        if all(is_foreign(reader, tag) for reader in readers.values()):
-            raise InvalidArgument(
-                f"{objects.location} is a copy. The nodes keep history only for the original, which may still need it.",
-                hint="Pass the location that `follow` has used, on S3 with the same endpoint. If that is gone and no "
-                "other `follow` runs, leave out the location.",
-            )
+        return not all(is_foreign(reader, tag) for reader in readers.values())
 
 
 def stop_recording(cluster: Cluster, keyspace: str, keep_ms: int) -> None:

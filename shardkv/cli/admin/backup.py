@@ -299,7 +299,13 @@ def unfollow(admin: Admin, /, location: str | None, key_file: str | None, yes: b
     with unwinding_on_signals():
         ended = admin.unfollow_backup(location, key_file=key_file)
     text = "The nodes are freeing the history."
-    if not ended:
+    if not ended and location is not None:
+        text = (
+            "This location is a copy, and the nodes still keep the history of its original. To free that, pass the "
+            "location that `follow` has used, on S3 with the same endpoint. If that is gone and no other `follow` "
+            "runs, leave out the location."
+        )
+    elif not ended:
         text = (
             "No `backup follow` has reported to this cluster. If one has ended before its first moment, find its "
             "ranges with `shardkv cluster history`, and free them with `shardkv cluster free-history ID`."

@@ -1,4 +1,4 @@
-"""The rules by which history and logs are freed (F9, F10, S11, S13, S14, S16), as arguments of `Removal`."""
+"""The rules by which history and logs are freed (F9, F11, S11, S13, S14, S16), as arguments of `Removal`."""
 
 from shardkv.backup.following import confirming
 from shardkv.backup.following.series_writer import SeriesWriter
@@ -11,7 +11,7 @@ USEFUL = log_holds.LogHolds._is_useful
 
 RETENTION_REMOVALS = {
     "F9/free": ("follow_frees_what_it_has_stored", "stay on the nodes", (confirming.confirm, "& HOLDS", "& 0")),
-    "F10": ("original_of_a_copied_location_is_given_up", "started over", (confirming.tag_of, "repr(identity)", "''")),
+    "F11": ("original_of_a_copied_location_is_given_up", "started over", (confirming.tag_of, "repr(identity)", "''")),
     "F9/stored": (
         "follow_is_killed_with_changes_that_it_has_not_stored",
         "started over",

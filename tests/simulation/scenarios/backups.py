@@ -208,9 +208,9 @@ def original_of_a_copied_location_is_given_up():
         expect(not _follow(story, 4, location), "It has started over.")
     story.admin.unfollow_backup(old)
     shutil.copytree(new, mirror)
-    error = attempt(story.admin.unfollow_backup, mirror)
+    has_freed = story.admin.unfollow_backup(mirror)
     _expect_no_history_stays(story, db, new)
-    expect("is a copy" in str(error), f"`unfollow` of a copy reports: {error}")
+    expect(not has_freed, "`unfollow` of a copy claims to have freed its history.")
     return story
 
 
