@@ -6,11 +6,12 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from shardkv.server.server_command import lua_option, run_server, server_options
+from shardkv.server.server_command import lua_option, old_socket_option, run_server, server_options
 
 if TYPE_CHECKING:
     from shardkv.server.config import Config
     from shardkv.transport.loop import Main
+    from shardkv.transport.old_access import OldAccess
 
 
 @click.group()
@@ -28,15 +29,20 @@ def router() -> None:
 @click.option("--meta", required=True, metavar="HOST:PORT,...", help="Addresses of the metadata processes.")
 @click.option("--port", type=int, help="Port for clients.  [default: 7400]")
 @click.option("--reuse-port", is_flag=True, help="Share the port with local routers, and open a second, unshared one.")
+@click.option("--own-port", type=click.IntRange(1, 65535), help="That second port.  [default: a free one]")
 @lua_option
+@old_socket_option
+@click.option("--old-access", hidden=True)  # an OldAccess as JSON
 @server_options
-def run(*, meta: str, reuse_port: bool, lua: bool | None, **given: Any) -> None:
+def run(*, meta: str, reuse_port: bool, own_port: int | None, lua: bool | None, **given: Any) -> None:
     """Run a router until SIGTERM.
 
     \b
     Example:
       shardkv router run --name router-1 --meta 127.0.0.1:7401 --port 7400
     """
+    if own_port and (not reuse_port or given["socket"]):
+        raise click.UsageError("--own-port needs --reuse-port, and no --socket.")
 
     def create(config: Config, settings: dict[str, Any]) -> Main:
         from shardkv.names import check_name
@@ -51,12 +57,31 @@ def run(*, meta: str, reuse_port: bool, lua: bool | None, **given: Any) -> None:
             **settings,
             meta=meta.split(","),
             reuse_port=reuse_port,
+            own_port=own_port or 0,
+            old_access=_old_access(given["old_access"], config, settings) if given["old_access"] else None,
             options=config.router,
             limits=share_open_files(config.limits)[0],
         )
         return lambda stop: RouterProcess(router_settings).run(stop)
 
     run_server("router", create, given, {"cluster.port": given["port"], "router.lua": lua})
+
+
+def _old_access(text: str, config: Config, settings: dict[str, Any]) -> OldAccess:
+    """Decode the option, and set up the folder of the sockets, which a reboot may have deleted."""
+    from pathlib import Path
+
+    import msgspec
+
+    from shardkv.platform.data_directory import prepare_directory, write_private
+    from shardkv.transport.old_access import OWNER_FILE, OldAccess, OwnerFile
+
+    socket = Path(settings["old_socket"])
+    prepare_directory(socket.parent)
+    own = socket.with_suffix(".json")  # several routers may start at once
+    write_private(own, msgspec.json.encode(OwnerFile(settings["secret"], config.tls.ca_file, config.tls.name)))
+    own.replace(socket.with_name(OWNER_FILE))
+    return msgspec.json.decode(text, type=OldAccess)
 
 
 if __name__ == "__main__":

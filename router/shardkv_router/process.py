@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import logging
 import os
 from functools import partial
@@ -23,6 +24,7 @@ from shardkv.topology.documents import FEATURES, SHARD_ID_COUNTER, RouterDocumen
 from shardkv.topology.view import Topology
 from shardkv.transport.address import format_address
 from shardkv.transport.loop import run_until
+from shardkv.transport.old_access import OldAccess
 from shardkv.transport.server import Server, internal_error
 from shardkv.transport.server_connection import Incoming, ServerConnection
 from shardkv.transport.systemd import report_start
@@ -51,6 +53,8 @@ log = logging.getLogger(__name__)
 
 DRAIN_GRACE_S = 5.0
 SIGN_OFF_TIMEOUT_S = 0.5
+PORT_RETRY_S = 0.01
+"""Well below the time for which a new client retries a refused connection."""
 
 
 class RouterSettings(ServerSettings, frozen=True, kw_only=True):
@@ -59,6 +63,9 @@ class RouterSettings(ServerSettings, frozen=True, kw_only=True):
     meta: list[str]
     reuse_port: bool
     """Share the port with the other routers of this machine. Each also has a separate port or a socket."""
+    own_port: int = 0
+    """That separate port; 0: a free one."""
+    old_access: OldAccess | None = None
     options: RouterSection
 
 
@@ -96,6 +103,8 @@ class RouterProcess:
         self._server: Server = Server(
             self._service, me=self.me, limits=settings.limits, requires_users=settings.requires_users
         )
+        self._server.guard.allows_anonymous = settings.allows_anonymous
+        self._server.guard.old_access = settings.old_access
         self._server.service_unready = self._why_unready
         self._new_keyspaces = NewKeyspaces(self._meta, self._resume)
         self._service.hold = self._new_keyspaces.hold
@@ -139,12 +148,32 @@ class RouterProcess:
             own = format_address(settings.socket, 0)
             await listen(settings.port, reuse_port=settings.reuse_port)
         else:
-            own_port = await listen(0, reuse_port=False) if settings.reuse_port else 0
-            port = await listen(settings.port, reuse_port=settings.reuse_port)
+            own_port = await listen(settings.own_port, reuse_port=False) if settings.reuse_port else 0
+            if settings.old_access is None:
+                port = await listen(settings.port, reuse_port=settings.reuse_port)
+            else:
+                port = await self._take_over_port(settings.old_access)
             own = advertised(settings.bind, own_port or port, settings.advertise)
-        document = RouterDocument(settings.name, own, os.getpid(), FEATURES, zone=settings.zone)
+        old_access = str(settings.old_access or "")
+        document = RouterDocument(settings.name, own, os.getpid(), FEATURES, zone=settings.zone, old_access=old_access)
         self._registered = await register_router(self._meta, document)
         log.info("router_serving name=%s address=%s", settings.name, own)
+
+    async def _take_over_port(self, old: OldAccess) -> int:
+        """Listen on the old socket at once, and on the port as soon as the launcher's routers have left it."""
+        settings = self._settings
+        assert settings.old_socket is not None
+        await listen_on_socket(self._server, settings.old_socket)
+        for ip in old.binds(settings.bind):
+            for attempt in itertools.count():
+                try:
+                    await listen_on_port(self._server, ip, old.port, reuse_port=settings.reuse_port)
+                    break
+                except ShardKVError as error:
+                    if not attempt:
+                        log.warning("port_unavailable reason=%r next='wait for it'", error.message)
+                    await asyncio.sleep(PORT_RETRY_S)
+        return old.port
 
     async def _sign_off(self) -> None:
         """Remove this router's registration if a launcher runs it, which knows whether the router is to run again.

@@ -31,7 +31,8 @@ from shardkv.errors import (
 )
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.platform.forks import call_on_fork, notice_fork
-from shardkv.transport.address import Address, parse_address
+from shardkv.transport.address import Address, is_socket, parse_address
+from shardkv.transport.old_access import for_nodes
 from shardkv.units import encode_number
 from shardkv.wire.frames import Call, Message, payload_of
 from shardkv.wire.hello import Identity
@@ -57,6 +58,7 @@ class AdminConnection:
         """Time for a request, including all attempts."""
         self._dialer = Dialer(addresses, me=me, keyspace=KEYSPACE, limits=DEFAULT_LIMITS)
         self._connection: BlockingConnection | None = None
+        self._router_socket = ""
         self._closed = False
         self._lock = threading.Lock()
         call_on_fork(self)
@@ -133,8 +135,9 @@ class AdminConnection:
     def open_node(self, name: str, address: str, deadline: float) -> BlockingConnection:
         """Open a connection to a node with the same identity, for the caller to close. Raises OSError."""
         where, node = parse_address(address), Identity("node", name)
+        me = for_nodes(self._me, self._router_socket) if self._router_socket and not is_socket(where[0]) else self._me
         return BlockingConnection.open(
-            where, me=self._me, keyspace=KEYSPACE, limits=DEFAULT_LIMITS, deadline=deadline, expected=node
+            where, me=me, keyspace=KEYSPACE, limits=DEFAULT_LIMITS, deadline=deadline, expected=node
         )
 
     def close(self) -> None:
@@ -163,6 +166,7 @@ class AdminConnection:
         if self._connection is None or not self._connection.quiet():
             self._drop()
             self._connection = self._dialer.connect(timeout_s, deadline)
+            self._router_socket = self._connection.socket_path
         return self._connection
 
     def _drop(self) -> None:

@@ -63,13 +63,19 @@ class ReplicaCalls:
         job = self._connection.change("set_replicas", args, token, int, field="job")
         return self._connection.query("jobs", list[Job], id=job)[0]
 
-    def set_cluster_replicas(self, replicas: int, *, accept_clocks: bool = False) -> list[Job]:
+    def set_cluster_replicas(
+        self, replicas: int, *, accept_clocks: bool = False, keep_higher: bool = False
+    ) -> list[Job]:
         """Change the number of replicas of all keyspaces, and of those that are created later without one.
 
         Returns a job for each keyspace that changes. An interrupted call can be repeated. `accept_clocks`: as for
-        `set_replicas`. Raises InvalidArgument while a keyspace is being created or restored.
+        `set_replicas`. `keep_higher`: lower no number.
+
+        Raises InvalidArgument while a keyspace is being created or restored.
         """
         args = {"replicas": replicas, "accept_clocks": accept_clocks}
+        if keep_higher:  # 0.6.0 does not know it
+            args["keep_higher"] = True
         work = self._connection.change("set_default_replicas", args, None, _ReplicaWork)
         running = [self._connection.query("jobs", list[Job], id=job)[0] for job in work.jobs]
         return [*running, *(self.set_replicas(name, replicas, accept_clocks=accept_clocks) for name in work.keyspaces)]

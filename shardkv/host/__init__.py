@@ -5,11 +5,18 @@
     checks.py        what a machine needs
     credentials.py   the secret and certificates of a machine
     members.py       the members of etcd
+    request.py       compares the arguments with what exists
     roles.py         decides what a machine becomes; no I/O
+    capacity.py      decides its nodes, disks and routers; no I/O
+    disks.py         checks that its disks are mounted
     files.py         its configuration and units
     machine.py       changes to files, users and services
+    services.py      installs, starts and removes its units
     up.py            the steps in their order
+    upkeep.py        `host restart`, `upgrade` and `remove`
+    old_cluster.py   what `--adopt` keeps of a cluster of `cluster up`
+    adoption.py      the stages of `--adopt`
     helm_hooks.py    the upgrade jobs of the Helm chart
 
-The *founders* are the machines with etcd and a metadata process. Every machine has a node and a router.
+The *founders* are the machines with etcd and a metadata process. Every machine has nodes and routers.
 """

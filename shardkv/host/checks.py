@@ -10,10 +10,11 @@ import socket
 import stat
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
 
-from shardkv.host.layout import CONFIG_FILE, HOST_FILE, PORTS, USER, HostRecord, is_host_name, unit_file
+from shardkv.host.layout import CONFIG_FILE, ETCD_PEER_PORT, HOST_FILE, ROLES, USER, HostRecord, is_host_name, unit_file
 from shardkv.host.machine import output_of, unit_property
 from shardkv.host.members import FounderSurvey
 from shardkv.platform.extras import install_command
@@ -46,6 +47,17 @@ def bind_address(host: HostRecord) -> str:
     return "0.0.0.0"
 
 
+def outgoing_ip(host: HostRecord) -> str:
+    """Return an IP address of this machine that the others reach. Its own name may resolve to loopback here."""
+    others = [ip for address in host.founders if address != host.address for ip in _resolve(address)]
+    for ip in others if is_host_name(host.address) else ():
+        family = socket.AF_INET6 if bind_address(host) == "::" else socket.AF_INET
+        with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.connect((ip, ETCD_PEER_PORT))  # this only looks up the route
+            return str(probe.getsockname()[0])
+    return host.address
+
+
 def is_own_address(address: str) -> bool:
     return any(_bind_error(ip, 0) is None for ip in _resolve(address))
 
@@ -68,7 +80,7 @@ def _system_problems() -> Iterator[str]:
     programs = (Path(sys.executable), Path(sys.executable).resolve(), Path(__file__).resolve())
     if closed := [each for path in programs for each in path.parents if not each.stat().st_mode & stat.S_IXOTH]:
         yield f"The user {USER} cannot run programs below {closed[0]}. Install shardkv in a place like /opt/shardkv."
-    foreign = [path for path in (CONFIG_FILE, *map(unit_file, PORTS)) if os.path.exists(path)]
+    foreign = [path for path in (CONFIG_FILE, *map(unit_file, ROLES)) if os.path.exists(path)]
     if foreign and not os.path.exists(HOST_FILE):
         yield f"{foreign[0]} belongs to an installation that this command did not create. Remove that first."
 
@@ -91,10 +103,18 @@ def _network_problems(host: HostRecord) -> Iterator[str]:
         change = f" If it has changed, run `{move_command(host.address, 'NEW')}`." if os.path.exists(HOST_FILE) else ""
         yield f"{host.address} is not an address of this machine. `ip address` lists them.{change}"
     bind = bind_address(host)
-    for role in host.roles:
-        for port in PORTS[role]:
-            if _bind_error(bind, port) == errno.EADDRINUSE and unit_property(role, "MainPID") in ("", "0"):
-                yield f"Port {port} is taken by another program. Stop it; `ss -ltnp` shows its name."
+    users: dict[int, list[str]] = {}
+    for service, ports in host.ports.items():
+        for port in ports:
+            users.setdefault(port, []).append(service)
+    for port, services in users.items():
+        if len(services) > 1 and not {*services} <= host.router_services.keys():
+            yield f"{' and '.join(services)} both need port {port}. Use fewer nodes, or give `cluster up` another."
+        if host.is_adopting and port in (host.port, host.web_port):  # the launcher's processes may still have them
+            continue
+        is_taken = _bind_error(bind, port) == errno.EADDRINUSE
+        if is_taken and all(unit_property(service, "MainPID") in ("", "0") for service in services):
+            yield f"Port {port} is taken by another program. Stop it; `ss -ltnp` shows its name."
 
 
 def _resolve(address: str) -> list[str]:

@@ -16,8 +16,10 @@ _LOCAL_NAMES = ("localhost", "127.0.0.1", "::1")
 
 def credentials_for(join: JoinFile, addresses: Sequence[str], present: Mapping[str, str]) -> dict[str, str]:
     """Return all files. Certificates in `present` are kept if they are still valid, or come from another CA."""
+    present = {str(name): text for name, text in join.certificates.items()} | {**present}
+    tls_name = str(join.settings.get("tls", {}).get("name", TlsSection().name))
     files = {"secret": f"{join.secret}\n", **present}
-    for prefix, authority, more in (("", join.ca, [TlsSection().name]), ("etcd-", join.etcd_ca, [])):
+    for prefix, authority, more in (("", join.ca, [tls_name]), ("etcd-", join.etcd_ca, [])):
         ca, cert, key = (f"{prefix}{part}.pem" for part in ("ca", "cert", "key"))
         names = [*addresses, *more, *_LOCAL_NAMES]
         is_complete = {ca, cert, key} <= present.keys()

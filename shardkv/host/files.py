@@ -6,12 +6,30 @@ operator.
 
 from __future__ import annotations
 
+import json
+import re
 import sys
 
+import msgspec
+
 from shardkv.host import layout
-from shardkv.host.layout import DATA, ETC, ETCD_DATA, ETCD_PEER_PORT, ETCD_PORT, HostRecord, url_of, with_port
+from shardkv.host.checks import outgoing_ip
+from shardkv.host.layout import (
+    DATA,
+    ETC,
+    ETCD_DATA,
+    ETCD_PEER_PORT,
+    ETCD_PORT,
+    HostRecord,
+    OldCluster,
+    Sections,
+    url_of,
+    with_port,
+)
+from shardkv.launcher.sockets import socket_of
 
 ETCD_FILE = f"{ETC}/etcd.env"
+NAME_FILE = f"{ETC}/name.env"
 
 _UNIT = """\
 # Written by `shardkv host up`, which overwrites changes. Use `systemctl edit` instead.
@@ -49,40 +67,52 @@ Type=exec
 WorkingDirectory={ETCD_DATA}
 EnvironmentFile={ETCD_FILE}
 ExecStart={{etcd}}"""
+_ON_DISK = """
+# Without its directory, the node must not start: its disk is not mounted.
+WorkingDirectory={directory}
+ReadWritePaths={quoted}"""
+_AS_OLD_USER = f"""
+# Programs trust a Unix socket only if their own user listens on it.
+Group={{old.group}}
+SupplementaryGroups={layout.USER}
+ReadWritePaths={{paths}}"""
+_IN_OLD_DIRECTORY = """
+WorkingDirectory={directory}
+ExecStartPre={python} -P -m shardkv.launcher.handover {name}"""
 
 
 def configuration(host: HostRecord) -> str:
-    return f"""\
-# The configuration of all processes on this machine. Restart them after a change; `shardkv host up` keeps it.
-
-[cluster]
-nodes = {len(host.founders)}
-replicas = 3
-shards = {host.shards}
-secret_file = "{ETC}/secret"
-
-[metadata]
-ca_file = "{ETC}/etcd-ca.pem"
-cert_file = "{ETC}/etcd-cert.pem"
-key_file = "{ETC}/etcd-key.pem"
-
-[tls]
-ca_file = "{ETC}/ca.pem"
-cert_file = "{ETC}/cert.pem"
-key_file = "{ETC}/key.pem"
-
-[auth]
-required = true
-"""
+    sections: Sections = {
+        "cluster": {"nodes": len(host.founders), "replicas": 3, "shards": host.shards, "secret_file": f"{ETC}/secret"},
+        "metadata": {f"{part}_file": f"{ETC}/etcd-{part}.pem" for part in ("ca", "cert", "key")},
+        "tls": {f"{part}_file": f"{ETC}/{part}.pem" for part in ("ca", "cert", "key")},
+        "auth": {"required": True},
+    }
+    if host.origin:
+        del sections["cluster"]["nodes"]
+    if not host.shards:
+        del sections["cluster"]["shards"]
+    for name, keys in host.settings.items():
+        sections[name] = keys | sections.get(name, {})
+    lines = [
+        "# The configuration of all processes on this machine. Restart them after a change; `shardkv host up` keeps it."
+    ]
+    for name, keys in sections.items():
+        lines += ["", f"[{name}]", *(f"{key} = {json.dumps(value)}" for key, value in keys.items())]
+    return "\n".join(lines) + "\n"
 
 
 def admin_variables(host: HostRecord) -> str:
     return f"""\
 # To run commands as the owner of the cluster: . {layout.ADMIN_FILE}
-export SHARDKV_ROUTER='{with_port(host.founders, layout.ROUTER_PORT)}'
+export SHARDKV_ROUTER='{with_port(host.founders, host.port)}'
 export SHARDKV_CA_FILE={ETC}/ca.pem
 export SHARDKV_SECRET_FILE={ETC}/secret
 """
+
+
+def name_variables(host: HostRecord) -> str:
+    return f"# The name of this machine, for nodes of the unit shardkv-node@.\nHOST={host.address}\n"
 
 
 def etcd_variables(host: HostRecord, bind: str, etcd_version: tuple[int, ...]) -> str:
@@ -112,27 +142,72 @@ def etcd_variables(host: HostRecord, bind: str, etcd_version: tuple[int, ...]) -
     return "".join(f"ETCD_{name}={value}\n" for name, value in variables.items())
 
 
-def unit(host: HostRecord, role: str, bind: str, etcd_program: str) -> str:
-    if role == "etcd":
-        service = _ETCD.format(etcd=_quoted(etcd_program))
+def unit(host: HostRecord, service: str, bind: str, etcd_program: str) -> str:
+    if service == "etcd":
+        lines = _ETCD.format(etcd=_quoted(etcd_program))
     else:
-        service = _PROCESS.format(python=_quoted(sys.executable), arguments=_arguments(host, role, bind))
-    return _UNIT.format(role=role, data=DATA, user=layout.USER, service=service)
+        lines = _PROCESS.format(python=_quoted(sys.executable), arguments=_arguments(host, service, bind))
+    if service == "web":
+        lines = lines.replace("Type=notify", "Type=exec")
+    mounts, place = DATA, host.node_services.get(service)
+    if place is not None and place.disk:
+        mounts = _quoted(place.directory)
+        lines += _ON_DISK.format(directory=place.directory.replace("%", "%%"), quoted=mounts)
+    user, old = layout.USER, host.old
+    if old is not None and service in (*old.services, *host.router_services):
+        user, mounts = str(old.user), _quoted(old.directory)
+        lines += _AS_OLD_USER.format(old=old, paths=_quoted(f"-{old.directory}"))
+        if name := old.services.get(service):
+            directory = old.directory.replace("%", "%%")
+            lines += _IN_OLD_DIRECTORY.format(directory=directory, python=_quoted(sys.executable), name=_word(name))
+    return _UNIT.format(role=service, data=mounts, user=user, service=lines)
 
 
-def _arguments(host: HostRecord, role: str, bind: str) -> str:
-    metas = with_port(host.founders, layout.META_PORT)
-    own = {
-        "meta": f"--name {host.name_of('meta')} --store etcds://{with_port(host.founders, ETCD_PORT)}/default",
-        "node": f"--name {host.node} --meta {metas} --data-dir {DATA}/{host.node} --host {host.address}",
-        "router": f"--name {host.name_of('router')} --meta {metas}",
-    }
-    listen = f"--bind {bind} --port {layout.PORTS[role][0]} --advertise {host.address}"
+def _arguments(host: HostRecord, service: str, bind: str) -> str:
+    metas, old, advertise = with_port(host.founders, layout.META_PORT), host.old, host.address
+    config = f"--config {layout.CONFIG_FILE}"
+    if old is not None and service == "old-meta":
+        return f"meta run --existing --data-dir meta --socket {_old_socket(old, 'meta')} {config}"
+    if old is not None and service in (*old.services, *host.router_services):
+        metas = _word(f"{metas},unix:{socket_of(old.sockets, 'meta')}")  # only one kind ever listens
+    port, *own_ports = host.ports[service]
+    if service == "web":
+        login = " --without-login" if old is not None and not old.access.requires_users else ""
+        return f"web --router {metas} --port {port}{login} {config}"
+    if service == "meta":
+        own = f"meta run --name {host.name_of('meta')} --store etcds://{with_port(host.founders, ETCD_PORT)}/default"
+        if host.origin == "machines":
+            own += f" --founders {len(host.founders)} --own-nodes {host.first_nodes}"
+        elif host.origin == "adopted":
+            own += " --existing"
+    elif place := host.node_services.get(service):
+        own = f"node run --name {place.name} --meta {metas} --data-dir {_word(place.directory)} --host {host.address}"
+    elif old is not None and (name := old.services.get(service)):
+        own = f"node run --name {_word(name)} --meta {metas} --data-dir {_word(name)} --host {host.address}"
+        own += f" --old-socket {_old_socket(old, name)}"
+        advertise = outgoing_ip(host)  # the socket is offered only if both ends of a connection have one address
+    else:
+        own = f"router run --name {host.router_services[service]} --meta {metas}"
+        if own_ports:
+            own += f" --reuse-port --own-port {own_ports[0]}"
+        if old is not None:
+            number = [*host.router_services].index(service) + 1
+            own += f" --old-socket {_old_socket(old, f'router-{number}')}"
+            own += f" --old-access {_word(msgspec.json.encode(old.access).decode())}"
     zone = f" --zone {host.zone}" if host.zone else ""
-    return f"{role} run {own[role]} {listen}{zone} --config {layout.CONFIG_FILE}"
+    return f"{own} --bind {bind} --port {port} --advertise {advertise}{zone} {config}"
+
+
+def _old_socket(old: OldCluster, process: str) -> str:
+    return _word(socket_of(old.sockets, process))
+
+
+def _word(argument: str) -> str:
+    """Quote an argument of a program, if that is necessary."""
+    return argument if re.fullmatch(r"[\w/.:,-]+", argument, re.ASCII) else _quoted(argument).replace("$", "$$")
 
 
 def _quoted(program: str) -> str:
-    """Quote the path of a program; see systemd.syntax(7)."""
+    """Quote a path; see systemd.syntax(7)."""
     escaped = program.replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n").replace("%", "%%")
     return f'"{escaped}"'

@@ -8,46 +8,58 @@ from __future__ import annotations
 import secrets
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Literal
 
 import msgspec
 
 from shardkv.errors import InvalidArgument
-from shardkv.host.layout import parse_host
-from shardkv.limits import KIB, SHARDS_MAX
+from shardkv.host.layout import ROUTER_PORT, Origin, Sections, parse_host
+from shardkv.limits import MIB, SHARDS_MAX
 from shardkv.platform.data_directory import SECRET_BYTES
 from shardkv.security.certificates import KeyPair, create_authority
 
-FORMAT = 1
-BYTES_MAX = 64 * KIB
+FORMAT = 2
+"""A file without an `origin` keeps format 1, which 0.6.0 reads."""
+BYTES_MAX = 8 * MIB
+"""An operator's ca.pem can be a whole bundle."""
 SHARDS = 32
 _COPY_HINT = "Copy the file that `host up --peers` wrote on the first machine."
 
 
 class _Versioned(msgspec.Struct, frozen=True, kw_only=True):
-    format: int = FORMAT
+    format: int = 1
 
 
 class JoinFile(_Versioned, frozen=True, kw_only=True):
     cluster: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{16}\Z")]
     peers: list[str]
     """The founders, in the order of their numbers."""
-    shards: Annotated[int, msgspec.Meta(ge=1, le=SHARDS_MAX)]
+    shards: Annotated[int, msgspec.Meta(ge=0, le=SHARDS_MAX)]
+    """0: the cluster chooses their number."""
     secret: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{64}\Z")]
     ca: KeyPair
     etcd_ca: KeyPair
     """A separate CA, because etcd gives full access to every certificate that it has signed."""
+    origin: Origin = ""
+    port: Annotated[int, msgspec.Meta(ge=1, le=65535)] = ROUTER_PORT
+    """The port for clients."""
+    settings: Sections = {}
+    """What the configuration of an adopted cluster had set."""
+    certificates: dict[Literal["ca.pem", "cert.pem", "key.pem"], str] = {}
+    """The files of an adopted cluster whose operator has a separate CA. They take the place of `ca`."""
 
     def __repr__(self) -> str:
         return f"JoinFile(cluster={self.cluster!r}, peers={self.peers!r})"
 
 
-def new_join_file(peers: Sequence[str], shards: int = SHARDS) -> JoinFile:
+def new_join_file(peers: Sequence[str], shards: int | None = None, origin: Origin = "") -> JoinFile:
     """Create the secret and the CAs of a new cluster."""
     return JoinFile(
+        format=FORMAT if origin else 1,
+        origin=origin,
         cluster=secrets.token_hex(8),
         peers=list(peers),
-        shards=shards,
+        shards=shards or (0 if origin else SHARDS),
         secret=secrets.token_hex(SECRET_BYTES),
         ca=create_authority("shardkv"),
         etcd_ca=create_authority("shardkv etcd"),

@@ -6,17 +6,26 @@ import ipaddress
 import os
 import re
 from collections.abc import Iterable
+from pathlib import Path
+from typing import Literal
 
 import msgspec
 
 from shardkv.errors import InvalidArgument
 from shardkv.names import HOST_BYTES_MAX, SERVICE_USER
+from shardkv.platform.data_directory import decode_state
 from shardkv.transport.address import format_address
+from shardkv.transport.old_access import OldAccess
 
 ROUTER_PORT, META_PORT, NODE_PORT = 7400, 7401, 7402
 ETCD_PORT, ETCD_PEER_PORT = 7379, 7380
 """Not the default ports of etcd, on which Debian starts an instance of its own."""
-PORTS = {"etcd": (ETCD_PORT, ETCD_PEER_PORT), "meta": (META_PORT,), "node": (NODE_PORT,), "router": (ROUTER_PORT,)}
+OWN_ROUTER_PORT = 7381
+"""Routers that share a port also have one each, starting here."""
+OLD_NODE_PORT = 7479
+"""During an adoption, the old nodes have the ports from here downward."""
+NODES_MAX, ROUTERS_MAX = 64, 16
+ROLES = ("etcd", "meta", "node", "router")
 
 USER = SERVICE_USER
 ETC = "/etc/shardkv"
@@ -25,27 +34,94 @@ HOST_FILE = f"{ETC}/host.json"
 ADMIN_FILE = f"{ETC}/admin.env"
 DATA = "/var/lib/shardkv"
 ETCD_DATA = f"{DATA}/etcd"
-HOST_FORMAT = 1
+HOST_FORMAT = 2
+"""A record that needs none of the fields after `zone` keeps format 1, which 0.6.0 reads."""
+
+Origin = Literal["", "machines", "adopted"]
+"""How a cluster began. "machines": it was sized for the nodes of its founders. "": for one node on each.
+"adopted": with `cluster up`."""
+Stage = Literal["prepared", "processes", "metadata", "data", "done"]
+"""See adoption.py."""
+Sections = dict[str, dict[str, bool | int | float | str]]
+"""Keys of the configuration, by section."""
 
 _LABEL = r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?"
 _HOST_NAME = re.compile(rf"(?:{_LABEL}\.)*(?![0-9]+$){_LABEL}")
 
 
+class NodePlace(msgspec.Struct, frozen=True):
+    name: str
+    port: int
+    disk: str = ""
+    """Empty: it is in DATA."""
+
+    @property
+    def directory(self) -> str:
+        return os.path.join(self.disk, "shardkv", self.name) if self.disk else f"{DATA}/{self.name}"
+
+
+class OldCluster(msgspec.Struct, frozen=True, kw_only=True):
+    """The cluster of `cluster up` that this machine adopts, or has adopted and still offers the old access to."""
+
+    stage: Stage = "prepared"
+    directory: str
+    cluster_id: str
+    user: int
+    group: int
+    sockets: str
+    """The folder of its Unix sockets."""
+    access: OldAccess
+    names: list[str]
+    """What its clients may expect in the certificate."""
+    nodes: list[str]
+    routers: int
+
+    @property
+    def services(self) -> dict[str, str]:
+        """The names of its processes that need a unit at this stage, by service. Their numbers are their ports."""
+        meta = {} if self.stage in ("data", "done") else {"old-meta": "meta"}
+        nodes = {f"old-node-{OLD_NODE_PORT - index}": name for index, name in enumerate(self.nodes)}
+        return {} if self.stage == "done" else meta | nodes
+
+
 class HostRecord(msgspec.Struct, frozen=True, kw_only=True):
     """The place of a machine in its cluster, as stored in HOST_FILE."""
 
-    format: int = HOST_FORMAT
+    format: int = 1
     cluster: str
     """The id in the join file."""
     shards: int
+    """0: the cluster has chosen their number."""
     address: str
     founders: dict[str, str]
     """Maps their addresses to the names of their etcd members."""
     node: str = ""
-    """Empty until the cluster has given it a name."""
+    """Its first node. Empty until the cluster has given it a name."""
     is_replacement: bool = False
     """Whether its etcd member was added to a running etcd."""
     zone: str = ""
+    origin: Origin = ""
+    nodes: list[NodePlace] = []
+    """Empty: it has only `node`, in the default place."""
+    disks: dict[str, str] = {}
+    """Maps the directories of --disk to their mount points."""
+    routers: int = 1
+    first_nodes: int = 1
+    """The number of its nodes when the cluster was created."""
+    port: int = ROUTER_PORT
+    settings: Sections = {}
+    """These two are as in the join file."""
+    web_port: int = 0
+    """The port of the status page that an adopted cluster had; 0: none."""
+    old: OldCluster | None = None
+
+    @property
+    def is_adopting(self) -> bool:
+        return self.old is not None and self.old.stage != "done"
+
+    @property
+    def needs_format_2(self) -> bool:
+        return bool(self.origin or self.nodes or self.routers > 1)
 
     @property
     def member(self) -> str | None:
@@ -53,12 +129,57 @@ class HostRecord(msgspec.Struct, frozen=True, kw_only=True):
         return self.founders.get(self.address)
 
     @property
-    def roles(self) -> list[str]:
-        return ["node", "router"] if self.member is None else list(PORTS)
+    def places(self) -> list[NodePlace]:
+        return self.nodes or [NodePlace(self.node, NODE_PORT)]
+
+    @property
+    def stem(self) -> str:
+        """What the names of its nodes start with: node-4 for node-4, node-4-2 and node-4-3."""
+        return re.sub(r"^(node-\d+)-\d+$", r"\1", self.node)
+
+    @property
+    def node_services(self) -> dict[str, NodePlace]:
+        """Its nodes by service. The unit of a service is shardkv-SERVICE."""
+        return {
+            "node" if place.name == self.node else f"node-{place.name.removeprefix('node-')}": place
+            for place in self.places
+        }
+
+    @property
+    def router_services(self) -> dict[str, str]:
+        """The names of its routers by service."""
+        first = self.name_of("router")
+        return {"router": first} | {f"{first}-{number}": f"{first}-{number}" for number in range(2, self.routers + 1)}
+
+    @property
+    def ports(self) -> dict[str, tuple[int, ...]]:
+        """All of its services, with their ports."""
+        ports: dict[str, tuple[int, ...]] = {}
+        if self.member:
+            ports = {"etcd": (ETCD_PORT, ETCD_PEER_PORT), "meta": (META_PORT,)}
+        for service, place in self.node_services.items():
+            ports[service] = (place.port,)
+        for own_port, service in enumerate(self.router_services, OWN_ROUTER_PORT):
+            ports[service] = (self.port, own_port) if self.routers > 1 else (self.port,)
+        if self.web_port:
+            ports["web"] = (self.web_port,)
+        for service in self.old.services if self.old else ():
+            ports[service] = () if service == "old-meta" else (int(service.rpartition("-")[2]),)
+        return ports
 
     def name_of(self, role: str) -> str:
-        """Return the name of its router or metadata process."""
-        return f"{role}-{(self.member or self.node).removeprefix('etcd-').removeprefix('node-')}"
+        """Return the name of its first process of a role."""
+        number = (self.member or self.stem).removeprefix("etcd-").removeprefix("node-")
+        is_taken = role == "node" and self.origin == "adopted"  # `cluster up` has used node-1, node-2, ...
+        return f"{role}-{number}-1" if is_taken else f"{role}-{number}"
+
+
+def read_host() -> HostRecord | None:
+    """Return the record of this machine, if it has one. Raises StorageError, OSError."""
+    if not os.path.exists(HOST_FILE):
+        return None
+    hint = f"Move {ETC} and the units shardkv-* away, and repeat the command with --join FILE."
+    return decode_state(Path(HOST_FILE).read_bytes(), HOST_FILE, HostRecord, format_max=HOST_FORMAT, hint=hint)
 
 
 def belongs_to_host(secret_file: str | None) -> bool:

@@ -11,12 +11,16 @@ import pwd
 import shutil
 import subprocess
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
+import msgspec
+
 from shardkv.errors import LaunchError
-from shardkv.host.layout import DATA, USER, unit_of
+from shardkv.host.layout import DATA, HOST_FILE, USER, HostRecord, read_host, unit_of
 from shardkv.platform import system
+from shardkv.platform.data_directory import sync_directory
 
 
 class Machine:
@@ -25,12 +29,12 @@ class Machine:
     def __init__(self, report: Callable[[str], object], *, dry_run: bool) -> None:
         self.dry_run = dry_run
         self.changes: list[str] = []
-        self._report = report
+        self.report = report
 
     def will(self, change: str) -> bool:
         """Announce a change, and return whether to make it."""
         self.changes.append(change)
-        self._report(f"  {change}")
+        self.report(f"  {change}")
         return not self.dry_run
 
     def add_user(self) -> None:
@@ -45,6 +49,7 @@ class Machine:
             os.makedirs(path, exist_ok=True)
             os.chmod(path, mode)
             shutil.chown(path, owner)
+            sync_directory(Path(path).parent)
 
     def write(self, path: str | Path, text: str, mode: int = 0o644) -> bool:
         """Write a file unless it has this text, and return whether it differed. Mode 0640 lets the services read it."""
@@ -55,11 +60,30 @@ class Machine:
             _replace(path, text, mode)
         return True
 
+    def record(self, host: HostRecord) -> None:
+        host = msgspec.structs.replace(host, format=2 if host.needs_format_2 else 1)
+        if host != read_host():
+            self.write(HOST_FILE, record_text(host))
+
     def run(self, *command: str) -> None:
         if self.will(" ".join(command)):
             done = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
             if done.returncode:
                 raise LaunchError(f"`{' '.join(command)}` failed: {done.stderr.strip()}")
+
+
+@contextmanager
+def system_errors() -> Iterator[None]:
+    """Turn an OSError into a LaunchError."""
+    try:
+        yield
+    except OSError as error:
+        hint = "Run the command with sudo." if os.geteuid() else "Correct that, and repeat the command."
+        raise LaunchError(f"Cannot set up this machine: {error}.", hint=hint) from error
+
+
+def record_text(record: msgspec.Struct) -> str:
+    return msgspec.json.format(msgspec.json.encode(record)).decode() + "\n"
 
 
 def unit_property(role: str, name: str) -> str:

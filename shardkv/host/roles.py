@@ -11,9 +11,9 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from shardkv.control.status.status import Node
+from shardkv.control.status.status import Node, Process
 from shardkv.errors import InvalidArgument, UnavailableError
-from shardkv.host.layout import ETCD_PEER_PORT, HostRecord
+from shardkv.host.layout import DATA, ETCD_PEER_PORT, HostRecord
 from shardkv.host.members import FounderSurvey
 from shardkv.transport.address import parse_address
 
@@ -42,7 +42,7 @@ def choose_role(
     the names in its data directory. `replaces`: the address of a lost machine, which may be its own.
     """
     if host.node and (host.member is None or "etcd" in directories):
-        return Role(_repeated(host, survey, replaces))
+        return Role(with_current_founders(host, survey, replaces))
     if not survey.members:
         if host.member is None or host.node or replaces:
             raise _no_etcd(host)
@@ -76,16 +76,16 @@ def moved_role(
 
     `host`: its record, with the old address. `has_both`: whether the old address still leads to this machine.
     """
-    old = host.address
-    if not {host.node, *(["etcd"] if host.member else [])} <= directories:
+    old, names = host.address, [place.name for place in host.places]
+    if not {*names, *(["etcd"] if host.member else [])} <= directories:
         raise InvalidArgument(
-            f"This machine was set up as {old}, but its data is missing in /var/lib/shardkv.",
+            f"This machine was set up as {old}, but its data is missing in {', '.join([DATA, *host.disks])}.",
             hint="Mount its disk. If the data is lost, uninstall it as in docs/several-machines.md, and repeat this.",
         )
     if not survey.members:
         raise _no_etcd(host)
     known = [node for node in nodes() if node.wish != "removed"]
-    node = next((each for each in known if each.name == host.node), None)
+    node = next((each for each in known if each.name in names), None)
     member = next((each for each in survey.members if each.name == host.member), None)
     places = {_address_of(node) if node else None, *([member.address if member else None] if host.member else [])}
     if node is None or not places <= {old, address}:  # an interrupted run may have moved the member
@@ -93,14 +93,14 @@ def moved_role(
     if not has_both and (old in survey.clocks or (node.state == "serving" and _address_of(node) == old)):
         raise _still_answers(old)  # this machine is a copy of it
     founders = {at: name for at, name in _founders(host, survey).items() if name != host.member}
-    if address in founders or _node_at([each for each in known if each is not node], address):
+    if address in founders or _node_at([each for each in known if each.name not in names], address):
         raise InvalidArgument(f"{address} belongs to another machine of the cluster.", hint="Move that one first.")
     if host.member:
         founders[address] = host.member
     return Role(replace(host, address=address, founders=_by_name(founders)), moved_member=member.id if member else None)
 
 
-def _repeated(host: HostRecord, survey: FounderSurvey, replaces: str | None) -> HostRecord:
+def with_current_founders(host: HostRecord, survey: FounderSurvey, replaces: str | None = None) -> HostRecord:
     """Return the record of a machine that is set up, with today's founders."""
     current = replace(host, founders=_founders(host, survey))
     if current.member != host.member:
@@ -146,8 +146,19 @@ def _by_name(founders: dict[str, str]) -> dict[str, str]:
     return dict(sorted(founders.items(), key=lambda item: item[1]))
 
 
+def nodes_at(nodes: list[Node], address: str) -> list[Node]:
+    """Return the nodes of a machine, by port. Those that have not joined come last."""
+    found = [node for node in nodes if node.wish != "removed" and address in (_address_of(node), node.host)]
+    return sorted(found, key=lambda node: parse_address(node.address)[1] if node.address else 1 << 16)
+
+
+def processes_at(processes: list[Process], role: str, address: str) -> list[Process]:
+    """Return the routers or metadata processes of a machine."""
+    return [each for each in processes if each.role == role and parse_address(each.address)[0] == address]
+
+
 def _node_at(nodes: list[Node], address: str) -> Node | None:
-    return next((node for node in nodes if node.wish != "removed" and _address_of(node) == address), None)
+    return next(iter(nodes_at(nodes, address)), None)
 
 
 def _address_of(node: Node) -> str:

@@ -1,52 +1,35 @@
 """The steps of `shardkv host up`: look at the machine and the cluster, check, install, start, and wait.
 
 Invariants: nothing changes before all checks have passed. After an interruption at any step, the same command finishes
-the work. No data is deleted.
+the work. No data is deleted, except by an adoption.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import os
-import shutil
+import socket
 import tempfile
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 
 from shardkv.admin import Admin, Node
-from shardkv.errors import InvalidArgument, LaunchError
-from shardkv.host import files, layout
-from shardkv.host.checks import bind_address, etcd_version, find_problems, is_own_address, move_command
-from shardkv.host.credentials import PRIVATE, PUBLIC, credentials_for
-from shardkv.host.join_file import SHARDS, JoinFile, new_join_file, read_join_file
-from shardkv.host.layout import DATA, ETC, ETCD_DATA, HOST_FILE, USER, HostRecord, unit_of, with_port
-from shardkv.host.machine import Machine, output_of, unit_property
-from shardkv.host.members import FounderSurvey, Members
-from shardkv.host.roles import Role, choose_role, moved_role
-from shardkv.platform.data_directory import decode_state
-
-PROGRESS_INTERVAL_S = 3.0
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class HostUpRequest:
-    """The arguments of the command, with addresses in canonical form."""
-
-    address: str
-    peers: list[str]
-    join_file: Path | None
-    """Required with `peers`."""
-    shards: int | None
-    replaces: str | None
-    dry_run: bool
-    timeout_s: float
-    """How long to wait for the cluster; 0: not at all."""
-    zone: str | None = None
-    """None: keep the machine's zone, or that of the machine that it replaces; "": remove it."""
+from shardkv.errors import InvalidArgument
+from shardkv.host import files, layout, services
+from shardkv.host.adoption import Adoption
+from shardkv.host.capacity import next_machine_node, unused_capacity, with_capacity, without_nodes
+from shardkv.host.checks import bind_address, etcd_version, find_problems, is_own_address
+from shardkv.host.credentials import PRIVATE, PUBLIC
+from shardkv.host.disks import disk_problems, free_disks, nodes_on
+from shardkv.host.layout import DATA, ETC, ETCD_DATA, USER, HostRecord, with_port
+from shardkv.host.machine import Machine, record_text, system_errors
+from shardkv.host.members import TIMEOUT_S, FounderSurvey, Members
+from shardkv.host.request import HostUpRequest, own_credentials, starting_point
+from shardkv.host.roles import Role, choose_role, moved_role, nodes_at, processes_at
 
 
 class Result(msgspec.Struct, kw_only=True):
@@ -61,16 +44,20 @@ class Result(msgspec.Struct, kw_only=True):
     founders_changed: bool = False
     ready: bool = False
     zone: str = ""
+    nodes: list[str] = []
+    """All nodes of this machine. `node` is the first."""
+    unused: list[str] = []
+    """Sentences on the cores and disks that it leaves unused."""
+    adoption_on: str = ""
+    """The machine on which the command must run again to finish an adoption."""
+    old_access: str = ""
+    """The addresses at which an adopted cluster still has its old rules."""
 
 
 def host_up(request: HostUpRequest, report: Callable[[str], object]) -> Result:
     """Set up this machine. `report` gets lines of progress. Raises ShardKVError."""
-    try:
-        with tempfile.TemporaryDirectory() as directory:
-            return _Setup(request, report, Path(directory)).run()
-    except OSError as error:
-        hint = "Run the command with sudo." if os.geteuid() else "Correct that, and repeat the command."
-        raise LaunchError(f"Cannot set up this machine: {error}.", hint=hint) from error
+    with system_errors(), tempfile.TemporaryDirectory() as directory:
+        return _Setup(request, report, Path(directory)).run()
 
 
 class _Setup:
@@ -79,18 +66,23 @@ class _Setup:
     def __init__(self, request: HostUpRequest, report: Callable[[str], object], private: Path) -> None:
         self._request, self._report, self._private = request, report, private
         self._machine = Machine(report, dry_run=request.dry_run)
-        self._host, self._join = _starting_point(request)
-        self._credentials = _credentials(self._join, request.address)
+        self._host, self._join = starting_point(request)
+        self._credentials = own_credentials(
+            self._join, [request.address, *(self._host.old.names if self._host.old else ())]
+        )
         for name, text in self._credentials.items():
             (private / name).touch(0o600)
             (private / name).write_text(text)
         self._members = Members(private)
         self._survey = FounderSurvey()
+        self._known: set[str] | None = None
+        """The names of the cluster's nodes, if they were needed and it has answered."""
 
     def run(self) -> Result:
         request = self._request
         self._survey = survey = self._members.survey([*self._host.founders, *(self._join.peers if self._join else ())])
         directories = set(os.listdir(DATA) if os.path.isdir(DATA) else ())
+        directories |= {place.name for place in self._host.nodes if os.path.isdir(place.directory)}
         if self._host.address == request.address:
             role = choose_role(self._host, survey, self._nodes, directories, request.replaces)
         else:
@@ -98,24 +90,49 @@ class _Setup:
             role = moved_role(self._host, request.address, survey, self._nodes, directories, has_both=has_both)
         if request.zone == "":  # even that comes before the zone of a replaced machine
             role = dataclasses.replace(role, host=msgspec.structs.replace(role.host, zone=request.zone))
-        host, problems = role.host, find_problems(role.host, survey)
+        role = dataclasses.replace(role, host=self._with_processes(role.host))
+        host = role.host
+        with_data = [] if request.replaces == host.address else [place.name for place in self._host.nodes]
+        problems = [*find_problems(host, survey), *disk_problems(host, with_data)]
+        missing = [each for each in host.founders if each != host.address and each not in survey.clocks]
         if request.dry_run or not problems:
             host = self._enroll(role)
-            self._start(host, self._install(host))
+            self._install(host)
+            host = self._start(host, missing)
+        is_awaited = host.is_adopting or (host.origin == "adopted" and not self._has_metadata())
         result = Result(
             address=host.address,
             node=host.node,
+            nodes=[place.name for place in host.places],
+            unused=unused_capacity(host, request.capacity.cores, free_disks()),
             zone=host.zone,
-            routers=with_port(dict.fromkeys([*host.founders, host.address]), layout.ROUTER_PORT),
+            routers=with_port(dict.fromkeys([*host.founders, host.address]), host.port),
             changes=self._machine.changes,
             problems=problems,
-            missing=[each for each in host.founders if each != host.address and each not in survey.clocks],
+            missing=missing,
+            adoption_on=next(iter(host.founders)) if is_awaited else "",
+            old_access=str(host.old.access) if host.old else "",
             founders_changed=(role.adds_member or role.moved_member is not None) and request.replaces != host.address,
         )
-        if request.timeout_s and not (request.dry_run or problems or result.missing):
+        if request.timeout_s and not (request.dry_run or problems or missing or is_awaited):
             self._wait(host)
             result.ready = True
         return result
+
+    def _start(self, host: HostRecord, missing: list[str]) -> HostRecord:
+        """Start the services, and take an adoption as far as it can go."""
+        due = ["etcd", "meta", *host.node_services] if host.is_adopting else [*host.ports]
+        services.start(self._machine, host, due)
+        if host.old is not None and host.is_adopting:
+            if missing and host.old.stage == "prepared":
+                if not self._request.dry_run:
+                    return host
+                self._report("Once the other machines are set up, the same command will:")
+            host = Adoption(self._machine, host, self._request.timeout_s).run()
+            if not self._request.dry_run:  # its options may have changed since the routers started
+                services.start(self._machine, host, [*host.ports])
+        self._settle(host)
+        return host
 
     def _admin(self) -> Admin:
         """Connect to the metadata processes, which answer even before a new cluster has routers."""
@@ -126,26 +143,101 @@ class _Setup:
         with self._admin() as admin:
             return admin.nodes()
 
+    def _has_metadata(self) -> bool:
+        """Whether a metadata process listens. None does before the cluster exists."""
+        for address in self._survey.clocks:
+            with suppress(OSError), socket.create_connection((address, layout.META_PORT), TIMEOUT_S):
+                return True
+        return False
+
+    def _with_processes(self, host: HostRecord) -> HostRecord:
+        """Return the record with the nodes and routers that the options ask for, or that the replaced machine had."""
+        request, is_new = self._request, not self._host.node
+        if not (request.capacity or request.replaces or host.needs_format_2):
+            return host
+        inherited: list[str] = []
+        is_founding = host.member and not request.replaces
+        if self._has_metadata() or (is_new and not is_founding):
+            with self._admin() as admin:
+                status = admin.status()
+            self._known = {node.name for node in status.nodes}
+            host = without_nodes(host, [node.name for node in status.nodes if node.wish == "removed"])
+            if is_new:
+                address = request.replaces or host.address
+                inherited = [node.name for node in nodes_at(status.nodes, address)]
+                routers = max(1, len(processes_at(status.processes, "router", address)))
+                node = host.node or next_machine_node(host, self._known)
+                host = msgspec.structs.replace(host, node=node, routers=routers)
+        unplaced = [*dict.fromkeys([host.node, *inherited])] if is_new else []
+        wanted = dataclasses.replace(request.capacity, found=nodes_on(request.capacity.disks))
+        host = with_capacity(host, wanted, unplaced, self._known or ())
+        return msgspec.structs.replace(host, first_nodes=len(host.places)) if self._known is None else host
+
+    def _new_nodes(self, host: HostRecord) -> list[str]:
+        return [place.name for place in host.places if self._known is not None and place.name not in self._known]
+
+    def _add_nodes(self, host: HostRecord) -> None:
+        """Tell the cluster of new nodes. It refuses a name that another machine has just taken."""
+        new = self._new_nodes(host)
+        if new and self._machine.will(f"add {', '.join(new)} to the cluster"):
+            with self._admin() as admin:
+                if not admin.status().placing:  # the first nodes of a cluster need no announcement
+                    for name in new:
+                        admin.add_node(name, host=host.address, rebalance=False)
+
+    def _settle(self, host: HostRecord) -> None:
+        """Forget the routers that this machine no longer has, and give its new nodes their share."""
+        if self._known is None or self._machine.dry_run:
+            return
+        with self._admin() as admin:
+            status = admin.status()
+            for address in {host.address, self._request.replaces or host.address}:
+                for router in processes_at(status.processes, "router", address):
+                    is_gone = router.name not in host.router_services.values() and router.state != "serving"
+                    if is_gone and self._machine.will(f"forget {router.name}"):
+                        admin.forget(router.name)
+            waiting = [place.name for place in host.places if place.name in status.pinned_nodes]
+            if waiting and self._machine.will("rebalance the cluster"):
+                # One plan for all of them: a job for each would move copies on from the first to the next.
+                for name in waiting:
+                    admin.wait_joined(name, timeout=self._request.timeout_s or None)
+                admin.rebalance()
+
     def _enroll(self, role: Role) -> HostRecord:
         """Record the machine's place, here and in the cluster.
 
         The directory of etcd says that its member may start. So a replacement creates it after the member was added.
         """
         machine, host = self._machine, role.host
+        gets_several = len(host.places) > 1 and self._new_nodes(host)
+        if gets_several and machine.will("set replace_on_same_host=false"):  # first, since 0.6.0 refuses it
+            with self._admin() as admin:
+                _keep_copies_apart(admin)
         if host.address != self._host.address:
             self._leave_address(role)
         self._save_join_file(host)
         if not host.node and machine.will("add a node to the cluster"):
             with self._admin() as admin:
                 host = msgspec.structs.replace(host, node=admin.add_node(host=host.address).node)
+        if not self._host.node:  # a repeated run finds these names by the machine's address
+            self._add_nodes(host)
         machine.add_user()
         machine.make_directory(ETC, 0o755)
         machine.make_directory(DATA, 0o700, USER)
+        for directory in dict.fromkeys(os.path.dirname(place.directory) for place in host.places if place.disk):
+            machine.make_directory(directory, 0o700, USER)
+        for place in host.places:
+            if place.disk:
+                machine.make_directory(place.directory, 0o700, USER)
+        if self._host.node:
+            services.uninstall(machine, [each for each in self._host.ports if each not in host.ports])
         if role.adds_member:
             self._retire_etcd()
         elif host.member:
             machine.make_directory(ETCD_DATA, 0o700, USER)
-        machine.write(HOST_FILE, _as_json(host))
+        machine.record(host)
+        if self._host.node:  # and these in its record
+            self._add_nodes(host)
         if role.adds_member:
             if machine.will(f"replace {host.member} among the members of etcd"):
                 self._members.replace(list(self._survey.clocks), role.removed_member, host.address)
@@ -160,8 +252,7 @@ class _Setup:
         host = role.host
         if role.moved_member is not None and self._machine.will(f"give {host.member} the address {host.address}"):
             self._members.move(list(self._survey.clocks), role.moved_member, host.address)
-        if installed := [unit_of(each) for each in host.roles if os.path.exists(layout.unit_file(each))]:
-            self._machine.run("systemctl", "stop", *installed)
+        services.stop(self._machine, host.ports)
 
     def _save_join_file(self, host: HostRecord) -> None:
         """Create the join file, or update its founders."""
@@ -170,130 +261,46 @@ class _Setup:
             return
         is_outdated = join.peers != list(host.founders) and path.is_file() and not path.is_symlink()
         if not path.exists() or (is_outdated and os.access(path.parent, os.W_OK)):
-            self._machine.write(path, _as_json(msgspec.structs.replace(join, peers=list(host.founders))), 0o600)
+            self._machine.write(path, record_text(msgspec.structs.replace(join, peers=list(host.founders))), 0o600)
 
     def _retire_etcd(self) -> None:
         """Make sure that no earlier member starts here."""
-        if os.path.exists(layout.unit_file("etcd")):
-            self._machine.run("systemctl", "stop", unit_of("etcd"))
+        services.stop(self._machine, ["etcd"])
         if os.path.exists(ETCD_DATA):
             self._machine.run("mv", ETCD_DATA, f"{ETCD_DATA}.replaced-{int(time.time())}")
 
-    def _install(self, host: HostRecord) -> list[str]:
-        """Write all files, and return the roles whose units have changed."""
+    def _install(self, host: HostRecord) -> None:
+        """Write the credentials and the configuration."""
         machine, bind = self._machine, bind_address(host)
         for name in (*PRIVATE, *PUBLIC):
             machine.write(f"{ETC}/{name}", self._credentials[name], 0o640 if name in PRIVATE else 0o644)
         if not os.path.exists(layout.CONFIG_FILE):
             machine.write(layout.CONFIG_FILE, files.configuration(host))
         machine.write(layout.ADMIN_FILE, files.admin_variables(host))
+        machine.write(files.NAME_FILE, files.name_variables(host))
         if host.member:
             machine.write(files.ETCD_FILE, files.etcd_variables(host, bind, etcd_version()))
-        units = {role: files.unit(host, role, bind, shutil.which("etcd") or "etcd") for role in host.roles}
-        return [role for role, text in units.items() if machine.write(layout.unit_file(role), text)]
-
-    def _start(self, host: HostRecord, changed: list[str]) -> None:
-        machine = self._machine
-        changed = [role for role in host.roles if role in changed or unit_property(role, "NeedDaemonReload") == "yes"]
-        if changed:
-            machine.run("systemctl", "daemon-reload")
-        if disabled := [role for role in host.roles if unit_property(role, "UnitFileState") != "enabled"]:
-            machine.run("systemctl", "enable", *map(unit_of, disabled))
-        due = [role for role in host.roles if role in changed or unit_property(role, "ActiveState") != "active"]
-        if due:
-            try:
-                machine.run("systemctl", "restart", *map(unit_of, due))
-            finally:
-                if not machine.dry_run:
-                    _check_running(host)
 
     def _wait(self, host: HostRecord) -> None:
-        next_at, shown = time.monotonic() + PROGRESS_INTERVAL_S, ""
-
-        def on_wait(reason: str) -> None:
-            nonlocal next_at, shown
-            if time.monotonic() >= next_at:
-                _check_running(host)
-                if reason != shown:
-                    self._report(f"Waiting: {reason}")
-                next_at, shown = time.monotonic() + PROGRESS_INTERVAL_S, reason
-
+        on_wait = services.progress(self._report, host.ports)
         with self._admin() as admin:
-            admin.wait_ready(timeout=self._request.timeout_s, on_wait=on_wait)
-            is_empty = any(node.name == host.node and not node.replicas for node in admin.nodes())
-            if self._request.replaces and is_empty and self._machine.will("rebalance the cluster"):
-                admin.rebalance()  # a repair has given the lost node's replicas to others
+            nodes = admin.wait_ready(timeout=self._request.timeout_s, on_wait=on_wait).nodes
+            # A repair may have given the lost nodes' replicas to others.
+            is_uneven = self._request.replaces and any(not node.replicas for node in nodes_at(nodes, host.address))
+            is_last_founder = host.member and not (self._host.node or self._request.replaces)
+            if is_last_founder and not host.origin and any(len(nodes_at(nodes, each)) > 1 for each in host.founders):
+                _keep_copies_apart(admin)  # only later founders had options, so it was placed on the first three nodes
+                is_uneven = True
+            if is_uneven and self._machine.will("rebalance the cluster"):
+                admin.rebalance()
                 admin.wait_ready(timeout=self._request.timeout_s, on_wait=on_wait)
 
 
-def _check_running(host: HostRecord) -> None:
-    """Raise LaunchError, with the end of its log, if a service has exited."""
-    for role in host.roles:
-        if unit_property(role, "SubState") in ("failed", "auto-restart"):
-            log = output_of("journalctl", "--unit", unit_of(role), "--lines=8", "--output=cat")
-            raise LaunchError(f"{unit_of(role)} has failed:\n{log}\n", hint="Correct that, and repeat the command.")
-
-
-def _starting_point(request: HostUpRequest) -> tuple[HostRecord, JoinFile | None]:
-    """Return the record of this machine, or a first draft of it, and the join file."""
-    hint = f"Move {ETC} and the units shardkv-* away, and repeat the command with --join FILE."
-    host = None
-    if os.path.exists(HOST_FILE):
-        host = decode_state(
-            Path(HOST_FILE).read_bytes(), HOST_FILE, HostRecord, format_max=layout.HOST_FORMAT, hint=hint
-        )
-    path, join = request.join_file, None
-    if path is not None and (path.exists() or not request.peers):
-        join = read_join_file(path)
-    elif request.peers and host is None:
-        join = new_join_file(request.peers, request.shards or SHARDS)
-    if host is None:
-        if join is None:
-            raise InvalidArgument(
-                "This machine is not set up yet.", hint="Pass --peers on the first machine, and --join on the others."
-            )
-        if request.peers and {*request.peers} != {*join.peers}:
-            raise InvalidArgument(
-                f"{path} belongs to a cluster of {', '.join(join.peers)}.", hint="Move it away to create another one."
-            )
-        founders = {address: f"etcd-{number}" for number, address in enumerate(join.peers, 1)}
-        host = HostRecord(cluster=join.cluster, shards=join.shards, address=request.address, founders=founders)
-    _check_same(host, join, request)
-    if request.zone is not None:
-        host = msgspec.structs.replace(host, zone=request.zone)
-    return host, join
-
-
-def _check_same(host: HostRecord, join: JoinFile | None, request: HostUpRequest) -> None:
-    """Raise InvalidArgument if the request contradicts what exists."""
-    if join is not None and join.cluster != host.cluster:
-        problem = f"This machine belongs to another cluster than {request.join_file}."
-    elif host.address != request.address and (request.replaces != host.address or join is None):
-        raise InvalidArgument(  # the new address needs new certificates, which only the join file can sign
-            f"This machine was set up as {host.address}.",
-            hint=f"To change its address and keep its data, run `{move_command(host.address, request.address)}`.",
-        )
-    elif request.peers and {*request.peers} != {*host.founders}:
-        problem = f"The peers of this cluster are {', '.join(host.founders)}."
-    elif request.shards not in (None, host.shards):
-        problem = f"This cluster was created with {host.shards} shards."
-    else:
-        return
-    raise InvalidArgument(
-        problem, hint=f"Run `shardkv host up {host.address}`. To start over, see docs/several-machines.md."
-    )
-
-
-def _credentials(join: JoinFile | None, address: str) -> dict[str, str]:
-    paths = [Path(ETC, name) for name in (*PRIVATE, *PUBLIC)]
-    is_set_up = os.path.exists(HOST_FILE)
-    present = {path.name: path.read_text(errors="replace") for path in paths if is_set_up and path.exists()}
-    if join is not None:
-        return credentials_for(join, [address], present)
-    if missing := [path for path in paths if path.name not in present]:
-        raise InvalidArgument(f"{missing[0]} is missing.", hint="Repeat the command with --join FILE.")
-    return present
-
-
-def _as_json(record: msgspec.Struct) -> str:
-    return msgspec.json.format(msgspec.json.encode(record)).decode() + "\n"
+def _keep_copies_apart(admin: Admin) -> None:
+    try:
+        admin.change_settings(replace_on_same_host=False)
+    except InvalidArgument as error:
+        raise InvalidArgument(
+            f"The cluster cannot yet keep the copies of several nodes apart: {error.message}",
+            hint="Upgrade all machines first; see docs/upgrading.md.",
+        ) from error

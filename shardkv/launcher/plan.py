@@ -8,17 +8,19 @@ from __future__ import annotations
 
 import functools
 import random
+from collections.abc import Iterable
+from itertools import pairwise
 from pathlib import Path
 
 import msgspec
 
 from shardkv.errors import LaunchError
 from shardkv.launcher.sockets import free_port, socket_of
-from shardkv.launcher.state import ClusterFile, ClusterPaths, ProcessesFile
+from shardkv.launcher.state import ClusterFile, ClusterPaths, ProcessesFile, ProcessRecord
 from shardkv.names import check_name, is_name
 from shardkv.platform.extras import require_extras
 from shardkv.platform.interpreter import python_executable
-from shardkv.server.config import ClusterSection, Config
+from shardkv.server.config import ClusterSection, Config, load_config
 from shardkv.transport.address import format_address, is_loopback
 from shardkv.units import counted
 
@@ -235,6 +237,20 @@ def _router(plan: ClusterPlan, number: int) -> ProcessSpec:
     if not is_loopback(plan.bind) and not plan.config.is_secure:
         arguments.append("--insecure")
     return _spec(plan, name, "router", ["shardkv_router", "run"], arguments)
+
+
+def config_of(records: Iterable[ProcessRecord]) -> Config:
+    """Return the configuration with which these commands start. Raises ConfigError."""
+    words = [word for record in records if record.role in ("node", "router") for word in record.command]
+    values = dict(pairwise(words))
+    options = {
+        "cluster.bind": values.get("--bind"),
+        "cluster.secure": "--secure" in words or None,
+        "engine.memtable_bytes_max": values.get("--memtable-bytes"),
+        "engine.durability": values.get("--durability"),
+        "router.lua": "--lua" in words or None,
+    }
+    return load_config(values.get("--config"), options)
 
 
 @functools.cache

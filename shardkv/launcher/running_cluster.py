@@ -19,7 +19,15 @@ from shardkv.launcher.plan import META, address_of
 from shardkv.launcher.processes import RunningProcess, find_running, is_running, take_over, wait_for_end
 from shardkv.launcher.sockets import remove_folder
 from shardkv.launcher.start_deadline import StartDeadline
-from shardkv.launcher.state import ClusterFile, ClusterPaths, ProcessesFile, ProcessRecord, read_state, write_state
+from shardkv.launcher.state import (
+    ClusterFile,
+    ClusterPaths,
+    ProcessesFile,
+    ProcessRecord,
+    is_adopted,
+    read_state,
+    write_state,
+)
 from shardkv.launcher.supervisor import KILL_WAIT_S, stop_in_order
 from shardkv.platform.data_directory import holds_lock, is_locked, lock_holder
 from shardkv.platform.system import birth_of, memory_of
@@ -305,6 +313,8 @@ def stop_cluster(layout: ClusterPaths, *, grace_s: float) -> list[str]:
 
     `grace_s`: time for the processes of each role to stop before they are killed. Raises LaunchError.
     """
+    if is_adopted(layout.cluster_file):
+        _files(layout)  # which says so
     names = {record.name for record in find_running(layout)}
     pid = reachable_launcher(layout)
     if pid is not None:

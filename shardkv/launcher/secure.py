@@ -83,7 +83,7 @@ def ensure_certificates(directory: Path, config: Config) -> None:
     from shardkv.security.certificates import KeyPair, covers, create_authority, issue
 
     ca_file, cert_file, key_file = (directory / name for name in SECURE_FILES)
-    ca_key_file, names = ca_file.with_suffix(".key"), _names(config)
+    ca_key_file, names = ca_file.with_suffix(".key"), certificate_names(config)
     try:
         ca_file.parent.mkdir(exist_ok=True)
         ignore_in_git(ca_file.parent, [path.name for path in (ca_file, ca_key_file, cert_file, key_file)])
@@ -101,7 +101,7 @@ def ensure_certificates(directory: Path, config: Config) -> None:
         ) from error
 
 
-def _names(config: Config) -> list[str]:
+def certificate_names(config: Config) -> list[str]:
     """Return the names and addresses by which clients may reach the routers."""
     bind, advertise = config.cluster.bind, config.cluster.advertise
     names = [config.tls.name, "localhost", "127.0.0.1", "::1", bind]

@@ -6,6 +6,7 @@
     DIR/run/config.toml      a configuration from standard input, for nodes and routers
     DIR/run/secret           shared secret that authorizes administration commands from other machines
     DIR/run/<process>.sock   Unix socket of each process, if the path is short enough (sockets.py)
+    DIR/run/released/<name>  marks a process that systemd runs now (handover.py)
     DIR/meta  DIR/node-<n>   data of the processes
     DIR/logs/<process>.log   their logs
 
@@ -22,12 +23,18 @@ from typing import TypeVar
 
 import msgspec
 
-from shardkv.errors import StorageError
-from shardkv.platform.data_directory import close_to_others, decode_state, make_directory, open_private, sync_directory
+from shardkv.errors import StorageError, UnsupportedFormat
+from shardkv.platform.data_directory import (
+    close_to_others,
+    decode_state,
+    make_directory,
+    write_private,
+)
 from shardkv.platform.git_ignore import ignore_in_git
-from shardkv.platform.system import sync_file
 
 FORMAT = 1
+FORMAT_ADOPTED = 2
+"""Of `cluster.json`, once `host up --adopt` has begun. No launcher starts then."""
 State = TypeVar("State", "ClusterFile", "ProcessesFile")
 
 
@@ -46,6 +53,7 @@ class ClusterPaths:
         self.processes_file = self.run / "processes.json"
         self.config_file = self.run / "config.toml"
         self.secret = self.run / "secret"
+        self.released = self.run / "released"
         self.logs = self.directory / "logs"
 
     def create_directories(self) -> None:
@@ -129,6 +137,15 @@ class ProcessesFile(msgspec.Struct, kw_only=True):
     web_port: int | None = None
     launcher_version: str = "0.1.0"
     """0.1.0 does not record it."""
+    hands_over: bool = False
+    """Whether the launcher supports an adoption."""
+
+
+def is_adopted(cluster_file: Path) -> bool:
+    try:
+        return msgspec.json.decode(cluster_file.read_bytes(), type=ClusterFile).format == FORMAT_ADOPTED
+    except (OSError, ValueError):
+        return False
 
 
 def read_state(path: Path, kind: type[State]) -> State | None:
@@ -139,6 +156,11 @@ def read_state(path: Path, kind: type[State]) -> State | None:
         return None
     except OSError as error:
         raise StorageError(f"Cannot read {path}: {error.strerror}.") from error
+    if kind is ClusterFile and is_adopted(path):
+        raise UnsupportedFormat(
+            f"The cluster in {path.parents[1]} was adopted by `host up`, and runs under systemd.",
+            hint="See docs/several-machines.md. For a new cluster, choose another --data-dir.",
+        )
     hint = "Restore it from a backup, or move it away; it will be recreated."
     return decode_state(data, path, kind, format_max=FORMAT, hint=hint)
 
@@ -146,22 +168,6 @@ def read_state(path: Path, kind: type[State]) -> State | None:
 def write_state(path: Path, state: ClusterFile | ProcessesFile) -> None:
     """Replace a state file atomically and durably. Raises StorageError."""
     write_private(path, msgspec.json.format(msgspec.json.encode(state)) + b"\n")
-
-
-def write_private(path: Path, data: bytes) -> None:
-    """Replace a file atomically and durably. Only its owner can read it. Raises StorageError."""
-    new_path = path.with_name(f"{path.name}.new")
-    try:
-        make_directory(path.parent)
-        new_path.unlink(missing_ok=True)
-        with open(new_path, "xb", opener=open_private) as file:
-            file.write(data)
-            file.flush()
-            sync_file(file.fileno())
-        os.replace(new_path, path)
-        sync_directory(path.parent)
-    except OSError as error:
-        raise StorageError(f"Cannot write {path}: {error.strerror}.") from error
 
 
 def as_text(path: str) -> str:

@@ -9,6 +9,7 @@ later commands and launchers; if it cannot be written, the cluster keeps running
 
 from __future__ import annotations
 
+import os
 import signal
 import time
 from collections import deque
@@ -172,7 +173,7 @@ class Supervisor:
 
     def start_missing(self) -> None:
         """Start every process that does not run."""
-        for child in self.children.values():
+        for child in list(self.children.values()):
             if child.running is None:
                 self._start(child)
         self.save()
@@ -198,6 +199,8 @@ class Supervisor:
 
     def _add(self, name: str) -> None:
         """Start a new node, unless its name is invalid: earlier versions allowed more names."""
+        if os.path.exists(self._plan.layout.released):
+            return
         try:
             spec = node_spec(self._plan, name)
         except InvalidArgument as error:
@@ -227,7 +230,7 @@ class Supervisor:
 
     def _start(self, child: Child) -> None:
         """Start a process. A failed start is handled like a crash."""
-        if self.displaced():
+        if self.displaced() or self._drop_if_released(child):
             return
         child.served, child.restart_at = False, None
         try:
@@ -240,6 +243,14 @@ class Supervisor:
         child.record.pid, child.record.birth = child.running.pid, child.running.birth
         if child.record.state not in STICKY_STATES:
             child.record.state = "starting"
+
+    def _drop_if_released(self, child: Child) -> bool:
+        """Forget a process that does not run here any more, if an adoption has taken it."""
+        is_released = os.path.exists(self._plan.layout.released / child.spec.name)
+        if is_released:
+            del self.children[child.spec.name]
+            self._report(f"{child.spec.name} was adopted: systemd runs it now.")
+        return is_released
 
     def _check_metadata(self) -> None:
         try:
@@ -309,6 +320,8 @@ class Supervisor:
         if child.kill_at is not None:
             self._forget(child)
             return
+        if self._drop_if_released(child):
+            return
         if exit_code == EXIT_OK and child.served:
             child.record.state, child.restart_at = "restarting", time.monotonic()
             self._report(f"Restarting {child.spec.name}.")
@@ -359,6 +372,7 @@ class Supervisor:
             removed=sorted(self._removed),
             web_port=self._plan.web_port,
             launcher_version=__version__,
+            hands_over=True,
         )
         contents = msgspec.json.encode(file)
         if contents == self._saved or self.displaced():

@@ -34,9 +34,16 @@ from shardkv.launcher.secure import (
 )
 from shardkv.launcher.sockets import check_port, remove_folder, restore_folder, socket_folder
 from shardkv.launcher.start_deadline import StartDeadline
-from shardkv.launcher.state import ClusterFile, ClusterPaths, ProcessesFile, read_state, write_private, write_state
+from shardkv.launcher.state import (
+    ClusterFile,
+    ClusterPaths,
+    ProcessesFile,
+    is_adopted,
+    read_state,
+    write_state,
+)
 from shardkv.launcher.supervisor import Report, Supervisor
-from shardkv.platform.data_directory import DirectoryLock, make_secret
+from shardkv.platform.data_directory import DirectoryLock, make_secret, write_private
 from shardkv.platform.interpreter import python_executable
 from shardkv.platform.system import wakeup_pipe
 from shardkv.server.config import Config
@@ -243,7 +250,7 @@ def _check_routers_port(plan: ClusterPlan) -> None:
 
 def _must_stop(supervisor: Supervisor, signals: _Signals) -> bool:
     orphaned = os.environ.get(PARENT_VARIABLE) not in (None, str(os.getppid()))
-    return signals.stop_requested() or supervisor.displaced() or orphaned
+    return signals.stop_requested() or supervisor.displaced() or orphaned or not supervisor.children
 
 
 def _wait_until_ready(
@@ -340,7 +347,8 @@ def _stop(plan: ClusterPlan, supervisor: Supervisor, signals: _Signals, report: 
     if any(supervisor.pids().values()):
         report("Stopping: routers first, then nodes, then the metadata process.")
     supervisor.stop(interrupted=signals.stop_requested)
-    remove_folder(plan.layout, plan.file.sockets)
+    if not is_adopted(plan.layout.cluster_file):  # its sockets are still in use
+        remove_folder(plan.layout, plan.file.sockets)
 
 
 class _Signals:

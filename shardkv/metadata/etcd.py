@@ -74,7 +74,8 @@ class EtcdStore:
     async def restore(self, revision: int, puts: Sequence[MetaPut]) -> None:
         """Fill a store that has no cluster with `puts`, at revisions above `revision`.
 
-        The store is unusable until the last piece is written. After an interruption, call this again.
+        The store is unusable until the last piece is written, which happens once the others were read back.
+        After an interruption, call this again.
         Raises InvalidArgument if it has a cluster, OutcomeUnknown, MetadataUnavailable.
         """
         leftovers = {"key": _text(self._prefix + b"\0"), "range_end": _text(_after(self._prefix))}
@@ -90,10 +91,26 @@ class EtcdStore:
             )
         last = [MetaPut("", str(revision).encode()), *(put for put in puts if put.key == CLUSTER_KEY)]
         for piece in (*_pieces([put for put in puts if put.key != CLUSTER_KEY]), last):
+            if piece is last:
+                await self._check_copy(puts)
             operations = _nested([self._operation(put, NO_LEASE) for put in piece])
             body = {"compare": [self._compare("", started.header.revision)], "success": operations}
             if not (await self._gateway.request_once("/v3/kv/txn", body, TxnReply)).succeeded:
                 raise InvalidArgument(f"Another rebuild of {self.label} has started.", hint="Run only one at a time.")
+
+    async def _check_copy(self, puts: Sequence[MetaPut]) -> None:
+        expected = {put.key: put.value for put in puts if put.key != CLUSTER_KEY and put.value is not None}
+        found = await self._read_range(self._prefix + b"\0", _after(self._prefix))
+        if {entry.key: entry.value for entry in found.entries} != expected:
+            raise InvalidArgument(
+                f"{self.label} does not have what was just written. Another rebuild may have started.",
+                hint="Run only one at a time, and repeat the command.",
+            )
+
+    async def cluster_value(self) -> bytes | None:
+        """Return the encoded document of the cluster, if any. Unlike `get`, this works during a `restore`."""
+        reply = await self._gateway.request("/v3/kv/range", {"key": self._key(CLUSTER_KEY)}, RangeReply)
+        return reply.kvs[0].value if reply.kvs else None
 
     async def _load_offset(self) -> None:
         """Read the offset, before anything else. Only `restore` writes it."""
@@ -118,9 +135,11 @@ class EtcdStore:
 
     async def read(self, prefix: str) -> MetaEntries:
         await self._load_offset()
+        return await self._read_range(self._prefix + prefix.encode(), _after(self._prefix + prefix.encode()))
+
+    async def _read_range(self, start: bytes, stop: bytes) -> MetaEntries:
         revision = 0
         entries: list[MetaEntry] = []
-        start, stop = self._prefix + prefix.encode(), _after(self._prefix + prefix.encode())
         while True:
             body = {"key": _text(start), "range_end": _text(stop), "limit": PAGE_ENTRIES, "revision": revision}
             page = await self._gateway.request("/v3/kv/range", body, RangeReply)

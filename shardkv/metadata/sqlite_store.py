@@ -39,6 +39,8 @@ log = logging.getLogger(__name__)
 FILE_NAME = "meta.sqlite3"
 FORMAT_VERSION = 1
 _APPLICATION_ID = 0x73686B76
+_RETIRED_ID = 0x73686B78
+"""The application id ("shkx") of a store that has moved to etcd. No release opens it."""
 _LAST_CHARACTER = "\U0010ffff"
 _EXPIRY_RETRY_S = 1.0
 
@@ -220,6 +222,11 @@ class SqliteStore:
         if tables == 0 and application == 0 and version == 0:
             self._db.executescript(_CREATE)
             sync_directory(self.path.parent)
+        elif application == _RETIRED_ID:
+            raise UnsupportedFormat(
+                f"The metadata in {self.path} has moved to etcd, when `host up` adopted this cluster.",
+                hint="For a new cluster, choose another data directory.",
+            )
         elif application != _APPLICATION_ID:
             raise UnsupportedFormat(
                 f"{self.path} is a SQLite file, but not a shardkv metadata store.",
@@ -278,6 +285,26 @@ def read_closed(directory: Path) -> list[MetaEntry]:
         store = SqliteStore(Path(scratch))
         with closing(store._db):
             return store._rows("value IS NOT NULL")
+
+
+def retire(directory: Path) -> tuple[int, list[MetaPut]]:
+    """Close a store to all metadata processes, permanently. Return its revision, and its entries without a lease.
+
+    Requires the lock of its directory. It can be repeated. Raises StorageError.
+    """
+    with _as_storage_errors(directory / FILE_NAME, "retired"), closing(connect(directory / FILE_NAME)) as db:
+        revision = db.execute("SELECT max(revision) FROM entries").fetchone()[0] or 0
+        query = "SELECT key, value FROM entries WHERE value IS NOT NULL AND key NOT IN (SELECT key FROM leased)"
+        puts = [MetaPut(key, value) for key, value in db.execute(query)]
+        db.execute("PRAGMA synchronous = FULL")
+        db.execute(f"PRAGMA application_id = {_RETIRED_ID}")
+        return revision, puts
+
+
+def empty_retired(directory: Path) -> None:
+    """Delete the entries of a retired store, so that they are never copied again. Raises StorageError."""
+    with _as_storage_errors(directory / FILE_NAME, "emptied"), closing(connect(directory / FILE_NAME)) as db:
+        db.execute("DELETE FROM entries")
 
 
 @contextmanager

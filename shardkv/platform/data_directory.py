@@ -86,6 +86,22 @@ def open_private(path: str | Path, flags: int) -> int:
     return os.open(path, flags, 0o600)
 
 
+def write_private(path: Path, data: bytes) -> None:
+    """Replace a file atomically and durably. Only its owner can read it. Raises StorageError."""
+    new_path = path.with_name(f"{path.name}.new")
+    try:
+        make_directory(path.parent)
+        new_path.unlink(missing_ok=True)
+        with open(new_path, "xb", opener=open_private) as file:
+            file.write(data)
+            file.flush()
+            system.sync_file(file.fileno())
+        os.replace(new_path, path)
+        sync_directory(path.parent)
+    except OSError as error:
+        raise StorageError(f"Cannot write {path}: {error.strerror}.") from error
+
+
 def close_to_others(directory: Path) -> bool:
     """Deny other users access to `directory`, so that they can neither read its files nor plant links in it.
 

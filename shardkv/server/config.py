@@ -101,6 +101,8 @@ class AuthSection(msgspec.Struct, frozen=True, kw_only=True):
     """Users. This is configuration, so that a metadata store that has lost its users never means open access."""
 
     required: bool = False
+    anonymous: bool = True
+    """With `required`: whether clients without a login have the rights of the user `anonymous`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -27,6 +27,8 @@ config_option = click.option(
 )
 secure_option = click.option("--secure", is_flag=True, default=None, hidden=True)
 """`cluster up --secure` passes this to its processes."""
+old_socket_option = click.option("--old-socket", hidden=True)
+"""`host up --adopt` passes this to nodes and routers."""
 lua_option = click.option("--lua", is_flag=True, default=None, help="Run the Lua scripts of Redis clients.")
 durability_option = click.option(
     "--durability",
@@ -125,6 +127,8 @@ def run_server(
             "secret": secret,
             "tls": tls_of(config),
             "requires_users": config.requires_users,
+            "allows_anonymous": config.auth.anonymous,
+            "old_socket": given.get("old_socket"),
             "zone": cluster.zone,
         }
         return run_program(create(config, settings))

@@ -69,6 +69,9 @@ class ServerSettings(msgspec.Struct, frozen=True, kw_only=True):
     """Secret of the cluster, for connections between machines."""
     tls: Tls | None = None
     requires_users: bool = False
+    allows_anonymous: bool = True
+    old_socket: str | None = None
+    """A Unix socket beside the port, which a node or router has kept in an adoption."""
     zone: str = ""
     limits: Limits
 

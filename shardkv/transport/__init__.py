@@ -7,6 +7,7 @@ Incoming connections:
                                   one connection, in any protocol and in ours
     server_handshake, guard, passwords
                                   who the peer is, and what it may do
+    old_access                    the address and socket that a router keeps after an adoption
     admission, open_requests, waiting_calls, turns
                                   limits, deadlines and fairness
     meter, slow_log, refusal_log  what the server reports about itself

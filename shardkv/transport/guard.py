@@ -28,6 +28,7 @@ from shardkv.wire.transactions import ClaimRequest, check_claim, check_commit, i
 from shardkv.wire.watch import WatchRequest
 
 if TYPE_CHECKING:
+    from shardkv.transport.old_access import OldAccess
     from shardkv.transport.passwords import Passwords
     from shardkv.transport.server import Server
     from shardkv.transport.server_connection import Incoming, ServerConnection
@@ -62,6 +63,9 @@ class Guard:
         self._role = me.role
         self.requires_users = requires_users
         self.requires_tls = me.tls is not None and me.tls.mode == "require"
+        self.allows_anonymous = True
+        self.old_access: OldAccess | None = None
+        """Where the rules from before an adoption apply instead of those above."""
         self.checks_all = requires_users or self.requires_tls
         """Whether all requests must pass `admit`. If not, only the calls outside `open_operations` must."""
         self._open = Rights(everywhere=() if me.role == "meta" else OPEN_RIGHTS)
@@ -102,9 +106,9 @@ class Guard:
                 peer.rights = self._rights_of_user(peer.user)
         elif peer.trusted:
             peer.rights = _ALL
-        elif not self.requires_users:
+        elif not peer.requires_users:
             peer.rights = self._open
-        elif self.has_user(ANONYMOUS):
+        elif self.has_user(ANONYMOUS) and (self.allows_anonymous or peer.is_at_old_address):
             peer.rights = self._rights_of_user(ANONYMOUS)
         return peer.rights
 

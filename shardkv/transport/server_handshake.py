@@ -38,7 +38,11 @@ class ServerHandshake:
         self.link = (
             Carrier() if self._uses_socket else link_to(self._get_info("peername"), self._get_info("fingerprint"))
         )
-        self.lacks_tls = server.guard.requires_tls and not self._uses_socket and not self.link.fingerprint
+        old = server.guard.old_access
+        self.is_at_old_address = old is not None and old.covers(self._get_info("sockname"))
+        rules = old if old is not None and self.is_at_old_address else server.guard
+        self.requires_users: bool = rules.requires_users
+        self.lacks_tls = rules.requires_tls and not self._uses_socket and not self.link.fingerprint
         """Such a peer can only ask for the path of the Unix socket."""
         self.user = ""
         self.credential: Credential | None = None
@@ -59,6 +63,12 @@ class ServerHandshake:
         if self._has_secret or self._uses_socket:
             return True
         return server.socket is None and server.me().secret is None and not server.guard.requires_users
+
+    @property
+    def depends_on_old_access(self) -> bool:
+        """Whether the peer of an adopted router may lack the TLS and the login that all other processes require."""
+        has_both = self.link.fingerprint and (self.user or self._has_secret)
+        return self._server.guard.old_access is not None and not has_both
 
     def accept(self, request: Request) -> tuple[Hello, Hello]:
         """Return the hello in the first request of the peer, and our answer. Raises ProtocolError, AuthError.
@@ -82,7 +92,7 @@ class ServerHandshake:
             socket=path if can_use_socket else None,
             shares_port=self._server.shares_port,
             tls_name=None if me.tls is None else me.tls.name,
-            requires_users=guard.requires_users,
+            requires_users=self.requires_users,
             needs="tls" if self.lacks_tls else None if guard.rights_of(self) else "login",
         )
 

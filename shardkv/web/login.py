@@ -28,7 +28,9 @@ CHALLENGE = {"WWW-Authenticate": 'Basic realm="shardkv", charset="UTF-8"'}
 class WebLogin:
     """Decides who may see the page and the metrics."""
 
-    def __init__(self, collector: Collector, *, required: bool) -> None:
+    def __init__(self, collector: Collector, *, required: bool, is_open: bool = False) -> None:
+        """`is_open`: it asks for no login, although the cluster has users. That is a part of an old access."""
+        self._is_open = is_open
         self._collector = collector
         self._required = required
         self._passwords = Passwords()
@@ -38,7 +40,7 @@ class WebLogin:
     @property
     def required(self) -> bool:
         self._required = self._required or self._collector.requires_users
-        return self._required
+        return self._required and not self._is_open
 
     async def refusal(self, request: Request) -> Response | None:
         """Return the response that refuses a request; None: it is allowed, and `request.state.rights` is set."""

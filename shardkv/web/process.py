@@ -43,7 +43,17 @@ class WebProcess:
     `cluster`: addresses of routers or metadata processes, comma-separated.
     """
 
-    def __init__(self, cluster: str, bind: str, config: Config, *, secret: bytes | None, insecure: bool) -> None:
+    def __init__(
+        self,
+        cluster: str,
+        bind: str,
+        config: Config,
+        *,
+        secret: bytes | None,
+        insecure: bool,
+        without_login: bool = False,
+    ) -> None:
+        self._is_open = without_login and is_loopback(bind)
         tls, port = tls_of(config), config.cluster.web_port
         self._https = None if is_loopback(bind) else tls
         self._requires_users = config.requires_users
@@ -67,7 +77,7 @@ class WebProcess:
         """Serve until `stop` is set, and return the exit code."""
         collector = Collector(self._addresses, self._me)
         surveyor = QueueSurveyor(self._me)
-        login = WebLogin(collector, required=self._requires_users)
+        login = WebLogin(collector, required=self._requires_users, is_open=self._is_open)
         server = _Server(
             uvicorn.Config(
                 create_app(collector, surveyor, login, any_host=self._any_host),

@@ -2,7 +2,7 @@
 
     python -m tests.bench.scale [PART...] [--nodes 3,6,12,24] [--rounds 3] [--seconds 1] [--lease-ms 0]
 
-    fan-out    real processes: the CPU time of short scans and of idle nodes, for each number of nodes
+    fan-out    real processes: the CPU time of short scans, wide batches and idle nodes, for each number of nodes
     pace       real processes: one caller while the cluster balances itself, against before and after
     model      no processes: the controller against 200 nodes; see scale_model.py
 
@@ -29,6 +29,7 @@ GROUPS = 200
 """Each is a tag in the hash keyspace, and a prefix in the range keyspace."""
 ROWS = {b"{%03d}:%02d" % (group, row): VALUE for group in range(GROUPS) for row in range(20)}
 SCAN_ROWS = 10
+BATCH_ROWS = 100
 THREADS = 8
 CONNECTING_S = 10
 """Time for a busy client to open its connections, one after the other."""
@@ -86,6 +87,16 @@ def scans_of(hashed, ranged):
     }
 
 
+def batches_of(db):
+    wide = dict(random.sample([*ROWS.items()], BATCH_ROWS))
+    tagged = {b"{batch}:%d" % row: VALUE for row in range(BATCH_ROWS)}
+    return {
+        "get_many": lambda: db.get_many([*wide]),
+        "put_many": lambda: db.put_many(wide),
+        "put_many within a tag": lambda: db.put_many(tagged),
+    }
+
+
 def percent_through_router(db):
     """Return how many `get_many` calls of several threads need a router, once their connections are open."""
     keys, calls = list(ROWS)[:: len(ROWS) // 100], 10 * THREADS
@@ -118,14 +129,14 @@ def measure_cluster(nodes, seconds, lease_ms):
             hashed.put_many(ROWS)
             ranged.put_many(ROWS)
             figures = {}
-            scans = scans_of(hashed, ranged)
-            for scan in scans.values():
-                repeat(scan, seconds / 2)  # to open the connections
+            works = scans_of(hashed, ranged) | batches_of(hashed)
+            for work in works.values():
+                repeat(work, seconds / 2)  # to open the connections
             # This includes the polls of the status, which continue for a while after `wait_ready`.
             _, elapsed_s, costs = costs_during(pids, lambda: time.sleep(seconds), 2 * seconds)
             idle = {title: cost / elapsed_s for title, cost in costs.items()}
-            for kind, scan in scans.items():
-                calls, elapsed_s, costs = costs_during(pids, scan, seconds)
+            for kind, work in works.items():
+                calls, elapsed_s, costs = costs_during(pids, work, seconds)
                 for title in ("ms of the nodes", "ms of the router", "writes of the nodes"):
                     figures[f"{kind}: {title}"] = max(0, round((costs[title] - idle[title] * elapsed_s) / calls, 2))
             figures[IDLE] = idle["ms of the nodes"] / 10 / nodes

@@ -327,7 +327,7 @@ def test_a_node_and_a_router_that_come_back_elsewhere_are_found(tmp_path: Path) 
                 assert db.get_many(list(ROWS)) == ROWS
             goes_on(hot)
         with world.admin(timeout=20) as admin:
-            assert {node.name: node.host for node in admin.nodes()}["node-2"] == "host-4"
+            assert {node.name: node.host for node in admin.nodes()}["node-2"] == world.net.addresses["host-4"]
 
 
 @pytest.mark.long
@@ -369,5 +369,6 @@ def until_passed(seconds: float) -> None:
 def test_the_guide_shows_what_the_units_run(role: str) -> None:
     shown = exec_start(role).removeprefix("/opt/shardkv/bin/").replace("%i", f"{role}-1")
     shown = shown.replace("${ADDRESS}", "ADDRESS").replace("${META}", "META").replace("${PORT}", "7402")
+    shown = shown.replace("${HOST}", "ADDRESS")
     guide = (Path(__file__).parents[2] / "docs" / "manual-setup.md").read_text()
     assert shown in [" ".join(line.split()) for line in guide.splitlines()]

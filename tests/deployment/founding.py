@@ -5,12 +5,15 @@ from __future__ import annotations
 import json
 import re
 import shutil
+from contextlib import contextmanager
 
 import pytest
 
-from shardkv import Client
+from shardkv import Admin, Client
 from shardkv.errors import AuthError, ShardKVError
 from shardkv.host.layout import with_port
+
+DISKS = "--disk /mnt/a --disk /mnt/b"
 
 
 def provide(world, host):
@@ -20,13 +23,45 @@ def provide(world, host):
 
 
 def up(world, host, arguments, code=0):
-    printed = world.run(host, f"shardkv host up {arguments} --timeout 120", code).stdout
+    printed = world.run(host, f"shardkv host up {arguments} --timeout 300", code).stdout
     print(printed)
     return printed
 
 
 def owner(world, host, command):
     return world.run(host, f". /etc/shardkv/admin.env && shardkv {command}").stdout
+
+
+def mount_disks(world, host, names="ab"):
+    for name in names:
+        world.run(host, f"mkdir -p /disk-{name} /mnt/{name} && mount --bind /disk-{name} /mnt/{name}")
+
+
+def admin_of(world, addresses, port=7400):
+    """Connect as the owner, with copies of the files of box-1."""
+    ca_file, secret = (
+        shutil.copy(world.path("box-1", f"/etc/shardkv/{name}"), world.directory) for name in ("ca.pem", "secret")
+    )
+    return Admin(with_port(addresses, port), ca_file=ca_file, secret_file=secret, timeout=60)
+
+
+def user_of(world, admin, addresses):
+    token = admin.add_user("app")
+    admin.grant("app", "write")
+    return Client(
+        with_port(addresses, 7400), user="app", password=token, ca_file=world.directory / "ca.pem", timeout=30
+    )
+
+
+@contextmanager
+def each_copy_moving_once(admin):
+    """Check that copies move, and that none leaves a node that it has moved to. A handover moves no bytes."""
+    earlier = {job.id for job in admin.jobs()}
+    yield
+    jobs = [job for job in admin.jobs() if job.id not in earlier and "by" not in job.asked]
+    moves = [move for job in jobs for move in job.moves if move.bytes]
+    print(f"{len(moves)} copies have moved")
+    assert moves and not {(move.shard, move.target) for move in moves} & {(move.shard, move.source) for move in moves}
 
 
 def found(world, a, b, c):

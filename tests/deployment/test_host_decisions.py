@@ -140,7 +140,7 @@ def test_refusals_of_a_new_address(options, message):
 def test_a_taken_port_and_a_wrong_clock_are_named(monkeypatch):
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
-        monkeypatch.setattr(checks, "PORTS", {"node": (port,), "router": ()})
+        monkeypatch.setattr(HostRecord, "ports", {"node": (port,)})
         monkeypatch.setattr(checks, "unit_property", lambda role, name: "0")
         found = " ".join(
             checks.find_problems(replace(new("127.0.0.1"), founders={}), FounderSurvey([], {"a": -30, "c": 0}))
@@ -173,8 +173,8 @@ def test_a_damaged_join_file_is_refused_without_showing_its_secret(tmp_path):
         with pytest.raises(InvalidArgument, match="not a valid join file") as raised:
             read_join_file(path)
         assert join.secret[:8] not in str(raised.value)
-    path.write_text('{"format": 2}')
-    with pytest.raises(InvalidArgument, match="has format 2"):
+    path.write_text('{"format": 3}')
+    with pytest.raises(InvalidArgument, match="has format 3"):
         read_join_file(path)
 
 

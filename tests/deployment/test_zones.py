@@ -11,8 +11,9 @@ import msgspec
 import pytest
 
 from shardkv.errors import ConfigError, InvalidArgument
-from shardkv.host import files, up
+from shardkv.host import files, layout
 from shardkv.host.layout import HostRecord
+from shardkv.host.request import HostUpRequest, starting_point
 from shardkv.names import check_zone
 from shardkv.server.config import load_config
 from tests.worlds.commands import forked_command
@@ -57,11 +58,11 @@ def test_the_commands_refuse_a_bad_zone(tmp_path):
 def test_host_up_keeps_changes_or_removes_the_zone(tmp_path, monkeypatch, given, zone):
     known = HostRecord(cluster="c", shards=8, address="a", founders={"a": "etcd-1"}, node="node-1", zone="old")
     (tmp_path / "host.json").write_bytes(msgspec.json.encode(known))
-    monkeypatch.setattr(up, "HOST_FILE", str(tmp_path / "host.json"))
-    request = up.HostUpRequest(
+    monkeypatch.setattr(layout, "HOST_FILE", str(tmp_path / "host.json"))
+    request = HostUpRequest(
         address="a", peers=[], join_file=None, shards=None, replaces=None, dry_run=True, timeout_s=0, zone=given
     )
-    host, _ = up._starting_point(request)
+    host, _ = starting_point(request)
     for role in ("meta", "node", "router"):
         assert re.findall(r"--zone (\S+)", files.unit(host, role, "0.0.0.0", "etcd")) == ([zone] if zone else [])
 

@@ -121,6 +121,7 @@ class Hosts:
         `more`: what stands there besides."""
         host = host or self.host_of(name)
         variables = {"PORT": str(NODE_PORT)} | variables_of(self.directory / host / "etc" / "shardkv" / "host.env")
+        variables |= variables_of(self.directory / host / "etc" / "shardkv" / "name.env")
         if self.meta_names or len(self.metas) != len(self.etcds):
             variables["META"] = ",".join(self.meta_names or self.meta_addresses)
         words = shlex.split(exec_start(name.partition("-")[0]).replace("%i", name))

@@ -94,7 +94,7 @@ class Machines:
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
-            timeout=240,
+            timeout=600,
             check=False,
         )
         assert code in (None, done.returncode), f"{script} on {host}: exit code {done.returncode}\n{done.stdout}"
@@ -113,7 +113,9 @@ class Machines:
         shutil.rmtree(self.path(host))
 
     def logs(self) -> str:
-        script = "for role in etcd meta node router; do journalctl -u shardkv-$role* -n 8 -o cat | cut -c-300; done"
+        script = (
+            "for role in etcd meta node router old web; do journalctl -u shardkv-$role* -n 8 -o cat | cut -c-300; done"
+        )
         booted = [host for host in self._running if self._init(host)]
         return "\n".join(f"--- {host}\n{self.run(host, script, None).stdout}" for host in booted)
 

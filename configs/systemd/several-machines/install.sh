@@ -4,7 +4,7 @@
 #   install.sh ADDRESS CORE...     ADDRESS: the IP address or host name at which the others reach this machine
 #                                  CORE: the addresses of the machines with etcd and a metadata process: three, or five
 #
-# It writes /etc/shardkv/shardkv.toml, /etc/shardkv/host.env and the units, and where ADDRESS is one of CORE also
+# It writes shardkv.toml, host.env and name.env in /etc/shardkv, the units, and where ADDRESS is one of CORE also
 # /etc/default/etcd, which Debian's etcd-server reads. DESTDIR is put before all these paths.
 set -eu
 
@@ -46,6 +46,8 @@ for core in "$@"; do
 done
 
 mkdir -p "$root/etc/shardkv" "$root/etc/default" "$root/etc/systemd/system/etcd.service.d"
+# A machine that is already installed keeps the name under which its nodes run.
+[ -e "$root/etc/shardkv/host.env" ] || echo "HOST=$address" >"$root/etc/shardkv/name.env"
 sed "s|etcd://[^/]*/|etcd://${clients#,}/|" "$here/../../several-machines.toml" >"$root/etc/shardkv/shardkv.toml"
 sed "s|^ADDRESS=.*|ADDRESS=$address|; s|^META=.*|META=${metas#,}|; s|This is the one of .*|Written by install.sh.|" \
     "$here/host.env" >"$root/etc/shardkv/host.env"

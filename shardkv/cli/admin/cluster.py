@@ -167,13 +167,18 @@ def up(
             text = as_json(cluster_status(ClusterPaths(config.cluster.data_dir)))
         click.echo(text)
         return 0 if serving else UNAVAILABLE
+    from shardkv.launcher.state import ClusterPaths, is_adopted
     from shardkv.launcher.up import run_cluster, summary
 
     def show_summary(started: Started) -> None:
         _print(f"{summary(started)}\nCtrl-C stops the cluster.")
 
     run_cluster(config, config_file=config_file, report=_print, on_ready=show_summary)
-    _print(f"Stopped. The data stays in {Path(config.cluster.data_dir).resolve()}.")
+    layout = ClusterPaths(config.cluster.data_dir)
+    if is_adopted(layout.cluster_file):
+        _print("The launcher has ended. The cluster belongs to `host up` now.")
+    else:
+        _print(f"Stopped. The data stays in {layout.directory}.")
     return 0
 
 
@@ -274,8 +279,12 @@ def _status(ctx: click.Context, data_dir: str | None, config_file: str | None, r
         if router is not None or not is_default_cluster(address):
             return {"cluster": seen_by_router(address)}
     from shardkv.launcher.running_cluster import cluster_status
+    from shardkv.launcher.state import is_adopted
 
-    report = cluster_status(_layout(data_dir, config_file)[1])
+    layout = _layout(data_dir, config_file)[1]
+    if is_adopted(layout.cluster_file):
+        return {"cluster": seen_by_router(router_address(ctx, None, str(layout.directory)))}
+    report = cluster_status(layout)
     report["cluster"] = seen_by_meta(report["meta_address"]) if report["state"] != "stopped" else None
     if report["state"] == "serving" and not serves(report):
         report["state"] = "degraded"

@@ -129,7 +129,8 @@ def _start_instructions(admin: Admin, names: list[str], host: str) -> str:
     lines.append("Add --config if the other nodes use a configuration file.")
     if not is_loopback(host) and any(is_loopback(parse_address(address)[0]) for address in meta):
         lines.append(
-            f"The metadata process listens on {addresses}, which {host} cannot reach: see docs/several-machines.md."
+            f"The metadata process listens on {addresses}, which {host} cannot reach: see docs/several-machines.md. "
+            "A cluster of `cluster up` gains machines with `host up --adopt`."
         )
     return "\n".join(lines)
 

@@ -2,23 +2,28 @@
 
 from __future__ import annotations
 
+import os
 import shlex
+import sys
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
 import click
 
 from shardkv.cli.admin_options import plain
 from shardkv.cli.main import USAGE
-from shardkv.cli.options import SecondsType, as_json, json_option, show
+from shardkv.cli.options import SecondsType, as_json, json_option, show, wants_json
 from shardkv.cli.terminal import echo
+from shardkv.host.layout import NODES_MAX, ROUTERS_MAX
 from shardkv.limits import SHARDS_MAX
 from shardkv.names import check_zone
 from shardkv.platform.paths import expand_home
 
 if TYPE_CHECKING:
-    from shardkv.host.up import HostUpRequest, Result
+    from shardkv.host.machine import Machine
+    from shardkv.host.request import HostUpRequest
+    from shardkv.host.up import Result
 
 JOIN_FILE = "cluster.join"
 _OWN_ADDRESS = "<own>"
@@ -35,6 +40,10 @@ def host() -> None:
     """
 
 
+def _node_count(ctx: click.Context, option: click.Parameter, text: str | None) -> object:
+    return text if text in (None, "auto") else click.IntRange(1, NODES_MAX)(click.INT(text, option, ctx), option, ctx)
+
+
 @host.command(short_help="Install and start this machine's part of a cluster.")
 @click.argument("address")
 @click.option("--peers", metavar="A,B,C", help=f"Create a cluster of these 3 or 5 machines, and write {JOIN_FILE}.")
@@ -47,7 +56,15 @@ def host() -> None:
     help="Take the place of the lost machine OLD. Without OLD: of the one that had this address. If OLD is this "
     "machine's former address, it keeps its data.",
 )
-@click.option("--shards", type=click.IntRange(1, SHARDS_MAX), help="Shards of a new cluster.  [default: 32]")
+@click.option("--adopt", metavar="DIR", help="With --peers: take over the running cluster of `cluster up` in DIR.")
+@click.option("--nodes", metavar="N|auto", callback=_node_count, help="Nodes on this machine. auto: one per 4 cores.")
+@click.option("--disk", "disks", metavar="DIR", multiple=True, help="A mounted disk for its nodes; repeatable.")
+@click.option("--routers", type=click.IntRange(1, ROUTERS_MAX), help="Routers on this machine. They share one port.")
+@click.option(
+    "--shards",
+    type=click.IntRange(1, SHARDS_MAX),
+    help="Shards of a new cluster.  [default: 32; with the three options above, also at least 2 per node]",
+)
 @click.option(
     "--zone",
     metavar="NAME",
@@ -66,6 +83,10 @@ def up(
     peers: str | None,
     join: str | None,
     replace: str | None,
+    adopt: str | None,
+    nodes: int | Literal["auto"] | None,
+    disks: tuple[str, ...],
+    routers: int | None,
     shards: int | None,
     zone: str | None,
     dry_run: bool,
@@ -76,15 +97,17 @@ def up(
     ADDRESS is the IP address or host name at which the others reach this machine. If it is not one of the peers, the
     machine is added to the running cluster. Run the command as root. It is safe to repeat, and then needs only ADDRESS.
 
+    By default, a machine has one node and one router. Repeat the command with higher numbers or more disks at any time.
+
     The address can be IPv4 or IPv6. With a host name, the machine listens on all its interfaces.
 
     A machine remembers its zone, and `--replace` keeps that of the lost machine unless you pass `--zone`. To set or
-    change it later, run `shardkv host up ADDRESS --zone NAME`, which restarts the machine's node, router and metadata
+    change it later, run `shardkv host up ADDRESS --zone NAME`, which restarts the machine's nodes, routers and metadata
     process. Do that on one machine at a time, then run `shardkv cluster rebalance`. `--zone ''` removes the zone.
 
-    A machine whose address has changed keeps its node and its data, gets new certificates, and restarts its services.
+    A machine whose address has changed keeps its nodes and its data, gets new certificates, and restarts its services.
     If your certificates come from another CA, renew them for the new address first. For a peer, then run
-    `shardkv host up ADDRESS` on each other machine in turn, and keep the updated join file. Give clients the new
+    `shardkv host restart` on each other machine in turn, and keep the updated join file. Give clients the new
     address.
 
     Change one machine at a time, because a majority of the peers must answer at the addresses that etcd knows. To
@@ -96,15 +119,19 @@ def up(
     Examples:
       shardkv host up 10.0.0.1 --peers 10.0.0.1,10.0.0.2,10.0.0.3
       shardkv host up 10.0.0.2 --join cluster.join
+      shardkv host up 10.0.0.2 --nodes auto --disk /mnt/a --disk /mnt/b
       shardkv host up 10.0.0.7 --join cluster.join --replace 10.0.0.2
     """
     from shardkv.platform.extras import require_extras
 
     if find_spec("cryptography") is None:  # without it, the checks that name all other problems cannot run
         require_extras(["tls", "etcd"])
+    from shardkv.host.capacity import Capacity
+    from shardkv.host.disks import mount_point, parse_directory
     from shardkv.host.join_file import parse_peers
     from shardkv.host.layout import parse_host
-    from shardkv.host.up import HostUpRequest, host_up
+    from shardkv.host.request import HostUpRequest
+    from shardkv.host.up import host_up
 
     request = HostUpRequest(
         address=parse_host(address),
@@ -115,9 +142,18 @@ def up(
         dry_run=dry_run,
         timeout_s=timeout,
         zone=None if zone is None else check_zone(zone),
+        adopts=None if adopt is None else parse_directory(adopt),
+        capacity=Capacity(
+            nodes=nodes,
+            disks={disk: mount_point(disk) for disk in map(parse_directory, disks)},
+            routers=routers,
+            cores=os.cpu_count() or 1,
+        ),
     )
     if request.peers and request.address not in request.peers:
         raise click.UsageError(f"--peers must include this machine, {request.address}.")
+    if request.adopts and (shards or request.replaces):
+        raise click.UsageError("An adopted cluster keeps its shards and its machine. Omit --shards and --replace.")
     if request.peers and request.replaces:
         raise click.UsageError("--peers creates a new cluster. Use --replace with --join.")
     echo(f"{'Dry run for' if dry_run else 'Setting up'} {request.address} ...", err=True)
@@ -132,13 +168,18 @@ def _summary(request: HostUpRequest, result: Result) -> list[str]:
     if result.problems:
         return ["Nothing was changed. Correct this first:", *(f"- {problem}" for problem in result.problems)]
     if request.dry_run:
-        return ["All checks have passed. Nothing was changed."]
+        return ["All checks have passed. Nothing was changed.", *result.unused]
     zone = f" in zone {result.zone}" if result.zone else ""
-    lines = [f"{result.address} {'is' if result.changes else 'was already'} set up{zone}, with {result.node}."]
+    nodes = ", ".join(result.nodes)
+    lines = [f"{result.address} {'is' if result.changes else 'was already'} set up{zone}, with {nodes}."]
+    lines += result.unused
     file = request.join_file or Path(JOIN_FILE)
     if result.missing:
         lines.append(f"Still missing: {', '.join(result.missing)}. Copy {file} there, and run:")
         lines += [f"  shardkv host up {each} --join {shlex.quote(file.name)}" for each in result.missing]
+    if result.adoption_on:
+        lines.append(f"Once all peers are set up, finish the adoption on {result.adoption_on}:")
+        lines.append(f"  shardkv host up {result.adoption_on}")
     if result.ready:
         lines += [
             "The cluster is ready. To create a user:",
@@ -146,11 +187,125 @@ def _summary(request: HostUpRequest, result: Result) -> list[str]:
             "  shardkv user add app && shardkv user grant app write",
             f"Clients connect to {result.routers}, with a copy of {ETC}/ca.pem.",
         ]
+    if result.ready and result.old_access:
+        lines.append(f"Your programs still work at {result.old_access}. Once they use the addresses above, run:")
+        lines.append("  shardkv host close-old-access")
     if result.founders_changed:
-        lines.append("Now run `shardkv host up ADDRESS` on each other machine in turn, so that it learns this address.")
+        lines.append("Now run `shardkv host restart` on each other machine in turn, so that it learns this address.")
     if file.is_file():
         lines.append(f"{file} gives full access to the cluster. Keep one copy in a safe place, and delete the others.")
     return lines
+
+
+def _machine(*, dry_run: bool = False) -> Machine:
+    from shardkv.host.machine import Machine
+
+    return Machine(lambda line: echo(line, err=True), dry_run=dry_run)
+
+
+_force_option = click.option("--force", is_flag=True, help="Restart even if the cluster needs this machine to serve.")
+_wait_option = click.option(
+    "--timeout", default=600, type=click.IntRange(1, 10**7), help="Seconds to wait for the cluster, before and after."
+)
+
+
+@host.command(short_help="Restart this machine's services without an outage.")
+@_force_option
+@_wait_option
+@json_option()
+def restart(force: bool, timeout: int) -> None:
+    """Restart all services of this machine, as soon as the cluster survives the loss of one. Run it as root.
+
+    It returns when that is true again, so that you can move on to the next machine. Do not run it on two at once.
+
+    \b
+    Example:
+      shardkv host restart
+    """
+    from shardkv.host import upkeep
+    from shardkv.host.machine import system_errors
+
+    with system_errors():
+        machine, own = _machine(), upkeep.own_record()
+        upkeep.restart(machine, own, timeout, force=force)
+    show({"address": own.address, "changes": machine.changes}, f"{own.address} has restarted. The cluster is ready.")
+
+
+@host.command(short_help="Install another release on this machine, and restart it.")
+@click.argument("source")
+@_force_option
+@_wait_option
+@json_option()
+def upgrade(source: str, force: bool, timeout: int) -> None:
+    """Install the release SOURCE with pip, and then do what `host restart` does. Run it on one machine at a time.
+
+    SOURCE is a wheel, a folder or a git URL, with the extras that you use. Read docs/upgrading.md first.
+
+    \b
+    Example:
+      shardkv host upgrade './shardkv[etcd,tls]'
+    """
+    from shardkv.host import upkeep
+    from shardkv.host.machine import system_errors
+
+    # The new release writes its own units.
+    command = [sys.executable, "-P", "-m", "shardkv", "host", "restart", f"--timeout={timeout}"]
+    command += [flag for flag, is_set in (("--force", force), ("--json", wants_json())) if is_set]
+    with system_errors():
+        machine, own = _machine(), upkeep.own_record()
+        if not force:
+            upkeep.wait_until_spare(machine, own, timeout)
+        upkeep.install_release(machine, source)
+        os.execv(sys.executable, command)
+
+
+@host.command(short_help="Move all data off a machine, and remove it.")
+@click.argument("address", required=False)
+@click.option("--dry-run", is_flag=True, help="Only list the changes.")
+@json_option()
+def remove(address: str | None, dry_run: bool) -> None:
+    """Move all copies off this machine, remove it from the cluster, and uninstall its services. Run it as root.
+
+    To remove a machine that is lost, pass its ADDRESS on any other one. A peer can only be replaced. If you press
+    Ctrl-C, the copying continues; repeat the command to finish.
+
+    \b
+    Examples:
+      shardkv host remove
+      shardkv host remove 10.0.0.4
+    """
+    from shardkv.host import upkeep
+    from shardkv.host.layout import parse_host
+    from shardkv.host.machine import system_errors
+
+    with system_errors():
+        machine, own = _machine(dry_run=dry_run), upkeep.own_record()
+        address = own.address if address is None else parse_host(address)
+        upkeep.remove(machine, own, address)
+    text = "Nothing was changed." if dry_run else f"{address} is removed. The directories of its nodes can be deleted."
+    show({"address": address, "changes": machine.changes}, text)
+
+
+@host.command("close-old-access", short_help="Finish an adoption: require TLS and a login everywhere.")
+@json_option()
+def close_old_access() -> None:
+    """Close the address and the sockets that this machine has kept since `host up --adopt`. Run it as root.
+
+    First give all programs and backup jobs the addresses of the machines, the CA and a login. This restarts the
+    machine's routers, and cannot be undone.
+
+    \b
+    Example:
+      shardkv host close-old-access
+    """
+    from shardkv.host import adoption, upkeep
+    from shardkv.host.machine import system_errors
+
+    with system_errors():
+        machine, own = _machine(), upkeep.own_record()
+        adoption.close_old_access(machine, own)
+    text = f"The old access is closed. You can delete {own.old.directory}." if own.old else "There is no old access."
+    show({"address": own.address, "changes": machine.changes}, text)
 
 
 @host.command("kubernetes-secret", short_help="Print a Secret with new credentials for the Helm chart.")

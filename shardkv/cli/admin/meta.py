@@ -95,6 +95,9 @@ def rebuild(directory: str, accepted: tuple[str, ...], store: str, config_file: 
 @click.option("--port", default=7401, type=click.IntRange(0, 65535), help="Port; 0 picks a free one.")
 @click.option("--nodes", type=int, help="Number of nodes to wait for before shards are placed.  [default: 3]")
 @click.option("--replicas", type=int, help="Copies of each shard: 1, 3 or 5.  [default: 1]")
+@click.option("--founders", type=int, hidden=True)  # `host up` passes these three; see metadata/founding.py
+@click.option("--own-nodes", default=1, hidden=True)
+@click.option("--existing", is_flag=True, hidden=True)
 @shape_options
 @server_options
 def run(store: str | None, data_dir: str | None, **given: Any) -> None:
@@ -110,6 +113,7 @@ def run(store: str | None, data_dir: str | None, **given: Any) -> None:
 
     def create(config: Config, settings: dict[str, Any]) -> Main:
         from shardkv.host.layout import belongs_to_host
+        from shardkv.metadata.founding import Founding
         from shardkv.metadata.service import MetaSettings, run_meta
         from shardkv.metadata.store import parse_store
         from shardkv.names import check_name
@@ -126,11 +130,21 @@ def run(store: str | None, data_dir: str | None, **given: Any) -> None:
             split_at=[key.encode() for key in sorted(set(cluster.split_at) - {""})],
         )
         check_name(settings["name"], "metadata process")
+        founding = None
+        if given["founders"] is not None:
+            founding = Founding(
+                name=settings["name"],
+                machines=given["founders"],
+                own_nodes=given["own_nodes"],
+                sizes_shards="cluster.shards" not in config.given,
+            )
         options = MetaSettings(
             **settings,
             store=parse_store(config.metadata.store, config.metadata),
             data_dir=Path(expand_home(data_dir)) if data_dir is not None else None,
             initial=initial,
+            founding=founding,
+            existing=given["existing"],
             lease_s=config.metadata.lease_ms / 1000,
             etcd_zones=config.metadata.etcd_zones,
             by_host_up=belongs_to_host(cluster.secret_file),

@@ -171,6 +171,13 @@ class BlockingConnection:
             return Carrier()
         return link_to(self._sock.getpeername(), self._tls.fingerprint if self._tls else None)
 
+    @property
+    def socket_path(self) -> str:
+        """The path of the peer's Unix socket; empty over TCP."""
+        with suppress(OSError):
+            return "" if is_tcp(self._sock) else str(self._sock.getpeername())
+        return ""
+
     def close(self) -> None:
         self.usable = False
         self._sock.close()

@@ -26,7 +26,7 @@ KEYSPACES_NAMED_MAX = 10
 
 
 def set_default_replicas(
-    cluster: ClusterState, now_ms: int, *, replicas: int, accept_clocks: bool = False
+    cluster: ClusterState, now_ms: int, *, replicas: int, accept_clocks: bool = False, keep_higher: bool = False
 ) -> tuple[MetaTxn, dict[str, Any]]:
     """Set the number for new keyspaces, if the existing ones can get it too.
 
@@ -47,12 +47,15 @@ def set_default_replicas(
         if job.state in ACTIVE and job.state != "paused" and job.args.get("replicas") == replicas
     }
     names = [name for name in sorted(topology.keyspaces) if name not in jobs and not _has(topology, name, replicas)]
+    if keep_higher:
+        names = [name for name in names if topology.keyspace_documents[name].replicas <= replicas]
+    default = max(replicas, document.replicas) if keep_higher else replicas
     for name in names:  # only for its refusals
         submit_replicas(cluster, now_ms, keyspace=name, replicas=replicas, accept_clocks=accept_clocks)
     builder = MetaTxnBuilder(topology)
     builder.require_unchanged(SHARD_ID_COUNTER)  # a new keyspace changes it
     builder.put(
-        CLUSTER_KEY, replace(document, replicas=replicas, first_replicas=document.first_replicas or document.replicas)
+        CLUSTER_KEY, replace(document, replicas=default, first_replicas=document.first_replicas or document.replicas)
     )
     return builder.txn(), {"keyspaces": names, "jobs": sorted(jobs.values())}
 

@@ -18,7 +18,7 @@ from shardkv.topology.view import Topology
 from shardkv.wire.messages import MetaTxn
 
 
-def removable_nodes(topology: Topology, host: str) -> list[str]:
+def removable_nodes(topology: Topology, host: str, only: list[str] | None = None) -> list[str]:
     """Return the nodes of a machine. Raises InvalidArgument if it has none, or too few others would remain."""
     hosts = {name: node.host for name, node in topology.wanted.items()}  # also those that have not joined
     hosts |= {name: node.host for name, node in topology.nodes.items()}
@@ -26,17 +26,21 @@ def removable_nodes(topology: Topology, host: str) -> list[str]:
     nodes = sorted(name for name in hosts if hosts[name] == host)
     if not nodes:
         raise InvalidArgument(f"There is no node on host {host!r}. Valid: {', '.join(sorted({*hosts.values()}))}.")
+    if only is not None:
+        if not only or not {*only} <= {*nodes}:
+            raise InvalidArgument(f"`only` must name some of the nodes on host {host!r}: {', '.join(nodes)}.")
+        nodes = sorted({*only})
     check_removable(topology, nodes[-1], removed=nodes[:-1])
     return nodes
 
 
 def remove_host(
-    cluster: ClusterState, now_ms: int, *, host: str, rate_bytes_s: int = 0
+    cluster: ClusterState, now_ms: int, *, host: str, only: list[str] | None = None, rate_bytes_s: int = 0
 ) -> tuple[MetaTxn, dict[str, Any]]:
     """Create a job for each node that has none. The reply has all their `jobs`; with `more`, call this again."""
     cluster.require_current()
     topology = cluster.topology
-    nodes = removable_nodes(topology, host)
+    nodes = removable_nodes(topology, host, only)
     builder = MetaTxnBuilder(topology)
     for node in nodes:
         if desired_state(topology, node) == "active" and not builder.is_full:

@@ -28,6 +28,7 @@ from shardkv.control.status.job_progress import job_progress, resized_shards
 from shardkv.control.status.keyspace_sizes import size_fields
 from shardkv.control.status.link_advice import link_problems
 from shardkv.control.status.log_notes import log_notes
+from shardkv.control.status.machine_advice import old_access_notes
 from shardkv.control.status.machine_names import name_notes
 from shardkv.control.status.machine_status import copies_in_state, with_machines
 from shardkv.control.status.repair_advice import repair_notes
@@ -244,6 +245,7 @@ def describe_status(
         store_problem=store_problem,
         default_replicas=topology.cluster.replicas if topology.cluster else None,
         notes=[
+            *old_access_notes(topology),
             *one_copy_notes(topology),
             *repair_notes(cluster),
             *log_notes(cluster),

@@ -27,6 +27,18 @@ def peer_replacement(topology: Topology, address: str) -> Step | None:
     return replacement(topology, address) if host_in(address) in peers else None
 
 
+def old_access_notes(topology: Topology) -> list[str]:
+    """Remind of the last step of an adoption."""
+    places = {
+        (each.address.rpartition(":")[0], each.old_access) for each in topology.routers.values() if each.old_access
+    }
+    return [
+        f"On {machine}, programs keep their access from before the adoption, at {addresses} and the Unix sockets. Once "
+        "they all use TLS and a login at the new addresses, run `shardkv host close-old-access` there."
+        for machine, addresses in sorted(places)
+    ]
+
+
 def upgrade_advice(nodes: Sequence[Node], processes: Sequence[Process]) -> Iterator[Advice]:
     """Name the running processes that have an older version than another one."""
     versions = {process.name: process.version for process in processes if process.role != "etcd"}

@@ -66,7 +66,7 @@ def auth(client: RedisConnectionState, words: Words) -> Steps[str]:
     if len(words) > 3:
         raise RedisError(SYNTAX)
     user, guard = words[1] if len(words) == 3 else b"default", client.login.guard
-    if user != b"default" or guard.requires_users or guard.has_user("default"):
+    if user != b"default" or client.login.peer.requires_users or guard.has_user("default"):
         try:
             yield from client.login.log_in(user, words[-1])
         except AuthError as error:

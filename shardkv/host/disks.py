@@ -1,0 +1,82 @@
+"""The disks of a machine.
+
+Invariant: nothing is written in the place of a disk that is not mounted. Only `host up` creates the directory of a node
+on a disk, and only while that disk has its recorded mount point. The node's unit does not start without the directory.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import stat
+from collections.abc import Collection, Iterator
+from pathlib import Path
+
+import psutil
+
+from shardkv.errors import InvalidArgument
+from shardkv.host.layout import DATA, USER, HostRecord
+from shardkv.platform.paths import expand_home
+
+FSTAB, MOUNTS = Path("/etc/fstab"), Path("/proc/self/mounts")
+
+
+def parse_directory(text: str) -> str:
+    """Return the absolute path of a directory, without links. Raises InvalidArgument if a unit could not name it."""
+    path = os.path.realpath(expand_home(text))
+    if not text or not path.isprintable() or path != path.strip() or "\\" in path:
+        raise InvalidArgument(
+            f"systemd cannot use the directory {text!r}.",
+            hint="Choose a path without backslashes, control characters, or a space at its end.",
+        )
+    return path
+
+
+def mount_point(directory: str, table: Path | None = None) -> str:
+    """Return the mount point that has `directory` now, or according to `table`."""
+    table = table or MOUNTS
+    lines = table.read_text(errors="replace").splitlines() if table.exists() else []
+    rows = [line.split() for line in lines if not line.lstrip().startswith("#")]
+    points = [re.sub(r"\\([0-7]{3})", lambda code: chr(int(code[1], 8)), row[1]) for row in rows if len(row) > 1]
+    above = [os.path.normpath(point) for point in points if Path(directory).is_relative_to(point)]
+    return max(above, key=len, default="/")
+
+
+def nodes_on(disks: Collection[str]) -> dict[str, str]:
+    """Return the disk of each node that has run on one of these."""
+    return {file.parent.name: disk for disk in disks for file in Path(disk).glob("shardkv/*/node.json")}
+
+
+def disk_problems(host: HostRecord, with_data: Collection[str]) -> Iterator[str]:
+    """Check each disk. `with_data`: the nodes whose directories must exist."""
+    for disk, recorded in host.disks.items():
+        expected = max(recorded, mount_point(disk, FSTAB), key=len)
+        places = [place for place in host.places if place.disk == disk and not os.path.isdir(place.directory)]
+        if not places:
+            continue
+        if len(mount_point(disk)) < len(expected):
+            yield f"{expected} is not mounted. Mount it."
+        elif not os.path.isdir(disk):
+            yield f"{disk} is not a directory. Mount a disk there."
+        elif lost := [place.name for place in places if place.name in with_data]:
+            yield (
+                f"The data of {', '.join(lost)} is missing in {disk}. Mount its disk. If the data is lost, repeat the "
+                "command with --replace."
+            )
+        elif closed := [path for path in (Path(disk), *Path(disk).parents) if not _may_enter(path)]:
+            yield f"The user {USER} cannot enter {closed[0]}. Allow that with `chmod o+x`."
+
+
+def free_disks() -> list[str]:
+    """Return a mount point of each writable disk, except for those of the system and of the default directory."""
+    mounts = [each for each in psutil.disk_partitions() if "rw" in each.opts.split(",")]
+    reserved = ("/", "/boot", "/boot/efi", "/efi", "/home", "/tmp", "/usr", "/var", mount_point(DATA))
+    used = {each.device for each in mounts if each.mountpoint in reserved}
+    return sorted({each.device: each.mountpoint for each in mounts if each.device not in used}.values())
+
+
+def _may_enter(directory: Path) -> bool:
+    try:
+        return bool(directory.stat().st_mode & stat.S_IXOTH) or USER in (directory.owner(), directory.group())
+    except KeyError:  # its owner has no name
+        return False

@@ -1,0 +1,129 @@
+"""`host restart`, `host upgrade` and `host remove`: the commands for a machine that is set up.
+
+Invariants: a restart begins only while the cluster survives the loss of a machine, and ends when it does so again. A
+machine is uninstalled only after the cluster has removed all of its nodes.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterable
+from pathlib import Path
+
+from shardkv.admin import Admin, Job
+from shardkv.errors import DeadlineExceeded, InvalidArgument, LaunchError
+from shardkv.host import files, layout, services
+from shardkv.host.checks import bind_address, etcd_version
+from shardkv.host.credentials import PRIVATE, PUBLIC
+from shardkv.host.layout import ETC, HostRecord, read_host, with_port
+from shardkv.host.machine import Machine
+from shardkv.host.members import Members
+from shardkv.host.roles import nodes_at, processes_at, with_current_founders
+from shardkv.rates import progress_text
+
+
+def own_record() -> HostRecord:
+    """Return the record of this machine. Raises InvalidArgument if it has none, or if this is not root."""
+    host = read_host()
+    if host is None:
+        raise InvalidArgument("This machine is not set up.", hint="Run the command on a machine of the cluster.")
+    if os.geteuid() != 0:
+        raise InvalidArgument("Only root can change services.", hint="Run the command with sudo.")
+    if host.is_adopting:
+        raise InvalidArgument("The adoption is not finished.", hint=f"Run `shardkv host up {host.address}` first.")
+    return host
+
+
+def admin_of(host: HostRecord) -> Admin:
+    return Admin(with_port(host.founders, layout.META_PORT), secret_file=f"{ETC}/secret", ca_file=f"{ETC}/ca.pem")
+
+
+def wait_until_spare(machine: Machine, host: HostRecord, timeout_s: float) -> None:
+    """Wait until the cluster can do without this machine. Raises DeadlineExceeded, InvalidArgument."""
+    with admin_of(host) as admin:
+        try:
+            status = admin.wait_safe(timeout=timeout_s, on_wait=services.progress(machine.report))
+        except (DeadlineExceeded, InvalidArgument) as error:
+            raise type(error)(f"Nothing was restarted. {error}", hint="To restart anyway, pass --force.") from error
+    if single := [each.name for each in status.keyspaces if each.replicas == 1]:
+        machine.report(f"These keyspaces have one copy, and pause during the restart: {', '.join(single)}.")
+
+
+def restart(machine: Machine, host: HostRecord, timeout_s: float, *, force: bool) -> None:
+    """Restart all services, with the units of the installed release and today's founders. Raises ShardKVError."""
+    if not force:
+        wait_until_spare(machine, host, timeout_s)
+    host = with_current_founders(host, Members(Path(ETC)).survey(host.founders))
+    machine.record(host)
+    machine.write(layout.ADMIN_FILE, files.admin_variables(host))
+    machine.write(files.NAME_FILE, files.name_variables(host))
+    if host.member:
+        machine.write(files.ETCD_FILE, files.etcd_variables(host, bind_address(host), etcd_version()))
+    if services.install_units(machine, host, host.ports):
+        machine.run("systemctl", "daemon-reload")
+    services.enable(machine, host.ports)
+    # The nodes need the metadata to hand over their shards, so they do not stop together with it.
+    services.restart(machine, [*host.node_services])
+    for service in reversed(host.ports):
+        if service not in host.node_services:
+            services.restart(machine, [service])
+    with admin_of(host) as admin:
+        wait = admin.wait_ready if force else admin.wait_safe
+        wait(timeout=timeout_s, on_wait=services.progress(machine.report, host.ports))
+
+
+def install_release(machine: Machine, source: str) -> None:
+    """Replace the installed shardkv. This process must then import nothing more of it. Raises LaunchError."""
+    os.umask(0o022)  # the services must be able to read it
+    machine.run(sys.executable, "-P", "-m", "pip", "install", "--quiet", "--upgrade", "--", source)
+
+
+def remove(machine: Machine, host: HostRecord, address: str) -> None:
+    """Remove this machine, or a lost one, from the cluster. Raises ShardKVError."""
+    with admin_of(host) as admin:
+        status = admin.status()
+        nodes = nodes_at(status.nodes, address)
+        routers = processes_at(status.processes, "router", address)
+        if processes_at(status.processes, "meta", address) or (address == host.address and host.member):
+            raise InvalidArgument(
+                f"{address} is one of the peers, which can only be replaced.",
+                hint=f"Stop it, and run `shardkv host up NEW --join cluster.join --replace {address}` on another.",
+            )
+        if address != host.address:
+            if not nodes and not routers:
+                raise InvalidArgument(f"The cluster has no machine {address}.", hint="See `shardkv cluster status`.")
+            if any(router.state == "serving" for router in routers):
+                raise InvalidArgument(f"{address} still answers.", hint="Run `shardkv host remove` there.")
+        if nodes and machine.will(f"move all copies off {', '.join(node.name for node in nodes)}"):
+            for name in {node.host for node in nodes}:
+                finish_jobs(machine, admin, admin.remove_host(name))
+        if address == host.address:
+            services.uninstall(machine, host.ports)
+        for router in routers:
+            if machine.will(f"forget {router.name}"):
+                admin.forget(router.name)
+    if address == host.address:
+        _remove_files(machine)
+
+
+def finish_jobs(machine: Machine, admin: Admin, jobs: Iterable[Job]) -> None:
+    """Wait for jobs, however long their data takes. Raises LaunchError unless all succeed."""
+    on_wait = services.progress(machine.report)
+    for first in jobs:
+        for job in admin.watch_job(first.id):
+            if job.problem:  # it may be the last news for a long time
+                machine.report(f"Waiting: job {job.id} ({job.title}). {job.problem}")
+            else:
+                on_wait(f"job {job.id} ({job.title}): {progress_text(job.bytes_done, job.bytes_total, job.bytes_s)}")
+        if job.state != "done":
+            message = f"Job {job.id} ({job.title}) is {job.state}. {job.problem}".rstrip()
+            raise LaunchError(message, hint="Correct that, and repeat the command.")
+
+
+def _remove_files(machine: Machine) -> None:
+    """Remove what `host up` has written. The directory may also hold the only copy of a backup's key."""
+    if os.path.exists(layout.CONFIG_FILE):
+        machine.run("mv", layout.CONFIG_FILE, f"{layout.CONFIG_FILE}.removed")
+    credentials = [f"{ETC}/{name}" for name in (*PRIVATE, *PUBLIC)]
+    machine.run("rm", "-f", layout.HOST_FILE, layout.ADMIN_FILE, files.NAME_FILE, *credentials)

@@ -1,0 +1,51 @@
+"""Takes the processes of a cluster from its launcher, for `host up --adopt`. The launcher exits after the last one.
+
+    python -m shardkv.launcher.handover NAME     in the data directory
+
+A unit runs this before it starts its own process. So a process that was stopped also starts again if the command that
+started the unit is killed.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Collection
+
+from msgspec.structs import replace
+
+from shardkv.launcher.processes import find_running, take_over
+from shardkv.launcher.state import (
+    FORMAT_ADOPTED,
+    ClusterFile,
+    ClusterPaths,
+    is_adopted,
+    read_state,
+    write_state,
+)
+from shardkv.launcher.supervisor import stop_in_order
+from shardkv.platform.data_directory import write_private
+
+STOP_GRACE_S = 60.0
+
+
+def mark_adopted(layout: ClusterPaths) -> None:
+    """Keep the launchers of all releases from starting in this directory. Raises StorageError."""
+    if not is_adopted(layout.cluster_file) and (file := read_state(layout.cluster_file, ClusterFile)):
+        write_state(layout.cluster_file, replace(file, format=FORMAT_ADOPTED))
+
+
+def release(layout: ClusterPaths, names: Collection[str]) -> None:
+    """Tell the launcher not to start these processes again. Raises StorageError."""
+    for name in names:
+        write_private(layout.released / name, b"")
+
+
+def stop(layout: ClusterPaths, names: Collection[str]) -> None:
+    """Stop those of these processes that the launcher has started."""
+    records = [record for record in find_running(layout) if record.name in names]
+    stop_in_order([(record, process) for record in records if (process := take_over(record, layout))], STOP_GRACE_S)
+
+
+if __name__ == "__main__":
+    release(ClusterPaths("."), sys.argv[1:])
+    stop(ClusterPaths("."), sys.argv[1:])

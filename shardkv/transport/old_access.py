@@ -1,0 +1,64 @@
+"""The ways in which programs reached a cluster of `cluster up`, which its routers keep open after an adoption.
+
+These are the addresses that its routers listened on, with the rules that applied there, and their Unix sockets.
+
+Invariant: the old rules apply only to a connection whose local end is one of those addresses.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+import msgspec
+
+from shardkv.transport.address import format_address
+from shardkv.wire.hello import Identity
+
+OWNER_FILE = "owner.json"
+
+
+class OldAccess(msgspec.Struct, frozen=True, kw_only=True):
+    ips: list[str]
+    port: int
+    requires_tls: bool
+    requires_users: bool
+
+    def covers(self, sockname: Any) -> bool:
+        """Return whether the local end of a connection is an old address."""
+        if not isinstance(sockname, tuple) or sockname[1] != self.port:
+            return False
+        return sockname[0] in self.ips or _wildcard_of(sockname[0]) in self.ips
+
+    def binds(self, new_ip: str) -> list[str]:
+        """Return what to listen on for the old addresses and a new one. A wildcard excludes others of its family."""
+        ips = dict.fromkeys([*self.ips, new_ip])
+        return [ip for ip in ips if ip == _wildcard_of(ip) or _wildcard_of(ip) not in ips]
+
+    def __str__(self) -> str:
+        return ", ".join(format_address(ip, self.port) for ip in self.ips)
+
+
+class OwnerFile(msgspec.Struct, frozen=True):
+    """OWNER_FILE, in the private folder of the sockets. Backups need it, because they connect to the nodes."""
+
+    secret: bytes
+    ca_file: str
+    tls_name: str
+
+
+def for_nodes(me: Identity, router_socket: str) -> Identity:
+    """Return the identity with which the user of this socket, who owns the cluster, reaches other machines."""
+    path = os.path.join(os.path.dirname(router_socket), OWNER_FILE)
+    with suppress(OSError, msgspec.MsgspecError), open(path, "rb") as file:
+        from shardkv.transport.tls import Tls
+
+        owner = msgspec.json.decode(file.read(), type=OwnerFile)
+        return replace(me, secret=owner.secret, tls=Tls(owner.ca_file, name=owner.tls_name))
+    return me
+
+
+def _wildcard_of(ip: str) -> str:
+    return "::" if ":" in ip else "0.0.0.0"

@@ -1,0 +1,71 @@
+"""The rules that make an adoption safe, without systemd."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from unittest.mock import MagicMock, Mock
+
+import pytest
+
+from shardkv.admin import Comparison, Node
+from shardkv.errors import LaunchError, UnsupportedFormat
+from shardkv.host import adoption
+from shardkv.metadata import sqlite_store
+from shardkv.topology.documents import USERS, encode_document
+from shardkv.topology.users import Grant, UserDocument
+from shardkv.topology.view import Topology
+from shardkv.transport.old_access import OldAccess
+from shardkv.transport.server import Server
+from shardkv.transport.server_handshake import ServerHandshake
+from shardkv.wire.hello import Identity
+from shardkv.wire.messages import MetaPut
+
+
+@pytest.mark.parametrize("had_users", [False, True])
+async def test_the_old_rights_apply_only_at_the_old_address(had_users):
+    me = Identity("router", "router-1", secret=b"s", tls=Mock(mode="require"))
+    server = Server(Mock(), me=lambda: me, requires_users=True)
+    server.guard.allows_anonymous = False
+    server.guard.old_access = OldAccess(ips=["127.0.0.1"], port=7400, requires_tls=False, requires_users=had_users)
+    anonymous = UserDocument("anonymous", grants=(Grant("read", "default"),))
+    server.guard.update(Topology().with_entries(1, [(f"{USERS}anonymous", encode_document(anonymous))]))
+
+    def rights_at(ip, port, fingerprint):
+        info = {"sockname": (ip, port), "peername": ("127.0.0.1", 1), "fingerprint": fingerprint}
+        return server.guard.rights_of(ServerHandshake(server, asyncio.Transport(info)))
+
+    for fingerprint in (b"", b"with TLS"):
+        assert rights_at("10.0.0.1", 7400, fingerprint) is None
+        assert rights_at("127.0.0.1", 7381, fingerprint) is None
+        rights = rights_at("127.0.0.1", 7400, fingerprint)
+        assert rights.prefixes("read", "default") and "admin" not in rights.everywhere
+        assert bool(rights.prefixes("write", "default")) != had_users
+
+
+async def test_a_retired_store_never_opens_again(tmp_path):
+    async with contextlib.aclosing(sqlite_store.SqliteStore(tmp_path)) as store:
+        await store.txn([], [MetaPut("kept", b"1"), MetaPut("deleted", b"2")])
+        await store.txn([], [MetaPut("leader", b"3")], lease=await store.grant(60))
+        await store.txn([], [MetaPut("deleted", None)])
+    assert sqlite_store.retire(tmp_path) == sqlite_store.retire(tmp_path) == (3, [MetaPut("kept", b"1")])
+    sqlite_store.empty_retired(tmp_path)
+    assert sqlite_store.retire(tmp_path) == (0, [])
+    with pytest.raises(UnsupportedFormat, match="moved to etcd"):
+        sqlite_store.SqliteStore(tmp_path)
+
+
+@pytest.mark.parametrize("state", ["different", "incomplete"])
+@pytest.mark.parametrize("wish", ["active", "removed"])
+def test_the_old_nodes_stay_unless_the_replicas_are_equal(tmp_path, monkeypatch, state, wish):
+    admin = MagicMock()
+    admin.nodes.return_value = [Node("node-1", "serving", wish, host="a")]
+    admin.verify.return_value = [Comparison(1, "equal"), Comparison(2, state)]
+    monkeypatch.setattr(adoption, "admin_of", lambda host: contextlib.nullcontext(admin))
+    monkeypatch.setattr(adoption, "services", MagicMock())
+    monkeypatch.setattr(adoption.Adoption, "_wait_for_new_nodes", Mock())
+    (tmp_path / "node-1" / "store").mkdir(parents=True)
+    host = MagicMock(address="a", web_port=0, old=Mock(stage="data", directory=tmp_path, nodes=["node-1"]))
+    with pytest.raises(LaunchError, match="shard 2 were not found equal"):
+        adoption.Adoption(Mock(), host, 1).run()
+    assert not admin.remove_host.called and (tmp_path / "node-1" / "store").exists()
