@@ -7,7 +7,7 @@ The protocol and its rules, which have the letter T, are in node/shardkv_node/tr
     arguments                  converts what the function passes and gets
     retries                    the attempts of one call
     attempt                    the operations of one run of the function
-    overlaps                   what calls see of each other, if tasks or threads share an attempt
+    overlaps, past_writes      what calls see of each other, if tasks or threads share an attempt
     footprint, buffered_write  what an attempt has read and written, and its limits
     backend                    what an attempt needs from a store
     cluster, reads             provide that with requests to a cluster

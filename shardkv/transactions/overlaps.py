@@ -92,7 +92,7 @@ class FrozenView(BufferView):
 
     def __init__(self, attempt: Attempt, view: BufferView) -> None:
         super().__init__(attempt, view.repeats)
-        self.writes = dict(view.writes)
+        self.writes = view.writes if isinstance(view, FrozenView) else attempt.writes_now()
 
 
 class Overtaken(Exception):

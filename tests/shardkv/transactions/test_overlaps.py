@@ -6,6 +6,7 @@ import random
 import re
 import sys
 import threading
+import tracemalloc
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
@@ -16,7 +17,11 @@ from types import SimpleNamespace
 import pytest
 
 from shardkv import AsyncClient, InvalidArgument, ShardKVError, Table, TransactionConflict
+from shardkv.limits import DEFAULT_LIMITS
+from shardkv.transactions.attempt import Attempt
+from shardkv.transactions.buffered_write import BufferedWrite
 from shardkv.transactions.footprint import Footprint
+from shardkv.wire.checks import PUT
 
 
 @dataclass
@@ -439,3 +444,41 @@ async def test_a_helper_that_is_handed_each_attempt_keeps_working(shared_cluster
                     await function(tx)
         helpers[0].cancel()
         assert await db.get("fees") == 5
+
+
+async def test_gathered_queries_do_not_each_copy_the_writes(shared_cluster):
+    async def write_and_query(tx, number):
+        tx.put(f"late:{number}", 1)
+        return await tx.table(ORDERS).index("by_code").get("c1")
+
+    async def peak_bytes(tx):
+        tx.put_many({f"early:{number}": 1 for number in range(6000)})
+        tracemalloc.start()
+        try:
+            assert all(await asyncio.gather(*(write_and_query(tx, number) for number in range(100))))
+            return tracemalloc.get_traced_memory()[1]
+        finally:
+            tracemalloc.stop()
+            tx.abort()
+
+    async with async_client(shared_cluster) as db:
+        await db.table(ORDERS).put(Order(1, "open", 1, "c1"))
+        assert await db.transact(peak_bytes) < 10_000_000  # the copies would take 30 MB
+
+
+def test_the_past_writes_of_each_moment_equal_a_copy():
+    rng = random.Random(1)
+    attempt = Attempt(SimpleNamespace(write_bytes_max=None), DEFAULT_LIMITS)
+    keys = [b"%d" % number for number in range(30)]
+    moments = []
+    for number in range(100):
+        moments.append((attempt.writes_now(), dict(attempt.footprint.writes)))
+        change = BufferedWrite(PUT, b"%d" % number, 0)
+        if rng.random() < 0.5:
+            attempt.write_one(rng.choice(keys), change)
+        else:
+            attempt.write(dict.fromkeys(rng.sample(keys, 2), change))
+        for past, copy in moments:
+            assert past == copy
+            assert [*map(past.get, keys)] == [*map(copy.get, keys)]
+        moments = [each for each in moments if rng.random() < 0.8]
