@@ -283,7 +283,8 @@ def unfollow(admin: Admin, /, location: str | None, key_file: str | None, yes: b
     """Free the history that the nodes keep for a `follow` that was stopped, and stop monitoring it. The stored changes
     remain.
 
-    With LOCATION, free only its history. A `follow` into another location continues, and is still monitored.
+    With LOCATION, free only its history. A `follow` into another location continues, and is still monitored. After
+    the last `follow`, leave out LOCATION.
 
     \b
     Example:

@@ -213,7 +213,7 @@ class DelimitedFile:
             notes.append(
                 f"Warning: line {self._reordered_line} has the header's names in another order. It was read as a row, "
                 "and the rows after it may have their values under the wrong names. If another file starts there, "
-                "delete those rows, and import each file separately."
+                "delete any of them that were stored, and import each file separately."
             )
         return notes + [f"Line {line} {remark}" for remark, line in self._remarks.items()]
 

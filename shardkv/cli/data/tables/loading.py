@@ -194,7 +194,7 @@ class RecordFile:
 
     def _note_misreading(self, name: str, kind: str, text: str, data: msgspec.Raw) -> None:
         if kind == "datetime" and loses_digits(text):
-            problem = "which is rounded to microseconds. To keep all digits, use an integer field of nanoseconds"
+            problem = "which programs read in microseconds. To keep all digits, use an integer field of nanoseconds"
         elif kind == "json" and not self._is_readable(name, data):
             problem = "which no known record type can read. Correct such lines, and import the file again"
         else:
