@@ -94,7 +94,10 @@ def unfollow(cluster: Cluster, keep_ms: int) -> None:
 
 
 def unfollow_location(cluster: Cluster, location: Location) -> bool:
-    """End the holds of one location, and leave those of others. Raises StoreLocked while its `follow` runs."""
+    """End the holds of one location, and leave those of others. Raises StoreLocked while its `follow` runs.
+
+    Returns False if it is a copy that was never followed, and so had none.
+    """
     objects = open_objects(location, cluster.on_progress)
     cluster_id = cluster_id_of(cluster.topology())
     if not newest_series(StoredChanges(objects), cluster_id):  # before the lock creates the directory
