@@ -7,5 +7,6 @@ clock_shift     compares the clocks of two nodes, so that the TTLs of an only co
 budgets         lets memtables, cache and scrub grow with the data, within the node's memory
 fence_limit     for how long a change may block a shard
 disk_use        what its files take on the disk, by kind
+slowdowns       missing kernels, and a file system on which reads block
 failpoints      named steps at which tests stop the process
 """

@@ -109,6 +109,7 @@ class ShardReporter:
         self.live_bytes: Callable[[int], int | None] = lambda tablet: None
         """Returns the exact size of a tablet whose keyspace has a maximum."""
         self.evicted_keys: Mapping[str, int] = {}
+        self.slowdowns: list[str] = []
         self._disk_use: dict[str, Any] = {}
         self._waiting = Tasks()
         """Requests that wait until a topology is carried out."""
@@ -237,6 +238,7 @@ class ShardReporter:
             in_doubt_s=max(ages, default=0.0),
             busy=min(1.0, self._busy.rate),
             evicted_keys=dict(self.evicted_keys),
+            slowdowns=self.slowdowns,
             damaged=self._damaged_shards(),
             **self._disk(),
             **(self._disk_use or self.disk_use()),

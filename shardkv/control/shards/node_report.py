@@ -187,3 +187,5 @@ class NodeReport(msgspec.Struct, frozen=True):
     """By keyspace: the keys that it has evicted since its start."""
     damaged: list[int] = []
     """The shards that it serves, and in whose tables it has found damage. 0.6.0 reports only damaged replicas."""
+    slowdowns: list[str] = []
+    """What its installation or its file system lacks for full speed, as sentences. 0.6.0 does not send it."""

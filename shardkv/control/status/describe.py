@@ -34,6 +34,7 @@ from shardkv.control.status.machine_status import copies_in_state, with_machines
 from shardkv.control.status.repair_advice import repair_notes
 from shardkv.control.status.repairs import describe_repairs
 from shardkv.control.status.slow_nodes import slow_links, slow_nodes
+from shardkv.control.status.slowdown_notes import slowdown_notes
 from shardkv.control.status.status import (
     ChangeStatus,
     Job,
@@ -251,6 +252,7 @@ def describe_status(
             *log_notes(cluster),
             *balance_notes(cluster),
             *name_notes(nodes),
+            *slowdown_notes(cluster),
         ],
         pinned_shards=sorted(pinned_shards(topology)),
         pinned_nodes=sorted(pinned_nodes(topology)),

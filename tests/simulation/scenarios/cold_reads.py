@@ -105,3 +105,13 @@ def cold_gets_of_many_callers_overlap():
     expect(reads >= 1, "The gets have not reached the disk.")
     expect(reads < 24 / 10, f"24 cold gets take as long as {reads:.0f} reads of the disk.")
     return _end(s)
+
+
+def the_status_names_the_slowdowns_of_nodes():
+    s = Stage(1)
+    for machine in _nodes(s)[:2]:
+        machine.process._reporter.slowdowns = ["Reads block."]
+    scheduler.run(10, lambda: False)
+    notes = s.story.admin.status().notes
+    expect(f"On {', '.join([*s.cluster.nodes][:2])}: Reads block." in notes, f"The status notes {notes}.")
+    return s.end()

@@ -1,0 +1,58 @@
+"""Reads that fail instead of waiting for the disk.
+
+Portable builds of Python, such as conda-forge's, lack `os.RWF_NOWAIT` although the system's C library has `preadv2`.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import sys
+from contextlib import suppress
+from functools import cache
+from typing import Any
+
+with suppress(ImportError):  # Python can be built without it
+    import ctypes
+
+FLAG = 8 if sys.platform == "linux" else 0
+"""`RWF_NOWAIT`. 0: the system has no such flag."""
+UNSUPPORTED = frozenset({errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL, errno.EPERM})
+"""The errors with which a system, a file system or a sandbox refuses the flag."""
+
+
+def read_into(descriptor: int, buffer: bytearray, offset: int) -> int:
+    """Read from the page cache, and return the number of bytes. Raises BlockingIOError if it has none, or OSError."""
+    if hasattr(os, "RWF_NOWAIT"):
+        return os.preadv(descriptor, (buffer,), offset, FLAG)
+    preadv2 = getattr(_libc(), "preadv2", None)
+    if preadv2 is None:
+        raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
+    if not buffer:
+        return 0
+    vector = (ctypes.c_size_t * 2)(ctypes.addressof(ctypes.c_char.from_buffer(buffer)), len(buffer))
+    count: int = preadv2(descriptor, vector, 1, ctypes.c_int64(offset), FLAG)
+    if count < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return count
+
+
+def is_refused(path: str) -> bool:
+    """Return whether such reads are impossible for this file, which must not be empty."""
+    try:
+        with open(path, "rb", buffering=0) as file:
+            read_into(file.fileno(), bytearray(1), 0)
+    except OSError as error:
+        return error.errno in UNSUPPORTED
+    return False
+
+
+@cache
+def _libc() -> Any:
+    """Return the C library, or None. With 32 bits, the size of its offsets is unknown."""
+    if not FLAG or sys.maxsize < 2**32 or "ctypes" not in sys.modules:
+        return None
+    try:
+        return ctypes.CDLL(None, use_errno=True)
+    except OSError:  # a static build
+        return None
