@@ -1,9 +1,11 @@
 """`DiskFetcher`: brings pieces of files into the page cache, and reports on the event loop when they are there.
 
-The kernel does the work: each piece is announced at once, so the disk reads all of them in parallel. A thread is needed
+The kernel does the work: pieces are announced together, so the disk reads all of them in parallel. A thread is needed
 only to learn when that has ended, and waking one costs more than a get. So one thread waits for the piece that was
 announced last, and the event loop then checks the others, which are usually there too. Single pieces on a fast disk
 need no thread at all: they arrive within a few turns of the loop.
+
+Only about IN_FLIGHT_MAX reads are under way. The other fetches wait here in order, where they can be cancelled.
 
 Invariants: the threads touch nothing but their piece. Each wait ends one piece, so a fetch ends even if the page cache
 keeps nothing.
@@ -13,18 +15,24 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from collections import OrderedDict
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from time import monotonic
 
 from shardkv.transport.loop import tick_of
 from shardkv_node.engine.log.syncer import SWITCH_INTERVAL_S
 from shardkv_node.engine.rows.source import MissingPiece
+from shardkv_node.engine.tables.open_files import IN_FLIGHT_MAX, OpenFiles
 
 THREADS_MAX = 32
 """They start when they are needed."""
+READ_BYTES = 256 * 1024
+"""The system splits a larger piece into several reads."""
+SHARE = IN_FLIGHT_MAX // 4
+"""A large fetch waits for this much room, so that its reads overlap. No piece takes more, so others can pass it."""
 POLL_S = 0.0003
 """How long the loop checks for single pieces in each of its turns, before a thread waits. That costs about as much as
 the thread, and is enough for a local SSD."""
@@ -36,14 +44,21 @@ SHARED_THREAD_S = 0.01
 
 @dataclass(slots=True)
 class _Fetch:
-    missing: list[MissingPiece]
+    unstarted: list[MissingPiece]
     done: asyncio.Future[None]
+    missing: list[MissingPiece] = field(default_factory=list)
+    """The pieces that are under way."""
+    reads: int = 0
+    """The room that it holds until they have all arrived, even if it is cancelled."""
 
 
 class DiskFetcher:
     """The fetches of one node."""
 
-    def __init__(self) -> None:
+    def __init__(self, files: OpenFiles) -> None:
+        self._files = files
+        self._room = IN_FLIGHT_MAX
+        self._queue: OrderedDict[asyncio.Future[None], _Fetch] = OrderedDict()
         self.pieces = 0
         """Number of pieces so far."""
         self._loop = asyncio.get_running_loop()
@@ -58,19 +73,41 @@ class DiskFetcher:
         if not self.pieces:  # otherwise a thread can wait 5 ms for a busy event loop, before and after its read
             sys.setswitchinterval(min(sys.getswitchinterval(), SWITCH_INTERVAL_S))
         self.pieces += len(pieces)
-        for piece in pieces:
-            piece.announce()
         fetch = _Fetch([*pieces], self._loop.create_future())
         if not pieces:  # a pause: let the event loop turn
             self._loop.call_soon(self._unfinished, [fetch])
             return fetch.done
-        if len(pieces) > 1:
+        self._queue[fetch.done] = fetch
+        self._start_queued()
+        if fetch.unstarted:
+            fetch.done.add_done_callback(lambda done: self._queue.pop(done, None))
+        return fetch.done
+
+    def _start_queued(self) -> None:
+        while self._queue:
+            fetch = next(iter(self._queue.values()))
+            if self._room < min(len(fetch.unstarted), SHARE):
+                break
+            del self._queue[fetch.done]
+            self._start(fetch)
+        self._files.room = 0 if self._queue else max(0, self._room)
+
+    def _start(self, fetch: _Fetch) -> None:
+        """Announce as many of its pieces as there is room for."""
+        for piece in fetch.unstarted:
+            piece.announce()
+            fetch.missing.append(piece)
+            fetch.reads += min(1 + piece.size // READ_BYTES, SHARE)
+            if fetch.reads >= self._room:
+                break
+        self._room -= fetch.reads
+        del fetch.unstarted[: len(fetch.missing)]
+        if len(fetch.missing) > 1:
             self._wait([fetch])
-            return fetch.done
+            return
         self._singles.append(fetch)
         if len(self._singles) == 1:
             self._tick.defer(self._wait_for_singles)
-        return fetch.done
 
     def _wait_for_singles(self) -> None:
         singles, self._singles = self._singles, []
@@ -112,10 +149,21 @@ class DiskFetcher:
             self._wait(unfinished)
 
     def _unfinished(self, group: list[_Fetch]) -> list[_Fetch]:
-        """End the fetches that have all their pieces, and return the others."""
+        """Return the fetches that still have pieces under way. The others end, or continue with their next pieces."""
+        unfinished = []
         for fetch in group:
-            if not fetch.done.done():
-                fetch.missing = [piece for piece in fetch.missing if not piece.is_loaded()]
-                if not fetch.missing:
-                    fetch.done.set_result(None)
-        return [fetch for fetch in group if not fetch.done.done()]
+            fetch.missing = [piece for piece in fetch.missing if not piece.is_loaded()]
+            if fetch.missing:
+                unfinished.append(fetch)
+                continue
+            self._room += fetch.reads
+            fetch.reads = 0
+            if fetch.done.done():
+                continue
+            if fetch.unstarted:
+                self._queue[fetch.done] = fetch
+                self._queue.move_to_end(fetch.done, last=False)
+            else:
+                fetch.done.set_result(None)
+        self._start_queued()
+        return unfinished

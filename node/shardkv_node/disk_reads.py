@@ -53,8 +53,8 @@ STEP_BYTES = 4 * MIB
 FEW_MISSES = 8
 """A call that lacks more pieces at once counts as a batch."""
 BATCHES_MAX = 4
-"""Batches whose pieces are fetched at the same time. More would fill the queue of the disk, where single gets would
-wait behind them, and where even an attempt can block."""
+"""Batches whose pieces are fetched at the same time. More would fill the queue of the fetcher, where single gets
+would wait behind them."""
 SHARED_WAIT_S = 0.02
 """How long a frame with the rows of several callers waits for one step. Then it is refused, and each row is sent alone.
 That costs several times the CPU time, so a frame whose steps advance is left whole."""
@@ -66,7 +66,7 @@ class DiskReads:
     def __init__(self, store: Store) -> None:
         self.files = store.catalog.files.descriptors
         """Hot paths clear and set its `may_wait` themselves, as `attempt` does."""
-        self.fetcher = DiskFetcher()
+        self.fetcher = DiskFetcher(self.files)
         self.fetch = self.fetcher.fetch
         self._scrub = store.scrub
         store.reclaimer.fetch = self._fetch_for_reclaimer
@@ -229,7 +229,7 @@ class DiskReads:
             async with asyncio.timeout_at(deadline):
                 await self.fetch_all(lookups, on_step=restart_timer)
         except TimeoutError:
-            refuse(DeadlineExceeded("The deadline passed while the request waited for the disk of its node."))
+            refuse(too_late())
         except ShardKVError as error:
             self._scrub.report(error)
             if isinstance(rows, Read) and is_shared:  # the rows of the other callers may be intact
@@ -257,6 +257,10 @@ class DiskReads:
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
+
+
+def too_late() -> DeadlineExceeded:
+    return DeadlineExceeded("The deadline passed while the request waited for the disk of its node.")
 
 
 def held_up(rows: Rows) -> Values | Written:

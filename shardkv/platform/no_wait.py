@@ -6,6 +6,7 @@ Portable builds of Python, such as conda-forge's, lack `os.RWF_NOWAIT` although 
 from __future__ import annotations
 
 import errno
+import mmap
 import os
 import sys
 from contextlib import suppress
@@ -47,12 +48,33 @@ def is_refused(path: str) -> bool:
     return False
 
 
+def is_absent(descriptor: int, offset: int, size: int) -> bool:
+    """Return whether the page cache surely lacks some of these bytes. Unlike `read_into`, this starts no read.
+
+    `cachestat` would take one call instead of three, but needs Linux 6.5.
+    """
+    libc = _libc()
+    if libc is None:
+        return False
+    start = offset - offset % mmap.PAGESIZE
+    length = ctypes.c_size_t(offset + size - start)
+    pages = ctypes.create_string_buffer(-(-length.value // mmap.PAGESIZE))
+    address = libc.mmap(None, length, mmap.PROT_READ, mmap.MAP_SHARED, descriptor, ctypes.c_int64(start))
+    if address == -1:
+        return False
+    failed = libc.mincore(ctypes.c_void_p(address), length, pages)
+    libc.munmap(ctypes.c_void_p(address), length)
+    return not failed and 0 in pages.raw
+
+
 @cache
 def _libc() -> Any:
     """Return the C library, or None. With 32 bits, the size of its offsets is unknown."""
     if not FLAG or sys.maxsize < 2**32 or "ctypes" not in sys.modules:
         return None
     try:
-        return ctypes.CDLL(None, use_errno=True)
+        libc = ctypes.CDLL(None, use_errno=True)
     except OSError:  # a static build
         return None
+    libc.mmap.restype = ctypes.c_ssize_t
+    return libc

@@ -74,6 +74,9 @@ class _SlowFile:
             self._ready_at[offset] = now + self._disk.read_s
         return self._ready_at[offset] - now
 
+    def is_absent(self, offset, size):
+        return False
+
     def pread_cached(self, offset, size):
         is_missing = self.announce(offset, size) > 0
         return None if is_missing and not self._disk.is_blocking else self.pread(offset, size)

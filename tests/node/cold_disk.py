@@ -54,6 +54,9 @@ class _Table:
         self._disk, self._file = disk, file
         self.path, self.size, self.close = file.path, file.size, file.close
 
+    def is_absent(self, offset, size):
+        return not self._disk.has(self.path, offset, size)
+
     def pread_cached(self, offset, size):
         return self._file.pread(offset, size) if self._disk.has(self.path, offset, size) else None
 

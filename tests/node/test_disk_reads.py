@@ -28,6 +28,7 @@ from shardkv_node.engine.files.vfs import OsVfs
 from shardkv_node.engine.rows.columns import DELETE, PUT, PUT_EXPIRING
 from shardkv_node.engine.rows.source import NotInMemory
 from shardkv_node.engine.store import Store
+from shardkv_node.engine.tables.open_files import IN_FLIGHT_MAX, FilePiece
 from shardkv_node.reads import cold_gets, row_reads
 from shardkv_node.sizes.shard import ShardSize
 from tests.node.cold_disk import cold_node
@@ -115,6 +116,29 @@ async def test_the_record_of_a_write_id_is_fetched_first(tmp_path):
         await hang(node, retried())
         assert (await resume(node)).versions == version
         assert node.disk.reads_on_loop == 0
+
+
+async def test_gets_beyond_the_queue_of_the_disk_wait_in_the_node_until_their_deadline(tmp_path):
+    async with cold_node(tmp_path, ROWS) as node:
+        await node.ask(get(1, *SPREAD[::20], SPREAD[-1]))  # loads the indexes
+        keys = [key for key in SPREAD[:-1] if key not in SPREAD[::20]]
+        node.disk.cached.clear()
+        node.disk.answers.clear()
+        for number, key in enumerate(keys, 2):
+            node.client.send(get(number, key, deadline_ms=300))
+        assert {(await node.client.reply()).code for _ in keys} == {"deadline_exceeded"}
+        node.client.send(get(1000, keys[-1]))
+        assert (await resume(node)).values == [ROWS[keys[-1]]]
+        await async_until(lambda: node.store.catalog.files.descriptors.room == IN_FLIGHT_MAX)
+        assert node.disk.most_in_flight <= IN_FLIGHT_MAX
+        assert len(node.disk.cached) <= IN_FLIGHT_MAX + 3, "the others were never read"
+
+
+async def test_one_fetch_of_many_pieces_stays_below_the_queue_of_the_disk(tmp_path):
+    async with cold_node(tmp_path, ROWS) as node:
+        file = node.disk.open_read(str(next(tmp_path.rglob("*.sst"))))
+        await DiskReads(node.store).fetch([FilePiece(file, offset, 1) for offset in range(150)])
+        assert (node.disk.most_in_flight, len(node.disk.cached)) == (IN_FLIGHT_MAX, 150)
 
 
 async def test_the_reads_of_a_batch_overlap(tmp_path):
@@ -320,6 +344,8 @@ def test_a_real_file_tells_whether_a_read_would_wait(tmp_path):
     if not file.no_wait_flag:
         pytest.skip("this file system cannot tell")
     assert file.pread_cached(len(data) - 10, 20) is None  # a part of a piece is no answer
+    assert not file.is_absent(5000, 3000)
+    assert file.is_absent(len(data) - 10, 8 << 20)
     file.announce(500_000, 3000)
     assert file.pread(500_000, 3000) == file.pread_cached(500_000, 3000) == data[500_000:503_000]
 

@@ -115,3 +115,12 @@ def the_status_names_the_slowdowns_of_nodes():
     notes = s.story.admin.status().notes
     expect(f"On {', '.join([*s.cluster.nodes][:2])}: Reads block." in notes, f"The status notes {notes}.")
     return s.end()
+
+
+def more_cold_gets_than_the_disk_can_queue():
+    s, keys = _stage(1, read_s=1)
+    expect(s.db.get(keys[0]) and s.db.get(keys[-1]), "A key is missing.")  # loads the indexes
+    values = _run(s, lambda db: asyncio.gather(*map(db.get, keys)))
+    expect(all(values), "A get from the disk finds nothing.")
+    expect(not any(each.disk.reads_on_loop for each in _nodes(s)), "A node waits for room in the queue of its disk.")
+    return _end(s)

@@ -18,6 +18,7 @@ from tests.simulation.world import scheduler, threads
 from tests.simulation.world.program_threads import Event, Queue
 from tests.simulation.world.scheduler import rng
 
+QUEUE_DEPTH = 128
 SECTOR_BYTES = 512
 PLENTY_BYTES = 1 << 40
 DISK_RESERVE_BYTES = 8 << 20
@@ -36,11 +37,13 @@ class Disk:
         """What each sync takes in addition."""
         self.hangs_until = 0.0
         self.read_s = 0.0
-        """The time of a read that misses the page cache. Any number of them overlap. 0: no read misses it."""
+        """The time of a read that misses the page cache. QUEUE_DEPTH of them overlap. 0: no read misses it."""
         self.cached_s = 0.5
         """How long the page cache keeps a sector."""
         self.reads_on_loop = 0
         """How often the event loop would have waited for a table."""
+        self._queue = []
+        """When each read that is under way ends."""
         self._read_at = {}
         """By file and sector: when its last read from the disk ends."""
         self.room = None
@@ -76,12 +79,23 @@ class Disk:
         """Start to read what the page cache lacks of these bytes. Returns the seconds until it has them all."""
         if not self.read_s:
             return 0.0
-        now = end = scheduler.peek()
-        for sector in range(offset // SECTOR_BYTES, (offset + size - 1) // SECTOR_BYTES + 1):
-            if self._read_at.get((path, sector), -math.inf) + self.cached_s < now:
-                self._read_at[path, sector] = now + self.read_s
-            end = max(end, self._read_at[path, sector])
-        return end - now
+        now = scheduler.peek()
+        if absent := self.absent_sectors(path, offset, size):
+            self._queue = [end for end in self._queue if end > now]
+            starts = now
+            if len(self._queue) >= QUEUE_DEPTH:  # the caller waits for room, even if it only announces the read
+                starts = self._queue[-QUEUE_DEPTH]
+                self.reads_on_loop += not threads.current()
+            self._queue.append(starts + self.read_s)
+            self._read_at.update(dict.fromkeys(absent, starts + self.read_s))
+        return max([now, *(self._read_at[each] for each in _sectors(path, offset, size))]) - now
+
+    def absent_sectors(self, path, offset, size):
+        """Return those that are neither in the page cache nor on their way."""
+        if not self.read_s:
+            return []
+        oldest = scheduler.peek() - self.cached_s
+        return [each for each in _sectors(path, offset, size) if self._read_at.get(each, -math.inf) < oldest]
 
     def has_synced(self, data):
         return any(data in each for each in reversed(self.synced))
@@ -247,6 +261,10 @@ class SimulatedVfs(OsVfs):
         self.disk.forget(self.disk.written(path, math.inf))
 
 
+def _sectors(path, offset, size):
+    return [(path, sector) for sector in range(offset // SECTOR_BYTES, (offset + size - 1) // SECTOR_BYTES + 1)]
+
+
 class _Table:
     """A table that is open for reading."""
 
@@ -255,6 +273,10 @@ class _Table:
         self.size, self.close = self._file.size, self._file.close
         self._serves_requests = False
         """Until then it counts as the input of a job, which a real node reads in a worker process."""
+
+    def is_absent(self, offset, size):
+        self._serves_requests = True
+        return bool(self._disk.absent_sectors(self.path, offset, size))
 
     def pread_cached(self, offset, size):
         self._serves_requests = True

@@ -69,7 +69,7 @@ class ReadAhead:
             stop = min(low, (high // window - 1) * window)
         else:
             start = max(high, (low // window + 2) * window)
-        if start < stop:
+        if start < stop and self._files.take_spare_room():
             file.announce(start, stop - start)
             # An index follows its data blocks, so only a reverse scan finds the next one in its windows.
             top = self._top

@@ -13,6 +13,7 @@ from shardkv_node.engine.options import Options
 from shardkv_node.engine.rows.source import SHORT_SCAN_ROWS, NotInMemory
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.tables import scan_places
+from shardkv_node.engine.tables.open_files import IN_FLIGHT_MAX
 from shardkv_node.engine.tablets import pages
 from tests.node.engine.store_driver import commit
 
@@ -25,6 +26,9 @@ class FetchedFile:
     def __init__(self, file):
         self.pread, self.size, self.close, self.path = file.pread, file.size, file.close, file.path
         self.fetched = bytearray(file.size())
+
+    def is_absent(self, offset, size):
+        return False
 
     def pread_cached(self, offset, size):
         return None if 0 in self.fetched[offset : offset + size] else self.pread(offset, size)
@@ -66,6 +70,7 @@ def cold_scan(store, tablets, start, stop, **options):
             waits += 1
             for piece in miss.pieces:
                 piece.announce()
+            store.catalog.files.descriptors.room = IN_FLIGHT_MAX  # as after each fetch of a node
             continue
         keys += page.keys
         if page.frontier is None:
