@@ -57,11 +57,19 @@ def _tag(key: bytes) -> bytes:
     return key[open_at + 1 : close_at] if close_at > open_at + 1 else key
 
 
+def tag_range(key: bytes) -> tuple[bytes, bytes] | None:
+    """Return the range of the keys that equal this one up to the end of its `{tag}`. None: it has no tag."""
+    open_at = key.find(b"{")
+    close_at = key.find(b"}", open_at + 1)
+    if open_at < 0 or close_at <= open_at + 1:
+        return None
+    return key[: close_at + 1], key[:close_at] + b"~"  # "}" + 1
+
+
 def has_one_tag(start: bytes, stop: bytes | None) -> bool:
     """Return whether all keys in [start, stop) have the `{tag}` of `start`, because they share a prefix with it."""
-    open_at = start.find(b"{")
-    close_at = start.find(b"}", open_at + 1)
-    return open_at >= 0 and close_at > open_at + 1 and stop is not None and stop <= start[:close_at] + b"~"  # "}" + 1
+    tag = tag_range(start)
+    return tag is not None and stop is not None and stop <= tag[1]
 
 
 TOKEN_OF: dict[Partition, Callable[[bytes], TopologyBound]] = {"hash": hash_token, "range": bytes}
