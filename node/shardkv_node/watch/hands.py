@@ -13,10 +13,12 @@ from typing import Any, TypeVar
 from shardkv.errors import ShardKVError
 from shardkv_node.disk_reads import DiskReads, Lookup
 from shardkv_node.engine.rows.columns import DELETE
-from shardkv_node.engine.rows.source import ScanPage
+from shardkv_node.engine.rows.source import PageOptions, ScanPage
 from shardkv_node.engine.store import Store
+from shardkv_node.engine.tablets.pages import expiring_page
 from shardkv_node.engine.writes.history import History, Upkeep
 from shardkv_node.engine.writes.history_rows import TIMERS
+from shardkv_node.reads.long_calls import STEP_BYTES, STEP_ROWS
 from shardkv_node.watch.pace import Pace
 from shardkv_node.watch.reader import NotSorted, scan
 from shardkv_node.writes.committer import Committer
@@ -88,19 +90,34 @@ class Hands:
             with suppress(NotSorted):
                 return await self._disk.run(step, self.pace.step)
 
-    async def page(self, tablet: int | None, start: bytes, stop: bytes | None, **options: bool) -> ScanPage:
-        """Scan one step that cannot wait for the budget, after other work had its turn. None: the hidden rows."""
+    async def page(self, start: bytes, stop: bytes | None) -> ScanPage:
+        """Scan one step of hidden rows that cannot wait for the budget, after other work had its turn."""
         while True:
             await asyncio.sleep(0)
             with suppress(NotSorted):
-                step = partial(scan, self.store, tablet or self._hidden_tablet(), start, stop, **options)
-                return await self._disk.run(step)
+                return await self._disk.run(partial(scan, self.store, self._hidden_tablet(), start, stop))
 
-    async def pages(
-        self, tablet: int | None, start: bytes, stop: bytes | None, **options: bool
-    ) -> AsyncIterator[ScanPage]:
+    async def pages(self, start: bytes, stop: bytes | None) -> AsyncIterator[ScanPage]:
         while True:
-            yield (page := await self.page(tablet, start, stop, **options))
+            yield (page := await self.page(start, stop))
+            if page.frontier is None:
+                return
+            start = page.frontier
+
+    async def expiring_keys(self, start: bytes, stop: bytes | None) -> AsyncIterator[list[bytes]]:
+        """Yield, in steps, all keys that have a TTL, and perhaps some that had one."""
+        store, number = self.store, self.history.tablet.number
+        options = PageOptions(limit=STEP_ROWS, bytes_max=STEP_BYTES, keys_only=True, with_expiries=True)
+
+        def step() -> ScanPage:
+            if not store.ready_to_scan([number]):
+                return ScanPage([], [], start)
+            return expiring_page(store.tablets.find(number), start, stop, options, store.time_ms)
+
+        while True:
+            await asyncio.sleep(0)
+            page = await self._disk.run(step)
+            yield [key for key, expiry in zip(page.keys, page.expiries or (), strict=True) if expiry]
             if page.frontier is None:
                 return
             start = page.frontier

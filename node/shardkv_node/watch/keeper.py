@@ -145,10 +145,10 @@ class Keeper:
         if is_one_key(*keys):
             await hands.write(review=[keys[0]])
         else:
-            async for page in hands.pages(None, *timer_rows(keys)):
+            async for page in hands.pages(*timer_rows(keys)):
                 await self._review([key[len(TIMERS) :] for key in page.keys])
-            async for page in hands.pages(self.history.tablet.number, *keys, keys_only=True, with_expiries=True):
-                await self._review([key for key, expiry in zip(page.keys, page.expiries or (), strict=True) if expiry])
+            async for expiring in hands.expiring_keys(*keys):
+                await self._review(expiring)
         if started is not None and self._indexing.get(keys) is started:  # else its range has ended in the meantime
             del self._indexing[keys]
             if len(self._indexed) >= INDEXED_MAX:
@@ -193,7 +193,7 @@ class Keeper:
         elif not ranges.entries and not self.size:
             await (self._changed.wait() if self.expiries.strays else self._retire())
         elif self.size > self._bytes_max or (self._is_disk_full and trims_ms <= now_ms):
-            await self._trim(await self.hands.page(None, self._oldest_key, CHANGES_END))
+            await self._trim(await self.hands.page(self._oldest_key, CHANGES_END))
         elif trims_ms <= now_ms:
             await self._wait_for_beat(self._oldest_ms)
             await self._trim(await self.hands.in_background(self._oldest_key, CHANGES_END, lambda page: page))

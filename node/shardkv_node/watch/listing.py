@@ -60,7 +60,7 @@ async def _samples(hands: Hands, *, is_large: bool) -> AsyncIterator[ScanPage]:
     """Yield the first change rows; of a large history, some from all over its versions."""
     start = CHANGES
     for left in range(SAMPLES, 0, -1):
-        yield (page := await hands.page(None, start, CHANGES_END))
+        yield (page := await hands.page(start, CHANGES_END))
         if page.frontier is None:
             return
         start, head = page.frontier, hands.history.position()

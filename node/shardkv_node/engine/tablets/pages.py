@@ -73,6 +73,22 @@ def read_page(
     return page
 
 
+def expiring_page(
+    tablet: Tablet, start: bytes, stop: bytes | None, options: PageOptions, now_ms: Callable[[], int]
+) -> ScanPage:
+    """Return a page with all live rows of its range that can expire, without reading the tables that have none.
+
+    It may also have other rows, even those that such a table has replaced or deleted.
+    """
+    sources: list[RangeSource] = []
+    for source in tablet.sources():
+        if not isinstance(source, SortedRun):
+            sources.append(source)
+        elif tables := [table for table in source.tables if table.meta.expiring]:
+            sources.append(source if len(tables) == len(source) else SortedRun(tables))
+    return merge_page([sources], start, stop, options, now_ms=now_ms)
+
+
 def _has_large_rows(sources: Sequence[RangeSource]) -> bool:
     """Return whether the oldest source, which usually has most rows, has too few in each block for batches."""
     return bool(sources) and isinstance(sources[0], SortedRun) and sources[0].row_bytes > LARGE_ROW_BYTES
