@@ -527,7 +527,7 @@ def test_one_greedy_peer_does_not_hold_up_the_others(world: ClusterWorld, op: Op
     ids=["counts", "scans"],
 )
 def test_hundreds_of_long_calls_do_not_hold_up_a_read(world: ClusterWorld, op: Op, asked: Any) -> None:
-    calls = [call(op, asked, request_id=number) for number in range(1, 51)]
+    calls = [call(op, asked, request_id=number) for number in range(1, 301)]
     with world.client(timeout=20) as db, Stranger(world, "router-1", greet=True) as greedy:
         for part in range(2):
             db.put_many({b"1-%d-%d" % (part, number): b"" for number in range(5000)})
