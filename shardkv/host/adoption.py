@@ -9,6 +9,7 @@ The record of the machine has the stage. Each step can be repeated.
     metadata   The old metadata process stops, and its store is copied to etcd. The new processes start to serve.
     data       Ordinary jobs add replicas, and move all copies off the old nodes.
     done       Only the routers remember the old cluster, until `host close-old-access`; see transport/old_access.py.
+    closing    That command has begun. No other writes units until it has finished.
 
 Invariants: the embedded store is closed to every release before etcd gets its first entry, and emptied once etcd has
 them all. No old node gives up a copy before the replicas were found equal.
@@ -19,6 +20,7 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
+import socket
 import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack, aclosing, suppress
@@ -30,8 +32,9 @@ from msgspec.structs import replace
 from shardkv.admin import Admin
 from shardkv.errors import DeadlineExceeded, InvalidArgument, LaunchError
 from shardkv.host import services
-from shardkv.host.layout import ETC, ETCD_PORT, HostRecord, OldCluster, Stage
+from shardkv.host.layout import ETC, ETCD_PORT, NODE_PORT, HostRecord, OldCluster, Stage
 from shardkv.host.machine import Machine
+from shardkv.host.members import TIMEOUT_S
 from shardkv.host.old_cluster import as_user
 from shardkv.host.roles import nodes_at
 from shardkv.host.upkeep import admin_of, finish_jobs
@@ -66,7 +69,7 @@ class Adoption:
 
     def run(self) -> HostRecord:
         steps: list[tuple[Stage, Callable[[], None], Stage]] = [
-            ("prepared", self._check_etcd, "processes"),
+            ("prepared", self._check_new_machines, "processes"),
             ("processes", self._take_processes, "metadata"),
             ("metadata", self._move_metadata, "data"),
             ("data", self._move_data, "done"),
@@ -81,6 +84,20 @@ class Adoption:
 
     def _as_owner(self) -> AbstractContextManager[None]:
         return as_user(self._old.user, self._old.group)
+
+    def _check_new_machines(self) -> None:
+        """Refuse now what would stop a later stage. New nodes already listen while they wait for the cluster."""
+        host, needed = self._host, self._old.replicas
+        others = [address for address in host.founders if address != host.address]
+        if needed > len(host.places) + len(others) and self._machine.will(f"check that the peers have {needed} nodes"):
+            ports = range(NODE_PORT, NODE_PORT + needed)
+            count = len(host.places) + sum(_listens(address, port) for address in others for port in ports)
+            if count < needed:
+                raise InvalidArgument(
+                    f"The cluster has {needed} replicas, but the peers run only {count} nodes. It is still untouched.",
+                    hint="Repeat the command of each machine with --nodes 2, this one last.",
+                )
+        self._check_etcd()
 
     # Processes
 
@@ -196,7 +213,8 @@ class Adoption:
         for node in old.nodes:
             if machine.will(f"delete {self._paths.data_of(node)}"):
                 with self._as_owner():
-                    _delete_node(self._paths.data_of(node))
+                    for path in _delete_node(self._paths.data_of(node)):
+                        machine.report(f"Kept {path}, of which the cluster has no copy.")
 
     def _wait_for_new_nodes(self, admin: Admin) -> None:
         """Wait for nodes on every founder, and until no more appear, so that each copy goes to its final place."""
@@ -239,6 +257,7 @@ def close_old_access(machine: Machine, host: HostRecord) -> None:
         if elsewhere:
             raise InvalidArgument("This machine has no old access.", hint=elsewhere[0])
         return
+    machine.record(replace(host, old=replace(old, stage="closing")))
     # Routers of two users cannot share a port. After an interruption, their units may already be the new ones.
     affected = [*host.router_services, *([WEB] if host.web_port else [])]
     services.stop(machine, affected)
@@ -248,16 +267,24 @@ def close_old_access(machine: Machine, host: HostRecord) -> None:
     machine.record(closed)
 
 
+def _listens(address: str, port: int) -> bool:
+    with suppress(OSError), socket.create_connection((address, port), TIMEOUT_S):
+        return True
+    return False
+
+
 def _id_in(cluster_value: bytes) -> str:
     return msgspec.msgpack.decode(cluster_value, type=ClusterDocument).cluster_id
 
 
-def _delete_node(directory: Path) -> None:
-    """Delete only what a node writes. The directory may be a link or a mount point, with other files."""
-    for path in {path for pattern in (*NODE_NAMES, ".gitignore") for path in directory.glob(pattern)}:
+def _delete_node(directory: Path) -> list[Path]:
+    """Delete what a running node writes, and return the rest. The directory may be a link or a mount point."""
+    patterns = {*NODE_NAMES, ".gitignore"} - {"store.*"}  # what a repair has set aside may have rows that it lost
+    for path in {path for pattern in patterns for path in directory.glob(pattern)}:
         if path.is_dir() and not path.is_symlink():
             shutil.rmtree(path)
         else:
             path.unlink()
     with suppress(OSError):
         directory.rmdir()
+    return sorted(directory.glob("*"))

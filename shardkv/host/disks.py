@@ -16,6 +16,7 @@ import psutil
 
 from shardkv.errors import InvalidArgument
 from shardkv.host.layout import DATA, USER, HostRecord
+from shardkv.host.machine import output_of
 from shardkv.platform.paths import expand_home
 
 FSTAB, MOUNTS = Path("/etc/fstab"), Path("/proc/self/mounts")
@@ -38,6 +39,8 @@ def mount_point(directory: str, table: Path | None = None) -> str:
     lines = table.read_text(errors="replace").splitlines() if table.exists() else []
     rows = [line.split() for line in lines if not line.lstrip().startswith("#")]
     points = [re.sub(r"\\([0-7]{3})", lambda code: chr(int(code[1], 8)), row[1]) for row in rows if len(row) > 1]
+    if table != MOUNTS:  # unlike the kernel, it may name links
+        points = [os.path.realpath(point) for point in points if point.startswith("/")]
     above = [os.path.normpath(point) for point in points if Path(directory).is_relative_to(point)]
     return max(above, key=len, default="/")
 
@@ -50,7 +53,7 @@ def nodes_on(disks: Collection[str]) -> dict[str, str]:
 def disk_problems(host: HostRecord, with_data: Collection[str]) -> Iterator[str]:
     """Check each disk. `with_data`: the nodes whose directories must exist."""
     for disk, recorded in host.disks.items():
-        expected = max(recorded, mount_point(disk, FSTAB), key=len)
+        expected = max(recorded, mount_point(disk, FSTAB), _unit_mount_point(disk), key=len)
         places = [place for place in host.places if place.disk == disk and not os.path.isdir(place.directory)]
         if not places:
             continue
@@ -73,6 +76,14 @@ def free_disks() -> list[str]:
     reserved = ("/", "/boot", "/boot/efi", "/efi", "/home", "/tmp", "/usr", "/var", mount_point(DATA))
     used = {each.device for each in mounts if each.mountpoint in reserved}
     return sorted({each.device: each.mountpoint for each in mounts if each.device not in used}.values())
+
+
+def _unit_mount_point(directory: str) -> str:
+    """Return the mount point that has `directory` according to the mount units of systemd."""
+    for path in map(str, (directory, *Path(directory).parents)):
+        if output_of("systemctl", "show", "--value", "--property=FragmentPath", path).startswith("/etc/"):
+            return path
+    return "/"
 
 
 def _may_enter(directory: Path) -> bool:

@@ -172,7 +172,11 @@ def _arguments(host: HostRecord, service: str, bind: str) -> str:
         metas = _word(f"{metas},unix:{socket_of(old.sockets, 'meta')}")  # only one kind ever listens
     port, *own_ports = host.ports[service]
     if service == "web":
-        login = " --without-login" if old is not None and not old.access.requires_users else ""
+        login = ""
+        if old is not None and not old.access.requires_users:
+            login = " --old-access open"
+        elif old is not None and old.access.allows_anonymous:
+            login = " --old-access anonymous"
         return f"web --router {metas} --port {port}{login} {config}"
     if service == "meta":
         own = f"meta run --name {host.name_of('meta')} --store etcds://{with_port(host.founders, ETCD_PORT)}/default"

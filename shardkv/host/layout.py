@@ -40,7 +40,7 @@ HOST_FORMAT = 2
 Origin = Literal["", "machines", "adopted"]
 """How a cluster began. "machines": it was sized for the nodes of its founders. "": for one node on each.
 "adopted": with `cluster up`."""
-Stage = Literal["prepared", "processes", "metadata", "data", "done"]
+Stage = Literal["prepared", "processes", "metadata", "data", "done", "closing"]
 """See adoption.py."""
 Sections = dict[str, dict[str, bool | int | float | str]]
 """Keys of the configuration, by section."""
@@ -75,13 +75,15 @@ class OldCluster(msgspec.Struct, frozen=True, kw_only=True):
     """What its clients may expect in the certificate."""
     nodes: list[str]
     routers: int
+    replicas: int = 1
+    """The highest number in any keyspace."""
 
     @property
     def services(self) -> dict[str, str]:
         """The names of its processes that need a unit at this stage, by service. Their numbers are their ports."""
         meta = {} if self.stage in ("data", "done") else {"old-meta": "meta"}
         nodes = {f"old-node-{OLD_NODE_PORT - index}": name for index, name in enumerate(self.nodes)}
-        return {} if self.stage == "done" else meta | nodes
+        return {} if self.stage in ("done", "closing") else meta | nodes
 
 
 class HostRecord(msgspec.Struct, frozen=True, kw_only=True):
@@ -117,7 +119,14 @@ class HostRecord(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_adopting(self) -> bool:
-        return self.old is not None and self.old.stage != "done"
+        return self.old is not None and self.old.stage not in ("done", "closing")
+
+    def check_not_closing(self) -> None:
+        """Raise InvalidArgument if units written from this record could open the old access again."""
+        if self.old is not None and self.old.stage == "closing":
+            raise InvalidArgument(
+                "The closing of the old access was interrupted.", hint="Run `shardkv host close-old-access` again."
+            )
 
     @property
     def needs_format_2(self) -> bool:

@@ -110,17 +110,20 @@ def read_heritage(directory: str, peers: Sequence[str]) -> Heritage:
             port=file.port,
             requires_tls=bool(ca or certificates) and config.tls.mode == "require",
             requires_users=config.requires_users,
+            allows_anonymous=config.auth.anonymous,
         ),
         names=certificate_names(config),
         nodes=sorted(record.name for record in records if record.role == "node"),
         routers=len(routers),
+        replicas=max([status.default_replicas or 1, *(each.replicas for each in status.keyspaces)]),
     )
     return Heritage(
         old=old,
         zone=max(node.zone for node in status.nodes),
         web_port=launched.web_port or 0,
         # Its rights would otherwise spread to every port of every machine.
-        settings=_settings_of(config) | ({"auth": {"anonymous": False}} if has_anonymous else {}),
+        settings=_settings_of(config)
+        | ({"auth": {"anonymous": False}} if has_anonymous or not config.auth.anonymous else {}),
         secret=secret.hex(),
         ca=ca,
         certificates=certificates,

@@ -119,6 +119,7 @@ def _as_heir(host: HostRecord, join: JoinFile | None, heritage: Heritage) -> Hos
 
 def _check_old(host: HostRecord, old: layout.OldCluster, request: HostUpRequest) -> None:
     """Raise InvalidArgument for what cannot be done during an adoption, or would break the old access."""
+    host.check_not_closing()
     if host.is_adopting and not request.timeout_s:
         raise InvalidArgument("An adoption must wait for the cluster between its steps.", hint="Omit --timeout 0.")
     if host.address != request.address or (request.capacity.routers or old.routers) < old.routers:

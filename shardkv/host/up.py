@@ -94,6 +94,9 @@ class _Setup:
         host = role.host
         with_data = [] if request.replaces == host.address else [place.name for place in self._host.nodes]
         problems = [*find_problems(host, survey), *disk_problems(host, with_data)]
+        for disk, point in host.disks.items():
+            if point == "/" and disk not in self._host.disks and not problems:
+                self._report(f"Warning: {disk} is on the root file system. A later mount there would hide its data.")
         missing = [each for each in host.founders if each != host.address and each not in survey.clocks]
         if request.dry_run or not problems:
             host = self._enroll(role)
@@ -209,10 +212,17 @@ class _Setup:
         The directory of etcd says that its member may start. So a replacement creates it after the member was added.
         """
         machine, host = self._machine, role.host
-        gets_several = len(host.places) > 1 and self._new_nodes(host)
+        is_new = not self._host.node and self._known is not None
+        gets_several = len(host.places) > 1 and (is_new or self._new_nodes(host))
         if gets_several and machine.will("set replace_on_same_host=false"):  # first, since 0.6.0 refuses it
-            with self._admin() as admin:
-                _keep_copies_apart(admin)
+            try:
+                with self._admin() as admin:
+                    _keep_copies_apart(admin)
+            except InvalidArgument as error:
+                if self._new_nodes(host):
+                    raise
+                # It only gets the nodes of a lost machine, without which no upgrade could finish.
+                self._report(f"Warning: {error} Then run `shardkv cluster settings replace_on_same_host=false`.")
         if host.address != self._host.address:
             self._leave_address(role)
         self._save_join_file(host)

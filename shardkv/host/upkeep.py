@@ -23,13 +23,15 @@ from shardkv.host.roles import nodes_at, processes_at, with_current_founders
 from shardkv.rates import progress_text
 
 
-def own_record() -> HostRecord:
+def own_record(*, may_be_closing: bool = False) -> HostRecord:
     """Return the record of this machine. Raises InvalidArgument if it has none, or if this is not root."""
     host = read_host()
     if host is None:
         raise InvalidArgument("This machine is not set up.", hint="Run the command on a machine of the cluster.")
     if os.geteuid() != 0:
         raise InvalidArgument("Only root can change services.", hint="Run the command with sudo.")
+    if not may_be_closing:
+        host.check_not_closing()
     if host.is_adopting:
         raise InvalidArgument("The adoption is not finished.", hint=f"Run `shardkv host up {host.address}` first.")
     return host
@@ -64,10 +66,16 @@ def restart(machine: Machine, host: HostRecord, timeout_s: float, *, force: bool
         machine.run("systemctl", "daemon-reload")
     services.enable(machine, host.ports)
     # The nodes need the metadata to hand over their shards, so they do not stop together with it.
-    services.restart(machine, [*host.node_services])
+    absent = [place for place in host.places if place.disk and not os.path.isdir(place.directory)]
+    services.restart(machine, [service for service, place in host.node_services.items() if place not in absent])
     for service in reversed(host.ports):
         if service not in host.node_services:
             services.restart(machine, [service])
+    if absent:
+        raise LaunchError(
+            f"All services have restarted, except the nodes in {', '.join(place.directory for place in absent)}.",
+            hint=f"Mount their disk, and run `shardkv host up {host.address}`.",
+        )
     with admin_of(host) as admin:
         wait = admin.wait_ready if force else admin.wait_safe
         wait(timeout=timeout_s, on_wait=services.progress(machine.report, host.ports))
@@ -97,7 +105,8 @@ def remove(machine: Machine, host: HostRecord, address: str) -> None:
                 raise InvalidArgument(f"{address} still answers.", hint="Run `shardkv host remove` there.")
         if nodes and machine.will(f"move all copies off {', '.join(node.name for node in nodes)}"):
             for name in {node.host for node in nodes}:
-                finish_jobs(machine, admin, admin.remove_host(name))
+                own = [node.name for node in nodes if node.host == name]  # other machines may have that name too
+                finish_jobs(machine, admin, admin.remove_host(name, only=own))
         if address == host.address:
             services.uninstall(machine, host.ports)
         for router in routers:

@@ -108,7 +108,7 @@ class Guard:
             peer.rights = _ALL
         elif not peer.requires_users:
             peer.rights = self._open
-        elif self.has_user(ANONYMOUS) and (self.allows_anonymous or peer.is_at_old_address):
+        elif self.has_user(ANONYMOUS) and peer.allows_anonymous:
             peer.rights = self._rights_of_user(ANONYMOUS)
         return peer.rights
 

@@ -25,6 +25,7 @@ class OldAccess(msgspec.Struct, frozen=True, kw_only=True):
     port: int
     requires_tls: bool
     requires_users: bool
+    allows_anonymous: bool = True
 
     def covers(self, sockname: Any) -> bool:
         """Return whether the local end of a connection is an old address."""

@@ -39,8 +39,8 @@ class ServerHandshake:
             Carrier() if self._uses_socket else link_to(self._get_info("peername"), self._get_info("fingerprint"))
         )
         old = server.guard.old_access
-        self.is_at_old_address = old is not None and old.covers(self._get_info("sockname"))
-        rules = old if old is not None and self.is_at_old_address else server.guard
+        rules = old if old is not None and old.covers(self._get_info("sockname")) else server.guard
+        self.allows_anonymous: bool = rules.allows_anonymous
         self.requires_users: bool = rules.requires_users
         self.lacks_tls = rules.requires_tls and not self._uses_socket and not self.link.fingerprint
         """Such a peer can only ask for the path of the Unix socket."""

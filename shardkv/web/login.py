@@ -28,9 +28,12 @@ CHALLENGE = {"WWW-Authenticate": 'Basic realm="shardkv", charset="UTF-8"'}
 class WebLogin:
     """Decides who may see the page and the metrics."""
 
-    def __init__(self, collector: Collector, *, required: bool, is_open: bool = False) -> None:
+    def __init__(
+        self, collector: Collector, *, required: bool, is_open: bool = False, allows_anonymous: bool = True
+    ) -> None:
         """`is_open`: it asks for no login, although the cluster has users. That is a part of an old access."""
         self._is_open = is_open
+        self._anonymous = ANONYMOUS if allows_anonymous else ""
         self._collector = collector
         self._required = required
         self._passwords = Passwords()
@@ -47,7 +50,7 @@ class WebLogin:
         host = request.client.host if request.client else ""
         try:
             users, login = await self._current_users(), _login_of(request)
-            user = users.get(login.user if login else ANONYMOUS) or UserDocument("")
+            user = users.get(login.user if login else self._anonymous) or UserDocument("")
             rights = Rights(user.name, user.grants)
             may_monitor = "monitor" in rights.everywhere
             if (login or not may_monitor) and request.scope["scheme"] != "https" and not is_loopback(host):

@@ -51,9 +51,11 @@ class WebProcess:
         *,
         secret: bytes | None,
         insecure: bool,
-        without_login: bool = False,
+        old_access: str | None = None,
     ) -> None:
-        self._is_open = without_login and is_loopback(bind)
+        old_access = old_access if is_loopback(bind) else None
+        self._is_open = old_access == "open"
+        self._allows_anonymous = config.auth.anonymous or old_access == "anonymous"
         tls, port = tls_of(config), config.cluster.web_port
         self._https = None if is_loopback(bind) else tls
         self._requires_users = config.requires_users
@@ -77,7 +79,9 @@ class WebProcess:
         """Serve until `stop` is set, and return the exit code."""
         collector = Collector(self._addresses, self._me)
         surveyor = QueueSurveyor(self._me)
-        login = WebLogin(collector, required=self._requires_users, is_open=self._is_open)
+        login = WebLogin(
+            collector, required=self._requires_users, is_open=self._is_open, allows_anonymous=self._allows_anonymous
+        )
         server = _Server(
             uvicorn.Config(
                 create_app(collector, surveyor, login, any_host=self._any_host),

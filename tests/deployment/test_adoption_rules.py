@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from unittest.mock import MagicMock, Mock
+from pathlib import Path
+from unittest.mock import AsyncMock, MagicMock, Mock
 
+import msgspec
 import pytest
+from msgspec.structs import replace
 
 from shardkv.admin import Comparison, Node
-from shardkv.errors import LaunchError, UnsupportedFormat
-from shardkv.host import adoption
+from shardkv.errors import InvalidArgument, LaunchError, UnsupportedFormat
+from shardkv.host import adoption, upkeep
+from shardkv.host.layout import HostRecord
 from shardkv.metadata import sqlite_store
 from shardkv.topology.documents import USERS, encode_document
 from shardkv.topology.users import Grant, UserDocument
@@ -18,8 +22,11 @@ from shardkv.topology.view import Topology
 from shardkv.transport.old_access import OldAccess
 from shardkv.transport.server import Server
 from shardkv.transport.server_handshake import ServerHandshake
+from shardkv.web.login import WebLogin
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import MetaPut
+
+HOST = msgspec.json.decode((Path(__file__).parent / "golden" / "host-2.json").read_bytes(), type=HostRecord)
 
 
 @pytest.mark.parametrize("had_users", [False, True])
@@ -41,6 +48,8 @@ async def test_the_old_rights_apply_only_at_the_old_address(had_users):
         rights = rights_at("127.0.0.1", 7400, fingerprint)
         assert rights.prefixes("read", "default") and "admin" not in rights.everywhere
         assert bool(rights.prefixes("write", "default")) != had_users
+    server.guard.old_access = replace(server.guard.old_access, allows_anonymous=False)
+    assert (rights_at("127.0.0.1", 7400, b"") is None) == had_users
 
 
 async def test_a_retired_store_never_opens_again(tmp_path):
@@ -69,3 +78,36 @@ def test_the_old_nodes_stay_unless_the_replicas_are_equal(tmp_path, monkeypatch,
     with pytest.raises(LaunchError, match="shard 2 were not found equal"):
         adoption.Adoption(Mock(), host, 1).run()
     assert not admin.remove_host.called and (tmp_path / "node-1" / "store").exists()
+
+
+@pytest.mark.parametrize("allowed", [False, True])
+async def test_the_page_follows_the_setting_for_anonymous(allowed):
+    login = WebLogin(Mock(), required=True, allows_anonymous=allowed)
+    login._current_users = AsyncMock(return_value={"anonymous": UserDocument("anonymous", grants=(Grant("monitor"),))})
+    assert (await login.refusal(Mock(headers={}, scope={"scheme": "https"})) is None) == allowed
+
+
+def test_no_command_opens_the_old_access_after_an_interrupted_closing(monkeypatch):
+    machine = Mock()
+    monkeypatch.setattr(adoption, "services", Mock(**{"stop.side_effect": InterruptedError}))
+    with pytest.raises(InterruptedError):
+        adoption.close_old_access(machine, HOST)
+    monkeypatch.setattr(upkeep, "read_host", lambda: machine.record.call_args.args[0])
+    monkeypatch.setattr(upkeep.os, "geteuid", lambda: 0)
+    with pytest.raises(InvalidArgument, match="close-old-access"):
+        upkeep.own_record()
+    assert upkeep.own_record(may_be_closing=True).ports == HOST.ports
+
+
+@pytest.mark.parametrize("nodes_each", [1, 2])
+def test_five_replicas_need_five_nodes_before_anything_changes(monkeypatch, nodes_each):
+    monkeypatch.setattr(adoption, "_listens", lambda address, port: port < 7402 + nodes_each)
+    monkeypatch.setattr(adoption.Adoption, "_check_etcd", Mock(side_effect=InterruptedError))
+    with pytest.raises(InvalidArgument if nodes_each == 1 else InterruptedError):
+        adoption.Adoption(Mock(), replace(HOST, old=replace(HOST.old, stage="prepared", replicas=5)), 1).run()
+
+
+def test_what_was_never_copied_is_not_deleted(tmp_path):
+    for name in ("store", "store.damaged", "notes"):
+        (tmp_path / name).mkdir()
+    assert [path.name for path in adoption._delete_node(tmp_path)] == ["notes", "store.damaged"]

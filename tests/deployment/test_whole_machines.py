@@ -41,8 +41,13 @@ def test_machines_grow_lose_a_disk_and_change_their_address(tmp_path):
             assert "was already set up" in up(world, "box-1", a)
 
             world.run("box-3", f"mkdir -p '{ODD_DISK}'")
+            world.run(
+                "box-3",
+                "mkdir /mnt/c && printf '[Mount]\\nWhat=/dev/c\\nWhere=/mnt/c' >/etc/systemd/system/mnt-c.mount",
+            )
+            assert "/mnt/c is not mounted" in up(world, "box-3", f"{c} --disk /mnt/c", code=2)
             with each_copy_moving_once(admin):
-                up(world, "box-3", f"{c} --nodes 3 --routers 2 --disk '{ODD_DISK}'")
+                assert "root file system" in up(world, "box-3", f"{c} --nodes 3 --routers 2 --disk '{ODD_DISK}'")
             assert nodes_by_host(admin) == {a: 2, b: 2, c: 3}
             assert world.path("box-3", f"{ODD_DISK}/shardkv/node-3-3/node.json").exists()
             assert all(node.replicas for node in admin.nodes())
@@ -54,6 +59,8 @@ def test_machines_grow_lose_a_disk_and_change_their_address(tmp_path):
             for option in ("", "--replace"):
                 assert "/mnt/b is not mounted" in up(world, "box-1", f"{a} {option}", code=2)
             assert "Nothing was restarted" in world.run("box-2", "shardkv host restart --timeout 2", None).stdout
+            forced = world.run("box-1", "shardkv host restart --force", None).stdout
+            assert "restart shardkv-etcd" in forced and "except the nodes in /mnt/b" in forced
             assert not [*world.path("box-1", "/mnt/b").iterdir()]
             mount_disks(world, "box-1", "b")
             until(lambda: nodes_by_host(admin)[a] == 2, timeout_s=120, what="the node of the late disk")

@@ -302,9 +302,9 @@ def close_old_access() -> None:
     from shardkv.host.machine import system_errors
 
     with system_errors():
-        machine, own = _machine(), upkeep.own_record()
+        machine, own = _machine(), upkeep.own_record(may_be_closing=True)
         adoption.close_old_access(machine, own)
-    text = f"The old access is closed. You can delete {own.old.directory}." if own.old else "There is no old access."
+    text = f"The old access is closed. No service uses {own.old.directory}." if own.old else "There is no old access."
     show({"address": own.address, "changes": machine.changes}, text)
 
 

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 @click.option("--port", "--web-port", type=int, help="Port to listen on; 0 picks a free one.  [default: 7480]")
 @click.option("--insecure", is_flag=True, help="Allow an address that other machines can reach.")
 @click.option("--secret-file", metavar="FILE", help="File with the secret of a cluster on several machines.")
-@click.option("--without-login", is_flag=True, hidden=True)  # until `host close-old-access`
+@click.option("--old-access", type=click.Choice(["open", "anonymous"]), hidden=True)  # until `host close-old-access`
 @secure_option
 @config_option
 @click.option("--log-file", metavar="FILE", help="Log to this file, with rotation, instead of stderr.")
@@ -36,7 +36,7 @@ def web(
     bind: str,
     port: int | None,
     insecure: bool,
-    without_login: bool,
+    old_access: str | None,
     secure: bool | None,
     secret_file: str | None,
     config_file: str | None,
@@ -79,7 +79,7 @@ def web(
     )
     path = config.cluster.secret_file or os.environ.get(SECRET_VARIABLE)
     address, secret = router_address(ctx, router, data_dir), read_secret(path) if path else None
-    process = WebProcess(address, bind, config, secret=secret, insecure=insecure, without_login=without_login)
+    process = WebProcess(address, bind, config, secret=secret, insecure=insecure, old_access=old_access)
     configure_logging("web", log_file=Path(log_file) if log_file else None, **msgspec.structs.asdict(config.logs))
     if not log_file:
         click.echo(f"Serving {process.url} and {process.url}/metrics for the cluster at {address}. Ctrl-C stops it.")
