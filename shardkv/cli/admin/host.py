@@ -205,7 +205,10 @@ def _machine(*, dry_run: bool = False) -> Machine:
 
 _force_option = click.option("--force", is_flag=True, help="Restart even if the cluster needs this machine to serve.")
 _wait_option = click.option(
-    "--timeout", default=600, type=click.IntRange(1, 10**7), help="Seconds to wait for the cluster, before and after."
+    "--timeout",
+    default=600,
+    type=SecondsType(click.FloatRange(1, 10**7)),
+    help="Seconds to wait for the cluster, before and after.",
 )
 
 
@@ -213,7 +216,7 @@ _wait_option = click.option(
 @_force_option
 @_wait_option
 @json_option()
-def restart(force: bool, timeout: int) -> None:
+def restart(force: bool, timeout: float) -> None:
     """Restart all services of this machine, as soon as the cluster survives the loss of one. Run it as root.
 
     It returns when that is true again, so that you can move on to the next machine. Do not run it on two at once.
@@ -236,7 +239,7 @@ def restart(force: bool, timeout: int) -> None:
 @_force_option
 @_wait_option
 @json_option()
-def upgrade(source: str, force: bool, timeout: int) -> None:
+def upgrade(source: str, force: bool, timeout: float) -> None:
     """Install the release SOURCE with pip, and then do what `host restart` does. Run it on one machine at a time.
 
     SOURCE is a wheel, a folder or a git URL, with the extras that you use. Read docs/upgrading.md first.
