@@ -7,6 +7,7 @@ import os
 import random
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -50,6 +51,13 @@ class Lane:
 
     def group(self, key: bytes, value: bytes) -> int:
         return self.engine.put_many({key: value})
+
+    def file_sizes(self):
+        sizes = {}
+        for path in [*self.vfs.files]:
+            with suppress(FileNotFoundError, KeyError):  # after a flush, old files are deleted in the background
+                sizes[path] = self.vfs.size(path)
+        return sizes
 
     def rows(self) -> dict[bytes, bytes]:
         return scan(self.store, self.tablet)
@@ -114,9 +122,9 @@ def test_the_lane_is_shut_after(event: Callable[[Lane], None]) -> None:
     world = Lane()
     assert world.lane.put(b"k", b"v")
     event(world)
-    size = {path: world.vfs.size(path) for path in world.vfs.files}
+    sizes = world.file_sizes()
     assert world.lane.put(b"k", b"w") == 0
-    assert {path: world.vfs.size(path) for path in world.vfs.files} == size
+    assert world.file_sizes().items() <= sizes.items()
 
 
 @pytest.mark.parametrize(
