@@ -25,6 +25,8 @@ EXTRAS = {
     "celery": ("celery",),
     "channels": ("channels",),
     "django": ("django",),
+    "arrow": ("pyarrow",),
+    "dask": ("pyarrow", "pandas", "dask"),
 }
 """The modules of each extra."""
 

@@ -1,0 +1,132 @@
+"""`Folder`: a folder on a disk, or a prefix in S3, which takes the same AWS_ variables as backups do."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from functools import lru_cache
+from pathlib import Path
+from typing import Any
+
+from pyarrow import fs
+
+from shardkv.backup.location.s3_settings import REGIONS, read_settings
+from shardkv.errors import InvalidArgument
+from shardkv.platform.data_directory import sync_directory
+from shardkv.platform.system import sync_file
+
+S3 = "s3://"
+S3_ATTEMPTS = 8
+S3_TIMEOUT_S = 60
+"""For a transfer that makes no progress. Arrow's default of 3 s is too short for a busy server."""
+STAGED = re.compile(r"\..+\.[0-9a-f]{16}\.tmp")
+"""The name of a file while it is written. Readers of Parquet skip names that start with a dot."""
+
+
+def locate(place: str | os.PathLike[str]) -> tuple[fs.FileSystem, str]:
+    """Return the file system of a file or folder, and its path there. Raises InvalidArgument.
+
+    Send other processes `place`, never the file system: its pickle has the keys for S3.
+    """
+    text = os.fspath(place)
+    if not text.startswith(S3):
+        if scheme := re.match(r"[A-Za-z][A-Za-z0-9+]+://", text):
+            raise InvalidArgument(f"{scheme[0]} is not supported.", hint="Use a path, or s3://BUCKET/PREFIX.")
+        return fs.LocalFileSystem(), os.path.abspath(text)
+    path = text.removeprefix(S3).rstrip("/")
+    if not re.fullmatch(r"[\w.-]+(/[^/]+)*", path):
+        raise InvalidArgument("A place in S3 has the form s3://BUCKET/PREFIX, without keys or empty parts.")
+    variables = frozenset(item for item in os.environ.items() if item[0].startswith("AWS_"))
+    return _s3(variables, os.getpid()), path
+
+
+@lru_cache(maxsize=4)
+def _s3(environment: frozenset[tuple[str, str]], pid: int) -> fs.FileSystem:
+    """`pid` keeps a forked process from using the connections of its parent."""
+    variables = dict(environment)
+    settings = read_settings(variables)
+    options: dict[str, Any] = {}
+    if settings.has_keys:
+        options["access_key"] = variables["AWS_ACCESS_KEY_ID"]
+        options["secret_key"] = variables["AWS_SECRET_ACCESS_KEY"]
+        options["session_token"] = variables.get("AWS_SESSION_TOKEN") or variables.get("AWS_TOKEN")
+    elif variables.get("AWS_SKIP_SIGNATURE", "").lower() in ("true", "1", "yes", "on", "y"):
+        options["anonymous"] = True
+    return fs.S3FileSystem(
+        region=next(filter(None, map(variables.get, REGIONS)), "us-east-1"),
+        endpoint_override=settings.config.get("endpoint"),
+        proxy_options=variables.get("AWS_PROXY_URL"),
+        tls_ca_file_path=variables.get("AWS_CA_BUNDLE") or None,
+        request_timeout=S3_TIMEOUT_S,
+        retry_strategy=fs.AwsStandardS3RetryStrategy(S3_ATTEMPTS),
+        **options,
+    )
+
+
+class Folder:
+    """Its pickle has only its name. Every method raises InvalidArgument if the disk or S3 fails."""
+
+    def __init__(self, place: str | os.PathLike[str]) -> None:
+        self.system, self.path = locate(place)
+        self.is_local = isinstance(self.system, fs.LocalFileSystem)
+
+    def __str__(self) -> str:
+        return self.path if self.is_local else S3 + self.path
+
+    def __reduce__(self) -> tuple[type[Folder], tuple[str]]:
+        return Folder, (str(self),)
+
+    def path_of(self, name: str) -> str:
+        return f"{self.path}/{name}"
+
+    @contextmanager
+    def attempt_to(self, action: str) -> Iterator[None]:
+        """Name the folder and the action in the errors of the block."""
+        try:
+            yield
+        except OSError as error:
+            reason = os.strerror(error.errno) if error.errno else str(error).rstrip(".")
+            raise InvalidArgument(f"Cannot {action} {self}: {reason}.") from error
+
+    def create(self) -> None:
+        if self.is_local:  # S3 has no folders
+            with self.attempt_to("create"):
+                os.makedirs(self.path, exist_ok=True)
+
+    def sizes(self) -> dict[str, int]:
+        """Return the bytes of each entry by name, with 0 for a folder. A missing folder is empty."""
+        with self.attempt_to("list"):
+            entries = self.system.get_file_info(fs.FileSelector(self.path, allow_not_found=True))
+        return {entry.base_name: entry.size or 0 for entry in entries}
+
+    def read(self, name: str) -> bytes:
+        with self.attempt_to(f"read {name} in"), self.system.open_input_file(self.path_of(name)) as file:
+            return bytes(file.read())
+
+    def delete(self, name: str) -> None:
+        with self.attempt_to(f"delete {name} in"), suppress(FileNotFoundError):
+            self.system.delete_file(self.path_of(name))
+
+    @contextmanager
+    def writing(self, name: str) -> Iterator[Any]:
+        """Open a file that gets this name only when the block has succeeded, and the file is durable.
+
+        S3 needs the other name too: Arrow completes an upload whenever its stream is closed, also after an error.
+        """
+        staged = self.path_of(f".{name}.{os.urandom(8).hex()}.tmp")
+        with self.attempt_to(f"write {name} in"):
+            try:
+                with self.system.open_output_stream(staged, compression=None) as file:
+                    yield file
+                if self.is_local:
+                    with open(staged, "r+b") as written:
+                        sync_file(written.fileno())
+                self.system.move(staged, self.path_of(name))
+            except BaseException:
+                with suppress(OSError):
+                    self.system.delete_file(staged)
+                raise
+            if self.is_local:
+                sync_directory(Path(self.path))
