@@ -59,6 +59,7 @@ class Tls:
     def __init__(
         self, ca_file: str, cert_file: str = "", key_file: str = "", *, name: str = "", mode: str = "require"
     ) -> None:
+        self.ca_file = ca_file
         self.name = name
         self.mode = mode
         self._is_remote = False

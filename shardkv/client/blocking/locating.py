@@ -1,0 +1,53 @@
+"""The clients of a process that runs tasks. They are shared, since a task is too short to connect and log in."""
+
+from __future__ import annotations
+
+import os
+from functools import lru_cache
+
+from shardkv.client.blocking.client import Client
+from shardkv.client.core.locator import Locator
+from shardkv.client.core.target import Target, split_urls, to_target
+from shardkv.wire.messages import Login
+
+CLIENTS_MAX = 16
+VARIABLES = ("SHARDKV_USER", "SHARDKV_PASSWORD", "SHARDKV_CA_FILE")
+
+_inherited: dict[str, object] = {}
+
+
+def use_login(login: Login | None, secret: bytes | None) -> None:
+    """Let this process act as the command that has started it."""
+    _inherited.update(login=login, secret=secret)
+
+
+def client_at(locator: Locator) -> Client[bytes]:
+    """Return a client, which the caller must not close. After a pickle, it logs in by this process's variables."""
+    me = locator.identity
+    if me is None:
+        return _client(locator, tuple(map(os.environ.get, VARIABLES)))
+    return _client(locator, (me.secret, me.login and (me.login.user, me.login.password)))
+
+
+@lru_cache(CLIENTS_MAX)
+def _client(locator: Locator, credentials: object) -> Client[bytes]:
+    """`credentials` keeps the clients of different users apart."""
+    return Client(
+        _target(locator),
+        keyspace=locator.keyspace,
+        timeout=locator.timeout_s,
+        limits=locator.limits,
+        direct=locator.direct,
+    )
+
+
+def _target(locator: Locator) -> Target:
+    if locator.identity is not None:
+        return Target(split_urls(locator.addresses)[0], locator.identity, locator.keyspace)
+    if locator.ca_file is None:
+        target = to_target(locator.addresses).with_identity(tls=None)
+    else:
+        # Another machine may keep the file elsewhere, and then names it in its variable.
+        ca_file = locator.ca_file if os.path.exists(locator.ca_file) else None
+        target = to_target(f"shardkvs://{locator.addresses}", ca_file=ca_file)
+    return target.with_identity(**_inherited)

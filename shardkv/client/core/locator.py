@@ -1,0 +1,29 @@
+"""`Locator`: how another process reaches the keyspace of a client.
+
+Invariant: its pickle has no login and no secret.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any
+
+from shardkv.limits import DEFAULT_LIMITS, Limits
+from shardkv.wire.hello import Identity
+
+
+@dataclass(frozen=True)
+class Locator:
+    addresses: str
+    keyspace: str
+    ca_file: str | None
+    """None: no TLS. Empty: the CAs of the system."""
+    timeout_s: float
+    direct: bool
+    limits: Limits = field(default=DEFAULT_LIMITS, repr=False)
+    identity: Identity | None = field(default=None, repr=False, compare=False)
+    """That of the client, until it is pickled."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        limits = () if self.limits == DEFAULT_LIMITS else (self.limits,)
+        return Locator, (self.addresses, self.keyspace, self.ca_file, self.timeout_s, self.direct, *limits)
