@@ -7,8 +7,8 @@ import socket
 
 import pytest
 
-from shardkv import Client, ShardKVError, errors
-from shardkv.wire.hello import TlsError
+import shardkv
+from shardkv import Client, ShardKVError, TlsError, errors
 from shardkv_node.engine import Engine
 from tests.worlds.documents import DOCS, ROOT, matches
 
@@ -61,6 +61,10 @@ def is_message_of(quote, name):
 def test_every_error_has_one_entry():
     kinds = {kind.__name__ for kind in errors.BY_CODE.values()} | {TlsError.__name__, "RedisError"}
     assert sorted(name for names, _ in entries() for name in names) == sorted(kinds - ONLY_BASES)
+
+
+def test_every_error_can_be_imported_from_shardkv():
+    assert [name for names, _ in entries() for name in names if not hasattr(shardkv, name)] == ["RedisError"]
 
 
 def test_every_quote_is_a_message_of_its_error():

@@ -16,16 +16,12 @@ Keyspaces without a limit do none of this work. With one, each write looks up th
 exchange sizes after each fortieth of the maximum. A node remembers reads in 8 MB of memory. Eviction starts with the
 shards whose keys are oldest. If writers are faster than it, their writes wait, and after a second are retried.
 
-A keyspace stays below its maximum plus a tenth, plus the writes in progress. The details and exceptions:
+docs/guarantees.md says how far a keyspace can exceed its maximum. Further details:
 
-  - While its nodes cannot reach each other, each can fill the room that it last knew to be free. A node that restarts
-    in that time does not know the sizes of the others.
-  - While a shard is counted, the keyspace grows by at most a twentieth of its maximum, and further writes wait. If the
-    count takes more than half a second, a keyspace that refuses can take another twentieth each time.
+  - While a shard is counted, the keyspace grows by at most a twentieth of its maximum, and further writes wait.
   - A write that deletes one key and puts a larger one can use a reserve within the margin; with a small maximum, it is
     16 KiB for each node. Once dead letters have used it up, further ones lose the text of their error, and the jobs of
     dead workers return only when there is room.
-  - The leases of running jobs, of about 70 bytes each, and the growth of the definitions of tables come on top.
   - After eviction is turned off, only a delete that was already on its way to the disk can still take effect.
 
 The rules, each with what happens without it:
