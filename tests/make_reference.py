@@ -38,7 +38,7 @@ ARGUMENT_TYPES = {
     "Stop": "An object such as a `threading.Event`, which you set to stop the call.",
     "Text": "`str`, `bytes`, `bytearray` or `memoryview`. A string is encoded as UTF-8.",
     "Ttl": "A duration, as a number of seconds or a `timedelta`.",
-    "When": "A `datetime`, a `timedelta` before now, or [a time as text](command-line.md#shardkv-backup-restore).",
+    "When": "A `datetime`, a `timedelta` before now, or [a time as text](../shardkv/backup/BACKUP.md#times).",
     "WhenFull": '`"refuse"` or `"evict"`; see [Limits](limits.md#maximum-sizes-and-caches).',
 }
 """The names in signatures that a program cannot import."""
@@ -114,7 +114,7 @@ def link(label, heading):
 
 def paragraphs(docstring):
     text = re.sub(r"(?m)^(  .*\n)\n(?=  )", r"\1 \n", inspect.cleandoc(docstring or ""))  # keep examples whole
-    for paragraph in text.partition("\f")[0].split("\n\n"):
+    for paragraph in text.partition("\f")[0].rstrip().split("\n\n"):
         if paragraph.startswith(("\b", "  ")):
             yield "```\n" + textwrap.dedent(re.sub(r"^\x08\n(Examples?:\n)?", "", paragraph)) + "\n```"
         elif paragraph:
@@ -163,6 +163,12 @@ def options(command):
             yield f"`{flags}`", escaped(meaning + " Required." * option.required)
 
 
+def rules(command, level):
+    """Yield the sections after the form feed in a command's docstring, which `--help` omits."""
+    for paragraph in paragraphs(inspect.cleandoc(command.help).partition("\f")[2]):
+        yield re.sub(r"^# ", "#" * level + " ", paragraph)
+
+
 def command_line():
     _, *listed = commands()
     counts = Counter(row for _, command in listed for row in options(command))
@@ -176,13 +182,14 @@ def command_line():
         yield f"{'#' * len(path.split())} {path}"
         if not isinstance(command, click.Group):
             yield f"`{usage(path, command)}`"
-        yield from paragraphs(command.help)
+        yield from paragraphs(command.help.replace("docs/command-line.md", "The text below"))
         if children := [other for other, _ in listed if other.rpartition(" ")[0] == path]:
             yield " ".join(link(child.split()[-1], child) for child in children)
         if own := [row for row in options(command) if row not in common.items()]:
             yield table(["option", "meaning"], own)
         if shared := [row[0].strip("`").split()[0].rstrip(",") for row in options(command) if row not in own]:
             yield "Common options: " + ", ".join(f"`{flag}`" for flag in shared) + "."
+        yield from rules(command, level=len(path.split()) + 1)
 
 
 @functools.cache

@@ -97,7 +97,9 @@ def test_the_commands_in_messages_and_alerts_are_complete():
 
 
 def test_the_examples_in_help_texts_are_complete():
-    examples = [re.split(r"Examples?[:,]", command.help or "")[-1] for command in COMMANDS.values()]
+    examples = [
+        re.split(r"Examples?[:,]", (command.help or "").partition("\f")[0])[-1] for command in COMMANDS.values()
+    ]
     found = {line for text in examples for line in commands_in(re.sub(r"`.*?`", "", text))}
     assert len(found) > 150
     assert sorted(f"{line}: {problem}" for line in found if (problem := problem_of(line))) == []

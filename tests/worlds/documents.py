@@ -14,6 +14,7 @@ DOCUMENTS = [
     ROOT / "shardkv/wire/PROTOCOL.md",
     ROOT / "shardkv/platform/PLATFORMS.md",
     ROOT / "tests/bench/RESULTS.md",
+    ROOT / "shardkv/client/CONNECTIONS.md",
     *sorted((ROOT / "router/shardkv_router").rglob("*.md")),
     ROOT / "shardkv/control/SHARD_CHANGES.md",
     ROOT / "shardkv/control/planning/PLACEMENT.md",

@@ -21,7 +21,7 @@ DAMAGED = 1
 """Exit code if the store has problems, or a repair lost data."""
 
 
-@click.group(epilog="Example: shardkv store verify shardkv-data/node-1")
+@click.group()
 def store() -> None:
     """Inspect, verify, repair and compact the files of a store that no process has open.
 
@@ -32,10 +32,14 @@ def store() -> None:
 
     The commands exit with 1 for damage or lost data, with 2 if there is no store at PATH, and with 3 if the store is in
     use or has a newer format, or the disk is full.
+
+    \b
+    Example:
+      shardkv store verify shardkv-data/node-1
     """
 
 
-@store.command(epilog="Example: shardkv store inspect shardkv-data/node-1/store/wal/000001.wal --limit 20")
+@store.command()
 @click.argument("path", type=click.Path())
 @click.option(
     "--limit",
@@ -51,6 +55,10 @@ def inspect(path: str, limit: int, hidden: bool, as_json: bool) -> int:
 
     For a whole store, it ends with the unfinished transactions: each `part` with the keys that it has locked, and each
     `commit record`.
+
+    \b
+    Example:
+      shardkv store inspect shardkv-data/node-1/store/wal/000001.wal --limit 20
     """
     from shardkv_node.engine.files.vfs import OsVfs
     from shardkv_node.engine.tools.dump import dump
@@ -71,7 +79,7 @@ def inspect(path: str, limit: int, hidden: bool, as_json: bool) -> int:
     return 0
 
 
-@store.command(epilog="Example: shardkv store verify shardkv-data/node-1")
+@store.command()
 @click.argument("path", type=click.Path())
 @click.option("--json", "as_json", is_flag=True, help="Print the report as a JSON object.")
 def verify(path: str, as_json: bool) -> int:
@@ -81,6 +89,10 @@ def verify(path: str, as_json: bool) -> int:
     replication log. Damage in an older segment of that log is only a note, because a follower that needs it gets a full
     copy instead. Unused tables and a torn tail are notes too, and are removed when the store is next opened. After a
     crash, some damage looks like a torn tail.
+
+    \b
+    Example:
+      shardkv store verify shardkv-data/node-1
     """
     from shardkv_node.engine.files.vfs import OsVfs
     from shardkv_node.engine.tools.store_paths import StoreKind, find_target, offline
@@ -106,7 +118,7 @@ def verify(path: str, as_json: bool) -> int:
     return DAMAGED if report.problems else 0
 
 
-@store.command(epilog="Example: shardkv store repair shardkv-data/node-1 --replace")
+@store.command()
 @click.argument("path", type=click.Path())
 @click.option("--to", metavar="DIR", help="Directory for the repaired store.  [default: PATH with .repaired added]")
 @click.option("--replace", is_flag=True, help="Replace the damaged store, which is kept as .damaged.")
@@ -126,10 +138,18 @@ def repair(path: str, to: str | None, replace: bool, labels: tuple[str, ...], as
     The store id, the tablets and their labels stay the same. Nothing is saved from a node's replication log, and the
     exit code covers only the store.
 
+    \b
+    Example:
+      shardkv store repair shardkv-data/node-1 --replace
+    \f
+    # What a repair loses
+
     Damage to the filter, index or footer of a table, or to IDENTITY or CURRENT, loses nothing. A damaged block of a
     table or group in the log loses only its own rows, also if a disk sector is unreadable. If a whole table or log
     segment is lost, the report has its number of rows if the manifest knows it. A damaged manifest loses no rows, but
     may lose deletes and labels.
+
+    # Lost labels
 
     The labels of tablets are stored only in the manifest. If they are lost, pass them with `--label TABLET=LABEL`. In
     the store of a node, a label is the number of a shard; in an embedded store, it is `default`. A hidden tablet is
@@ -180,7 +200,7 @@ def repair(path: str, to: str | None, replace: bool, labels: tuple[str, ...], as
     return DAMAGED if report.losses else 0
 
 
-@store.command(epilog="Example: shardkv store compact shardkv-data/node-1")
+@store.command()
 @click.argument("path", type=click.Path())
 @click.option("--json", "as_json", is_flag=True, help="Print the result as a JSON object.")
 @click.option(
@@ -189,7 +209,12 @@ def repair(path: str, to: str | None, replace: bool, labels: tuple[str, ...], as
     help="Also rewrite the tables of releases up to 0.6.0, whose filters do not speed up gets in hash keyspaces.",
 )
 def compact(path: str, as_json: bool, rewrite_filters: bool) -> int:
-    """Merge all tables into one level. This frees the space of overwritten and deleted rows."""
+    """Merge all tables into one level. This frees the space of overwritten and deleted rows.
+
+    \b
+    Example:
+      shardkv store compact shardkv-data/node-1
+    """
     from shardkv_node.engine.tools.store_paths import find_store
 
     found = find_store(path)
@@ -202,11 +227,16 @@ def compact(path: str, as_json: bool, rewrite_filters: bool) -> int:
     return 0
 
 
-@store.command(epilog="Example: shardkv store stats shardkv-data/node-1 --json")
+@store.command()
 @click.argument("path", type=click.Path())
 @click.option("--json", "as_json", is_flag=True, help="Print the result as a JSON object.")
 def stats(path: str, as_json: bool) -> int:
-    """Print sizes, levels, rows and tombstones. Reads only the manifest and the log."""
+    """Print sizes, levels, rows and tombstones. Reads only the manifest and the log.
+
+    \b
+    Example:
+      shardkv store stats shardkv-data/node-1 --json
+    """
     from shardkv_node.engine.files.vfs import OsVfs
     from shardkv_node.engine.tools.dump import store_stats
     from shardkv_node.engine.tools.store_paths import find_store
@@ -228,11 +258,16 @@ def stats(path: str, as_json: bool) -> int:
     return 0
 
 
-@store.command(epilog="Example: shardkv store upgrade shardkv-data/node-1")
+@store.command()
 @click.argument("path", type=click.Path())
 @click.option("--json", "as_json", is_flag=True, help="Print the result as a JSON object.")
 def upgrade(path: str, as_json: bool) -> int:
-    """Rewrite tables of an older format in the newest one. Compactions do the same over time."""
+    """Rewrite tables of an older format in the newest one. Compactions do the same over time.
+
+    \b
+    Example:
+      shardkv store upgrade shardkv-data/node-1
+    """
     from shardkv_node.engine.files.vfs import OsVfs
     from shardkv_node.engine.manifest.identity import read_identity
     from shardkv_node.engine.tables.format import FORMAT_VERSION

@@ -196,18 +196,7 @@ def backup() -> None:
     The owner of the cluster can run every command. A user needs the right `backup` for `create` and `follow`, and the
     right `admin` for `restore` and `unfollow`.
 
-    The commands connect to the nodes directly. The nodes of `cluster up` have no TCP ports, so only their owner or root
-    can back them up.
-
-    An S3 server must support conditional puts. If it lacks `DeleteObjects`, objects are deleted one by one. For a
-    bucket with Object Lock, set AWS_CHECKSUM_ALGORITHM=sha256.
-
-    Without keys, the commands use the role of their pod or container, and then the instance metadata service, even if
-    the endpoint is another provider's. To prevent that, set AWS_EC2_METADATA_DISABLED=true. They do not read profiles
-    or ~/.aws, so AWS_PROFILE without keys is refused.
-
-    A failing request is retried for 90 seconds. Each upload of 5 MiB may take two minutes, or up to two hours on a slow
-    link. To give every request a fixed time instead, set `AWS_TIMEOUT`, for example to `10m`.
+    docs/backup.md is the guide.
 
     \b
     Example:
@@ -489,27 +478,8 @@ def restore(admin: Admin, /, location: str, keyspace: str | None, yes: bool, qui
     With --replace, --prefix or --lost, it first names the cluster, backup and keyspaces, and asks on a terminal.
     --lost exits with 1 if some keys stay lost.
 
-    `--at` restores the last stored moment at or before the given time. A moment has whole transactions. Users and
-    settings come from the last backup before the moment. The changes since that backup are buffered in `TMPDIR`, which
-    needs room for them.
-
-    You can write the time in these ways:
-
-    - `10m`: ten minutes ago
-
-    - `14:01`: the last time that it was 14:01
-
-    - `yesterday 2:01 PM` or `2027-01-31 14:01`: in the local time zone
-
-    - `2027-01-31T14:01Z`: in UTC. You can also add a zone such as `Europe/Berlin`, `CET` or `+01:00`
-
-    - `@1801404060`: seconds since 1970
-
-    You can also paste a timestamp from the journal, or the output of `date` in English. Ambiguous text is refused:
-    `01/02/2027`, `CST` unless that is the local zone, or an hour that occurs twice when the clocks change. So is a
-    range such as `09:00-10:00`; for that offset, write `09:00 -10:00`.
-
-    A time outside the periods that `list` shows is refused too, unless a running `follow` stores it within `--timeout`.
+    --at restores the last stored moment at or before a time, such as `10m` (ago), `14:01`, `yesterday 2:01 PM` or
+    `2027-01-31T14:01Z`. Without a zone, the time is local. TMPDIR needs room for the changes since the last backup.
 
     \b
     Example:

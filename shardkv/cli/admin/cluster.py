@@ -206,14 +206,23 @@ def status(
     """Show the state of every process, the data on each node, the running jobs, and what to do next if there is a
     problem. Exits with 3 if a process or a member of etcd is not ready, or a shard is not fully replicated.
 
-    On several machines it names the process that checked the others, and what that process cannot see.
+    docs/command-line.md explains the columns, problems and states.
 
-    If no metadata process answers, the cluster counts as degraded, because the shards cannot be checked.
+    \b
+    Example:
+      shardkv cluster status
+      shardkv cluster status --watch
+      shardkv cluster status --data-dir /tmp/one --json
+      shardkv cluster status --router 10.0.0.5:7400
+    \f
+    # Columns of the status
 
     A node's `shards` are those of which it is the primary. `in-sync changes` counts how often it has marked a follower
     as behind or in sync. That is normal after a restart or a move, and a sign of a slow node if it keeps rising.
 
-    The column `problems` can say this about a node:
+    `p50` and `p99` cover the reads and writes of about the last 15 seconds.
+
+    # Problems of a node
 
     - slow: it is often paused, or much slower than the others. See `shardkv cluster slow`.
 
@@ -224,6 +233,8 @@ def status(
 
     - kept: it has data of shards that it does not own, and deletes that once other copies are served. If the metadata
     does not know the shard, the data is kept permanently, in case the metadata is an old backup.
+
+    # States of a process
 
     A process of `cluster up` that does not run has one of these states:
 
@@ -236,14 +247,7 @@ def status(
 
     - ended: no launcher is running to restart it. Run `shardkv cluster up`.
 
-    `p50` and `p99` cover the reads and writes of about the last 15 seconds.
-
-    \b
-    Example:
-      shardkv cluster status
-      shardkv cluster status --watch
-      shardkv cluster status --data-dir /tmp/one --json
-      shardkv cluster status --router 10.0.0.5:7400
+    If no metadata process answers, the cluster counts as degraded, because the shards cannot be checked.
     """
     import json
 
@@ -307,6 +311,13 @@ def restart(*, name: str | None, rolling: bool, data_dir: str | None, config_fil
 
     Without --timeout, it waits longer while a node makes progress with opening a large store.
 
+    \b
+    Example:
+      shardkv cluster restart node-2
+      shardkv cluster restart --rolling
+    \f
+    # How long a restart takes
+
     A start replays the log and opens every table, which takes about 15 s of CPU time for a terabyte, and longer on a
     slow disk. The node logs its progress as `store_opening`.
 
@@ -314,13 +325,10 @@ def restart(*, name: str | None, rolling: bool, data_dir: str | None, config_fil
     In a rolling restart, each process waits until all others serve, and all replicas are in sync. A scan may have to
     wait for several nodes in a row. With `cluster up --routers 2`, clients always have a router.
 
-    To apply new options without a full stop, kill the launcher with `kill -9`, which leaves the other processes
-    running, and run `up`. It restarts only the processes whose options have changed.
+    # New options without a full stop
 
-    \b
-    Example:
-      shardkv cluster restart node-2
-      shardkv cluster restart --rolling
+    Kill the launcher with `kill -9`, which leaves the other processes running, and run `up`. It restarts only the
+    processes whose options have changed.
     """
     if rolling == (name is not None):
         raise click.UsageError(
@@ -384,7 +392,14 @@ def logs(
 ) -> None:
     """Print the last lines of the logs of all processes, or of the process NAME.
 
-    These events are worth searching for:
+    docs/command-line.md lists the events that are worth searching for.
+
+    \b
+    Example:
+      shardkv cluster logs
+      shardkv cluster logs node-1 -f
+    \f
+    # Events in the logs
 
     - `slow_request`: a request took over 100 ms; logged at most every 10 seconds
 
@@ -397,11 +412,6 @@ def logs(
     - `disk_not_writable`: a node serves only reads until its disk accepts writes again
 
     - `torn_tail_dropped`: after a crash, a node discarded an incomplete end of its log
-
-    \b
-    Example:
-      shardkv cluster logs
-      shardkv cluster logs node-1 -f
     """
     paths = _log_files(_layout(data_dir, config_file)[1], name)
     output = follow(paths, lines) if keep_following else (line for path in paths for line in last_lines(path, lines))

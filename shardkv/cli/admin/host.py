@@ -94,26 +94,13 @@ def up(
 ) -> int:
     """Install and start this machine's part of a cluster with etcd, TLS, users and three replicas, under systemd.
 
-    ADDRESS is the IP address or host name at which the others reach this machine. If it is not one of the peers, the
-    machine is added to the running cluster. Run the command as root. It is safe to repeat, and then needs only ADDRESS.
+    ADDRESS is the IPv4 or IPv6 address or host name at which the others reach this machine. If it is not one of the
+    peers, the machine is added to the running cluster. Run the command as root. It is safe to repeat, and then needs
+    only ADDRESS.
 
     By default, a machine has one node and one router. Repeat the command with higher numbers or more disks at any time.
 
-    The address can be IPv4 or IPv6. With a host name, the machine listens on all its interfaces.
-
-    A machine remembers its zone, and `--replace` keeps that of the lost machine unless you pass `--zone`. To set or
-    change it later, run `shardkv host up ADDRESS --zone NAME`, which restarts the machine's nodes, routers and metadata
-    process. Do that on one machine at a time, then run `shardkv cluster rebalance`. `--zone ''` removes the zone.
-
-    A machine whose address has changed keeps its nodes and its data, gets new certificates, and restarts its services.
-    If your certificates come from another CA, renew them for the new address first. For a peer, then run
-    `shardkv host restart` on each other machine in turn, and keep the updated join file. Give clients the new
-    address.
-
-    Change one machine at a time, because a majority of the peers must answer at the addresses that etcd knows. To
-    renumber all machines, let them keep their old addresses beside the new ones until you are done.
-
-    After you upgrade etcd from 3.4 or 3.5, run this command again, because one of etcd's settings has a new name.
+    docs/several-machines.md is the guide.
 
     \b
     Examples:
@@ -121,6 +108,14 @@ def up(
       shardkv host up 10.0.0.2 --join cluster.join
       shardkv host up 10.0.0.2 --nodes auto --disk /mnt/a --disk /mnt/b
       shardkv host up 10.0.0.7 --join cluster.join --replace 10.0.0.2
+    \f
+    # Host names and zones
+
+    With a host name, the machine listens on all its interfaces.
+
+    A machine remembers its zone, and `--replace` keeps that of the lost machine unless you pass `--zone`. To set or
+    change it later, run `shardkv host up ADDRESS --zone NAME`, which restarts the machine's nodes, routers and metadata
+    process. Do that on one machine at a time, then run `shardkv cluster rebalance`. `--zone ''` removes the zone.
     """
     from shardkv.platform.extras import require_extras
 

@@ -50,18 +50,16 @@ def web(
     --config with TLS, users and the secret, or --insecure on a network that you trust. With TLS it serves HTTPS, except
     on loopback. It keeps 256 connections, and closes the oldest idle one for a new one.
 
-    The page updates every 2 seconds, loads nothing from other sites, and needs a browser from mid-2024 or later. A row
-    of its map shows up to 96 shards, preferring those with problems or high load. Each process keeps the history for
-    the charts in memory, so a crash loses it unless the page was open or /metrics was scraped.
-
-    The banner names processes that do not answer, slow nodes, damaged tables, disks with less than 5% free, and a
-    `backup follow` that has stalled. The cards for jobs, repairs, transactions, queues, maximum sizes and zones appear
-    once they have something to show.
-
     \b
     Example:
       shardkv web
       shardkv web --router 10.0.0.1:7400 --secret-file /etc/shardkv/secret
+    \f
+    # Limits of the status page
+
+    The page updates every 2 seconds, loads nothing from other sites, and needs a browser from mid-2024 or later. A row
+    of its map shows up to 96 shards, preferring those with problems or high load. Each process keeps the history for
+    the charts in memory, so a crash loses it unless the page was open or /metrics was scraped.
     """
     import msgspec
 
@@ -96,8 +94,17 @@ def slow(admin: Admin, limit: int) -> None:
     A request that went through a router can appear twice: as the router saw it, and as its node did. Keys and values
     are never recorded.
 
-    Each router and node keeps its last 100 in memory, and adds at most 10 per second. An entry names up to eight
-    shards. Its time went to these parts, whose names in JSON are in parentheses:
+    Each router and node keeps its last 100, and adds at most 10 per second. An entry names up to eight shards.
+    docs/command-line.md explains the parts of its time.
+
+    \b
+    Example:
+      shardkv cluster slow
+      shardkv cluster slow --limit 100 --json
+    \f
+    # Where the time of a request goes
+
+    The names in JSON are in parentheses.
 
     - process paused (`paused`): The process was stopped or swapped out, got no CPU, or was blocked by one long piece of
     work.
@@ -119,11 +126,6 @@ def slow(admin: Admin, limit: int) -> None:
     that node.
 
     - processing (`work`): Everything else, such as reading tables.
-
-    \b
-    Example:
-      shardkv cluster slow
-      shardkv cluster slow --limit 100 --json
     """
     found = admin.slow_requests()
     del found.requests[limit:]

@@ -39,6 +39,13 @@ def user() -> None:
 
     Clients must log in once the cluster requires it: see `shardkv cluster up --secure` and docs/security.md.
 
+    \b
+    Example:
+      shardkv user add shop
+      shardkv user grant shop write --prefix cart:
+    \f
+    # Grants
+
     When a command returns, its change is in force on every process that answers. Routers and nodes make the same
     checks, and errors name no keyspace that the user has no grant for. Redis clients that are denied get NOAUTH or
     NOPERM.
@@ -46,15 +53,12 @@ def user() -> None:
     A user can have 256 grants. A grant refers to its keyspace by name, so it also covers a keyspace of that name that
     you create later. Users survive `meta rebuild`, and `backup restore --users` brings them back.
 
+    # Passwords
+
     Prefer tokens to passwords. `--password-stdin` sets a password of your choice, which is stored as a scrypt hash.
     Each process checks only two wrong passwords per second. So while someone is guessing, the first login with a
     correct password can be delayed on that process. Tokens, open connections, and passwords that the process has
     already accepted never wait.
-
-    \b
-    Example:
-      shardkv user add shop
-      shardkv user grant shop write --prefix cart:
     """
 
 

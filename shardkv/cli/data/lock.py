@@ -43,6 +43,16 @@ def lock(
     Processes that COMMAND leaves behind are stopped before the lock is released.
     COMMAND finds the fencing number of the lock in the environment variable SHARDKV_FENCE.
 
+    Exits with the exit code of COMMAND, or with 1 if another program holds the lock or the lock was lost. Exits
+    with 127 if COMMAND does not exist, and with 126 if it cannot be run.
+
+    \b
+    Example:
+      shardkv lock nightly-report ./report.sh
+      shardkv lock --wait 0 nightly-report -- ./report.sh --verbose
+    \f
+    # How a lock stops its command
+
     COMMAND gets the terminal, SIGTERM and SIGHUP. When it exits, or this program is interrupted or killed, a guard
     process sends SIGTERM to everything that COMMAND has started. SIGKILL follows after 5 seconds, or just before the
     lock expires. If the lock cannot be extended, they get SIGTERM, and SIGKILL just before it expires. If another
@@ -51,14 +61,6 @@ def lock(
 
     The guard cannot stop processes of another user, or work handed to a service such as Docker. It cannot act while the
     machine is suspended, or if it is killed too. Where that matters, check SHARDKV_FENCE.
-
-    Exits with the exit code of COMMAND, or with 1 if another program holds the lock or the lock was lost. Exits
-    with 127 if COMMAND does not exist, and with 126 if it cannot be run.
-
-    \b
-    Example:
-      shardkv lock nightly-report ./report.sh
-      shardkv lock --wait 0 nightly-report -- ./report.sh --verbose
     """
     command = command[1:] if command[0] == "--" else command
     if not command:

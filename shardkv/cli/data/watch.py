@@ -99,13 +99,15 @@ def watch(
     A pipe loses the lines that its reader has not handled when it fails. Use --exec instead: the cursor moves only
     after COMMAND has exited with 0. If COMMAND fails, this exits with 1, and the next run starts with the same event.
 
-    While shards are out of reach or the watch is refused, it says so on standard error, and keeps trying.
-
     \b
     Example:
       shardkv watch config
       shardkv watch --prefix service: --initial --json
       shardkv watch --prefix order: --cursor-file orders.cursor --keep 1d --exec ./ship.sh
+    \f
+    # A watch during an outage
+
+    While shards are out of reach or the watch is refused, it says so on standard error, and keeps trying.
     """
     if command is None and batch is not None:
         raise click.UsageError("--batch needs --exec.")

@@ -22,13 +22,21 @@ def tree(command: click.Command, path: tuple[str, ...] = ()):
             yield from tree(command.get_command(context, name), (*path, name))
 
 
+SCREEN_COLUMNS, SCREEN_LINES = 80, 24
+STILL_LONGER = {("import",), ("export",)}
+
+
 @pytest.mark.parametrize("path", list(tree(cli)), ids=" ".join)
-def test_every_help_has_an_example_and_ends_well(path, run):
+def test_every_help_has_its_purpose_and_then_examples_on_the_first_screen(path, run, monkeypatch):
+    monkeypatch.setenv("COLUMNS", str(SCREEN_COLUMNS))
     done = run(*path, "--help")
     assert done.code == 0
-    assert "Example" in done.out.decode()
     assert "\\b" not in done.out.decode()
-    assert "shardkv" in done.out.decode()
+    screen, _ = done.out.decode().split("\n\nOptions:\n")
+    _usage, purpose, *rest = screen.split("\n\n")
+    assert purpose.endswith(".")
+    assert any(part.startswith("  Example") and "shardkv" in part for part in rest)
+    assert len(screen.splitlines()) <= SCREEN_LINES or path in STILL_LONGER
 
 
 WITHOUT_RESULT = {"lock", "shell", "completion", "meta run", "node run", "queue work", "router run", "web"}
