@@ -7,6 +7,7 @@ therefore uses the buffer as it is at one moment between its start and its end:
     `put`, `get`, `incr`, `delete_range`, ...  its last step, after all its reads    `BufferView`
     `scan`, `count`, a query of a table        its start                             `FrozenView`
     a write of a table or queue that reads     its writes, which follow its reads    `GuardedView`, in a turn
+    a table's `put_many`                       its end                               `StagedView`, in a turn
 
 A call that is cancelled or fails before its moment has no effect. A scan holds nothing while the program has its rows.
 
@@ -27,7 +28,7 @@ from types import MappingProxyType
 from shardkv.errors import InvalidArgument
 from shardkv.transactions.attempt import Attempt
 from shardkv.transactions.backend import TransactionSteps
-from shardkv.transactions.buffered_write import BufferedWrite, StoredRow
+from shardkv.transactions.buffered_write import ABSENT, BufferedWrite, StoredRow, applied, combined
 
 Runs = Mapping[object, int]
 """For some loops of `db.transaction()`: the number of one run of its block, from 0."""
@@ -134,3 +135,30 @@ class GuardedView(BufferView):
             return  # as usual, no other call has written
         if any(self.writes.get(key) != seen for key, seen in self._seen.items()):
             raise Overtaken
+
+
+class StagedView(BufferView):
+    """The buffer for a call that reads single keys, or fails, between its writes. Until `apply`, only it sees them."""
+
+    def __init__(self, attempt: Attempt, view: BufferView) -> None:
+        super().__init__(attempt, view.repeats)
+        self._view = view
+        self._staged: dict[bytes, BufferedWrite] = {}
+
+    def get_many(self, keys: list[bytes]) -> TransactionSteps[list[StoredRow]]:
+        staged = self._staged
+        if staged.keys().isdisjoint(keys):
+            return (yield from self._view.get_many(keys))
+        needed = [key for key in keys if key not in staged or staged[key].needs_row]
+        rows = dict(zip(needed, (yield from self._view.get_many(needed)), strict=True))
+        return [applied(key, rows.get(key, ABSENT), staged[key]) if key in staged else rows[key] for key in keys]
+
+    def write(self, changes: Mapping[bytes, BufferedWrite]) -> None:
+        self._staged |= {key: combined(key, self._staged.get(key), change) for key, change in changes.items()}
+
+    def write_one(self, key: bytes, change: BufferedWrite) -> None:
+        self.write({key: change})
+
+    def apply(self) -> None:
+        """Buffer all writes of the call, or none."""
+        self._view.write(self._staged)

@@ -9,6 +9,7 @@ import pytest
 
 from shardkv import (
     AsyncClient,
+    BatchTooLarge,
     Client,
     ClientClosed,
     ConditionFailed,
@@ -18,6 +19,7 @@ from shardkv import (
     UniqueViolation,
 )
 from shardkv.topology.tokens import hash_token
+from shardkv.wire.frames import WANT_NO_VALUES, Read
 from shardkv_node.engine import Engine
 from tests.shardkv.tables.shop import INDEXES, KEY, ORDERS, Order, numbers
 
@@ -186,3 +188,50 @@ def test_a_watch_of_a_whole_table_leaves_out_its_other_keys(options):
         while not watch.is_caught_up:
             events += watch.poll()
         assert [event.key for event in events] == [("", 1)]
+
+
+@pytest.mark.blocking_only
+def test_put_many_in_a_transaction_stores_all_records_or_none(engine):
+    def function(tx):
+        orders = tx.table(ORDERS)
+        orders.put_many([Order("ann", 1, "sent"), Order("bob", 1, invoice="A")], ttl=600)
+        before = list(tx.scan())
+        with pytest.raises(UniqueViolation):
+            orders.put_many([Order("ann", 1, invoice="B"), Order("bob", 2, invoice="B")])
+        with pytest.raises(InvalidArgument, match="list of records"):
+            orders.put_many(Order("bob", 2))
+        orders.put_many([])
+        assert list(tx.scan()) == before
+        tx.delete(*map(str, range(9970)))
+        with pytest.raises(BatchTooLarge):
+            orders.put_many(Order("ann", number) for number in range(1, 12))
+
+    orders = engine.table(ORDERS)
+    orders.put(Order("ann", 1, invoice="A"))
+    engine.transact(function)
+    assert list(orders.scan()) == [Order("ann", 1, "sent"), Order("bob", 1, invoice="A")]
+    assert orders.index("invoice").get("A").customer == "bob"
+    assert len(entries(engine)) == 4
+    assert 0 < engine.ttl("orders:bob#a1#") <= 600
+
+
+@pytest.mark.parametrize("count", [3, 30])
+def test_the_reads_of_a_table_in_a_transaction_do_not_grow_with_its_records(options, count):
+    def reads_of(call):
+        sent.clear()
+        db.transact(lambda tx: call(tx.table(ORDERS)))
+        return sum(isinstance(request, Read) and not request.want & WANT_NO_VALUES for request in sent)
+
+    def records(state, series):
+        return [Order("ann", number, state, invoice=f"{series}{number}") for number in range(count)]
+
+    with Client(**options, timeout=60) as db:
+        sent, send = [], db._send
+        db._send = lambda request, timeout_s: sent.append(request) or send(request, timeout_s)
+        assert reads_of(lambda orders: orders.put_many(records("open", "A"))) == 1
+        assert reads_of(lambda orders: orders.put_many(records("sent", "A"))) == 1
+        assert reads_of(lambda orders: orders.put_many(records("sent", "B"))) == 2
+        assert reads_of(lambda orders: orders.get_many([("ann", number) for number in range(count)])) == 1
+        assert list(db.table(ORDERS).index("by_state").scan("sent")) == records("sent", "B")
+        assert reads_of(lambda orders: orders.update("ann", 1, state="paid")) == 1
+        assert reads_of(lambda orders: orders.update("ann", 1, invoice="C")) == 2

@@ -59,6 +59,7 @@ TABLE_CALLS = {
     "table.get_many": lambda s: s.orders.get_many([1, 7]),
     "table.count": lambda s: s.orders.count(),
     "table.put": lambda s: s.orders.put(Order(7, "open", 0, "new")),
+    "table.put_many": lambda s: s.orders.put_many([Order(1, "sent", 1, "c0"), Order(8, "open", 0, "new")]),
     "table.update": lambda s: s.orders.update(1, due=30),
     "take a code": lambda s: s.orders.update(1, code="new"),
     "table.delete": lambda s: s.orders.delete(1),

@@ -188,7 +188,7 @@ class TableLedger(Solo):
             await (table or self._table).put(order, if_absent=if_absent, **options)
             self._store(order, started_at, **options)
 
-    async def _put_many(self):
+    async def _put_many(self, table=None):
         orders = {_key_of(order): order for order in (self._new_order() for _ in range(rng.choice([2, 4, 10])))}
         orders = [order if rng.random() < 0.4 else replace(order, code=None) for order in orders.values()]
         codes = [each.code for each in (self._orders | {_key_of(each): each for each in orders}).values() if each.code]
@@ -196,7 +196,7 @@ class TableLedger(Solo):
         if any(map(self._collides, orders)) and len(codes) == len({*codes}):  # the batch frees that code itself
             return
         with refused(errors.UniqueViolation, f"A put of {orders}", is_due=len(codes) != len({*codes})):
-            await self._table.put_many(orders, ttl=ttl)
+            await (table or self._table).put_many(orders, ttl=ttl)
             for order in orders:
                 self._store(order, started_at, ttl)
 
@@ -226,7 +226,16 @@ class TableLedger(Solo):
 
         async def function(tx):
             self._orders, self._expiries = ({**each} for each in before)
-            steps = [self._put, self._put, self._update, self._delete, self._get, self._scan, self._count]
+            steps = [
+                self._put,
+                self._put,
+                self._put_many,
+                self._update,
+                self._delete,
+                self._get,
+                self._scan,
+                self._count,
+            ]
             for step in rng.choices(steps, k=4):
                 await step(tx.table(self._declared))
             if rng.random() < 0.2:
