@@ -58,6 +58,7 @@ TWINS = (
     "topics/blocking/subscription.py",
     "topics/blocking/topic.py",
     "transactions/blocking.py",
+    "transactions/blocking_loop.py",
 )
 HEAD = '"""Generated from {} by `python -m tests.make_client`: change that file."""\n'
 
@@ -76,7 +77,7 @@ CHANGES = [
     (r"\bAwaitable\[(\w+)\]", r"\1"),
     (r"\bOpening\[(\w+\[.*?\])\]", r"\1"),
     (r"arguments\.require_awaitable\((.*?\))\)", r"\1"),
-    (r"\b(client|transactions|layers|tables|topics|queues)\.aio\b(?!\.opening)", r"\1.blocking"),
+    (r"\b(client|transactions|layers|tables|topics|queues)\.aio(?=\b|_loop)(?!\.opening)", r"\1.blocking"),
     (r"\bAsyncGenerator\[Page, None\]", "Iterator[Page]"),
     (r"\bAsyncGenerator, Awaitable, ", "Iterator, "),
     (r"\bAsync(?=Transport|Runner)", "Blocking"),

@@ -4,6 +4,7 @@ The protocol and its rules, which have the letter T, are in node/shardkv_node/tr
 
     aio, blocking              `AsyncTransaction`, and `Transaction`, which `python -m tests.make_client` generates from
                                it
+    aio_loop, blocking_loop    run the function or block, once in each attempt
     arguments                  converts what the function passes and gets
     retries                    the attempts of one call
     attempt                    the operations of one run of the function

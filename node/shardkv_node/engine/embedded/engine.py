@@ -37,7 +37,8 @@ from shardkv.tables.records import Record
 from shardkv.tables.table import Table
 from shardkv.transactions.arguments import Conversion
 from shardkv.transactions.backend import Arguments, Result
-from shardkv.transactions.blocking import Transaction, TransactionLoop
+from shardkv.transactions.blocking import Transaction
+from shardkv.transactions.blocking_loop import TransactionLoop
 from shardkv.units import Ttl, plain_number
 from shardkv.value_codec import Codec, CodecName, Item, to_codec
 from shardkv.write_batch import In, Text
