@@ -9,10 +9,10 @@ from unittest import mock
 
 import pytest
 
-from shardkv.cli.data.importing import decoding, lines, reader
-from shardkv.cli.data.importing.lines import BadRow
-from shardkv.cli.data.importing.reader import ImportBatch, ImportReader, ReadOptions
-from shardkv.cli.data.importing.repeated_keys import ROWS_PER_INSERT, RepeatedKeys
+from shardkv.importing import decoding, lines, reader
+from shardkv.importing.lines import BadRow
+from shardkv.importing.reader import ImportBatch, ImportReader, ReadOptions
+from shardkv.importing.repeated_keys import ROWS_PER_INSERT, RepeatedKeys
 
 STRINGS = ['"a"', '"b:c"', '"é"', r'"\u00e9\n\""', '"12"', '"007"', '"YWJj"', '"}{"']
 NUMBERS = ["1", "42", "-7", "4102444800000"]

@@ -14,11 +14,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shardkv.cli.data.importing import command, storing
-from shardkv.cli.data.importing.lines import ROW_BYTES_MAX
-from shardkv.cli.data.importing.reader import ImportReader, ReadOptions
+from shardkv.cli.data.importing import command
 from shardkv.cli.options import as_line
 from shardkv.errors import InvalidArgument, ShardUnavailable
+from shardkv.importing import storing
+from shardkv.importing.lines import ROW_BYTES_MAX
+from shardkv.importing.reader import ImportReader, ReadOptions
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.wire.messages import ShardProblem
 from tests.shardkv.client.dict_router import Asked

@@ -15,9 +15,10 @@ import sys
 import pytest
 import xxhash
 
-from shardkv.cli.data.importing import command, decoding, lines, table
-from shardkv.cli.data.importing.reader import ImportReader, ReadOptions
+from shardkv.cli.data.importing import command
 from shardkv.errors import InvalidArgument
+from shardkv.importing import decoding, lines, table
+from shardkv.importing.reader import ImportReader, ReadOptions
 
 CSV = "id,name\n1,Crème\n2,Tray\n"
 ITEMS = [{"id": "1", "name": "Crème"}, {"id": "2", "name": "Tray"}]

@@ -5,8 +5,8 @@ import tracemalloc
 
 import pytest
 
-from shardkv.cli.data.importing.lines import BadRow
-from shardkv.cli.data.importing.reader import ImportReader, ReadOptions
+from shardkv.importing.lines import BadRow
+from shardkv.importing.reader import ImportReader, ReadOptions
 
 pytestmark = pytest.mark.long
 

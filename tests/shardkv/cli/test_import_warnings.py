@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from shardkv.cli.data.importing.reader import ImportReader, ReadOptions
+from shardkv.importing.reader import ImportReader, ReadOptions
 
 
 def read(lines, key):

@@ -13,10 +13,10 @@ from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
 
-from shardkv.cli.data.importing.lines import Lines
-from shardkv.cli.data.importing.reader import ReadOptions, format_of_name
 from shardkv.cli.terminal import echo, escaped
 from shardkv.errors import InvalidArgument
+from shardkv.importing.lines import Lines
+from shardkv.importing.reader import ReadOptions, format_of_name
 from shardkv.units import counted
 
 

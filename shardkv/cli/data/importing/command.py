@@ -12,11 +12,8 @@ from typing import Any, BinaryIO
 import click
 
 from shardkv.cli.data.importing.checkpoint import ImportCheckpoint
-from shardkv.cli.data.importing.reader import ImportReader, ReadOptions
 from shardkv.cli.data.importing.redis_import import import_redis
 from shardkv.cli.data.importing.redis_url import RedisUrl, is_url, parse_url
-from shardkv.cli.data.importing.repeated_keys import RepeatedKeys
-from shardkv.cli.data.importing.storing import store_columns, with_progress
 from shardkv.cli.options import (
     ClientOptions,
     announce,
@@ -29,6 +26,9 @@ from shardkv.cli.options import (
 from shardkv.cli.progress import RowProgress, cancel_slow_message, message_when_slow
 from shardkv.cli.terminal import echo
 from shardkv.errors import InvalidArgument, ShardKVError
+from shardkv.importing.reader import ImportReader, ReadOptions
+from shardkv.importing.repeated_keys import RepeatedKeys
+from shardkv.importing.storing import store_columns, with_progress
 from shardkv.server.server_command import combined
 from shardkv.units import counted
 
@@ -188,7 +188,7 @@ def _load(
                 db.ping()
                 checkpoint.save(imported.rows, progress.print)
                 for batch in reader.batches(BATCH_ROWS, BATCH_BYTES):
-                    stored = store_columns(db, batch.keys, batch.values, batch.expiries, progress)
+                    stored = store_columns(db, batch.keys, batch.values, batch.expiries, progress.print)
                     imported.expired += stored.count(False)
                     imported.rows += len(stored)
                     keys.add(list(compress(batch.keys, stored)), list(compress(batch.lines, stored)))

@@ -12,11 +12,11 @@ import click
 from shardkv.cli.data.importing.redis_progress import RedisProgressFile, RedisTally
 from shardkv.cli.data.importing.redis_source import RedisSource
 from shardkv.cli.data.importing.redis_url import RedisUrl
-from shardkv.cli.data.importing.storing import store_rows, with_progress
 from shardkv.cli.options import ClientOptions, announce, as_json, wants_json
 from shardkv.cli.progress import RowProgress
 from shardkv.cli.terminal import echo
 from shardkv.errors import InvalidArgument, ShardKVError
+from shardkv.importing.storing import store_rows, with_progress
 from shardkv.units import counted
 
 
@@ -36,7 +36,7 @@ def import_redis(target: ClientOptions, url: RedisUrl, prefix: bytes, *, resume:
                 before = tally.imported
                 for page in source.pages():
                     for rows in page:
-                        stored = store_rows(db, rows, progress)
+                        stored = store_rows(db, rows, progress.print)
                         tally.imported += stored.count(True)
                         tally.expired += stored.count(False)
                         progress.show(tally.seen, tally.imported, rows_before=before)

@@ -19,8 +19,8 @@ from shardkv.cli.data.importing.redis_progress import RedisTally
 from shardkv.cli.data.importing.redis_replies import ErrorReply, Skipped, read_reply
 from shardkv.cli.data.importing.redis_server import RedisServerInfo, parse_hello, parse_info
 from shardkv.cli.data.importing.redis_url import RedisUrl
-from shardkv.cli.data.importing.rows import ImportRow, check_sizes
 from shardkv.errors import AuthError, InvalidArgument, ShardKVError, UnavailableError
+from shardkv.importing.rows import ImportRow, check_sizes
 
 PASSWORD_VARIABLE = "REDISCLI_AUTH"
 SCAN_COUNT = 2_000

@@ -12,9 +12,6 @@ import msgspec
 
 from shardkv.cli.data.export import compressed, has_content, is_stdout, is_stream, open_output
 from shardkv.cli.data.importing.command import open_input, reading_options
-from shardkv.cli.data.importing.reader import ReadOptions, format_of_name
-from shardkv.cli.data.importing.repeated_keys import RepeatedKeys
-from shardkv.cli.data.importing.storing import with_progress
 from shardkv.cli.data.tables.catalog import named_migrations, stored_table, table_names
 from shardkv.cli.data.tables.cells import KINDS, value_of
 from shardkv.cli.data.tables.loading import CellOptions, RecordFile, known_fields
@@ -34,6 +31,9 @@ from shardkv.cli.options import (
 from shardkv.cli.progress import ProgressBar, RowProgress, cancel_slow_message
 from shardkv.cli.terminal import echo
 from shardkv.errors import InvalidArgument, InvalidRecord, ShardKVError, UniqueViolation, UnsupportedFormat
+from shardkv.importing.reader import ReadOptions, format_of_name
+from shardkv.importing.repeated_keys import RepeatedKeys
+from shardkv.importing.storing import with_progress
 from shardkv.tables.definition import IndexDefinition, KeyField, describe, encode_definition
 from shardkv.tables.table import schema_of
 from shardkv.tables.untyped import UntypedTable

@@ -9,12 +9,12 @@ from typing import BinaryIO
 import msgspec
 from msgspec.structs import replace
 
-from shardkv.cli.data.importing.lines import BadRow
-from shardkv.cli.data.importing.reader import ColumnReader, ReadOptions
-from shardkv.cli.data.importing.rows import Columns, folded, listed, quoted
-from shardkv.cli.data.importing.table import DelimitedFile
 from shardkv.cli.data.tables.cells import KINDS, check_json, json_of, loses_digits, unmarked
 from shardkv.errors import InvalidArgument
+from shardkv.importing.lines import BadRow
+from shardkv.importing.reader import ColumnReader, ReadOptions
+from shardkv.importing.rows import Columns, folded, listed, quoted
+from shardkv.importing.table import DelimitedFile
 from shardkv.tables.definition import TableDefinition, parse_document
 from shardkv.tables.forms import fits
 from shardkv.tables.history import KnownField

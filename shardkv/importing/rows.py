@@ -22,8 +22,8 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from shardkv.cli.data.importing.padding import PaddedColumn, is_padded
 from shardkv.errors import InvalidArgument
+from shardkv.importing.padding import PaddedColumn, is_padded
 from shardkv.limits import DEFAULT_LIMITS
 
 COLUMNS_MAX = 500_000

@@ -12,8 +12,8 @@ from typing import BinaryIO
 
 import xxhash
 
-from shardkv.cli.data.importing.decoding import CHUNK_BYTES, ENCODING_HINT, Undecodable, utf8_chunks
 from shardkv.errors import InvalidArgument
+from shardkv.importing.decoding import CHUNK_BYTES, ENCODING_HINT, Undecodable, utf8_chunks
 
 BOM = "\ufeff"
 ROW_BYTES_MAX = 24 * 1024 * 1024

@@ -11,8 +11,7 @@ from itertools import chain
 
 from xxhash import xxh3_64_intdigest
 
-from shardkv.cli.options import printable
-from shardkv.units import counted
+from shardkv.units import counted, printable
 
 KEYS_SHOWN = 5
 KEY_BYTES_SHOWN = 40

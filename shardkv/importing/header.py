@@ -10,7 +10,7 @@ import csv
 import re
 from typing import NamedTuple
 
-from shardkv.cli.data.importing.rows import folded
+from shardkv.importing.rows import folded
 
 DELIMITERS = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "vertical bars"}
 TITLE_LINES_MAX = 50

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from shardkv.cli.data.importing.rows import (
+from shardkv.importing.rows import (
     EXPIRY_DIGITS_MAX,
     NUMBER_CHARACTERS_MAX,
     STORED_NAMES,

@@ -11,12 +11,12 @@ from operator import add
 from pathlib import PurePath
 from typing import BinaryIO
 
-from shardkv.cli.data.importing.blocks import BLOCK_BYTES, RecordBlock, stored_rows, templated_rows
-from shardkv.cli.data.importing.header import DELIMITERS, HeaderPlace, find_header
-from shardkv.cli.data.importing.json_records import array_block, array_records, line_block, line_records
-from shardkv.cli.data.importing.lines import BadRow, Lines
-from shardkv.cli.data.importing.rows import Columns, ImportRow, KeyTemplate, check_sizes, stored_row
-from shardkv.cli.data.importing.table import DelimitedFile
+from shardkv.importing.blocks import BLOCK_BYTES, RecordBlock, stored_rows, templated_rows
+from shardkv.importing.header import DELIMITERS, HeaderPlace, find_header
+from shardkv.importing.json_records import array_block, array_records, line_block, line_records
+from shardkv.importing.lines import BadRow, Lines
+from shardkv.importing.rows import Columns, ImportRow, KeyTemplate, check_sizes, stored_row
+from shardkv.importing.table import DelimitedFile
 
 SUFFIXES = {".csv": "csv", ".tsv": "tsv", ".jsonl": "jsonl", ".ndjson": "jsonl", ".json": "jsonl"}
 

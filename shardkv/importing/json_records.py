@@ -14,9 +14,9 @@ from typing import Any, NoReturn
 
 import msgspec
 
-from shardkv.cli.data.importing.blocks import BLOCK_BYTES, RecordBlock, decode_columns, line_places
-from shardkv.cli.data.importing.lines import BOM, Lines
-from shardkv.cli.data.importing.rows import COLUMNS_MAX, Columns, check_sizes, first_duplicate, quoted, stored_row
+from shardkv.importing.blocks import BLOCK_BYTES, RecordBlock, decode_columns, line_places
+from shardkv.importing.lines import BOM, Lines
+from shardkv.importing.rows import COLUMNS_MAX, Columns, check_sizes, first_duplicate, quoted, stored_row
 from shardkv.json_values import DEPTH_CHANGE, structure_of
 from shardkv.limits import DEFAULT_LIMITS
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import math
 import time
+from collections.abc import Callable
 from itertools import compress
 from typing import TYPE_CHECKING
 
-from shardkv.cli.data.importing.rows import ImportRow
-from shardkv.cli.progress import RowProgress
 from shardkv.errors import DeadlineExceeded, OutcomeUnknown, ShardKVError, from_wire
+from shardkv.importing.rows import ImportRow
 from shardkv.units import TTL_MS_MAX
 
 if TYPE_CHECKING:
@@ -20,14 +20,14 @@ RETRY_S = 30.0
 RETRY_PAUSE_S = 0.2
 
 
-def store_rows(db: Client[bytes], rows: list[ImportRow], progress: RowProgress) -> list[bool]:
+def store_rows(db: Client[bytes], rows: list[ImportRow], warn: Callable[[str], object]) -> list[bool]:
     """Like `store_columns`, for a list of rows."""
     expiries = [row.expires_at_ms for row in rows]
-    return store_columns(db, [row.key for row in rows], [row.value for row in rows], expiries, progress)
+    return store_columns(db, [row.key for row in rows], [row.value for row in rows], expiries, warn)
 
 
 def store_columns(
-    db: Client[bytes], keys: list[bytes], values: list[bytes], expiries: list[int], progress: RowProgress
+    db: Client[bytes], keys: list[bytes], values: list[bytes], expiries: list[int], warn: Callable[[str], object]
 ) -> list[bool]:
     """Store one batch, and return for each row whether it was stored: expired rows are skipped.
 
@@ -51,7 +51,7 @@ def store_columns(
             if end is None:
                 end = now + RETRY_S
                 if RETRY_S:
-                    progress.print(f"{error.message} Retrying for up to {RETRY_S:g} s.")
+                    warn(f"{error.message} Retrying for up to {RETRY_S:g} s.")
             if now >= end:
                 raise
         time.sleep(RETRY_PAUSE_S)

@@ -14,10 +14,10 @@ from itertools import compress, islice, repeat
 
 import msgspec
 
-from shardkv.cli.data.importing.blocks import BLOCK_BYTES, RecordBlock, line_places
-from shardkv.cli.data.importing.header import HeaderPlace
-from shardkv.cli.data.importing.lines import BOM, ROW_BYTES_MAX, BadRow, Lines
-from shardkv.cli.data.importing.rows import COLUMNS_MAX, Columns, check_sizes, first_duplicate, folded, listed, quoted
+from shardkv.importing.blocks import BLOCK_BYTES, RecordBlock, line_places
+from shardkv.importing.header import HeaderPlace
+from shardkv.importing.lines import BOM, ROW_BYTES_MAX, BadRow, Lines
+from shardkv.importing.rows import COLUMNS_MAX, Columns, check_sizes, first_duplicate, folded, listed, quoted
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.units import counted
 
