@@ -73,6 +73,17 @@ class BufferView:
             self.refuse_leftover()
         self._attempt.write_one(key, change)
 
+    def write_home(self, key: bytes, change: BufferedWrite) -> None:
+        """Buffer a change of the key whose shard is to decide the commit."""
+        footprint = self._attempt.footprint
+        if footprint.home is not None and footprint.home != key:
+            raise InvalidArgument(
+                f"A transaction has one home, and {footprint.home[:40]!r} is named already. The call had no effect.",
+                hint="Pass home=True only for the busiest counter. Counters with the same {tag} share its home.",
+            )
+        self.write_one(key, change)
+        footprint.home = key
+
     def refuse_leftover(self) -> None:
         """Raise InvalidArgument if an earlier run of the block has started the calling task.
 

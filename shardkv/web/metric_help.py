@@ -54,7 +54,7 @@ NODES = {
     "memtable_bytes": "Memory of the active memtables.",
     "cache_limit_bytes": "Limit of the cache, which grows with the data.",
     "memtable_limit_bytes": "Limit of the active memtables, which grows with the data.",
-    "transaction_commits_total": "Committed transactions whose smallest written key is on this node.",
+    "transaction_commits_total": "Committed transactions whose home shard is on this node.",
     "transaction_commits_across_shards_total": "Committed transactions that had several shards.",
     "transaction_conflicts_total": (
         "Commits refused for a conflict. Attempts repeated before their commit are not counted."

@@ -8,7 +8,7 @@ from shardkv.control.shards import replicas
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.errors import ShardKVError
 from shardkv.transport.channel import Channel
-from shardkv.wire.checks import PUT
+from shardkv.wire.checks import DELETE, PUT
 from shardkv.wire.frames import WANT_VERSIONS, Call, RawAnswer, Read, Refused, Write, route_of
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import decode_any, raw
@@ -18,6 +18,7 @@ from tests.simulation.world import scheduler
 from tests.simulation.world.cluster import ROUTERS, Shape
 
 TIMEOUT_MS = 12_000
+DELETION = DELETE, b"", 0
 
 
 def put(value, ttl_ms=0):
@@ -84,9 +85,19 @@ class Sender:
         return answer.versions
 
     def commit(
-        self, changed, reads=None, ranges=(), *, owner=b"", session=None, again=False, deadline_ms=None, route=0
+        self,
+        changed,
+        reads=None,
+        ranges=(),
+        *,
+        owner=b"",
+        session=None,
+        again=False,
+        deadline_ms=None,
+        route=0,
+        home=None,
     ):
-        frame = commit_frame(changed, reads or {}, ranges, owner)
+        frame = commit_frame(changed, reads or {}, ranges, owner, home=home)
         frame.sessions, frame.numbers, frame.again = session or scheduler.rng.randbytes(16), 1, again
         frame.want, frame.deadline_ms = WANT_VERSIONS, deadline_ms
         frame.routes = [route] * len(frame.keys) if route else None

@@ -47,7 +47,8 @@ class Book:
         self.lists = keys(b"list", b"7", b"\xa0")
         self.slots = keys(b"slot", b"l~a", b"l~b", b"m~a", b"m~b")
         [self.lease] = keys(b"lease", b"u")
-        self.keys = [*self.accounts, *self.lists, *self.slots, self.lease]
+        [self.visits] = keys(b"visits", b"c")
+        self.keys = [*self.accounts, *self.lists, *self.slots, self.lease, self.visits]
         self.operations = []
 
 
@@ -83,7 +84,7 @@ class Recorded:
 
     def write(self, key, value, **options):
         if isinstance(value, Add):
-            self.tx.add(key, value.amount)
+            self.tx.add(key, value.amount, **options)
         elif value is None:
             self.tx.delete(key)
         else:
@@ -171,7 +172,17 @@ class Bank:
         (source, target), amount = self.rng.sample(book.accounts, 2), next(self._numbers)
 
         async def function(run):
-            run.write(source, Add(-amount)), run.write(target, Add(amount))
+            run.write(source, Add(-amount)), run.write(target, Add(amount), home=self.rng.random() < 0.5)
+
+        await self._transact(db, book, function)
+
+    @call
+    async def count_visit(self, db, book):
+        """Writes one shard after reading others. Its callers share a lock."""
+
+        async def function(run):
+            await run.get_each(self.rng.sample(book.lists + book.slots, self.rng.choice([1, 2])))
+            run.write(book.visits, Add(next(self._numbers)))
 
         await self._transact(db, book, function)
 

@@ -4,6 +4,7 @@
     cold_gets   fetches the rows of a READ that needs the disk
     target_reads
                 adds the rows that the values of a page name
+    marks       tells a transaction since when its rows are unchanged
     read_gate   holds the answer until it is safe to send
     long_calls  runs scans, counts and deletes of ranges in short steps, between other requests
     mover       reads the first rows of a range, and has them written under other keys

@@ -3,6 +3,8 @@
     service                        passes each request to one of the next files
     locking                        locks the keys of a part, and checks what it has read
     home                           coordinates a commit
+    additions                      lets homes add to one key at the same time
+    early_commits                  keeps the keys of a commit locked whose other shards have stored nothing
     parts                          the side of the other shards: PREPARE, FINISH and ASK
     shards, stored                 the unfinished transactions of a shard, in memory and in its hidden rows
     leased_claims, reserved_reads  the checks and reservations of clients

@@ -7,12 +7,13 @@ from contextlib import suppress
 import pytest
 from msgspec.structs import replace
 
-from shardkv import BatchTooLarge, Limits, Overloaded
+from shardkv import BatchTooLarge, InvalidArgument, Limits, Overloaded
 from shardkv.transactions import reads
 from shardkv.transactions.attempt import Attempt
 from shardkv.transactions.buffered_write import BufferedWrite
 from shardkv.transactions.cluster import ClusterBackend
 from shardkv.transactions.footprint import Footprint, contains, span_of
+from shardkv.transactions.marks import OldKeys
 from shardkv.transactions.pinned_rows import PinnedRequest
 from shardkv.transactions.reserved_rows import ReservedRows
 from shardkv.wire.checks import PUT
@@ -83,13 +84,19 @@ def db(shared_cluster):
         yield db
 
 
+@pytest.fixture
+def busy_keys(monkeypatch):
+    """No read is old, so each needs a check."""
+    monkeypatch.setattr(OldKeys, "cover", lambda self, footprint: False)
+
+
 def checked_keys(requests):
     is_check = lambda each: isinstance(each, ClaimRequest) or getattr(each, "want", 0) & WANT_NO_VALUES  # noqa: E731
     return sum(len(each.keys) for each in requests if is_check(each))
 
 
 @pytest.mark.parametrize("refused", [(), (OpenSnapshot,), (PinnedRequest,)])
-def test_a_long_function_continues_on_a_snapshot_or_without_one(db, monkeypatch, refused):
+def test_a_long_function_continues_on_a_snapshot_or_without_one(db, busy_keys, monkeypatch, refused):
     monkeypatch.setattr(reads, "PIN_AFTER_CHECKED_KEYS", 20)
     db.put_many({f"row:{number}": 1 for number in range(0, 30, 2)})
     db.refused = refused
@@ -107,7 +114,7 @@ def test_a_long_function_continues_on_a_snapshot_or_without_one(db, monkeypatch,
 
 
 @pytest.mark.parametrize("failing", [None, 4, 8], ids=["no_error", "a_page_fails", "the_check_fails"])
-def test_the_short_pages_of_a_scan_of_keys_share_a_check(db, failing):
+def test_the_short_pages_of_a_scan_of_keys_share_a_check(db, busy_keys, failing):
     keys, send = [b"row:%02d" % number for number in range(11)], db._send
     db.put_many(dict.fromkeys(keys, 1))
 
@@ -127,6 +134,21 @@ def test_the_short_pages_of_a_scan_of_keys_share_a_check(db, failing):
     assert db.transact(list_keys) == keys
     assert isinstance(db.sent[-1], ClaimRequest)
     assert sum(isinstance(each, ClaimRequest) for each in db.sent) == 2 + (failing == 8)
+
+
+def test_an_addition_may_name_the_home(db):
+    def ship(tx, *, home):
+        tx.put("order", "sent")
+        tx.add("shipped", home=home)
+        if home:
+            tx.add("shipped", home=True)
+            with pytest.raises(InvalidArgument, match="one home"):
+                tx.add("weight", home=True)
+
+    db.transact(lambda tx: ship(tx, home=False))
+    db.transact(lambda tx: ship(tx, home=True))
+    assert [commit.keys[0] for commit in db.sent] == [b"order", b"shipped"]
+    assert db.get_many(["shipped", "weight"]) == {"shipped": 3, "weight": None}
 
 
 @pytest.mark.long

@@ -201,7 +201,7 @@ COMMIT_REMOVALS = {
     "T22": (
         "audits_meet_transfers",
         "The total is",
-        (OldKeys.note_read, "self._applied_at_start.get(mark[0], 0)", "mark[1]"),
+        (OldKeys.note_read, "known.get(mark[0], _NO_MARK)[1]", "mark[1]"),
     ),
     "T23/read": (COUNTING, "fails while keys expire", (ClusterBackend._read_reserved, "if not (", "if True or (")),
     "T23/kept": (OVERDUE, "reads as expired", (ReservedRead._read, "if expiry_ms:", "if False:")),

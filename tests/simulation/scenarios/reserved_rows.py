@@ -340,7 +340,6 @@ def old_keys_are_read_in_one_round():
         for who, read in readers.items():
             await db.put_many(dict.fromkeys(keys, b"1"))
             await expect_rounds(who, read, 2)
-            await read()  # a client asks for a confirmed read only after one that has found old keys
             await expect_rounds(who, read, 1)
         redis.close()
 

@@ -1,0 +1,68 @@
+"""The additions for which homes share a lock, and the write that computes their sums in its group (T41)."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from itertools import islice
+from typing import NamedTuple
+
+from shardkv.errors import InvalidNumber, ShardKVError
+from shardkv.transactions.buffered_write import sum_of
+from shardkv.wire.checks import INCR
+from shardkv.wire.frames import KEEP_TTL
+from shardkv.wire.transactions import Part
+from shardkv_node.engine.rows.columns import NO_EXPIRY, PUT, PUT_EXPIRING, expand_kinds, expand_u64, pack_u64
+from shardkv_node.engine.writes.derived import CurrentRow, DependentWrite
+from shardkv_node.engine.writes.write_request import WriteRequest
+
+SHARED_ADDITIONS_MAX = 100
+"""For one commit. Their sums are computed in one step of the node, so its further keys are locked exclusively."""
+
+
+class Addition(NamedTuple):
+    """An INCR row of a part."""
+
+    place: int
+    amount: bytes
+    ttl_ms: int
+
+
+def additions_of(part: Part, read_keys: Collection[bytes]) -> dict[bytes, Addition]:
+    """Return what a part adds to keys that it has not read."""
+    places = (at for at, kind in enumerate(part.kinds) if kind == INCR and part.keys[at] not in read_keys)
+    return {
+        part.keys[at]: Addition(at, part.values[at], part.ttl_ms[at]) for at in islice(places, SHARED_ADDITIONS_MAX)
+    }
+
+
+class AddingWrite(DependentWrite):
+    """Like `write`, but its `additions` apply to what their keys have just before it. TTLs count from `start_ms`."""
+
+    __slots__ = ("_additions", "_start_ms")
+
+    def __init__(self, write: WriteRequest, additions: Mapping[bytes, Addition], start_ms: int) -> None:
+        super().__init__(write.tablet, write.keys, write.kinds, write.values, write.expiries)
+        self._additions = additions
+        self._start_ms = start_ms
+
+    def complete(self, current: CurrentRow, written: Collection[bytes]) -> ShardKVError | None:
+        kinds = bytearray(expand_kinds(self.kinds, len(self.keys)))
+        expiries = [*expand_u64(self.expiries, len(self.keys))]
+        for key, (place, amount, ttl_ms) in self._additions.items():
+            found = current(key)
+            try:
+                self.values[place] = sum_of(key, b"0" if found is None else found[0], amount)
+            except InvalidNumber as error:
+                return error
+            expiries[place] = self._expiry(ttl_ms, found)
+            kinds[place] = PUT_EXPIRING if expiries[place] else PUT
+        self.kinds = kinds[0] if len({*kinds}) == 1 else bytes(kinds)
+        self.expiries = pack_u64(expiries) if any(expiries) else NO_EXPIRY
+        return None
+
+    def _expiry(self, ttl_ms: int, found: tuple[bytes, int] | None) -> int:
+        if ttl_ms <= KEEP_TTL:
+            if found is not None:
+                return found[1]
+            ttl_ms = KEEP_TTL - ttl_ms  # the one for a new key
+        return self._start_ms + ttl_ms if ttl_ms else NO_EXPIRY
