@@ -6,7 +6,7 @@ The protocol and its rules, which have the letter T, are in node/shardkv_node/tr
                                it
     aio_loop, blocking_loop    run the function or block, once in each attempt
     arguments                  converts what the function passes and gets
-    retries                    the attempts of one call
+    retries, reports           the attempts of one call, and what a program learns of them
     attempt                    the operations of one run of the function
     overlaps, past_writes      what calls see of each other, if tasks or threads share an attempt
     footprint, buffered_write  what an attempt has read and written, and its limits

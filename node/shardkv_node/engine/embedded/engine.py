@@ -39,6 +39,7 @@ from shardkv.transactions.arguments import Conversion
 from shardkv.transactions.backend import Arguments, Result
 from shardkv.transactions.blocking import Transaction
 from shardkv.transactions.blocking_loop import TransactionLoop
+from shardkv.transactions.reports import OnAttempt
 from shardkv.units import Ttl, plain_number
 from shardkv.value_codec import Codec, CodecName, Item, to_codec
 from shardkv.write_batch import In, Text
@@ -255,6 +256,7 @@ class Engine(EngineWriter[Value, In], EngineMaintenance):
         /,
         *args: *Arguments,
         timeout: float | None = None,
+        on_attempt: OnAttempt | None = None,
     ) -> Result:
         """Call `function(tx, *args)` as a transaction, and return its result; see `shardkv.Client.transact`.
 
@@ -262,18 +264,22 @@ class Engine(EngineWriter[Value, In], EngineMaintenance):
         """
         backend = EngineBackend(self._parts)
         try:
-            return self._attempts(backend, timeout).run(function, *args)
+            return self._attempts(backend, timeout, on_attempt).run(function, *args)
         except BaseException:
             backend.release()  # an interrupt may have kept the attempt from doing it
             raise
 
-    def transaction(self, *, timeout: float | None = None) -> TransactionLoop[bytes, Value, In]:
+    def transaction(
+        self, *, timeout: float | None = None, on_attempt: OnAttempt | None = None
+    ) -> TransactionLoop[bytes, Value, In]:
         """Return the attempts of a transaction, for a loop; see `shardkv.Client.transaction`."""
-        return self._attempts(EngineBackend(self._parts), timeout)
+        return self._attempts(EngineBackend(self._parts), timeout, on_attempt)
 
-    def _attempts(self, backend: EngineBackend, timeout: float | None) -> TransactionLoop[bytes, Value, In]:
+    def _attempts(
+        self, backend: EngineBackend, timeout: float | None, on_attempt: OnAttempt | None
+    ) -> TransactionLoop[bytes, Value, In]:
         conversion = Conversion(bytes, self._decode, self._codec)
-        return TransactionLoop(self._retries(backend, timeout), send_nothing, conversion, self)
+        return TransactionLoop(self._retries(backend, timeout), send_nothing, conversion, self, on_attempt)
 
     # --- reading ---
 
