@@ -117,7 +117,10 @@ def keyspace_is_replaced_during_an_attempt():
         def send_after_a_swap(request, timeout_s):
             if isinstance(request, kind) and next(requests) == skipped:
                 restore()
-            return Client._send(db, request, timeout_s)
+            answer = Client._send(db, request, timeout_s)
+            if hasattr(answer, "marks"):
+                answer.marks = None  # so that every read needs a check
+            return answer
 
         db._send = send_after_a_swap
         db.transact(lambda tx: (results.append(None), function(tx)))
