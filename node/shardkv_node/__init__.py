@@ -13,6 +13,7 @@
     runtime, state_files, slow_requests, hot_keys
                                    what those parts share; the node's own files; its slow log; its samples of keys
     offline                        the commands for the directory of a stopped node
+    bulk                           builds the tables of a keyspace outside the cluster
     compat                         the engine class of the single-node store
 
 Invariants: a request is served only for a shard that the node serves now, at exactly the epoch that it names. The store

@@ -22,12 +22,14 @@ from shardkv.importing.rows import (
     NUMBER_CHARACTERS_MAX,
     STORED_NAMES,
     Columns,
+    FolderColumns,
     KeyTemplate,
     expiry_of,
     field_of,
     folded,
     format_column,
     look_up,
+    with_columns,
 )
 
 BLOCK_BYTES = 256 * 1024
@@ -62,6 +64,14 @@ class RecordBlock:
     def column(self, name: str | None) -> list[Any]:
         """Return this field of each record; None where it is missing."""
         return [record.get(name) for record in self.records]  # type: ignore[arg-type]  # None is never found
+
+    def add_columns(self, added: FolderColumns) -> None:
+        """Give each record those of these columns that it lacks. Requires: no property was read yet."""
+        if self.texts is not None:
+            self.texts = list(map(with_columns, self.texts, self.records, repeat(added)))
+        for name, value in added.items():
+            for record in self.records:
+                record.setdefault(name, value)
 
 
 def line_places(texts: list[bytes], first_line: int) -> tuple[range, list[int]]:
@@ -129,7 +139,10 @@ def templated_rows(template: KeyTemplate, block: RecordBlock) -> RowColumns:
 
 def _formatted(block: RecordBlock, name: str, spec: str) -> Iterable[str]:
     """Return the text that a column adds to each key."""
-    fields = block.column(look_up({each: each for each in block.names}, name))
+    spelled = look_up({each: each for each in block.names}, name)
+    fields: list[Any] = block.records
+    for step in name.split(".") if spelled is None else [spelled]:
+        fields = [field.get(step) if type(field) is dict else None for field in fields]
     wants_text = not spec or spec[-1] == "s"
     convert: Callable[[Any], object] = str if wants_text else int
     # `all` also leaves out the number 0, which may have been written as -0.

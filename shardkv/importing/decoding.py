@@ -1,4 +1,4 @@
-"""Turns a file into chunks of UTF-8: recognizes gzip and Unicode encodings by content. Never seeks, so pipes work.
+"""Turns a file into chunks of UTF-8: recognizes gzip, zstd and Unicode by content. Never seeks, so pipes work.
 
 Invariant: an 8-bit encoding is never guessed, because every guess would succeed. UTF-8 passes through unchecked.
 """
@@ -14,11 +14,17 @@ from functools import partial
 from itertools import chain
 from typing import BinaryIO
 
+import zstandard
+
 from shardkv.errors import InvalidArgument
 
 CHUNK_BYTES = 256 * 1024
 HEAD_BYTES = 256
 GZIP = b"\x1f\x8b"
+ZSTD = re.compile(rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18")
+"""A frame, or a skippable one, with which pzstd starts."""
+ZSTD_STEP_BYTES = 1024
+"""The library has no limit on the output of a step. This much input gives at most 32 MiB."""
 MARKS = {  # UTF-32 first, because its mark starts with that of UTF-16
     codecs.BOM_UTF32_LE: "UTF-32-LE",
     codecs.BOM_UTF32_BE: "UTF-32-BE",
@@ -32,7 +38,7 @@ _FROM_REDIS = (
 NOT_TEXT = {
     rb"PK\x03\x04": ("a workbook or another zip archive", "Save the sheet as CSV, or unpack the archive."),
     rb"\xd0\xcf\x11\xe0": ("an Excel workbook", "Save the sheet as CSV."),
-    rb"\x28\xb5\x2f\xfd": ("compressed with zstd", "Run `zstdcat FILE | shardkv import -`."),
+    rb"PAR1\x15": ("Parquet", "Run `shardkv import FILE` on the file itself, without a pipe, gzip or --format."),
     rb"\xfd7zXZ\x00": ("compressed with xz", "Run `xzcat FILE | shardkv import -`."),
     rb"BZh[1-9]1AY&SY": ("compressed with bzip2", "Run `bzcat FILE | shardkv import -`."),
     rb"(?:#TS:\d+\r\n)?\*\d+\r\n\$\d+\r\n|file \S+ seq \d+ type [bhi]\b|(?s:REDIS.*aof-\w+\xc0\x01)": (
@@ -57,6 +63,9 @@ def utf8_chunks(file: BinaryIO, encoding: str | None, detected: list[str]) -> It
     if head.startswith(GZIP):
         detected.append("gzip")
         head, chunks = _peek(_gunzip(chunks))
+    if ZSTD.match(head):
+        detected.append("zstd")
+        head, chunks = _peek(_unzstd(chunks))
     for magic, (what, hint) in NOT_TEXT.items():
         if re.match(magic, head):
             raise Undecodable(f"the file is {what}", hint)
@@ -117,6 +126,31 @@ def _gunzip(chunks: Iterator[bytes]) -> Iterator[bytes]:
             data = member.unused_data if member.eof else member.unconsumed_tail
     if not member.eof:
         raise Undecodable("the gzip data is cut off", hint)
+
+
+def _unzstd(chunks: Iterator[bytes]) -> Iterator[bytes]:
+    """Decompress all frames. The library's own reader would take a file that is cut off for a complete one."""
+    hint = "Copy or create the file again."
+    decompressor = zstandard.ZstdDecompressor()
+    frame = decompressor.decompressobj()
+    for data in chain.from_iterable(_slices(chunk, ZSTD_STEP_BYTES) for chunk in chunks):
+        while data:
+            if frame.eof:
+                frame = decompressor.decompressobj()
+            try:
+                yield from _slices(frame.decompress(data), CHUNK_BYTES)
+            except zstandard.ZstdError as error:
+                if "too much memory" in str(error):
+                    hint = "Run `zstdcat --long=31 FILE | shardkv import -`."
+                    raise Undecodable("the zstd data has a window of more than 128 MiB", hint) from None
+                raise Undecodable(f"the zstd data is damaged ({error})", hint) from None
+            data = frame.unused_data
+    if not frame.eof:
+        raise Undecodable("the zstd data is cut off", hint)
+
+
+def _slices(data: bytes, size: int) -> Iterator[bytes]:
+    return (data[at : at + size] for at in range(0, len(data), size))
 
 
 def _transcode(chunks: Iterator[bytes], encoding: str) -> Iterator[bytes]:

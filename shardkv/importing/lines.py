@@ -73,7 +73,9 @@ class Lines:
             line = self._newlines + self.ahead.count(self.newline) + error.lines_ahead + 1
             raise self.bad(error.why, error.hint, line=line) from None
         except OSError as error:
-            raise self.bad(f"reading failed ({error.strerror})", "Check the file.", line=self._newlines + 1) from None
+            raise self.bad(
+                f"reading failed ({error.strerror or error})", "Check the file.", line=self._newlines + 1
+            ) from None
         return len(self.ahead) > before
 
     def take(self, size: int) -> bytearray:

@@ -11,13 +11,27 @@ from operator import add
 from pathlib import PurePath
 from typing import BinaryIO
 
+from shardkv.errors import InvalidArgument
 from shardkv.importing.blocks import BLOCK_BYTES, RecordBlock, stored_rows, templated_rows
 from shardkv.importing.header import DELIMITERS, HeaderPlace, find_header
 from shardkv.importing.json_records import array_block, array_records, line_block, line_records
 from shardkv.importing.lines import BadRow, Lines
-from shardkv.importing.rows import Columns, ImportRow, KeyTemplate, check_sizes, stored_row
+from shardkv.importing.rows import (
+    Columns,
+    FolderColumns,
+    ImportRow,
+    KeyTemplate,
+    check_sizes,
+    folded,
+    stored_row,
+    with_columns,
+)
 from shardkv.importing.table import DelimitedFile
+from shardkv.limits import DEFAULT_LIMITS, Limits
+from shardkv.units import seconds_to_ms
 
+FORMATS = ("jsonl", "csv", "tsv", "parquet")
+TEXT_OPTIONS = ("delimiter", "encoding", "quotes", "header_line", "skip_spaces", "keep_headers")
 SUFFIXES = {".csv": "csv", ".tsv": "tsv", ".jsonl": "jsonl", ".ndjson": "jsonl", ".json": "jsonl"}
 
 
@@ -34,11 +48,19 @@ class ReadOptions:
     header_line: int | None = None
     skip_spaces: bool = False
     keep_headers: bool = False
+    ttl: float | None = None
+    """Seconds, for rows without an expiry of their own."""
+
+    def __post_init__(self) -> None:
+        if self.format not in (None, *FORMATS):
+            raise InvalidArgument(f"Unknown format {self.format!r}.", hint=f"Use one of {', '.join(FORMATS)}.")
+        if self.ttl is not None:  # it may be a timedelta, or infinite
+            object.__setattr__(self, "ttl", seconds_to_ms(self.ttl) / 1000 or None)
 
 
 def format_of_name(name: str) -> str | None:
     """Return the format that a file name suggests."""
-    return SUFFIXES.get(PurePath(name.lower().removesuffix(".gz")).suffix)
+    return SUFFIXES.get(PurePath(name.lower().removesuffix(".gz").removesuffix(".zst").removesuffix(".zstd")).suffix)
 
 
 class ColumnReader:
@@ -115,22 +137,38 @@ class ImportReader(ColumnReader):
     Raises BadRow, and InvalidArgument for invalid options.
     """
 
-    def __init__(self, file: BinaryIO, name: str, options: ReadOptions) -> None:
+    def __init__(
+        self,
+        file: BinaryIO,
+        name: str,
+        options: ReadOptions,
+        added: FolderColumns | None = None,
+        limits: Limits = DEFAULT_LIMITS,
+    ) -> None:
+        """`added`: more columns for rows that are stored whole."""
+        if options.format == "parquet":
+            raise InvalidArgument(f"Cannot read Parquet from {name}.", hint="Import a regular file.")
+        self._added = added if added and options.key is not None else {}
+        self._limits = limits
         self._warnings: list[str] = []
         self._template = template = None if options.key is None else KeyTemplate(options.key)
         self._to_row = stored_row if template is None else template.row
         self._to_rows = stored_rows if template is None else partial(templated_rows, template)
         needed = ["key", "value"] if template is None else template.names
+        needed = [each for each in needed if folded(each) not in map(folded, self._added)]
         self._prefix = options.prefix.encode(errors="surrogateescape")
         super().__init__(file, name, options, needed, whole=options.key is not None)
 
     def __iter__(self) -> Iterator[ImportRow]:
         for columns, text in self.records:
+            if self._added:
+                text = with_columns(text.encode(), columns, self._added).decode()
+                columns = {name: value or "" for name, value in self._added.items()} | columns
             try:
                 row = self._to_row(columns, text)
                 if self._prefix:
                     row = row._replace(key=self._prefix + row.key)
-                check_sizes(len(row.key), len(row.value))
+                check_sizes(len(row.key), len(row.value), self._limits)
             except ValueError as error:
                 raise self.lines.bad(str(error)) from None
             if self._template is not None and self._template.padded:
@@ -176,10 +214,12 @@ class ImportReader(ColumnReader):
         block = self._parse_block(rows_left)
         if not block.records:
             return False
+        if self._added:
+            block.add_columns(self._added)
         keys, values, expiries = self._to_rows(block)
         key_sizes, value_sizes = list(map(len, keys)), list(map(len, values))
-        check_sizes(len(self._prefix) + min(key_sizes), 0)
-        check_sizes(len(self._prefix) + max(key_sizes), max(value_sizes))
+        check_sizes(len(self._prefix) + min(key_sizes), 0, self._limits)
+        check_sizes(len(self._prefix) + max(key_sizes), max(value_sizes), self._limits)
         if self._prefix:
             keys = [self._prefix + key for key in keys]
         sizes = list(accumulate(map(add, map(len, keys), value_sizes)))

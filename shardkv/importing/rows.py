@@ -24,7 +24,7 @@ import msgspec
 
 from shardkv.errors import InvalidArgument
 from shardkv.importing.padding import PaddedColumn, is_padded
-from shardkv.limits import DEFAULT_LIMITS
+from shardkv.limits import DEFAULT_LIMITS, Limits
 
 COLUMNS_MAX = 500_000
 EXPIRY_DIGITS_MAX = 18
@@ -34,6 +34,8 @@ _NUMBER_STARTS = set("-0123456789")
 
 Columns = dict[str, Any]
 """Fields by name: str for CSV and TSV, msgspec.Raw (the original JSON text) for JSONL."""
+FolderColumns = dict[str, str | None]
+"""The columns in the path of a file, such as day=2026-03-01/."""
 
 
 class ImportRow(NamedTuple):
@@ -44,14 +46,14 @@ class ImportRow(NamedTuple):
     expires_at_ms: int = 0
 
 
-def check_sizes(key_bytes: int, value_bytes: int) -> None:
+def check_sizes(key_bytes: int, value_bytes: int, limits: Limits = DEFAULT_LIMITS) -> None:
     """Raise ValueError for a key or value that the client would refuse."""
     if not key_bytes:
         raise ValueError("its key is empty")
-    if key_bytes > DEFAULT_LIMITS.key_bytes_max:
-        raise ValueError(f"its key has {key_bytes:,} bytes; the limit is {DEFAULT_LIMITS.key_bytes_max:,}")
-    if value_bytes > DEFAULT_LIMITS.value_bytes_max:
-        raise ValueError(f"its value has {value_bytes:,} bytes; the limit is {DEFAULT_LIMITS.value_bytes_max:,}")
+    if key_bytes > limits.key_bytes_max:
+        raise ValueError(f"its key has {key_bytes:,} bytes; the limit is {limits.key_bytes_max:,}")
+    if value_bytes > limits.value_bytes_max:
+        raise ValueError(f"its value has {value_bytes:,} bytes; the limit is {limits.value_bytes_max:,}")
 
 
 def folded(name: str) -> str:
@@ -171,15 +173,20 @@ class KeyTemplate:
     def order_warnings(self, columns: Columns, line: int) -> list[str]:
         """Return the first warning of each column whose number may sort out of place. Requires: `row` accepts it."""
         warnings = []
-        for (name, spec), column in [*self.padded.items()]:
-            text = format_column(name, columns, spec)
-            if problem := column.problem([text]):
-                del self.padded[name, spec]
-                warnings.append(
-                    f"Warning: the keys may not sort by {quoted(name)}. Line {line} has {quoted(text)}, and {problem}. "
-                    "If the order matters, delete these keys and import the file again."
-                )
+        for name, spec in list(self.padded):
+            warnings += self.order_warning(name, spec, format_column(name, columns, spec), f"Line {line}")
         return warnings
+
+    def order_warning(self, name: str, spec: str, text: str, place: str) -> list[str]:
+        """Do the same for one formatted number of a column in `padded`."""
+        problem = self.padded[name, spec].problem([text])
+        if not problem:
+            return []
+        del self.padded[name, spec]
+        return [
+            f"Warning: the keys may not sort by {quoted(name)}. {place} has {quoted(text)}, and {problem}. "
+            "If the order matters, delete these keys and import the file again."
+        ]
 
     def row(self, columns: Columns, text: str) -> ImportRow:
         """Build the row of a record. Raises ValueError with the reason."""
@@ -208,6 +215,8 @@ def _is_supported(spec: str) -> bool:
 def format_column(name: str, columns: Columns, spec: str) -> str:
     """Return the text that a column adds to the key. Raises ValueError with the reason."""
     field = look_up(columns, name)
+    if field is None and "." in name:
+        field = _nested(columns, name.split("."))
     if field is None:
         raise ValueError(f"it has no column {quoted(name)}, which its key needs, only {listed(columns)}")
     text = _scalar_text(field)
@@ -220,6 +229,22 @@ def format_column(name: str, columns: Columns, spec: str) -> str:
         expected = "an integer" if is_integer else "a number"
         raise ValueError(f'its "{name}" is {quoted(text)}, which is not {expected} as required by :{spec}')
     return format(int(text) if is_integer else Decimal(text), spec)
+
+
+def _nested(columns: Columns, path: list[str]) -> Any:
+    """Return a field of nested JSON objects, or None."""
+    for name in path[:-1]:
+        field = look_up(columns, name)
+        if not _json_of(field).startswith("{"):
+            return None
+        columns = msgspec.json.decode(field, type=dict[str, msgspec.Raw])
+    return look_up(columns, path[-1])
+
+
+def with_columns(text: bytes, own: Columns, added: FolderColumns) -> bytes:
+    """Extend the JSON text of a record by those of the `added` columns that it lacks."""
+    missing = {name: value for name, value in added.items() if name not in own}
+    return text.rstrip()[:-1] + b"," * bool(own) + msgspec.json.encode(missing)[1:] if missing else text
 
 
 def _encoded(text: str) -> bytes:

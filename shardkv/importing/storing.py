@@ -27,10 +27,16 @@ def store_rows(db: Client[bytes], rows: list[ImportRow], warn: Callable[[str], o
 
 
 def store_columns(
-    db: Client[bytes], keys: list[bytes], values: list[bytes], expiries: list[int], warn: Callable[[str], object]
+    db: Client[bytes],
+    keys: list[bytes],
+    values: list[bytes],
+    expiries: list[int],
+    warn: Callable[[str], object],
+    ttl: float | None = None,
 ) -> list[bool]:
     """Store one batch, and return for each row whether it was stored: expired rows are skipped.
 
+    `ttl` applies to the rows without an expiry.
     Retries for up to RETRY_S, then raises the last error. Storing a row twice is harmless.
     """
     end = None
@@ -38,9 +44,9 @@ def store_columns(
         now_ms = int(time.time() * 1000)
         is_live = [not expiry or expiry > now_ms for expiry in expiries]
         live_expiries = list(compress(expiries, is_live))
-        ttls = None
+        ttls: list[float] | float | None = ttl
         if any(live_expiries):
-            ttls = [min(expiry - now_ms, TTL_MS_MAX) / 1000 if expiry else math.inf for expiry in live_expiries]
+            ttls = [min(expiry - now_ms, TTL_MS_MAX) / 1000 if expiry else ttl or math.inf for expiry in live_expiries]
         try:
             db.batch_put(list(compress(keys, is_live)), list(compress(values, is_live)), ttl=ttls)
             return is_live

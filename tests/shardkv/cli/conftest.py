@@ -34,3 +34,13 @@ def target(shared_cluster):
     keyspace = shared_cluster.new_keyspace(shards=2)
     with shared_cluster.client(keyspace=keyspace) as db:
         yield lambda *words: run("--router", shared_cluster.address, "--keyspace", keyspace, "import", *words), db
+
+
+@pytest.fixture
+def importer(shared_cluster, tmp_path, monkeypatch, capsys):
+    """Runs `import` in an empty folder, into a new keyspace."""
+    from tests.shardkv.cli.importing_world import Importer
+
+    monkeypatch.chdir(tmp_path)
+    with shared_cluster.client(keyspace=shared_cluster.new_keyspace(shards=2), timeout=60) as db:
+        yield Importer(shared_cluster, db, capsys)

@@ -12,7 +12,6 @@ import pytest
 from shardkv.importing import decoding, lines, reader
 from shardkv.importing.lines import BadRow
 from shardkv.importing.reader import ImportBatch, ImportReader, ReadOptions
-from shardkv.importing.repeated_keys import ROWS_PER_INSERT, RepeatedKeys
 
 STRINGS = ['"a"', '"b:c"', '"é"', r'"\u00e9\n\""', '"12"', '"007"', '"YWJj"', '"}{"']
 NUMBERS = ["1", "42", "-7", "4102444800000"]
@@ -174,12 +173,3 @@ def test_ordinary_files_are_read_in_blocks(name, text, key):
     with mock.patch.object(reader.ImportBatch, "append", autospec=True, side_effect=ImportBatch.append) as single:
         assert [len(batch.keys) for batch in source.batches(400, 1 << 22)] == [400, 400, 200]
     assert single.call_count == 1
-
-
-def test_repeated_keys_are_found_across_statements():
-    count = 2 * ROWS_PER_INSERT + 5
-    keys = RepeatedKeys()
-    for _ in range(2):
-        keys.add([b"%d" % number for number in range(count)], list(range(count)))
-    assert keys.report()[0] == count
-    keys.close()

@@ -23,7 +23,7 @@ def tree(command: click.Command, path: tuple[str, ...] = ()):
 
 
 SCREEN_COLUMNS, SCREEN_LINES = 80, 24
-STILL_LONGER = {("import",), ("export",)}
+STILL_LONGER = {("export",)}
 
 
 @pytest.mark.parametrize("path", list(tree(cli)), ids=" ".join)

@@ -12,28 +12,30 @@ from typing import Any, BinaryIO
 import click
 
 from shardkv.cli.data.importing.checkpoint import ImportCheckpoint
+from shardkv.cli.data.importing.in_tasks import import_bulk, import_parts, show_counts
 from shardkv.cli.data.importing.redis_import import import_redis
 from shardkv.cli.data.importing.redis_url import RedisUrl, is_url, parse_url
+from shardkv.cli.data.workers import task_map, worker_options
 from shardkv.cli.options import (
+    BYTES,
+    SECONDS,
     ClientOptions,
     announce,
-    as_json,
     in_shell,
     json_option,
-    wants_json,
     with_target,
+    yes_option,
 )
 from shardkv.cli.progress import RowProgress, cancel_slow_message, message_when_slow
 from shardkv.cli.terminal import echo
 from shardkv.errors import InvalidArgument, ShardKVError
-from shardkv.importing.reader import ImportReader, ReadOptions
+from shardkv.importing.parts import BATCH_BYTES, BATCH_ROWS, S3
+from shardkv.importing.reader import FORMATS, ImportReader, ReadOptions
 from shardkv.importing.repeated_keys import RepeatedKeys
+from shardkv.importing.sources import is_parquet, is_regular
 from shardkv.importing.storing import store_columns, with_progress
 from shardkv.server.server_command import combined
 from shardkv.units import counted
-
-BATCH_ROWS = 4_000
-BATCH_BYTES = 4 * 1024 * 1024
 
 
 def _delimiter(text: str) -> str:
@@ -62,94 +64,189 @@ reading_options = combined(
 )
 """How to read a file of columns. `ReadOptions` takes their values."""
 
+check_all_option = click.option(
+    "--check-all-keys", is_flag=True, help="Check all rows for repeated keys, however much of TMPDIR that takes."
+)
+
+bulk_options = combined(
+    click.option("--bulk", is_flag=True, help="Build a whole keyspace outside the cluster, and swap it in at once."),
+    click.option(
+        "--replace", is_flag=True, help="With --bulk: delete all data of the keyspace, at the end of the load."
+    ),
+    click.option("--build-dir", metavar="DIR", help="With --bulk: a folder that all workers share.  [default: .]"),
+    click.option(
+        "--last-wins", is_flag=True, help="With --bulk: keep the last row of a repeated key instead of failing."
+    ),
+    click.option(
+        "--partition", type=click.Choice(["hash", "range"]), help="With --bulk.  [default: as before, else hash]"
+    ),
+    click.option("--shards", type=int, metavar="N", help="With --bulk.  [default: by the size of the data]"),
+    click.option(
+        "--split-at",
+        type=BYTES,
+        multiple=True,
+        metavar="KEY",
+        help="With --bulk: first key of a range shard; repeatable.",
+    ),
+    click.option("--replicas", type=int, metavar="N", help="With --bulk.  [default: as before, else the cluster's]"),
+    yes_option,
+)
+BULK_NAMES = ("replace", "build_dir", "last_wins", "partition", "shards", "split_at", "replicas", "yes")
+
 
 class _FileOrUrl(click.Path):
-    """An existing file, or a URL, which must not appear in the message about a missing file."""
+    """An existing file or folder, or a URL, which must not appear in the message about a missing file."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        return parse_url(value) if is_url(value) and not os.path.exists(value) else super().convert(value, param, ctx)
+        if not is_url(value) or os.path.exists(value):
+            return super().convert(value, param, ctx)
+        if not value.startswith(S3):
+            return parse_url(value)
+        if {"@", ":"} & set(value.removeprefix(S3).partition("/")[0]):
+            self.fail("Write s3://BUCKET/PREFIX. Keys and the endpoint come from the AWS_ variables.", param, ctx)
+        return value
 
 
-@click.command("import", context_settings={"allow_extra_args": True})
-@click.argument("file", type=_FileOrUrl(exists=True, dir_okay=False, allow_dash=True))
-@click.option("--format", type=click.Choice(["jsonl", "csv", "tsv"]), help="File format.  [default: detected]")
-@click.option("--key", metavar="COLUMN", help="Column to use as the key, or a template such as '{a}:{b}'.")
+@click.command("import")
+@click.argument("files", metavar="FILE...", nargs=-1, required=True, type=_FileOrUrl(exists=True, allow_dash=True))
+@click.option("--key", metavar="COLUMN", help="Column to use as the key, or a template such as '{a}:{b.c}'.")
 @click.option("--prefix", default="", show_default=False, help="Prefix to add to every key.")
+@click.option("--ttl", type=SECONDS, help="Expire the rows that have no expiry of their own.  [default: never]")
+@worker_options
+@click.option("--resume", is_flag=True, help="Continue an import that has stopped.")
+@click.option("--format", type=click.Choice(FORMATS), help="File format.  [default: detected]")
 @reading_options
-@click.option("--resume", is_flag=True, help="Resume after the last acknowledged row.")
+@check_all_option
 @click.option("--allow-partial", is_flag=True, help="Succeed even if a Redis may have shown only a part of its keys.")
 @json_option("Print the number of rows as a JSON object.")
+@bulk_options
 @with_target
 def import_command(
-    target: ClientOptions, /, file: str | RedisUrl, *, resume: bool, allow_partial: bool, **given: Any
+    target: ClientOptions, /, files: tuple[Any, ...], *, resume: bool, allow_partial: bool, **given: Any
 ) -> None:
-    """Import FILE, one key per row. Pass `-` to read standard input.
+    """Import files, folders, s3:// URLs or a Redis, one key per row. Pass `-` to read standard input.
 
-    FILE holds JSON lines, a JSON array, CSV or TSV, and may be compressed with gzip.
-
-    A row has the columns "key" and "value". It can also have "expires_at_ms", a time in milliseconds since 1970;
-    expired rows are skipped. With --key, the key is built from other columns, and the value is the whole row as JSON.
-
-    If a row cannot be stored exactly as it is, the import stops and names the row. Rows stored until then stay.
-
-    FILE may also be the URL of a running Redis, as for redis-py: redis://HOST:PORT/DB, rediss:// or unix://. That
-    copies its strings with their TTLs, and counts the keys of other types. The password comes from the URL or from
-    REDISCLI_AUTH. The command fails if keys may be missing, as with a stale replica or one part of a Redis Cluster.
-
-    The delimiter can be a comma, semicolon, tab, vertical bar, or the one in a `sep=` line. The header is the first
-    line with the columns that you need, below at most 50 lines of titles. `--key id` also finds a column called `ID`,
-    or one with spaces around its name; the stored row keeps the file's spelling. Titles, empty rows and repeated
-    headers are skipped and reported, except in a file with a single column, where a row that equals the header is data.
-    A space after each delimiter stays in the keys and values, with a warning, unless you pass --skip-spaces.
-
-    An 8-bit encoding cannot be detected, so pass --encoding. Save a workbook as CSV first. A row can have up to 24 MiB
-    and 500,000 columns; a longer one often means a quote that is never closed.
-
-    If several rows have the same key, the last one wins. A warning gives the number of such rows and their first five
-    keys; with `--json`, that number is in the field `repeated`. This check uses a temporary file in `TMPDIR`.
-
-    --resume continues from FILE.shardkv-progress, and reports repeated keys only among the remaining rows. You can
-    import from a pipe or a read-only folder, but not resume there.
-
-    If a quote in a TSV file joins lines that also look like rows, the import stops and asks for --quotes.
+    A file holds Parquet, JSON, CSV or TSV; text may be compressed with gzip or zstd. With --key, the value is the whole
+    row as JSON. Otherwise, a row has the columns "key" and "value", or those that `export` writes.
 
     \b
     Example:
       shardkv import users.jsonl
       shardkv import orders.csv --key 'order:{id:08d}'
-      shardkv import cities.csv --key '{country}:{name}' --prefix city:
-      shardkv import cities.csv --key '{country}:{name}' --prefix city: --resume
+      shardkv import events/ --key '{day}:{device.id}' --jobs 8 --ttl 30d
+      shardkv import s3://lake/prices --key sku --keyspace prices --bulk
       shardkv export - | shardkv --router 10.0.0.5:7400 import -
       shardkv import redis://10.0.0.9:6379/0
+    \f
+    # Rows
+
+    If a row cannot be stored exactly as it is, the import stops and names its file and row. Rows stored until then
+    stay, except with --bulk.
+
+    Beside "key" and "value", a row can have "expires_at_ms", a time in milliseconds since 1970. Expired rows are
+    skipped. --ttl counts from the write of each row, and with --bulk from the start of the load.
+
+    `--key id` also finds a column called `ID`, or one with spaces around its name; the stored row keeps the file's
+    spelling. `{a.b}` is the column `a.b` if there is one, and otherwise the field `b` of the object or struct `a`.
+
+    # Text files
+
+    JSON can be one object per line, or an array of objects. The delimiter can be a comma, semicolon, tab, vertical bar,
+    or the one in a `sep=` line. Each file has its own header: the first line with the columns that you need, below at
+    most 50 lines of titles. Titles, empty rows and repeated headers are skipped and reported, except in a file with a
+    single column, where a row that equals the header is data.
+
+    A space after each delimiter stays in the keys and values, with a warning, unless you pass --skip-spaces. If a quote
+    in a TSV file joins lines that also look like rows, the import stops and asks for --quotes.
+
+    An 8-bit encoding cannot be detected, so pass --encoding. Save a workbook as CSV first. A row can have up to 24 MiB
+    and 500,000 columns; a longer one often means a quote that is never closed.
+
+    # Folders
+
+    Files are read in the order of their paths. Below the folder or prefix that you name, the import skips empty files,
+    names that start with `_` or `.`, and names that end in `.crc` or `_$folder$`. It refuses an incomplete export, and
+    tables of Delta Lake and Hudi, whose files also hold deleted rows.
+
+    With --key, a folder below it such as `day=2026-03-01/` adds a string column, unless the file has that column.
+
+    # Repeated keys
+
+    If several rows have the same key, the last one wins; with --jobs or --dask, any of them. A warning gives the number
+    of such rows and five of their keys. With `--json`, that number is in the field `repeated`.
+
+    The check takes at most 256 MiB in `TMPDIR`. Beyond that, a warning and the field `unchecked` give the number of
+    rows that it has left out, unless all keys ascend. --bulk always checks all rows, and fails without --last-wins.
+
+    # Resuming
+
+    A single text file continues after its last acknowledged row, from FILE.shardkv-progress. Other imports keep such a
+    file in the current folder. They repeat each unfinished text file, each unfinished run of Parquet row groups, and
+    each file whose size or time has changed. Repeated keys are reported only among the remaining rows. You can import
+    from a pipe, but not resume.
+
+    # Redis
+
+    A URL is as for redis-py: redis://HOST:PORT/DB, rediss:// or unix://. The import copies strings with their TTLs, and
+    counts the keys of other types. The password comes from the URL or from REDISCLI_AUTH. The command fails if keys may
+    be missing, as with a stale replica or one part of a Redis Cluster.
     """
-    if click.get_current_context().args:  # click's own message would repeat a URL, with its password
-        raise click.UsageError("Got an unexpected extra argument. Import one file or URL at a time.")
-    if isinstance(file, RedisUrl):
-        if unfit := [name for name, value in given.items() if value and name != "prefix"]:
-            raise click.UsageError(f"--{unfit[0].replace('_', '-')} applies only to files; omit it.")
-        import_redis(target, file, os.fsencode(given["prefix"]), resume=resume, allow_partial=allow_partial)
+    passed = [name for name, value in given.items() if value is not False and value not in (None, "", ())]
+    if any(isinstance(file, RedisUrl) for file in files):
+        if len(files) > 1:
+            raise click.UsageError("A Redis cannot be combined with other sources. Import one file or URL at a time.")
+        _refuse([name for name in passed if name != "prefix"], "to files")
+        import_redis(target, files[0], os.fsencode(given["prefix"]), resume=resume, allow_partial=allow_partial)
         return
-    if allow_partial:
-        raise click.UsageError("--allow-partial applies only to Redis; omit it.")
+    _refuse(["allow_partial"] * allow_partial, "to Redis")
+    if "-" in files and in_shell():
+        raise InvalidArgument("The shell reads standard input itself.", hint="Import a file.")
+    jobs, dask, check_all = given.pop("jobs"), given.pop("dask"), given.pop("check_all_keys")
+    workers = task_map(target, jobs, dask)
+    if given.pop("bulk"):
+        given["build_dir"] = given["build_dir"] or "."
+        import_bulk(target, files, workers, resume=resume, **given)
+        return
+    _refuse([name for name in BULK_NAMES if name in passed], "with --bulk")
+    given = {name: value for name, value in given.items() if name not in BULK_NAMES}
+    options = ReadOptions(**given)
+    if len(files) > 1 or dask or not _is_local_text(files[0], options):
+        import_parts(target, files, workers, resume=resume, check_all_keys=check_all, **given)
+        return
+    if jobs not in (None, 1):
+        echo("One process reads the whole of a text file. To use more, split it into several files.", err=True)
+    _import_text(target, files[0], options, resume=resume, check_all=check_all)
+
+
+def _refuse(unfit: list[str], where: str) -> None:
+    if unfit:
+        raise click.UsageError(f"--{unfit[0].replace('_', '-')} applies only {where}; omit it.")
+
+
+def _is_local_text(file: str, options: ReadOptions) -> bool:
+    if not is_regular(file):
+        return file == "-" or not (file.startswith(S3) or os.path.isdir(file))
+    with open_input(file) as stream:
+        return not is_parquet(stream, options)
+
+
+def _import_text(target: ClientOptions, file: str, options: ReadOptions, *, resume: bool, check_all: bool) -> None:
+    """Import one text file. It is a single task however large it is, so its progress is kept by rows."""
     name = "standard input" if file == "-" else file
-    regular = file != "-" and os.path.isfile(file) and not file.startswith(("/dev/stdin", "/dev/fd/"))
+    regular = is_regular(file)
     if resume and not regular:
         raise InvalidArgument(f"Cannot resume from {name}.", hint="Import a regular file, or omit --resume.")
-    if file == "-" and in_shell():
-        raise InvalidArgument("The shell reads standard input itself.", hint="Import a file.")
     announce(target, f"Importing {name} into")
-    options = ReadOptions(**given)
     with open_input(file) as stream:
         reader = ImportReader(stream, name, options)
         if reader.detected:
             echo(f"Detected {reader.detected}.", err=True)
         checkpoint = ImportCheckpoint(file if regular else None, reader.lines, options, target.keyspace)
-        imported = _load(target, reader, checkpoint, stream if regular else None, resume=resume)
-    if wants_json():
-        repeated = {"repeated": imported.repeated} if imported.repeated else {}
-        click.echo(as_json({"imported": imported.rows - imported.expired, "expired": imported.expired} | repeated))
-    else:
-        click.echo(imported, err=True)
+        done = _load(
+            target, reader, checkpoint, stream if regular else None, options.ttl, resume=resume, check_all=check_all
+        )
+    counts = {"expired": done.expired, "repeated": done.repeated, "unchecked": done.unchecked}
+    show_counts({"imported": done.rows - done.expired} | counts, str(done))
 
 
 def open_input(file: str) -> AbstractContextManager[BinaryIO]:
@@ -167,31 +264,39 @@ class Imported:
     rows: int = 0
     expired: int = 0
     repeated: int = 0
+    unchecked: int = 0
 
     def __str__(self) -> str:
         now = self.rows - self.before
         parts = f": {self.before:,} in the earlier run, {now:,} in this one" if self.before else ""
-        expired = f" Skipped {counted(self.expired, 'expired row')}." if self.expired else ""
-        return f"Imported {counted(self.rows - self.expired, 'row')}{parts}.{expired}"
+        return f"Imported {counted(self.rows - self.expired, 'row')}{parts}."
 
 
 def _load(
-    target: ClientOptions, reader: ImportReader, checkpoint: ImportCheckpoint, file: BinaryIO | None, *, resume: bool
+    target: ClientOptions,
+    reader: ImportReader,
+    checkpoint: ImportCheckpoint,
+    file: BinaryIO | None,
+    ttl: float | None,
+    *,
+    resume: bool,
+    check_all: bool,
 ) -> Imported:
     """Store the rows. `file`: the input, if it is a regular file, whose position shows the progress."""
     before = checkpoint.resume() if resume else 0
     imported = Imported(before, before)
     size = os.fstat(file.fileno()).st_size if file else None
-    with closing(RepeatedKeys()) as keys:
+    with closing(RepeatedKeys(check_all=check_all)) as keys:
+        log = keys.only_log()
         try:
             with target.client() as db, RowProgress("Importing", size) as progress:
                 db.ping()
                 checkpoint.save(imported.rows, progress.print)
                 for batch in reader.batches(BATCH_ROWS, BATCH_BYTES):
-                    stored = store_columns(db, batch.keys, batch.values, batch.expiries, progress.print)
+                    stored = store_columns(db, batch.keys, batch.values, batch.expiries, progress.print, ttl)
                     imported.expired += stored.count(False)
                     imported.rows += len(stored)
-                    keys.add(list(compress(batch.keys, stored)), list(compress(batch.lines, stored)))
+                    log.add(list(compress(batch.keys, stored)), list(compress(batch.lines, stored)))
                     progress.show(file.tell() if file else 0, imported.rows, rows_before=before)
                     if batch.bad is not None:
                         raise batch.bad
@@ -205,7 +310,9 @@ def _load(
         finally:
             cancel_slow_message()
             with message_when_slow("Checking for repeated keys ..."):
-                imported.repeated, warning = keys.report()
-            for line in (*reader.notes(), *warning):
+                repeats = keys.report()
+            imported.repeated = repeats.count
+            imported.unchecked = repeats.unchecked
+            for line in (*reader.notes(), *repeats.warning):
                 echo(line, err=True)
     return imported

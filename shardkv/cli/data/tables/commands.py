@@ -11,7 +11,7 @@ import click
 import msgspec
 
 from shardkv.cli.data.export import compressed, has_content, is_stdout, is_stream, open_output
-from shardkv.cli.data.importing.command import open_input, reading_options
+from shardkv.cli.data.importing.command import check_all_option, open_input, reading_options
 from shardkv.cli.data.tables.catalog import named_migrations, stored_table, table_names
 from shardkv.cli.data.tables.cells import KINDS, value_of
 from shardkv.cli.data.tables.loading import CellOptions, RecordFile, known_fields
@@ -32,7 +32,7 @@ from shardkv.cli.progress import ProgressBar, RowProgress, cancel_slow_message
 from shardkv.cli.terminal import echo
 from shardkv.errors import InvalidArgument, InvalidRecord, ShardKVError, UniqueViolation, UnsupportedFormat
 from shardkv.importing.reader import ReadOptions, format_of_name
-from shardkv.importing.repeated_keys import RepeatedKeys
+from shardkv.importing.repeated_keys import RepeatedKeys, Repeats
 from shardkv.importing.storing import with_progress
 from shardkv.tables.definition import IndexDefinition, KeyField, describe, encode_definition
 from shardkv.tables.table import schema_of
@@ -279,6 +279,7 @@ def _kinds(ctx: click.Context, param: click.Parameter, given: tuple[str, ...]) -
 @click.option("--quoted-empty", is_flag=True, help='Read "" as an empty text instead of null, as PostgreSQL does.')
 @click.option("--spreadsheet", is_flag=True, help="Remove the apostrophes that `export --spreadsheet` has added.")
 @reading_options
+@check_all_option
 @json_option("Print the number of records as a JSON object.")
 @with_target
 def import_records(
@@ -292,12 +293,13 @@ def import_records(
     decimal_comma: bool,
     quoted_empty: bool,
     spreadsheet: bool,
+    check_all_keys: bool,
     **given: Any,
 ) -> None:
     """Put the records of FILE into an existing table, and update its indexes. Pass `-` to read standard input.
 
-    FILE holds CSV, TSV, JSON lines or a JSON array, and may be compressed with gzip. Each row replaces the whole record
-    with its key. Values must have the kinds that `shardkv table show` lists; the application's validators do not run.
+    FILE holds CSV, TSV, JSON lines or a JSON array, also compressed with gzip or zstd. Each row replaces the whole
+    record with its key. Values must have the kinds that `shardkv table show` lists; validators do not run.
     An empty cell is null if the field allows that, else an empty text, else the field's default, as for an enum.
     Booleans and times may be written as PostgreSQL's COPY does.
 
@@ -330,9 +332,10 @@ def import_records(
         if records.reader.detected:
             echo(f"Detected {records.reader.detected}.", err=True)
         _warn_of_migrations(db, stored)
-        count, repeated = _load(db, stored, records)
+        count, repeats = _load(db, stored, records, check_all=check_all_keys)
     if wants_json():
-        click.echo(as_json({"imported": count, "repeated": repeated}))
+        unchecked = {"unchecked": repeats.unchecked} if repeats.unchecked else {}
+        click.echo(as_json({"imported": count, "repeated": repeats.count} | unchecked))
     else:
         echo(f"Imported {counted(count, 'record')}.", err=True)
 
@@ -354,15 +357,16 @@ def _warn_of_migrations(db: Client[bytes], stored: UntypedTable) -> None:
         )
 
 
-def _load(db: Client[bytes], stored: UntypedTable, records: RecordFile) -> tuple[int, int]:
+def _load(db: Client[bytes], stored: UntypedTable, records: RecordFile, *, check_all: bool) -> tuple[int, Repeats]:
     """Return the number of records, and how many of them have replaced an earlier one of the file."""
 
     def noting_keys() -> Iterator[bytes]:
         for key, data in records:
-            keys.add([key], [records.reader.lines.number])
+            log.add([key], [records.reader.lines.number])
             yield data
 
-    with closing(RepeatedKeys()) as keys, RowProgress("Importing", None) as bar:
+    with closing(RepeatedKeys(check_all=check_all)) as keys, RowProgress("Importing", None) as bar:
+        log = keys.only_log()
         try:
             count = db.table(stored).load(noting_keys(), progress=lambda step: bar.show(0, step.done))
         except ShardKVError as error:
@@ -372,10 +376,10 @@ def _load(db: Client[bytes], stored: UntypedTable, records: RecordFile) -> tuple
                 error.hint = "Change one of them, in the file or in the table."
             loaded = counted(error.detail.get("loaded", 0), "record")
             raise with_progress(error, f"Stored until then: {loaded}. You can import the whole file again.") from error
-        repeated, warning = keys.report(advice="To keep every row, give each its own key.")
-    for line in (*records.notes(), *warning):
+        repeats = keys.report(advice="To keep every row, give each its own key.")
+    for line in (*records.notes(), *repeats.warning):
         echo(line, err=True)
-    return count, repeated
+    return count, repeats
 
 
 @table.command("export", short_help="Write the records of a table to a CSV or JSON lines file.")

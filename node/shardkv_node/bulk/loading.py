@@ -1,0 +1,309 @@
+"""`bulk_load`: checks the cluster, runs the tasks of a `Build`, and lets the cluster restore the result.
+
+Invariant: the keyspace changes only in the swap of that restore. What can be refused in advance is refused before the
+first task.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from shardkv.backup.restoring.way_out import how_to_continue
+from shardkv.backup.results import Progress
+from shardkv.control.planning.placement import check_replicas
+from shardkv.control.state.keyspaces import active_nodes
+from shardkv.errors import InvalidArgument, ShardKVError, StorageError
+from shardkv.importing.blocks import RowColumns
+from shardkv.importing.parts import InputPart, RowRules
+from shardkv.importing.reader import ReadOptions
+from shardkv.importing.sources import BUILD_SUFFIX, ImportInput, open_source
+from shardkv.importing.tasks import ImportMeter, ImportProgress, TaskMap, run_tasks
+from shardkv.limits import SHARDS_MAX, Limits
+from shardkv.names import check_name
+from shardkv.topology.documents import Partition
+from shardkv.topology.view import Topology
+from shardkv.units import TTL_MS_MAX, size_text
+from shardkv.write_batch import Text, pack_text
+from shardkv_node.bulk.build import MEMORY_BYTES, Build, ShardReceipt, describe_repeats
+from shardkv_node.bulk.shape import shard_count
+
+if TYPE_CHECKING:
+    from shardkv.admin import Admin
+
+SHARDS_MIN = 16
+"""As for any new keyspace."""
+
+
+class BulkLoaded(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of `bulk_load`."""
+
+    keyspace: str
+    imported: int
+    """The rows of the input that had not expired, including the `repeated` ones."""
+    expired: int
+    repeated: int
+    """Rows that replaced an earlier one with the same key."""
+    shards: int
+    replicas: int
+    bytes: int
+    """The size of one copy of the tables."""
+    notes: list[str]
+    """Warnings, and what was skipped."""
+
+
+@dataclass(frozen=True)
+class _Destination:
+    """The keyspace that a load will create."""
+
+    topology: Topology
+    partition: Partition
+    replicas: int
+    shards_min: int
+    is_fixed: bool
+    """Whether the caller has chosen the shards."""
+    split_at: list[bytes]
+
+    def shards_for(self, size: int) -> int:
+        nodes = len(active_nodes(self.topology))
+        needed = shard_count(size, self.topology.settings, nodes=nodes, replicas=self.replicas)
+        return self.shards_min if self.is_fixed else max(self.shards_min, nodes, needed)
+
+
+def bulk_load(
+    admin: Admin,
+    source: Any,
+    keyspace: str,
+    *,
+    build_dir: str | os.PathLike[str] = ".",
+    replace: bool = False,
+    partition: Partition | None = None,
+    shards: int | None = None,
+    split_at: Sequence[Text] = (),
+    replicas: int | None = None,
+    last_wins: bool = False,
+    resume: bool = False,
+    memory_bytes: int = MEMORY_BYTES,
+    map: TaskMap | None = None,
+    on_progress: Callable[[ImportProgress], object] | None = None,
+    **options: Any,
+) -> BulkLoaded:
+    """Build the tables of a keyspace outside the cluster, and put it in place all at once, like `import --bulk`.
+
+    `source`: what `import_files` or `write_arrow` takes. `map` and `options`, such as `key` and `ttl`: as for
+    `import_files`. The workers need no login, but must share `build_dir`. Each keeps `memory_bytes` of rows in memory.
+
+    `replace`: delete all rows, tables and queues of the keyspace, also those written during the load. Without it, the
+    keyspace must be new or empty. `partition` and `replicas` default to those of the existing keyspace. The `shards`
+    and the keys to `split_at` default to what suits the data.
+
+    Raises InvalidArgument for a bad row, and for a repeated key unless `last_wins`. After an error, `resume` continues
+    a load of files.
+    """
+    name = check_name(keyspace, "keyspace")
+    cluster = admin._for_backup(0, None)
+    split_keys = [pack_text(key, "key") for key in split_at]
+    wanted = _destination(cluster.topology(), name, partition, shards, split_keys, replicas)
+    if memory_bytes < 1024:
+        raise InvalidArgument(f"memory_bytes must be at least 1024, got {memory_bytes}.")
+    rules = RowRules(ReadOptions(**options), cluster.connection.query("backup_view", Limits, field="limits"))
+    build = Build(
+        directory=os.path.abspath(os.path.join(build_dir, name + BUILD_SUFFIX)),
+        keyspace=name,
+        partition=wanted.partition,
+        limits=rules.limits,
+        memory_bytes=memory_bytes,
+        options=repr((rules.options, shards, split_keys)),
+    )
+    unfinished = _unfinished(build, resume=resume)
+    if not replace and unfinished is None:  # a resumed load may find its own rows, which the restore can tell
+        _check_empty(admin, wanted.topology, name)
+    meter = ImportMeter(on_progress)
+    found = open_source(source, rules, map, meter, resume=resume)
+    with _naming_the_disk(build):
+        build = unfinished or build.create()
+    with _way_out(build, can_resume=found.can_resume), _naming_the_disk(build):
+        expired, built = _run(build, found, rules, wanted, meter)
+        build.finish(wanted.shards_min, last_wins=last_wins)
+        if repeats := describe_repeats(built):
+            meter.note(f"Warning: {repeats} The last row of each key was kept.")
+        report = partial(_report_restore, meter, wanted.topology.settings.refill_bytes_s)
+        restored = admin.restore_backup(
+            build.directory, build.backup_id, replace=replace, replicas=replicas, on_progress=report
+        )
+    for remedy in restored.remedies:
+        meter.note(f"Warning: {remedy.text}")
+    try:
+        build.delete()
+    except OSError as error:
+        meter.note(f"Warning: cannot delete {build.directory}, which is no longer needed: {error.strerror}.")
+    return BulkLoaded(
+        keyspace=name,
+        imported=sum(shard.rows + shard.repeated for shard in built),
+        expired=expired,
+        repeated=sum(shard.repeated for shard in built),
+        shards=len(built),
+        replicas=restored.keyspaces[0].replicas,
+        bytes=restored.keyspaces[0].bytes,
+        notes=meter.notes,
+    )
+
+
+def _destination(
+    topology: Topology,
+    name: str,
+    partition: Partition | None,
+    shards: int | None,
+    split_at: list[bytes],
+    replicas: int | None,
+) -> _Destination:
+    if partition not in (None, "hash", "range"):
+        raise InvalidArgument(f'The partition must be "hash" or "range", got {partition!r}.')
+    if split_at and (partition == "hash" or shards is not None):
+        raise InvalidArgument(
+            "Split keys decide the shards of a range keyspace.", hint="Omit --shards and --partition."
+        )
+    if split_at:
+        partition = "range"
+        shards = len(split_at) + 1
+    if shards is not None and not 1 <= shards <= SHARDS_MAX:
+        raise InvalidArgument(f"A keyspace can have 1 to {SHARDS_MAX:,} shards, not {shards:,}.")
+    old = topology.keyspace_documents[name] if name in topology.keyspaces else None
+    if replicas is None and old is not None:
+        replicas = old.replicas
+    check_replicas(topology, 1 if replicas is None else replicas, len(active_nodes(topology)))
+    return _Destination(
+        topology,
+        partition=partition or (old.partition if old else "hash"),
+        replicas=replicas or (topology.cluster.replicas if topology.cluster else 1),
+        shards_min=shards or (old and old.shards) or SHARDS_MIN,
+        is_fixed=shards is not None,
+        split_at=split_at,
+    )
+
+
+def _check_empty(admin: Admin, topology: Topology, name: str) -> None:
+    if name in topology.keyspaces:
+        with admin._backup_client(name) as db:
+            if list(db.scan(keys_only=True, limit=1)):
+                hint = "Pass --replace to delete its data, or load into a new --keyspace. To add rows, omit --bulk."
+                raise InvalidArgument(f"Keyspace {name!r} has data.", hint=hint)
+
+
+def _unfinished(build: Build, *, resume: bool) -> Build | None:
+    """Return the earlier build that this one continues, if there is one."""
+    if not os.path.lexists(build.directory):
+        return None
+    start_over = "To start over, delete that folder."
+    if not resume:
+        hint = f"If that load has stopped, pass --resume to continue it. {start_over}"
+        raise InvalidArgument(f"{build.directory} holds an unfinished load.", hint=hint)
+    with _naming_the_disk(build):
+        earlier = Build.open(build.directory)
+    fixed = ("keyspace", "partition", "options", "release")
+    if earlier is None or any(getattr(earlier, name) != getattr(build, name) for name in fixed):
+        problem = f"{build.directory} holds no load with these options and this version of shardkv."
+        raise InvalidArgument(problem, hint=f"Pass the options of the first run. {start_over}")
+    return msgspec.structs.replace(earlier, memory_bytes=build.memory_bytes, limits=build.limits)
+
+
+def _run(
+    build: Build, found: ImportInput, rules: RowRules, wanted: _Destination, meter: ImportMeter
+) -> tuple[int, list[ShardReceipt]]:
+    """Run all tasks. Return the number of expired rows, and the shards."""
+    size = expired = 0
+    meter.start("reading", sum(part.size for part in found.parts))
+    task = partial(_write_part, build, rules, meter.within_task if found.map is None else None)
+    for number, (rows, part_expired, part_size, notes) in run_tasks(found.map, task, found.parts):
+        size += part_size
+        expired += part_expired
+        meter.advance(found.parts[number].size, rows, notes)
+    layout = build.lay_out([part.id for part in found.parts], wanted.shards_for(size), wanted.split_at)
+
+    meter.start("dividing", size)
+    for number, _ in run_tasks(found.map, build.divide, range(len(layout.groups))):
+        meter.advance(sum(spill.size for spill in layout.groups[number]))
+
+    meter.start("sorting", size)
+    built = []
+    for _, shard in run_tasks(found.map, build.build_shard, range(len(layout.starts))):
+        built.append(shard)
+        meter.advance(size * (shard.rows + shard.repeated) // layout.rows)
+    return expired, built
+
+
+def _write_part(
+    build: Build, rules: RowRules, on_batch: Callable[[int, int], None] | None, part: InputPart
+) -> tuple[int, int, int, list[str]]:
+    """Return the number of rows, that of expired ones, their bytes, and notes."""
+    notes: list[str] = []
+    ttl = rules.options.ttl
+    default = build.planned_ms + max(1, round(ttl * 1000)) if ttl else 0
+    latest = build.planned_ms + TTL_MS_MAX
+
+    def columns() -> Iterator[RowColumns]:
+        for batch in part.batches(rules, notes, on_batch):
+            expiries = batch.expiries
+            if default or any(expiries):
+                expiries = [min(expiry, latest) or default for expiry in expiries]
+            yield RowColumns(batch.keys, batch.values, expiries)
+
+    receipt = build.write_part(part.id, columns())
+    return receipt.rows, receipt.expired, sum(spill.size for spill in receipt.spills), notes
+
+
+def _report_restore(meter: ImportMeter, refill_bytes_s: int, progress: Progress) -> None:
+    if progress.warning:
+        meter.note(f"Warning: {progress.warning}")
+    elif progress.problem:
+        meter.note(f"Retrying: {progress.problem}")
+    elif progress.phase == "copying":
+        meter.start("copying", progress.total, progress.done)
+    elif progress.phase == "replicating":
+        if refill_bytes_s:
+            meter.note(
+                f"Replicas fill at up to {size_text(refill_bytes_s)}/s. If disks and network allow more, raise "
+                "refill_bytes_s with `shardkv cluster settings`."
+            )
+        meter.start("replicating", progress.bytes_total, progress.bytes_done)
+
+
+@contextmanager
+def _naming_the_disk(build: Build) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        hint = "It needs room for about three times the compressed rows; --build-dir chooses its place."
+        raise StorageError(f"Cannot build in {build.directory}: {error.strerror or error}.", hint=hint) from error
+
+
+@contextmanager
+def _way_out(build: Build, *, can_resume: bool) -> Iterator[None]:
+    """After a failure, say how to continue, or delete a build that cannot be continued."""
+    start_over = f"To start over, delete {build.directory}."
+    resuming = f"To continue, run the same command with --resume. {start_over}"
+    try:
+        yield
+    except ShardKVError as error:
+        can_resume = can_resume and not error.detail.get("start_over")
+        # The restore's own advice is for the command `backup restore`.
+        hint = error.hint.replace(how_to_continue(f"--id {build.backup_id}"), "")
+        hint = hint.replace("your `backup restore` command", "the load")
+        hint = hint.replace("restore under another name with --keyspace and --as", "load into a new --keyspace")
+        way = start_over if error.detail.get("other_load") else resuming
+        error.hint = f"{hint} {way if can_resume else ''}".strip()
+        raise
+    except KeyboardInterrupt:
+        raise KeyboardInterrupt(resuming if can_resume else "") from None
+    else:
+        can_resume = True  # the caller deletes it, and reports if that fails
+    finally:
+        if not can_resume:
+            with suppress(OSError):
+                build.delete()

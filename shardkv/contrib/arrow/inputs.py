@@ -1,0 +1,189 @@
+"""The inputs of an import that need pyarrow: Parquet files, objects in S3, and DataFrames."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, BinaryIO, cast
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+from pyarrow import fs
+
+from shardkv.contrib.arrow.folders import Folder, locate
+from shardkv.contrib.arrow.manifest import MANIFEST, is_exported, read_manifest
+from shardkv.contrib.arrow.stored_rows import ArrowRows
+from shardkv.errors import InvalidArgument
+from shardkv.importing.lines import BadRow
+from shardkv.importing.parts import InputFile, InputPart, RowRules
+from shardkv.importing.reader import ImportBatch
+from shardkv.importing.tasks import TaskMap
+from shardkv.limits import KIB, MIB
+
+PART_BYTES = 64 * MIB
+PART_ROWS = 500_000
+"""A part ends with the row group that reaches one of these. It then takes seconds, which a retry can afford."""
+BUFFERS_BYTES = 32 * MIB
+"""For all columns together. Without buffers, Arrow reads a whole row group, which may have gigabytes."""
+_UNREADABLE = (pa.ArrowException, OSError, UnicodeError)
+
+
+# S3
+
+
+def open_object(url: str) -> BinaryIO:
+    system, path = locate(url)
+    return cast(BinaryIO, system.open_input_file(path))
+
+
+def list_objects(url: str) -> list[tuple[str, int, int]]:
+    """Return the path below the prefix, size and time of each object. The path is empty if `url` names an object."""
+    system, path = locate(url)
+    found = [system.get_file_info(path)]
+    if not found[0].is_file or not found[0].size:  # some programs mark a prefix with an empty object
+        found = system.get_file_info(fs.FileSelector(path, recursive=True, allow_not_found=True))
+    return [(each.path[len(path) + 1 :], each.size, each.mtime_ns or 0) for each in found if each.is_file]
+
+
+# Parquet
+
+
+def exported_names(folder: str) -> list[str] | None:
+    """Return the files of the export in a folder, if it has one. Raises InvalidArgument unless that is complete."""
+    manifest = read_manifest(Folder(folder))
+    return None if manifest is None else [file.name for file in manifest.files]
+
+
+def parquet_parts(file: InputFile, stream: BinaryIO, rules: RowRules) -> list[InputPart]:
+    """Check the columns of a file, and divide it at its row groups. Raises InvalidArgument."""
+    with _reading(lambda: file.name):
+        parquet = _open_parquet(stream)
+        schema = parquet.schema_arrow
+        groups = [parquet.metadata.row_group(number) for number in range(parquet.num_row_groups)]
+        total = sum(group.num_rows for group in groups)
+        if total != parquet.metadata.num_rows:
+            raise OSError("its counts of rows differ")
+    if file.lacks_manifest and is_exported(schema):
+        raise InvalidArgument(
+            f"{file.name} is part of an export, but its folder has no {MANIFEST}, so it may be incomplete.",
+            hint="Copy the whole export. To import only some of its files, name them instead of the folder.",
+        )
+    parts: list[InputPart] = []
+    first_group = first_row = end_row = size = 0
+    for end_group, group in enumerate(groups, 1):
+        end_row += group.num_rows
+        size += group.total_byte_size
+        rows = range(first_row + 1, end_row + 1)
+        if rows and (size >= PART_BYTES or len(rows) >= PART_ROWS or end_group == len(groups)):
+            parts.append(ParquetPart(file, range(first_group, end_group), rows, file.size * len(rows) // total))
+            first_group, first_row, size = end_group, end_row, 0
+    if parts:
+        ArrowRows(parts[0], schema, rules, file.columns)
+    return parts
+
+
+def _open_parquet(stream: BinaryIO) -> pq.ParquetFile:
+    metadata = pq.read_metadata(stream)
+    return pq.ParquetFile(
+        stream,
+        metadata=metadata,
+        buffer_size=min(4 * MIB, max(16 * KIB, BUFFERS_BYTES // max(1, metadata.num_columns))),
+        pre_buffer=False,
+        page_checksum_verification=True,
+        # In nanoseconds, the common 9999-12-31 would silently overflow.
+        coerce_int96_timestamp_unit="us",
+    )
+
+
+@contextmanager
+def _reading(place: Callable[[], str]) -> Iterator[None]:
+    try:
+        yield
+    except _UNREADABLE as error:
+        reason = " ".join(str(error).split()).rstrip(".")
+        problem = f"{place()}: the Parquet file is damaged or unreadable ({reason})."
+        raise BadRow(problem, hint="Copy or create the file again.") from None
+
+
+class ParquetPart(InputPart):
+    """Consecutive row groups of a file. `rows`: their numbers in the file, from 1."""
+
+    def __init__(self, file: InputFile, groups: range, rows: range, size: int) -> None:
+        super().__init__(file.name, size, (file.path, file.size, file.modified_ns, file.columns, groups))
+        self._file = file
+        self._groups = groups
+        self._rows = rows
+
+    def _read(self, rules: RowRules, notes: list[str]) -> Iterator[tuple[ImportBatch, int]]:
+        next_row = self._rows.start
+        with self._file.open() as stream, _reading(lambda: f"{self.name}, row {next_row} or later"):
+            parquet = _open_parquet(stream)
+            if any(column.physical_type == "INT96" for column in parquet.schema):
+                notes.append("Times of the legacy type INT96 are read in microseconds, as Spark writes them.")
+            rows = ArrowRows(self, parquet.schema_arrow, rules, self._file.columns, next_row)
+            for group in self._groups:
+                for records in parquet.iter_batches(rows.batch_rows, [group], use_threads=False):
+                    for batch in rows.batches(records):
+                        next_row = rows.next_row
+                        yield batch, self.size * (next_row - self._rows.start) // len(self._rows)
+                    parquet.reader.set_batch_size(rows.batch_rows)
+            if next_row != self._rows.stop:
+                raise OSError("it has fewer rows than its footer says")
+        notes += [f"{self.name}: {warning}" for warning in rows.warnings]
+
+
+# DataFrames
+
+
+class FramePart(InputPart):
+    """Anything with Arrow's stream interface, or a partition that Dask has yet to compute."""
+
+    def __init__(self, name: str, data: Any) -> None:
+        super().__init__(name, 1, name)
+        self.data = data
+
+    def _read(self, rules: RowRules, notes: list[str]) -> Iterator[tuple[ImportBatch, int]]:
+        try:
+            stream = pa.RecordBatchReader.from_stream(self.data)
+        except (pa.ArrowException, ValueError, OverflowError) as error:
+            raise InvalidArgument(f"{self.name} has no Arrow form: {error}.", hint="Cast that column.") from error
+        # pandas adds an unnamed index as a column as soon as rows were filtered out.
+        kept = [at for at, name in enumerate(stream.schema.names) if not name.startswith("__index_level_")]
+        rows = ArrowRows(self, pa.schema(map(stream.schema.field, kept)), rules, {})
+        for records in stream:
+            for batch in rows.batches(records.select(kept)):
+                yield batch, 0
+        notes += [f"{self.name}: {warning}" for warning in rows.warnings]
+
+
+def frame_parts(data: Any, task_map: TaskMap | None) -> tuple[list[InputPart], TaskMap | None]:
+    """Return the parts of a DataFrame, and where their tasks run."""
+    if task_map is not None:
+        raise InvalidArgument("`map` applies only to files.", hint="Omit it. A Dask DataFrame uses Dask's workers.")
+    if hasattr(type(data), "to_delayed"):
+        partitions = enumerate(data.to_delayed())
+        return [FramePart(f"Partition {number} of the DataFrame", each) for number, each in partitions], _on_dask
+    if not hasattr(data, "__arrow_c_stream__"):
+        hint = "Pass paths, an Arrow table, or a DataFrame of pandas, Polars, DuckDB or Dask."
+        raise InvalidArgument(f"Cannot import from a value of the type {type(data).__name__}.", hint=hint)
+    return [FramePart("The DataFrame", data)], None
+
+
+def _on_dask(task: Callable[[Any], Any], items: list[tuple[int, Any]]) -> Any:
+    """A `TaskMap` for Dask's current scheduler. A partition is computed where its task runs."""
+    import dask
+
+    calls = []
+    for number, item in items:
+        name = f"shardkv-{os.urandom(16).hex()}"
+        if isinstance(item, FramePart):
+            calls.append(dask.delayed(partial(_with_frame, task, number, item.name))(item.data, dask_key_name=name))
+        else:
+            calls.append(dask.delayed(task)((number, item), dask_key_name=name))
+    return dask.compute(*calls)
+
+
+def _with_frame(task: Callable[[Any], Any], number: int, name: str, frame: Any) -> Any:
+    return task((number, FramePart(name, frame)))

@@ -1,0 +1,203 @@
+"""`ArrowRows`: builds keys and values from Arrow batches, as shardkv/importing/rows.py does from text.
+
+    columns                                   key                value
+    any, with a template                      from the template  the whole row as JSON
+    _key, _value; or key, value               as it is           as it is; JSON unless it is a string or binary
+    _key and others, as in a typed export     as it is           the others as JSON
+
+Without a template, `_expires_at_ms` or `expires_at_ms` is the expiry, and `_version` is left out.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from itertools import repeat
+from typing import Any
+
+import msgspec
+import pyarrow as pa
+
+from shardkv.contrib.arrow.manifest import EXPIRY, KEY, VALUE
+from shardkv.contrib.arrow.stored_values import to_objects, to_records
+from shardkv.importing.parts import BATCH_BYTES, BATCH_ROWS, InputPart, RowRules
+from shardkv.importing.reader import ImportBatch
+from shardkv.importing.rows import (
+    FolderColumns,
+    KeyTemplate,
+    check_sizes,
+    expiry_of,
+    first_duplicate,
+    folded,
+    format_column,
+    listed,
+    look_up,
+    quoted,
+)
+
+FIRST_ROWS = 8
+"""The size of the first batch. A file's own sizes say little: a dictionary stores a repeated large value only once."""
+_encode = msgspec.json.Encoder().encode
+
+
+class ArrowRows:
+    """The rows of one part, whose first has the number `first_row`. Raises BadRow, at once if the schema is unfit."""
+
+    def __init__(
+        self, part: InputPart, schema: pa.Schema, rules: RowRules, folder_columns: FolderColumns, first_row: int = 1
+    ) -> None:
+        self.next_row = first_row
+        self.batch_rows = FIRST_ROWS
+        """The number of rows that should fill the next batch."""
+        self.warnings: list[str] = []
+        self._part = part
+        self._limits = rules.limits
+        self._prefix = rules.options.prefix.encode(errors="surrogateescape")
+        self._template = None if rules.options.key is None else KeyTemplate(rules.options.key)
+        self._added = {name: value for name, value in folder_columns.items() if name not in schema.names}
+        if len(set(schema.names)) < len(schema):
+            raise part.bad(
+                first_row, f"two columns have the name {quoted(first_duplicate(schema.names))}", "Rename one."
+            )
+        for field in schema:
+            try:
+                to_objects(pa.nulls(0, field.type))
+            except (TypeError, NotImplementedError) as error:
+                hint = "Cast the column to a string or a number, or leave it out."
+                raise part.bad(first_row, f"its column {quoted(field.name)} {error}", hint) from None
+        try:
+            if self._template is None:
+                self._roles = _roles_in(schema.names)
+            else:
+                fields = [*schema, *(pa.field(name, pa.string()) for name in self._added)]
+                self._paths = {name: _path_to(name, fields) for name in self._template.names}
+        except ValueError as error:
+            raise part.bad(first_row, str(error), "Name the key's columns with --key.") from None
+
+    def batches(self, records: pa.RecordBatch) -> Iterator[ImportBatch]:
+        """Convert the next records of the part."""
+        while len(records):
+            some = records.slice(0, self.batch_rows)
+            try:
+                batch = self._convert(some)
+            except ValueError as error:
+                if len(some) == 1:
+                    raise self._part.bad(self.next_row, str(error)) from None
+                self.batch_rows = len(some) // 2  # until the bad row is alone
+                continue
+            self.next_row += len(some)
+            self.batch_rows = max(1, min(BATCH_ROWS, 8 * self.batch_rows, BATCH_BYTES * len(some) // batch.size))
+            records = records.slice(len(some))
+            yield batch
+
+    def _convert(self, records: pa.RecordBatch) -> ImportBatch:
+        count = len(records)
+        columns = {name: _objects(name, records.column(name)) for name in records.schema.names}
+        expiries = [0] * count
+        values = None
+        if self._template is None:
+            key, value, expiry = self._roles
+            keys = _as_bytes(key, columns.pop(key), is_key=True)
+            if expiry in columns:
+                expiries = _expiries(columns.pop(expiry))
+            if value in columns:
+                values = _as_bytes(value, columns[value], is_key=False)
+            columns.pop("_version", None)
+        else:
+            columns |= {name: [text] * count for name, text in self._added.items()}
+            keys = self._keys(self._template, records, columns)
+        if values is None:
+            values = list(map(_encode, to_records(list(columns), list(columns.values()), count)))
+        if self._prefix:
+            keys = [self._prefix + each for each in keys]
+        key_sizes = list(map(len, keys))
+        value_sizes = list(map(len, values))
+        check_sizes(min(key_sizes), 0, self._limits)
+        check_sizes(max(key_sizes), max(value_sizes), self._limits)
+        numbers = list(range(self.next_row, self.next_row + count))
+        return ImportBatch(keys, values, expiries, numbers, sum(key_sizes) + sum(value_sizes))
+
+    def _keys(self, template: KeyTemplate, records: pa.RecordBatch, columns: dict[str, list[Any]]) -> list[bytes]:
+        pieces: list[Iterable[str]] = []
+        for literal, name, spec in template.parts:
+            pieces.append(repeat(literal, len(records)))
+            if name is None:
+                continue
+            top, *below = self._paths[name]
+            fields = columns[top]
+            if below:
+                column = records.column(top)
+                for step in below:
+                    column = column.flatten()[column.type.get_field_index(step)]
+                fields = to_objects(column)
+            texts = _formatted(name, fields, spec)
+            if (padded := template.padded.get((name, spec))) and padded.problem(texts):
+                at = next(at for at, text in enumerate(texts) if padded.problem([text]))
+                self.warnings += template.order_warning(name, spec, texts[at], f"Row {self.next_row + at}")
+            pieces.append(texts)
+        return list(map(str.encode, map("".join, zip(*pieces, strict=True))))
+
+
+def _objects(name: str, column: pa.Array) -> list[Any]:
+    try:
+        return to_objects(column)
+    except UnicodeError:
+        raise ValueError(f"its column {quoted(name)} is not UTF-8 text") from None
+    except (ValueError, IndexError) as error:
+        raise ValueError(f"its column {quoted(name)} cannot be stored ({error})") from None
+
+
+def _roles_in(names: list[str]) -> tuple[str, str, str]:
+    """Return the names for the key, the value and the expiry. Only the first is sure to be among `names`."""
+    if KEY in names:
+        return KEY, VALUE, EXPIRY
+    spelled = {folded(name): name for name in names}
+    if not spelled.keys() >= {"key", "value"}:
+        raise ValueError(f'it has no "key" and "value" but {listed(names)}')
+    roles = spelled["key"], spelled["value"], spelled.get("expires_at_ms", "expires_at_ms")
+    if others := [name for name in names if name not in roles]:
+        raise ValueError(f"besides key and value, it has {listed(others)}")
+    return roles
+
+
+def _path_to(name: str, columns: list[pa.Field]) -> list[str]:
+    """Return the column with this name, or else the column and fields that its dots separate."""
+    fields = {field.name: field for field in columns}
+    path = []
+    for step in name.split(".") if look_up(fields, name) is None else [name]:
+        found = look_up(fields, step)
+        if found is None:
+            names = listed(column.name for column in columns)
+            raise ValueError(f"it has no column {quoted(name)}, which its key needs, only {names}")
+        path.append(found.name)
+        fields = {field.name: field for field in found.type} if pa.types.is_struct(found.type) else {}
+    return path
+
+
+def _formatted(name: str, fields: list[Any], spec: str) -> list[str]:
+    """Return the text that a column adds to each key: the same as for its JSON in a text file."""
+    kinds = set(map(type, fields))
+    if kinds == {str} and not spec and all(fields):
+        return fields
+    if kinds == {int} and (not spec or spec[-1] in "dxXob"):
+        return list(map(format, fields, repeat(spec)))
+    exact = (field if isinstance(field, str) else msgspec.Raw(_encode(field)) for field in fields)
+    return [format_column(name, {name: field}, spec) for field in exact]
+
+
+def _as_bytes(name: str, fields: list[Any], *, is_key: bool) -> list[bytes]:
+    kinds = set(map(type, fields))
+    if kinds == {bytes}:
+        return fields
+    if type(None) in kinds:
+        raise ValueError(f"its {quoted(name)} is null")
+    if is_key and not kinds <= {str, int, float}:
+        raise ValueError(f"its {quoted(name)} is neither a string nor a number")
+    return [field.encode() if isinstance(field, str) else _encode(field) for field in fields]
+
+
+def _expiries(fields: list[Any]) -> list[int]:
+    expiries = [field or 0 for field in fields]
+    if set(map(type, expiries)) == {int} and min(expiries) >= 0:
+        return expiries
+    # pandas turns integers into floats if one of them is missing.
+    return [expiry_of(str(each).removesuffix(".0")) for each in expiries]

@@ -1,0 +1,116 @@
+"""Turns Arrow columns into the Python objects whose JSON is stored.
+
+Invariant: a value is stored exactly or raises ValueError. It never becomes null.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Callable, Iterable, Sequence
+from functools import lru_cache
+from itertools import accumulate, pairwise, repeat
+from typing import Any
+
+import msgspec
+import pyarrow as pa
+import pyarrow.compute as pc
+from pyarrow import types
+
+from shardkv.importing.rows import first_duplicate, quoted
+
+FIRST_S, END_S = -62_135_596_800, 253_402_300_800
+"""The starts of the years 1 and 10000. Times outside them have no ISO text of fixed width."""
+PER_SECOND = {"s": 1, "ms": 10**3, "us": 10**6, "ns": 10**9}
+TO_NANOSECONDS = {"s": ".000000000", "ms": "000000", "us": "000", "ns": ""}
+"""Files with different units must give the same time the same key."""
+_BINARY = (types.is_binary, types.is_large_binary, types.is_fixed_size_binary, types.is_binary_view)
+_TEXT = (types.is_string, types.is_large_string, types.is_string_view)
+_PLAIN = (types.is_integer, types.is_boolean, types.is_null, *_TEXT, *_BINARY)
+_LIST = (types.is_list, types.is_large_list, types.is_fixed_size_list, types.is_list_view, types.is_large_list_view)
+
+
+def to_objects(column: pa.Array) -> list[Any]:
+    """Raises TypeError for a type that is not supported, even if the column is empty."""
+    kind = column.type
+    objects: list[Any]
+    if any(test(kind) for test in _PLAIN):
+        objects = column.to_pylist()
+    elif types.is_floating(kind):
+        objects = _floats(column.cast(pa.float64()))
+    elif types.is_timestamp(kind) or types.is_date(kind):
+        objects = _times(column).to_pylist()
+    elif types.is_decimal(kind):
+        objects = [None if each is None else format(each, "f") for each in column.to_pylist()]
+    elif types.is_dictionary(kind):
+        objects = _dictionary_values(column)
+    elif types.is_struct(kind):
+        records = to_records([field.name for field in kind], list(map(to_objects, column.flatten())), len(column))
+        objects = _with_nulls(column, records)
+    elif types.is_map(kind):
+        lists = column.cast(pa.list_(pa.struct([kind.key_field, kind.item_field])))
+        objects = _lists(lists, list(zip(*map(to_objects, lists.flatten().flatten()), strict=True)))
+    elif any(test(kind) for test in _LIST):
+        objects = _lists(column, to_objects(column.flatten()))
+    elif getattr(kind, "extension_name", "") == "arrow.uuid":
+        objects = [each and str(each) for each in column.to_pylist()]
+    elif getattr(kind, "extension_name", "") == "arrow.json":
+        objects = to_objects(column.storage)
+    else:
+        raise TypeError(f"has the type {kind}, which is not supported")
+    return objects
+
+
+def to_records(names: Sequence[str], columns: Sequence[Iterable[Any]], count: int) -> Iterable[Any]:
+    """Return `count` objects that have these fields as JSON."""
+    return map(_record_type(tuple(names)), *columns) if names else repeat({}, count)
+
+
+@lru_cache(maxsize=256)
+def _record_type(names: tuple[str, ...]) -> Callable[..., Any]:
+    if len(set(names)) < len(names):
+        raise TypeError(f"has the name {quoted(first_duplicate(names))} twice")
+    renamed = {f"f{at}": name for at, name in enumerate(names)}
+    try:
+        return msgspec.defstruct("Record", list(renamed), rename=renamed, gc=False)
+    except ValueError:  # a Struct is much faster than a dict, but its names may not need escapes
+        return lambda *fields: dict(zip(names, fields, strict=True))
+
+
+def _floats(column: pa.Array) -> list[Any]:
+    numbers: list[Any] = column.to_pylist()
+    if pc.all(pc.is_finite(column), min_count=0).as_py():
+        return numbers
+    # JSON has no NaN or infinity, and msgspec would write null.
+    return [each if each is None or math.isfinite(each) else json.dumps(each) for each in numbers]
+
+
+def _times(column: pa.Array) -> pa.Array:
+    kind = column.type
+    unit = kind.unit if types.is_timestamp(kind) else "ms"
+    in_utc = column.cast(pa.timestamp(unit))
+    for ticks in pc.min_max(in_utc.cast(pa.int64())).as_py().values():
+        if ticks is not None and not FIRST_S <= ticks // PER_SECOND[unit] < END_S:
+            raise ValueError("a time outside the years 1 to 9999")
+    if types.is_date(kind):
+        return column.cast(pa.string())
+    texts = pc.binary_replace_slice(in_utc.cast(pa.string()), 10, 11, "T")
+    return pc.binary_join_element_wise(texts, TO_NANOSECONDS[unit] + ("Z" if kind.tz else ""), "")
+
+
+def _dictionary_values(column: pa.Array) -> list[Any]:
+    values = column.dictionary
+    if types.is_string_view(values.type):  # as from Polars; `take` does not support views
+        values = values.cast(pa.large_string())
+    return to_objects(values.take(column.indices))
+
+
+def _lists(column: pa.Array, items: list[Any]) -> list[Any]:
+    ends = accumulate(pc.list_value_length(column).fill_null(0).to_pylist(), initial=0)
+    return _with_nulls(column, (items[start:stop] for start, stop in pairwise(ends)))
+
+
+def _with_nulls(column: pa.Array, objects: Iterable[Any]) -> list[Any]:
+    if not column.null_count:
+        return list(objects)
+    return [each if is_valid else None for each, is_valid in zip(objects, column.is_valid().to_pylist(), strict=True)]

@@ -1,0 +1,30 @@
+"""`write_arrow`: stores the rows of a DataFrame."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any
+
+from shardkv.importing.run import ImportResult, import_files
+
+if TYPE_CHECKING:
+    from shardkv.client.blocking.client import Client
+
+
+def write_arrow(
+    db: Client[Any],
+    data: Any,
+    key: str | None = None,
+    *,
+    prefix: str = "",
+    ttl: float | timedelta | None = None,
+    check_all_keys: bool = False,
+) -> ImportResult:
+    """Store an Arrow table or stream, or a DataFrame of pandas, Polars, DuckDB or Dask, as `import` stores Parquet.
+
+    `key`: a column, or a template such as "event:{device}:{at}". The value is the whole row as JSON. Dask's workers
+    write their own partitions, and log in by SHARDKV_USER and SHARDKV_PASSWORD.
+
+    Raises InvalidArgument, with the row, for what cannot be stored exactly. Rows stored until then stay.
+    """
+    return import_files(db, data, key=key, prefix=prefix, ttl=ttl, check_all_keys=check_all_keys)

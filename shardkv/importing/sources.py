@@ -1,0 +1,229 @@
+"""Finds the files below the arguments of an import, checks them, and divides them into parts.
+
+Invariants: only what is below a folder is ever skipped or read as a column, never the argument itself. The order of the
+parts is that of the arguments, and then of the names.
+"""
+
+from __future__ import annotations
+
+import os
+import posixpath
+import stat
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, BinaryIO
+from urllib.parse import unquote
+
+from shardkv.errors import InvalidArgument
+from shardkv.importing.parts import S3, InputFile, InputPart, RowRules, TextPart
+from shardkv.importing.reader import TEXT_OPTIONS, ReadOptions
+from shardkv.importing.rows import FolderColumns, KeyTemplate, listed
+from shardkv.importing.tasks import ImportMeter, TaskMap, run_tasks
+from shardkv.units import counted
+
+BUILD_SUFFIX = ".shardkv-load"
+PROGRESS_SUFFIX = ".shardkv-progress"
+SKIPPED_SUFFIXES = ("_$folder$", ".crc", BUILD_SUFFIX, PROGRESS_SUFFIX)
+HIVE_NULL = "__HIVE_DEFAULT_PARTITION__"
+TABLE_LOGS = {"_delta_log": "Delta Lake", ".hoodie": "Hudi"}
+"""The folders of these formats keep the files of deleted and replaced rows."""
+EXPORT_MARKS = ("_manifest.json", "export-is-incomplete.parquet")
+"""See contrib/arrow/manifest.py, which needs pyarrow."""
+
+Listed = tuple[str, int, int]
+"""The path of a file below a folder, its size, and the time of its last change in nanoseconds."""
+
+
+@dataclass(frozen=True)
+class ImportInput:
+    parts: list[InputPart]
+    map: TaskMap | None
+    can_resume: bool = False
+    has_unique_keys: bool = False
+    """Whether it is one export, read by its own keys."""
+
+
+def open_source(
+    source: Any, rules: RowRules, task_map: TaskMap | None, meter: ImportMeter, *, resume: bool
+) -> ImportInput:
+    """`source`: one or more paths or URLs, or a DataFrame. Raises InvalidArgument."""
+    options = rules.options
+    if options.key is not None:
+        KeyTemplate(options.key)
+    if isinstance(source, str | os.PathLike):
+        source = [source]
+    if isinstance(source, list | tuple) and all(isinstance(each, str | os.PathLike) for each in source):
+        found = _open_files([os.fspath(each) for each in source], rules, task_map, meter)
+    else:
+        from shardkv.contrib.arrow.inputs import frame_parts
+
+        found = ImportInput(*frame_parts(source, task_map))
+    if resume and not found.can_resume:
+        raise InvalidArgument("Cannot resume from a pipe or a DataFrame.", hint="Import files, or omit --resume.")
+    unfit = [name for name in TEXT_OPTIONS if getattr(options, name)]
+    if unfit and not any(isinstance(part, TextPart) for part in found.parts):
+        raise InvalidArgument(f"--{unfit[0].replace('_', '-')} applies only to text files.", hint="Omit it.")
+    return found
+
+
+def _open_files(places: list[str], rules: RowRules, task_map: TaskMap | None, meter: ImportMeter) -> ImportInput:
+    exports: list[str] = []
+    files = [file for place in places for file in _files_of(place, meter, exports)]
+    pipes = [file.name for file in files if file.modified_ns is None]
+    if pipes and task_map is not None:
+        raise InvalidArgument(
+            f"Workers cannot read {pipes[0]}.", hint="Import regular files, or omit --jobs and --dask."
+        )
+    seen: set[str] = set()
+    for file in files:
+        if file.path in seen:
+            raise InvalidArgument(f"{file.name} is given twice.", hint="Name either a folder or its files, once.")
+        seen.add(file.path)
+    if rules.options.key is None and any(file.columns for file in files):
+        meter.note("The columns in the names of folders are not stored. They need --key.")
+
+    meter.start("checking", sum(file.size for file in files))
+    divided = {}
+    for number, own in run_tasks(task_map, partial(_parts_of, rules), files):
+        divided[number] = own
+        meter.advance(files[number].size)
+    parts = [part for number in sorted(divided) for part in divided[number]]
+    if task_map is not None and len(parts) == 1 and isinstance(parts[0], TextPart):
+        meter.note("One worker reads the whole of a text file. To use more, split it into several files.")
+    is_one_export = len(places) == len(exports) == 1 and not any(file.lacks_manifest for file in files)
+    return ImportInput(parts, task_map, not pipes, is_one_export and rules.options.key is None)
+
+
+def _parts_of(rules: RowRules, file: InputFile) -> list[InputPart]:
+    if file.modified_ns is not None:
+        with file.open() as stream:
+            if is_parquet(stream, rules.options):
+                from shardkv.contrib.arrow.inputs import parquet_parts
+
+                return parquet_parts(file, stream, rules)
+    return [TextPart(file)]
+
+
+def is_parquet(file: BinaryIO, options: ReadOptions) -> bool:
+    """Recognize Parquet, even if it is cut off. Its mark alone is not enough: a CSV file may have a column PAR1."""
+    if options.format is not None:
+        return options.format == "parquet"
+    try:
+        head = file.read(12)
+        if len(head) < 12 or not head.startswith(b"PAR1"):
+            return False
+        file.seek(-5, os.SEEK_END)
+        # The first field of a page's header, or the highest byte of the footer's length
+        return head[4] == 0x15 or file.read(5) == b"\0PAR1"
+    except OSError:  # the reader of text reports it
+        return False
+
+
+def _files_of(place: str, meter: ImportMeter, exports: list[str]) -> list[InputFile]:
+    """Return the files of one argument, and add the complete exports among its folders to `exports`."""
+    if place == "-":
+        return [InputFile("standard input", place)]
+    try:
+        if "://" in place and not os.path.exists(place):
+            from shardkv.contrib.arrow.inputs import list_objects
+
+            root = place.rstrip("/")
+            entries = list_objects(place)
+        else:
+            root = os.path.abspath(place)
+            status = os.stat(place)
+            if stat.S_ISDIR(status.st_mode):
+                entries = list(_walk(root, ""))
+            elif is_regular(place):
+                entries = [("", status.st_size, status.st_mtime_ns)]
+            else:
+                return [InputFile(place, root)]
+        if entries and not entries[0][0]:
+            return [InputFile(place, root, *entries[0][1:])]
+        return _files_below(place, root, sorted(entries), meter, exports)
+    except OSError as error:
+        raise InvalidArgument(f"Cannot read {error.filename or place}: {error.strerror or error}.") from None
+
+
+def is_regular(path: str) -> bool:
+    """Return whether another run, or another process, would find the same file under this name."""
+    return path != "-" and os.path.isfile(path) and not path.startswith(("/dev/stdin", "/dev/fd/"))
+
+
+def _walk(folder: str, above: str) -> Iterator[Listed]:
+    with os.scandir(folder) as scan:
+        entries = list(scan)
+    for entry in entries:
+        if _is_skipped(entry.name, is_folder=entry.is_dir()):
+            yield above + entry.name, 0, 0
+        elif entry.is_dir():
+            yield from _walk(entry.path, f"{above}{entry.name}/")
+        else:
+            status = entry.stat()
+            yield above + entry.name, status.st_size, status.st_mtime_ns
+
+
+def _is_skipped(name: str, *, is_folder: bool) -> bool:
+    if is_folder and "=" in name:  # the name of a column may start with an underscore
+        return name.startswith(".")
+    return name.startswith((".", "_")) or name.endswith(SKIPPED_SUFFIXES)
+
+
+def _files_below(
+    place: str, root: str, entries: list[Listed], meter: ImportMeter, exports: list[str]
+) -> list[InputFile]:
+    kept: list[Listed] = []
+    skipped: list[str] = []
+    exported: set[str] = set()
+    for path, size, modified_ns in entries:
+        *folders, name = steps = path.split("/")
+        if logs := TABLE_LOGS.keys() & steps:
+            problem = f"{place} holds a table of {TABLE_LOGS[min(logs)]}, whose files also have its deleted rows."
+            raise InvalidArgument(problem, hint="Write its current rows to a folder of plain Parquet files.")
+        if "_temporary" in steps:
+            meter.note(f"Warning: {place} has a folder _temporary. The job that writes it may not have finished.")
+        is_visible = not any(_is_skipped(folder, is_folder=True) for folder in folders)
+        if is_visible and name in EXPORT_MARKS and (names := _exported_names(root, folders, name)) is not None:
+            exports.append(path)
+            exported.update("/".join([*folders, each]) for each in names)
+        elif is_visible and size and not _is_skipped(name, is_folder=False):
+            kept.append((path, size, modified_ns))
+        else:
+            skipped.append(path)
+    if skipped:
+        meter.note(f"Skipped {counted(len(skipped), 'marker or hidden or empty file')} in {place}: {listed(skipped)}.")
+    if not kept and not exports:
+        raise InvalidArgument(f"{place} has no files to import.")
+    return [
+        InputFile(posixpath.join(place, path), f"{root}/{path}", size, ns, _columns_in(path), path not in exported)
+        for path, size, ns in kept
+    ]
+
+
+def _exported_names(root: str, folders: list[str], mark: str) -> list[str] | None:
+    """Return the files of a complete export, or None if another program has written the mark."""
+    folder = "/".join([root, *folders])
+    if mark == EXPORT_MARKS[0] and not folder.startswith(S3):
+        with open(f"{folder}/{mark}", "rb") as file:
+            if b'"shardkv_export"' not in file.read():  # a folder of text files needs no pyarrow
+                return None
+    from shardkv.contrib.arrow.inputs import exported_names
+
+    return exported_names(folder)
+
+
+def _columns_in(path: str) -> FolderColumns:
+    """Return the columns in folders such as day=2026-03-01. They stay strings: a guess would turn 007 into 7."""
+    columns: FolderColumns = {}
+    for folder in path.split("/")[:-1]:
+        name, equals, value = folder.partition("=")
+        if name and equals:
+            try:
+                folder.encode()
+                columns[unquote(name, errors="strict")] = (
+                    None if value == HIVE_NULL else unquote(value, errors="strict")
+                )
+            except UnicodeError:
+                raise InvalidArgument(f"The name of the folder {folder!a} is not UTF-8.", hint="Rename it.") from None
+    return columns

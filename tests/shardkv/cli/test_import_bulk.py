@@ -1,0 +1,117 @@
+"""`import --bulk` on a real cluster, and imports on Dask. tests/node/test_bulk.py has the builder."""
+
+import os
+import sys
+from unittest import mock
+
+import pytest
+
+from shardkv import Admin
+from shardkv.contrib.arrow.writing import write_arrow
+from shardkv.errors import InvalidArgument
+from shardkv.importing import import_files
+from shardkv_node.bulk import bulk_load
+from tests.shardkv.cli.importing_world import write
+
+BULK = ("in", "--key", "id", "--bulk")
+
+
+@pytest.mark.parametrize("jobs", [1, pytest.param(2, marks=pytest.mark.long)])
+def test_a_new_keyspace_and_its_replacement(importer, jobs):
+    write("in/day=1/a", {"id": range(500)})
+    write("in/day=2/b.csv", "id\nlast\n")
+    name = f"{importer.db.keyspace}-new"
+    words = (*BULK, "--keyspace", name, "--jobs", jobs)
+    result = importer(*words, "--partition", "range", "--shards", 3, "--ttl", "1h")
+    assert (result["imported"], result["shards"]) == (501, 3)
+    with (
+        importer.cluster.client(keyspace=name, codec="json", timeout=60) as db,
+        Admin(importer.cluster.address) as admin,
+    ):
+        value, version = db.get("7", with_version=True)
+        assert value == {"id": 7, "day": "1"} and 3000 < db.ttl("last") <= 3600
+        db.put("7", "written", if_version=version)
+        assert "has data" in importer.refused(*words)
+        importer(*words, "--replace", "--prefix", "p:")
+        assert f"replaces keyspace {name}" in importer.messages
+        assert "rows, tables and queues will be deleted, also those outside --prefix" in importer.messages
+        assert db.count() == db.count(prefix="p:") == 501
+        assert db.get("p:7", with_version=True)[1] != version
+        assert [each.partition for each in admin.keyspaces() if each.name == name] == ["range"]
+        admin.drop_keyspace(name)
+    assert os.listdir() == ["in"]
+
+
+def test_a_failed_load_changes_nothing_and_resumes(importer):
+    importer.db.put("old", "1")
+    words = (*BULK, "--replace")
+    first = write("in/a.csv", "id\n1\n2\n")
+    write("in/b", {"id": [2, None]})
+    assert "in/b, row 2" in importer.refused(*words)
+    assert "unfinished load" in importer.refused(*words)
+    assert "options of the first run" in importer.refused(*words, "--resume", "--prefix", "p")
+    modified = os.stat(first).st_mtime_ns
+    os.utime(write(first, "unread\n"), ns=(modified, modified))
+    write("in/b", {"id": [2, 3]})
+    assert "1 row repeated a key, such as 2." in importer.refused(*words, "--resume")
+    with mock.patch("shardkv.backup.restoring.restore.switch.owners_of", side_effect=InvalidArgument("No.")):
+        message = importer.refused(*words, "--resume", "--last-wins")
+    assert "--resume" in message and "keyspace drop" in message and "--id" not in message
+    assert importer.rows() == {"old": 1}
+    assert importer(*words, "--resume", "--last-wins")["repeated"] == 1
+    assert importer.rows() == {"1": {"id": "1"}, "2": {"id": 2}, "3": {"id": 3}}
+
+
+def test_refusals_leave_no_build(importer):
+    importer.db.put("old", "1")
+    write("in/a.csv", "id\n")
+    for words, expected in [
+        ([], "no unexpired rows"),
+        (["--replicas", 2], "1, 3 or 5"),
+        (["--shards", 0], "shards, not 0"),
+        (["--split-at", "a", "--partition", "hash"], "Split keys"),
+    ]:
+        assert expected in importer.refused(*BULK, "--replace", *words)
+    assert importer.rows() == {"old": 1} and os.listdir() == ["in"]
+
+
+def test_a_terminal_is_asked_before_any_work(importer, monkeypatch):
+    importer.db.put("old", "1")
+    write("in/a.csv", "id\n1\n")
+    for stream in (sys.stdin, sys.stderr):
+        monkeypatch.setattr(stream, "isatty", lambda: True)
+    monkeypatch.setattr("click.confirm", lambda *_, **__: False)
+    assert importer._run(*BULK, "--replace")[0] == 1
+    assert importer.rows() == {"old": 1} and os.listdir() == ["in"]
+
+
+@pytest.mark.long
+@pytest.mark.timeout(400)
+def test_on_the_workers_of_dask(importer):
+    import dask.dataframe as dd
+    import distributed
+
+    for day in range(3):
+        write(f"in/{day}.parquet", {"id": range(100 * day, 100 * day + 100)})
+    expected = {str(number): {"id": number} for number in range(300)}
+    db = importer.db
+    with (
+        distributed.LocalCluster(n_workers=2, host="127.0.0.1", dashboard_address="127.0.0.1:0") as workers,
+        distributed.Client(workers) as dask,
+        Admin(importer.cluster.address, timeout=60) as admin,
+        mock.patch("shardkv.importing.parts.InputPart.batches", side_effect=AssertionError("read by the caller")),
+    ):
+        frame = dd.read_parquet(os.path.abspath("in"))
+        for load in [
+            lambda: importer("in", "--key", "id", "--dask", workers.scheduler_address),
+            lambda: importer(*BULK, "--replace", "--dask", workers.scheduler_address),
+            *[lambda: import_files(db, "in", key="id", map=dask.map)] * 2,
+            *[lambda: write_arrow(db, frame, key="id")] * 2,
+            lambda: bulk_load(admin, "in", db.keyspace, key="id", map=dask.map),
+            lambda: bulk_load(admin, frame, db.keyspace, key="id", partition="range"),
+        ]:
+            load()
+            assert importer.rows() == expected
+            db.delete_many(list(expected))
+        write("in/bad", {"id": [1, None]})
+        assert "in/bad, row 2" in importer.refused(*BULK, "--dask", workers.scheduler_address)
