@@ -4,6 +4,7 @@
     block, rows_body, partition, filter, meta
                                   its parts
     writer, output, merger        write one table; write all tables of a job; the compiled merge
+    known_blocks                  lets a compaction copy large blocks instead of compressing them again
     reader, table_index, sketch, outline
                                   `SSTable`, an open file, and its index
     scan_blocks, large_blocks     single data blocks for scans, and the keys of large ones
