@@ -68,8 +68,8 @@ class Claims:
         answer_by = None if deadline is None else latest_answer_time(deadline, now)
         wait: Wait | None = None
         while True:
-            parts = by_shard(view(), request.part())
             try:
+                parts = by_shard(view(), request.part())
                 if request.kind is ClaimKind.CHECK:
                     await self._check(parts, request, answer_by)
                     return Claimed([])

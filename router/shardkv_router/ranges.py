@@ -26,6 +26,7 @@ from shardkv.topology.view import KeyspaceView
 from shardkv.wire.frames import SESSION_ID_BYTES
 from shardkv.wire.messages import Count, CountReply, CountSoFar, DeletePlace, DeleteRange, DeleteRangeReply, Op
 from shardkv_router.node_calls import NodeCalls, ShardReplaced
+from shardkv_router.retry import latest_answer_time
 from shardkv_router.scanner import gather_all
 
 COUNT_ANSWER_S = 1.0
@@ -54,7 +55,7 @@ class Ranges:
         """
         while True:
             with suppress(ShardReplaced):
-                return await self._count(view(), request, deadline, is_cancelled)
+                return await self._count(await self._after_swap(view, deadline), request, deadline, is_cancelled)
             if request.so_far is not None:
                 request = Count(request.start, request.stop, request.partial, CountSoFar(0, None))
 
@@ -108,6 +109,18 @@ class Ranges:
         total = sum(await gather_all([count_some() for _ in range(SHARDS_AT_ONCE)]))
         return CountReply(so_far.count + total, None, problems, remaining)
 
+    async def _after_swap(self, view: Callable[[], KeyspaceView], deadline: float | None) -> KeyspaceView:
+        """Return the newest view. While a restore replaces the keyspace, wait as for an unavailable shard."""
+        wait = None
+        while True:
+            try:
+                return view()
+            except ShardUnavailable:
+                now = asyncio.get_running_loop().time()
+                wait = wait or self._calls.new_wait(None if deadline is None else latest_answer_time(deadline, now))
+                if self._calls.draining or not await self._calls.pause(wait):
+                    raise
+
     def _answer_timer(self, deadline: float | None) -> Callable[[], bool]:
         """Return a function that tells whether it is time to answer."""
         time = asyncio.get_running_loop().time
@@ -127,7 +140,7 @@ class Ranges:
         deletion = _Deletion(self._calls, request, deadline, request.session or os.urandom(SESSION_ID_BYTES))
         while deletion.remaining != 0:
             try:
-                frontier = await deletion.run(view())
+                frontier = await deletion.run(await self._after_swap(view, deadline))
             except ShardReplaced:
                 continue
             except ShardKVError as error:
