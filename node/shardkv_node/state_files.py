@@ -25,7 +25,7 @@ from shardkv.platform.data_directory import decode_state
 from shardkv.topology.documents import METAS, ROUTERS, encode_document
 from shardkv.topology.remedies import Step, refusal
 from shardkv.topology.view import Topology
-from shardkv.wire.features import SIZES
+from shardkv.wire.features import DROPS, SIZES
 from shardkv_node.engine.files.vfs import OsVfs, Vfs, WritableFile
 
 IDENTITY_FILE, FENCES_FILE = "node.json", "fences.json"
@@ -38,6 +38,8 @@ FORMAT_WITH_FEATURES = 3
 """The format of `node.json` once the cluster has enabled transactions or watches. Version 0.2.0 refuses it."""
 FORMAT_WITH_SIZES = 4
 """The format of `node.json` while a keyspace has a maximum size. Version 0.4.0, which would ignore that, refuses it."""
+FORMAT_WITH_DROPS = 5
+"""The format of `node.json` once a range was dropped. Version 0.6.0, whose watches would miss that, refuses it."""
 STARTS_KEPT = 100
 """Ids of registered starts that a node remembers. A restored backup of the metadata store has an earlier one."""
 
@@ -73,7 +75,7 @@ class NodeFile(msgspec.Struct, frozen=True, kw_only=True):
 
 def needs_replication_log(vfs: Vfs, directory: str) -> bool:
     """Return whether a directory is that of a node with a replication log."""
-    file = _read(vfs, os.path.join(directory, IDENTITY_FILE), NodeFile, FORMAT_WITH_SIZES)
+    file = _read(vfs, os.path.join(directory, IDENTITY_FILE), NodeFile, FORMAT_WITH_DROPS)
     return file is not None and file.has_replication_log
 
 
@@ -93,7 +95,7 @@ class NodeIdentity:
         """Its contents."""
 
     def _load(self, name: str) -> NodeFile:
-        stored_file = _read(self._vfs, self._path, NodeFile, FORMAT_WITH_SIZES)
+        stored_file = _read(self._vfs, self._path, NodeFile, FORMAT_WITH_DROPS)
         if stored_file is None:
             return NodeFile(format=FORMAT, name=check_name(name, "node"), cluster_id=None, incarnation=0)
         if stored_file.name != name:
@@ -127,6 +129,8 @@ class NodeIdentity:
         """Record that these features are enabled. A version without them must not start in this directory."""
         file = msgspec.structs.replace(self.file, replication_log=self.has_replication_log)
         number = FORMAT_WITH_SIZES if features & SIZES else FORMAT_WITH_FEATURES
+        if features & DROPS:
+            number = FORMAT_WITH_DROPS
         self._store(msgspec.structs.replace(file, format=number, features=features))
 
     def note_repair(self) -> None:

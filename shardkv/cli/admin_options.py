@@ -267,6 +267,8 @@ def _result_line(job: Job) -> str:
     duration = time_text((job.ended_ms - (job.started_ms or job.created_ms)) / 1000)
     if job.state != "done":
         return job_line(job)
+    if job.title == "drop":
+        return f"Job {job.id} (drop) finished in {duration}: the range is gone from {counted(len(job.done), 'shard')}."
     if job.kind in ("split", "merge"):
         shards = f"{'shard' if len(job.done) == 1 else 'shards'} {' and '.join(map(str, job.done)) or 'unknown'}"
         return f"Job {job.id} ({job.title}) finished in {duration}: {shards}."

@@ -38,6 +38,7 @@ COMMANDS = {
     "range": ("shardkv.cli.data.ranges:list_range", "List the keys between two keys, both included."),
     "count": ("shardkv.cli.data.ranges:count", "Count keys."),
     "delete-range": ("shardkv.cli.data.ranges:delete_range", "Delete the keys in a range."),
+    "drop-range": ("shardkv.cli.data.drop_range:drop_range", "Drop a large range of keys by whole files."),
     "watch": ("shardkv.cli.data.watch:watch", "Print the changes of keys as they happen."),
     "lock": ("shardkv.cli.data.lock:lock", "Run a command while holding a lock."),
     "table": ("shardkv.cli.data.tables.commands:table", "List, query, verify, import and export tables."),

@@ -27,7 +27,7 @@ from shardkv.control.recovery import doubts
 from shardkv.control.shards.deletion import retire
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.control.shards.node_report import NodeReport, ShardReport
-from shardkv.control.shards.shard_changes import add_abort, adjust, carriers
+from shardkv.control.shards.shard_changes import add_abort, adjust, carriers, drops_of
 from shardkv.control.state import keyspaces
 from shardkv.control.state.balance_holds import is_automatic, is_balancing, is_recent, shards_of
 from shardkv.control.state.cluster_state import ClusterState, LastReport, next_report
@@ -201,7 +201,8 @@ def _remove_parents(cluster: ClusterState) -> MetaTxn | None:
         parents = [parent for parent in shard.parents if parent in in_jobs or cluster.is_held(parent)]
         if parents != shard.parents and not cluster.unreported(topology.revision_of(f"{SHARDS}{shard.id}")):
             bounds = {parent: pair for parent, pair in shard.parent_bounds.items() if parent in parents}
-            builder.put_shard(msgspec.structs.replace(shard, parents=parents, parent_bounds=bounds))
+            drops = drops_of(parents, shard.parent_drops)
+            builder.put_shard(msgspec.structs.replace(shard, parents=parents, parent_bounds=bounds, parent_drops=drops))
             removed |= {*shard.parents} - {*parents}
     retire(builder, removed)
     return builder.txn() if builder else None

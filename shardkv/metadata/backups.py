@@ -8,6 +8,7 @@ import msgspec
 
 from shardkv.control.commands.commands import CommandResult, parse_arguments
 from shardkv.control.state.cluster_state import ClusterState
+from shardkv.control.state.drops import unfinished_drops
 from shardkv.errors import InvalidArgument
 from shardkv.metadata.monitoring import last_backup
 from shardkv.metadata.store import StoreView
@@ -15,6 +16,7 @@ from shardkv.topology.documents import (
     CLUSTER_KEY,
     CONTROLLER_SETTINGS,
     FOLLOWED_KEY,
+    JOBS,
     KEYSPACES,
     LAST_BACKUP_KEY,
     NODES,
@@ -38,7 +40,9 @@ class _Document(msgspec.Struct, forbid_unknown_fields=True):
 
 def backup_view(view: StoreView) -> dict[str, Any]:
     """Return the revision, and the entries that a backup or restore needs, as they are stored."""
-    entries = [(entry.key, entry.value, entry.revision) for entry in view.entries() if entry.key.startswith(_VIEWED)]
+    drops = {f"{JOBS}{job.id}" for job in unfinished_drops(view.topology)}  # `backup follow` awaits their end
+    viewed = (entry for entry in view.entries() if entry.key.startswith(_VIEWED) or entry.key in drops)
+    entries = [(entry.key, entry.value, entry.revision) for entry in viewed]
     return {"backup_view": (view.topology.revision, entries)}
 
 

@@ -132,6 +132,8 @@ def _shard_follows(known: Topology, offered: Topology, number: int) -> bool:
         return now.epoch > was.epoch and (now.owned_since >= was.owned_since or now.last_change == was.last_change)
     if offered.revision_of(key) > known.revision_of(key):
         return now.node == was.node
-    now = msgspec.structs.replace(now, parents=was.parents, parent_bounds=was.parent_bounds)
+    now = msgspec.structs.replace(
+        now, parents=was.parents, parent_bounds=was.parent_bounds, parent_drops=was.parent_drops
+    )
     # A node of 0.3.0 saves documents without the fields that it does not know.
     return msgspec.structs.replace(now, losses=was.losses, pinned_until=was.pinned_until) == was

@@ -30,7 +30,7 @@ from typing import Any
 import msgspec
 
 from shardkv.errors import AuthError, ClusterMismatch, RemoteProtocolError, VersionMismatch
-from shardkv.wire.features import FEATURES, SIZES
+from shardkv.wire.features import DROPS, FEATURES, SIZES
 from shardkv.wire.messages import MAGIC, PROTOCOL_VERSION, Hello, Login, Op
 
 CHALLENGE_BYTES = 16
@@ -152,8 +152,8 @@ def check_hello(me: Identity, peer: Hello, *, expected: Identity | None = None) 
             hint="Check the addresses and the data directories.",
         )
     if lacks_features(peer, me.required_features):
-        lacks_sizes = me.required_features & ~peer.features == SIZES
-        lacked = "a maximum size for keyspaces" if lacks_sizes else "transactions or watches"
+        names = {SIZES: "a maximum size for keyspaces", DROPS: "drops of ranges", SIZES | DROPS: "drops of ranges"}
+        lacked = names.get(me.required_features & ~peer.features, "transactions or watches")
         raise VersionMismatch(
             f"The {peer.role} {peer.name!r} runs a version without {lacked}, which this cluster has enabled.",
             hint=f"Install the version of the {me.role} {me.name!r} on it.",

@@ -290,6 +290,7 @@ def _merged(newest: Topology, nodes: list[_Node]) -> Topology:
     for saved in (node.saved for node in nodes if node.saved is not None and node.saved is not newest):
         parts = rebuilding.news(topology, saved, refuted)
         topology = _with(topology, {key: document for part in parts for key, document in part.items()})
+    topology = _with(topology, rebuilding.ended_drops(topology, wall_ms()))
     gaps = 1 + sum(name < min(node.name for node in nodes) for name in topology.nodes)
     counters = rebuilding.skipped_ids(topology, gaps, [node.store.term for node in nodes if node.store is not None])
     return _with(topology, counters | {REBUILD_COUNTER: CounterDocument(max(history_of(newest) + 1, wall_ms()))})

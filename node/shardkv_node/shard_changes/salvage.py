@@ -65,6 +65,8 @@ class Salvager:
         await self._drop_scraps(step)
         for piece in step.pieces:
             part = await self._cut(piece, step.scrap)
+            for keys in piece.dropped:  # D11
+                (part,) = await self._rewritten(partial(store.splitter.drop_range, part, keys, step.scrap))
             if whole:
                 merge = partial(store.splitter.merge, whole, part, piece.start, step.scrap)
                 (part,) = await self._rewritten(merge)

@@ -101,6 +101,8 @@ def is_unwritten(cluster: Cluster, topology: Topology, keyspace: str, term: int)
     shards = shards_of(topology, keyspace)
     if not all(shard.last_change for shard in shards):  # it continued empty after a loss
         return False
+    if any(shard.last_drop for shard in shards):  # a drop takes no version
+        return False
     for node in sorted({shard.node for shard in shards}):
         ids = [shard.id for shard in shards if shard.node == node]
         report = report_of(cluster, topology, node, ReportRequest(shards=ids))

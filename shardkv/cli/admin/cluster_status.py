@@ -369,7 +369,7 @@ def _jobs(cluster: dict[str, Any]) -> list[str]:
     rows = [
         (
             str(job["id"]),
-            job["kind"],
+            "drop" if "drop" in job["asked"] else job["kind"],
             job["state"],
             f"{len(job['done']) + len(job['skipped'])}/{total}"
             if (total := job["shards_total"] or len(job["moves"]))

@@ -1,6 +1,7 @@
 """The commands that read and write keys.
 
     key_commands, ranges            `put`, `get` and the others for single keys; `scan`, `count` and `delete-range`
+    drop_range                      `drop-range`
     watch, queues, job_texts        `watch` and `queue`
     tables                          `table`
     export, importing               `export` and `import`

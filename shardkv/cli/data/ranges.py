@@ -197,7 +197,7 @@ def delete_range(
         total = 0 if yes else min(db.count(low, stop, prefix=prefix), limit or sys.maxsize)
         what = "Deleting keys" if yes else f"This would delete {counted(total, 'key')}"
         if not (yes and quiet):
-            confirm(f"{what}{_bounds(low, stop, prefix)} in {target}.", yes=yes)
+            confirm(f"{what}{bounds_text(low, stop, prefix)} in {target}.", yes=yes)
         step_keys = None if rate is None else max(1, min(rate // STEPS_PER_S, sys.maxsize))
 
         def start_call() -> Iterator[int]:
@@ -208,7 +208,7 @@ def delete_range(
     show({"deleted": progress.deleted}, None if quiet else f"Deleted {counted(progress.deleted, 'key')}.")
 
 
-def _bounds(start: bytes, stop: bytes | None, prefix: bytes | None) -> str:
+def bounds_text(start: bytes, stop: bytes | None, prefix: bytes | None) -> str:
     """Describe the range."""
     bounds = [f"from {printable(start)}"] if start else []
     bounds += [f"up to {printable(stop)}"] if stop is not None else []

@@ -63,6 +63,10 @@ class JobTxn:
 
     # Starting changes
 
+    def _is_changing(self) -> bool:
+        changing = self._topology.shards.changing.values()
+        return any(shard.change and shard.change.job == self._job.id for shard in changing)
+
     def _change_fields(self) -> dict[str, int]:
         return {"job": self._job.id, "rate_bytes_s": self._cluster.rate_of(self._job)}
 

@@ -14,7 +14,7 @@ def why_waiting(cluster: ClusterState, job: JobDocument, shard: ShardDocument, *
     if shard.doubt is not None:
         return doubt_advice(cluster, [shard])[0]
     if shard.change is not None:
-        return _behind(topology.jobs.get(shard.change.job), job, f"is changing shard {shard.id}")
+        return waiting_behind(topology.jobs.get(shard.change.job), job, f"is changing shard {shard.id}")
     for node in nodes:
         if not cluster.is_up(node):
             return advice(f"Waiting for a report from node {node}.")
@@ -23,7 +23,7 @@ def why_waiting(cluster: ClusterState, job: JobDocument, shard: ShardDocument, *
             busy = {each.change.job for each in changing if each.change and node in (each.node, each.change.target)}
             others = [topology.jobs[number] for number in sorted(busy) if number in topology.jobs]
             other = min(others, key=lambda each: each.state != "paused", default=None)
-            return _behind(other, job, f"occupies node {node} (changes_per_node is {limit})")
+            return waiting_behind(other, job, f"occupies node {node} (changes_per_node is {limit})")
     if shard.successor:
         return advice(f"Waiting for the handover of shard {shard.id} from node {shard.node} to {shard.successor}.")
     if len(cluster.in_sync(shard)) < shard.min_isr:
@@ -31,7 +31,7 @@ def why_waiting(cluster: ClusterState, job: JobDocument, shard: ShardDocument, *
     return None
 
 
-def _behind(other: JobDocument | None, job: JobDocument, what: str) -> Advice | None:
+def waiting_behind(other: JobDocument | None, job: JobDocument, what: str) -> Advice | None:
     if other is None or other.id == job.id:
         return None
     if other.state != "paused":

@@ -21,9 +21,11 @@ from shardkv.control.recovery.terms import TERM_GAP, granted_term, highest_term,
 from shardkv.control.shards.deletion import is_retired
 from shardkv.control.shards.meta_txn import FULL_COMPARES, MetaTxnBuilder
 from shardkv.control.shards.shard_changes import next_shard_id
+from shardkv.control.state.drops import unfinished_drops
 from shardkv.errors import StoreMismatch
 from shardkv.topology.documents import (
     JOB_ID_COUNTER,
+    JOBS,
     KEYSPACES,
     SHARD_ID_COUNTER,
     SHARD_IDS_KEY,
@@ -60,6 +62,15 @@ def in_doubt(shard: ShardDocument, saved: Topology) -> ShardDocument:
     change = shard.change if shard.change is not None and shard.change.leaving else None
     replicas = [replace(each, disk=each.disk.removesuffix("+?")) for each in shard.replicas]  # the doubt of 0.2.0
     return replace(shard, doubt=Doubt(rebuilds(saved)), change=change, successor="", replicas=replicas)
+
+
+def ended_drops(topology: Topology, now_ms: int) -> Documents:
+    """D12: end the saved drops. One may have finished or been cancelled since, and its range may have new keys."""
+    problem = "The metadata was rebuilt, so the range may be only partly dropped. Check it, and drop it again."
+    return {
+        f"{JOBS}{job.id}": replace(job, state="failed", problem=problem, steps=[], ended_ms=now_ms)
+        for job in unfinished_drops(topology)
+    }
 
 
 def skipped_ids(topology: Topology, gaps: int, terms: Iterable[int]) -> Documents:

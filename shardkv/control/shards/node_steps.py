@@ -25,7 +25,15 @@ import msgspec
 from shardkv.control.shards import deletion
 from shardkv.control.shards.replicas import intact_members
 from shardkv.control.shards.shard_changes import carriers
-from shardkv.topology.documents import FIRST_EPOCH, SALVAGED, Change, NodeDocument, ShardDocument, TopologyBound
+from shardkv.topology.documents import (
+    FIRST_EPOCH,
+    SALVAGED,
+    Change,
+    KeyRange,
+    NodeDocument,
+    ShardDocument,
+    TopologyBound,
+)
 from shardkv.topology.view import Topology
 
 
@@ -111,6 +119,8 @@ class ParentPiece(msgspec.Struct, frozen=True):
     parent: bytes
     start: TopologyBound
     stop: TopologyBound | None
+    dropped: tuple[KeyRange, ...] = ()
+    """The keys that were dropped since."""
 
 
 class Salvage(msgspec.Struct, frozen=True):
@@ -281,14 +291,15 @@ class _StepBuilder:
         labels = {tablet.shard: label for label, tablet in sorted(self._tablets.items(), key=lambda item: item[1])}
         parents = sorted((parent for parent in shard.parents if parent in labels), reverse=True)
         bounds = {parent: shard.parent_bounds.get(parent, (shard.start, shard.stop)) for parent in parents}
-        inner = (
-            at for pair in bounds.values() for at in pair if at is not None and _is_in(at, shard.start, shard.stop)
-        )
+        pairs = [*bounds.values(), *((drop.start, drop.stop) for drop in shard.parent_drops)]
+        inner = (at for pair in pairs for at in pair if at is not None and _is_in(at, shard.start, shard.stop))
         starts = sorted({shard.start, *inner})
         pieces = []
         for start, stop in zip(starts, [*starts[1:], shard.stop], strict=True):
             if (parent := next((each for each in parents if _is_in(start, *bounds[each])), None)) is not None:
-                pieces.append(ParentPiece(labels[parent], start, stop))
+                missed = (drop for drop in shard.parent_drops if parent in drop.parents)
+                dropped = tuple(drop.keys for drop in missed if _is_in(start, drop.start, drop.stop))
+                pieces.append(ParentPiece(labels[parent], start, stop, dropped))
         return tuple(pieces)
 
     def _is_initial_replica(self, shard: ShardDocument) -> bool:

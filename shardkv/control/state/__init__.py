@@ -2,6 +2,7 @@
 
     cluster_state                  `ClusterState`: the topology, the reports of the nodes, and the time
     keyspaces, job_documents       the transactions that create and end keyspaces and jobs
+    drops                          the jobs that drop a range of keys
     features                       keeps a feature off until every process knows it
     replica_status, spread_advice  which replicas are behind or badly spread, and the remedy
     shard_sizes                    the sizes at which shards are split and merged

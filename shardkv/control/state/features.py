@@ -1,4 +1,4 @@
-"""`FeatureGate`: keeps transactions and watches off until every registered process knows them. Pure.
+"""`FeatureGate`: keeps transactions, watches and drops off until every registered process knows them. Pure.
 
 Invariant: a feature that is enabled stays so. From then on the process talks to no node or router that lacks it
 (`Identity.required_features`): an earlier primary would ignore locks, and write without recording its changes.
@@ -10,11 +10,12 @@ from collections.abc import Callable
 
 from shardkv.control.planning.placement import outdated_processes, upgrade_hint
 from shardkv.errors import InvalidArgument, UnavailableError
+from shardkv.topology.documents import DROP_COUNTER
 from shardkv.topology.remedies import refusal
 from shardkv.topology.view import Topology
-from shardkv.wire.features import TRANSACTIONS, WATCH
+from shardkv.wire.features import DROPS, TRANSACTIONS, WATCH
 
-GATED = {TRANSACTIONS: "transactions and snapshots", WATCH: "watches"}
+GATED = {TRANSACTIONS: "transactions and snapshots", WATCH: "watches", DROPS: "drops of ranges"}
 
 
 class FeatureGate:
@@ -28,9 +29,11 @@ class FeatureGate:
     def update(self, topology: Topology) -> None:
         """Enable the features that all processes of a topology have. It must have a node."""
         self._topology = topology
+        # D8: earlier releases may join a cluster until its first drop.
+        wanted = [feature for feature in GATED if feature != DROPS or DROP_COUNTER in topology.counters]
         new = sum(
             feature
-            for feature in GATED
+            for feature in wanted
             if not self.enabled & feature and topology.members and not outdated_processes(topology, feature)
         )
         if new:

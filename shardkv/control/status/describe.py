@@ -11,6 +11,7 @@ from shardkv.control.shards.node_report import ChangeReport, ReplicationReport, 
 from shardkv.control.shards.replicas import copies_of
 from shardkv.control.state.balance_holds import pinned_nodes, pinned_shards
 from shardkv.control.state.cluster_state import ClusterState
+from shardkv.control.state.drops import affected_shards
 from shardkv.control.state.job_documents import ENDED
 from shardkv.control.state.keyspaces import desired_state, starter_of
 from shardkv.control.state.replica_status import (
@@ -63,11 +64,16 @@ def describe_job(cluster: ClusterState, job: JobDocument) -> Job:
     changing = () if job.state in ENDED else cluster.topology.shards.changing.values()
     ids = {shard.change.id for shard in changing if shard.change and shard.change.job == job.id}
     changes = [change for change in _reported_changes(cluster) if change.id in ids]
-    progress = job_progress(cluster, job, changes)
+    progress = job_progress(cluster, job, [] if "drop" in job.args else changes)  # a drop moves no bytes
     document = msgspec.structs.asdict(job)
     del document["attempts"]
     if job.kind == "add" and job.state == "planned" and cluster.is_up(job.args["node"]):
         document["problem"] = ""  # the node has joined since the controller last looked
+    shards_total = len(resized_shards(cluster, job) or {move.shard for move in job.moves})
+    if "drop" in job.args and job.state not in ENDED:
+        shards = affected_shards(cluster.topology, job)
+        shards_total = len(shards)
+        document["done"] = [shard.id for shard in shards if shard.last_drop == job.id]
     return Job(
         asked=document.pop("args"),
         **document,
@@ -76,7 +82,7 @@ def describe_job(cluster: ClusterState, job: JobDocument) -> Job:
         bytes_done=progress.bytes_done,
         bytes_total=progress.bytes_total,
         bytes_s=progress.bytes_s,
-        shards_total=len(resized_shards(cluster, job) or {move.shard for move in job.moves}),
+        shards_total=shards_total,
         eta_s=progress.eta_s,
     )
 

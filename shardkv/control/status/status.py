@@ -55,7 +55,7 @@ class Job(msgspec.Struct, frozen=True, omit_defaults=True):
     moves: list[PlannedMove] = []
     """The planned moves; empty before planning."""
     done: list[int] = []
-    """Shards that have been moved, or that a split or merge created."""
+    """Shards that have been moved, or that a split, merge or drop created."""
     skipped: list[int] = []
     """Shards whose move became unnecessary or impossible."""
     problem: str = ""
@@ -79,7 +79,7 @@ class Job(msgspec.Struct, frozen=True, omit_defaults=True):
     eta_s: float | None = None
     """Estimated seconds until it is done; None: unknown, as while it does not advance."""
     shards_total: int = 0
-    """Number of shards to move, or whose replicas change."""
+    """Number of shards to move, to drop a range from, or whose replicas change."""
     steps: list[Step] = []
     """The steps that `problem` advises."""
     reason: str = ""
@@ -87,8 +87,8 @@ class Job(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def title(self) -> str:
-        """Its kind, or for these two forms of a rebalance, "replicas" or "repair"."""
-        return next((name for name in ("replicas", "repair") if name in self.asked), self.kind)
+        """Its kind; or "replicas" or "repair", which are forms of a rebalance; or "drop", a form of a split."""
+        return next((name for name in ("replicas", "repair", "drop") if name in self.asked), self.kind)
 
     @property
     def ended(self) -> bool:

@@ -299,7 +299,8 @@ def _warn(inventory: Inventory, report: RepairReport) -> None:
         )
     if not inventory.manifest_whole:
         report.warnings.append(
-            "The manifest was damaged, so every table on disk was used: rows deleted since may be back."
+            "The manifest was damaged, so every table on disk was used: rows deleted since may be back. "
+            "So may the rows of ranges that were dropped: check those ranges, and drop them again."
         )
 
 

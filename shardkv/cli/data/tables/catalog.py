@@ -22,15 +22,15 @@ def table_names(db: Client[bytes]) -> Iterator[str]:
     start = b""
     while keys := list(db.scan(start, limit=SCAN_KEYS, keys_only=True)):
         for key in keys:
-            if (name := _prefix_of(key)) and key == TableKeys(name).definition:
+            if (name := possible_table(key)) and key == TableKeys(name).definition:
                 yield name
         start = keys[-1] + b"\0"
-        if name := _prefix_of(keys[-1]):
+        if name := possible_table(keys[-1]):
             own = TableKeys(name)
             start = own.definition if keys[-1] < own.definition else own.records[1]
 
 
-def _prefix_of(key: bytes) -> str | None:
+def possible_table(key: bytes) -> str | None:
     """Return the name of the table that a key could belong to."""
     name, colon, _ = key.decode(errors="replace").partition(":")
     return name if colon and NAME.fullmatch(name) else None
