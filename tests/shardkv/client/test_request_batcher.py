@@ -4,11 +4,13 @@ somebody waits."""
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import patch
 
 from shardkv.client.aio.request_batcher import Deadlines, RequestBatcher
 from shardkv.client.core.outcome import ConnectionLost
 from shardkv.errors import BatchTooLarge, InvalidArgument
 from shardkv.transport.channel import Channel, OnReply
+from shardkv.wire import rows
 from shardkv.wire.frames import Read, Request, Values, problem, refused
 from shardkv.wire.hello import Identity
 
@@ -98,6 +100,19 @@ async def test_a_row_that_fits_only_without_the_others_is_sent_again() -> None:
     assert (await first).values == [b"A"] and not second.done()  # type: ignore[union-attr]
     peer.on_reply(Values(2, 0, [b"B"]))
     assert (await second).values == [b"B"]  # type: ignore[union-attr]
+
+
+async def test_rows_that_are_answered_one_by_one_cost_one_answer_each() -> None:
+    batcher, peer = RequestBatcher(), SilentPeer()
+    deadline = asyncio.get_running_loop().time() + 60
+    keys = [b"%d" % number for number in range(100)]
+    outcomes = [batcher.send(peer, Read(0, 0, 0, None, [key]), deadline) for key in keys]
+    await asyncio.sleep(0)
+    with patch.object(rows, "keep", wraps=rows.keep) as keep:
+        for place, key in enumerate(keys):
+            peer.on_reply(Values(1, 0, [key], places=[place]))
+    assert [(await each).values[0] for each in outcomes] == keys  # type: ignore[union-attr]
+    assert keep.call_count == len(keys)
 
 
 class BrokenPeer(SilentPeer):
