@@ -35,13 +35,16 @@ class LockPositions:
         check_keys([request.key], self._limits)
         if call.route is None:
             raise InvalidArgument("A request to a node must name its shard.", hint="Send it to a router.")
-        self._steps.run(connection, call.id, self._answer(connection, call, request, call.route), caller=call.ctx)
+        answering = self._answer(connection, call, request, call.route, deadline)
+        self._steps.run(connection, call.id, answering, caller=call.ctx)
 
-    def _answer(self, connection: ServerConnection, call: Call, request: LockTurn, route: int) -> Stepped:
+    def _answer(
+        self, connection: ServerConnection, call: Call, request: LockTurn, route: int, deadline: float | None
+    ) -> Stepped:
         def version() -> int:
             return self._store.tablets.find(self._ownership.period_at(route).tablet).version_of(request.key)
 
-        is_free = not (yield from self._disk.steps(version))
+        is_free = not (yield from self._disk.steps(version, deadline))
         lock = shard_of(route), xxhash.xxh3_128_intdigest(request.key)  # a key may have 64 KiB
         position = 0
         if request.waited_ms is None:

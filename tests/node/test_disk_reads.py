@@ -5,6 +5,7 @@ import os
 from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
 from shardkv.errors import StorageError
 from shardkv.limits import Limits
@@ -21,14 +22,14 @@ from shardkv.wire.frames import (
 )
 from shardkv.wire.held_up import must_retry_alone
 from shardkv.wire.lock_turns import LockTurn
-from shardkv.wire.messages import Count, CountReply, Kind, Op, Page, ScanRequest, raw
+from shardkv.wire.messages import Count, CountReply, DeleteRange, DeleteRangeReply, Kind, Op, Page, ScanRequest, raw
 from shardkv_node import disk_reads
 from shardkv_node.disk_reads import DiskReads
 from shardkv_node.engine.files.vfs import OsVfs
 from shardkv_node.engine.rows.columns import DELETE, PUT, PUT_EXPIRING
 from shardkv_node.engine.rows.source import NotInMemory
 from shardkv_node.engine.store import Store
-from shardkv_node.engine.tables.open_files import IN_FLIGHT_MAX, FilePiece
+from shardkv_node.engine.tables.open_files import AHEAD_MAX, IN_FLIGHT_MAX, FilePiece
 from shardkv_node.reads import cold_gets, row_reads
 from shardkv_node.sizes.shard import ShardSize
 from tests.node.cold_disk import cold_node
@@ -132,6 +133,41 @@ async def test_gets_beyond_the_queue_of_the_disk_wait_in_the_node_until_their_de
         await async_until(lambda: node.store.catalog.files.descriptors.room == IN_FLIGHT_MAX)
         assert node.disk.most_in_flight <= IN_FLIGHT_MAX
         assert len(node.disk.cached) <= IN_FLIGHT_MAX + 3, "the others were never read"
+
+
+@pytest.mark.parametrize("name", ["scan", "reverse scan", "count", "lock turn"])
+async def test_a_long_call_waits_for_the_disk_only_until_its_deadline(tmp_path, name):
+    request, is_right = COLD[name]
+    async with cold_node(tmp_path, ROWS) as node:
+        node.disk.answers.clear()
+        assert (await node.ask(replace(request, deadline_ms=100))).code == "deadline_exceeded"
+        node.disk.answers.set()
+        assert is_right(await node.ask(request))
+
+
+async def test_reads_ahead_stay_below_the_queue_of_the_disk_while_other_fetches_end(tmp_path):
+    async with cold_node(tmp_path, ROWS) as node:
+        reads, path = DiskReads(node.store), str(next(tmp_path.rglob("*.sst")))
+        for offset in range(150):
+            reads.files.read_ahead(path, offset, 1)
+            await reads.fetch([])
+        assert len(node.disk.in_flight) == AHEAD_MAX
+        node.disk.cached |= node.disk.in_flight
+        reads.files.read_ahead(path, 200, 1)
+        assert (path, 200, 1) in node.disk.in_flight
+
+
+async def test_a_range_delete_and_a_retried_pop_fetch_their_records_first(tmp_path):
+    pop = Write(1, 0, 0, 60_000, bytes(16), 1, int(Kind.POP), [b"large"], [b""], [ONE], again=True)
+    delete = DeleteRange(b"0100", b"0110", None, session=bytes(16), number=2, again=True)
+    async with cold_node(tmp_path, ROWS | {b"large": bytes(5000)}) as node:
+        await node.ask(pop)
+        await node.flush()
+        assert (await node.ask(pop)).values == [bytes(5000)]
+        node.store.tablets.find(node.tablet).records.rows.clear()
+        node.disk.cached.clear()
+        assert DeleteRangeReply.decode((await node.ask(call(Op.DELETE_RANGE, delete))).payload).deleted == 10
+        assert node.disk.reads_on_loop == 0
 
 
 async def test_one_fetch_of_many_pieces_stays_below_the_queue_of_the_disk(tmp_path):

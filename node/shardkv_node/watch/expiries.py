@@ -105,6 +105,7 @@ class Expiries:
 
     async def _review_hints(self, keys: list[bytes], now_ms: int) -> None:
         try:
+            await self._hands.disk.prepare((self._history.timer, key) for key in keys)
             await self._review([key for key in keys if 0 < self._history.timer(key) <= now_ms])
         except ShardKVError:
             self.on_timers_set((self._hands.store.time_ms() + 1, key) for key in keys)

@@ -35,7 +35,7 @@ class Hands:
     """What the parts of one keeper share."""
 
     def __init__(self, store: Store, committer: Committer, pace: Pace, history: History, disk: DiskReads) -> None:
-        self._disk = disk
+        self.disk = disk
         self.store, self.committer, self.pace, self.history = store, committer, pace, history
         self.problem: ShardKVError | None = None
         """Why the last attempt failed."""
@@ -76,26 +76,26 @@ class Hands:
         lookups: list[Lookup] = [(tablet.touch, key) for key in keys]
         if tablet.records is not None:
             lookups += [(tablet.records.touch, TIMERS + key) for key in keys]
-        await self._disk.prepare(lookups)
+        await self.disk.prepare(lookups)
 
     async def in_background(self, start: bytes, stop: bytes, digest: Callable[[ScanPage], T]) -> T:
         """Scan and digest one step of hidden rows, within the node's budget."""
 
         def step() -> T:
             page = scan(self.store, self._hidden_tablet(), start, stop)
-            self._disk.files.may_wait = True  # the digest has effects, so it must not be repeated
+            self.disk.files.may_wait = True  # the digest has effects, so it must not be repeated
             return digest(page)
 
         while True:
             with suppress(NotSorted):
-                return await self._disk.run(step, self.pace.step)
+                return await self.disk.run(step, self.pace.step)
 
     async def page(self, start: bytes, stop: bytes | None) -> ScanPage:
         """Scan one step of hidden rows that cannot wait for the budget, after other work had its turn."""
         while True:
             await asyncio.sleep(0)
             with suppress(NotSorted):
-                return await self._disk.run(partial(scan, self.store, self._hidden_tablet(), start, stop))
+                return await self.disk.run(partial(scan, self.store, self._hidden_tablet(), start, stop))
 
     async def pages(self, start: bytes, stop: bytes | None) -> AsyncIterator[ScanPage]:
         while True:
@@ -116,7 +116,7 @@ class Hands:
 
         while True:
             await asyncio.sleep(0)
-            page = await self._disk.run(step)
+            page = await self.disk.run(step)
             yield [key for key, expiry in zip(page.keys, page.expiries or (), strict=True) if expiry]
             if page.frontier is None:
                 return

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection, Coroutine
+from contextlib import suppress
 from functools import partial
 from math import inf
 from typing import Any
@@ -17,7 +18,7 @@ from shardkv.transport.loop import Tasks
 from shardkv.wire.history import RangeName
 from shardkv.wire.spans import Span, is_one_key, overlap
 from shardkv.wire.watch import KEEP_MS_MIN, Position, WatchRequest
-from shardkv_node.engine.rows.source import ScanPage
+from shardkv_node.engine.rows.source import NotInMemory, ScanPage
 from shardkv_node.engine.writes.history import HistoryNews
 from shardkv_node.engine.writes.history_rows import CHANGES, CHANGES_END, TIMERS, parse_change_key, time_of
 from shardkv_node.watch.expiries import ALL_KEYS, Expiries, timer_rows
@@ -106,8 +107,9 @@ class Keeper:
 
     def index(self, keys: Span) -> asyncio.Future[None] | None:
         """Give these keys their timers. Requires: they are recorded."""
-        if is_one_key(*keys) and not self._has_wrong_timer(keys[0]):
-            return None
+        with suppress(NotInMemory):  # then `_index` waits for the disk
+            if is_one_key(*keys) and not self.hands.disk.attempt(partial(self._has_wrong_timer, keys[0])):
+                return None
         if self._indexed.covers(keys):
             return None
         if keys not in self._indexing:
@@ -143,7 +145,7 @@ class Keeper:
     async def _index(self, keys: Span) -> None:
         hands, started = self.hands, self._indexing.get(keys)
         if is_one_key(*keys):
-            await hands.write(review=[keys[0]])
+            await self._review([keys[0]])
         else:
             async for page in hands.pages(*timer_rows(keys)):
                 await self._review([key[len(TIMERS) :] for key in page.keys])

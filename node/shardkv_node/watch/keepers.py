@@ -20,7 +20,7 @@ from shardkv_node.engine.writes.history import History, HistoryNews
 from shardkv_node.ownership import ServingPeriod
 from shardkv_node.runtime.node_context import NodeContext
 from shardkv_node.transactions.peers import Peers
-from shardkv_node.watch.copies import history_sizes, too_large_elsewhere
+from shardkv_node.watch.copies import HistorySizes, too_large_elsewhere
 from shardkv_node.watch.hands import Hands
 from shardkv_node.watch.holds import Holds
 from shardkv_node.watch.keeper import Keeper
@@ -46,6 +46,7 @@ class Keepers:
         self._loop = asyncio.get_running_loop()
         self._tick = tick_of(self._loop)
         self._disk = context.disk
+        self.sizes = HistorySizes(store, context.disk)
         self._pace = Pace()
         self._started_ms = store.time_ms()
         self._timer = self._check_later(IDLE_CHECK_INTERVAL_S)
@@ -122,7 +123,7 @@ class Keepers:
 
     def _check(self) -> None:
         """Share the limit among the shards, and notice a full disk or a pause."""
-        was_paused, sizes = self._loop.time() - self._check_at > 2 * CHECK_INTERVAL_S, history_sizes(self._store)
+        was_paused, sizes = self._loop.time() - self._check_at > 2 * CHECK_INTERVAL_S, self.sizes.by_shard()
         self._timer = self._check_later(CHECK_INTERVAL_S if sizes or self.by_tablet else IDLE_CHECK_INTERVAL_S)
         share, asked, self._asked = fair_share([*sizes.values()], self._bytes_max), self._asked, {}
         if self._bytes_max:  # a node that refuses watches must not end those of other primaries
@@ -139,6 +140,7 @@ class Keepers:
 def _may_have_rows(history: History) -> bool:
     try:
         head = history.head()
+        history.holds()  # from now on, this row needs no disk either
         return bool(history.ranges().entries or head.own_bytes or head.inherited_bytes)
     except ShardKVError:  # writes then fail too, instead of going unrecorded
         return True

@@ -20,7 +20,6 @@ from shardkv_node.reads.long_calls import LongCalls
 from shardkv_node.runtime.node_context import NodeContext
 from shardkv_node.transactions.peers import Peers
 from shardkv_node.watch.call import Surroundings, WatchCall
-from shardkv_node.watch.copies import history_sizes
 from shardkv_node.watch.keepers import Keepers
 from shardkv_node.watch.listing import list_ranges
 from shardkv_node.watch.replies import Replies
@@ -111,4 +110,4 @@ class WatchService:
             call.end()
 
     def status(self) -> dict[str, int]:
-        return {"watches": len(self._calls), "history_bytes": sum(history_sizes(self._context.store).values())}
+        return {"watches": len(self._calls), "history_bytes": sum(self.keepers.sizes.by_shard().values())}

@@ -17,6 +17,7 @@ from shardkv.wire.checks import DELETE, PUT
 from shardkv.wire.frames import WANT_EXISTED, Write
 from shardkv_node.disk_reads import DiskReads, Lookup
 from shardkv_node.engine.store import Store
+from shardkv_node.engine.writes.hidden_keys import POPPED_SUFFIX
 from shardkv_node.engine.writes.history_rows import TIMERS
 from shardkv_node.ownership import Ownership
 from shardkv_node.writes.committer import Committer
@@ -65,6 +66,8 @@ class ColdWrites:
                 records = tablets[served[route]].records if route in served else None
                 if records is not None and records.active.get(session) is None:
                     yield records.touch, session
+                    if frame.again:  # the retry of a pop gets its value from a second row
+                        yield records.touch, session + POPPED_SUFFIX
         is_plain = kinds in (PUT, DELETE) or (isinstance(kinds, bytes) and not kinds.strip(_PLAIN))
         reads_rows = not is_plain or frame.expected is not None or bool(frame.want & WANT_EXISTED)
         ends_timers = kinds != PUT and bool(self._watched)  # a delete looks up the timer of a watched key

@@ -19,13 +19,17 @@ def _stage(replicas, read_s):
         for first in range(0, ROWS, 20):
             db.put_many({key: scheduler.rng.randbytes(3000) for key in keys[first : first + 20]})
         db.put_many({key + b"+": b"1" for key in keys[::10]})
+    _make_cold(s, read_s)
+    return s, keys
+
+
+def _make_cold(s, read_s):
     with Admin(ROUTERS, timeout=120) as admin:
         admin.compact()
     for machine in _nodes(s):
         machine.disk.read_s, machine.disk.cached_s = read_s, 60
         for tablet in machine.process._store.catalog.tablets.values():
             tablet.rows.clear()
-    return s, keys
 
 
 def _nodes(s):
@@ -123,4 +127,23 @@ def more_cold_gets_than_the_disk_can_queue():
     values = _run(s, lambda db: asyncio.gather(*map(db.get, keys)))
     expect(all(values), "A get from the disk finds nothing.")
     expect(not any(each.disk.reads_on_loop for each in _nodes(s)), "A node waits for room in the queue of its disk.")
+    return _end(s)
+
+
+def the_upkeep_of_watches_waits_for_the_disk_apart():
+    s, keys = _stage(3, read_s=0)
+    with Client(ROUTERS, timeout=60) as db, db.watch(prefix=s.a) as watch:
+        db.put(keys[0], b"brief", ttl=30)
+        db.put_many(dict.fromkeys(keys[100:], b"long"), ttl=3000)
+        _make_cold(s, read_s=0.05)
+        for machine in _nodes(s):
+            for tablet in machine.process._store.catalog.tablets.values():
+                for table in tablet.tables():
+                    table.blocks.files.get(table.path).is_absent(0, 1)  # from now on, its reads count
+        db.put(keys[1], b"new")
+        db.watch(keys[50]).close()
+        db.delete_range(keys[-5], keys[-1])
+        expired = next(event.key for event in watch if event.kind == "expire")
+    expect(expired == keys[0], f"The watch reports the expiry of {expired}.")
+    expect(not any(each.disk.reads_on_loop for each in _nodes(s)), "A node waits for the disk on its event loop.")
     return _end(s)
