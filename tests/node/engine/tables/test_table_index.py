@@ -17,7 +17,7 @@ from shardkv_node.engine.tables.outline import Outline
 from shardkv_node.engine.tables.read_counts import BLOCKS_READ, BYTES_READ
 from shardkv_node.engine.tables.reader import SSTable
 from shardkv_node.engine.tables.row_cache import RowCaches
-from shardkv_node.engine.tables.sketch import sketch_of
+from shardkv_node.engine.tables.sketch import sketch_of, sketched_blocks
 from shardkv_node.engine.tables.table_index import FILTER_MISSES_MAX, SSTableIndex
 from tests.node.engine.crash_vfs import CrashVfs
 from tests.node.engine.table_builders import WRITERS, old_filters, options
@@ -110,7 +110,10 @@ def test_a_filter_that_is_tested_often_returns_to_memory():
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_a_sketch_names_the_block_of_every_key(seed):
+@pytest.mark.parametrize("in_python", [False, True])
+def test_a_sketch_names_the_block_of_every_key(seed, in_python, monkeypatch):
+    if in_python:
+        monkeypatch.setattr("shardkv_node.engine.tables.sketch._search", sketched_blocks)
     chance = random.Random(seed)
     keys = [b"p" * (seed % 2) + bytes(chance.choices(b"\0\1a\xff", k=chance.randrange(1, 12))) for _ in range(600)]
     rows = dict.fromkeys([b"a", *keys[: (1, 30, 400)[seed % 3]]], bytes(20))
@@ -134,3 +137,10 @@ def test_a_get_reads_only_its_block_although_no_index_fits():
     assert not any(slot.index for slot in table.index.slots)
     assert lookup.counts[BLOCKS_READ] - before[BLOCKS_READ] == len(keys)
     assert lookup.counts[BYTES_READ] - before[BYTES_READ] < 250 * len(keys)
+
+
+def test_the_first_blocks_of_different_tables_are_all_remembered():
+    cache = BlockCache(64 << 20)
+    keys = [cache.new_base() for _ in range(100)]
+    assert not any(map(cache.recent.seen, keys))
+    assert all(key in cache.recent for key in keys)
