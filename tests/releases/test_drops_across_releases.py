@@ -35,7 +35,7 @@ def test_no_server_of_the_last_release_meets_a_drop(tmp_path):
                 admin.drop_range("default", prefix="b")
             world.upgrade("router-1", "node-1")
             assert admin.wait_job(admin.drop_range("default", prefix="b").id).state == "done"
-        release(SEVENTH).run(OLD_TOOLS, world.address, str(tmp_path / "backups"))
+        release(SEVENTH).run(OLD_TOOLS, world.addresses[0], str(tmp_path / "backups"))
         world.upgraded = frozenset(["meta"])
         for name, refusal in ("node-1", "format 5"), ("router-1", "without drops of ranges"):
             world.kill(name)
