@@ -5,15 +5,21 @@ from __future__ import annotations
 import os
 import re
 import shutil
+import signal
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
+import psutil
 import pytest
 
-from tests.worlds.cluster import ClusterWorld, cluster_world
+from shardkv import Admin, Client
+from tests.worlds.cluster import ClusterWorld, _has_ended, cluster_world
 from tests.worlds.documents import DOCUMENTS, ROOT, console_steps
+from tests.worlds.ports import kept_port
+from tests.worlds.waiting import until
 
 README = (ROOT / "README.md").read_text(encoding="utf-8")
 GUIDE = (ROOT / "docs" / "getting-started.md").read_text(encoding="utf-8")
@@ -65,13 +71,97 @@ def test_the_tutorial_prints_what_it_shows(world: ClusterWorld, tmp_path: Path) 
     assert seen >= 10
 
 
-def test_the_example_of_the_readme_runs(world: ClusterWorld, tmp_path: Path) -> None:
+def run_the_example(address: str, directory: Path) -> None:
     (code,) = re.findall(r"^```python\n(.*?)^```", README, re.M | re.S)
     assert len([line for line in code.splitlines() if line]) == 10
     shown = re.findall(r"(?m)^print\(.*  # (.*)$", code)
-    code = code.replace("127.0.0.1:7400", world.address) + AFTER_THE_EXAMPLE
-    done = subprocess.run([sys.executable, "-c", code], cwd=tmp_path, capture_output=True, text=True, check=True)
+    code = code.replace("127.0.0.1:7400", address) + AFTER_THE_EXAMPLE
+    done = subprocess.run([sys.executable, "-c", code], cwd=directory, capture_output=True, text=True, check=True)
     assert done.stdout.splitlines() == [*shown, "40 25 [{'refunded': 'order:2026-03-15'}]"]
+
+
+def test_the_example_of_the_readme_runs(world: ClusterWorld, tmp_path: Path) -> None:
+    run_the_example(world.address, tmp_path)
+
+
+@contextmanager
+def run_cluster_sh(clone: Path, port: int) -> Iterator[list[psutil.Process]]:
+    """Yield the script's process, and all that it has started. Those that are left at the end get `kill -9`."""
+    output = clone / "output"
+    with output.open("w") as file:
+        command = ["./run_cluster.sh", f"--port={port}"]
+        script = psutil.Popen(command, cwd=clone, stdout=file, stderr=file, start_new_session=True)
+    try:
+        until(lambda: "is ready" in output.read_text() or script.poll() is not None, timeout_s=60)
+        assert script.poll() is None, output.read_text()
+        yield [script, *script.children(recursive=True)]
+    finally:
+        if script.poll() is None:
+            processes = [script, *script.children(recursive=True)]
+            for process in processes:
+                with suppress(psutil.NoSuchProcess):
+                    process.kill()
+            script.wait()
+            until(lambda: all(map(_has_ended, processes)))
+
+
+@pytest.mark.long
+def test_a_reader_starts_the_cluster_and_finds_the_example_after_a_crash(tmp_path: Path) -> None:
+    shutil.copy(ROOT / "run_cluster.sh", tmp_path)
+    # Tests have no package index, so the script finds its environment installed. check_wheel.py does install one.
+    installed = f'mkdir .venv; ln -s {sys.prefix}/bin .venv/; echo "$(cksum </dev/null) $PWD" >.venv/.shardkv-installed'
+    subprocess.run(installed, shell=True, cwd=tmp_path, check=True)
+    port = kept_port()
+    address = f"127.0.0.1:{port}"
+
+    with run_cluster_sh(tmp_path, port), Admin(address) as admin:
+        assert len(admin.nodes()) == 3
+        run_the_example(address, tmp_path)
+        # The keys of the example are on several nodes.
+        until(lambda: len({shard.node for shard in admin.shards() if shard.bytes}) > 1)
+
+    with run_cluster_sh(tmp_path, port) as (script, *servers), Client(address, codec="json", timeout=60) as db:
+        assert list(db.scan(prefix="order:")) == [(b"order:2026-03-01", 40), (b"order:2026-04-02", 70)]
+        assert db.get("balance:ann") == 25
+        os.killpg(script.pid, signal.SIGINT)  # Ctrl-C
+        assert script.wait(60) == 0
+        until(lambda: all(map(_has_ended, servers)))
+
+
+FIRST_STEPS = "test_readme.py::test_a_reader_starts_the_cluster_and_finds_the_example_after_a_crash"
+GUIDES = "cluster/test_recipes.py::test_a_section_does_what_it_shows"
+CLAIMS = {
+    "durable": [FIRST_STEPS],
+    "ordered keys": [FIRST_STEPS],
+    "transactions across shards": [FIRST_STEPS],
+    "One install": [FIRST_STEPS, "check_wheel.py::check_tutorial"],
+    "grows to many machines while it runs": ["deployment/test_story.py::test_from_one_machine_to_many"],
+    "Tables": [GUIDES],
+    "job queues": [GUIDES],
+    "watches and topics": [GUIDES],
+    "caches of a fixed size": [
+        "cluster/test_sizes.py::test_a_redis_database_is_a_cache_in_commands_metrics_and_backups"
+    ],
+    "Celery": ["shardkv/contrib/test_celery_workers.py::test_the_manual_shows_what_happens"],
+    "Django's cache, tasks and Channels": [
+        "shardkv/contrib/test_django.py::test_the_manual_shows_what_happens",
+        "shardkv/contrib/test_django_tasks.py::test_the_manual_shows_what_happens",
+        "shardkv/contrib/test_channels.py::test_the_manual_shows_what_happens",
+    ],
+    "Access from other languages": ["router/protocols/scripts/test_libraries.py::test_libraries_for_node"],
+    "Redis client": ["router/protocols/test_recognizer.py::test_the_manual_prints_what_it_shows"],
+}
+"""The claims of the README's first screen, and the tests that do what a reader would do."""
+
+
+def test_each_claim_of_the_first_screen_has_a_test() -> None:
+    screen = " ".join(README.partition("\n## ")[0].split())
+    highlighted = {link or bold for link, bold in re.findall(r"\[([^][]+)\]\(| \*\*(\w.*?),?\*\*", screen)}
+    assert highlighted - CLAIMS.keys() == {"Backends", "shardkv is alpha."}
+    for claim, tests in CLAIMS.items():
+        assert claim in screen
+        for file, name in (test.split("::") for test in tests):
+            assert f"def {name}(" in (ROOT / "tests" / file).read_text(encoding="utf-8"), claim
 
 
 @pytest.mark.parametrize("script", sorted(TUTORIAL.glob("*.py")), ids=lambda path: path.name)
