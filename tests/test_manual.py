@@ -123,5 +123,6 @@ def test_each_benchmark_is_cited_or_used():
     texts = [path.read_text("utf-8") for path in (*DOCUMENTS, *(ROOT / "tests").rglob("*.py"))]
     lines = [line for text in texts for line in text.splitlines() if "tests.bench" in line]
     uses = "\n".join(line for line in lines if re.match(r"\s*from tests\.bench|.*`python -m", line))
-    names = [path.stem for path in (ROOT / "tests/bench").glob("[a-z]*.py")]
+    sections = re.findall(r"<!-- measured: (\w+)", (DOCS / "performance.md").read_text("utf-8"))
+    names = [path.stem for path in (ROOT / "tests/bench").glob("[a-z]*.py") if path.stem not in sections]
     assert [name for name in names if not re.search(rf"tests\.bench(\.| import .*\b){name}\b", uses)] == []

@@ -1,82 +1,64 @@
-"""Backup and restore, compared with `cp`: `python -m tests.bench.backup [MEGABYTES...]`.
-
-Three nodes with the default configuration get random values of 1,000 bytes. Times include the start of the command.
-"""
+"""A backup and its restore, beside `cp`."""
 
 import json
 import os
 import random
 import shutil
 import subprocess
-import sys
-import tempfile
 import time
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
-from pathlib import Path
+from collections.abc import Iterator, Sequence
 
-import psutil
+from shardkv import Client
+from tests.bench.figures import Effort, rounded, spread, table
+from tests.bench.replica_changes import calling, copy_s
+from tests.bench.replica_worlds import TIMEOUT_S
+from tests.bench.stores import BenchStore, networked
+from tests.worlds.cluster import shardkv
 
-from tests.worlds.cluster import cluster_world, shardkv
+MEGABYTES = 1000
 
 
-def put(db, numbers):
+def put(db: Client, numbers: Sequence[int]) -> None:
     for first in range(0, len(numbers), 2000):
         db.put_many({f"key-{number:09}": os.urandom(1000) for number in numbers[first : first + 2000]})
 
 
-def timed(command):
-    """Return seconds, peak memory in MB, and the output."""
-    started, peak = time.monotonic(), 0
-    with psutil.Popen(command, stdout=subprocess.PIPE) as process:
-        while process.poll() is None:
-            with suppress(psutil.Error):
-                peak = max(peak, process.memory_info().rss)
-            time.sleep(0.01)
-        assert process.returncode == 0
-        return time.monotonic() - started, peak / 1e6, process.stdout.read()
+def run(cluster: BenchStore, verb: str, *options: str) -> tuple[float, dict]:
+    """Return the seconds that a backup command takes, and its result."""
+    command = shardkv("backup", verb, f"{cluster.directory}/backups", "--json", *options)
+    started = time.monotonic()
+    output = subprocess.check_output(command, env=os.environ | {"SHARDKV_ROUTER": cluster.address})
+    return time.monotonic() - started, json.loads(output)
 
 
-def slowest_put_ms(db, work):
-    slowest = 0
-    with ThreadPoolExecutor(1) as thread:
-        running = thread.submit(work)
-        while not running.done():
-            started = time.monotonic()
-            db.put(f"probe-{random.randrange(100)}", "x")
-            slowest = max(slowest, time.monotonic() - started)
-            time.sleep(0.002)
-        return 1000 * slowest, running.result()
-
-
-def measure(directory, megabytes):
-    location, keys = directory / "backups", range(megabytes * 1000)
-    with cluster_world(directory, "--nodes", "3") as world, world.client(timeout=120) as db:
-
-        def backup(verb, *options):
-            return timed(shardkv("backup", verb, str(location), "--json", "--router", world.address, *options))
-
-        def report(name, seconds, memory, _):
-            print(f"  {name}: {seconds:.2f} s, {copy_s / seconds:.2f} of the speed of cp, {memory:.0f} MB of memory")
-
-        put(db, keys)
-        os.sync()
-        first = backup("create")
-        copy_s = timed(["sh", "-c", 'cp -r "$0" "$0.cp" && find "$0.cp" -exec sync {} +', str(location)])[0]
-        shutil.rmtree(f"{location}.cp")
-        print(f"{megabytes} MB; cp and fsync: {copy_s:.2f} s")
-        report("backup right after loading", *first)
-        put(db, random.sample(keys, len(keys) // 100))
-        second = json.loads(backup("create")[2])
-        print(f"  after overwriting 1%: copied {second['copied_bytes'] / second['bytes']:.1%}")
-        shutil.rmtree(location)
-        slowest_ms, full = slowest_put_ms(db, lambda: backup("create"))
-        report("backup beside a writer", *full)
-        print(f"  cut: {json.loads(full[2])['pause_ms']} ms; slowest put: {slowest_ms:.0f} ms")
-        report("restore", *backup("restore", "--as", "copy"))
-
-
-if __name__ == "__main__":
-    for size in map(int, sys.argv[1:] or (100, 1000)):
-        with tempfile.TemporaryDirectory() as temporary:
-            measure(Path(temporary), size)
+def and_restore(effort: Effort) -> Iterator[str]:
+    megabytes = effort.scaled(MEGABYTES)
+    yield f"""Four nodes with three replicas, TLS and a login have {megabytes:,} MB in values of 1,000 bytes. They share
+        one disk with the backup. Times include the start of the command. The last two rows are single runs, and
+        the default `refill_bytes_s` limits the restore."""
+    with networked() as cluster, Client(cluster.address, timeout=TIMEOUT_S) as db:
+        cluster.admin.grant("bench", "admin")
+        location, numbers = cluster.directory / "backups", range(megabytes * 1000)
+        put(db, numbers)
+        cluster.settle()
+        rounds = []
+        for _ in range(effort.rounds):
+            shutil.rmtree(location, ignore_errors=True)
+            with calling(cluster.address, pause_s=0.002) as calls_s:
+                seconds, backup = run(cluster, "create")
+            rounds.append(
+                {
+                    "full backup beside a caller, MB/s": megabytes / seconds,
+                    "`cp` of that backup with fsync, MB/s": megabytes / copy_s(location, cluster.directory / "copy"),
+                    "pause of writes for the backup's snapshot, ms": backup["pause_ms"],
+                    "slowest call during the backup, ms": 1000 * max(calls_s),
+                }
+            )
+        rows = [[title, spread([figures[title] for figures in rounds])] for title in rounds[0]]
+        put(db, random.sample(numbers, len(numbers) // 100))
+        _, backup = run(cluster, "create")
+        percent = 100 * backup["copied_bytes"] / backup["bytes"]
+        rows.append(["backup after overwriting 1% of the keys, % copied", rounded(percent)])
+        seconds, _ = run(cluster, "restore", "--as", "copy")
+        rows.append(["restore with three replicas, MB/s", rounded(megabytes / seconds)])
+    yield table(["measurement", "result"], rows)

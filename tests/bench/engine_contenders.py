@@ -7,15 +7,13 @@ What "equal" means here:
   memory        two memtables of `memtable_bytes` (one filling, one being flushed) and a block cache of `cache_bytes`
   back-pressure compaction at 4 tables in level 0, writers stopped at 12
 
-Everything else (block and table size, shape of the levels, threads) is what each one has by default. LMDB and SQLite
-know none of these but the cache; they are shown for orientation and set no bar.
+Everything else (block and table size, shape of the levels, threads) is what each one has by default.
 """
 
 from __future__ import annotations
 
 import importlib.util
 import os
-import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
@@ -25,9 +23,7 @@ from itertools import islice
 from typing import Any
 
 OURS = "shardkv"
-PEERS = ("leveldb", "rocksdb")
-"""The bars are ratios to the better of these."""
-MODULES = {OURS: "shardkv_node", "leveldb": "plyvel", "rocksdb": "rocksdict", "lmdb": "lmdb", "sqlite": "sqlite3"}
+MODULES = {OURS: "shardkv_node", "leveldb": "plyvel", "rocksdb": "rocksdict"}
 CONTENDERS = tuple(MODULES)
 
 FILTER_BITS = 10
@@ -238,121 +234,10 @@ def _open_rocksdb(directory: str, budget: Budget) -> Handle:
     )
 
 
-def _open_lmdb(directory: str, budget: Budget) -> Handle:
-    lmdb: Any = import_module("lmdb")
-    env = lmdb.open(directory, map_size=1 << 38, sync=budget.sync, metasync=budget.sync, max_readers=256)
-
-    def put(key: bytes, value: bytes) -> None:
-        with env.begin(write=True) as change:
-            change.put(key, value)
-
-    def write_batch(keys: Sequence[bytes], values: Sequence[bytes]) -> None:
-        with env.begin(write=True) as change:
-            for key, value in zip(keys, values, strict=True):
-                change.put(key, value)
-
-    def get(key: bytes) -> bytes | None:
-        with env.begin() as view:
-            found: bytes | None = view.get(key)
-            return found
-
-    def get_many(keys: list[bytes]) -> list[bytes | None]:
-        with env.begin() as view:
-            return list(map(view.get, keys))
-
-    def scan() -> Iterable[Row]:
-        with env.begin() as view:
-            yield from view.cursor()
-
-    def forward(key: bytes, rows: int) -> Iterable[Row]:
-        with env.begin() as view:
-            cursor = view.cursor()
-            if cursor.set_range(key):
-                yield from islice(cursor, rows)
-
-    def backward(key: bytes, rows: int) -> Iterable[Row]:
-        with env.begin() as view:
-            cursor = view.cursor()
-            found = cursor.prev() if cursor.set_range(key) else cursor.last()
-            if found:
-                yield from islice(cursor.iterprev(), rows)
-
-    def settle() -> float:
-        env.sync(True)
-        return time.perf_counter()
-
-    return Handle(
-        put=put,
-        write_batch=write_batch,
-        get=get,
-        get_many=get_many,
-        scan=scan,
-        forward=forward,
-        backward=backward,
-        settle=settle,
-        compact=settle,
-        close=env.close,
-        version=".".join(map(str, lmdb.version())),
-    )
-
-
-def _open_sqlite(directory: str, budget: Budget) -> Handle:
-    import sqlite3
-
-    db = sqlite3.connect(os.path.join(directory, "db"), isolation_level=None, check_same_thread=False)
-    db.execute("PRAGMA journal_mode=WAL")
-    db.execute(f"PRAGMA synchronous={'FULL' if budget.sync else 'NORMAL'}")
-    db.execute(f"PRAGMA cache_size=-{budget.cache_bytes // 1024}")
-    db.execute("CREATE TABLE IF NOT EXISTS kv (k BLOB PRIMARY KEY, v BLOB) WITHOUT ROWID")
-    lock = threading.Lock()
-    put_sql = "INSERT INTO kv VALUES (?, ?) ON CONFLICT (k) DO UPDATE SET v = excluded.v"
-
-    def put(key: bytes, value: bytes) -> None:
-        with lock:
-            db.execute(put_sql, (key, value))
-
-    def write_batch(keys: Sequence[bytes], values: Sequence[bytes]) -> None:
-        db.execute("BEGIN")
-        db.executemany(put_sql, zip(keys, values, strict=True))
-        db.execute("COMMIT")
-
-    def get(key: bytes) -> bytes | None:
-        row = db.execute("SELECT v FROM kv WHERE k = ?", (key,)).fetchone()
-        return None if row is None else row[0]
-
-    def get_many(keys: list[bytes]) -> list[bytes | None]:
-        found = dict(db.execute(f"SELECT k, v FROM kv WHERE k IN ({','.join('?' * len(keys))})", keys))
-        return list(map(found.get, keys))
-
-    def settle() -> float:
-        db.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
-        return time.perf_counter()
-
-    def compact() -> None:
-        db.execute("VACUUM")
-        settle()
-
-    return Handle(
-        put=put,
-        write_batch=write_batch,
-        get=get,
-        get_many=get_many,
-        scan=lambda: db.execute("SELECT k, v FROM kv ORDER BY k"),
-        forward=lambda key, rows: db.execute("SELECT k, v FROM kv WHERE k >= ? ORDER BY k LIMIT ?", (key, rows)),
-        backward=lambda key, rows: db.execute("SELECT k, v FROM kv WHERE k < ? ORDER BY k DESC LIMIT ?", (key, rows)),
-        settle=settle,
-        compact=compact,
-        close=db.close,
-        version=sqlite3.sqlite_version,
-    )
-
-
 _OPENERS: dict[str, Callable[[str, Budget], Handle]] = {
     OURS: _open_ours,
     "leveldb": _open_leveldb,
     "rocksdb": _open_rocksdb,
-    "lmdb": _open_lmdb,
-    "sqlite": _open_sqlite,
 }
 
 

@@ -1,37 +1,36 @@
 """The time from a fault until every shard has acknowledged a write, with three replicas on three hosts.
 
-    python -m tests.bench.failover [--runs 50] [KIND...]
-
     kill, stop    SIGKILL or SIGSTOP of the node with the most primaries
     partition     its whole host is cut off, with a router, a metadata process and a member of etcd that does not lead
     leader        the same, but that member leads etcd
 
-Each kind has a cluster of its own in network namespaces, which needs root; they run side by side. A blocking and an
-asyncio client with default options both write to all shards, and the slower one counts. Any error ends the benchmark.
+The network namespaces need root. A blocking and an asyncio client with default options both write to all shards, and
+the slower one counts. Any error ends the benchmark.
 """
 
-import argparse
 import asyncio
 import json
-import os
 import random
 import signal
-import statistics
-import sys
 import tempfile
 import time
 import urllib.request
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import partial
 from pathlib import Path
 
 from shardkv import AsyncClient
+from tests.bench.figures import Effort, spread, table
 from tests.worlds.hosts import ETCD_PORT
 from tests.worlds.replicated_hosts import READY_TIMEOUT_S, busiest_node, replicated_hosts
 
-MEDIAN_TARGETS_S = {"kill": 2.5, "stop": 2.5, "partition": 2.5, "leader": 5}
-WORST_TARGET_S = 5
+FAULTS = {
+    "kill": "a node is killed",
+    "stop": "a node is frozen",
+    "partition": "a host is cut off",
+    "leader": "the host with etcd's leader is cut off",
+}
+RUNS = 5
 ROWS = {b"%d" % number: b"value" for number in range(400)}
 """Some in each of the 32 shards."""
 CALM_S = (2.0, 3.0)
@@ -94,30 +93,12 @@ async def pauses_s(world, kind, node):
                 return [end - started for end in await write()]
 
 
-def measure(kind, runs):
-    pauses = []
+def pauses(effort: Effort) -> Iterator[str]:
+    runs, rows = effort.scaled(RUNS), []
     with tempfile.TemporaryDirectory() as directory, replicated_hosts(Path(directory)) as (world, admin):
-        for run in range(1, runs + 1):
-            blocking, asynchronous = asyncio.run(pauses_s(world, kind, prepare(world, admin, kind)))
-            print(f"{kind} {run}: blocking {blocking:.2f} s, asyncio {asynchronous:.2f} s", file=sys.stderr)
-            pauses.append(max(blocking, asynchronous))
-    print(
-        f"{kind:<10} median {statistics.median(pauses):.2f} s (target {MEDIAN_TARGETS_S[kind]}), "
-        f"worst of {runs} {max(pauses):.2f} s (target {WORST_TARGET_S}), at load {os.getloadavg()[1]:.1f}",
-        flush=True,
-    )
-
-
-def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("kinds", nargs="*", default=list(MEDIAN_TARGETS_S), metavar="KIND")
-    parser.add_argument("--runs", type=int, default=50)
-    options = parser.parse_args()
-    if unknown := set(options.kinds) - MEDIAN_TARGETS_S.keys():
-        parser.error(f"unknown kinds: {', '.join(unknown)}")
-    with ThreadPoolExecutor(len(options.kinds)) as pool:
-        list(pool.map(partial(measure, runs=options.runs), options.kinds))
-
-
-if __name__ == "__main__":
-    main()
+        for kind, title in FAULTS.items():
+            seconds = [max(asyncio.run(pauses_s(world, kind, prepare(world, admin, kind)))) for _ in range(runs)]
+            rows.append([title, spread(seconds)])
+    yield f"""The time from a fault until all 32 shards have acknowledged a write, in {runs} runs. No call failed. The
+        three hosts are network namespaces on one machine."""
+    yield table(["fault", "seconds"], rows)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Sequence
 
-from tests.bench.large import keys_of
+from xxhash import xxh3_128_digest
 
 KEY_BYTES = 16
 ROW_BYTES = 500
@@ -21,6 +21,10 @@ class WrongAnswer(Exception):
 def values_of(keys: Sequence[bytes]) -> list[bytes]:
     starts = [int.from_bytes(key[-3:]) for key in keys]
     return [_NOISE[start : start + VALUE_BYTES] for start in starts]
+
+
+def keys_of(numbers: range | list[int]) -> list[bytes]:
+    return [xxh3_128_digest(b"%d" % number) for number in numbers]
 
 
 def random_keys(rows: int, count: int) -> list[bytes]:

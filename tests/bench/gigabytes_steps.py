@@ -12,8 +12,7 @@ from pathlib import Path
 
 from tests.bench.gigabytes_callers import BATCH_KEYS, FORK
 from tests.bench.gigabytes_meter import GB, Figures, StepMeter
-from tests.bench.gigabytes_rows import ROW_BYTES, KeyTally, check, random_keys, values_of
-from tests.bench.large import keys_of
+from tests.bench.gigabytes_rows import ROW_BYTES, KeyTally, check, keys_of, random_keys, values_of
 
 BATCH_ROWS = 2000
 PARTS_MIN = 20

@@ -1,45 +1,45 @@
-"""The parts of `replicas.py` that measure what callers notice of handovers, moves, splits and refills."""
+"""What callers notice of handovers, moves and splits, and how fast an empty node is refilled."""
 
 import itertools
-import math
 import random
 import shutil
 import signal
 import subprocess
 import threading
 import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
-from tests.bench.replica_worlds import KEYS, TIMEOUT_S, VALUE, cluster, show
-from tests.bench.report import RATE, WITHIN
+from shardkv import Client
+from tests.bench.figures import Effort, comparison, spread, table
+from tests.bench.replica_worlds import KEYS, TIMEOUT_S, VALUE, cluster
+from tests.bench.stores import networked
 from tests.worlds.waiting import until
 
-CHANGES = 15
-REFILL_BYTES = 10**9
-LOAD_S = 3
-BURST = 20
-"""Calls between two pauses of a caller at half load."""
+CHANGES = 8
+REFILL_MEGABYTES = 500
+WARM_UP_CALLS = 40
 
 
 @contextmanager
-def calling(world, pause_s=0.0):
-    """Put and get in turns during the block. Yields a list of the start and end of each call."""
+def calling(address, pause_s=0.0):
+    """Put and get in turns during the block. Yields a list of the seconds of each call."""
     calls, stop = [], threading.Event()
 
     def work():
-        with world.client(timeout=TIMEOUT_S) as db:
+        with Client(address, timeout=TIMEOUT_S) as db:
             for number in itertools.takewhile(lambda _: not stop.is_set(), itertools.count()):
                 key, started = random.choice(KEYS), time.monotonic()
                 db.put(key, VALUE) if number % 2 else db.get(key)
-                calls.append((started, time.monotonic()))
-                if pause_s and number % BURST == 0:
+                calls.append(time.monotonic() - started)
+                if pause_s:
                     time.sleep(pause_s)
 
     with ThreadPoolExecutor(1) as pool:
         worker = pool.submit(work)
         try:
-            until(lambda: len(calls) > BURST or worker.done())
+            until(lambda: len(calls) > WARM_UP_CALLS or worker.done())
             calls.clear()
             yield calls
         finally:
@@ -60,20 +60,22 @@ def _split_or_merge(admin, shards):
     return admin.split_shard(shards[0].id) if len(shards) == 1 else admin.merge_shards(shards[0].id, shards[1].id)
 
 
-def pauses(scale):
-    """The slowest call during each change of a shard that one caller uses without a break."""
-    with cluster(nodes=4, shards=1) as (world, admin):
-        with world.client(timeout=TIMEOUT_S) as db:
-            db.put_many(dict.fromkeys(KEYS, VALUE))
-        for name, change in {"handover": _hand_over, "move": _move, "split or merge": _split_or_merge}.items():
-            slowest = []
-            for _ in range(math.ceil(scale * CHANGES)):
-                with calling(world) as calls:
-                    job = admin.wait_job(change(admin, admin.shards()).id, timeout=TIMEOUT_S)
+def pauses(effort: Effort) -> Iterator[str]:
+    changes = {"handover to another replica": _hand_over, "move": _move, "split or merge": _split_or_merge}
+    runs, rows = effort.scaled(CHANGES), []
+    yield f"""One caller uses a small shard without a break, on four nodes with three replicas, TLS and a login. Each
+        change runs {runs} times."""
+    with networked(shards=1) as store, Client(store.address, timeout=TIMEOUT_S) as db:
+        db.put_many(dict.fromkeys(KEYS, VALUE))
+        for title, change in changes.items():
+            slowest_ms = []
+            for _ in range(runs):
+                with calling(store.address) as calls_s:
+                    job = store.admin.wait_job(change(store.admin, store.admin.shards()).id, timeout=TIMEOUT_S)
                     assert job.state == "done", job.problem
-                slowest.append(1000 * max(end - start for start, end in calls))
-            show(f"{name}: longest of {len(slowest)} pauses, ms", WITHIN, 100, [max(slowest)])
-            show("  median", WITHIN, None, slowest)
+                slowest_ms.append(1000 * max(calls_s))
+            rows.append([title, spread(slowest_ms)])
+    yield table(["change", "slowest call, ms"], rows)
 
 
 def _wipe(world, node):
@@ -88,7 +90,7 @@ def _is_in_sync(admin):
     return all(each.in_sync for shard in admin.shards() for each in shard.replicas)
 
 
-def _copy_s(source, target):
+def copy_s(source, target):
     started = time.monotonic()
     subprocess.run(["cp", "-r", "--reflink=never", source, target], check=True)
     subprocess.run(["sync", target, *target.rglob("*")], check=True)
@@ -97,36 +99,25 @@ def _copy_s(source, target):
     return seconds
 
 
-def _calls_per_s(world, pause_s, seconds):
-    with calling(world, pause_s) as calls:
-        time.sleep(seconds)
-    return len(calls) / (calls[-1][1] - calls[0][0])
-
-
-def refill(scale):
-    """A wiped node fetches 1 GB: without a limit, then at the default rate while a caller works half of the time."""
-    megabytes = int(scale * REFILL_BYTES) // 10**6
-    with cluster(replicas=1) as (world, admin):
-        with world.client(timeout=TIMEOUT_S) as db:
-            for _ in range(megabytes):
-                db.put_many({random.randbytes(16): random.randbytes(9984) for _ in range(100)})
-        admin.compact()
-        default_rate = admin.settings().refill_bytes_s
-        admin.change_settings(refill_bytes_s=0)
-        admin.wait_job(admin.set_replicas("default", 3).id)  # quicker than writing each row three times
+def refill(effort: Effort) -> Iterator[str]:
+    def refill_s() -> float:
         admin.wait_ready(timeout=TIMEOUT_S)
-        copy_s = _copy_s(world.data_dir / "node-1" / "store", world.directory / "copy")
         _wipe(world, "node-1")
         started = time.monotonic()
         until(lambda: not _is_in_sync(admin))
         until(lambda: _is_in_sync(admin), timeout_s=TIMEOUT_S)
-        rate = megabytes / (time.monotonic() - started)
-        show(f"refill of {megabytes} MB: MB/s against cp with fsync", RATE, 0.5, [rate], [megabytes / copy_s])
+        return time.monotonic() - started
 
-        admin.change_settings(refill_bytes_s=default_rate)
-        admin.wait_ready(timeout=TIMEOUT_S)
-        pause_s = BURST / _calls_per_s(world, 0, scale * LOAD_S)
-        before = _calls_per_s(world, pause_s, scale * LOAD_S)
-        _wipe(world, "node-2")
-        during = _calls_per_s(world, pause_s, 0.8 * scale * REFILL_BYTES / default_rate)
-        show("caller at half load: calls/s in a refill against before", RATE, 0.8, [during], [before])
+    def cp_s() -> float:
+        return copy_s(world.data_dir / "node-2/store/tables", world.directory / "copy")
+
+    megabytes = effort.scaled(REFILL_MEGABYTES, least=20)
+    yield f"One of three nodes loses its disk, and fetches {megabytes:,} MB over Unix sockets, without a rate limit."
+    with cluster(replicas=1) as (world, admin), world.client(timeout=TIMEOUT_S) as db:
+        for _ in range(megabytes):
+            db.put_many({random.randbytes(16): random.randbytes(9984) for _ in range(100)})
+        admin.compact()
+        admin.change_settings(refill_bytes_s=0)
+        admin.wait_job(admin.set_replicas("default", 3).id)  # quicker than writing each row three times
+        rates = effort.turns(lambda seconds: megabytes / seconds(), [refill_s, cp_s])
+    yield comparison("MB/s", ["`cp` with fsync"], {"refill": rates})

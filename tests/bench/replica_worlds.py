@@ -5,9 +5,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from shardkv import Admin
-from shardkv.launcher.readiness import ask
 from shardkv.loadgen.cpu import cpu_s
-from shardkv.wire.messages import Op, ReportRequest, decode_any, raw
 from tests.bench.report import row_line
 from tests.worlds.cluster import cluster_world
 
@@ -42,11 +40,6 @@ def node_pids(world):
 
 def nodes_cpu_s(world):
     return sum(map(cpu_s, node_pids(world).values()))
-
-
-def replication_status(world, node):
-    status = decode_any(ask(world.address_of(node), Op.STATUS, raw(ReportRequest(shards=[])), timeout_s=TIMEOUT_S))
-    return status["replication"]
 
 
 def show(title, kind, target, ours, theirs=None):

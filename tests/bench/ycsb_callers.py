@@ -1,8 +1,8 @@
 """The callers of one store in the benchmark `ycsb`: processes with the store's usual blocking client.
 
-    python -m tests.bench.ycsb_callers CHECKOUT KIND ADDRESS RECORDS CALLERS SHARDS
+    python -m tests.bench.ycsb_callers KIND ADDRESS RECORDS CALLERS
 
-It loads the records, and then runs a turn for each line of its input. It imports `shardkv` late, from that checkout.
+It loads the records, and then runs a turn for each line of its input.
 """
 
 import json
@@ -11,9 +11,9 @@ import sys
 import time
 from random import Random
 
-from tests.bench.ycsb_workloads import VALUE_BYTES, key_of, operations, random_value, split_keys
+from shardkv import Client
+from tests.bench.ycsb_workloads import VALUE_BYTES, key_of, operations, random_value
 
-KEYSPACE = "ycsb"
 LOAD_ROWS = 1000
 WARM_UP_CALLS = 40
 """A client of shardkv learns the routes with its first calls."""
@@ -30,28 +30,20 @@ class YcsbStore:
     def insert(self, key, value):
         self.update(key, value)
 
-    def prepare(self, shards):
+    def prepare(self):
         """Run before the load."""
 
     def finish_load(self):
         """Run after the load."""
 
+    def finish_turn(self):
+        """Write out what the store would not write by itself once it is idle."""
+
 
 class ShardkvStore(YcsbStore):
-    def __init__(self, address, partition):
-        from shardkv import Client
-
-        self._address, self._partition = address, partition
-        self._db = Client(address, keyspace=KEYSPACE, timeout=120)
+    def __init__(self, address, keyspace):
+        self._db = Client(address, keyspace=keyspace, timeout=120)
         self.read, self.load = self._db.get, self._db.put_many
-
-    def prepare(self, shards):
-        from shardkv import Admin
-
-        layout = {"shards": shards} if self._partition == "hash" else {"split_at": split_keys(shards)}
-        with Admin(self._address, timeout=120) as admin:
-            admin.create_keyspace(KEYSPACE, partition=self._partition, **layout)
-            admin.wait_ready()
 
     def update(self, key, value):
         self._db.put(key, value)
@@ -66,7 +58,7 @@ class RedisStore(YcsbStore):
     def __init__(self, address):
         import redis
 
-        self._db = redis.Redis(unix_socket_path=address, socket_timeout=120)
+        self._db = redis.Redis.from_url(address, socket_timeout=120)
         self.read = self._db.get
 
     def load(self, rows):
@@ -94,7 +86,7 @@ class PostgresStore(YcsbStore):
         self._cursor = psycopg.connect(address, autocommit=True, prepare_threshold=0).cursor(binary=True)
         self._cursor.execute("SET default_transaction_isolation = 'read committed'")
 
-    def prepare(self, shards):
+    def prepare(self):
         self._cursor.execute("CREATE TABLE records (key bytea PRIMARY KEY, value bytea)")
 
     def load(self, rows):
@@ -104,6 +96,9 @@ class PostgresStore(YcsbStore):
 
     def finish_load(self):
         self._cursor.execute("VACUUM ANALYZE records")
+        self.finish_turn()
+
+    def finish_turn(self):
         self._cursor.execute("CHECKPOINT")
 
     def read(self, key):
@@ -121,42 +116,40 @@ class PostgresStore(YcsbStore):
 
 
 def connect(kind, address):
-    if kind in ("hash", "range"):
-        return ShardkvStore(address, kind)
-    return {"redis": RedisStore, "postgres": PostgresStore}[kind](address)
+    peers = {"Redis": RedisStore, "PostgreSQL": PostgresStore}
+    return peers[kind](address) if kind in peers else ShardkvStore(address, keyspace=kind)
 
 
-def load(kind, address, records, shards):
+def load(kind, address, records):
     store, chance = connect(kind, address), Random(0)
-    store.prepare(shards)
+    store.prepare()
     for first in range(0, records, LOAD_ROWS):
         store.load({key_of(record): random_value(chance) for record in range(first, min(first + LOAD_ROWS, records))})
     store.finish_load()
 
 
 def run_turns(pipe, kind, address, records, caller):
-    """Run each turn that arrives, and answer with its CPU time. All stores get the same operations."""
+    """Run each turn that arrives, and report its end. All stores get the same operations."""
     store, chance, new_records = connect(kind, address), Random(caller), [(caller + 1) << 40]
     for _ in range(WARM_UP_CALLS):
         store.read(key_of(0))
         time.sleep(0.002)
-    pipe.send(0.0)
+    pipe.send(None)
     while turn := pipe.recv():
         planned = operations(turn["workload"], turn["operations"], records, new_records, chance)
-        started_s = time.process_time()
         for name, *arguments in planned:
             found = getattr(store, name)(*arguments)
             if name == "scan":
                 assert 0 < len(found) <= arguments[1]
             elif name.startswith("read"):
                 assert len(found) == VALUE_BYTES
-        pipe.send(time.process_time() - started_s)
+        pipe.send(None)
 
 
-def main(kind, address, records, callers, shards):
+def main(kind, address, records, callers):
     # The load has its own process, so that the callers inherit no connections or threads.
     forks = multiprocessing.get_context("fork")
-    loader = forks.Process(target=load, args=(kind, address, records, shards))
+    loader = forks.Process(target=load, args=(kind, address, records))
     loader.start()
     loader.join()
     if loader.exitcode:
@@ -167,14 +160,21 @@ def main(kind, address, records, callers, shards):
         forks.Process(target=run_turns, args=(theirs, kind, address, records, caller), daemon=True).start()
         theirs.close()
         pipes.append(ours)
-    print(sum(pipe.recv() for pipe in pipes), flush=True)
-    for line in sys.stdin:
+    store = connect(kind, address)
+    wait_for(pipes)
+    print("ready", flush=True)
+    for turn in map(json.loads, sys.stdin):
         for pipe in pipes:
-            pipe.send(json.loads(line))
-        print(sum(pipe.recv() for pipe in pipes), flush=True)
+            pipe.send(turn)
+        wait_for(pipes)
+        store.finish_turn()
+        print("done", flush=True)
+
+
+def wait_for(pipes):
+    for pipe in pipes:
+        pipe.recv()
 
 
 if __name__ == "__main__":
-    assert "shardkv" not in sys.modules
-    sys.path.insert(0, sys.argv[1])
-    main(sys.argv[2], sys.argv[3], *map(int, sys.argv[4:]))
+    main(sys.argv[1], sys.argv[2], *map(int, sys.argv[3:]))

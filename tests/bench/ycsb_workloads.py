@@ -1,4 +1,4 @@
-"""The records and operations of YCSB's core workloads (Cooper and others, 2010), and two kinds of scans.
+"""The records and operations of YCSB's core workloads (Cooper and others, 2010).
 
 A record is one value of 1,000 random printable bytes, so an update writes all its fields.
 """
@@ -14,7 +14,7 @@ SKEW = 0.99
 RANKS = 10**10
 """As in YCSB, ranks are drawn from this many and then hashed to records. So most calls go to rarely used records."""
 TABULATED_RANKS = 10_000
-SCAN_ROWS_MAX, PAGE_ROWS, LONG_SCAN_ROWS = 100, 20, 20_000
+SCAN_ROWS_MAX = 100
 WORKLOADS = {
     "A": {"read": 50, "update": 50},
     "B": {"read": 95, "update": 5},
@@ -22,12 +22,8 @@ WORKLOADS = {
     "F": {"read": 50, "read_and_update": 50},
     "D": {"read_recent": 95, "insert": 5},
     "E": {"scan": 95, "insert": 5},
-    "page": {"page": 100},
-    "long": {"long_scan": 100},
 }
-"""The percentage of each operation. They run in this order, so D and E add their records after A, B, C and F."""
-COSTS = {"E": 10, "page": 10, "long": 5000}
-"""A turn of these workloads has this many times fewer operations."""
+"""The percentage of each operation."""
 
 _PRINTABLE = bytes(0x20 + byte % 95 for byte in range(256))
 
@@ -81,10 +77,8 @@ def operations(workload, count, records, new_records, chance):
         elif kind == "read_recent":
             age, inserted = zipfian_rank(chance, records), len(new_records) - 1
             planned.append(("read", key_of(new_records[-1 - age] if age < inserted else records - 1 - age + inserted)))
-        elif kind == "long_scan":
-            planned.append(("scan", b"user%016x" % chance.getrandbits(63), LONG_SCAN_ROWS))  # from the lower half
-        elif kind in ("scan", "page"):
-            planned.append(("scan", key, chance.randint(1, SCAN_ROWS_MAX) if kind == "scan" else PAGE_ROWS))
+        elif kind == "scan":
+            planned.append(("scan", key, chance.randint(1, SCAN_ROWS_MAX)))
         else:
             planned.append(("read", key) if kind == "read" else (kind, key, random_value(chance)))
     return planned

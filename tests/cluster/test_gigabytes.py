@@ -13,8 +13,7 @@ import pytest
 from shardkv import OutcomeUnknown
 from tests.bench.gigabytes_callers import CheckingWriter
 from tests.bench.gigabytes_meter import GB, StepMeter
-from tests.bench.gigabytes_rows import KeyTally, WrongAnswer, check, values_of
-from tests.bench.large import keys_of
+from tests.bench.gigabytes_rows import KeyTally, WrongAnswer, check, keys_of, values_of
 
 
 @pytest.mark.long

@@ -1,0 +1,47 @@
+"""The command that measures docs/performance.md."""
+
+import pytest
+
+from tests.bench import __main__ as bench
+from tests.bench.figures import Effort, comparison
+from tests.worlds.documents import ROOT
+
+
+def sections(page):
+    return {section["name"]: section[0] for section in bench.SECTION.finditer(page.read_text("utf-8"))}
+
+
+def test_each_section_of_the_page_has_its_function():
+    names = sections(bench.PAGE)
+    assert len(names) == bench.PAGE.read_text("utf-8").count("<!-- measured") > 10
+    for *module, function in (name.split(".") for name in names):
+        assert f"def {function}(effort" in ROOT.joinpath("tests/bench", *module).with_suffix(".py").read_text("utf-8")
+
+
+def test_stores_alternate_and_are_compared_within_each_round():
+    figures = iter([1000, 2000, 1000, 3000, 12_345, 12_345])
+    turns = Effort().turns(lambda _: next(figures), ["ours", "theirs"])
+    assert turns == [[1000, 3000, 12_345], [2000, 1000, 12_345]]
+    assert comparison("calls", ["peer"], {"get": turns}).endswith("| get | 3,000 | 2,000 | 1.0 (0.50 to 3.0) |")
+
+
+def test_a_section_that_fails_keeps_its_text_and_the_next_one_is_written(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(bench, "measure", lambda name, _: {"ycsb.replicated": "new"}[name])
+    assert bench.main(["ycsb", f"--output={tmp_path}/page.md"]) == 1
+    assert "keep their old text: ycsb.one_copy" in capsys.readouterr().err
+    old, new = sections(bench.PAGE)["ycsb.replicated"], "<!-- measured: ycsb.replicated -->\n\nnew\n\n"
+    assert (tmp_path / "page.md").read_text("utf-8") == bench.PAGE.read_text("utf-8").replace(old, new)
+
+
+@pytest.mark.parametrize("argument", ["--scale=0.5", "--rounds=1", "nothing"])
+def test_a_trial_or_a_wrong_name_does_not_reach_the_manual(argument, monkeypatch):
+    monkeypatch.delattr(bench, "measure")
+    with pytest.raises(SystemExit, match="2"):
+        bench.main([argument])
+
+
+@pytest.mark.long
+def test_a_section_is_measured_on_a_cluster_with_replicas_tls_and_a_login(tmp_path):
+    assert bench.main(["replica_changes.pauses", "--scale=0.01", f"--output={tmp_path}/page.md"]) == 0
+    text = sections(tmp_path / "page.md")["replica_changes.pauses"]
+    assert "--scale 0.01" in text and "| split or merge | " in text
