@@ -17,6 +17,7 @@ from typing import Any
 
 from shardkv.errors import Overloaded
 from shardkv.topology.view import KeyspaceView, Topology
+from shardkv.transactions.footprint import contains
 from shardkv.transport.loop import Tasks
 from shardkv.transport.meter import CONFLICTS
 from shardkv.transport.server import Server, reply_with
@@ -24,11 +25,14 @@ from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.frames import Answer, Call, Read, Refused, Request, Write, shard_of
 from shardkv.wire.hot_keys import CALL_BYTES, KeyLoad, KeySample, SampleReply, SampleRequest
 from shardkv.wire.messages import Kind, Page
+from shardkv.wire.transactions import Claimed, ClaimRequest
 
 ROWS_MAX = 2048
 """Enough to find a key with 0.1% of the calls within a few seconds, and few enough to add up in one short step."""
 SAMPLES_MAX = 8
 """Samples at a time. Each costs memory, and some time for every row."""
+CONFLICTS_SHARE = 4
+"""Conflicts may add 1/CONFLICTS_SHARE to the size of an answer."""
 _NO_KEYS = (Kind.HOME, Kind.RANGE)
 
 
@@ -58,7 +62,13 @@ class HotKeyService:
         finally:
             meter.remove_observer(window.observe)
             self._running -= 1
-        return SampleReply(window.sample.estimates(), monotonic() - started, window.sample.threshold)
+        return SampleReply(
+            window.sample.estimates(),
+            monotonic() - started,
+            window.sample.threshold,
+            conflicts=window.conflicts.estimates(),
+            has_all_conflicts=True,
+        )
 
     def close(self) -> None:
         self._answering.cancel()
@@ -76,11 +86,14 @@ class _Window:
         self._readable = readable
         self._requested = (b"",) if request.prefixes is None else tuple(request.prefixes)
         self.sample = KeySample(ROWS_MAX, request.bytes_max, random)
+        self.conflicts = KeySample(ROWS_MAX, request.bytes_max // CONFLICTS_SHARE, random)
 
     def observe(self, request: Request, reply: Any) -> None:
         if isinstance(request, Call):
             if type(reply) is Answer and type(reply.payload) is Page:
                 self._observe_page(reply.payload)
+            elif type(reply) is Answer and type(reply.payload) is Claimed:
+                self._observe_claim(ClaimRequest.decode(request.payload))
         elif type(reply) is not Refused or reply.code in CONFLICTS:  # any other is sent again, or is invalid
             self._observe_rows(request, reply)
 
@@ -88,6 +101,14 @@ class _Window:
         shards = {*(page.shards or ())}
         if shards <= self._keyspace_shards and not shards.isdisjoint(self._shards):
             self._offer(page.keys, page.values or [b""] * len(page.keys), lambda place: Kind.CHECK)
+
+    def _observe_claim(self, claim: ClaimRequest) -> None:
+        """Count a conflict before a commit, which often only the client has seen. Each part of a claim names it."""
+        key = claim.conflict_key
+        if not key or self._view.shard_for(key).id not in dict(claim.shards or ()):
+            return
+        if key in claim.keys or key in claim.exclusive or any(contains(span, key) for span in claim.ranges):
+            self._offer_conflicts(key, 1)
 
     def _observe_rows(self, request: Read | Write, reply: Any) -> None:
         keys, routes = request.keys, request.routes or ()
@@ -107,20 +128,40 @@ class _Window:
             return kind if is_wanted else None
 
         self._offer(keys, values, kind_at)
+        self._observe_conflicts(request, reply, routes)
+
+    def _observe_conflicts(self, request: Read | Write, reply: Any, routes: Sequence[int]) -> None:
+        """Count refused commits and failed conditions. A router's frame may also have rows of other keyspaces."""
+        for refusal in [reply] if type(reply) is Refused else reply.problems:
+            places = range(len(routes)) if refusal is reply else refusal.places
+            key = refusal.detail.get("key")
+            if refusal.code in CONFLICTS and isinstance(key, bytes):
+                own = [request.keys[place] for place in places if shard_of(routes[place]) in self._shards]
+                self._offer_conflicts(key, own.count(key) if request.apart else int(len(own) == len(places)))
+
+    def _offer_conflicts(self, key: bytes, count: int) -> None:
+        if (shard := self._shard_if_wanted(key)) is not None:
+            self.conflicts.offer([CALL_BYTES] * count, lambda place: KeyLoad(key, shard, 0.0, 1.0, 0.0))
+
+    def _shard_if_wanted(self, key: bytes) -> int | None:
+        """Return the shard of a key, if the caller has asked for that key and may read it."""
+        if not (key.startswith(self._readable) and key.startswith(self._requested)):
+            return None
+        token = self._view.token_of(key)
+        if (self._start is not None and token < self._start) or (self._stop is not None and token >= self._stop):
+            return None
+        return self._view.shard_at(token).id
 
     def _offer(self, keys: list[bytes], values: Sequence[bytes | None], kind_at: Callable[[int], int | None]) -> None:
         """Offer rows to the sample. `kind_at` returns CHECK for a read, and None for a row that does not count."""
 
         def load_at(place: int) -> KeyLoad | None:
             key, kind = keys[place], kind_at(place)
-            if kind is None or not (key.startswith(self._readable) and key.startswith(self._requested)):
-                return None
-            token = self._view.token_of(key)
-            if (self._start is not None and token < self._start) or (self._stop is not None and token >= self._stop):
+            if kind is None or (shard := self._shard_if_wanted(key)) is None:
                 return None
             is_read = kind == Kind.CHECK
             size = len(key) + length_hint(values[place])  # 0 for None
-            return KeyLoad(key, self._view.shard_at(token).id, float(is_read), float(not is_read), size)
+            return KeyLoad(key, shard, float(is_read), float(not is_read), size)
 
         rows = zip(map(len, keys), map(length_hint, values), strict=False)
         self.sample.offer([CALL_BYTES + key_bytes + value_bytes for key_bytes, value_bytes in rows], load_at)

@@ -208,4 +208,5 @@ def _to_node(
         age_ms=request.age_ms,
         value_bytes=request.value_bytes,
         first_id=request.first_id,
+        conflict_key=request.conflict_key,
     )

@@ -44,6 +44,7 @@ class KeySampler:
 
     async def _sample(self, request: SampleRequest, nodes: list[str]) -> SampleReply:
         joined = SampleReply([], seconds=0.0, threshold=0.0, is_restricted=b"" not in (request.prefixes or ()))
+        joined.has_all_conflicts = True
 
         async def add(node: str) -> None:
             try:
@@ -54,6 +55,8 @@ class KeySampler:
                 joined.silent[node] = error.message
             else:
                 joined.loads += reply.loads
+                joined.conflicts += reply.conflicts
+                joined.has_all_conflicts &= reply.has_all_conflicts
                 joined.seconds = max(joined.seconds, reply.seconds)
                 joined.threshold = max(joined.threshold, reply.threshold)
 

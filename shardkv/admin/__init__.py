@@ -23,7 +23,7 @@ from shardkv.control.recovery.recovery import Recovered
 from shardkv.control.shards.node_report import ChangeReport
 from shardkv.control.state.replica_status import Behind, ReplicaStatus
 from shardkv.control.status.comparison import Comparison, ReplicaDigest
-from shardkv.control.status.hot_keys import HotKey, HotKeys
+from shardkv.control.status.hot_keys import HotKey, HotKeys, KeyConflicts
 from shardkv.control.status.machine_status import MachineStatus, MachineSurvival
 from shardkv.control.status.recorded_range import RecordedRange
 from shardkv.control.status.repairs import Repair
@@ -46,6 +46,7 @@ __all__ = [
     "HotKey",
     "HotKeys",
     "Job",
+    "KeyConflicts",
     "Keyspace",
     "Latency",
     "MachineStatus",

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from shardkv.admin.admin_connection import AdminConnection
-from shardkv.control.status.hot_keys import HotKeys, rank_loads
+from shardkv.control.status.hot_keys import HotKeys, rank_loads, with_conflicts
 from shardkv.control.status.status import Shard
 from shardkv.errors import InvalidArgument, UnknownOperation
 from shardkv.units import plain_number
@@ -44,6 +44,10 @@ class HotKeyCalls:
         Gets, writes, and the rows that scans return are counted; a transaction counts for the shard that commits it.
         Counts, range deletes, watches, and reads of snapshots are not. A shard's keys are followed through a split or
         move. Raises UnknownKeyspace, and AuthError if the caller may read none of the keyspace.
+
+        A conflict counts for the key that has caused it. With `shard`, the commits that other shards refuse are
+        missing. A conflict before the commit counts when the next attempt reserves its keys, and not at all for
+        clients up to 0.6.0.
         """
         seconds = plain_number(seconds)
         if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not 0 < seconds <= SECONDS_MAX:
@@ -53,6 +57,8 @@ class HotKeyCalls:
             raise InvalidArgument(f"The limit is an integer of at least 1, not {limit!r}.")
         request = self._sample_request(keyspace, shard)
         sample = KeySample(ROWS_MAX, KEY_BYTES_MAX, random.random)
+        conflicts = KeySample(ROWS_MAX, KEY_BYTES_MAX, random.random)
+        has_all_conflicts = True
         silent: dict[str, str] = {}
         sampled_s = threshold = 0.0
         started = time.monotonic()
@@ -63,13 +69,16 @@ class HotKeyCalls:
             request.window_ms = max(1, min(WINDOW_MS_MAX, round((seconds - passed_s) * 1000)))
             reply = self._sample_once(request)
             sample.offer((load.weight for load in reply.loads), reply.loads.__getitem__)
+            conflicts.offer((load.weight for load in reply.conflicts), reply.conflicts.__getitem__)
+            has_all_conflicts &= reply.has_all_conflicts
             sampled_s += reply.seconds
             threshold = max(threshold, reply.threshold, sample.threshold)
             silent |= reply.silent
             if time.monotonic() - started >= seconds:
                 break
         hottest = rank_loads(request.keyspace, sample.estimates(), sampled_s, threshold, limit)
-        return replace(hottest, silent=silent, is_restricted=reply.is_restricted)
+        hottest = with_conflicts(hottest, conflicts.estimates(), limit)
+        return replace(hottest, silent=silent, is_restricted=reply.is_restricted, has_all_conflicts=has_all_conflicts)
 
     def _sample_request(self, keyspace: str | None, number: int | None) -> SampleRequest:
         if number is None:

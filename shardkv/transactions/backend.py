@@ -39,10 +39,12 @@ class Backend(Protocol):
         """Apply the writes if all reads still hold. Returns their version, if they have a common one."""
         ...
 
-    def reserve(self, footprint: Footprint, last_attempt_s: float, timeout_s: float) -> TransactionSteps[bool]:
+    def reserve(
+        self, footprint: Footprint, last_attempt_s: float, timeout_s: float, conflict_key: bytes | None
+    ) -> TransactionSteps[bool]:
         """Hold back other writers of these keys and ranges for the next attempt. Returns whether that succeeded.
 
-        `timeout_s`: what is left of the timeout of the call.
+        `timeout_s`: what is left of the timeout of the call. `conflict_key`: that of the last attempt.
         Raises TransactionConflict if the caller has lost its place in the queue.
         """
         ...

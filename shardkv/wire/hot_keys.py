@@ -68,6 +68,10 @@ class SampleReply(Message):
     """From a router: the nodes whose keys are missing, with the reasons."""
     is_restricted: bool = False
     """From a router: whether its client may read only some keys of the keyspace."""
+    conflicts: list[KeyLoad] = []
+    """A separate sample, since conflicts are rare among the calls. Each counts as a write without bytes."""
+    has_all_conflicts: bool = False
+    """False if a server does not count them, as up to 0.6.0."""
 
 
 class KeySample:

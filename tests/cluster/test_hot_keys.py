@@ -68,6 +68,44 @@ def test_the_command_prints_the_whole_keys_of_one_shard_as_text(shared_cluster, 
     assert (listed["shard"], listed["key_b64"][:8], listed["writes_s"]) == (first, "ARtbMkoK", 0)
 
 
+@pytest.mark.parametrize("direct", [True, False])
+def test_keys_are_ranked_by_their_conflicts(shared_cluster, run, direct):  # noqa: F811
+    def overtaken(tx, key, runs):
+        tx.get_many([key, *(f"bystander:{number}" for number in range(9))])
+        if not runs:
+            runs.append(db.put_many({key: "x", "later": "x"}))
+        if key == "before-commit":
+            tx.get("later")
+        tx.put("written", "x")
+
+    def calls(stop):
+        for key in ("at-commit", "before-commit"):
+            db.transact(overtaken, key, [])
+        for client, key in [(db, "taken")] * 3 + [(other, "elsewhere")]:
+            with suppress(ConditionFailed):
+                client.put(key, "x", if_absent=True)
+
+    def long_sample():
+        found = admin.hot_keys(keyspace, seconds=0.4)
+        counts = {each.key: round(each.conflicts_s * found.seconds) for each in found.keys_by_conflicts}
+        assert counts.keys() <= {b"taken", b"at-commit", b"before-commit"} and found.has_all_conflicts
+        is_even = len(counts) == 3 and counts[b"at-commit"] == counts[b"before-commit"] > 1  # each counts once
+        return is_even and found.keys_by_conflicts[0].key == b"taken"
+
+    keyspace = shared_cluster.new_keyspace(shards=6)
+    hot = ("--router", shared_cluster.address, "cluster", "hot", "--keyspace", keyspace, "--seconds", str(SECONDS))
+    with (
+        shared_cluster.client(keyspace=keyspace, direct=direct) as db,
+        shared_cluster.client(keyspace=shared_cluster.new_keyspace(shards=3), direct=direct) as other,
+        Admin(shared_cluster.address) as admin,
+        repeating(calls),
+    ):
+        first_result(long_sample)
+        first_result(lambda: "taken" in run(*hot).text.partition("Keys by conflicts")[2])
+        [listed] = first_result(lambda: json.loads(run(*hot, "-n", "1", "--json").text)["keys_by_conflicts"])
+    assert listed.keys() >= {"key", "conflicts_s", "shard"}
+
+
 def test_a_very_long_key_is_whole_only_in_json(shared_cluster, run):  # noqa: F811
     keyspace, key = shared_cluster.new_keyspace(shards=1), "x" * 59_997 + "end"
     hot = ("--router", shared_cluster.address, "cluster", "hot", "--keyspace", keyspace, "--seconds", str(SECONDS))

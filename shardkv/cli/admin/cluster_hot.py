@@ -14,7 +14,7 @@ from shardkv.cli.terminal import echo
 from shardkv.units import shortened, size_text, table
 
 if TYPE_CHECKING:
-    from shardkv.admin import Admin, HotKey, HotKeys
+    from shardkv.admin import Admin, HotKey, HotKeys, KeyConflicts
 
 KEY_CHARACTERS_MAX = 1000
 LISTS = ("keys_by_calls", "keys_by_bytes", "prefixes_by_calls", "prefixes_by_bytes")
@@ -28,7 +28,7 @@ LISTS = ("keys_by_calls", "keys_by_bytes", "prefixes_by_calls", "prefixes_by_byt
 @json_option()
 @with_admin
 def hot(admin: Admin, *, keyspace: str | None, shard: int | None, seconds: float, limit: int) -> int:
-    """Sample the calls of a keyspace or shard, and name the hottest keys and prefixes, by calls and by bytes.
+    """Sample the calls of a keyspace or shard, and name the hottest keys and prefixes, by calls, bytes and conflicts.
 
     Each key in a batch, and each row that a scan returns, counts as a call. Above about 2,000 calls per second on a
     node, the figures are estimates. A prefix ends with a separator, such as `:` or `/`. The nodes sample only while
@@ -55,12 +55,14 @@ def hot(admin: Admin, *, keyspace: str | None, shard: int | None, seconds: float
         )
     for node, reason in sorted(found.silent.items()):
         echo(f"Warning: calls on {node} are missing. {reason}", err=True)
-    lists = {name: [*map(_fields, getattr(found, name))] for name in LISTS}
+    if not found.has_all_conflicts:
+        echo("Warning: conflicts may be missing, because servers up to 0.6.0 do not count them.", err=True)
+    lists = {name: [*map(_fields, getattr(found, name))] for name in (*LISTS, "keys_by_conflicts")}
     show(plain(found) | lists, _text(found, shard))
     return UNAVAILABLE if found.silent else 0
 
 
-def _fields(hot_key: HotKey) -> dict[str, Any]:
+def _fields(hot_key: HotKey | KeyConflicts) -> dict[str, Any]:
     figures = {name: value for name, value in plain(hot_key).items() if name != "key"}
     return as_fields(hot_key.key, None) | figures
 
@@ -70,7 +72,7 @@ def _text(found: HotKeys, shard: int | None) -> str:
     scope = " for the keys that you may read" if found.is_restricted else ""
     if not found.seconds:
         return f"{subject} was not sampled."
-    if not found.calls_s:
+    if not (found.calls_s or found.conflicts_s):
         return f"{subject} had no calls{scope} in {found.seconds:.1f} s."
     load = f"{_rate(found.calls_s)} calls/s and {size_text(found.bytes_s)}/s"
     parts = [f"{subject} had {load}{scope} in {found.seconds:.1f} s."]
@@ -79,6 +81,8 @@ def _text(found: HotKeys, shard: int | None) -> str:
     for name in LISTS:
         if hottest := getattr(found, name):
             parts.append(_table(found, name, hottest))
+    if found.keys_by_conflicts:
+        parts.append(_conflicts_table(found))
     return "\n\n".join(parts)
 
 
@@ -92,6 +96,14 @@ def _table(found: HotKeys, name: str, hottest: list[HotKey]) -> str:
         rows.append((*figures, *([str(each.shard)] if are_keys else []), _key_text(each.key)))
     header = ("share", "reads/s", "writes/s", "bytes/s", *(("shard", "key") if are_keys else ("prefix",)))
     return f"{name.replace('_', ' ').capitalize()}:\n{table(header, rows)}"
+
+
+def _conflicts_table(found: HotKeys) -> str:
+    rows = [
+        (f"{each.conflicts_s / found.conflicts_s:.1%}", _rate(each.conflicts_s), str(each.shard), _key_text(each.key))
+        for each in found.keys_by_conflicts
+    ]
+    return f"Keys by conflicts:\n{table(('share', 'conflicts/s', 'shard', 'key'), rows)}"
 
 
 def _key_text(key: bytes) -> str:

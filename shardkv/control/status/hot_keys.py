@@ -33,6 +33,17 @@ class HotKey(msgspec.Struct, frozen=True):
     """The id of the key's shard; None for a prefix."""
 
 
+class KeyConflicts(msgspec.Struct, frozen=True):
+    """The conflicts on one key."""
+
+    key: bytes
+    """The whole key."""
+    conflicts_s: float
+    """Attempts of transactions, and conditional writes, that fail because of this key, per second."""
+    shard: int
+    """The id of the key's shard."""
+
+
 class HotKeys(msgspec.Struct, frozen=True):
     """The hottest keys and prefixes of a keyspace or shard, as far as the caller may read them."""
 
@@ -56,6 +67,12 @@ class HotKeys(msgspec.Struct, frozen=True):
     """Whether the caller may read only some keys, so that hotter ones may be missing."""
     silent: dict[str, str] = {}
     """For each node that has missed some or all of the sample: the reason."""
+    conflicts_s: float = 0.0
+    """Conflicts per second, on all keys that the caller may read."""
+    keys_by_conflicts: list[KeyConflicts] = []
+    """The keys with the most conflicts."""
+    has_all_conflicts: bool = False
+    """False if a server of 0.6.0 or earlier has taken part, which counts none."""
 
 
 def rank_loads(keyspace: str, loads: list[KeyLoad], seconds: float, threshold: float, limit: int) -> HotKeys:
@@ -85,6 +102,16 @@ def rank_loads(keyspace: str, loads: list[KeyLoad], seconds: float, threshold: f
         *ranked(loads, are_keys=True),
         *ranked(_prefix_loads(loads), are_keys=False),
     )
+
+
+def with_conflicts(found: HotKeys, conflicts: list[KeyLoad], limit: int) -> HotKeys:
+    """Add the ranking of the `conflicts` of a `SampleReply`."""
+    if not found.seconds:
+        return found
+    keys = [KeyConflicts(load.key, load.writes / found.seconds, load.shard) for load in conflicts]
+    keys.sort(key=lambda each: (-each.conflicts_s, each.key))
+    total = sum(load.writes for load in conflicts) / found.seconds
+    return msgspec.structs.replace(found, conflicts_s=total, keys_by_conflicts=keys[:limit])
 
 
 def _prefix_loads(loads: list[KeyLoad]) -> list[KeyLoad]:
