@@ -25,6 +25,7 @@ from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.frames import Answer, Call, Read, Refused, Request, Write, shard_of
 from shardkv.wire.hot_keys import CALL_BYTES, KeyLoad, KeySample, SampleReply, SampleRequest
 from shardkv.wire.messages import Kind, Page
+from shardkv.wire.scan_many import ManyPages
 from shardkv.wire.transactions import Claimed, ClaimRequest
 
 ROWS_MAX = 2048
@@ -91,16 +92,19 @@ class _Window:
     def observe(self, request: Request, reply: Any) -> None:
         if isinstance(request, Call):
             if type(reply) is Answer and type(reply.payload) is Page:
-                self._observe_page(reply.payload)
+                self._observe_pages([reply.payload], reply.payload.shards)
+            elif type(reply) is Answer and type(reply.payload) is ManyPages:
+                self._observe_pages(reply.payload.pages, reply.payload.shards)
             elif type(reply) is Answer and type(reply.payload) is Claimed:
                 self._observe_claim(ClaimRequest.decode(request.payload))
         elif type(reply) is not Refused or reply.code in CONFLICTS:  # any other is sent again, or is invalid
             self._observe_rows(request, reply)
 
-    def _observe_page(self, page: Page) -> None:
-        shards = {*(page.shards or ())}
+    def _observe_pages(self, pages: list[Page | None], scanned: list[int] | None) -> None:
+        shards = {*(scanned or ())}
         if shards <= self._keyspace_shards and not shards.isdisjoint(self._shards):
-            self._offer(page.keys, page.values or [b""] * len(page.keys), lambda place: Kind.CHECK)
+            for page in filter(None, pages):
+                self._offer(page.keys, page.values or [b""] * len(page.keys), lambda place: Kind.CHECK)
 
     def _observe_claim(self, claim: ClaimRequest) -> None:
         """Count a conflict before a commit, which often only the client has seen. Each part of a claim names it."""
@@ -133,7 +137,7 @@ class _Window:
     def _observe_conflicts(self, request: Read | Write, reply: Any, routes: Sequence[int]) -> None:
         """Count refused commits and failed conditions. A router's frame may also have rows of other keyspaces."""
         for refusal in [reply] if type(reply) is Refused else reply.problems:
-            places = range(len(routes)) if refusal is reply else refusal.places
+            places = range(len(routes)) if isinstance(refusal, Refused) else refusal.places
             key = refusal.detail.get("key")
             if refusal.code in CONFLICTS and isinstance(key, bytes):
                 own = [request.keys[place] for place in places if shard_of(routes[place]) in self._shards]

@@ -10,6 +10,7 @@ from shardkv.topology.view import Topology
 from shardkv.transport.slow_log import Explanation
 from shardkv.wire.frames import Call, Request, Write, shard_of
 from shardkv.wire.messages import Op, ScanRequest
+from shardkv.wire.scan_many import ScanMany
 from shardkv_node.engine.store import Store
 
 
@@ -39,9 +40,10 @@ def explain(
 def _shards_of(request: Request) -> set[int]:
     if not isinstance(request, Call):
         return {shard_of(route) for route in set(request.routes or ())}
-    if request.op != Op.SCAN:
+    if request.op not in (Op.SCAN, Op.SCAN_MANY):
         return set() if request.route is None else {shard_of(request.route)}
     try:
-        return {shard for shard, _ in ScanRequest.decode(request.payload).shards or ()}
+        kind = ScanRequest if request.op == Op.SCAN else ScanMany
+        return {shard for shard, _ in kind.decode(request.payload).shards or ()}
     except InvalidArgument:
         return set()

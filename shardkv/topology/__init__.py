@@ -4,7 +4,7 @@
     documents, users    the stored documents of keyspaces, shards, nodes, jobs and users
     view, shard_map     `Topology`, all documents at one revision, with indexes
     scatter, parts      split a request by node, and a transaction by shard
-    pages               merge the pages of a scan from several nodes
+    pages, many_pages   merge the pages of a scan from several nodes; the same for many ranges
     bounds, coverage    check that keys belong to a shard, and that an answer covers its request
     history, id_ranges  recognize outdated metadata; sets of shard ids
     remedies            advice for the operator, as text and as data

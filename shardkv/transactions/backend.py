@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Generator
+from collections.abc import Collection, Generator, Sequence
 from typing import Any, Protocol, TypeAlias, TypeVar, TypeVarTuple
 
 from shardkv.transactions.buffered_write import StoredRow
@@ -29,6 +29,10 @@ class Backend(Protocol):
 
     def page(self, scan: ScanRequest) -> TransactionSteps[Page]:
         """Return the first page of a scan."""
+        ...
+
+    def pages(self, scans: list[ScanRequest]) -> TransactionSteps[Sequence[Page | None]]:
+        """Like `page`, for scans that differ only in range and size. It may leave out any page but the first."""
         ...
 
     def verify(self, footprint: Footprint, omitted: Collection[bytes]) -> TransactionSteps[None]:

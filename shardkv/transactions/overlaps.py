@@ -5,7 +5,7 @@ therefore uses the buffer as it is at one moment between its start and its end:
 
     call                                       its moment                            through
     `put`, `get`, `incr`, `delete_range`, ...  its last step, after all its reads    `BufferView`
-    `scan`, `count`, a query of a table        its start                             `FrozenView`
+    `scan`, `scan_many`, `count`, a query      its start                             `FrozenView`
     a write of a table or queue that reads     its writes, which follow its reads    `GuardedView`, in a turn
     a table's `put_many`                       its end                               `StagedView`, in a turn
 

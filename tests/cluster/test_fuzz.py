@@ -155,6 +155,16 @@ operations = st.one_of(
         st.tuples(st.booleans(), st.booleans()),
         st.integers(0, 5),
     ),
+    st.builds(
+        lambda *fields: (Op.SCAN_MANY, [*fields]),
+        st.lists(st.tuples(keys, st.none() | keys, st.sampled_from([1, 2, 2**63 - 1])).map(list), max_size=2),
+        st.booleans(),
+        st.booleans(),
+        st.sampled_from([0, 1, 1000]),
+        st.booleans(),
+        st.sampled_from([[], [[SHARD, EPOCH]], [[SHARD, EPOCH]] * 2]),
+        st.lists(st.sampled_from([None, 0, 1]), max_size=2),
+    ),
     st.builds(lambda *fields: (Op.COUNT, [*fields]), keys, st.none() | keys, st.booleans(), st.none() | counts_so_far),
     st.tuples(st.just(Op.STATUS), st.just([0, 0, [SHARD]])),
     st.builds(

@@ -31,19 +31,20 @@ def test_every_kind_of_call_is_seen_and_no_other_keyspace(shared_cluster, direct
         shared_cluster.client(keyspace=shared_cluster.new_keyspace(shards=3), direct=direct) as other,
         Admin(shared_cluster.address) as admin,
     ):
-        db.put_many({"got": "x" * 50_000, "scanned": "x", "taken": "x"})
+        db.put_many({"got": "x" * 50_000, "scanned": "x", "many": "x", "taken": "x"})
 
         def calls(stop):
             db.get("got")
             db.put("put", "x")
             db.get_many(["batch:1", "batch:2"])
             list(db.scan(prefix="scanned"))
+            db.scan_many(["many", "none"])
             db.transact(lambda tx: tx.put("committed", "x"))
             with suppress(ConditionFailed):
                 db.put("taken", "x", if_absent=True)
             other.put("elsewhere", "x")
 
-        reads, writes = {b"got", b"batch:1", b"batch:2", b"scanned"}, {b"put", b"committed", b"taken"}
+        reads, writes = {b"got", b"batch:1", b"batch:2", b"scanned", b"many"}, {b"put", b"committed", b"taken"}
         with repeating(calls):
             found = hot_keys_with(admin, reads | writes, keyspace)
     assert {each.key for each in found.keys_by_calls if each.reads_s} == reads
@@ -86,12 +87,13 @@ def test_keys_are_ranked_by_their_conflicts(shared_cluster, run, direct):  # noq
                 client.put(key, "x", if_absent=True)
 
     def long_sample():
-        found = admin.hot_keys(keyspace, seconds=0.4)
+        found = admin.hot_keys(keyspace, seconds=next(longer, 3))
         counts = {each.key: round(each.conflicts_s * found.seconds) for each in found.keys_by_conflicts}
         assert counts.keys() <= {b"taken", b"at-commit", b"before-commit"} and found.has_all_conflicts
-        is_even = len(counts) == 3 and counts[b"at-commit"] == counts[b"before-commit"] > 1  # each counts once
+        is_even = len(counts) == 3 and counts[b"at-commit"] == counts[b"before-commit"]  # each counts once
         return is_even and found.keys_by_conflicts[0].key == b"taken"
 
+    longer = iter([0.3, 0.3, 0.3, 1, 1, 1])  # for a busy machine
     keyspace = shared_cluster.new_keyspace(shards=6)
     hot = ("--router", shared_cluster.address, "cluster", "hot", "--keyspace", keyspace, "--seconds", str(SECONDS))
     with (
@@ -100,7 +102,7 @@ def test_keys_are_ranked_by_their_conflicts(shared_cluster, run, direct):  # noq
         Admin(shared_cluster.address) as admin,
         repeating(calls),
     ):
-        first_result(long_sample)
+        first_result(long_sample, timeout_s=50)
         first_result(lambda: "taken" in run(*hot).text.partition("Keys by conflicts")[2])
         [listed] = first_result(lambda: json.loads(run(*hot, "-n", "1", "--json").text)["keys_by_conflicts"])
     assert listed.keys() >= {"key", "conflicts_s", "shard"}

@@ -96,6 +96,18 @@ def count(c):
 
 
 @operation
+def scan_many(c):
+    spans = [tuple(sorted(c.rng.sample(c.keys, 2))) for _ in range(3)]
+    keys_in = {span: [key for key in c.rows if span[0] <= key < span[1]] for span in spans}
+    keys_in |= {each: [key for key in c.rows if key.startswith(each)] for each in (c.prefix, c.tagged[0][:-1], c.key())}
+    options = c.maybe(limit=c.rng.randrange(5), reverse=True, keys_only=True)
+    found = c.call("scan_many", [*keys_in], **options)
+    for given, keys in keys_in.items():
+        keys = sorted(keys, reverse="reverse" in options)[: options.get("limit")]
+        assert found[given] == (keys if "keys_only" in options else [(key, c.value_of(key)) for key in keys])
+
+
+@operation
 def delete_range(c):
     options, keys = _draw_range(c)
     deleted = c.call("delete_range", **options, **_allow_open(options))
@@ -149,6 +161,6 @@ def snapshot(c):
         earlier.check_new_version = lambda key, version: None
         delete_range(c)
         c.refill()
-        for read in (get, get_versioned, exists, ttl, get_many, scan, get_range, count):
+        for read in (get, get_versioned, exists, ttl, get_many, scan, scan_many, get_range, count):
             if hasattr(view, read.__name__):
                 read(earlier)

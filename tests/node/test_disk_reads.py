@@ -23,6 +23,7 @@ from shardkv.wire.frames import (
 from shardkv.wire.held_up import must_retry_alone
 from shardkv.wire.lock_turns import LockTurn
 from shardkv.wire.messages import Count, CountReply, DeleteRange, DeleteRangeReply, Kind, Op, Page, ScanRequest, raw
+from shardkv.wire.scan_many import ManyPages, ScanMany
 from shardkv_node import disk_reads
 from shardkv_node.disk_reads import DiskReads
 from shardkv_node.engine.files.vfs import OsVfs
@@ -80,6 +81,20 @@ COLD = {
             ScanRequest(b"", b"0900", limit=3, reverse=True, page_bytes=1 << 20, keys_only=False, shards=[(1, 1)]),
         ),
         lambda reply: Page.decode(reply.payload).keys == [b"0899", b"0898", b"0897"],
+    ),
+    "many scans": (
+        call(
+            Op.SCAN_MANY,
+            ScanMany(
+                [(b"01", None, 1), (b"08", None, 1)],
+                reverse=False,
+                keys_only=False,
+                page_bytes=999,
+                shards=[(1, 1)],
+                places=[0, 0],
+            ),
+        ),
+        lambda reply: [page.keys for page in ManyPages.decode(reply.payload).pages] == [[b"0100"], [b"0800"]],
     ),
     "count": (call(Op.COUNT, Count(b"0100", b"0900")), lambda reply: CountReply.decode(reply.payload).count == 800),
     "lock turn": (call(Op.LOCK_TURN, LockTurn(b"0100", b"waiter", 0)), lambda reply: bytes(reply.payload) == b"\1"),

@@ -13,6 +13,7 @@ from itertools import count
 
 from shardkv import ConditionFailed, OutcomeUnknown, WriteBatch
 from shardkv.wire.messages import ScanRequest
+from shardkv.wire.scan_many import ScanMany
 from tests.worlds import serializability
 from tests.worlds.linearizability import FOREVER, UNKNOWN, Operation
 from tests.worlds.serializability import Add, Effect
@@ -73,7 +74,15 @@ class Recorded:
         return [self.reads[key] for key in keys]
 
     async def scan(self, start, stop):
-        rows = {key: value async for key, value in self.tx.scan(start, stop, reverse=self._bank.rng.random() < 0.3)}
+        rng = self._bank.rng
+        inside = [key for key in self.book.keys if start < key and (not stop or key < stop)]
+        reverse = rng.random() < 0.3
+        if inside and rng.random() < 0.3:
+            middle = rng.choice(inside)
+            halves = await self.tx.scan_many([(middle, stop), (start, middle)], reverse=reverse)
+            rows = {key: value for half in halves.values() for key, value in half}
+        else:
+            rows = {key: value async for key, value in self.tx.scan(start, stop, reverse=reverse)}
         await self._saw({key: rows.get(key) for key in self.book.keys if start <= key and (not stop or key < stop)})
 
     async def _saw(self, rows):
@@ -236,7 +245,7 @@ class Bank:
         async def function(run):
             async def send_with_late_pages(request, timeout_s):
                 answer = await send(request, timeout_s)
-                if isinstance(request, ScanRequest):
+                if isinstance(request, ScanRequest | ScanMany):
                     is_scanned.set()
                     await asyncio.sleep(3 * self.think_s * self.rng.random())
                 return answer

@@ -7,6 +7,7 @@
     marks       tells a transaction since when its rows are unchanged
     read_gate   holds the answer until it is safe to send
     long_calls  runs scans, counts and deletes of ranges in short steps, between other requests
+    many_scans  reads a page of each of many ranges
     mover       reads the first rows of a range, and has them written under other keys
 
 Before these, ../service.py checks the route, and waits for the locks of transactions.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable
 from typing import Any, Literal, Unpack, overload
 
 from shardkv.client.aio.client_base import AsyncClientBase, Value
@@ -18,7 +18,9 @@ from shardkv.client.core.scan import (
     plan_scan,
     versioned_of,
 )
+from shardkv.client.core.scan_many import ManyScansPlan
 from shardkv.keywords import ScanKeywords
+from shardkv.wire.scan_many import AnyRange, RangeLimits, to_ranges
 from shardkv.write_batch import In, Text
 
 
@@ -120,6 +122,54 @@ class AsyncClientRanges(AsyncClientBase[Out, Value, In]):
         if keys_only:
             return AsyncScan(plan, pages, keys_of(self._decode))
         return AsyncScan(plan, pages, pairs_of(self._decode, self._decode_value))
+
+    @overload
+    async def scan_many(
+        self,
+        ranges: Iterable[AnyRange],
+        *,
+        limit: RangeLimits = ...,
+        reverse: bool = ...,
+        keys_only: Literal[False] = ...,
+        timeout: float | None = ...,
+    ) -> dict[AnyRange, list[tuple[Out, Value]]]: ...
+    @overload
+    async def scan_many(
+        self,
+        ranges: Iterable[AnyRange],
+        *,
+        limit: RangeLimits = ...,
+        reverse: bool = ...,
+        keys_only: Literal[True],
+        timeout: float | None = ...,
+    ) -> dict[AnyRange, list[Out]]: ...
+    async def scan_many(
+        self,
+        ranges: Iterable[AnyRange],
+        *,
+        limit: RangeLimits = None,
+        reverse: bool = False,
+        keys_only: bool = False,
+        timeout: float | None = None,
+    ) -> dict[AnyRange, list[Any]]:
+        """Scan many ranges at once, and return a dict with the list of (key, value) of each:
+
+            latest = await db.scan_many(["device:7:", "device:8:"], limit=1, reverse=True)
+
+        Each of `ranges` is a prefix, or a tuple (start, stop). They may overlap. `limit`: at most this many rows of
+        each range, or a list with a limit for each; by default all rows. `reverse`, `keys_only`: as for `scan`.
+
+        Each range has the guarantees of a `scan`, and needs the same rights. Together they do not show one moment.
+
+        Each node gets one request for up to 1,024 ranges and about 1 MiB of rows. More take further requests, as does
+        a range with over 1,000 rows, or one that continues in the next shard of a range keyspace. `timeout` applies to
+        each request. With servers of 0.6.0, each range takes a request of its own.
+        """
+        self._check_open()
+        plan = ManyScansPlan(to_ranges(ranges, limit, self._limits), reverse=reverse, keys_only=keys_only)
+        for calls in plan.rounds():
+            await self._run(calls, timeout)
+        return plan.result(self._decode, self._decode_value)
 
     def get_range(
         self,

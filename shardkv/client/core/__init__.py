@@ -6,6 +6,7 @@
     retries, connecting          when a call is sent again; deadlines, and the errors of a failed connect
     direct, direct_page          the calls that bypass the router
     scan, range_delete, partial  operations that take several requests, and results that lack shards
+    scan_many                    many ranges in one request
     watch, watch_groups, watch_cursor, watch_state
                                  watches; the node's watch/WATCH.md has the rules
     transaction_calls, inner_calls, snapshot_calls, lock_positions

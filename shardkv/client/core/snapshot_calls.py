@@ -9,12 +9,14 @@ from typing import Any
 from shardkv.client.core.arguments import Decode, Out
 from shardkv.client.core.calls import ClientCall, CountCall, PageCall, ReadCall
 from shardkv.client.core.scan import RowsOf
+from shardkv.client.core.scan_many import ManyPagesCall
 from shardkv.errors import InvalidArgument, RemoteProtocolError
 from shardkv.limits import Limits
 from shardkv.units import Ttl, ms_to_seconds, to_seconds
 from shardkv.wire.checks import to_bounds
 from shardkv.wire.frames import Call, RawAnswer, Reply, Request, Values
 from shardkv.wire.messages import NOTHING, Op, ScanRequest, decode_any, raw
+from shardkv.wire.scan_many import ScanMany
 from shardkv.wire.snapshot import KEEP_MS_MAX, InSnapshot, OpenSnapshot, SnapshotName
 from shardkv.write_batch import Text
 
@@ -86,6 +88,17 @@ class SnapshotPage(PageCall):
     def __init__(self, name: SnapshotName, scan: ScanRequest) -> None:
         super().__init__(scan)
         self.may_go_direct = False
+        self._name = name
+
+    def request(self) -> Request:
+        return _envelope(self._name, super().request())
+
+
+class SnapshotPages(ManyPagesCall):
+    may_go_direct = False
+
+    def __init__(self, name: SnapshotName, request: ScanMany) -> None:
+        super().__init__(request)
         self._name = name
 
     def request(self) -> Request:

@@ -11,6 +11,7 @@ import os
 from msgspec.structs import replace
 
 from shardkv.client.core.calls import CallState, ClientCall, NodeRequest, PageCall, ReadCall, WriteCall, call_frame
+from shardkv.client.core.scan_many import ManyPagesCall
 from shardkv.client.core.snapshot_calls import SnapshotPage, close_call, reads_in
 from shardkv.errors import ShardKVError, TransactionConflict
 from shardkv.platform.forks import SAME_PROCESS, call_on_fork, notice_fork
@@ -22,6 +23,7 @@ from shardkv.wire.checks import DELETE, INCR, PUT
 from shardkv.wire.frames import Message, Problem, Read, Write
 from shardkv.wire.messages import Op, ScanRequest, decode_any
 from shardkv.wire.rows import Gathered
+from shardkv.wire.scan_many import ScanMany
 from shardkv.wire.snapshot import OpenedSnapshot, OpenSnapshot
 from shardkv.wire.transactions import CLIENT_BYTES, OWNER_BYTES, Claimed, ClaimedRows, ClaimKind, ClaimRequest, rows_of
 
@@ -96,6 +98,8 @@ def call_for(request: Message) -> ClientCall:
         return CommitCall(request)
     if isinstance(request, ScanRequest):
         return PageCall(request)
+    if isinstance(request, ScanMany):
+        return ManyPagesCall(request)
     if isinstance(request, ClaimRequest):
         return ClaimCall(request)
     if isinstance(request, OpenSnapshot):

@@ -40,6 +40,7 @@ KEY_CALLS = {
     "exists": lambda s: s.tx.exists("k:0"),
     "ttl": lambda s: s.tx.ttl("k:1"),
     "scan": lambda s: s.tx.scan(prefix="k:", limit=2),
+    "scan_many": lambda s: s.tx.scan_many(["k:", ("k:1", "k:4")], limit=2),
     "get_range": lambda s: s.tx.get_range("k:0", "k:2", reverse=True),
     "count": lambda s: s.tx.count(prefix="k:"),
     "next row": lambda s: step(s.rows),
@@ -383,7 +384,8 @@ def test_a_page_that_lacks_a_found_key_is_a_conflict(span):
 
 async def conflict_once(db, tx):
     if not await tx.get("stock"):
-        await db.put("stock", 9)
+        await db.put_many({"stock": 9, "other": 0})
+        await db.delete("other")  # so the next read cannot show the moment of the first (T38)
         await tx.get("other")
 
 

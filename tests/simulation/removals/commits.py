@@ -8,6 +8,7 @@ from shardkv.transactions.reads import AttemptReads
 from shardkv.transactions.retries import Retries
 from shardkv_node.engine.writes import hidden_keys
 from shardkv_node.reads.long_calls import RangeSteps
+from shardkv_node.reads.many_scans import ManyScans
 from shardkv_node.replication.core.primary import Primary
 from shardkv_node.shard_changes.change_task import SplitMergeTask
 from shardkv_node.shard_changes.reconciler import Reconciler
@@ -85,6 +86,7 @@ COMMIT_REMOVALS = {
     ),
     "T4/in-flight": ("put_is_in_flight_when_a_part_is_checked", "is lost", _returns(ClaimTable._wait_for_group, None)),
     "T5/reads": (BETWEEN, "A get misses", _returns(LockWait.locked_rows, {})),
+    "T5/many scans": (BETWEEN, "many ranges", (ManyScans._answer, "if self._claims.queues:", "if False:")),
     "T5/scans": (BETWEEN, "A scan misses", _returns(LockWait.for_range, None)),
     "T5/counts": (BETWEEN, "count or delete misses", (RangeSteps.page, "if tablet in claims.queues:", "if False:")),
     "T5/later": (

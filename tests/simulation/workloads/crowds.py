@@ -211,10 +211,10 @@ class Crowds:
     async def go_on_duty(self):
         """Each caller writes its own key if all are absent, which invites write skew and phantoms."""
         way, prefix = (
-            rng.choice(["get_many", "exists", "scan", "count", "parts", "parts"]),
+            rng.choice(["get_many", "exists", "scan", "count", "parts", "parts", "many"]),
             self._new_name(b"duty") + b"/",
         )
-        is_range = way in ("scan", "count", "parts")
+        is_range = way in ("scan", "count", "parts", "many")
         keys = [prefix + b"%d" % each if is_range else self._new_name(b"duty") for each in range(rng.choice([2, 3]))]
 
         async def volunteer(tx, own):
@@ -222,6 +222,8 @@ class Crowds:
                 is_taken = any((await tx.get_many(keys)).values())
             elif way == "exists":
                 is_taken = any([await tx.exists(key) for key in keys if key != own])
+            elif way == "many":
+                is_taken = any((await tx.scan_many(keys, limit=1)).values())
             elif way == "parts":
                 is_taken = [row for part in _overlapping_parts(prefix, keys) async for row in tx.scan(**part)]
             else:

@@ -76,7 +76,7 @@ class Reader:
         self._db, self._keys, self._rows, self._span, self._has_versions = db, keys, rows, span, has_versions
 
     async def read(self):
-        await rng.choice([self.get, self.get, self.get_many, self.scan, self.scan, self.count])()
+        await rng.choice([self.get, self.get, self.get_many, self.scan, self.scan, self.scan_many, self.count])()
 
     async def get(self, key=None):
         key, started_at = key or self._keys.some(1)[0], scheduler.peek()
@@ -117,11 +117,27 @@ class Reader:
             found = [row async for row in scan]
         else:
             found = [row async for row in self._db.scan(limit=limit, **bounds, **flags)]
+        self._saw_rows(bounds, keys, found, started_at, limit=limit, reverse=reverse, shape=shape)
+
+    async def scan_many(self):
+        keys_in, taken = {}, set()
+        for bounds, keys in (self._keys.range(rng.choice([3, 1000])) for _ in range(rng.choice([2, 4, 8]))):
+            # The ranges are read in any order. If two had a key that expires, it could seem to return.
+            if not self._keys.has_ttls or taken.isdisjoint(keys):
+                keys_in[bounds.get("prefix") or (bounds["start"], bounds["stop"])] = keys
+                taken.update(keys)
+        limits = [rng.choice([None, 1, 1, 3, 20]) for _ in keys_in]
+        reverse, shape, started_at = rng.random() < 0.5, rng.choice(["", "keys_only"]), scheduler.peek()
+        found = await self._db.scan_many(keys_in, limit=limits, reverse=reverse, keys_only=bool(shape))
+        for (given, keys), limit in zip(keys_in.items(), limits, strict=True):
+            self._saw_rows(given, keys, found[given], started_at, limit=limit, reverse=reverse, shape=shape)
+
+    def _saw_rows(self, bounds, keys, found, started_at, *, limit, reverse, shape):
         found = [(key,) for key in found] if shape == "keys_only" else found
         keys, found_keys = keys[:: -1 if reverse else 1], [row[0] for row in found]
         by_key, span = dict(zip(found_keys, found, strict=True)), self._span(started_at)
         is_in_order = found_keys == [key for key in keys if key in by_key] and len(found) <= (limit or len(keys))
-        require(is_in_order, f"A scan with {bounds | flags} and the limit {limit} returns {found_keys}.")
+        require(is_in_order, f"A scan with {bounds} {shape} and the limit {limit} returns {found_keys}.")
         for key in keys[: keys.index(found_keys[-1]) + 1] if len(found) == limit else keys:
             seen = dict(zip(("value", shape.removeprefix("with_")), by_key.get(key, ())[1:], strict=False))
             self._rows.saw(key, span, exists=key in by_key, **seen)

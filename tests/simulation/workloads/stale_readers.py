@@ -57,7 +57,7 @@ class StaleReaders:
 
     async def _probe(self, key):
         version = await self._writer.put(key, b"fresh")
-        reads = [_get, _get_many, _scan, _count, _transact, _snapshot, _watch]
+        reads = [_get, _get_many, _scan, _scan_many, _count, _transact, _snapshot, _watch]
         await asyncio.gather(
             *(self._look(way, key, version) for way in reads),
             self._look(rng.choice([_expire, _check]), key, version, after_s=0.05),  # it gets stuck
@@ -86,6 +86,10 @@ async def _get_many(db, key, version):
 
 async def _scan(db, key, version):
     return [row async for row in db.scan(start=key, stop=key + b"\0\0")]
+
+
+async def _scan_many(db, key, version):
+    return any((await db.scan_many([(key, key + b"\0"), key + b"-absent"])).values())
 
 
 async def _count(db, key, version):
