@@ -21,6 +21,7 @@ TWINS = (
     "client/blocking/client_base.py",
     "client/blocking/client_batches.py",
     "client/blocking/client_layers.py",
+    "client/blocking/client_partitions.py",
     "client/blocking/client_ranges.py",
     "client/blocking/client_transactions.py",
     "client/blocking/client_watches.py",

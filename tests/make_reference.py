@@ -66,7 +66,7 @@ API_PAGES = {
     "topics": ("Topics API", "[guide to topics](watch.md#topics)", ("Topic", "TopicSubscription")),
 }
 """For each package: the title, the guide, and the names that come first. `client` also gets all other packages."""
-CONSTRUCTED = {"Client", "Periodic", "Table", "TypedCodec", "WriteBatch"}
+CONSTRUCTED = {"Client", "Dataset", "Periodic", "Table", "TypedCodec", "WriteBatch"}
 """The classes that a program calls. It gets the others from methods, so their constructors are not public."""
 INTERNAL = {
     "Watch.pages",
@@ -389,6 +389,13 @@ def api(package):
             yield from (api_signature(name, public), *api_text(public.__doc__))
 
 
+def arrow():
+    from shardkv.contrib.arrow import Dataset
+
+    yield from ("# Arrow API", NOTICE, "Import from `shardkv.contrib.arrow`. [The guide](large-data.md) has examples.")
+    yield from ("## Dataset", *api_class(Dataset, {}))
+
+
 def backends():
     yield from ("# Backends and the pytest fixture", NOTICE, BACKENDS_INTRODUCTION.strip())
     for title, (file, name) in BACKENDS.items():
@@ -411,6 +418,7 @@ def pages():
     """Return the text of each page by its path."""
     parts = {"command-line.md": command_line(), "admin.md": admin(), "metrics.md": metrics()}
     parts |= {f"api-{package}.md": api(package) for package in API_PAGES}
+    parts["api-arrow.md"] = arrow()
     parts["api-backends.md"] = backends()
     return {DOCS / name: "\n\n".join(each) + "\n" for name, each in parts.items()}
 

@@ -7,6 +7,7 @@
     combining, bulk_window           join the requests of several connections; limit bulk writes
     scanner, ranges                  the pages of a scan; counts and deletes of ranges
     claims, snapshots, watching      the router's part in transactions, snapshots and watches
+    pins, dividing                   where a snapshot is read; the partitions of a range
     node_calls, retry                the channels to the nodes, and when a request is retried
     cut_off                          sends clients to other routers once this one has lost the cluster
     write_ids                        make the retry of a write safe if its client sent no id

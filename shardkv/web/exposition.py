@@ -47,6 +47,7 @@ DETAILS = {
     "disk.total": "disk_size_bytes",
     "disk_data_bytes": "disk_data_bytes",
     "disk_log_bytes": "disk_log_bytes",
+    "disk_snapshot_bytes": "disk_snapshot_bytes",
     "disk_history_bytes": "disk_history_bytes",
     "engine.stalls": "write_stalls_total",
     "engine.stalled_ms": "write_stall_seconds_total",

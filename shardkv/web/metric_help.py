@@ -70,6 +70,7 @@ NODES = {
     "disk_size_bytes": "Size of the file system of the node.",
     "disk_data_bytes": "Files with the keys and values of the node.",
     "disk_log_bytes": "The write-ahead log and the replication log of the node.",
+    "disk_snapshot_bytes": "Files that are kept only for open snapshots.",
     "disk_history_bytes": "Files with the history for watches, write ids and transactions.",
     "corrupt_tables": "Tables in which the background check found damage.",
     "store_failed": "1 if the store refuses writes after a failure of its disk.",

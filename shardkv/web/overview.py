@@ -17,7 +17,7 @@ from shardkv.web.collector import ClusterSample, ProcessState
 from shardkv.web.health import health_of, shard_states, slow_nodes_of
 from shardkv.web.queue_figures import STALE_AFTER_S, QueueSample
 
-DISK_USE = ("disk_data_bytes", "disk_log_bytes", "disk_history_bytes")
+DISK_USE = ("disk_data_bytes", "disk_log_bytes", "disk_history_bytes", "disk_snapshot_bytes")
 SLOW_REQUESTS_SHOWN = 50
 BOUND_BYTES_READ = 256
 """Of each end of a bound: more than is shown, and little work for keys of 64 KiB."""

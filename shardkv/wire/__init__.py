@@ -2,7 +2,7 @@
 
     frames           the kinds of frames. Reads and writes have their own; everything else is a *call*
     messages         `Op`, the operations of calls, and their payloads
-    transactions, watch, history, snapshot, backup, lock_turns, redis, sizes, hot_keys, scan_many
+    transactions, watch, history, snapshot, backup, lock_turns, redis, sizes, hot_keys, scan_many, partitions
                      more payloads, by subject
     hello, features  the handshake, and the features that all processes must know
     checks           validates keys, values and ranges

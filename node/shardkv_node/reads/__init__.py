@@ -8,6 +8,7 @@
     read_gate   holds the answer until it is safe to send
     long_calls  runs scans, counts and deletes of ranges in short steps, between other requests
     many_scans  reads a page of each of many ranges
+    split_keys  divides a range into partitions of similar size
     mover       reads the first rows of a range, and has them written under other keys
 
 Before these, ../service.py checks the route, and waits for the locks of transactions.

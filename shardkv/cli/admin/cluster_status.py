@@ -144,7 +144,7 @@ def cluster_text(status: dict[str, Any]) -> str:
     if cluster is not None:
         shown = {process["name"] for process in status.get("processes", ())}
         parts += _others([process for process in cluster["processes"] if process["name"] not in shown])
-        parts += [_nodes(cluster), *_disks(cluster), *_watches(cluster), *_replicas(cluster)]
+        parts += [_nodes(cluster), *_disks(cluster), *_snapshots(cluster), *_watches(cluster), *_replicas(cluster)]
         parts += [*_machines(cluster), *_zones(cluster)]
         parts += [*size_tables(cluster["keyspaces"]), *cluster.get("notes", ()), *_jobs(cluster), *_repairs(cluster)]
         parts += [*backup_lines(cluster, time.time()), *_advice(cluster)]
@@ -288,9 +288,22 @@ def _disks(cluster: dict[str, Any]) -> list[str]:
     for node in cluster["nodes"]:
         if node.get("disk_data_bytes") is not None:
             parts = [node[f"disk_{kind}_bytes"] for kind in ("data", "log", "history")]
-            sizes = sum(parts), *parts, node["free_bytes"], node["disk_size_bytes"]
+            sizes = (
+                sum(parts) + (node.get("disk_snapshot_bytes") or 0),
+                *parts,
+                node["free_bytes"],
+                node["disk_size_bytes"],
+            )
             rows.append((node["name"], *map(size_text, sizes)))
     return [table(("node", "disk used", "data", "logs", "history", "free", "of"), rows)] if rows else []
+
+
+def _snapshots(cluster: dict[str, Any]) -> list[str]:
+    rows = [
+        (one["id"], one["keyspace"], time_text(one["age_s"]), size_text(one["kept_bytes"]), time_text(one["ends_in_s"]))
+        for one in cluster.get("snapshots", ())
+    ]
+    return [table(("snapshot", "keyspace", "age", "disk kept", "ends if unread for"), rows)] if rows else []
 
 
 def _watches(cluster: dict[str, Any]) -> list[str]:

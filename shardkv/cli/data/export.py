@@ -1,4 +1,4 @@
-"""`shardkv export`: writes the rows of a keyspace as JSON lines.
+"""`shardkv export`: writes the rows of a keyspace as JSON lines. export_parquet.py has the other format.
 
 Invariants: a regular file changes only once the export is complete, and keeps its mode. An empty export does not
 replace a file that is not empty. Pipes and devices are written directly.
@@ -20,15 +20,18 @@ import zlib
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from pathlib import Path
-from typing import IO, TYPE_CHECKING
+from typing import IO, TYPE_CHECKING, Any
 
 import click
 
-from shardkv.cli.options import BYTES, ClientOptions, as_json, as_line, json_option, wants_json, with_target
+from shardkv.cli.data.outages import patient_scan, patient_snapshot
+from shardkv.cli.data.workers import worker_options
+from shardkv.cli.options import BYTES, ClientOptions, as_json, as_line, json_option, size, wants_json, with_target
 from shardkv.cli.progress import RowProgress, cancel_slow_message
 from shardkv.cli.terminal import echo, escaped_bytes
 from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.platform.data_directory import sync_directory
+from shardkv.platform.extras import require_extras
 from shardkv.platform.system import sync_file
 from shardkv.queues.format import ALL_QUEUES
 from shardkv.units import counted
@@ -38,8 +41,6 @@ if TYPE_CHECKING:
 
 ROWS_PER_UPDATE = 1_000
 """Rows between two updates of the progress bar."""
-SNAPSHOT_KEEP_S = 600
-"""How long the reader of a pipe may pause."""
 OTHER_FORMATS = {
     *(".csv", ".tsv", ".xls", ".xlsx", ".ods", ".json", ".xml", ".yaml", ".yml", ".toml", ".parquet", ".sql"),
     *(".db", ".sqlite", ".rdb", ".zip", ".tar", ".tgz", ".bz2", ".xz", ".zst", ".lz4"),
@@ -55,11 +56,47 @@ MOVING_KEY = re.compile(
 @click.command()
 @click.option("--prefix", type=BYTES, help="Only keys that begin with this.")
 @click.option("--snapshot", is_flag=True, help="Export one moment, with whole transactions.")
-@click.argument("file", type=click.Path(dir_okay=False, readable=False, writable=True, allow_dash=True))
+@click.option("--format", "form", type=click.Choice(["jsonl", "parquet"]), help="File format.  [default: jsonl]")
+@worker_options
+@click.option("--resume", is_flag=True, help="Parquet: continue an interrupted export.")
+@click.option("--schema", metavar="NAME:TYPE,...", help="Parquet: write these fields of JSON values as columns.")
+@click.option("--table", metavar="NAME", help="Parquet: write the records of this table as columns.")
+@click.option("--null", multiple=True, metavar="TEXT", help="Parquet: read this text as a missing number or time.")
+@click.option("--file-size", type=size, help="Parquet: keys and values in each file.  [default: 128M]")
+@click.argument("file", type=click.Path(readable=False, writable=True, allow_dash=True))
 @json_option("Print the number of rows as a JSON object.")
 @with_target
-def export(target: ClientOptions, file: str, *, prefix: bytes | None, snapshot: bool) -> None:
-    """Export one keyspace to FILE as JSON lines, in key order. Pass `-` to write to standard output.
+def export(
+    target: ClientOptions, /, file: str, *, prefix: bytes | None, snapshot: bool, form: str | None, **parquet: Any
+) -> None:
+    """Export one keyspace, so that `import` restores its keys, values and expiries.
+
+    FILE gets JSON lines, in key order; `-` is standard output. With --format parquet, FILE is a new folder or
+    s3://BUCKET/PREFIX.
+
+    Pass --snapshot if programs write meanwhile. With replicas, it survives the loss of a node.
+
+    \b
+    Examples:
+      shardkv export --keyspace shop shop.jsonl.gz
+      shardkv export --prefix city:IS: - | head
+      shardkv export --format parquet --snapshot --jobs 8 s3://lake/shop
+      shardkv export --format parquet --schema _key:string,cents:int orders
+    \f
+    # Parquet
+
+    docs/large-data.md describes the folder, its columns and --resume.
+
+    --schema takes the types string, binary, bool, int, float, date, timestamp (microseconds in UTC) and
+    decimal(DIGITS,SCALE), and Arrow's names such as `int16` or `timestamp[ns]`. For other types, pass a file whose name
+    ends in `.parquet`, and which has the wanted schema.
+
+    # Outages
+
+    While a shard is unavailable, the export says so and retries for 30 seconds, as an import does. For the rows of a
+    Parquet file, it waits two minutes.
+
+    # JSON lines
 
     Binary data is written as base64, in "key_b64" and "value_b64". The row of a key with a TTL has "expires_at_ms", a
     time in milliseconds since 1970. A FILE that ends in .gz is compressed.
@@ -82,31 +119,18 @@ def export(target: ClientOptions, file: str, *, prefix: bytes | None, snapshot: 
 
     On a terminal, commands show control characters in keys and values as escapes, such as `\\x1b`. In a file or a pipe,
     `get`, `pop`, `export` and `scan --json` preserve every byte.
-
-    \b
-    Example:
-      shardkv export rows.jsonl
-      shardkv export --keyspace shop shop.jsonl.gz
-      shardkv export --prefix city:IS: - | head
     """
-    if (suffix := Path(file.lower().removesuffix(".gz")).suffix) in OTHER_FORMATS:
-        echo(f"Warning: {file} will contain JSON lines, not what {suffix} suggests. Use .jsonl or .jsonl.gz.", err=True)
+    _check_options(file, form, prefix, parquet)
     moving: set[str] = set()
     with target.client() as db:
-        with open_output(file) as out:
-            # The bar could disturb the output of a terminal, or of the next command in a pipe.
-            to_file = stat.S_ISREG(os.fstat(out.fileno()).st_mode)
-            with compressed(out, file) as packed, RowProgress("Exporting", None, visible=to_file) as progress:
-                if snapshot:
-                    rows = _write_snapshot(db, prefix, packed, progress)
-                else:
-                    scan = _noting_moving_keys(db.scan(prefix=prefix, with_ttl=True), moving)
-                    rows = _write_rows(scan, time.time, packed, progress)
-            if not rows and not is_stream(file) and has_content(file):
-                raise InvalidArgument(
-                    f"Nothing to export. {file} is not empty and was not overwritten.",
-                    hint="Check --prefix and --keyspace, or delete the file.",
-                )
+        if form == "parquet":
+            require_extras(["arrow"])
+            from shardkv.cli.data.export_parquet import export_parquet
+
+            db.ping()  # a wrong address is no outage to wait for
+            rows = export_parquet(target, db, file, prefix=prefix, snapshot=snapshot, **parquet)
+        else:
+            rows = _export_lines(db, file, prefix, moving, snapshot=snapshot)
         if wants_json():
             click.echo(as_json({"exported": rows}), err=is_stdout(file))
         else:
@@ -120,6 +144,46 @@ def export(target: ClientOptions, file: str, *, prefix: bytes | None, snapshot: 
         _name_other_keyspaces(db)
 
 
+def _check_options(file: str, form: str | None, prefix: bytes | None, parquet: dict[str, Any]) -> None:
+    if form == "parquet":
+        if is_stream(file) and not os.path.isdir(file):
+            raise click.UsageError("--format parquet writes a folder, not a stream.")
+        if parquet["table"] is not None and prefix is not None:
+            raise click.UsageError("--table and --prefix both select keys; pass only one of them.")
+        if parquet["null"] and parquet["schema"] is parquet["table"] is None:
+            raise click.UsageError("--null needs --schema.")
+        return
+    for name, value in parquet.items():
+        if value is not False and value not in (None, ()):
+            raise click.UsageError(f"--{name.replace('_', '-')} needs --format parquet.")
+    if file != "-" and os.path.isdir(file):
+        raise click.UsageError(f"{file!r} is a directory. Name a file, or pass --format parquet.")
+    if file.startswith("s3://"):
+        raise click.UsageError("An export to S3 needs --format parquet.")
+    if form is None and (suffix := Path(file.lower().removesuffix(".gz")).suffix) in OTHER_FORMATS:
+        advice = "Use .jsonl or .jsonl.gz" + (", or pass --format parquet" if suffix == ".parquet" else "")
+        echo(f"Warning: {file} will contain JSON lines, not what {suffix} suggests. {advice}.", err=True)
+
+
+def _export_lines(db: Client[bytes], file: str, prefix: bytes | None, moving: set[str], *, snapshot: bool) -> int:
+    with open_output(file) as out:
+        db.ping()  # a wrong address is no outage to wait for
+        # The bar could disturb the output of a terminal, or of the next command in a pipe.
+        to_file = stat.S_ISREG(os.fstat(out.fileno()).st_mode)
+        with compressed(out, file) as packed, RowProgress("Exporting", None, visible=to_file) as progress:
+            if snapshot:
+                rows = _write_snapshot(db, prefix, packed, progress)
+            else:
+                scan = _noting_moving_keys(patient_scan(db, prefix=prefix), moving)
+                rows = _write_rows(scan, time.time, packed, progress)
+        if not rows and not is_stream(file) and has_content(file):
+            raise InvalidArgument(
+                f"Nothing to export. {file} is not empty and was not overwritten.",
+                hint="Check --prefix and --keyspace, or delete the file.",
+            )
+    return rows
+
+
 def _noting_moving_keys(
     scan: Iterable[tuple[bytes, bytes, float]], kinds: set[str]
 ) -> Iterator[tuple[bytes, bytes, float]]:
@@ -131,9 +195,9 @@ def _noting_moving_keys(
 
 
 def _write_snapshot(db: Client[bytes], prefix: bytes | None, out: IO[bytes], progress: RowProgress) -> int:
-    with db.snapshot(prefix=prefix, keep=SNAPSHOT_KEEP_S) as snapshot:
+    with patient_snapshot(db, prefix) as snapshot:
         taken_at = time.time()
-        return _write_rows(snapshot.scan(with_ttl=True), lambda: taken_at, out, progress)
+        return _write_rows(patient_scan(snapshot), lambda: taken_at, out, progress)
 
 
 def _write_rows(

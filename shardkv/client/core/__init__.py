@@ -7,6 +7,7 @@
     direct, direct_page          the calls that bypass the router
     scan, range_delete, partial  operations that take several requests, and results that lack shards
     scan_many                    many ranges in one request
+    partitions, locator          parts of a range for other processes, and their way to the cluster
     watch, watch_groups, watch_cursor, watch_state
                                  watches; the node's watch/WATCH.md has the rules
     transaction_calls, inner_calls, snapshot_calls, lock_positions

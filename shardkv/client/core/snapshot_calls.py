@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from shardkv.client.core.arguments import Decode, Out
-from shardkv.client.core.calls import ClientCall, CountCall, PageCall, ReadCall
+from shardkv.client.core.calls import ClientCall, CountCall, PageCall, ReadCall, call_frame
 from shardkv.client.core.scan import RowsOf
 from shardkv.client.core.scan_many import ManyPagesCall
 from shardkv.errors import InvalidArgument, RemoteProtocolError
@@ -17,22 +17,28 @@ from shardkv.wire.checks import to_bounds
 from shardkv.wire.frames import Call, RawAnswer, Reply, Request, Values
 from shardkv.wire.messages import NOTHING, Op, ScanRequest, decode_any, raw
 from shardkv.wire.scan_many import ScanMany
-from shardkv.wire.snapshot import KEEP_MS_MAX, InSnapshot, OpenSnapshot, SnapshotName
+from shardkv.wire.snapshot import KEEP_MS_MAX, InSnapshot, OpenedSnapshot, OpenSnapshot, SnapshotName
 from shardkv.write_batch import Text
 
 
-def open_call(start: Text, stop: Text | None, prefix: Text | None, keep: Ttl, limits: Limits) -> ClientCall:
-    """Build the call that takes a snapshot. Its result is a `SnapshotName`."""
+def open_call(
+    start: Text, stop: Text | None, prefix: Text | None, keep: Ttl, limits: Limits, *, spare: bool = False
+) -> ClientCall:
+    """Build the call that takes a snapshot. Its result is an `OpenedSnapshot`."""
     low, high = to_bounds(start, stop, prefix, limits)
     keep_s = to_seconds(keep)
     if isinstance(keep_s, bool) or not isinstance(keep_s, int | float) or not 0 < keep_s <= KEEP_MS_MAX / 1000:
         raise InvalidArgument(f"keep must be above 0 and at most {KEEP_MS_MAX // 1000} seconds, got {keep!r}.")
-    request = OpenSnapshot(low, high if high is None else max(low, high), math.ceil(keep_s * 1000))
-    return ClientCall(Op.OPEN_SNAPSHOT, request, SnapshotName.decode)
+    request = OpenSnapshot(low, high if high is None else max(low, high), math.ceil(keep_s * 1000), bool(spare))
+    return ClientCall(Op.OPEN_SNAPSHOT, request, OpenedSnapshot.decode)
 
 
 def close_call(name: SnapshotName) -> ClientCall:
     return ClientCall(Op.IN_SNAPSHOT, InSnapshot(name, NOTHING), decode_any)
+
+
+def renew_call(name: SnapshotName) -> ClientCall:
+    return ClientCall(Op.IN_SNAPSHOT, InSnapshot(name, raw(call_frame(Op.PING, NOTHING))), decode_any)
 
 
 def bounds_in(

@@ -1,7 +1,11 @@
 """Rows as Arrow columns, for Parquet, pandas, Polars, DuckDB and Dask. Needs the extra `arrow`.
 
-    folders   a folder on a disk or in S3
-    manifest  the format of an export's folder
+    dataset        `Dataset`: partitions with a schema
+    reading        from stored values to columns
+    table_columns  the schema of a table
+    exporting      writes a dataset as Parquet, and resumes that
+    manifest       the format of an export's folder
+    folders        a folder on a disk or in S3
 
 Invariant: a task is safe to repeat, and carries no secret. Each process finds its own in its environment.
 
@@ -11,3 +15,7 @@ The tests are in tests/shardkv/contrib/arrow.
 from shardkv.platform.extras import require_extras
 
 require_extras(["arrow"])
+
+from shardkv.contrib.arrow.dataset import Dataset  # noqa: E402 - after the check
+
+__all__ = ["Dataset"]

@@ -128,5 +128,10 @@ class Folder:
                 with suppress(OSError):
                     self.system.delete_file(staged)
                 raise
-            if self.is_local:
+        self.sync()
+
+    def sync(self) -> None:
+        """Make the names of its files durable."""
+        if self.is_local:
+            with self.attempt_to("sync"):
                 sync_directory(Path(self.path))

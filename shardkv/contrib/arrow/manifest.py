@@ -51,13 +51,13 @@ class ExportManifest(msgspec.Struct, frozen=True):
     """A digest of the keyspace, range and schema, by which a resumed export recognizes its folder."""
 
 
-class _Numbered(msgspec.Struct):
+class _ExportNumber(msgspec.Struct):
     shardkv_export: int
 
 
 def check_format(data: bytes, folder: Folder) -> None:
     """Raise InvalidArgument for a plan or manifest of a later format, and msgspec.DecodeError for a damaged one."""
-    number = msgspec.json.decode(data, type=_Numbered).shardkv_export
+    number = msgspec.json.decode(data, type=_ExportNumber).shardkv_export
     if number != FORMAT:
         raise InvalidArgument(
             f"The export in {folder} has format {number}, but this version reads only format {FORMAT}.",

@@ -127,6 +127,16 @@ class ReplicationReport(msgspec.Struct, frozen=True):
     """The shards whose replica here is damaged. A node of 0.5.0 does not report them."""
 
 
+class SnapshotReport(msgspec.Struct, frozen=True):
+    """One node's part of a `SnapshotStatus`."""
+
+    id: str
+    keyspace: str
+    age_s: float
+    ends_in_s: float
+    kept_bytes: int
+
+
 class NodeReport(msgspec.Struct, frozen=True):
     """The state of a node at one moment."""
 
@@ -189,3 +199,6 @@ class NodeReport(msgspec.Struct, frozen=True):
     """The shards that it serves, and in whose tables it has found damage. 0.6.0 reports only damaged replicas."""
     slowdowns: list[str] = []
     """What its installation or its file system lacks for full speed, as sentences. 0.6.0 does not send it."""
+    disk_snapshot_bytes: int | None = None
+    open_snapshots: list[SnapshotReport] = []
+    """0.6.0 sends neither of these two."""

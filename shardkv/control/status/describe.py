@@ -32,6 +32,7 @@ from shardkv.control.status.log_notes import log_notes
 from shardkv.control.status.machine_advice import old_access_notes
 from shardkv.control.status.machine_names import name_notes
 from shardkv.control.status.machine_status import copies_in_state, with_machines
+from shardkv.control.status.open_snapshots import describe_snapshots
 from shardkv.control.status.repair_advice import repair_notes
 from shardkv.control.status.repairs import describe_repairs
 from shardkv.control.status.slow_nodes import slow_links, slow_nodes
@@ -203,6 +204,7 @@ def _describe_node(cluster: ClusterState, name: str, held: list[ShardDocument]) 
         disk_size_bytes=report.disk_bytes if report else None,
         disk_data_bytes=report.disk_data_bytes if report else None,
         disk_log_bytes=report.disk_log_bytes if report else None,
+        disk_snapshot_bytes=report.disk_snapshot_bytes if report else None,
         disk_history_bytes=report.disk_history_bytes if report else None,
         fenced=report.fenced if report else [],
         missing=report.missing if report else [],
@@ -263,6 +265,7 @@ def describe_status(
         pinned_shards=sorted(pinned_shards(topology)),
         pinned_nodes=sorted(pinned_nodes(topology)),
         zone_survival=describe_zones(cluster, processes, store_problem),
+        snapshots=describe_snapshots(cluster),
         repairs=describe_repairs(cluster, resized),
     )
     status = with_advice(status, advise(cluster, nodes, jobs, processes, store_problem))

@@ -17,6 +17,7 @@ from shardkv.control.state.replica_status import (
     ReplicaStatus,
 )
 from shardkv.control.status.machine_status import MachineSurvival
+from shardkv.control.status.open_snapshots import SnapshotStatus
 from shardkv.control.status.repairs import Repair
 from shardkv.control.status.zone_status import ZoneSurvival
 from shardkv.metrics import Latency
@@ -252,6 +253,8 @@ class Node(msgspec.Struct, frozen=True, omit_defaults=True):
     """Size of the files with its history for watches, its write ids and the state of its transactions."""
     damaged: list[int] = []
     """The shards in whose copy it has found damage. The advice of the status has the remedy."""
+    disk_snapshot_bytes: int | None = None
+    """Size of the files that it keeps only for open snapshots."""
 
 
 class Compaction(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -352,6 +355,8 @@ class Status(msgspec.Struct, frozen=True, omit_defaults=True):
     machine_survival: MachineSurvival | None = None
     """The machines, and whether the loss of any one is survived. None if all nodes are on one machine, or the metadata
     process runs 0.6.0 or earlier."""
+    snapshots: list[SnapshotStatus] = []
+    """The open snapshots, the oldest first."""
 
 
 Settings = ControllerSettings

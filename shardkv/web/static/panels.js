@@ -101,10 +101,11 @@ function processState({ up, slow, problem }) {
   return [h("span", { class: `state ${level}` }, text), up && problem && h("div", { class: "muted" }, problem)];
 }
 
-function usedDisk({ disk_data_bytes: data, disk_log_bytes: logs, disk_history_bytes: history }) {
+function usedDisk({ disk_data_bytes: data, disk_log_bytes: logs, disk_history_bytes: history, disk_snapshot_bytes: kept }) {
   if (data == null) return size(null);
-  return [size(data + logs + history),
-    h("div", { class: "muted wide" }, `data ${size(data)}, logs ${size(logs)}, history ${size(history)}`)];
+  const snapshots = kept ? `, snapshots ${size(kept)}` : "";
+  return [size(data + logs + history + (kept ?? 0)),
+    h("div", { class: "muted wide" }, `data ${size(data)}, logs ${size(logs)}, history ${size(history)}${snapshots}`)];
 }
 
 function processTable({ processes, at_ms }) {

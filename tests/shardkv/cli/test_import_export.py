@@ -202,7 +202,8 @@ def test_the_format_follows_the_name_and_the_prefix_is_put_in_front(run, router,
     assert router.store == {b"user:1": b'{"id":"1","name":"Ann"}'}
 
 
-def test_an_export_that_fails_leaves_the_old_file(run, router, tmp_path):
+def test_an_export_that_fails_leaves_the_old_file(run, router, tmp_path, monkeypatch):
+    monkeypatch.setattr(storing, "RETRY_S", 0)
     target = tmp_path / "out.jsonl"
     target.write_text("old")
     router.store = {b"k": b"v"}

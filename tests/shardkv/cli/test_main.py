@@ -23,7 +23,6 @@ def tree(command: click.Command, path: tuple[str, ...] = ()):
 
 
 SCREEN_COLUMNS, SCREEN_LINES = 80, 24
-STILL_LONGER = {("export",)}
 
 
 @pytest.mark.parametrize("path", list(tree(cli)), ids=" ".join)
@@ -36,7 +35,7 @@ def test_every_help_has_its_purpose_and_then_examples_on_the_first_screen(path, 
     _usage, purpose, *rest = screen.split("\n\n")
     assert purpose.endswith(".")
     assert any(part.startswith("  Example") and "shardkv" in part for part in rest)
-    assert len(screen.splitlines()) <= SCREEN_LINES or path in STILL_LONGER
+    assert len(screen.splitlines()) <= SCREEN_LINES
 
 
 WITHOUT_RESULT = {"lock", "shell", "completion", "meta run", "node run", "queue work", "router run", "web"}

@@ -13,6 +13,7 @@ from shardkv.backup.restoring.scratch import Scratch
 from shardkv.wire.cut_hold import CutHold
 from shardkv_node.backup.replica_pins import BackupReplicas
 from shardkv_node.snapshots.cuts import HeldCut, HoldBudget
+from shardkv_node.snapshots.service import SnapshotService
 from shardkv_node.writes.claims.queue import ClaimQueue
 from shardkv_router.retry import Wait
 from shardkv_router.snapshots import Snapshots
@@ -49,12 +50,23 @@ CUT_REMOVALS = {
         (HeldCut._extend, "claim.is_in_doubt", "False"),
     ),
     "T27/parked": ("mset_on_slow_replicas", "MSET fails", (Wait.restart, "< inf", "< 0")),
-    "T18/all": ("pin_is_late", TWO, (Snapshots._cut, "await call_all(Op.CUT, raw(plan))", _ONE_BY_ONE)),
+    "T18/all": ("pin_is_late", TWO, (Snapshots._cut, "answers = await call_all(Op.CUT, raw(plan))", _ONE_BY_ONE)),
     "T18/held": ("pin_is_later_than_the_others_wait", TWO, (HeldCut._time_out, "self.abandon(", f"{_RELEASE}, (")),
     "T18/confirmed": (
         "deposed_primary_takes_a_cut",
         "confirms a cut",
         (HeldCut.release, "committer.replicated.", "set()."),
+    ),
+    "T18/spare-position": (
+        "spares_have_the_rows_and_the_clock_of_their_primaries",
+        "A spare differs",
+        (BackupReplicas.pin_at, "if pending:", "if False:"),
+        (BackupReplicas.pin_at, "not chain.has_applied(position)", "False"),
+    ),
+    "T18/spare-clock": (
+        "spares_have_the_rows_and_the_clock_of_their_primaries",
+        "A spare differs",
+        (SnapshotService._on_pin_spare, ", primary.time_ms", ""),
     ),
     "T19/cut": ("router_dies_during_a_cut", "blocks writes", (HeldCut.take, "(HOLD_S,", "(60,")),
 }

@@ -69,11 +69,16 @@ class Keys:
         return {"start": start, "stop": stop}, [key for key in self.all if start <= key < stop]
 
 
+PARTITIONS_MAX = 32
+"""Reading more of them, one after the other, would look like a call that hangs."""
+
+
 class Reader:
     """Checks the reads of a client, a transaction or a snapshot. `span`: returns that of a call, given its start."""
 
     def __init__(self, db, keys, rows, span, *, has_versions=True):
         self._db, self._keys, self._rows, self._span, self._has_versions = db, keys, rows, span, has_versions
+        self._divided = None
 
     async def read(self):
         await rng.choice([self.get, self.get, self.get_many, self.scan, self.scan, self.scan_many, self.count])()
@@ -142,6 +147,20 @@ class Reader:
             seen = dict(zip(("value", shape.removeprefix("with_")), by_key.get(key, ())[1:], strict=False))
             self._rows.saw(key, span, exists=key in by_key, **seen)
 
+    async def scan_partitions(self, client):
+        """Partitions are kept for later calls, so that shards change between their creation and their reads."""
+        if self._divided is None or rng.random() < 0.3:
+            bounds, keys = self._keys.range()
+            self._divided = await self._db.partitions(**bounds, size=rng.choice([2000, 20_000, "1M"])), keys
+        (partitions, keys), started_at = self._divided, scheduler.peek()
+        if len(partitions) > PARTITIONS_MAX:
+            return
+        found = [row for each in partitions async for row in client.scan_partition(each, timeout=client._timeout_s)]
+        values, span = dict(found), self._span(started_at)
+        require(len(values) == len(found) and values.keys() <= {*keys}, f"Partitions have {[row[0] for row in found]}.")
+        for key in keys:
+            self._rows.saw(key, span, value=values.get(key))
+
     async def _in_pieces(self, bounds, shape, size):
         found, cursor = [], None
         for _ in range(10):
@@ -205,6 +224,7 @@ class Owner:
 class Ledger(Owner):
     def __init__(self, story, letter, program, **options):
         self._program, self._db = program, program.db
+        self._partition_reader = None
         self._snapshot = None
         """The reader of an open snapshot, when it was opened, and what closes it."""
         super().__init__(story, letter, **options)
@@ -215,6 +235,7 @@ class Ledger(Owner):
     def _calls(self):
         calls = [
             *self._single_calls(),
+            self._scan_partitions,
             self._put_many,
             self._put_many,
             self._delete_many,
@@ -255,6 +276,11 @@ class Ledger(Owner):
     async def read_everything(self):
         await self._scan_everything()
         await self._reader().get_many(self.keys.all)
+
+    async def _scan_partitions(self):
+        if self._partition_reader is None or self._partition_reader._rows is not self.keys.rows:
+            self._partition_reader = self._reader()
+        await self._partition_reader.scan_partitions(self._db)
 
     def _reader(self):
         return Reader(self._db, self.keys, self.keys.rows, since)
@@ -560,11 +586,13 @@ class Ledger(Owner):
         try:
             if self._snapshot is None:
                 stack, started_at = AsyncExitStack(), scheduler.peek()
-                snapshot = await stack.enter_async_context(self._db.snapshot(prefix=self.keys.prefix, keep=20))
+                opening = self._db.snapshot(prefix=self.keys.prefix, keep=20, spare=rng.random() < 0.5)
+                snapshot = await stack.enter_async_context(opening)
                 span = since(started_at)
                 self._snapshot = Reader(snapshot, self.keys, self.keys.rows.copy(), lambda _: span), started_at, stack
             elif self._opened_at < self._snapshot[1] > scheduler.peek() - 4 and rng.random() < 0.93:
-                await self._snapshot[0].read()
+                reader = self._snapshot[0]
+                await (reader.scan_partitions(self._db) if rng.random() < 0.2 else reader.read())
             else:
                 await self._close_snapshot()
         except (errors.ShardKVError, Mismatch):

@@ -161,13 +161,16 @@ class NarrowUser(OperatingSolo):
 
     def _read_a_range(self):
         db, (start, stop) = self._client(), self._range()
-        rows, way = self._within(start, stop), rng.choice(["scan", "scan", "count", "snapshot", "watch"])
+        rows, way = self._within(start, stop), rng.choice(["scan", "scan", "count", "snapshot", "partitions", "watch"])
 
         def read():
             with ExitStack() as stack:
                 if way == "watch":
                     watch = stack.enter_context(db.watch(start=start, stop=stop, initial=True, keep=10))
                     return sorted((event.key, event.value) for event in _until_ready(watch))
+                if way == "partitions":
+                    partitions = stack.enter_context(db.snapshot(start, stop)).partitions()
+                    return sorted(row for each in partitions for row in db.scan_partition(each, timeout=db._timeout_s))
                 source = stack.enter_context(db.snapshot(start, stop)) if way == "snapshot" else db
                 if way == "count":
                     return source.count(start, stop)

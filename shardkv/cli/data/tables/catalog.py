@@ -13,6 +13,7 @@ from shardkv.tables.untyped import UntypedTable
 
 if TYPE_CHECKING:
     from shardkv.client.blocking.client import Client
+    from shardkv.client.blocking.snapshot import Snapshot
 
 SCAN_KEYS = 1000
 
@@ -36,7 +37,7 @@ def possible_table(key: bytes) -> str | None:
     return name if colon and NAME.fullmatch(name) else None
 
 
-def stored_table(db: Client[bytes], name: str) -> UntypedTable:
+def stored_table(db: Client[bytes] | Snapshot[bytes], name: str) -> UntypedTable:
     """Raises InvalidArgument if there is no such table, and UnsupportedFormat."""
     key = TableKeys(check_name(name, "a table")).definition
     data = db.get(key)
@@ -48,7 +49,7 @@ def stored_table(db: Client[bytes], name: str) -> UntypedTable:
     return UntypedTable(name, parse_definition(data, key))
 
 
-def named_migrations(db: Client[bytes], name: str) -> dict[str, bool]:
+def named_migrations(db: Client[bytes] | Snapshot[bytes], name: str) -> dict[str, bool]:
     """Return the named migrations of a table, each with whether it is finished."""
     keys = TableKeys(name)
     rows = dict(db.scan(prefix=keys.migration("")))

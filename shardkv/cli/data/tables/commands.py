@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import math
+import os
 from collections.abc import Iterator, Sequence
-from contextlib import closing
+from contextlib import ExitStack, closing
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -12,6 +13,7 @@ import msgspec
 
 from shardkv.cli.data.export import compressed, has_content, is_stdout, is_stream, open_output
 from shardkv.cli.data.importing.command import check_all_option, open_input, reading_options
+from shardkv.cli.data.outages import patient_scan, patient_snapshot, patiently
 from shardkv.cli.data.tables.catalog import named_migrations, stored_table, table_names
 from shardkv.cli.data.tables.cells import KINDS, value_of
 from shardkv.cli.data.tables.loading import CellOptions, RecordFile, known_fields
@@ -42,6 +44,7 @@ from shardkv.units import table as aligned
 
 if TYPE_CHECKING:
     from shardkv.client.blocking.client import Client
+    from shardkv.client.blocking.snapshot import Snapshot
     from shardkv.tables.reports import TableProgress
 
 FAILED = 1
@@ -389,9 +392,12 @@ def _load(db: Client[bytes], stored: UntypedTable, records: RecordFile, *, check
 @click.option(
     "--spreadsheet", is_flag=True, help="Put an apostrophe before texts that look like formulas. Implies CSV."
 )
+@click.option("--snapshot", is_flag=True, help="Export one moment, with whole transactions.")
 @json_option("Print the number of records as a JSON object.")
 @with_target
-def export_records(target: ClientOptions, /, name: str, file: str, *, spreadsheet: bool, **given: str | None) -> int:
+def export_records(
+    target: ClientOptions, /, name: str, file: str, *, spreadsheet: bool, snapshot: bool, **given: str | None
+) -> int:
     """Write the records of a table to FILE in key order, by default as JSON lines. Pass `-` for standard output.
 
     The file is UTF-8 without a byte order mark, so choose that encoding when you open it in a spreadsheet.
@@ -409,11 +415,13 @@ def export_records(target: ClientOptions, /, name: str, file: str, *, spreadshee
     if spreadsheet and form == "jsonl":
         raise click.UsageError("--spreadsheet writes CSV or TSV. Name the file accordingly, or pass --format csv.")
     doubts = CsvDoubts()
-    with target.client() as db:
-        stored = stored_table(db, name)
-        migrations = named_migrations(db, name)
+    with target.client() as db, ExitStack() as stack:
+        db.ping()  # a wrong address is no outage to wait for
+        source = stack.enter_context(patient_snapshot(db, os.fsencode(f"{name}:"))) if snapshot else db
+        stored = patiently(lambda: stored_table(source, name))
+        migrations = patiently(lambda: named_migrations(source, name))
         with open_output(file) as out, RowProgress("Exporting", None, visible=not is_stream(file)) as bar:
-            records = _ExportedRecords(db, stored, bar)
+            records = _ExportedRecords(source, stored, bar)
             with compressed(out, file) as packed:
                 if form == "jsonl":
                     write_lines(records, packed)
@@ -455,7 +463,7 @@ def _export_warnings(expiring: int, doubts: CsvDoubts, migrations: list[str]) ->
 class _ExportedRecords:
     """Iterates over the JSON of all records, and counts them."""
 
-    def __init__(self, db: Client[bytes], stored: UntypedTable, bar: RowProgress) -> None:
+    def __init__(self, db: Client[bytes] | Snapshot[bytes], stored: UntypedTable, bar: RowProgress) -> None:
         self._db = db
         self._schema = schema_of(stored)
         self._bar = bar
@@ -464,7 +472,8 @@ class _ExportedRecords:
         self.skipped = 0
 
     def __iter__(self) -> Iterator[bytes]:
-        for key, data, ttl_s in self._db.scan(*self._schema.keys.records, with_ttl=True):
+        start, stop = self._schema.keys.records
+        for key, data, ttl_s in patient_scan(self._db, start=start, stop=stop):
             if (record_id := self._schema.id_in(key)) is not None:
                 if self.count % ROWS_PER_UPDATE == 0:
                     self._bar.show(0, self.count)

@@ -1,0 +1,144 @@
+"""The methods of `AsyncClient` that divide a range into partitions, and read one."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import AsyncGenerator, AsyncIterator
+
+# Client: from itertools import chain
+from contextlib import suppress
+from math import inf
+
+from shardkv.client.aio.client_base import AsyncClientBase, Value
+from shardkv.client.core import requests, snapshot_calls
+from shardkv.client.core.arguments import Out
+from shardkv.client.core.calls import PageCall
+from shardkv.client.core.partitions import (
+    DivideCall,
+    KeyPartition,
+    is_outage,
+    page_calls,
+    scan_of,
+    waiting_text,
+    within,
+)
+from shardkv.client.core.scan import ScanPlan, pairs_of
+from shardkv.errors import InvalidArgument, ShardKVError, SnapshotLost, TryAgain
+from shardkv.units import to_timeout_s
+from shardkv.wire.checks import to_bounds
+from shardkv.wire.messages import Page, ScanRequest
+from shardkv.write_batch import In, Text
+
+PATIENCE_S = 120.0
+"""How long a page waits by default. A large node restarts well within this time."""
+RETRY_PAUSE_S = 0.2
+CONNECT_WAIT_S = 1.5
+CONNECT_POLL_S = 0.002
+UNREACHED_S = 60.0
+"""After a wait for a node in vain, pages do not wait for it for this long. A firewall may hide it."""
+
+log = logging.getLogger("shardkv.client.partitions")
+
+
+class _Unreached(dict[str, float]):
+    """By node: until when pages do not wait for a connection."""
+
+
+class AsyncClientPartitions(AsyncClientBase[Out, Value, In]):
+    """The part of a client for partitions."""
+
+    async def partitions(
+        self,
+        start: Text = b"",
+        stop: Text | None = None,
+        *,
+        prefix: Text | None = None,
+        size: int | str = "128M",
+        timeout: float | None = None,
+    ) -> list[KeyPartition]:
+        """Divide [start, stop) into parts that other processes can read. Together they have each key once.
+
+        `size`: about this many bytes of keys and values in each, with 1 to 1,024 partitions for a shard. Like a scan,
+        a partition has the rows of the time when it is read. For one moment, call `partitions` of a snapshot.
+        """
+        call = DivideCall(self._locator, *to_bounds(start, stop, prefix, self._limits), size, None)
+        await self._run_one(call, timeout)
+        return list(call.result)
+
+    async def scan_partition(
+        self, partition: KeyPartition, *, timeout: float | None = None
+    ) -> AsyncIterator[tuple[Out, Value]]:
+        """Iterate over (key, value) of a partition, in key order, with the login and the codec of this client.
+
+        The rows come directly from the nodes, where possible. `timeout`: how long each page waits for an unavailable
+        shard. Default: two minutes.
+        """
+        rows_of = pairs_of(self._decode, self._decode_value)
+        pages = self._partition_pages(partition, scan_of(partition), timeout)
+        # Client: return chain.from_iterable(rows_of(page, iter(page.keys)) for page in pages)
+        async for page in pages:  # asyncio only
+            for row in rows_of(page, iter(page.keys)):  # asyncio only
+                yield row  # asyncio only
+
+    async def _partition_pages(
+        self, partition: KeyPartition, scan: ScanRequest, timeout: float | None = None
+    ) -> AsyncGenerator[Page, None]:
+        if (keyspace := partition._locator.keyspace) != self.keyspace:
+            message = f"The partition belongs to keyspace {keyspace!r}; this client reads {self.keyspace!r}."
+            raise InvalidArgument(message, hint="Use a client of that keyspace.")
+        patience_s = to_timeout_s(timeout, PATIENCE_S)
+        timeout_s = min(self._timeout_s, patience_s)
+        plan = ScanPlan(scan, None, self.keyspace)
+        refusing = set[str]()
+        renew_at = -inf
+        give_up_at = None
+        while not plan.finished:
+            started_at = time.monotonic()
+            if started_at >= renew_at:
+                renew_at = await self._renew(partition, timeout_s)
+            call = await self._direct_call(page_calls(partition, plan.call().scan, refusing), timeout_s)
+            try:
+                await self._run_one(call, timeout_s)
+            except ShardKVError as error:
+                if not is_outage(error) or time.monotonic() >= (give_up_at or started_at + patience_s):
+                    raise
+                if give_up_at is None:
+                    give_up_at = started_at + patience_s
+                    log.warning("%s", waiting_text(error, patience_s))
+                await asyncio.sleep(RETRY_PAUSE_S)
+                continue
+            give_up_at = None
+            plan.take(call.result)
+            if (page := within(call.result, scan.tokens)).keys:
+                yield page
+
+    async def _renew(self, partition: KeyPartition, timeout_s: float) -> float:
+        """Call a router, and return when to do so again.
+
+        A page renews a snapshot only on its node, so the pins that are read last would expire. A router renews all.
+        Without a snapshot, the call only opens the connection by which the client learns the routes.
+        """
+        snapshot = partition._snapshot
+        with suppress(TryAgain, SnapshotLost):  # the page reports these, if they concern it
+            await self._run_one(snapshot_calls.renew_call(snapshot.name) if snapshot else requests.ping(), timeout_s)
+        return time.monotonic() + snapshot.keep_s / 4 if snapshot else inf
+
+    async def _direct_call(self, calls: list[PageCall], timeout_s: float) -> PageCall:
+        """Return the first call that can go to its node, or else any.
+
+        Other calls use a router while the client connects. For many workers, that would be many large pages.
+        """
+        unreached = self._layers.state(_Unreached)
+        for call in calls:
+            give_up_at = time.monotonic() + min(CONNECT_WAIT_S, timeout_s)
+            while (way := self._transport.prepare_direct(call)).state == "connecting":
+                if time.monotonic() >= give_up_at:
+                    unreached[way.node] = give_up_at + UNREACHED_S
+                if time.monotonic() < unreached.get(way.node, -inf):
+                    break
+                await asyncio.sleep(CONNECT_POLL_S)
+            if way.state == "open":
+                return call
+        return calls[0]

@@ -1,0 +1,222 @@
+"""`PageConverter`: turns the pages of a partition into Arrow batches. docs/large-data.md has the table of types.
+
+Invariants: a value that does not fit raises an error with its key, and never becomes null. Python code runs for each
+row only to find that key, for UUIDs, and for the records of a table.
+"""
+
+from __future__ import annotations
+
+import typing
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from decimal import Decimal
+from operator import attrgetter, methodcaller
+from typing import Any
+from uuid import UUID
+
+import msgspec
+import pyarrow as pa
+import pyarrow.compute as pc
+from pyarrow import types
+
+from shardkv.client.blocking.locating import client_at
+from shardkv.client.core.partitions import KeyPartition, masked, scan_of, ttl_origin_ms
+from shardkv.contrib.arrow.manifest import EXPIRY, KEY, VALUE
+from shardkv.contrib.arrow.table_columns import AS_JSON, TableRows
+from shardkv.errors import InvalidArgument, InvalidRecord
+from shardkv.wire.messages import Page
+
+VERSION = "_version"
+_BYTES = (pa.binary(), pa.large_binary(), pa.string(), pa.large_string())
+ROW_COLUMNS = {KEY: _BYTES, VALUE: _BYTES, EXPIRY: (pa.int64(),), VERSION: (pa.int64(), pa.uint64())}
+"""The columns that are no field of the value, and the types that they can have."""
+
+_UNFIT = (ValueError, TypeError, ArithmeticError, RecursionError, msgspec.DecodeError, InvalidRecord)
+_TO_UTC = (
+    (r"^(\d{4}-\d\d-\d\d)$", r"\1T00:00:00"),
+    (r"^(.{11}[\d:.]+)$", r"\1Z"),
+    (r"(?:\.0+|(\.\d*[1-9])0+)([Z+-])", r"\1\2"),
+)
+"""Gives a time of day and a zone to ISO texts, and drops the zeros that Arrow takes for too much precision."""
+
+
+class PageConverter:
+    """Raises InvalidArgument for a schema that it cannot read."""
+
+    def __init__(self, schema: pa.Schema, nulls: tuple[str, ...], table: TableRows | None) -> None:
+        self._schema = schema
+        self._nulls = dict.fromkeys(nulls)
+        self._table = table
+        self._fields = [field for field in schema if field.name not in ROW_COLUMNS]
+        self._stored = {}
+        for field in schema:
+            if schema.names.count(field.name) > 1:
+                raise InvalidArgument(f"The schema has several columns named {field.name!r}.")
+            if field.type not in (allowed := ROW_COLUMNS.get(field.name, [field.type])):
+                raise InvalidArgument(f"The column {field.name} must have the type {' or '.join(map(str, allowed))}.")
+            self._stored[field.name] = _stored(field.type, field.name)
+        row_type, self._getters = _row_type({field.name: self._annotation(field) for field in self._fields})
+        # Not strict, since an import of CSV stores numbers as texts. The hook keeps all digits for a decimal.
+        self._decode = msgspec.json.Decoder(row_type, strict=False, float_hook=str).decode
+        self._as_read = table.reading() if table else None
+
+    def _annotation(self, field: pa.Field) -> Any:
+        if field.metadata == AS_JSON:
+            return msgspec.Raw
+        return Any if self._has_null_texts(field) else self._stored[field.name][1] | None
+
+    def _has_null_texts(self, field: pa.Field) -> bool:
+        is_no_text = self._stored[field.name][1] in (int, float, bool, Decimal) or types.is_temporal(field.type)
+        return bool(self._nulls) and is_no_text
+
+    def batches(self, partition: KeyPartition) -> Iterator[pa.RecordBatch]:
+        names, scan = self._schema.names, scan_of(partition)
+        scan.keys_only = {*names} <= {KEY}
+        scan.with_ttls = EXPIRY in names
+        scan.with_versions = VERSION in names
+        for page in client_at(partition._locator)._partition_pages(partition, scan):
+            origin_ms = ttl_origin_ms(partition, page)
+            if self._table is not None:
+                page = masked(page, [*map(self._table.key_pattern.fullmatch, page.keys)])
+            yield self.batch_of(page, origin_ms)
+
+    def batch_of(self, page: Page, origin_ms: int) -> pa.RecordBatch:
+        """`origin_ms`: the time from which its TTLs count."""
+        try:
+            return self._convert(page, origin_ms)
+        except _UNFIT as error:
+            if len(page.keys) == 1:
+                reason = f"it {error.message}" if isinstance(error, InvalidRecord) else f"{error!s:.300}"
+                raise InvalidArgument(
+                    f"The row with the key {page.keys[0][:200]!r} does not fit the schema: {reason.rstrip('.')}.",
+                    detail={"key": page.keys[0]},
+                    hint="Change the schema, or the row.",
+                ) from None
+            half = len(page.keys) // 2
+            if half:  # one of these names the key
+                self.batch_of(masked(page, [True] * half), origin_ms)
+                self.batch_of(masked(page, [False] * half + [True] * (half + 1)), origin_ms)
+            raise
+
+    def _convert(self, page: Page, origin_ms: int) -> pa.RecordBatch:
+        values = (page.values or []) if self._fields else []
+        rows = [*map(self._decode, map(self._as_read, values) if self._as_read else values)]
+        plain = {KEY: page.keys, VALUE: page.values, VERSION: page.versions}
+        columns = []
+        for field in self._schema:
+            try:
+                if field.name == EXPIRY:
+                    ttls = pa.array(page.ttls, pa.int64())
+                    column = pc.if_else(pc.equal(ttls, 0), None, pc.add(ttls, origin_ms))
+                elif field.name in plain:
+                    column = pa.array(plain[field.name], field.type)
+                else:
+                    column = self._column(field, [*map(self._getters[field.name], rows)])
+                if column.null_count and not field.nullable:
+                    raise ValueError("it is missing or null")
+            except _UNFIT as error:
+                raise ValueError(f"column {field.name!r}: {error}") from None
+            columns.append(column)
+        return pa.record_batch(columns, schema=self._schema)
+
+    def _column(self, field: pa.Field, cells: list[Any]) -> pa.Array:
+        stored, python = self._stored[field.name]
+        if field.metadata == AS_JSON:
+            texts = pa.array([*map(msgspec.json.encode, cells)], field.type)
+            return pc.if_else(pc.equal(texts, "null"), None, texts)
+        if self._has_null_texts(field):
+            cells = msgspec.convert([*map(self._nulls.get, cells, cells)], _LIST[python | None], strict=False)
+        return _cast(pa.array(cells, stored), field.type)
+
+
+# Types are built at run time here, which a type checker cannot follow.
+_LIST: Any = list
+_TUPLE: Any = tuple
+_TYPED_DICT: Any = vars(typing)["TypedDict"]
+
+
+def _row_type(annotations: dict[str, Any]) -> tuple[Any, dict[str, Callable[[Any], Any]]]:
+    """Return the type as which to decode a value, and a getter for each field."""
+    names = {f"field{number}": name for number, name in enumerate(annotations)}
+    fields = [(attribute, annotations[name], None) for attribute, name in names.items()]
+    try:
+        struct = msgspec.defstruct("Row", fields, rename=names, gc=False)
+    except ValueError:  # a struct is faster, but allows no quote or backslash in a name
+        return _TYPED_DICT("Row", annotations, total=False), {name: methodcaller("get", name) for name in annotations}
+    return struct, {name: attrgetter(attribute) for attribute, name in names.items()}
+
+
+def _is_list(kind: pa.DataType) -> bool:
+    return isinstance(kind, pa.ListType | pa.LargeListType | pa.FixedSizeListType) and not types.is_map(kind)
+
+
+def _stored(kind: pa.DataType, column: str) -> tuple[pa.DataType, Any]:
+    """Return how JSON holds the values of a type: for Arrow, and for msgspec."""
+    if types.is_dictionary(kind):
+        return _stored(kind.value_type, column)
+    if _is_list(kind):
+        item, python = _stored(kind.value_type, column)
+        return pa.list_(item), _LIST[python | None]
+    if types.is_map(kind):
+        key, python_key = _stored(kind.key_type, column)
+        item, python = _stored(kind.item_type, column)
+        return pa.map_(key, item), _LIST[_TUPLE[python_key, python | None]]
+    if types.is_struct(kind):
+        fields = {field.name: _stored(field.type, column) for field in kind}
+        python = _TYPED_DICT("Nested", {name: each[1] | None for name, each in fields.items()}, total=False)
+        return pa.struct({name: each[0] for name, each in fields.items()}), python
+    if types.is_integer(kind):
+        return kind, int
+    if types.is_floating(kind):
+        return pa.float64(), float
+    if types.is_boolean(kind) or types.is_null(kind):
+        return kind, bool
+    if types.is_decimal(kind):
+        return kind, Decimal
+    if kind in (pa.binary(), pa.large_binary(), pa.binary_view()) or types.is_fixed_size_binary(kind):
+        return kind, bytes
+    if kind in (pa.string(), pa.large_string(), pa.string_view()):
+        return kind, str
+    if kind == pa.uuid():
+        return pa.string(), str
+    if types.is_timestamp(kind) or types.is_date(kind):
+        return pa.string(), str
+    raise InvalidArgument(f"The column {column!r} has the type {kind}, which is not supported.", hint="Use a string.")
+
+
+def _cast(array: pa.Array, kind: pa.DataType) -> pa.Array:
+    """Convert a new array from its stored type, at every depth."""
+    if array.type == kind:
+        return array
+    if types.is_timestamp(kind):
+        array = _to_times(array, kind)
+    elif kind == pa.uuid():
+        return pa.array([None if text is None else UUID(text).bytes for text in array.to_pylist()], kind)
+    elif types.is_dictionary(kind):
+        array = _cast(array, kind.value_type).dictionary_encode()
+    elif types.is_struct(kind):
+        children = [_cast(child, field.type) for child, field in zip(array.flatten(), kind, strict=True)]
+        for child, field in zip(children, kind, strict=True):
+            if not field.nullable and child.null_count > array.null_count:
+                raise ValueError(f"its field {field.name!r} is missing or null")
+        return pa.StructArray.from_arrays(children, fields=list(kind), mask=array.is_null())
+    elif types.is_map(kind):
+        keys, items = _cast(array.keys, kind.key_type), _cast(array.items, kind.item_type)
+        array = pa.MapArray.from_arrays(array.offsets, keys, items, mask=array.is_null())
+    elif _is_list(kind):
+        array = pa.ListArray.from_arrays(array.offsets, _cast(array.values, kind.value_type), mask=array.is_null())
+    elif types.is_floating(kind) and not pc.is_inf(array.cast(kind).cast(array.type)).equals(pc.is_inf(array)):
+        raise ValueError(f"the number is too large for {kind}")
+    return array.cast(kind)
+
+
+def _to_times(texts: pa.Array, kind: pa.DataType) -> pa.Array:
+    """A time without a zone counts as UTC."""
+    with suppress(pa.ArrowInvalid):
+        # Imports store nine digits, which only this unit accepts. It has the years from 1678 to 2261.
+        usual = pa.timestamp("ns", kind.tz)
+        texts[:16].cast(usual)  # Arrow would build an error for every text
+        return texts.cast(usual)
+    for pattern, replacement in _TO_UTC:
+        texts = pc.replace_substring_regex(texts, pattern, replacement)
+    return texts.cast(pa.timestamp(kind.unit, "UTC"))

@@ -1,0 +1,82 @@
+"""CPU time of `export --snapshot` as JSON lines and as Parquet, on 3 and on 12 nodes.
+
+    python -m tests.bench.exports [--megabytes 50] [--row-bytes 100] [--nodes 3 12]
+
+The rows are JSON objects with five fields, in compacted tables of a hash keyspace with 24 shards and one copy. The
+command runs in this process, so its imports are not counted. Neither is what the servers use while they are idle.
+"""
+
+import argparse
+import json
+import random
+import tempfile
+import time
+from pathlib import Path
+
+import psutil
+
+from shardkv import Admin
+from shardkv.cli.main import main as command
+from tests.worlds.cluster import cluster_world
+
+WAYS = {
+    "JSON lines": [],
+    "Parquet, exact": ["--format", "parquet"],
+    "Parquet, typed": ["--format", "parquet", "--schema", "_key:string,id:int,kind:string,x:float,ok:bool,text:string"],
+}
+BATCH_ROWS = 5000
+IDLE_S = 5
+
+
+def load(db, wanted_bytes, row_bytes):
+    """Return the bytes of keys and values."""
+    rng, size = random.Random(1), 0
+    for first in range(0, wanted_bytes // row_bytes, BATCH_ROWS):
+        rows = {}
+        for id in range(first, first + BATCH_ROWS):
+            text = rng.randbytes((row_bytes - 80) // 2).hex()
+            rows[f"event:{id:09}"] = json.dumps({"id": id, "kind": "view", "x": id % 999 / 4, "ok": True, "text": text})
+        db.put_many(rows)
+        size += sum(map(len, rows)) + sum(map(len, rows.values()))
+    return size
+
+
+def cpu_of(world, work, *arguments):
+    """Return the seconds on the clock, and the CPU seconds of this process, the routers and the nodes."""
+    groups = [
+        [psutil.Process(world.pid(name)) for name in world.records() if role in name] for role in ("router", "node")
+    ]
+
+    def clocks():
+        servers = [sum(sum(each.cpu_times()[:2]) for each in group) for group in groups]
+        return time.monotonic(), time.process_time(), *servers
+
+    before = clocks()
+    assert not work(*arguments)
+    return [after - first for after, first in zip(clocks(), before, strict=True)]
+
+
+def measure(folder, nodes, options):
+    with cluster_world(folder, "--nodes", str(nodes), "--shards", "24") as world:
+        with world.client(timeout=120) as db, Admin(world.address, timeout=120) as admin:
+            gigabytes = load(db, options.megabytes * 10**6, options.row_bytes) / 1e9
+            admin.compact()
+        export = ["export", "--snapshot", "--router", world.address, "--timeout", "120"]
+        assert not command([*export, "--format", "parquet", "--prefix", "event:000000", str(folder / "warm")])
+        idle_s, *idle = cpu_of(world, time.sleep, IDLE_S)
+        for name, words in WAYS.items():
+            wall_s, *used = cpu_of(world, command, [*export, *words, str(folder / name)])
+            costs = [(busy - rest * wall_s / idle_s) / gigabytes for busy, rest in zip(used, idle, strict=True)]
+            parts = " + ".join(f"{cost:.1f}" for cost in costs)
+            print(f"{nodes} nodes, {name}: {sum(costs):.1f} s/GB = {parts} (command, router, nodes)", flush=True)
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--megabytes", type=int, default=50)
+    parser.add_argument("--row-bytes", type=int, default=100)
+    parser.add_argument("--nodes", type=int, nargs="+", default=[3, 12])
+    options = parser.parse_args()
+    for count in options.nodes:
+        with tempfile.TemporaryDirectory() as temporary:
+            measure(Path(temporary), count, options)

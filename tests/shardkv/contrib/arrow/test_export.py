@@ -1,0 +1,228 @@
+"""`export --format parquet` and `Dataset.to_parquet`."""
+
+import json
+import random
+import shutil
+import time
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from decimal import Decimal
+from pathlib import Path
+from unittest import mock
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+from shardkv import Admin, InvalidArgument, ShardUnavailable, Table
+from shardkv.cli.data.export_parquet import parse_schema
+from shardkv.client.core.snapshot_calls import close_call
+from shardkv.contrib.arrow import Dataset
+from shardkv.contrib.arrow.exporting import read_plan
+from shardkv.contrib.arrow.folders import Folder
+from shardkv.contrib.arrow.manifest import EXACT, MANIFEST, PLAN, is_exported, read_manifest
+from shardkv.contrib.arrow.reading import PageConverter
+from tests.worlds.s3 import BUCKET, s3_server
+from tests.worlds.waiting import until
+
+ROWS = {b"\xff%d" % number: bytes(range(number)) for number in range(100)}
+LATER = dict.fromkeys(ROWS, b"later")
+GOLDEN = Path(__file__).parent / "golden"
+
+
+@pytest.fixture
+def folder(tmp_path):
+    return Folder(tmp_path / "out")
+
+
+@pytest.fixture
+def export(run, url, db, folder):
+    db.put_many(ROWS)
+    common = ["--format", "parquet", "--router", url, "--timeout", "60"]
+    return lambda *options, to=folder: run("export", str(to), *common, *options)
+
+
+def table_in(folder):
+    table = pq.read_table(folder.path, filesystem=folder.system)
+    assert read_manifest(folder).rows == len(table)
+    return table
+
+
+def rows_in(folder, column="_value"):
+    table = table_in(folder)
+    rows = dict(zip(table["_key"].to_pylist(), table[column].to_pylist(), strict=True))
+    assert len(rows) == len(table)
+    return rows
+
+
+@contextmanager
+def failing_in_the_second_file():
+    batches, started = PageConverter.batches, []
+
+    def fail(reader, partition):
+        started.append(partition)
+        yield from batches(reader, partition)
+        if len(started) == 2:
+            raise ShardUnavailable("A node is down.")
+
+    with mock.patch.object(PageConverter, "batches", fail):
+        yield
+
+
+def test_an_export_without_a_schema_is_exact(db, export, folder, tmp_path):
+    before = time.time()
+    db.put("ttl", "x", ttl=1000)
+    assert json.loads(export("--json", "--snapshot").out) == {"exported": 101}
+    assert rows_in(folder) == ROWS | {b"ttl": b"x"}
+    expiries = rows_in(folder, "_expires_at_ms")
+    assert before + 999 < expiries[b"ttl"] / 1000 < time.time() + 1001
+    assert {expiries[key] for key in ROWS} == {None}
+    assert export(to=(again := Folder(tmp_path / "again"))).code == 0
+    assert rows_in(again, "_expires_at_ms") == expiries
+    assert "is not empty" in export().err
+    assert "Exported 101 rows" in export("--resume", "--snapshot").err
+
+
+def test_an_incomplete_export_fails_in_every_reader_and_resumes_after_a_split(db, export, folder, shared_cluster):
+    with failing_in_the_second_file():
+        assert "--resume" in export().err
+    [done] = folder.sizes().keys() - {PLAN}
+    with pytest.raises(pa.ArrowInvalid, match="incomplete"):
+        pq.read_table(folder.path)
+    with pytest.raises(InvalidArgument, match="incomplete"):
+        read_manifest(folder)
+    assert "has an incomplete export" in export().err
+    for other in (["--prefix", "a"], ["--snapshot"], ["--schema", "_key:binary"], ["--keyspace", "default"]):
+        assert "differs" in export("--resume", *other).err
+    with Admin(shared_cluster.address, timeout=60) as admin:
+        admin.wait_job(admin.split_shard(admin.shards(db.keyspace)[0].id).id)
+    db.put_many(LATER)
+    assert export("--resume").code == 0
+    kept = pq.read_table(folder.path_of(done))["_key"].to_pylist()
+    assert kept and rows_in(folder) == LATER | {key: ROWS[key] for key in kept}
+
+
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_a_resumed_export_never_mixes_two_moments(db, export, folder, has_ended):
+    def wait_until_closed():
+        until(lambda: not any(node["snapshots"]["open"] for node in db.status()["nodes"].values()))
+
+    with failing_in_the_second_file():
+        assert "stays open" in export("--snapshot").err
+    db.put_many(LATER)
+    if has_ended:
+        db._run_one(close_call(read_plan(folder).snapshot.name), None)
+        wait_until_closed()
+    assert ("has ended" in export("--snapshot", "--resume").err) == has_ended
+    assert rows_in(folder) == (LATER if has_ended else ROWS)
+    wait_until_closed()
+
+
+def test_repeated_lost_and_late_tasks(db, folder):
+    db.put_many(ROWS)
+    late = []
+
+    def lose_tasks(task, arguments):
+        late.append(lambda: task(arguments[1]))
+        return [task(arguments[0])]
+
+    with db.snapshot() as first:
+        with pytest.raises(InvalidArgument, match="is missing"):
+            Dataset(first.partitions()).to_parquet(str(folder), map=lose_tasks)
+        db.put_many(LATER)
+        with db.snapshot() as second:
+            with pytest.raises(InvalidArgument, match="one snapshot"):
+                Dataset([first.partitions()[0], second.partitions()[1]]).to_parquet(str(folder))
+            states, twice = [], lambda task, arguments: [task(each) and task(each) for each in arguments]
+            assert (
+                Dataset(second.partitions()).to_parquet(str(folder), map=twice, resume=True, progress=states.append)
+                == 100
+            )
+        with pytest.raises(InvalidArgument, match="does not find the plan"):
+            late[0]()
+    assert rows_in(folder) == LATER
+    assert states[0].rows == 0 < states[1].rows < states[2].rows == 100
+
+
+@dataclass
+class Item:
+    id: int
+    weight: float
+    tags: list[str]
+
+
+def test_columns_from_a_schema_or_a_table(db, export, folder, tmp_path):
+    db.put("csv:1", '{"n": "NA", "price": "1.50"}')
+    options = ["--prefix", "csv:", "--schema", "_key:string, n:int, price:decimal(5,2)"]
+    refused = export(*options, "--snapshot", to=tmp_path / "refused").err
+    assert "b'csv:1' does not fit" in refused and "stays open" not in refused
+    assert export(*options, "--null", "NA").code == 0
+    assert table_in(folder).to_pylist() == [{"_key": "csv:1", "n": None, "price": Decimal("1.50")}]
+    assert parse_schema(folder.path_of(max(folder.sizes()))) == parse_schema(options[-1])
+    db.table(Table("items", Item, key="id")).put(Item(1, 0.5, ["a"]))
+    assert export("--table", "items", "--snapshot", to=(items := Folder(tmp_path / "items"))).code == 0
+    assert table_in(items).to_pylist() == [{"id": 1, "weight": 0.5, "tags": '["a"]'}]
+
+
+def test_any_schema_is_read_or_refused():
+    rng, words = (
+        random.Random(1),
+        ["a", "a:", ":", ",", " ", "int", "decimal(99,2)", "timestamp[ns]", "é", "\udcff", "("],
+    )
+    for _ in range(500):
+        text = "".join(rng.choices(words, k=rng.randrange(6)))
+        with suppress(InvalidArgument):
+            assert len(parse_schema(text)) == text.count(":")
+
+
+@pytest.mark.parametrize(
+    "words", ["x --jobs 2", "x --resume", "s3://a/b", ".", "- --format parquet", "x --format parquet --null NA"]
+)
+def test_options_that_do_not_apply_are_refused(run, url, words):
+    assert run("export", *words.split(), "--router", url).code == 2
+
+
+def test_format_1_stays_readable_and_changes_to_a_folder_are_noticed(folder):
+    shutil.copytree(GOLDEN / "format-1", folder.path)
+    assert table_in(folder).schema == EXACT and is_exported(table_in(folder).schema)
+    assert rows_in(folder) == {b"\0\xff": b"", b"plain": b"text", b"ttl": b"\x80"}
+    assert [key for key, expiry in rows_in(folder, "_expires_at_ms").items() if expiry] == [b"ttl"]
+    assert len(read_plan(Folder(GOLDEN / "format-1-incomplete")).parts) == 2
+    part, manifest = (Path(folder.path_of(name)) for name in (max(folder.sizes()), MANIFEST))
+    for change, message in [
+        (part.with_name("more.parquet").touch, "does not belong"),
+        (lambda: part.write_bytes(b"cut"), "has 3 bytes"),
+        (part.unlink, "is missing"),
+        (lambda: manifest.write_text('{"shardkv_export": 2}'), "has format 2"),
+        (lambda: manifest.write_text('{"shardkv_export": 1'), "is damaged"),
+    ]:
+        change()
+        with pytest.raises(InvalidArgument, match=message):
+            read_manifest(folder)
+
+
+@pytest.mark.long
+def test_processes_resume_an_export_to_s3(db, export, tmp_path, monkeypatch):
+    with s3_server(tmp_path) as variables:
+        for name, value in {**variables, "AWS_EC2_METADATA_DISABLED": "true"}.items():
+            monkeypatch.setenv(name, value)
+        folder = Folder(f"s3://{BUCKET}/lake/day")
+        with failing_in_the_second_file():
+            assert "A node is down" in export("--snapshot", to=folder).err
+        assert len(folder.sizes()) == 2
+        db.put_many(LATER)
+        assert "Exported 100 rows" in export("--snapshot", "--resume", "--jobs", "2", to=folder).err
+        assert rows_in(folder) == ROWS and len(folder.sizes()) == 3
+        monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "wrong")
+        assert "Cannot list s3://" in export(to=folder).err
+
+
+def test_an_import_restores_an_export_and_the_golden_copy(db, export, folder, run, url):
+    db.put("expiring", "x", ttl=1000)
+    assert export().code == 0
+    db.delete_range(all=True)
+    for place in (folder, GOLDEN / "format-1"):
+        assert run("import", str(place), "--router", url, "--timeout", "60").code == 0
+    assert dict(db.scan()) == ROWS | {b"expiring": b"x", b"\0\xff": b"", b"plain": b"text", b"ttl": b"\x80"}
+    assert 900 < db.ttl("expiring") < 1060 < db.ttl("ttl") < db.ttl("plain")
+    assert "is incomplete" in run("import", str(GOLDEN / "format-1-incomplete"), "--router", url).err
