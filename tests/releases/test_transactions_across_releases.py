@@ -1,4 +1,4 @@
-"""Transactions of old and new clients on the same keys, while 0.3.0 is upgraded one process at a time."""
+"""Transactions of old and new clients on the same keys, while 0.3.0 or 0.6.0 is upgraded one process at a time."""
 
 import subprocess
 import sys
@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 
 from tests.releases.mixed_cluster import MixedCluster
-from tests.worlds.releases import FOURTH, release
+from tests.worlds.releases import FOURTH, SEVENTH, release
 from tests.worlds.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
@@ -28,6 +28,14 @@ def transfer(tx):
         tx.add(key, amount)
     tx.add(name)
 
+def draw(tx):  # writes one shard after reading others, so write skew would repeat a number
+    drawn = [f"drawn:{number}" for number in range(6)]
+    tx.put(random.choice(drawn), 1 + max(tx.get_many(drawn).values()))
+
+def ship(tx):
+    tx.put(f"parcel:{random.random()}", 1)
+    tx.add("shipped", **({"home": True} if name == "new" else {}))
+
 def audit(tx):
     assert sum(tx.get(f"row:{number}") for number in range(150)) == 150
 
@@ -36,7 +44,8 @@ def call(direct):
     with Client(address, direct=direct, timeout=90, codec="json") as db:
         while not select.select([sys.stdin], [], [], 0.01)[0]:
             db.put("lease", 1, ttl=0.05)
-            db.transact(transfer)
+            for function in transfer, draw, ship:
+                db.transact(function)
             count += 1
             if direct and count % 20 == 1:
                 db.transact(audit)
@@ -48,12 +57,14 @@ with ThreadPoolExecutor(2) as pool:
 
 
 @pytest.mark.parametrize("order", [["node-1", "router-1", "meta", "node-2"], ["router-1", "node-2", "meta", "node-1"]])
-def test_old_and_new_clients_transfer_during_an_upgrade(tmp_path, order):
+@pytest.mark.parametrize("commit", [FOURTH, SEVENTH])
+def test_old_and_new_clients_transfer_during_an_upgrade(tmp_path, commit, order):
     with closing(MixedCluster(tmp_path, partition="hash", nodes=2, routers=1, config="")) as world:
-        world.commit = FOURTH
+        world.commit = commit
         world.start()
         with world.client(timeout=90, codec="json") as db:
             db.put_many(dict.fromkeys(ACCOUNTS, 100) | {f"row:{number}": 1 for number in range(150)})
+            db.put_many({f"drawn:{number}": 0 for number in range(6)})
             callers = {
                 name: subprocess.Popen(
                     [python, "-I", "-c", CALLERS, world.addresses[0], name],
@@ -61,7 +72,7 @@ def test_old_and_new_clients_transfer_during_an_upgrade(tmp_path, order):
                     stdout=subprocess.PIPE,
                     text=True,
                 )
-                for name, python in {"old": release(FOURTH).python, "new": sys.executable}.items()
+                for name, python in {"old": release(commit).python, "new": sys.executable}.items()
             }
 
             def have_advanced(before):
@@ -77,3 +88,5 @@ def test_old_and_new_clients_transfer_during_an_upgrade(tmp_path, order):
                 counts = {name: caller.communicate("stop", timeout=120)[0] for name, caller in callers.items()}
             assert {name: int(count) for name, count in counts.items()} == db.get_many(callers)
             assert sum(db.get_many(ACCOUNTS).values()) == 400
+            drawn = max(number for _, number in db.scan(prefix="drawn:"))
+            assert drawn == db.get("shipped") == db.count(prefix="parcel:") == sum(map(int, counts.values()))
