@@ -2,7 +2,7 @@
 
 from shardkv.topology.pages import add_marks
 from shardkv.transactions.cluster import ClusterBackend
-from shardkv.transactions.marks import Moment, OldKeys
+from shardkv.transactions.marks import AttemptMoment, OldKeys
 from shardkv.transactions.reads import AttemptReads
 from shardkv_node.reads import marks
 from shardkv_node.service import NodeService
@@ -22,10 +22,10 @@ OVERTAKES = "addition_follows_an_early_commit", "An addition overtakes"
 COUNTER = "callers_add_to_one_counter"
 
 SHORTCUT_REMOVALS = {
-    "T38/used": (*UNCHECKED, _returns(Moment.follows, False)),
+    "T38/used": (*UNCHECKED, _returns(AttemptMoment.follows, False)),
     "T38/first": (*UNCHECKED, (OldKeys.note_page, "page.is_moment and", "False and")),
-    "T38/deleted": (*VANISHES, (Moment.follows, " <= version", "")),
-    "T38/generation": (*VANISHES, (Moment.follows, "generation == known_generation and ", "")),
+    "T38/deleted": (*VANISHES, (AttemptMoment.follows, " <= version", "")),
+    "T38/generation": (*VANISHES, (AttemptMoment.follows, "generation == known_generation and ", "")),
     "T38/expired-in-memtable": (*VANISHES, _returns(marks._has_expired_row, False)),
     "T38/expired-in-table": (*VANISHES, (marks.last_change, "tablet.expiring_tables()", "()")),
     "T38/all-pages": (*VANISHES, (OldKeys.cover, "moment.pages < self._pages", "False")),
