@@ -4,7 +4,7 @@ import os
 import secrets
 import shutil
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
@@ -24,14 +24,9 @@ def programs():
 
 
 @contextmanager
-def postgres(standbys=STANDBYS, *, sockets=False):
-    """Yield only the connection string of `postgres_store`."""
-    with postgres_store(standbys, sockets=sockets) as store:
-        yield store.address
-
-
-@contextmanager
-def postgres_store(standbys: int = STANDBYS, *, sockets: bool = False, secure: bool = False) -> Iterator[BenchStore]:
+def postgres_store(
+    standbys: int = STANDBYS, *, sockets: bool = False, secure: bool = False, settings: Sequence[str] = ()
+) -> Iterator[BenchStore]:
     """Run a primary, whose transactions are SERIALIZABLE, and its standbys.
 
     `sockets`: connect over a Unix socket. The host is then the directory that has the data, in `primary`.
@@ -45,10 +40,10 @@ def postgres_store(standbys: int = STANDBYS, *, sockets: bool = False, secure: b
         environment = os.environ | {"HOME": str(directory)}  # where libpq looks for certificates
         subprocess.run(command, env=environment, cwd=directory, user=user, check=True, stdout=subprocess.DEVNULL)
 
-    def start(name, port, *settings):
+    def start(name, port, *own):
         unix = f"unix_socket_directories={directory if sockets else ''}"
-        settings = (f"port={port}", f"listen_addresses={HOST}", unix, *tls, *settings)
-        run("pg_ctl", "start", "-D", name, "-l", f"{name}.log", "-o", " ".join(f"-c {each}" for each in settings))
+        options = (f"port={port}", f"listen_addresses={HOST}", unix, *tls, *settings, *own)
+        run("pg_ctl", "start", "-D", name, "-l", f"{name}.log", "-o", " ".join(f"-c {each}" for each in options))
         servers.callback(run, "pg_ctl", "stop", "-D", name, "-m", "immediate")
         pids.append(int((directory / name / "postmaster.pid").read_text().split()[0]))
 
