@@ -25,15 +25,18 @@ def disturbances(world, admin, replicas):
     def shard(choose):
         return choose(admin.shards("default"), key=lambda each: each.bytes or 0)
 
+    def finish(job):
+        assert admin.wait_job(job.id, timeout=TIMEOUT_S).state == "done"
+
     for choose in max, min:
         world.kill(shard(choose).node)
         yield
         admin.wait_ready(timeout=TIMEOUT_S)
         moved = shard(choose)
         others = {node.name for node in admin.nodes()} - {moved.node, *(each.node for each in moved.replicas)}
-        admin.move_shard(moved.id, min(others)).wait(timeout=TIMEOUT_S)
+        finish(admin.move_shard(moved.id, min(others)))
         yield
-        admin.split_shard(shard(choose).id).wait(timeout=TIMEOUT_S)
+        finish(admin.split_shard(shard(choose).id))
         yield
     if replicas > 1:
         with frozen(world, shard(max).node):

@@ -158,7 +158,7 @@ class ManyScans:
         self._gate = gate
         self._topology = topology
         self._disk = disk
-        self._marks = MarkReader(store, ownership)
+        self._marks = MarkReader(store, ownership, claims)
 
     def handle(self, connection: ServerConnection, call: Call, deadline: float | None) -> None:
         request = ScanMany.decode(call.payload)

@@ -20,6 +20,7 @@ from shardkv_node.engine.rows.columns import PUT_EXPIRING
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.tablets.tablet import Tablet
 from shardkv_node.ownership import Ownership
+from shardkv_node.writes.claims.table import ClaimTable
 
 RECENT_ROWS_MAX = 4096
 """How many rows of a memtable it looks at for a range. With more, the transaction checks its reads instead."""
@@ -30,7 +31,8 @@ _packed_version_of = itemgetter(slice(1, 9))
 class MarkReader:
     """Adds marks to the answers of one node. Call it in the step that has read the last of their rows."""
 
-    def __init__(self, store: Store, ownership: Ownership) -> None:
+    def __init__(self, store: Store, ownership: Ownership, claims: ClaimTable) -> None:
+        self._claims = claims
         self._store = store
         self._ownership = ownership
 
@@ -43,12 +45,12 @@ class MarkReader:
             period = self._ownership.period_at(route)
             tablet = self._store.tablets.find(period.tablet)
             marks[route] = period.id, tablet.last_version
-            changes[route] = tablet.generation, UNKNOWN_CHANGE
+            changes[route] = self._generation(tablet), UNKNOWN_CHANGE
         answer.marks = [*map(marks.__getitem__, routes)]
         answer.changes = [*map(changes.__getitem__, routes)]
         for place in compress(range(len(routes)), map(is_, answer.values, repeat(None))):
             tablet, key = self._store.tablets.find(tablets[place]), read.keys[place]
-            answer.changes[place] = tablet.generation, last_change(tablet, key, key + b"\0")
+            answer.changes[place] = changes[routes[place]][0], last_change(tablet, key, key + b"\0")
 
     def mark_page(self, scan: ScanRequest, page: Page) -> None:
         """Set `marks`. A full page then ends at its last row, so that changes beyond that do not count."""
@@ -59,7 +61,15 @@ class MarkReader:
         for shard, epoch in scan.shards or ():
             period = self._ownership.period_at(route_of(shard, epoch))
             tablet = self._store.tablets.find(period.tablet)
-            page.marks.append((period.id, tablet.last_version, tablet.generation, last_change(tablet, start, stop)))
+            change = last_change(tablet, start, stop)
+            page.marks.append((period.id, tablet.last_version, self._generation(tablet), change))
+
+    def _generation(self, tablet: Tablet) -> int:
+        """An overdue row expires only when its claim ends (T26), although a compaction may have removed it already."""
+        queue = self._claims.queues.get(tablet.number)
+        if queue is not None and queue.keeps_rows_alive and queue.overdue(self._claims.time_ms()):
+            return UNKNOWN_CHANGE
+        return tablet.generation
 
 
 def last_change(tablet: Tablet, start: bytes, stop: bytes | None) -> int:

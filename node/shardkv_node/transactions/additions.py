@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from itertools import islice
 from typing import NamedTuple
 
 from shardkv.errors import InvalidNumber, ShardKVError
 from shardkv.transactions.buffered_write import sum_of
+from shardkv.transactions.footprint import changed
 from shardkv.wire.checks import INCR
 from shardkv.wire.frames import KEEP_TTL
 from shardkv.wire.transactions import Part
 from shardkv_node.engine.rows.columns import NO_EXPIRY, PUT, PUT_EXPIRING, expand_kinds, expand_u64, pack_u64
 from shardkv_node.engine.writes.derived import CurrentRow, DependentWrite
 from shardkv_node.engine.writes.write_request import WriteRequest
+from shardkv_node.writes.claims.queue import Claim, Purpose
 
 SHARED_ADDITIONS_MAX = 100
 """For one commit. Their sums are computed in one step of the node, so its further keys are locked exclusively."""
@@ -35,21 +37,41 @@ def additions_of(part: Part, read_keys: Collection[bytes]) -> dict[bytes, Additi
     }
 
 
+def claim_on(parts: Sequence[Part]) -> Claim:
+    """Return what these parts lock together. It is only for comparisons, and has no tablet."""
+    shared = set[bytes]().union(*(part.read_keys for part in parts))
+    exclusive = set[bytes]().union(*(part.keys for part in parts))
+    return Claim(Purpose.LOCK, 0, shared, exclusive, [*dict.fromkeys(span for part in parts for span in part.ranges)])
+
+
 class AddingWrite(DependentWrite):
     """Like `write`, but its `additions` apply to what their keys have just before it. TTLs count from `start_ms`."""
 
-    __slots__ = ("_additions", "_start_ms")
+    __slots__ = ("_additions", "_alive", "_clock", "_start_ms")
 
-    def __init__(self, write: WriteRequest, additions: Mapping[bytes, Addition], start_ms: int) -> None:
+    def __init__(
+        self,
+        write: WriteRequest,
+        additions: Mapping[bytes, Addition],
+        lock: Claim,
+        start_ms: int,
+        clock: Callable[[], int],
+    ) -> None:
         super().__init__(write.tablet, write.keys, write.kinds, write.values, write.expiries)
         self._additions = additions
+        self._alive = lock.alive
         self._start_ms = start_ms
+        self._clock = clock
 
     def complete(self, current: CurrentRow, written: Collection[bytes]) -> ShardKVError | None:
         kinds = bytearray(expand_kinds(self.kinds, len(self.keys)))
         expiries = [*expand_u64(self.expiries, len(self.keys))]
         for key, (place, amount, ttl_ms) in self._additions.items():
             found = current(key)
+            if key in self._alive and self._alive[key][2] <= self._clock():
+                return changed(
+                    key
+                )  # it must not start the counter again, as the rows that it read are still alive (T3)
             try:
                 self.values[place] = sum_of(key, b"0" if found is None else found[0], amount)
             except InvalidNumber as error:

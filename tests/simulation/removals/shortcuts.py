@@ -28,6 +28,11 @@ SHORTCUT_REMOVALS = {
     "T38/generation": (*VANISHES, (AttemptMoment.follows, "generation == known_generation and ", "")),
     "T38/expired-in-memtable": (*VANISHES, _returns(marks._has_expired_row, False)),
     "T38/expired-in-table": (*VANISHES, (marks.last_change, "tablet.expiring_tables()", "()")),
+    "T38/overdue": (
+        "overdue_row_is_compacted",
+        "never existed",
+        _returns(marks.MarkReader._generation, "tablet.generation"),
+    ),
     "T38/all-pages": (*VANISHES, (OldKeys.cover, "moment.pages < self._pages", "False")),
     "T38/all-shards": (*PARALLEL, (add_marks, "page.marks + part.marks", "page.marks or part.marks")),
     "T38/one-step": (*PARALLEL, (add_marks, " and page.marks == []", "")),
@@ -65,6 +70,11 @@ SHORTCUT_REMOVALS = {
         PASSED,
         (Home._commit_across, "len(tickets) < len(others)", "False"),
     ),
+    "T40/failed": (
+        "disk_turns_read_only_under_an_early_commit",
+        PASSED,
+        (Home._attempt, "locked in self._early.undecided", "False"),
+    ),
     "T40/period": (
         "period_ends_while_an_early_commit_is_synced",
         PASSED,
@@ -73,6 +83,12 @@ SHORTCUT_REMOVALS = {
     "T41/used": (COUNTER, "Additions take turns", _returns(additions.additions_of, "{}")),
     "T41/home": (COUNTER, "Additions conflict", (ClusterBackend.commit, "footprint.home", "None")),
     "T41/sums": ("addition_is_overtaken", "An addition is lost", (Home._write, "if locked.lock.added:", "if False:")),
+    "T41/expired": (
+        "counter_expires_with_a_read_row",
+        "counter is back",
+        (additions.AddingWrite.complete, "key in self._alive", "False"),
+    ),
+    "T41/elsewhere": ("callers_add_to_two_counters", "Additions conflict", _returns(additions.claim_on, None)),
     "T41/closed": (*OVERTAKES, (Home._prepare, "if only_checks:", "if False:")),
     "T41/not-early": (
         "addition_follows_an_early_commit",

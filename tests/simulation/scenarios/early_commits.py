@@ -144,6 +144,24 @@ def early_commit_with_one_stored_part_is_stuck():
     return _expect_only_its_keys_blocked(s, {s.b: s.db.put(s.b, b"old"), s.c: s.db.put(s.c, b"lease", 600_000)})
 
 
+def disk_turns_read_only_under_an_early_commit():
+    """Its write may be in the log, and return at the next start."""
+    s = Stage()
+    reads, machine = {s.b: s.db.put(s.b, b"old")}, s.cluster.machines[s.node_of(s.a)]
+    s.cluster.had_io_errors = True
+    machine.disk.fails = lambda operation, path: True
+    machine.process._vfs.takes_writes = lambda path: machine.disk.fails is None
+    for key in s.a, s.a + b"warm":
+        s.db.commit({key: put(b"new")}, reads).wait()
+    own = s.db.read(s.a)
+    run(0.5)
+    expect(not _shows_old_value(own), f"{PASSED}.")
+    s.expect_values({s.a + b"warm": b""}, "A commit that was never logged blocks its keys")
+    machine.disk.fails = None
+    s.expect_no_locks(20)
+    return s.end()
+
+
 def period_ends_while_an_early_commit_is_synced():
     s = Stage()
     version = s.db.put(s.b, b"old")
@@ -183,9 +201,8 @@ def callers_add_to_one_counter():
 
 
 def addition_is_overtaken():
-    """Meanwhile, its counter expires and starts again, or reaches the highest number."""
+    """Meanwhile, its counter is created, or reaches the highest number."""
     s = Stage()
-    s.db.put(s.a, b"10", 200)
     _delay_prepare(s, s.b, 0.6)
     slow = s.db.commit({s.a: ADD, s.b: ADD})
     run(0.3)
@@ -217,4 +234,44 @@ def addition_follows_an_early_commit():
         second = s.db.commit({s.a: ADD})
         expect(first.wait().versions < second.wait().versions, "An addition overtakes a commit that is before it.")
         s.expect_values({s.a: b"%d" % (2 + has_company)}, "An addition is lost")
+    return s.end()
+
+
+def counter_expires_with_a_read_row():
+    s = Stage()
+    session, hits = s.a + b"session", s.a + b"hits"
+    version = s.db.commit({session: put(b"", 200), hits: put(b"10", 200)}).wait().versions
+    _delay_prepare(s, s.b, 0.4)
+    s.db.commit({hits: ADD, s.b: put(b"1")}, {session: version}).wait()
+    found = s.db.send(Read(0, 0, 0, None, [hits], want=WANT_TTLS)).wait()
+    expect(found.values == [None], f"The counter is back: {found.values}, TTL {found.ttls}.")
+    return s.end()
+
+
+def callers_add_to_two_counters():
+    s = Stage(sync_s=0.002)
+    runs = []
+
+    async def add(tx):
+        runs.append(1)
+        tx.add(s.a)
+        tx.add(s.b)
+
+    async def call(db, caller):
+        for _ in range(10):
+            await db.transact(add)
+
+    _run_callers(s, call, range(8))
+    s.expect_values({s.a: b"80", s.b: b"80"})
+    expect(len(runs) == 80, "Additions conflict.")
+    return s.end()
+
+
+def resent_addition_meets_its_first_copy():
+    s = Stage(sync_s=0.05)
+    session, changed = rng.randbytes(16), {s.a: ADD, s.b: put(b"sent")}
+    first = s.db.commit(changed, session=session)
+    run(0.01)
+    again = s.db.commit(changed, session=session, again=True)
+    expect(again.succeeds, f"A commit conflicts with itself: {first.wait()!r}, {again.result!r}, {s.db.get(s.a)}.")
     return s.end()

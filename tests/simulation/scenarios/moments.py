@@ -7,6 +7,7 @@ from itertools import product
 from shardkv import AsyncClient, TransactionConflict
 from shardkv.wire.frames import WANT_NO_VALUES
 from shardkv.wire.transactions import ClaimRequest
+from tests.simulation.scenarios.early_commits import _delay_prepare
 from tests.simulation.stage import DELETION, Stage, put
 from tests.simulation.story import expect
 from tests.simulation.world.cluster import ROUTERS
@@ -213,4 +214,41 @@ def answer_arrives_after_a_later_check():
         await db.transact(function)
 
     _finish(s, _start(program))
+    return s.end()
+
+
+def overdue_row_is_compacted():
+    """A lock keeps a lease alive, of which the shard has no trace left when a reader takes its marks."""
+    s = Stage()
+    lease, work, steps = s.b + b"lease", s.c + b"work", []
+
+    async def until(step):
+        while step not in steps:
+            await asyncio.sleep(0.005)
+
+    async def function(tx):
+        done = await tx.get(work)
+        steps.append("read")
+        await until("committed")
+        held = await tx.get(lease)
+        expect(done or held, f"{MIXED}: the lease is over, and the work that was done under it is missing.")
+
+    async def program(db):
+        await db.get_many([s.a, s.b, s.c])
+        await until("compacted")
+        await db.transact(lambda tx: tx.get(s.b + b"warm"))
+        await db.transact(function)
+
+    task = _start(program)
+    run(0.5)
+    version = s.db.put(lease, b"held", 100)
+    _delay_prepare(s, s.c, 0.9)
+    sent = s.db.commit({s.a: put(b"1"), work: put(b"done")}, {lease: version})
+    run(0.15)
+    s.admin.compact()
+    steps.append("compacted")
+    s.story.wait(lambda: "read" in steps)
+    assert not sent.is_done and sent.succeeds
+    steps.append("committed")
+    _finish(s, task)
     return s.end()

@@ -4,6 +4,7 @@ import asyncio
 
 from shardkv import AsyncClient, Client, WriteBatch
 from shardkv.errors import ConditionFailed, TransactionConflict
+from shardkv.transactions.marks import OldKeys
 from shardkv.transactions.reads import AttemptReads
 from shardkv.wire.checks import CHECK, INCR, PUT
 from shardkv.wire.frames import Write
@@ -234,7 +235,13 @@ def callers_take_the_head_of_an_expiring_queue():
     return s.end()
 
 
+def _check_every_read():
+    """As in shards where rows keep expiring, so that no read is old (T38)."""
+    OldKeys.cover = lambda self, footprint: False
+
+
 def function_reads_expiring_keys_one_by_one():
+    _check_every_read()
     s, attempts = Stage(), []
     keys = _expiring_keys(100, 6)
 
@@ -279,6 +286,7 @@ def function_outlasts_its_reservation():
 
 def long_function_meets_transfers():
     """The total of all accounts is constant. A transfer comes just before the snapshot, or after it."""
+    _check_every_read()
     s, checked = Stage(), []
     keys = [b"account:%03d" % number for number in range(300)]
     check, pin, disturbed = AttemptReads._check, AttemptReads.pin, []
