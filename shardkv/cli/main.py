@@ -44,7 +44,7 @@ COMMANDS = {
     "table": ("shardkv.cli.data.tables.commands:table", "List, query, verify, import and export tables."),
     "queue": ("shardkv.cli.data.queues:queue", "List queues; put, find and cancel jobs; retry dead letters."),
     "ping": ("shardkv.cli.data.key_commands:ping", "Measure the round trip to the router."),
-    "import": ("shardkv.cli.data.importing.command:import_command", "Import a JSON, CSV or TSV file."),
+    "import": ("shardkv.cli.data.importing.command:import_command", "Import Parquet, JSON, CSV or TSV files."),
     "export": ("shardkv.cli.data.export:export", "Export a keyspace as JSON lines or Parquet."),
     "backup": ("shardkv.cli.admin.backup:backup", "Create, verify and restore backups."),
     "shell": ("shardkv.cli.data.shell:shell", "Start an interactive shell with history and completion."),

@@ -133,6 +133,7 @@ def bulk_load(
         build.finish(wanted.shards_min, last_wins=last_wins)
         if repeats := describe_repeats(built):
             meter.note(f"Warning: {repeats} The last row of each key was kept.")
+        meter.start("copying", sum(shard.saved.size for shard in built))
         report = partial(_report_restore, meter, wanted.topology.settings.refill_bytes_s)
         restored = admin.restore_backup(
             build.directory, build.backup_id, replace=replace, replicas=replicas, on_progress=report

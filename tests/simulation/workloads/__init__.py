@@ -15,6 +15,7 @@ users                           a user with narrow rights
 lifetimes                       histories and snapshots last as long as promised, and no longer
 commands                        the effect of each command of the operator, and each refusal
 archive                         backups, `follow`, `prune` and restores, also encrypted and with failing uploads
+bulk_loads                      loads that replace a keyspace, are refused, or are interrupted and resumed
 crowds                          many callers on the same keys or locks; `load` runs them and the ledgers
 races                           rivals that write one key in different ways at once; exactly one wins
 tables                          programs on one table, and the check of its indexes

@@ -4,6 +4,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from tests.simulation.workloads.archive import Archive
+from tests.simulation.workloads.bulk_loads import BulkLoader
 from tests.simulation.workloads.commands import Commands
 from tests.simulation.workloads.damage import DamagedShard
 from tests.simulation.workloads.deep_ledger import with_small_tables
@@ -95,4 +96,5 @@ WORKLOADS = {
     "lifetimes": Workload(_solo(Lifetimes), 1),
     "commands": Workload(_solo(Commands)),  # only in the kind `steered`
     "archive": Workload(_archive, 3),
+    "bulk_loads": Workload(_solo(BulkLoader), 1),
 }
