@@ -81,7 +81,7 @@ class ColumnReader:
     ) -> None:
         self.lines = lines = Lines(file, name, options.encoding)
         self.records: Iterable[tuple[Columns, str]]
-        self._parse_block: Callable[[int], RecordBlock]
+        self.parse_block: Callable[[int], RecordBlock]
         if header := _header_of(lines, needed, options):
             self.records = DelimitedFile(
                 lines,
@@ -92,14 +92,14 @@ class ColumnReader:
                 keep_headers=options.keep_headers,
             )
             self.records.require(needed, hint)
-            self._parse_block = self.records.block
+            self.parse_block = self.records.block
             form = f"columns separated by {DELIMITERS.get(header.delimiter, repr(header.delimiter))}"
         elif lines.ahead.lstrip().startswith(b"["):
             self.records, form = array_records(lines, start=lines.offset, whole=whole), "a JSON array"
-            self._parse_block = partial(array_block, lines)
+            self.parse_block = partial(array_block, lines)
         else:
             self.records, form = line_records(lines, whole=whole), "JSON lines"
-            self._parse_block = partial(line_block, lines)
+            self.parse_block = partial(line_block, lines)
         plain = form == "JSON lines" and not lines.detected and format_of_name(name) in (None, "jsonl")
         self.detected = "" if plain else ", ".join([*lines.detected, form])
         """A description of the file; empty for plain JSON lines."""
@@ -211,7 +211,7 @@ class ImportReader(ColumnReader):
 
         Raises ValueError, without any effect, if the records must be read one at a time.
         """
-        block = self._parse_block(rows_left)
+        block = self.parse_block(rows_left)
         if not block.records:
             return False
         if self._added:

@@ -77,16 +77,22 @@ class _UntypedSchema(TableSchema[bytes]):
         self.removed = frozenset()
         self.drop_unknown = True
         self._id_pattern = id_pattern(definition)
+        self._last_id: tuple[bytes | None, bytes] = None, b""
 
     def reading_mark(self, name: str, stored: IndexDefinition) -> None:
         return None
 
     def id_of(self, record: bytes) -> bytes:
+        last_record, last_id = self._last_id
+        if record is last_record:  # an import asks first, to name the line of a bad key
+            return last_id
         document = parse_document(record)
         parts = [field.parts_in(document)[0] for field in self.declared.key]
         if NONE in parts:
             raise InvalidArgument(f"The key field {self.key_names[parts.index(NONE)]} is missing or null.")
-        return join_parts(parts, tag=self.declared.tag)
+        record_id = join_parts(parts, tag=self.declared.tag)
+        self._last_id = record, record_id
+        return record_id
 
     def has_id(self, record: bytes, record_id: bytes) -> bool:
         is_complete = parse_document(record).keys() >= {*self.key_names}  # a struct may omit a key field's default

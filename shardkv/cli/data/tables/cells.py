@@ -6,6 +6,7 @@ A *kind* is what the stored definition knows of a field's type (`RecordField.kin
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from typing import Any
@@ -42,6 +43,11 @@ _BOOLS = dict.fromkeys(("true", "t", "yes", "1"), True) | dict.fromkeys(("false"
 _INTEGER = re.compile(r"([+-]?\d+)(?:\.0)?", re.ASCII)
 """pandas writes 7.0 in a column with gaps. More zeros could be thousands."""
 _NUMBER = re.compile(r"[+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d{1,3})?", re.ASCII)
+_AS_IN_JSON = {
+    "integer": re.compile(r"0|-?[1-9]\d{0,17}", re.ASCII),
+    "number": re.compile(r"-?(?:0(?!\.0{6})|[1-9]\d{0,17})(?:\.\d{1,30})?", re.ASCII),
+}
+"""Texts that `json_of` returns unchanged."""
 _POSTGRES_TIME = re.compile(r"(?P<time>.*\d:\d\d:\d\d(?:\.\d+)?[+-]\d\d)(?P<seconds>:\d\d:\d\d)?", re.ASCII)
 """The offsets that PostgreSQL writes and RFC 3339 lacks: only hours, or with the seconds of a historical zone."""
 _BELOW_MICROSECONDS = re.compile(r":\d\d\.\d{6}0*[1-9]", re.ASCII)
@@ -86,6 +92,18 @@ def json_of(text: str, kind: str, *, decimal_comma: bool = False) -> msgspec.Raw
     data = msgspec.Raw(str(value).encode() if kind == "number" else msgspec.json.encode(value))
     check_json(data, kind)  # a number may be too large
     return data
+
+
+def plain_column(cells: list[Any], kind: str) -> list[Any] | None:
+    """Return the fields for a column of texts or of JSON, if none needs converting or a remark. Otherwise None."""
+    if isinstance(cells[0], msgspec.Raw):
+        with suppress(msgspec.DecodeError):
+            return cells if kind not in ("json", "datetime") and list(map(_DECODERS[kind].decode, cells)) else None
+    elif kind == "text" and all(cells):
+        return cells
+    elif kind in _AS_IN_JSON and all(map(_AS_IN_JSON[kind].fullmatch, cells)):
+        return list(map(msgspec.Raw, cells))
+    return None
 
 
 def check_json(data: msgspec.Raw, kind: str) -> None:

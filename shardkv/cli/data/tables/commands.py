@@ -364,8 +364,8 @@ def _load(db: Client[bytes], stored: UntypedTable, records: RecordFile, *, check
     """Return the number of records, and how many of them have replaced an earlier one of the file."""
 
     def noting_keys() -> Iterator[bytes]:
-        for key, data in records:
-            log.add([key], [records.reader.lines.number])
+        for key, data, line in records:
+            log.add([key], [line])
             yield data
 
     with closing(RepeatedKeys(check_all=check_all)) as keys, RowProgress("Importing", None) as bar:

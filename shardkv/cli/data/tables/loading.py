@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
-from typing import BinaryIO
+from itertools import repeat
+from typing import Any, BinaryIO
 
 import msgspec
 from msgspec.structs import replace
 
-from shardkv.cli.data.tables.cells import KINDS, check_json, json_of, loses_digits, unmarked
+from shardkv.cli.data.tables.cells import KINDS, check_json, json_of, loses_digits, plain_column, unmarked
 from shardkv.errors import InvalidArgument
+from shardkv.importing.blocks import BLOCK_BYTES, RecordBlock
 from shardkv.importing.lines import BadRow
 from shardkv.importing.reader import ColumnReader, ReadOptions
 from shardkv.importing.rows import Columns, folded, listed, quoted
@@ -21,6 +23,7 @@ from shardkv.tables.history import KnownField
 from shardkv.tables.table import schema_of
 from shardkv.tables.untyped import UntypedTable
 
+BLOCK_RECORDS = 1_000
 NULL = b"null"
 NO_KEY_HINT = "The file needs a column for each field of the key. To find its header, use --delimiter or --header-line."
 
@@ -56,7 +59,7 @@ class CellOptions:
 
 
 class RecordFile:
-    """Iterate over it to get the key and the JSON of each record. Raises BadRow, and InvalidArgument for options."""
+    """Iterate over it to get the key, JSON and line of each record. Raises BadRow, and InvalidArgument for options."""
 
     def __init__(
         self, file: BinaryIO, name: str, table: UntypedTable, options: ReadOptions, cells: CellOptions
@@ -101,15 +104,67 @@ class RecordFile:
             "writes them, import the file again with --quoted-empty.",
         ]
 
-    def __iter__(self) -> Iterator[tuple[bytes, bytes]]:
-        for columns, _ in self.reader.records:
-            data = msgspec.json.encode(self._document(columns))
+    def __iter__(self) -> Iterator[tuple[bytes, bytes, int]]:
+        for data, line in self._documents():
             try:
                 record_id = self._schema.id_of(data)
                 self._check_indexed(data)
             except InvalidArgument as error:
-                raise self.reader.lines.bad(error.message.rstrip(".")) from None
-            yield self._schema.keys.prefix + record_id, data
+                raise self.reader.lines.bad(error.message.rstrip("."), line=line) from None
+            yield self._schema.keys.prefix + record_id, data, line
+
+    def _documents(self) -> Iterator[tuple[bytes, int]]:
+        """Read one record with all checks, and then the like ones after it as a block."""
+        lines = self.reader.lines
+        single_until = 0
+        for columns, _ in self.reader.records:
+            yield msgspec.json.encode(self._document(columns)), lines.number
+            if lines.offset < single_until:
+                continue
+            warnings = self._warnings.copy()
+            try:
+                block = self.reader.parse_block(BLOCK_RECORDS)
+                documents = self._block_documents(block, list(columns)) if block.records else []
+                if self._warnings != warnings:
+                    raise ValueError("a warning needs its line")
+            except (ValueError, BadRow):
+                self._warnings = warnings
+                single_until = lines.offset + min(len(lines.ahead), BLOCK_BYTES)
+                continue
+            if documents:
+                lines.take(block.ends[-1])
+                yield from zip(documents, block.lines, strict=True)
+
+    def _block_documents(self, block: RecordBlock, columns: list[str]) -> list[bytes]:
+        """Do what `_document` does, column by column. Raises ValueError unless the records are all ordinary."""
+        if "" in columns or any(map(columns.__ne__, map(list, block.records))):
+            raise ValueError("other columns")
+        may_be_empty = False in self._empty_lines and self.reader.lines.ahead.find(b'""', 0, block.ends[-1]) < 0
+        fields = {}
+        for column in columns:
+            if (name := self._field_names[column]) is not None:
+                cells = [record[column] for record in block.exact]
+                if name in fields or (not may_be_empty and "" in cells):
+                    raise ValueError("a cell needs a remark")
+                fields[name] = self._column(name, cells)
+        documents = list(map(dict, map(zip, repeat(fields), zip(*fields.values(), strict=True))))
+        for name in [name for name, values in fields.items() if None in values]:
+            if any(field.required and name in (own, *field.aliases) for own, field in self._fields.items()):
+                raise ValueError("a value may be missing")
+            for document in documents:
+                if document[name] is None:
+                    del document[name]
+        return list(map(msgspec.json.encode, documents))
+
+    def _column(self, name: str, cells: list[Any]) -> list[Any]:
+        field = self._fields.get(name)
+        has_rules = name in self._choices or self._cells.spreadsheet or self._cells.decimal_comma
+        if field is not None and not has_rules and (plain := plain_column(cells, field.kind)):
+            return plain
+        if self._delimited is None:
+            return [self._value(name, cell, is_quoted=False) for cell in cells]
+        converted = {cell: self._value(name, cell, is_quoted=False) for cell in set(cells)}
+        return list(map(converted.__getitem__, cells))
 
     def _check_indexed(self, data: bytes) -> None:
         """Check that the indexes can hold a record. The put does too, but cannot name the line."""
