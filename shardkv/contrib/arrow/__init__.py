@@ -6,10 +6,14 @@
     exporting      writes a dataset as Parquet, and resumes that
     manifest       the format of an export's folder
     folders        a folder on a disk or in S3
+    writing        `write_arrow`
+    inputs         Parquet files, S3 and DataFrames as the parts of an import (shardkv/importing)
+    stored_rows    from batches to keys and values
+    stored_values  from columns to JSON
 
 Invariant: a task is safe to repeat, and carries no secret. Each process finds its own in its environment.
 
-The tests are in tests/shardkv/contrib/arrow.
+The tests are in tests/shardkv/contrib/arrow, and tests/shardkv/cli/test_import_arrow.py.
 """
 
 from shardkv.platform.extras import require_extras
@@ -17,5 +21,6 @@ from shardkv.platform.extras import require_extras
 require_extras(["arrow"])
 
 from shardkv.contrib.arrow.dataset import Dataset  # noqa: E402 - after the check
+from shardkv.contrib.arrow.writing import write_arrow  # noqa: E402
 
-__all__ = ["Dataset"]
+__all__ = ["Dataset", "write_arrow"]

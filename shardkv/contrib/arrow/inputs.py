@@ -145,8 +145,11 @@ class FramePart(InputPart):
         self.data = data
 
     def _read(self, rules: RowRules, notes: list[str]) -> Iterator[tuple[ImportBatch, int]]:
+        data = self.data
         try:
-            stream = pa.RecordBatchReader.from_stream(self.data)
+            if hasattr(type(data), "reset_index") and any(data.index.names):
+                data = pa.Table.from_pandas(data, preserve_index=True)  # a stream omits a RangeIndex, even a named one
+            stream = pa.RecordBatchReader.from_stream(data)
         except (pa.ArrowException, ValueError, OverflowError) as error:
             raise InvalidArgument(f"{self.name} has no Arrow form: {error}.", hint="Cast that column.") from error
         # pandas adds an unnamed index as a column as soon as rows were filtered out.

@@ -15,7 +15,6 @@ from shardkv.cli.data.tables import loading
 from shardkv.cli.data.tables.catalog import stored_table
 from shardkv.importing.reader import ReadOptions
 
-
 pytestmark = pytest.mark.blocking_only
 
 

@@ -127,7 +127,8 @@ def import_command(
     """Import files, folders, s3:// URLs or a Redis, one key per row. Pass `-` to read standard input.
 
     A file holds Parquet, JSON, CSV or TSV; text may be compressed with gzip or zstd. With --key, the value is the whole
-    row as JSON. Otherwise, a row has the columns "key" and "value", or those that `export` writes.
+    row as JSON. Otherwise, a row has the columns "key" and "value", or those that `export` writes. The rules are in
+    docs/command-line.md, and --bulk in docs/large-data.md.
 
     \b
     Example:

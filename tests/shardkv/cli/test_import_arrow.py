@@ -1,0 +1,232 @@
+"""The values that Arrow's types become, DataFrames, damaged Parquet, and the way back from an export."""
+
+import json
+import math
+import os
+import random
+import shutil
+import time
+from datetime import date, datetime, timedelta
+from decimal import Decimal
+from pathlib import Path
+from uuid import UUID
+
+import msgspec
+import pyarrow as pa
+import pytest
+
+from shardkv.contrib.arrow import Dataset, write_arrow
+from shardkv.contrib.arrow.folders import Folder
+from shardkv.contrib.arrow.manifest import EXACT, MANIFEST, PLAN
+from shardkv.contrib.arrow.stored_values import to_objects
+from shardkv.errors import InvalidArgument
+from shardkv.importing import sources
+from shardkv.importing.parts import RowRules
+from shardkv.importing.reader import ReadOptions
+from shardkv.importing.tasks import ImportMeter
+from shardkv.limits import DEFAULT_LIMITS
+from tests.shardkv.cli.importing_world import write
+from tests.worlds.s3 import BUCKET, s3_server
+
+TYPES = [
+    (pa.uint64(), 2**64 - 1, 2**64 - 1),
+    (pa.bool_(), False, False),
+    (pa.null(), None, None),
+    (pa.float32(), 0.5, 0.5),
+    (pa.float64(), math.nan, "NaN"),
+    (pa.float64(), -math.inf, "-Infinity"),
+    (pa.large_string(), 'é"', 'é"'),
+    (pa.binary(), b"\xff", "/w=="),
+    (pa.decimal128(20, 10), Decimal("1e-10"), "0.0000000001"),
+    (pa.date32(), date(1, 1, 1), "0001-01-01"),
+    (pa.timestamp("s"), datetime(9999, 12, 31), "9999-12-31T00:00:00.000000000"),
+    (pa.timestamp("us", "+02:00"), -1, "1969-12-31T23:59:59.999999000Z"),
+    (pa.timestamp("ns", "UTC"), 1, "1970-01-01T00:00:00.000000001Z"),
+    (pa.dictionary(pa.int32(), pa.string()), "a", "a"),
+    (pa.list_(pa.int8(), 2), [1, 2], [1, 2]),
+    (pa.map_(pa.int8(), pa.float64()), [(1, math.inf)], [[1, "Infinity"]]),
+]
+
+
+def batches_of(source, key="id"):
+    rules = RowRules(ReadOptions(key=key), DEFAULT_LIMITS)
+    for part in sources.open_source(source, rules, None, ImportMeter(None), resume=False).parts:
+        yield from part.batches(rules, [])
+
+
+def values_of(source):
+    return [json.loads(value) for batch in batches_of(source) for value in batch.values]
+
+
+@pytest.mark.parametrize(("kind", "value", "stored"), TYPES, ids=str)
+def test_each_type_at_any_depth_and_offset(kind, value, stored):
+    for _ in range(3):
+        column = pa.array([value, None, value, None], kind).slice(1)
+        assert json.loads(msgspec.json.encode(to_objects(column))) == [None, stored, None]
+        kind = pa.list_(pa.struct([('a"b', kind)]))
+        value, stored = ([None, {'a"b': each}] for each in (value, stored))
+
+
+def test_a_dataset_reads_back_what_was_written(importer):
+    table = pa.table({"id": [1, 2]} | {f"c{at}": pa.array([each[1], None], each[0]) for at, each in enumerate(TYPES)})
+    assert write_arrow(importer.db, table, "id", ttl=timedelta(hours=1)).imported == 2
+    found = pa.table(Dataset(importer.db.partitions(), table.schema)).sort_by("id")
+    assert math.isnan(found["c4"][0].as_py())
+    assert found.drop_columns("c4") == table.drop_columns("c4")
+    assert importer.db.ttl("1") <= 3600
+
+
+def test_uuids_and_the_legacy_times_of_spark(tmp_path):
+    columns = {"id": pa.array([bytes(16)], pa.uuid()), "at": [datetime(9999, 12, 31)]}
+    file = write(tmp_path / "a", columns, use_deprecated_int96_timestamps=True)
+    assert values_of(file) == [{"id": str(UUID(int=0)), "at": "9999-12-31T00:00:00.000000000"}]
+
+
+@pytest.mark.parametrize(
+    ("column", "expected"),
+    [
+        (pa.array([0] * 99 + [-(10**12)], pa.timestamp("s")), "row 100: .* years 1 to 9999"),
+        (pa.array([b"a", b"\xff"]).view(pa.string()), "row 2: .* not UTF-8"),
+        (pa.array([1], pa.time32("s")), "row 1: .* type time32"),
+    ],
+)
+def test_a_value_without_a_stored_form_is_named(column, expected):
+    with pytest.raises(InvalidArgument, match=expected):
+        values_of(pa.table({"id": range(len(column)), "x": column}))
+
+
+@pytest.mark.parametrize(
+    "key", ["{n}", "{n:04d}", "{n:x}", "{n:>5s}", "{n:06.1f}", "{f}", "{f:.2f}", "a{s:03d}{{{s}}}"]
+)
+def test_keys_are_those_of_the_same_rows_in_json(tmp_path, key):
+    records = [{"n": number, "f": number / 8, "s": f"0{abs(number)}"} for number in range(-20, 20)]
+    both = pa.Table.from_pylist(records), write(tmp_path / "a", json.dumps(records))
+    from_arrow, from_text = ([each for batch in batches_of(source, key) for each in batch.keys] for source in both)
+    assert from_arrow == from_text
+
+
+def test_damage_gives_an_error_that_names_the_file(tmp_path):
+    columns = {"id": range(60), "x": [[str(number)] for number in range(60)]}
+    good = Path(write(tmp_path / "data", columns, row_group_size=30, write_page_checksum=True)).read_bytes()
+    expected, rng, errors = values_of(tmp_path / "data"), random.Random(1), []
+    footer = len(good) - 8 - int.from_bytes(good[-8:-4], "little")
+    for _ in range(150):
+        bad = bytearray(good)
+        bad[at := rng.randrange(len(bad))] ^= 1 << rng.randrange(8)
+        try:
+            assert values_of(write(tmp_path / "data", bytes(bad))) == expected or at >= footer  # it has no checksum
+        except InvalidArgument as error:
+            errors.append(error.message.removeprefix(f"{tmp_path}/"))
+    assert all(each.startswith("data") for each in errors)
+    assert any(each.startswith("data, row 31 or later") for each in errors)
+
+
+def test_memory_follows_neither_the_row_group_nor_the_size_of_its_rows(tmp_path):
+    large = pa.DictionaryArray.from_arrays([0] * 600, ["x" * 100_000])
+    file = write(tmp_path / "a", {"id": range(600), "x": large}, store_schema=False)
+    before = pa.total_allocated_bytes()
+    assert max(pa.total_allocated_bytes() - before + batch.size for batch in batches_of(file)) < 25_000_000
+    assert len(list(batches_of(write(tmp_path / "b", {"id": range(8_000)})))) <= 5
+
+
+@pytest.mark.long
+def test_the_frames_of_pandas_polars_and_duckdb():
+    import duckdb
+    import pandas as pd
+    import polars as pl
+
+    columns = {"id": [1, 2, 3], "kind": ["a", None, "b"], "tags": [["x"], [], None]}
+    table = pa.table(columns)
+    for frame in (
+        pd.DataFrame(columns, index=[5, 0, 9]).astype({"kind": "category"}),
+        pd.DataFrame(columns).drop(columns="id").set_index(pd.RangeIndex(1, 4, name="id")),
+        pl.DataFrame(columns),
+        pl.DataFrame(columns).cast({"kind": pl.Categorical}),
+        duckdb.from_arrow(table),
+    ):
+        assert values_of(frame) == table.to_pylist()
+
+
+@pytest.mark.parametrize("is_bulk", [False, True])
+def test_an_exact_export_imports_to_the_same_keys_values_and_expiries(importer, is_bulk):
+    def stored():
+        return pa.table(Dataset(db.partitions(), EXACT)).sort_by("_key").to_pydict()
+
+    db = importer.db
+    rows = {bytes([number]): bytes(range(number)) for number in range(256)}
+    db.batch_put(list(rows), list(rows.values()), ttl=[math.inf, 9000] * 128)
+    before = stored()
+    Dataset(db.partitions(), EXACT).to_parquet("out")
+    db.delete_many(list(rows))
+    started = time.time()
+    assert importer("out", *["--bulk"] * is_bulk)["imported"] == 256
+    # A write has a TTL, not a time, so it expires as much later as it took to arrive.
+    slack_ms = 0 if is_bulk else 1000 * (time.time() - started) + 1
+    after = stored()
+    assert after.pop("_expires_at_ms") == pytest.approx(before.pop("_expires_at_ms"), abs=slack_ms)
+    assert after == before
+
+
+def test_a_typed_export_imports_by_its_keys(importer):
+    importer(write("a", {"_key": ["k"], "n": [1], "_version": [7], "_expires_at_ms": [None]}))
+    assert importer.rows() == {"k": {"n": 1}}
+
+
+def test_an_incomplete_export_is_refused(importer):
+    assert sources.EXPORT_MARKS == (MANIFEST, PLAN)
+    keys = list(map(str, range(20)))
+    importer.db.batch_put(keys, keys)
+    Dataset(importer.db.partitions(), EXACT).to_parquet("whole")
+    importer.db.delete_many(keys)
+    part = max(os.listdir("whole"))
+    for harm, expected in [
+        (lambda: write(f"top/out/{PLAN}", "{}"), "is incomplete"),
+        (lambda: os.unlink(f"top/out/{MANIFEST}"), "may be incomplete"),
+        (lambda: os.unlink(f"top/out/{part}"), "is missing"),
+    ]:
+        shutil.copytree("whole", "top/out")
+        harm()
+        assert expected in importer.refused("top/out")
+        assert expected in importer.refused("top", "--bulk")
+        shutil.rmtree("top")
+    assert importer.rows() == {}
+    assert 0 < importer(f"whole/{part}")["imported"] < 20
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+def test_objects_and_prefixes_in_s3(importer, tmp_path, monkeypatch):
+    with s3_server(tmp_path) as variables:
+        for name, value in {**variables, "AWS_EC2_METADATA_DISABLED": "true"}.items():
+            monkeypatch.setenv(name, value)
+        lake = Folder(f"s3://{BUCKET}/lake")
+        for name, data in {
+            "in/day=1/a": {"id": [1]},
+            "in/day=2/b": "id\n2\n",
+            "in/_SUCCESS": "x",
+            "inner": "x",
+        }.items():
+            with lake.writing("new") as file:
+                file.write(Path(write("local", data)).read_bytes())
+            lake.system.move(lake.path_of("new"), lake.path_of(name))
+        importer(f"{lake}/in/", "--key", "id", "--jobs", 2)
+        importer(f"{lake}/in/day=2/b", "--key", "one{id}")
+        expected = {"1": {"id": 1, "day": "1"}, "2": {"id": "2", "day": "2"}, "one2": {"id": "2"}}
+        assert importer.rows() == expected
+        Dataset(importer.db.partitions(), EXACT).to_parquet(f"{lake}/out")
+        importer.db.put("later", "1")
+        importer(f"{lake}/out", "--bulk", "--replace")
+        assert importer.rows() == expected
+        assert "no files" in importer.refused(f"{lake}/missing")
+        monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "wrong")
+        assert "Cannot read s3://" in importer.refused(f"{lake}/in")
+
+
+@pytest.mark.long
+def test_the_program_in_the_guide(importer, monkeypatch, capsys):
+    guide = (Path(__file__).parents[3] / "docs/large-data.md").read_text()
+    program = guide.partition("## Write from Python")[2].split("```")[1].removeprefix("python")
+    monkeypatch.setenv("SHARDKV_ROUTER", f"shardkv://{importer.cluster.address}/{importer.db.keyspace}")
+    exec(program, {})
+    assert capsys.readouterr().out.split() == ["3", "3", "2"]
+    assert importer.rows()["price:tea"] == {"sku": "tea", "cents": 450}
