@@ -5,6 +5,7 @@
     watch, queues, job_texts        `watch` and `queue`
     tables                          `table`
     export, importing               `export` and `import`
+    workers                         the processes of --jobs, and --dask
     export_parquet, outages         `export --format parquet`; how exports wait for the cluster
     lock, lock_guard, process_tree  `lock`, and the process that ends its command before the lock expires
     shell, shell_line               `shell`
