@@ -27,3 +27,7 @@ class Locator:
     def __reduce__(self) -> tuple[Any, ...]:
         limits = () if self.limits == DEFAULT_LIMITS else (self.limits,)
         return Locator, (self.addresses, self.keyspace, self.ca_file, self.timeout_s, self.direct, *limits)
+
+    def __dask_tokenize__(self) -> object:
+        """Dask names a task by the fields of its dataclasses. It would hash the login, and fail on the TLS context."""
+        return self.__reduce__()[1]
