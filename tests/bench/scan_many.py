@@ -12,6 +12,7 @@ import argparse
 import json
 import os
 import tempfile
+import time
 from collections.abc import Callable
 from pathlib import Path
 from random import Random
@@ -20,7 +21,6 @@ from typing import Literal
 
 from shardkv import Admin, Client
 from tests.bench.report import machine
-from tests.bench.small_calls import clocks_ns
 from tests.worlds.cluster import cluster_world
 
 DEVICES = 10_000
@@ -34,6 +34,11 @@ KEYSPACES: dict[str, tuple[Literal["hash", "range"], bytes]] = {
 }
 """The partition, and the prefix of a device. Its first byte spreads the devices over the shards of a range keyspace."""
 FIRST_BYTES = [byte for byte in range(256) if byte not in b"{}"]
+
+
+def clocks_ns(pids: dict[str, int]) -> dict[str, int]:
+    """Return the CPU time of each process, by Linux's clock for it."""
+    return {name: time.clock_gettime_ns(~pid << 3 | 2) for name, pid in pids.items()}
 
 
 def measure(db: Client[bytes], devices: list[bytes], pids: dict[str, int], rounds: int) -> dict[str, float]:

@@ -181,13 +181,19 @@ def _committed(c, own):
             c.wrote(key, change.value, change.ttl)
 
 
+def _check_attempts(attempts):
+    assert [each.outcome for each in attempts] == ["conflict"] * (len(attempts) - 1) + ["success"]
+
+
 @operation
 def transact(c):
     def function(tx, seed):
         running = Script(c, seed).run(tx)
         return running if isinstance(c.db, AsyncClient) else _blocking(running)
 
-    _committed(c, c.call("transact", function, c.rng.random()))
+    attempts = []
+    _committed(c, c.call("transact", function, c.rng.random(), on_attempt=attempts.append))
+    _check_attempts(attempts)
 
 
 @operation
@@ -208,7 +214,10 @@ def transaction(c):
                 tx.commit() if commits else tx.abort()
         return own
 
-    own = c.wait((awaiting if isinstance(c.db, AsyncClient) else blocking)(c.call("transaction")))
+    attempts = []
+    loop = c.call("transaction", on_attempt=attempts.append)
+    own = c.wait((awaiting if isinstance(c.db, AsyncClient) else blocking)(loop))
+    _check_attempts(attempts)
     _committed(c, own if commits else {})
 
 
