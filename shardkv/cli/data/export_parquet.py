@@ -16,7 +16,7 @@ from shardkv.cli.options import ClientOptions
 from shardkv.cli.progress import ByteProgress
 from shardkv.cli.terminal import echo
 from shardkv.client.blocking.client import Client
-from shardkv.client.core.partitions import KeyPartition
+from shardkv.client.core.partitions import KeyPartition, is_outage
 from shardkv.client.core.snapshot_calls import close_call
 from shardkv.contrib.arrow.dataset import Dataset
 from shardkv.contrib.arrow.exporting import ExportProgress, read_plan, require_empty
@@ -93,7 +93,8 @@ def export_parquet(
     try:
         if not snapshot:
             return write(patiently(lambda: db.partitions(prefix=prefix, size=size)))
-        if resume and (earlier := _earlier_partitions(db, folder, prefix)):
+        earlier = _earlier_partitions(db, folder, prefix) if resume else []
+        if earlier:
             try:
                 return _write_snapshot(db, earlier, write, folder)
             except SnapshotLost as error:
@@ -104,9 +105,11 @@ def export_parquet(
         except BaseException:
             taken.close()
             raise
+        if earlier:
+            _close_snapshot(db, earlier)
         return _write_snapshot(db, partitions, write, folder)
     except SnapshotLost as error:
-        error.hint = "Repeat the command with --resume, which starts over with a new snapshot."
+        error.hint = "Repeat the command with --resume, which starts over if the snapshot has ended."
         raise
     except TryAgain as error:
         error.hint = f"{error.hint} To continue, repeat the command with --resume.".strip()
@@ -127,13 +130,13 @@ def _write_snapshot(
 ) -> int:
     """Write the partitions, and close their snapshot unless a later --resume can use it."""
     shared = partitions[0]._snapshot
-    assert shared is not None
     is_useful = False
     try:
         return write(partitions)
     except BaseException as error:
+        has_ended = isinstance(error, SnapshotLost) and not is_outage(error)
         # A row that does not fit would be the same in the next attempt.
-        is_useful = not (isinstance(error, SnapshotLost) or "key" in getattr(error, "detail", ()))
+        is_useful = not (has_ended or "key" in getattr(error, "detail", ()))
         with suppress(InvalidArgument):  # the folder may be out of reach for now
             is_useful = is_useful and getattr(read_plan(folder), "snapshot", None) == shared
         raise
@@ -141,5 +144,11 @@ def _write_snapshot(
         if is_useful:
             echo("The snapshot stays open for an hour, so that --resume can continue with it.", err=True)
         else:
-            with suppress(ShardKVError):
-                db._run_one(close_call(shared.name), None)
+            _close_snapshot(db, partitions)
+
+
+def _close_snapshot(db: Client[bytes], partitions: list[KeyPartition]) -> None:
+    shared = partitions[0]._snapshot
+    assert shared is not None
+    with suppress(ShardKVError):
+        db._run_one(close_call(shared.name), None)

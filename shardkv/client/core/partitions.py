@@ -193,13 +193,14 @@ def masked(page: Page, mask: Sequence[object]) -> Page:
     return replace(page, **{name: [*compress(column, mask)] for name, column in columns.items() if column})
 
 
-def ttl_origin_ms(partition: KeyPartition, page: Page) -> int:
-    """Return the time from which the TTLs of a page count, right after it has arrived.
+def ttl_origin_ms(partition: KeyPartition, page: Page, asked_ms: int) -> int:
+    """Return the time from which the TTLs of a page count, right after it has arrived. `asked_ms`: its request.
 
     The node's time gives exactly the stored expiries. But if its clock is wrong, they are right only on that clock.
     """
     own_ms = int(time.time() * 1000) if partition._snapshot is None else partition._snapshot.taken_ms
-    return page.time_ms if abs(page.time_ms - own_ms) <= CLOCKS_AGREE_MS else own_ms
+    earliest_ms = asked_ms if partition._snapshot is None else own_ms  # a late page is no sign of a wrong clock
+    return page.time_ms if earliest_ms - CLOCKS_AGREE_MS <= page.time_ms <= own_ms + CLOCKS_AGREE_MS else own_ms
 
 
 def is_outage(error: ShardKVError) -> bool:

@@ -121,6 +121,7 @@ class ParquetExport:
                 hint="Resume it with the same arguments, or choose another folder.",
             )
         if isinstance(stored, ExportManifest):
+            log.warning("The export in %s was already complete. For the present rows, use a new folder.", self._folder)
             return stored.rows
         self._start(stored)
         files = self._plan.files(self._locator)

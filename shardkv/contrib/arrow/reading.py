@@ -6,6 +6,7 @@ row only to find that key, for UUIDs, and for the records of a table.
 
 from __future__ import annotations
 
+import time
 import typing
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -74,11 +75,13 @@ class PageConverter:
         scan.keys_only = {*names} <= {KEY}
         scan.with_ttls = EXPIRY in names
         scan.with_versions = VERSION in names
+        asked_ms = int(time.time() * 1000)
         for page in client_at(partition._locator)._partition_pages(partition, scan):
-            origin_ms = ttl_origin_ms(partition, page)
+            origin_ms = ttl_origin_ms(partition, page, asked_ms)
             if self._table is not None:
                 page = masked(page, [*map(self._table.key_pattern.fullmatch, page.keys)])
             yield self.batch_of(page, origin_ms)
+            asked_ms = int(time.time() * 1000)
 
     def batch_of(self, page: Page, origin_ms: int) -> pa.RecordBatch:
         """`origin_ms`: the time from which its TTLs count."""
@@ -150,6 +153,10 @@ def _is_list(kind: pa.DataType) -> bool:
     return isinstance(kind, pa.ListType | pa.LargeListType | pa.FixedSizeListType) and not types.is_map(kind)
 
 
+def _is_binary(kind: pa.DataType) -> bool:
+    return kind in (pa.binary(), pa.large_binary(), pa.binary_view()) or bool(types.is_fixed_size_binary(kind))
+
+
 def _stored(kind: pa.DataType, column: str) -> tuple[pa.DataType, Any]:
     """Return how JSON holds the values of a type: for Arrow, and for msgspec."""
     if types.is_dictionary(kind):
@@ -173,8 +180,8 @@ def _stored(kind: pa.DataType, column: str) -> tuple[pa.DataType, Any]:
         return kind, bool
     if types.is_decimal(kind):
         return kind, Decimal
-    if kind in (pa.binary(), pa.large_binary(), pa.binary_view()) or types.is_fixed_size_binary(kind):
-        return kind, bytes
+    if _is_binary(kind):  # as bytes, the lax decoder would take the base64 text "null" for a null
+        return pa.string(), str
     if kind in (pa.string(), pa.large_string(), pa.string_view()):
         return kind, str
     if kind == pa.uuid():
@@ -190,6 +197,8 @@ def _cast(array: pa.Array, kind: pa.DataType) -> pa.Array:
         return array
     if types.is_timestamp(kind):
         array = _to_times(array, kind)
+    elif _is_binary(kind):
+        return pa.array(msgspec.convert(array.to_pylist(), list[bytes | None]), kind)
     elif kind == pa.uuid():
         return pa.array([None if text is None else UUID(text).bytes for text in array.to_pylist()], kind)
     elif types.is_dictionary(kind):
@@ -212,11 +221,18 @@ def _cast(array: pa.Array, kind: pa.DataType) -> pa.Array:
 
 def _to_times(texts: pa.Array, kind: pa.DataType) -> pa.Array:
     """A time without a zone counts as UTC."""
-    with suppress(pa.ArrowInvalid):
-        # Imports store nine digits, which only this unit accepts. It has the years from 1678 to 2261.
-        usual = pa.timestamp("ns", kind.tz)
-        texts[:16].cast(usual)  # Arrow would build an error for every text
-        return texts.cast(usual)
+    # Outside these years, nanoseconds overflow, which pyarrow 21 does not notice.
+    is_near = all("1678" <= text < "2262" for text in pc.min_max(texts).as_py().values() if text)
+    if is_near:
+        with suppress(pa.ArrowInvalid):
+            usual = pa.timestamp("ns", kind.tz)  # imports store nine digits, which only this unit accepts
+            texts[:16].cast(usual)  # Arrow would build an error for every text
+            return texts.cast(usual)
     for pattern, replacement in _TO_UTC:
         texts = pc.replace_substring_regex(texts, pattern, replacement)
-    return texts.cast(pa.timestamp(kind.unit, "UTC"))
+    times = texts.cast(pa.timestamp(kind.unit, "UTC"))
+    if kind.unit == "ns" and not is_near:
+        seconds = pc.replace_substring_regex(texts, r"\.\d+", "").cast(pa.timestamp("s", "UTC"))
+        if not pc.year(times.cast(pa.timestamp("ns"))).equals(pc.year(seconds.cast(pa.timestamp("s")))):
+            raise ValueError(f"the time is outside the range of {kind}")
+    return times

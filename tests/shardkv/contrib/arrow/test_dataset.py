@@ -5,10 +5,12 @@ import random
 import re
 import subprocess
 import sys
+import time
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from pathlib import Path
+from unittest import mock
 from uuid import UUID
 
 import pyarrow as pa
@@ -29,6 +31,7 @@ FITS = [
     (pa.large_string(), '"NA"', "NA"),
     (pa.string(), '"null"', "null"),
     (pa.binary(2), '"AP8="', b"\0\xff"),
+    (pa.binary(), '"null"', b"\x9e\xe9e"),
     (pa.uuid(), f'"{UUID(int=7)}"', UUID(int=7)),
     (pa.decimal128(30, 2), "12345678901234567890.25", Decimal("12345678901234567890.25")),
     (pa.date32(), '"2026-03-01"', NOON.date()),
@@ -86,6 +89,15 @@ def test_any_value_fits_or_is_named_and_never_becomes_null():
             assert read(rng.choice(FITS)[0], [rng.choice(cells)], rng.choice([(), ("",)])) != [None]
         except InvalidArgument as error:
             assert error.detail == {"key": b"row0"}
+
+
+def test_a_stalled_reader_gets_the_same_expiries(db):
+    db.put("a", "x", ttl=1000)
+    dataset = Dataset(db.partitions())
+    expected = dataset.to_arrow()
+    with mock.patch("shardkv.client.core.partitions.time") as clock:
+        clock.time = lambda: time.time() + 60  # when the page is converted
+        assert dataset.to_arrow() == expected
 
 
 def test_null_texts_nan_and_odd_names():
