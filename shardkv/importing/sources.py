@@ -12,6 +12,7 @@ import stat
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
+from pathlib import PurePosixPath
 from typing import Any, BinaryIO
 from urllib.parse import unquote
 
@@ -25,6 +26,8 @@ from shardkv.units import counted
 BUILD_SUFFIX = ".shardkv-load"
 PROGRESS_SUFFIX = ".shardkv-progress"
 SKIPPED_SUFFIXES = ("_$folder$", ".crc", BUILD_SUFFIX, PROGRESS_SUFFIX)
+NEVER_EMPTY = (".parquet", ".gz", ".zst", ".zstd")
+"""Such a file has bytes even if it has no rows."""
 HIVE_NULL = "__HIVE_DEFAULT_PARTITION__"
 TABLE_LOGS = {"_delta_log": "Delta Lake", ".hoodie": "Hudi"}
 """The folders of these formats keep the files of deleted and replaced rows."""
@@ -176,6 +179,8 @@ def _files_below(
     kept: list[Listed] = []
     skipped: list[str] = []
     exported: set[str] = set()
+    # In S3, an empty object can mark a prefix of the same name.
+    prefixes = {str(above) for path, _, _ in entries for above in PurePosixPath(path).parents}
     for path, size, modified_ns in entries:
         *folders, name = steps = path.split("/")
         if logs := TABLE_LOGS.keys() & steps:
@@ -187,8 +192,13 @@ def _files_below(
         if is_visible and name in EXPORT_MARKS and (names := _exported_names(root, folders, name)) is not None:
             exports.append(path)
             exported.update("/".join([*folders, each]) for each in names)
-        elif is_visible and size and not _is_skipped(name, is_folder=False):
+        elif not is_visible or _is_skipped(name, is_folder=False):
+            skipped.append(path)
+        elif size:
             kept.append((path, size, modified_ns))
+        elif name.endswith(NEVER_EMPTY) and path not in prefixes:
+            problem = f"{posixpath.join(place, path)} is empty, so it is damaged or still being written."
+            raise InvalidArgument(problem, hint="Copy or create the file again, or delete it.")
         else:
             skipped.append(path)
     if skipped:

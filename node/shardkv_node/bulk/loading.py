@@ -7,6 +7,7 @@ first task.
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -131,6 +132,12 @@ def bulk_load(
     with _way_out(build, can_resume=found.can_resume), _naming_the_disk(build):
         expired, built = _run(build, found, rules, wanted, meter)
         build.finish(wanted.shards_min, last_wins=last_wins)
+        if rules.options.ttl and build.planned_ms / 1000 + rules.options.ttl <= time.time():  # B2, as in a late resume
+            raise InvalidArgument(
+                "The TTL has passed since the load was started, so its rows have expired.",
+                hint="Start the load again, with a --ttl that outlasts it.",
+                detail={"start_over": True},
+            )
         if repeats := describe_repeats(built):
             meter.note(f"Warning: {repeats} The last row of each key was kept.")
         meter.start("copying", sum(shard.saved.size for shard in built))

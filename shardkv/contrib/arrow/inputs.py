@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, BinaryIO, cast
 
@@ -17,7 +17,7 @@ from shardkv.contrib.arrow.manifest import MANIFEST, is_exported, read_manifest
 from shardkv.contrib.arrow.stored_rows import ArrowRows
 from shardkv.errors import InvalidArgument
 from shardkv.importing.lines import BadRow
-from shardkv.importing.parts import InputFile, InputPart, RowRules
+from shardkv.importing.parts import BATCH_BYTES, InputFile, InputPart, RowRules
 from shardkv.importing.reader import ImportBatch
 from shardkv.importing.tasks import TaskMap
 from shardkv.limits import KIB, MIB
@@ -60,7 +60,7 @@ def parquet_parts(file: InputFile, stream: BinaryIO, rules: RowRules) -> list[In
     """Check the columns of a file, and divide it at its row groups. Raises InvalidArgument."""
     with _reading(lambda: file.name):
         parquet = _open_parquet(stream)
-        schema = parquet.schema_arrow
+        schema, _ = _schema_and_index(parquet)
         groups = [parquet.metadata.row_group(number) for number in range(parquet.num_row_groups)]
         total = sum(group.num_rows for group in groups)
         if total != parquet.metadata.num_rows:
@@ -97,6 +97,17 @@ def _open_parquet(stream: BinaryIO) -> pq.ParquetFile:
     )
 
 
+def _schema_and_index(parquet: pq.ParquetFile) -> tuple[pa.Schema, range | None]:
+    """pandas keeps an index such as 1, 2, 3 only in the footer. If it has a name, it becomes the last column."""
+    schema = parquet.schema_arrow
+    with suppress(ValueError, TypeError, KeyError, OverflowError):  # there is no such index
+        [index] = schema.pandas_metadata["index_columns"]
+        numbers = range(index["start"], index["stop"], index["step"])
+        if index["name"] not in (None, *schema.names) and len(numbers) == parquet.metadata.num_rows:
+            return schema.append(pa.field(index["name"], pa.int64())), numbers
+    return schema, None
+
+
 @contextmanager
 def _reading(place: Callable[[], str]) -> Iterator[None]:
     try:
@@ -122,13 +133,21 @@ class ParquetPart(InputPart):
             parquet = _open_parquet(stream)
             if any(column.physical_type == "INT96" for column in parquet.schema):
                 notes.append("Times of the legacy type INT96 are read in microseconds, as Spark writes them.")
-            rows = ArrowRows(self, parquet.schema_arrow, rules, self._file.columns, next_row)
+            schema, index = _schema_and_index(parquet)
+            rows = ArrowRows(self, schema, rules, self._file.columns, next_row)
             for group in self._groups:
-                for records in parquet.iter_batches(rows.batch_rows, [group], use_threads=False):
+                # The rows so far may be much smaller than those to come.
+                sizes = parquet.metadata.row_group(group)
+                rows_max = max(1, BATCH_BYTES * sizes.num_rows // max(1, sizes.total_byte_size))
+                for stored in parquet.iter_batches(min(rows.batch_rows, rows_max), [group], use_threads=False):
+                    records = stored
+                    if index is not None:
+                        numbers = index[next_row - 1 :][: len(stored)]
+                        records = stored.append_column(schema.names[-1], pa.array(numbers, pa.int64()))
                     for batch in rows.batches(records):
                         next_row = rows.next_row
                         yield batch, self.size * (next_row - self._rows.start) // len(self._rows)
-                    parquet.reader.set_batch_size(rows.batch_rows)
+                    parquet.reader.set_batch_size(min(rows.batch_rows, rows_max))
             if next_row != self._rows.stop:
                 raise OSError("it has fewer rows than its footer says")
         notes += [f"{self.name}: {warning}" for warning in rows.warnings]

@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 import pyarrow as pa
 
-from shardkv.contrib.arrow.manifest import EXPIRY, KEY, VALUE
+from shardkv.contrib.arrow.manifest import EXPIRY, KEY, VALUE, is_exported
 from shardkv.contrib.arrow.stored_values import to_objects, to_records
 from shardkv.importing.parts import BATCH_BYTES, BATCH_ROWS, InputPart, RowRules
 from shardkv.importing.reader import ImportBatch
@@ -66,7 +66,7 @@ class ArrowRows:
                 raise part.bad(first_row, f"its column {quoted(field.name)} {error}", hint) from None
         try:
             if self._template is None:
-                self._roles = _roles_in(schema.names)
+                self._roles = _roles_in(schema)
             else:
                 fields = [*schema, *(pa.field(name, pa.string()) for name in self._added)]
                 self._paths = {name: _path_to(name, fields) for name in self._template.names}
@@ -146,9 +146,13 @@ def _objects(name: str, column: pa.Array) -> list[Any]:
         raise ValueError(f"its column {quoted(name)} cannot be stored ({error})") from None
 
 
-def _roles_in(names: list[str]) -> tuple[str, str, str]:
-    """Return the names for the key, the value and the expiry. Only the first is sure to be among `names`."""
+def _roles_in(schema: pa.Schema) -> tuple[str, str, str]:
+    """Return the names for the key, the value and the expiry. Only the first is sure to be in the schema."""
+    names = schema.names
     if KEY in names:
+        others = [name for name in names if name not in (KEY, VALUE, EXPIRY, "_version")]
+        if VALUE in names and others and not is_exported(schema):  # in an export, they are fields of the value
+            raise ValueError(f"besides {KEY} and {VALUE}, it has {listed(others)}")
         return KEY, VALUE, EXPIRY
     spelled = {folded(name): name for name in names}
     if not spelled.keys() >= {"key", "value"}:

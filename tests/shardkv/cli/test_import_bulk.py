@@ -75,6 +75,13 @@ def test_refusals_leave_no_build(importer):
     assert importer.rows() == {"old": 1} and os.listdir() == ["in"]
 
 
+def test_a_load_that_outlasts_its_ttl_replaces_nothing(importer):
+    importer.db.put("old", "1")
+    write("in/a.csv", "id\n1\n")
+    assert "TTL has passed" in importer.refused(*BULK, "--replace", "--ttl", "0.001")
+    assert importer.rows() == {"old": 1} and os.listdir() == ["in"]
+
+
 def test_a_terminal_is_asked_before_any_work(importer, monkeypatch):
     importer.db.put("old", "1")
     write("in/a.csv", "id\n1\n")

@@ -7,6 +7,7 @@ import random
 import time
 from contextlib import closing
 from pathlib import Path
+from unittest import mock
 
 import pyarrow as pa
 import pytest
@@ -106,6 +107,32 @@ def test_refusals_before_the_first_row(importer):
         message = importer.refused(good, *words, "--key", "id")
         assert expected.lower() in message.lower() and "secret" not in message
     assert importer.rows() == {}
+
+
+def test_an_empty_parquet_file_is_no_marker(importer):
+    write("in/a.parquet", {"id": [1]})
+    write("in/b.parquet", "")
+    assert "in/b.parquet is empty" in importer.refused("in", "--key", "id")
+
+
+def test_no_column_is_left_out_silently(importer):
+    assert '"more"' in importer.refused(write("a", {"_key": ["a"], "_value": ["1"], "more": [1]}))
+
+
+def test_an_index_that_pandas_keeps_in_the_footer_is_a_column(importer, monkeypatch):
+    monkeypatch.setattr(inputs, "PART_ROWS", 20)
+    footer = '{"index_columns": [{"kind": "range", "name": "id", "start": 5, "stop": 65, "step": 2}]}'
+    importer(write("a", pa.table({"n": range(30)}, metadata={"pandas": footer}), row_group_size=10), "--key", "n")
+    assert importer.rows() == {str(n): {"n": n, "id": 5 + 2 * n} for n in range(30)}
+
+
+def test_large_rows_after_small_ones_are_read_in_small_batches(importer):
+    values = ["x"] * 120 + [f"{number:05}" * 20_000 for number in range(120)]
+    file = write("a", {"key": range(240), "value": values}, row_group_size=120)
+    with mock.patch("shardkv.importing.run.store_columns", return_value=[]) as store:
+        importer(file)
+    sizes = [sum(map(len, call.args[2])) for call in store.call_args_list]
+    assert sum(sizes) == sum(map(len, values)) and max(sizes) < 5_000_000
 
 
 def test_a_row_past_the_limits_is_named(importer):
