@@ -166,8 +166,8 @@ def import_command(
     # Folders
 
     Files are read in the order of their paths. Below the folder or prefix that you name, the import skips empty files,
-    names that start with `_` or `.`, and names that end in `.crc` or `_$folder$`. It refuses an incomplete export, and
-    tables of Delta Lake and Hudi, whose files also hold deleted rows.
+    names that start with `_` or `.`, and names that end in `.crc` or `_$folder$`. It refuses an incomplete export, an
+    empty `.parquet`, `.gz` or `.zst` file, and tables of Delta Lake and Hudi, whose files also hold deleted rows.
 
     With --key, a folder below it such as `day=2026-03-01/` adds a string column, unless the file has that column.
 
