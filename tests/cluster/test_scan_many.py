@@ -1,12 +1,16 @@
 """`scan_many` returns what a scan of each range does, with few requests."""
 
 import random
+from types import SimpleNamespace
 
 import pytest
 
 from shardkv import BatchTooLarge, InvalidArgument, InvalidRange, KeyTooLarge
 from shardkv.client.core.direct import CALLS_BEFORE_DIRECT
-from shardkv.wire.scan_many import ScanMany
+from shardkv.client.core.scan_many import ManyScansPlan
+from shardkv.wire.messages import Page, ScanRequest
+from shardkv.wire.scan_many import ManyPages, ScanMany
+from shardkv.wire.transactions import ClaimRequest
 from shardkv_node.engine import Engine
 from tests.worlds.forms import clients_in
 
@@ -152,3 +156,32 @@ def test_a_transaction_keeps_its_moment(db):
     assert sent == [ScanMany, ScanMany]  # and no check
     db.transact(function, [b"\xfftoken"])
     assert seen == [1, 1, 1]
+
+
+@pytest.mark.parametrize("db", ["hash"], indirect=True)
+def test_pages_that_come_one_by_one_share_a_check(db):
+    def send_as_to_earlier_release(request, timeout_s):
+        sent.append(type(request))
+        answer = None if isinstance(request, ScanMany) else send(request, timeout_s)
+        if isinstance(answer, Page):
+            answer.marks = None
+        return answer
+
+    sent, send = [], db._send
+    db.put_many(dict.fromkeys("aceg", ""))
+    db._send = send_as_to_earlier_release
+    found = db.transact(lambda tx: tx.scan_many([*"aceg"], keys_only=True))
+    assert found == {key: [key.encode()] for key in "aceg"}
+    assert sent == [ScanMany, *[ScanRequest] * 4, ClaimRequest]
+
+
+def test_ranges_that_fill_an_answer_each_are_not_sent_over_and_over():
+    def many_pages(request):
+        sent.append(len(request.ranges))
+        return SimpleNamespace(result=ManyPages([page, *[None] * (sent[-1] - 1)]))
+
+    sent, page = [], Page([b"key"], None, None, None)
+    plan = ManyScansPlan(dict.fromkeys(map(str, range(200)), (b"", None, 1)), reverse=False, keys_only=True)
+    assert len([*plan.rounds(many_pages, lambda scan: SimpleNamespace(result=page))]) == 200
+    assert [*plan.result(bytes, bytes).values()] == [[b"key"]] * 200
+    assert sum(sent) <= 10 * 200

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
+from itertools import islice
 from typing import Any, Generic
 
 import msgspec
@@ -24,6 +25,9 @@ from shardkv.wire.messages import Op, Page, ScanRequest
 from shardkv.wire.scan_many import AnyRange, ManyPages, ScanMany, WantedRange, first_ranges
 
 _ALL_ROWS = 1 << 62
+RANGES_PER_PAGE = 8
+"""A request has at most this many ranges for each page of the last answer. With large rows, few pages fill an answer,
+and every node would check all other ranges again and again."""
 
 
 class ManyPagesCall(ClientCall):
@@ -103,8 +107,9 @@ class ManyScansPlan(Generic[AnyRange]):
     ) -> Iterator[Sequence[ClientCall]]:
         unread = deque(rows for rows in self._ranges.values() if not rows.is_finished)
         is_refused = False
+        most = len(unread)
         while unread:
-            ranges = first_ranges((rows.start, rows.stop, min(rows.left, PAGE_ROWS)) for rows in unread)
+            ranges = first_ranges((rows.start, rows.stop, min(rows.left, PAGE_ROWS)) for rows in islice(unread, most))
             request = ScanMany(ranges, self._reverse, self._keys_only, PAGE_BYTES_MAX)
             if is_refused or len(ranges) == 1:  # an ordinary page is longer, and passes empty shards
                 calls = [one_page(request.scan_of(limited)) for limited in ranges]
@@ -115,6 +120,8 @@ class ManyScansPlan(Generic[AnyRange]):
                 yield [call]
                 is_refused = call.result is None
                 pages = call.result.pages if call.result else []
+            if pages:
+                most = RANGES_PER_PAGE * sum(page is not None for page in pages)
             for page in pages:
                 rows = unread.popleft()
                 if page is None or not self._take(rows, page):
