@@ -27,6 +27,7 @@ from shardkv.host.layout import (
     with_port,
 )
 from shardkv.launcher.sockets import socket_of
+from shardkv.server.startup import HANDOVER_VARIABLE
 
 ETCD_FILE = f"{ETC}/etcd.env"
 NAME_FILE = f"{ETC}/name.env"
@@ -67,6 +68,9 @@ Type=exec
 WorkingDirectory={ETCD_DATA}
 EnvironmentFile={ETCD_FILE}
 ExecStart={{etcd}}"""
+_NODE = f"""
+# The rest of TimeoutStopSec is for the requests in flight, and for closing the store.
+Environment={HANDOVER_VARIABLE}=45"""
 _ON_DISK = """
 # Without its directory, the node must not start: its disk is not mounted.
 WorkingDirectory={directory}
@@ -149,6 +153,8 @@ def unit(host: HostRecord, service: str, bind: str, etcd_program: str) -> str:
         lines = _PROCESS.format(python=_quoted(sys.executable), arguments=_arguments(host, service, bind))
     if service == "web":
         lines = lines.replace("Type=notify", "Type=exec")
+    if service.startswith(("node", "old-node")):
+        lines += _NODE
     mounts, place = DATA, host.node_services.get(service)
     if place is not None and place.disk:
         mounts = _quoted(place.directory)

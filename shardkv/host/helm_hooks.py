@@ -1,6 +1,8 @@
-"""The jobs that the Helm chart runs before and after an upgrade, which may change the number of pods.
+"""The jobs that the Helm chart runs before and after an upgrade, which may change the number of pods and nodes.
 
-python -m shardkv.host.helm_hooks check|finish RELEASE FIRST_NODE NODES ROUTERS
+python -m shardkv.host.helm_hooks check|finish|install RELEASE FIRST_POD PODS ROUTERS [NODES_PER_POD]
+
+`install` runs after an installation with several nodes in a pod.
 """
 
 from __future__ import annotations
@@ -8,9 +10,10 @@ from __future__ import annotations
 import sys
 import time
 
-from shardkv.admin import Admin
-from shardkv.errors import DeadlineExceeded, InvalidArgument, UnavailableError
+from shardkv.admin import Admin, Status
+from shardkv.errors import DeadlineExceeded, InvalidArgument, OutcomeUnknown, UnavailableError
 from shardkv.server.startup import EXIT_OK, guarded
+from shardkv.version import __version__
 
 TIMEOUT_S = 1800.0
 POLL_INTERVAL_S = 1.0
@@ -18,51 +21,73 @@ POLL_INTERVAL_S = 1.0
 
 def check(admin: Admin, nodes: set[str]) -> None:
     """Raise InvalidArgument if the cluster still needs a node that is not among `nodes`."""
-    for node in admin.nodes():
-        if node.name not in nodes and node.wish != "removed":
+    members = [node for node in admin.nodes() if node.wish != "removed"]
+    for node in members:
+        if node.name not in nodes:
+            # Removed one by one, the nodes of a pod would pass their copies on to each other.
+            neighbors = {each.name for each in members if each.host == node.host}
+            command = f"`shardkv cluster remove-node {node.name}`"
+            if len(neighbors) > 1 and not neighbors & nodes:
+                command = f"`shardkv cluster remove-node --host {node.host}`"
             raise InvalidArgument(
                 f"This would stop {node.name}, which is still part of the cluster.",
-                hint=f"First run `shardkv cluster remove-node {node.name}`.",
+                hint=f"First run {command}.",
             )
 
 
-def finish(admin: Admin, nodes: set[str], routers: set[str]) -> None:
+def finish(admin: Admin, nodes: set[str], routers: set[str], *, per_pod: int = 1, is_new: bool = False) -> None:
     """Wait for pods to start and stop, forget the stopped routers, and start moving shards to empty nodes."""
     end = time.monotonic() + TIMEOUT_S
     while True:
         try:
             status = admin.status()
-        except (UnavailableError, DeadlineExceeded):  # the upgrade may be restarting the routers or the metadata
+            awaited = _awaited(status, nodes, routers)
+            if per_pod > 1:  # the setting for that is refused until all metadata pods are upgraded
+                awaited |= {
+                    each.name for each in status.processes if each.role == "meta" and each.version != __version__
+                }
+            if not awaited:
+                _settle(admin, status, routers, per_pod=per_pod, is_new=is_new)
+                break
+        except (UnavailableError, DeadlineExceeded, OutcomeUnknown):  # the routers or the metadata may be restarting
             if time.monotonic() > end:
                 raise
-            time.sleep(POLL_INTERVAL_S)
-            continue
-        surplus = [each for each in status.processes if each.role == "router" and each.name not in routers]
-        awaited = nodes - {node.name for node in status.nodes if node.state in ("serving", "removed")}
-        awaited |= {router.name for router in surplus if router.state == "serving"}
-        if not awaited:
-            break
-        if time.monotonic() > end:
-            raise DeadlineExceeded(f"These pods have not started or stopped: {', '.join(sorted(awaited))}.")
+        else:
+            if time.monotonic() > end:
+                raise DeadlineExceeded(f"These have not started or stopped: {', '.join(sorted(awaited))}.")
         time.sleep(POLL_INTERVAL_S)
-    for router in surplus:
-        admin.forget(router.name)
     for name in sorted(nodes & {node.name for node in status.nodes if node.wish == "removed"}):
-        print(f"{name} was removed from the cluster, so its pod stays idle.")
-    if any(node.wish == "active" and not node.replicas for node in status.nodes):
+        print(f"{name} was removed from the cluster, so it stays idle.")
+
+
+def _awaited(status: Status, nodes: set[str], routers: set[str]) -> set[str]:
+    started = {node.name for node in status.nodes if node.state in ("serving", "removed")}
+    serving_routers = {each.name for each in status.processes if each.role == "router" and each.state == "serving"}
+    return (nodes - started) | (serving_routers - routers)
+
+
+def _settle(admin: Admin, status: Status, routers: set[str], *, per_pod: int, is_new: bool) -> None:
+    for each in status.processes:
+        if each.role == "router" and each.name not in routers:
+            admin.forget(each.name)
+    has_grown = not is_new and any(node.wish == "active" and not node.replicas for node in status.nodes)
+    if per_pod > 1 and (is_new or has_grown):  # other upgrades keep what the operator has set
+        admin.change_settings(replace_on_same_host=False)
+    if has_grown:
         print(f"Job {admin.rebalance().id} moves shards to the new nodes.")
 
 
-def main(step: str, release: str, *numbers: str) -> int:
-    first, count, routers = map(int, numbers)
-    nodes = {f"{release}-node-{number}" for number in range(first, first + count)}
+def main(step: str, release: str, first: int, pods: int, routers: int, per_pod: int = 1) -> int:
+    suffixes = ["", *(f"-{number}" for number in range(2, per_pod + 1))]
+    nodes = {f"{release}-node-{pod}{suffix}" for pod in range(first, first + pods) for suffix in suffixes}
+    router_names = {f"{release}-router-{number}" for number in range(routers)}
     with Admin() as admin:
         if step == "check":
             check(admin, nodes)
         else:
-            finish(admin, nodes, {f"{release}-router-{number}" for number in range(routers)})
+            finish(admin, nodes, router_names, per_pod=per_pod, is_new=step == "install")
     return EXIT_OK
 
 
 if __name__ == "__main__":
-    sys.exit(guarded(lambda: main(*sys.argv[1:])))
+    sys.exit(guarded(lambda: main(sys.argv[1], sys.argv[2], *map(int, sys.argv[3:]))))

@@ -15,6 +15,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from math import inf
 
 import msgspec
 
@@ -63,6 +64,8 @@ class MetaClient:
         self._peer = self._new_peer()
         self._in_flight = Counter[Channel]()
         """Number of unanswered calls by connection."""
+        self.outage_s = 0.0
+        """Time from the first to the last of the attempts of `follow` that have failed in a row."""
 
     def _new_peer(self) -> Channel:
         """A connection to a random address."""
@@ -119,15 +122,19 @@ class MetaClient:
         While the store is unreachable, it retries and sends no views. Raises ClusterMismatch, VersionMismatch.
         """
         topology, digest = Topology(), Digest()
-        backoff = Backoff()
+        backoff, first_failure_at = Backoff(), inf
         while True:
             try:
                 delta = await self._watch(topology.revision)
             except (UnavailableError, OutcomeUnknown, DeadlineExceeded, StorageError, AuthError) as error:
                 log.debug("metadata_unreachable reason=%r", error.message)
+                now = asyncio.get_running_loop().time()
+                first_failure_at = min(first_failure_at, now)
+                self.outage_s = now - first_failure_at
                 await backoff.pause()
                 continue
-            backoff = Backoff()
+            backoff, first_failure_at = Backoff(), inf
+            self.outage_s = 0.0
             digest.update(delta.entries)
             if delta.revision < topology.revision:
                 log.warning("metadata_revision_decreased from=%d to=%d", topology.revision, delta.revision)

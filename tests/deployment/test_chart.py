@@ -181,6 +181,26 @@ def test_pods_are_spread_over_zones_and_learn_theirs(tmp_path, spread):
         assert status["zone_survival"]["loss"] == "survived"
 
 
+def test_pods_get_a_second_node(tmp_path):
+    with kubernetes_world(tmp_path, PODS) as world:
+        install(world)
+        mark(world, PODS, ready=True)
+        hooks = upgrade(world, "nodes.perPod=2")
+        for pod in reversed(PODS[:3]):
+            until(lambda pod=pod: len(world.pod(pod)["containers"]) == 2, timeout_s=120, what=f"the new {pod}")
+            world.kill(pod)
+            world.run_pod(pod, pod)
+            world.wait_ready(pod)
+            mark(world, [pod], ready=True)
+        world.run_job(hooks["post-upgrade"])
+        status = json.loads(shardkv(world, "cluster wait --safe --timeout 120 --json"))
+        assert sum(node["replicas"] > 0 for node in status["nodes"]) == 6
+        assert not json.loads(shardkv(world, "cluster settings --json"))["replace_on_same_host"]
+        assert "remove-node kv-node-0-2" in world.run_job(upgrade(world, "nodes.perPod=1")["pre-upgrade"], code=2)
+        check = upgrade(world, "nodes.first=1")["pre-upgrade"]
+        assert "remove-node --host machine-of-kv-node-0" in world.run_job(check, code=2)
+
+
 def test_the_life_of_a_release(tmp_path):
     with kubernetes_world(tmp_path, [*PODS, "kv-node-3", "elsewhere"]) as world:
         ca_file, address = install(world), world.net.addresses["kv-router-0"]

@@ -41,6 +41,19 @@ def test_nodes_learn_their_memory_request():
     assert "name: kv-node\n" in found
 
 
+@needs("helm")
+@pytest.mark.long
+def test_each_node_of_a_pod_has_its_own_name_port_and_directory():
+    assert render("--set", "nodes.perPod=null").stdout == render().stdout  # the values of 0.6.0
+    rendered = render("--set", "nodes.perPod=3").stdout
+    pattern = r'--data-dir=/var/lib/shardkv/(node\S*).*?NAME\)(\S*).*?--port=(\d+).*?HANDOVER_SECONDS, value: "45"'
+    expected = [("node", "", "7402"), ("node-2", "-2", "7403"), ("node-3", "-3", "7404")]
+    assert re.findall(pattern, rendered, re.DOTALL) == expected
+    assert "nodes = 9" in rendered and "post-install" in rendered
+    for wrong in ("0", "65", "1.5", "auto"):
+        assert "must be from 1 to 64" in render("--set", f"nodes.perPod={wrong}").stderr
+
+
 def test_the_image_has_every_extra():
     extras = tomllib.loads((PROJECT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
     installed = re.search(r"pip install .*'\.\[(.*)\]'", (PROJECT / "configs" / "Dockerfile").read_text())[1]

@@ -5,9 +5,10 @@ image: ""
 imagePullSecrets: []
 # The existing Secret from `shardkv host kubernetes-secret`. Default: the name of the release.
 secretName: ""
-# Shards of the default keyspace. Cannot be changed here after the installation.
+# Shards of the default keyspace: at least two for each node. Cannot be changed here after the installation.
 shards: 32
-# "required": two nodes, or two metadata pods, never share a machine. "preferred": they may, as on a test cluster.
+# "required": two node pods, or two metadata pods, never share a machine. "preferred": they may, as on a test cluster.
+# Change it in a separate upgrade. To use more cores of a machine, raise nodes.perPod instead.
 antiAffinity: required
 # How pods are spread over the zones of the machines. "required" needs the label topology.kubernetes.io/zone on them.
 # A pod then waits rather than make the spread uneven. Set it at the installation, because a volume usually ties its pod
@@ -30,9 +31,13 @@ tolerations: []
 forceRevision: 0
 
 nodes:
+  # The number of pods.
   count: 3
+  # Nodes in each pod. A node serves on one core. Each gets `resources`, and they share the pod's volume.
+  perPod: 1
   # The number of the first pod. Raise it to shrink the cluster, since the name of a removed node cannot be reused.
   first: 0
+  # For each pod. docs/kubernetes.md has the steps to enlarge it.
   storage: 20Gi
   storageClass: ""
   # Memtables and cache grow with the data, within the memory request. A large node should get 4% of its data on top.

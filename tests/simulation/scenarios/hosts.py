@@ -1,10 +1,10 @@
 """Machines with several nodes: they are restarted in turn, stay away, are lost, and are removed."""
 
-from shardkv import errors
+from shardkv import Client, errors
 from shardkv.admin import Step, advice_of
-from tests.simulation.story import Story, expect
+from tests.simulation.story import FOREVER_S, Story, expect
 from tests.simulation.world import scheduler
-from tests.simulation.world.cluster import Shape
+from tests.simulation.world.cluster import ROUTERS, Shape
 from tests.simulation.world.scheduler import rng, run
 
 
@@ -79,4 +79,44 @@ def disk_is_mounted_after_its_node_has_started_without_it():
     story.wait(lambda: isinstance(machine.refusal, errors.StoreMismatch))
     steps = [Step("start", ["node-1"]), Step("wipe_directory", ["node-1"])]
     expect(advice_of(machine.refusal).steps == steps, f"Other nodes have its data, but: {machine.refusal}")
+    return story
+
+
+def _supervised(handover_s):
+    story = Story(Shape(nodes=6, hosts=tuple("abc"), shards=4, etcd=True, handover_s=handover_s), calls_s=1)
+    story.write_everywhere()
+    return story
+
+
+def _stop(story, nodes):
+    """Send SIGTERM. Returns a function that says whether all have exited."""
+    for name in nodes:
+        story.faults.terminate(name, FOREVER_S)
+    return lambda: not any(story.cluster.machines[name].runs for name in nodes)
+
+
+def host_stops_while_the_metadata_restarts():
+    story = _supervised(45)
+    story.faults.kill(story.cluster.store_host, 12)
+    have_exited = _stop(story, story.cluster.nodes_on("a"))
+    with Client(ROUTERS, timeout=4) as db:
+        for _ in range(14):
+            db.put_many({f"stopping-{number}": "x" for number in range(20)}), run(1)
+    expect(run(10, have_exited), "The metadata is back, but the nodes still wait.")
+    return story
+
+
+def host_stops_together_with_all_others():
+    story = _supervised(45)
+    story.faults.kill(story.cluster.store_host, 8)
+    expect(run(7, _stop(story, story.cluster.nodes)), "The nodes wait for each other.")
+    return story
+
+
+def host_stops_long_after_the_metadata():
+    story = _supervised(15)
+    for name in rng.choice([story.cluster.metas, [story.cluster.store_host]]):
+        story.faults.kill(name, 35)
+    run(25)
+    expect(run(9, _stop(story, story.cluster.nodes_on("a"))), "The nodes wait for metadata that has long stopped.")
     return story

@@ -55,6 +55,7 @@ class Shape:
     durability: str = "always"
     lease_ms: int = 0
     """With read leases, the clocks of the machines run at different speeds."""
+    handover_s: float = 3.0
     split_at: tuple[bytes, ...] = ()
     latency_s: float = 0.002
     hosts: tuple[str, ...] = ()
@@ -231,6 +232,7 @@ class Cluster:
             given=frozenset(f"node.{key}" for key in shape.node),
             host=machine.host,
             zone=machine.zone,
+            handover_s=shape.handover_s,
         )
         machine.process = NodeProcess(settings, SimulatedVfs(machine.disk, machine.loop), Syncer)
         machine.process._budgets._measure_memory = machine.measure_memory

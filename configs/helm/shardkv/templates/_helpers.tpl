@@ -12,6 +12,18 @@
 {{- end }}
 {{- end }}
 
+{{/* With --reuse-values, a release from before this setting lacks it. */}}
+{{- define "shardkv.nodesPerPod" -}}
+{{- $text := toString (dig "perPod" 1 .Values.nodes) }}
+{{- if or (not (regexMatch "^[1-9][0-9]?$" $text)) (gt (int $text) 64) }}{{ fail (printf "nodes.perPod must be from 1 to 64, not %q." $text) }}{{ end }}
+{{- $text }}
+{{- end }}
+
+{{/* Takes a port. The further nodes of a pod have the ports after 7402, and names that end in -2, -3, and so on. */}}
+{{- define "shardkv.suffix" -}}
+{{- if gt . 7402 }}-{{ sub . 7401 }}{{ end }}
+{{- end }}
+
 {{- define "shardkv.metaDomain" -}}
 {{ .Release.Name }}-meta.{{ .Release.Namespace }}.svc
 {{- end }}
@@ -62,7 +74,7 @@ volumeMounts:
 {{/* A node, router or metadata process on a port. No liveness probe: it would kill processes that are only busy. */}}
 {{- define "shardkv.server" -}}
 args:
-  - --name=$(POD_NAME)
+  - --name=$(POD_NAME){{ include "shardkv.suffix" (last .) }}
   - "--bind={{ (first .).Values.bind }}"
   - --port={{ last . }}
   # Not the pod's DNS name, which may resolve to its old address for a while.
@@ -75,13 +87,15 @@ env:
   - {name: SHARDKV_MACHINE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
   # Kubernetes 1.35 copies this label from the machine to the pod. Without it, the variable is empty.
   - {name: SHARDKV_ZONE, valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}}
-  {{- if eq (last .) 7402 }}
+  {{- if ge (last .) 7402 }}
   # Not an option, which an older image would refuse. Without a request it is 0, which means no limit.
   - {name: SHARDKV_NODE_MEMORY_BYTES, valueFrom: {resourceFieldRef: {resource: requests.memory}}}
+  # Most of terminationGracePeriodSeconds. A handover needs the metadata pods, which an upgrade restarts too.
+  - {name: SHARDKV_NODE_HANDOVER_SECONDS, value: "45"}
   {{- end }}
   {{- include "shardkv.ownerVariables" (first .) | nindent 2 }}
 ports:
-  - {name: shardkv, containerPort: {{ last . }}}
+  - {name: shardkv{{ include "shardkv.suffix" (last .) }}, containerPort: {{ last . }}}
 readinessProbe:
   httpGet: {path: /ready, port: {{ last . }}}
   periodSeconds: 2

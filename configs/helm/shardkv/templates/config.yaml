@@ -9,7 +9,7 @@ data:
   etcd-state: {{ .Values.meta.etcdState | quote }}
   shardkv.toml: |
     [cluster]
-    nodes = {{ int .Values.nodes.count }}
+    nodes = {{ mul (int .Values.nodes.count) (include "shardkv.nodesPerPod" .) }}
     replicas = 3
     shards = {{ int .Values.shards }}
     secret_file = "/etc/shardkv/credentials/secret"

@@ -1,8 +1,10 @@
 {{- $nodes := .Values.nodes }}
 {{- $hooks := dict "check" "pre-upgrade,pre-rollback" "finish" "post-upgrade,post-rollback" }}
+{{- $perPod := int (include "shardkv.nodesPerPod" .) }}
+{{- if gt $perPod 1 }}{{ $_ := set $hooks "install" "post-install" }}{{ end }}
 {{- /* The check needs a running cluster. An upgrade that drops no node skips it, since it may be the repair. */}}
 {{- with lookup "apps/v1" "StatefulSet" .Release.Namespace (printf "%s-node" .Release.Name) }}
-{{- if and (eq (int (dig "ordinals" "start" 0 .spec)) (int $nodes.first)) (le (int .spec.replicas) (int $nodes.count)) }}
+{{- if and (eq (int (dig "ordinals" "start" 0 .spec)) (int $nodes.first)) (le (int .spec.replicas) (int $nodes.count)) (le (len .spec.template.spec.containers) $perPod) }}
 {{- $_ := set $hooks "check" "pre-rollback" }}
 {{- end }}
 {{- end }}
@@ -26,7 +28,8 @@ spec:
       containers:
         - name: {{ $step }}
           command: [python, -m, shardkv.host.helm_hooks, {{ $step }}, {{ $.Release.Name | quote }}]
-          args: ["{{ int $nodes.first }}", "{{ int $nodes.count }}", "{{ int $.Values.routers.count }}"]
+          {{- /* An older image refuses a fourth argument. */}}
+          args: ["{{ int $nodes.first }}", "{{ int $nodes.count }}", "{{ int $.Values.routers.count }}"{{ if gt $perPod 1 }}, "{{ $perPod }}"{{ end }}]
           env:
             {{- include "shardkv.ownerVariables" $ | nindent 12 }}
           {{- include "shardkv.container" $ | nindent 10 }}

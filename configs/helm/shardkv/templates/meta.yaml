@@ -50,6 +50,8 @@
     - {name: ETCDCTL_KEY, value: /etc/shardkv/credentials/etcd-key.pem}
   readinessProbe:
     httpGet: {path: /health, port: 7381}
+    # Cluster DNS may give out the pod's old address for this long. Until then, a rollout must not stop the next one.
+    initialDelaySeconds: 30
     periodSeconds: 2
     timeoutSeconds: 5
   resources: {{ toJson .Values.meta.resources }}

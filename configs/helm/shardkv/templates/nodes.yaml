@@ -4,16 +4,20 @@
   {{- include "shardkv.claim" .Values.nodes | nindent 2 }}
 
 {{- define "shardkv.nodeContainers" -}}
-- name: node
+{{- range until (int (include "shardkv.nodesPerPod" .)) }}
+{{- $port := add 7402 . }}
+{{- $name := print "node" (include "shardkv.suffix" $port) }}
+- name: {{ $name }}
   command:
     - shardkv
     - node
     - run
-    - --meta={{ include "shardkv.metaPods" (list . 7401) }}
+    - --meta={{ include "shardkv.metaPods" (list $ 7401) }}
     - --host=$(MACHINE)
     # A subdirectory, which the node can make private. The volume itself belongs to root.
-    - --data-dir=/var/lib/shardkv/node
-  resources: {{ toJson .Values.nodes.resources }}
-  {{- include "shardkv.server" (list . 7402) | nindent 2 }}
+    - --data-dir=/var/lib/shardkv/{{ $name }}
+  resources: {{ toJson $.Values.nodes.resources }}
+  {{- include "shardkv.server" (list $ $port) | nindent 2 }}
     - {name: data, mountPath: /var/lib/shardkv}
+{{- end }}
 {{- end }}
