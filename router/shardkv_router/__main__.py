@@ -53,6 +53,7 @@ def run(*, meta: str, reuse_port: bool, own_port: int | None, lua: bool | None, 
         check_name(settings["name"], "router")
         if config.router.lua:
             require_extras(["lua"])
+        shares = share_open_files(config.limits)
         router_settings = RouterSettings(
             **settings,
             meta=meta.split(","),
@@ -60,7 +61,8 @@ def run(*, meta: str, reuse_port: bool, own_port: int | None, lua: bool | None, 
             own_port=own_port or 0,
             old_access=_old_access(given["old_access"], config, settings) if given["old_access"] else None,
             options=config.router,
-            limits=share_open_files(config.limits)[0],
+            limits=shares.limits,
+            reserved_connections=shares.reserved_connections,
         )
         return lambda stop: RouterProcess(router_settings).run(stop)
 

@@ -51,9 +51,26 @@ def test_growth_leaves_room_for_what_was_set(given):
     assert PROCESS_BYTES + TIB * TOP_INDEX_SHARE + sets * found.memtable_bytes_max + found.block_cache_bytes < 8 * GIB
 
 
-@pytest.mark.parametrize(("files_max", "tables"), [(256, 96), (4096, 256), (65_536, 53_448), (1 << 30, 1 << 18)])
+@pytest.mark.parametrize(("files_max", "tables"), [(256, 72), (4096, 192), (65_536, 53_448), (1 << 30, 1 << 18)])
 def test_more_open_tables_cost_no_connections(monkeypatch, files_max, tables):
     monkeypatch.setattr(startup, "open_files_max", lambda: files_max)
-    limits, fixed = startup.share_open_files(Limits(), 256)
+    limits, fixed, reserved = startup.share_open_files(Limits(), 256)
     assert fixed <= 256
-    assert startup.share_open_files(Limits(), 256, growing=True) == (limits, tables)
+    assert startup.share_open_files(Limits(), 256, growing=True) == (limits, tables, reserved)
+    assert limits.connections_max + tables + reserved <= files_max - startup.OPEN_FILES_KEPT
+
+
+@pytest.mark.parametrize(
+    ("files_max", "tables", "clients", "reserved"),
+    [
+        (1024, 256, 704, 64),
+        (1024, 0, 960, 16),
+        (4096, 256, 3776, 64),
+        (10_240, 0, 10_000, 192),
+        (65_536, 0, 10_000, 1000),
+    ],
+)
+def test_the_reserve_for_own_processes_costs_no_client_its_place(monkeypatch, files_max, tables, clients, reserved):
+    monkeypatch.setattr(startup, "open_files_max", lambda: files_max)
+    shares = startup.share_open_files(Limits(), tables)
+    assert (shares.limits.connections_max, shares.reserved_connections) == (clients, reserved)

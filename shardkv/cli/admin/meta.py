@@ -138,6 +138,7 @@ def run(store: str | None, data_dir: str | None, **given: Any) -> None:
                 own_nodes=given["own_nodes"],
                 sizes_shards="cluster.shards" not in config.given,
             )
+        shares = share_open_files(config.limits)
         options = MetaSettings(
             **settings,
             store=parse_store(config.metadata.store, config.metadata),
@@ -148,7 +149,8 @@ def run(store: str | None, data_dir: str | None, **given: Any) -> None:
             lease_s=config.metadata.lease_ms / 1000,
             etcd_zones=config.metadata.etcd_zones,
             by_host_up=belongs_to_host(cluster.secret_file),
-            limits=share_open_files(config.limits)[0],
+            limits=shares.limits,
+            reserved_connections=shares.reserved_connections,
         )
         return lambda stop: run_meta(options, stop)
 
