@@ -11,18 +11,21 @@ from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass
 from itertools import takewhile
+from math import inf
 
 from shardkv.topology.documents import ShardDocument
 from shardkv_node.replication.core.state import NodeState
 from shardkv_node.replication.log.chain import Chain
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class _AbsenceStart:
     segment: int
     """The oldest segment that the replica may need."""
     applied_bytes: int
     """Of its chain on this node."""
+    missed_by_segment: float = inf
+    """The replica lacks a write in this segment or an earlier one. Without them, it needs a full copy anyway."""
 
 
 class Absences:
@@ -45,7 +48,11 @@ class Absences:
             for name in _nodes_behind(replica.document):
                 # One more segment covers the time until this node learns that a replica has left the ISR.
                 new = _AbsenceStart(self._reviewed_segment - 1, chain.applied_bytes)
-                starts[name][chain] = self._starts.get(name, {}).get(chain, new)
+                start = starts[name][chain] = self._starts.get(name, {}).get(chain, new)
+                if name == self._node.name or self._node.is_reachable(name):  # it may have fetched that write
+                    start.missed_by_segment = inf
+                elif chain.applied_bytes > start.applied_bytes:
+                    start.missed_by_segment = min(start.missed_by_segment, self._segments.number)
         self._starts = starts
         self._node.storage.counts_bytes = bool(starts)
         if self._node.replicas:
@@ -57,7 +64,11 @@ class Absences:
         if not self._reviewed_segment:  # it has no view yet
             return segments.size
         first = segments.number
-        for starts in self._starts.values():
+        oldest = next(iter(segments.closed), first)
+        for all_starts in self._starts.values():
+            starts = {chain: start for chain, start in all_starts.items() if start.missed_by_segment >= oldest}
+            if not starts:
+                continue
             missed_bytes = sum(chain.applied_bytes - start.applied_bytes for chain, start in starts.items())
             copy_bytes = sum(sizes.get(chain.shard, 0) for chain in starts)
             if missed_bytes <= max(copy_bytes_min, copy_bytes):

@@ -48,6 +48,11 @@ RETENTION_REMOVALS = {
         "needs a full copy",
         (absences.Absences.needed_bytes, "if missed_bytes <=", "if segments.size <="),
     ),
+    "S16/lost": (
+        "log_that_has_lost_a_missed_write_is_freed",
+        "kept for nobody",
+        (absences.Absences.needed_bytes, ">= oldest", ">= 0"),
+    ),
     "S11/copy": (
         "absent_replica_misses_more_than_a_full_copy",
         "more than a full copy",

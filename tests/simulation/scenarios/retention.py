@@ -203,10 +203,10 @@ def log_grows_for_an_absent_replica():
     return story
 
 
-def writes_to_other_shards_cost_an_absent_replica_nothing():
-    """Both shards have one primary, so their writes share groups. The nodes with the log may restart in between."""
+def _absence_from_a_quiet_shard(**shape):
+    """A quiet and a busy shard have one primary, so their writes share groups."""
     retention.COPY_BYTES_MIN = ROUND_BYTES
-    story, db = _story(nodes=4, shards=2, partition="range", split_at=(b"-",), segment_bytes=ROUND_BYTES // 2)
+    story, db = _story(nodes=4, shards=2, partition="range", split_at=(b"-",), segment_bytes=ROUND_BYTES // 2, **shape)
     admin = story.admin
     admin.change_settings(auto_spread=False)
     quiet, busy = story.cluster.topology.keyspaces["default"].shards
@@ -219,6 +219,19 @@ def writes_to_other_shards_cost_an_absent_replica_nothing():
     story.faults.kill(absent, FOREVER_S), run(2)
     for _ in range(6):
         db.put_many({b"+quiet": b"1"} | {key: rng.randbytes(VALUE_BYTES) for key in KEYS})
+    return story, db, absent
+
+
+def log_that_has_lost_a_missed_write_is_freed():
+    story, db, _ = _absence_from_a_quiet_shard(node={"replication_log_bytes": 12 * ROUND_BYTES})
+    run(2), _write(db, 20), run(4)
+    expect(_log_bytes(story) < 6 * ROUND_BYTES, f"The log is kept for nobody: {_log_bytes(story)} bytes.")
+    return story
+
+
+def writes_to_other_shards_cost_an_absent_replica_nothing():
+    """The nodes with the log may restart in between."""
+    story, db, absent = _absence_from_a_quiet_shard()
     for name in story.replicas_of_first_shard() if rng.random() < 0.5 else ():
         story.faults.kill(name, 0.1), run(3)
     _write(db, 12), run(2)
