@@ -45,6 +45,7 @@ def run(*, meta: str, reuse_port: bool, own_port: int | None, lua: bool | None, 
         raise click.UsageError("--own-port needs --reuse-port, and no --socket.")
 
     def create(config: Config, settings: dict[str, Any]) -> Main:
+        from shardkv.host.layout import PEERS_FILE, belongs_to_host
         from shardkv.names import check_name
         from shardkv.platform.extras import require_extras
         from shardkv.server.startup import share_open_files
@@ -57,6 +58,7 @@ def run(*, meta: str, reuse_port: bool, own_port: int | None, lua: bool | None, 
         router_settings = RouterSettings(
             **settings,
             meta=meta.split(","),
+            peers_file=PEERS_FILE if belongs_to_host(config.cluster.secret_file) else None,
             reuse_port=reuse_port,
             own_port=own_port or 0,
             old_access=_old_access(given["old_access"], config, settings) if given["old_access"] else None,

@@ -109,7 +109,7 @@ def configuration(host: HostRecord) -> str:
 def admin_variables(host: HostRecord) -> str:
     return f"""\
 # To run commands as the owner of the cluster: . {layout.ADMIN_FILE}
-export SHARDKV_ROUTER='{with_port(host.founders, host.port)}'
+export SHARDKV_ROUTER='{with_port(dict.fromkeys([*host.founders, host.address]), host.port)}'
 export SHARDKV_CA_FILE={ETC}/ca.pem
 export SHARDKV_SECRET_FILE={ETC}/secret
 """

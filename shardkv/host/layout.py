@@ -34,6 +34,8 @@ HOST_FILE = f"{ETC}/host.json"
 ADMIN_FILE = f"{ETC}/admin.env"
 DATA = "/var/lib/shardkv"
 ETCD_DATA = f"{DATA}/etcd"
+PEERS_FILE = f"{DATA}/peers"
+"""See metadata/peers_file.py."""
 HOST_FORMAT = 2
 """A record that needs none of the fields after `zone` keeps format 1, which 0.6.0 reads."""
 

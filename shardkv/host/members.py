@@ -20,7 +20,9 @@ from urllib.parse import urlsplit
 import msgspec
 
 from shardkv.errors import InvalidArgument, UnavailableError
-from shardkv.host.layout import ETCD_PEER_PORT, ETCD_PORT, parse_host, url_of
+from shardkv.host.layout import ETCD_PEER_PORT, ETCD_PORT, PEERS_FILE, HostRecord, parse_host, url_of
+from shardkv.metadata.peers_file import read_peers
+from shardkv.transport.address import parse_address
 
 TIMEOUT_S = 5.0
 CHANGE_TIMEOUT_S = 40.0
@@ -49,6 +51,12 @@ class FounderSurvey(msgspec.Struct, frozen=True):
     """Empty if none has answered."""
     clocks: dict[str, float] = {}
     """For each address that answered: seconds that its clock is at least ahead (positive) or behind (negative)."""
+
+
+def founder_addresses(host: HostRecord) -> list[str]:
+    """Return where the founders may be: as recorded, and as the processes of this machine have learned since."""
+    learned = [parse_address(address)[0] for address in read_peers(PEERS_FILE)] if host.node else []
+    return [*dict.fromkeys([*host.founders, *learned])]
 
 
 class Members:

@@ -27,7 +27,7 @@ from shardkv.host.credentials import PRIVATE, PUBLIC
 from shardkv.host.disks import disk_problems, free_disks, nodes_on
 from shardkv.host.layout import DATA, ETC, ETCD_DATA, USER, HostRecord, with_port
 from shardkv.host.machine import Machine, record_text, system_errors
-from shardkv.host.members import TIMEOUT_S, FounderSurvey, Members
+from shardkv.host.members import TIMEOUT_S, FounderSurvey, Members, founder_addresses
 from shardkv.host.request import HostUpRequest, own_credentials, starting_point
 from shardkv.host.roles import Role, choose_role, moved_role, nodes_at, processes_at
 
@@ -80,7 +80,8 @@ class _Setup:
 
     def run(self) -> Result:
         request = self._request
-        self._survey = survey = self._members.survey([*self._host.founders, *(self._join.peers if self._join else ())])
+        candidates = [*founder_addresses(self._host), *(self._join.peers if self._join else ())]
+        self._survey = survey = self._members.survey(candidates)
         directories = set(os.listdir(DATA) if os.path.isdir(DATA) else ())
         directories |= {place.name for place in self._host.nodes if os.path.isdir(place.directory)}
         if self._host.address == request.address:

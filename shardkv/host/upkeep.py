@@ -18,7 +18,7 @@ from shardkv.host.checks import bind_address, etcd_version
 from shardkv.host.credentials import PRIVATE, PUBLIC
 from shardkv.host.layout import ETC, HostRecord, read_host, with_port
 from shardkv.host.machine import Machine
-from shardkv.host.members import Members
+from shardkv.host.members import Members, founder_addresses
 from shardkv.host.roles import nodes_at, processes_at, with_current_founders
 from shardkv.rates import progress_text
 
@@ -38,7 +38,8 @@ def own_record(*, may_be_closing: bool = False) -> HostRecord:
 
 
 def admin_of(host: HostRecord) -> Admin:
-    return Admin(with_port(host.founders, layout.META_PORT), secret_file=f"{ETC}/secret", ca_file=f"{ETC}/ca.pem")
+    addresses = with_port(founder_addresses(host), layout.META_PORT)
+    return Admin(addresses, secret_file=f"{ETC}/secret", ca_file=f"{ETC}/ca.pem")
 
 
 def wait_until_spare(machine: Machine, host: HostRecord, timeout_s: float) -> None:
@@ -56,7 +57,7 @@ def restart(machine: Machine, host: HostRecord, timeout_s: float, *, force: bool
     """Restart all services, with the units of the installed release and today's founders. Raises ShardKVError."""
     if not force:
         wait_until_spare(machine, host, timeout_s)
-    host = with_current_founders(host, Members(Path(ETC)).survey(host.founders))
+    host = with_current_founders(host, Members(Path(ETC)).survey(founder_addresses(host)))
     machine.record(host)
     machine.write(layout.ADMIN_FILE, files.admin_variables(host))
     machine.write(files.NAME_FILE, files.name_variables(host))
@@ -135,4 +136,4 @@ def _remove_files(machine: Machine) -> None:
     if os.path.exists(layout.CONFIG_FILE):
         machine.run("mv", layout.CONFIG_FILE, f"{layout.CONFIG_FILE}.removed")
     credentials = [f"{ETC}/{name}" for name in (*PRIVATE, *PUBLIC)]
-    machine.run("rm", "-f", layout.HOST_FILE, layout.ADMIN_FILE, files.NAME_FILE, *credentials)
+    machine.run("rm", "-f", layout.HOST_FILE, layout.ADMIN_FILE, layout.PEERS_FILE, files.NAME_FILE, *credentials)

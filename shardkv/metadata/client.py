@@ -32,7 +32,9 @@ from shardkv.errors import (
 )
 from shardkv.limits import DEFAULT_LIMITS, Limits
 from shardkv.metadata.digest import Digest
+from shardkv.metadata.peers_file import read_peers, write_peers
 from shardkv.topology.view import Topology
+from shardkv.transport.address import SOCKET
 from shardkv.transport.channel import Channel
 from shardkv.transport.loop import Backoff
 from shardkv.wire.frames import Message
@@ -51,13 +53,24 @@ REJECTION_CHECK_S = 0.2
 
 
 class MetaClient:
-    """A connection to the metadata store at any of `addresses`. Use inside a running event loop."""
+    """A connection to the metadata store at any of `addresses`. Use inside a running event loop.
+
+    With a `peers_file`, it also tries the addresses that `follow` finds in the topology, and keeps them there.
+    """
 
     def __init__(
-        self, addresses: Sequence[str], *, me: Callable[[], Identity], limits: Limits = DEFAULT_LIMITS
+        self,
+        addresses: Sequence[str],
+        *,
+        me: Callable[[], Identity],
+        limits: Limits = DEFAULT_LIMITS,
+        peers_file: str | None = None,
     ) -> None:
         self._me = me
         self._addresses = addresses
+        self._peers_file = peers_file
+        self._learned = read_peers(peers_file) if peers_file else []
+        self._saving: asyncio.Task[None] | None = None
         self._limits = limits
         if len(addresses) > 1:
             self._limits = replace(limits, silence_timeout_ms=min(limits.silence_timeout_ms, SILENCE_MS))
@@ -69,7 +82,8 @@ class MetaClient:
 
     def _new_peer(self) -> Channel:
         """A connection to a random address."""
-        return Channel(self._addresses, me=self._me, expected=Identity("meta", ""), limits=self._limits)
+        addresses = [*dict.fromkeys([*self._addresses, *self._learned])]
+        return Channel(addresses, me=self._me, expected=Identity("meta", ""), limits=self._limits)
 
     def start(self) -> None:
         """Connect, and keep connected until `close`."""
@@ -147,6 +161,17 @@ class MetaClient:
                 topology = topology.with_entries(delta.revision, entries)
                 self._check_cluster(topology)
                 on_topology(topology)
+                if self._peers_file:
+                    await self._learn_addresses(topology, self._peers_file)
+
+    async def _learn_addresses(self, topology: Topology, path: str) -> None:
+        current = sorted(meta.address for meta in topology.metas.values() if not meta.address.startswith(SOCKET))
+        if not {*current} <= {*self._addresses, *self._learned}:
+            log.info("metadata_addresses_changed addresses=%s", ",".join(current))
+            self._learned = current
+            # Not awaited: a disk that hangs must not hold back the next view.
+            self._saving = asyncio.create_task(asyncio.to_thread(write_peers, path, current))
+            await self._switch_from(self._peer)
 
     async def _watch(self, since: int) -> MetaEntries:
         timeout_s = WATCH_WAIT_MS / 1000 + WATCH_GRACE_S
@@ -176,12 +201,12 @@ class MetaClient:
             await self._close_unless_used(peer)
 
     async def _switch_from(self, peer: Channel) -> None:
-        """Switch to another process, if there are several, because this one cannot reach the store.
+        """Connect again, if there are several addresses: this process cannot reach the store, or they have changed.
 
         The old connection stays open until its other calls are answered. One of them may be a status request, which
         does not need the store.
         """
-        if len(self._addresses) > 1 and peer is self._peer:
+        if len(self._addresses) + len(self._learned) > 1 and peer is self._peer:
             self._peer = self._new_peer()
             self._peer.start()
             await self._close_unless_used(peer)

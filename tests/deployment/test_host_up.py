@@ -56,19 +56,19 @@ def test_no_write_is_lost_while_machines_are_replaced_and_added(tmp_path):
 
 
 def test_machines_keep_their_data_under_new_addresses(tmp_path):
-    with machines_world(tmp_path, ["box-1", "box-2", "box-3"]) as world:
-        a, b, c, _ = world.net.addresses.values()
+    with machines_world(tmp_path, ["box-1", "box-2", "box-3", "box-4"]) as world:
+        a, b, c, d, _ = world.net.addresses.values()
         with found(world, a, b, c) as db, checked_load(db) as progress:
+            provide(world, "box-4")
+            up(world, "box-4", f"{d} --join cluster.join")
             owner(world, "box-1", "keyspace create single --replicas 1 --shards 3")
             owner(world, "box-1", "--keyspace single put key kept")
 
             new_b = world.net.renumber("box-2")
             assert f"--replace {b}`" in up(world, "box-2", b, code=2)
             advised = re.search("`shardkv host up (.*)`", up(world, "box-2", new_b, code=2))[1]
-            assert "on each other machine" in up(world, "box-2", advised)
+            assert "is ready" in up(world, "box-2", advised)
             assert "was already set up" in up(world, "box-2", advised)
-            up(world, "box-1", a)
-            up(world, "box-3", c)
             progress()
 
             new_a = world.net.renumber("box-1", keep_old=True)  # with the join file from before the first change
@@ -77,6 +77,13 @@ def test_machines_keep_their_data_under_new_addresses(tmp_path):
         assert "kept" in owner(world, "box-1", "--keyspace single get key")
         world.power_off("box-3")  # etcd's majority now consists of the moved members
         until(lambda: not world.run("box-1", f"{CHANGE} --router {new_a}:7400", None).returncode, timeout_s=90)
+
+        # None of the peers in the units of box-4 answers any more, and no command has run there.
+        for command in ("true", "systemctl restart shardkv-node shardkv-router"):
+            world.run("box-4", command)
+            until(lambda: not world.run("box-4", CHANGE, None).returncode, timeout_s=90)
+        world.run("box-4", f"shardkv host up {d} --timeout 0")
+        assert new_b in world.path("box-4", "/etc/systemd/system/shardkv-node.service").read_text()
 
 
 def test_ipv6_host_names_wiped_founders_and_a_lost_etcd(tmp_path):

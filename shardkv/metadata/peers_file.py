@@ -1,0 +1,36 @@
+"""The file in which a machine of `host up` remembers where the metadata processes are, one HOST:PORT per line.
+
+Its units name the peers of the time when they were written. Each of these may since have got a new address.
+
+Invariant: the file only adds addresses to try, so a missing, damaged or outdated one stops nothing.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Sequence
+from pathlib import Path
+
+from shardkv.errors import InvalidArgument, StorageError
+from shardkv.platform.data_directory import write_private
+from shardkv.transport.address import format_address, parse_address
+
+log = logging.getLogger(__name__)
+
+
+def read_peers(path: str) -> list[str]:
+    try:
+        return [format_address(*parse_address(line)) for line in Path(path).read_text().split()]
+    except (OSError, UnicodeError, InvalidArgument):
+        return []
+
+
+def write_peers(path: str, addresses: Sequence[str]) -> None:
+    """Blocks on the disk."""
+    own = Path(f"{path}.{os.getpid()}")  # all processes of the machine write at once
+    try:
+        write_private(own, "".join(f"{address}\n" for address in addresses).encode())
+        own.replace(path)
+    except (OSError, StorageError) as error:
+        log.warning("peers_not_saved reason=%r", str(error))
