@@ -11,7 +11,6 @@ from shardkv.server.server_command import lua_option, old_socket_option, run_ser
 if TYPE_CHECKING:
     from shardkv.server.config import Config
     from shardkv.transport.loop import Main
-    from shardkv.transport.old_access import OldAccess
 
 
 @click.group()
@@ -45,15 +44,21 @@ def run(*, meta: str, reuse_port: bool, own_port: int | None, lua: bool | None, 
         raise click.UsageError("--own-port needs --reuse-port, and no --socket.")
 
     def create(config: Config, settings: dict[str, Any]) -> Main:
+        import msgspec
+
         from shardkv.host.layout import PEERS_FILE, belongs_to_host
         from shardkv.names import check_name
         from shardkv.platform.extras import require_extras
         from shardkv.server.startup import share_open_files
+        from shardkv.transport.old_access import OldAccess, OwnerFile
         from shardkv_router.process import RouterProcess, RouterSettings
 
         check_name(settings["name"], "router")
         if config.router.lua:
             require_extras(["lua"])
+        if given["old_access"]:
+            settings["old_access"] = msgspec.json.decode(given["old_access"], type=OldAccess)
+            settings["old_owner"] = OwnerFile(settings["secret"], config.tls.ca_file, config.tls.name)
         shares = share_open_files(config.limits)
         router_settings = RouterSettings(
             **settings,
@@ -61,7 +66,6 @@ def run(*, meta: str, reuse_port: bool, own_port: int | None, lua: bool | None, 
             peers_file=PEERS_FILE if belongs_to_host(config.cluster.secret_file) else None,
             reuse_port=reuse_port,
             own_port=own_port or 0,
-            old_access=_old_access(given["old_access"], config, settings) if given["old_access"] else None,
             options=config.router,
             limits=shares.limits,
             reserved_connections=shares.reserved_connections,
@@ -69,23 +73,6 @@ def run(*, meta: str, reuse_port: bool, own_port: int | None, lua: bool | None, 
         return lambda stop: RouterProcess(router_settings).run(stop)
 
     run_server("router", create, given, {"cluster.port": given["port"], "router.lua": lua})
-
-
-def _old_access(text: str, config: Config, settings: dict[str, Any]) -> OldAccess:
-    """Decode the option, and set up the folder of the sockets, which a reboot may have deleted."""
-    from pathlib import Path
-
-    import msgspec
-
-    from shardkv.platform.data_directory import prepare_directory, write_private
-    from shardkv.transport.old_access import OWNER_FILE, OldAccess, OwnerFile
-
-    socket = Path(settings["old_socket"])
-    prepare_directory(socket.parent)
-    own = socket.with_suffix(".json")  # several routers may start at once
-    write_private(own, msgspec.json.encode(OwnerFile(settings["secret"], config.tls.ca_file, config.tls.name)))
-    own.replace(socket.with_name(OWNER_FILE))
-    return msgspec.json.decode(text, type=OldAccess)
 
 
 if __name__ == "__main__":

@@ -1,18 +1,20 @@
 """The disks of a machine.
 
 Invariant: nothing is written in the place of a disk that is not mounted. Only `host up` creates the directory of a node
-on a disk, and only while that disk has its recorded mount point. The node's unit does not start without the directory.
+on a disk, and only while that disk has its recorded mount point. The node's unit does not start without both.
 """
 
 from __future__ import annotations
 
 import os
 import re
+import shlex
 import stat
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
 import psutil
+from msgspec.structs import replace
 
 from shardkv.errors import InvalidArgument
 from shardkv.host.layout import DATA, USER, HostRecord
@@ -45,6 +47,15 @@ def mount_point(directory: str, table: Path | None = None) -> str:
     return max(above, key=len, default="/")
 
 
+def is_mounted(host: HostRecord, disk: str) -> bool:
+    return len(mount_point(disk)) >= len(host.disks[disk])
+
+
+def with_new_mounts(host: HostRecord) -> HostRecord:
+    """Return the record with the disks that were mounted since, in the place of a plain directory."""
+    return replace(host, disks={disk: max(point, mount_point(disk), key=len) for disk, point in host.disks.items()})
+
+
 def nodes_on(disks: Collection[str]) -> dict[str, str]:
     """Return the disk of each node that has run on one of these."""
     return {file.parent.name: disk for disk in disks for file in Path(disk).glob("shardkv/*/node.json")}
@@ -56,6 +67,8 @@ def disk_problems(host: HostRecord, with_data: Collection[str]) -> Iterator[str]
         expected = max(recorded, mount_point(disk, FSTAB), _unit_mount_point(disk), key=len)
         places = [place for place in host.places if place.disk == disk and not os.path.isdir(place.directory)]
         if not places:
+            if not is_mounted(host, disk):  # what is visible there is not what the nodes last used
+                yield f"{recorded} is not mounted. Mount it."
             continue
         if len(mount_point(disk)) < len(expected):
             yield f"{expected} is not mounted. Mount it."
@@ -68,6 +81,17 @@ def disk_problems(host: HostRecord, with_data: Collection[str]) -> Iterator[str]
             )
         elif closed := [path for path in (Path(disk), *Path(disk).parents) if not _may_enter(path)]:
             yield f"The user {USER} cannot enter {closed[0]}. Allow that with `chmod o+x`."
+
+
+def replacement_problems(host: HostRecord) -> Iterator[str]:
+    """Check the disks of a reinstalled machine. Its record of their mount points is lost, and so may be its fstab."""
+    for disk, point in host.disks.items():
+        directory = os.path.join(disk, "shardkv")
+        if point == "/" and not os.path.isdir(directory):
+            yield (
+                f"No disk is mounted at {disk}. Mount it. To use the root file system instead, run "
+                f"`mkdir -p {shlex.quote(directory)}`."
+            )
 
 
 def free_disks() -> list[str]:

@@ -75,6 +75,9 @@ _ON_DISK = """
 # Without its directory, the node must not start: its disk is not mounted.
 WorkingDirectory={directory}
 ReadWritePaths={quoted}"""
+_MOUNTED = """
+# An old copy of that directory may lie under the mount point.
+ExecStartPre=mountpoint {point}"""
 _AS_OLD_USER = f"""
 # Programs trust a Unix socket only if their own user listens on it.
 Group={{old.group}}
@@ -159,11 +162,14 @@ def unit(host: HostRecord, service: str, bind: str, etcd_program: str) -> str:
     if place is not None and place.disk:
         mounts = _quoted(place.directory)
         lines += _ON_DISK.format(directory=place.directory.replace("%", "%%"), quoted=mounts)
+        if (point := host.disks[place.disk]) != "/":
+            lines += _MOUNTED.format(point=_word(point))
     user, old = layout.USER, host.old
     if old is not None and service in (*old.services, *host.router_services):
-        user, mounts = str(old.user), _quoted(old.directory)
+        user = str(old.user)
         lines += _AS_OLD_USER.format(old=old, paths=_quoted(f"-{old.directory}"))
         if name := old.services.get(service):
+            mounts = _quoted(old.directory)  # a router serves its ports without it
             directory = old.directory.replace("%", "%%")
             lines += _IN_OLD_DIRECTORY.format(directory=directory, python=_quoted(sys.executable), name=_word(name))
     return _UNIT.format(role=service, data=mounts, user=user, service=lines)

@@ -24,7 +24,7 @@ from shardkv.host.adoption import Adoption
 from shardkv.host.capacity import next_machine_node, unused_capacity, with_capacity, without_nodes
 from shardkv.host.checks import bind_address, etcd_version, find_problems, is_own_address
 from shardkv.host.credentials import PRIVATE, PUBLIC
-from shardkv.host.disks import disk_problems, free_disks, nodes_on
+from shardkv.host.disks import disk_problems, free_disks, nodes_on, replacement_problems, with_new_mounts
 from shardkv.host.layout import DATA, ETC, ETCD_DATA, USER, HostRecord, with_port
 from shardkv.host.machine import Machine, record_text, system_errors
 from shardkv.host.members import TIMEOUT_S, FounderSurvey, Members, founder_addresses
@@ -91,10 +91,12 @@ class _Setup:
             role = moved_role(self._host, request.address, survey, self._nodes, directories, has_both=has_both)
         if request.zone == "":  # even that comes before the zone of a replaced machine
             role = dataclasses.replace(role, host=msgspec.structs.replace(role.host, zone=request.zone))
-        role = dataclasses.replace(role, host=self._with_processes(role.host))
+        role = dataclasses.replace(role, host=with_new_mounts(self._with_processes(role.host)))
         host = role.host
         with_data = [] if request.replaces == host.address else [place.name for place in self._host.nodes]
         problems = [*find_problems(host, survey), *disk_problems(host, with_data)]
+        if request.replaces and not self._host.node:
+            problems += replacement_problems(host)
         for disk, point in host.disks.items():
             if point == "/" and disk not in self._host.disks and not problems:
                 self._report(f"Warning: {disk} is on the root file system. A later mount there would hide its data.")
@@ -266,13 +268,15 @@ class _Setup:
         services.stop(self._machine, host.ports)
 
     def _save_join_file(self, host: HostRecord) -> None:
-        """Create the join file, or update its founders."""
+        """Create the join file, or update its founders and the operator's own certificate, which gets renewed."""
         join, path = self._join, self._request.join_file
         if join is None or path is None or len(host.founders) != len(join.peers):
             return
-        is_outdated = join.peers != list(host.founders) and path.is_file() and not path.is_symlink()
+        certificates = {name: self._credentials[name] for name in join.certificates}
+        current = msgspec.structs.replace(join, peers=list(host.founders), certificates=certificates)
+        is_outdated = join != current and path.is_file() and not path.is_symlink()
         if not path.exists() or (is_outdated and os.access(path.parent, os.W_OK)):
-            self._machine.write(path, record_text(msgspec.structs.replace(join, peers=list(host.founders))), 0o600)
+            self._machine.write(path, record_text(current), 0o600)
 
     def _retire_etcd(self) -> None:
         """Make sure that no earlier member starts here."""

@@ -16,6 +16,7 @@ from shardkv.errors import DeadlineExceeded, InvalidArgument, LaunchError
 from shardkv.host import files, layout, services
 from shardkv.host.checks import bind_address, etcd_version
 from shardkv.host.credentials import PRIVATE, PUBLIC
+from shardkv.host.disks import is_mounted
 from shardkv.host.layout import ETC, HostRecord, read_host, with_port
 from shardkv.host.machine import Machine
 from shardkv.host.members import Members, founder_addresses
@@ -67,7 +68,8 @@ def restart(machine: Machine, host: HostRecord, timeout_s: float, *, force: bool
         machine.run("systemctl", "daemon-reload")
     services.enable(machine, host.ports)
     # The nodes need the metadata to hand over their shards, so they do not stop together with it.
-    absent = [place for place in host.places if place.disk and not os.path.isdir(place.directory)]
+    on_disks = [place for place in host.places if place.disk]
+    absent = [place for place in on_disks if not (is_mounted(host, place.disk) and os.path.isdir(place.directory))]
     services.restart(machine, [service for service, place in host.node_services.items() if place not in absent])
     for service in reversed(host.ports):
         if service not in host.node_services:

@@ -49,6 +49,25 @@ class OwnerFile(msgspec.Struct, frozen=True):
     ca_file: str
     tls_name: str
 
+    def __repr__(self) -> str:
+        return f"OwnerFile(ca_file={self.ca_file!r})"  # without the secret
+
+
+def prepare_folder(router_socket: str, owner: OwnerFile) -> None:
+    """Set up the folder of an old socket. Raises StorageError, OSError."""
+    from pathlib import Path  # clients also import this module
+
+    from shardkv.platform.data_directory import prepare_directory, write_private
+
+    socket = Path(router_socket)
+    # A reboot deletes a folder in /tmp. If the one in the data directory is missing, its disk is not mounted.
+    if socket.parent.name == "run":
+        socket.parent.stat()
+    prepare_directory(socket.parent)
+    own = socket.with_suffix(".json")  # several routers may start at once
+    write_private(own, msgspec.json.encode(owner))
+    own.replace(socket.with_name(OWNER_FILE))
+
 
 def for_nodes(me: Identity, router_socket: str) -> Identity:
     """Return the identity with which the user of this socket, who owns the cluster, reaches other machines."""

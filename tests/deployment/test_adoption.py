@@ -9,12 +9,14 @@ import pytest
 
 from shardkv import Client
 from shardkv.errors import AuthError
+from shardkv.host.join_file import read_join_file
 from shardkv.security.certificates import create_authority, issue
 from tests.deployment import developer
 from tests.deployment.developer import DATA, HOME
 from tests.deployment.founding import admin_of, owner, up
 from tests.worlds import releases
 from tests.worlds.machines import machines_world
+from tests.worlds.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 
@@ -132,6 +134,22 @@ def test_an_open_cluster_of_an_earlier_release_is_adopted_across_a_power_cut(tmp
         assert b"kept" in redis_get(a) and b"TLS" in redis_get(b)
         assert "requires TLS" in developer.run(world, "shardkv get key --router 127.0.0.1:7400", None, "guest")
         developer.run(world, PAGE)
+
+        world.run("box-1", f"mv {DATA} {DATA}.unmounted && systemctl restart shardkv-router")
+        owner(world, "box-2", "cluster wait")
+        assert b"kept" in redis_get(a) and not world.path("box-1", DATA).exists()
+        world.run("box-1", f"mv {DATA}.unmounted {DATA}")
+        until(
+            lambda: "kept" in developer.run(world, f"shardkv get key --router unix:{DATA}/run/router-1.sock", None),
+            timeout_s=60,
+        )
+
+        certify(*BOXES, "box-4")
+        world.run("box-1", f"cp {HOME}/cert.pem {HOME}/key.pem /etc/shardkv")
+        up(world, "box-1", "box-1 --join cluster.join")
+        join_file = world.path("box-1", "/root/cluster.join")
+        assert read_join_file(join_file).certificates["cert.pem"] == (home / "cert.pem").read_text()
+        assert join_file.stat().st_mode & 0o777 == 0o600
 
         world.run("box-1", "shardkv host close-old-access")
         assert b"TLS" in redis_get(a)

@@ -84,6 +84,15 @@ def test_a_disk_must_be_mounted_as_fstab_or_the_record_says(tmp_path, monkeypatc
     (disk / "shardkv" / "node-2").mkdir(parents=True)
     assert not [*disks.disk_problems(host, ["node-2"])]
 
+    # It began as a plain directory, whose files are still under the mount point.
+    plain = replace(host, disks={str(disk): "/"})
+    assert disks.with_new_mounts(plain) == host
+    fstab.unlink()
+    mounts.unlink()
+    assert "not mounted" in next(disks.disk_problems(disks.with_new_mounts(host), []))
+    assert not [*disks.replacement_problems(plain)]
+    assert "No disk is mounted" in next(disks.replacement_problems(replace(host, disks={str(tmp_path): "/"})))
+
 
 @pytest.mark.parametrize("text", ["", "/a\nUser=root", "/a\\", "/a "])
 def test_a_path_that_a_unit_cannot_name_is_refused(text):

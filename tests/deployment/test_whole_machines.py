@@ -62,6 +62,8 @@ def test_machines_grow_lose_a_disk_and_change_their_address(tmp_path):
             forced = world.run("box-1", "shardkv host restart --force", None).stdout
             assert "restart shardkv-etcd" in forced and "except the nodes in /mnt/b" in forced
             assert not [*world.path("box-1", "/mnt/b").iterdir()]
+            world.run("box-1", "install -d -o shardkv /mnt/b/shardkv/node-1-2 && ! systemctl restart shardkv-node-1-2")
+            assert not [*world.path("box-1", "/mnt/b/shardkv/node-1-2").iterdir()]
             mount_disks(world, "box-1", "b")
             until(lambda: nodes_by_host(admin)[a] == 2, timeout_s=120, what="the node of the late disk")
 
