@@ -7,6 +7,7 @@ This package does the I/O for the decisions of `shardkv.control`. The stored doc
     etcd, etcd_gateway, etcd_members  the store of a cluster on several machines
     service, client                   serve the store to the other processes, and follow it there
     digest, meta_addresses            the checksum of a store; where the metadata processes listen
+    peers_file                        where a machine remembers their new addresses
     founding                          sizes a new cluster for the nodes of its first machines
     registration, replacement         register the start of a node
     control_loop, report_poller       elect a leader, which polls the nodes and runs the controller
