@@ -77,7 +77,7 @@ class MetaClient:
         self._peer = self._new_peer()
         self._in_flight = Counter[Channel]()
         """Number of unanswered calls by connection."""
-        self.outage_s = 0.0
+        self._failing_s = 0.0
         """Time from the first to the last of the attempts of `follow` that have failed in a row."""
 
     def _new_peer(self) -> Channel:
@@ -96,6 +96,12 @@ class MetaClient:
     @property
     def connected(self) -> bool:
         return self._peer.connected
+
+    @property
+    def outage_s(self) -> float:
+        """How long the store has been unreachable, at least. Requires: `follow` runs."""
+        unconnected_s = 0.0 if self.connected else asyncio.get_running_loop().time() - self._peer.down_since
+        return max(unconnected_s, self._failing_s)
 
     async def read(self, prefix: str, *, timeout_s: float = CALL_TIMEOUT_S) -> MetaEntries:
         """Return the entries under `prefix`.
@@ -144,11 +150,11 @@ class MetaClient:
                 log.debug("metadata_unreachable reason=%r", error.message)
                 now = asyncio.get_running_loop().time()
                 first_failure_at = min(first_failure_at, now)
-                self.outage_s = now - first_failure_at
+                self._failing_s = now - first_failure_at
                 await backoff.pause()
                 continue
             backoff, first_failure_at = Backoff(), inf
-            self.outage_s = 0.0
+            self._failing_s = 0.0
             digest.update(delta.entries)
             if delta.revision < topology.revision:
                 log.warning("metadata_revision_decreased from=%d to=%d", topology.revision, delta.revision)
