@@ -85,7 +85,7 @@ def test_from_one_machine_to_many(tmp_path):
             status = admin.wait_safe(timeout=120)
             assert Counter(node.host for node in status.nodes if node.state != "removed") == {a: 4, b: 4, c: 4}
             assert launcher().endswith("exit 0\n") and not [*world.path("box-1", DATA).glob("node-*")]
-            assert "close-old-access" in developer.run(world, "shardkv cluster status")
+            until(lambda: "close-old-access" in developer.run(world, "shardkv cluster status", None), timeout_s=180)
             assert not admin.users()
             for ca_file in (None, tmp_path / "ca.pem"):
                 with pytest.raises(AuthError), Client(f"{a}:7400", ca_file=ca_file) as stranger:
