@@ -7,7 +7,7 @@ import shlex
 import sys
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
@@ -78,20 +78,7 @@ def _node_count(ctx: click.Context, option: click.Parameter, text: str | None) -
     help="Seconds to wait for the cluster; 0: do not wait.",
 )
 @json_option()
-def up(
-    address: str,
-    peers: str | None,
-    join: str | None,
-    replace: str | None,
-    adopt: str | None,
-    nodes: int | Literal["auto"] | None,
-    disks: tuple[str, ...],
-    routers: int | None,
-    shards: int | None,
-    zone: str | None,
-    dry_run: bool,
-    timeout: float,
-) -> int:
+def up(**options: Any) -> int:
     """Install and start this machine's part of a cluster with etcd, TLS, users and three replicas, under systemd.
 
     ADDRESS is the IPv4 or IPv6 address or host name at which the others reach this machine. If it is not one of the
@@ -121,12 +108,34 @@ def up(
 
     if find_spec("cryptography") is None:  # without it, the checks that name all other problems cannot run
         require_extras(["tls", "etcd"])
+    from shardkv.host.up import host_up
+
+    request = _request(**options)
+    echo(f"{'Dry run for' if request.dry_run else 'Setting up'} {request.address} ...", err=True)
+    result = host_up(request, lambda line: echo(line, err=True))
+    show(plain(result), "\n".join(_summary(request, result)))
+    return USAGE if result.problems else 0
+
+
+def _request(
+    address: str,
+    peers: str | None,
+    join: str | None,
+    replace: str | None,
+    adopt: str | None,
+    nodes: int | Literal["auto"] | None,
+    disks: tuple[str, ...],
+    routers: int | None,
+    shards: int | None,
+    zone: str | None,
+    dry_run: bool,
+    timeout: float,
+) -> HostUpRequest:
     from shardkv.host.capacity import Capacity
     from shardkv.host.disks import mount_point, parse_directory
     from shardkv.host.join_file import parse_peers
     from shardkv.host.layout import parse_host
     from shardkv.host.request import HostUpRequest
-    from shardkv.host.up import host_up
 
     request = HostUpRequest(
         address=parse_host(address),
@@ -151,10 +160,7 @@ def up(
         raise click.UsageError("An adopted cluster keeps its shards and its machine. Omit --shards and --replace.")
     if request.peers and request.replaces:
         raise click.UsageError("--peers creates a new cluster. Use --replace with --join.")
-    echo(f"{'Dry run for' if dry_run else 'Setting up'} {request.address} ...", err=True)
-    result = host_up(request, lambda line: echo(line, err=True))
-    show(plain(result), "\n".join(_summary(request, result)))
-    return USAGE if result.problems else 0
+    return request
 
 
 def _summary(request: HostUpRequest, result: Result) -> list[str]:
@@ -186,7 +192,8 @@ def _summary(request: HostUpRequest, result: Result) -> list[str]:
         lines.append(f"Your programs still work at {result.old_access}. Once they use the addresses above, run:")
         lines.append("  shardkv host close-old-access")
     if result.founders_changed:
-        lines.append("Now run `shardkv host restart` on each other machine in turn, so that it learns this address.")
+        lines.append("Give clients this address. The other machines learn it, unless they run 0.6.0 or older:")
+        lines.append("repeat their `host up` command on each of those in turn.")
     if file.is_file():
         lines.append(f"{file} gives full access to the cluster. Keep one copy in a safe place, and delete the others.")
     return lines
