@@ -31,6 +31,8 @@ from shardkv.host.members import TIMEOUT_S, FounderSurvey, Members, founder_addr
 from shardkv.host.request import HostUpRequest, own_credentials, starting_point
 from shardkv.host.roles import Role, choose_role, moved_role, nodes_at, processes_at
 
+REQUEST_TIMEOUT_S = 30.0
+
 
 class Result(msgspec.Struct, kw_only=True):
     address: str
@@ -140,10 +142,11 @@ class _Setup:
         self._settle(host)
         return host
 
-    def _admin(self) -> Admin:
+    def _admin(self, timeout_s: float = REQUEST_TIMEOUT_S) -> Admin:
         """Connect to the metadata processes, which answer even before a new cluster has routers."""
         addresses = with_port(self._survey.clocks, layout.META_PORT)
-        return Admin(addresses, secret_file=str(self._private / "secret"), ca_file=str(self._private / "ca.pem"))
+        secret_file, ca_file = str(self._private / "secret"), str(self._private / "ca.pem")
+        return Admin(addresses, secret_file=secret_file, ca_file=ca_file, timeout=timeout_s)
 
     def _nodes(self) -> list[Node]:
         with self._admin() as admin:
@@ -195,7 +198,8 @@ class _Setup:
         """Forget the routers that this machine no longer has, and give its new nodes their share."""
         if self._known is None or self._machine.dry_run:
             return
-        with self._admin() as admin:
+        # The services have just restarted, so a slow machine gets all the time that the operator has granted.
+        with self._admin(max(self._request.timeout_s, REQUEST_TIMEOUT_S)) as admin:
             status = admin.status()
             for address in {host.address, self._request.replaces or host.address}:
                 for router in processes_at(status.processes, "router", address):
