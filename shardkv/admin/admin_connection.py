@@ -43,6 +43,9 @@ KEYSPACE = "default"
 ATTEMPT_TIMEOUT_S = 10.0
 """Timeout of one attempt, unless a third of the request's timeout is longer. A router that does not even answer a ping
 is left sooner, if there is another one."""
+QUICK_ATTEMPTS = 2
+"""A request leaves this many silent peers, and then waits. It may be what keeps them busy: a status costs a TLS
+handshake with every process. On a slow machine, no timeout would otherwise be long enough."""
 REPLY_TIME_MIN_S = 0.05
 RETRIED_ERRORS = (UnavailableError, OutcomeUnknown, DeadlineExceeded)
 
@@ -100,13 +103,19 @@ class AdminConnection:
             raise InvalidArgument(f"The arguments cannot be sent: {error}.") from None
         deadline = time.monotonic() + timeout_s
         attempt_s = max(ATTEMPT_TIMEOUT_S, timeout_s / 3)
-        attempt, maybe_applied = 0, False
+        attempt, silences, maybe_applied = 0, 0, False
         problem: ShardKVError | None = None
         while True:
             try:
                 with self._lock:
                     connection = self._connected(timeout_s, deadline)
-                    return self._send_once(connection, op, payload, min(deadline, time.monotonic() + attempt_s))
+                    replaceable = connection.replaceable
+                    connection.replaceable = replaceable and silences < QUICK_ATTEMPTS
+                    try:
+                        return self._send_once(connection, op, payload, min(deadline, time.monotonic() + attempt_s))
+                    finally:
+                        connection.replaceable = replaceable
+                        silences += connection.silent
             except RETRIED_ERRORS as error:
                 if not self._dialer.has_connected:
                     raise  # the dialer has retried for as long as that makes sense
