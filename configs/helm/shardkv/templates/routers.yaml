@@ -14,6 +14,8 @@ spec:
 {{- define "shardkv.routerContainers" -}}
 - name: router
   command: [shardkv, router, run, "--meta={{ include "shardkv.metaPods" (list . 7401) }}"]
+  # The Service sends new connections here until every machine has learned that the pod is stopping.
+  lifecycle: {preStop: {sleep: {seconds: 10}}}
   resources: {{ toJson .Values.routers.resources }}
   {{- include "shardkv.server" (list . 7400) | nindent 2 }}
 {{- end }}
