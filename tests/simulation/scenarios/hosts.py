@@ -99,6 +99,8 @@ def host_stops_while_the_metadata_restarts():
     story = _supervised(45)
     story.faults.kill(story.cluster.store_host, 12)
     have_exited = _stop(story, story.cluster.nodes_on("a"))
+    story.faults.pause("node-2", 1), story.faults.pause("node-5", 1), run(2)  # host b is busy for a moment
+    expect(not have_exited(), "The nodes have stopped without a handover.")
     with Client(ROUTERS, timeout=4) as db:
         for _ in range(14):
             db.put_many({f"stopping-{number}": "x" for number in range(20)}), run(1)
