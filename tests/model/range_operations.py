@@ -108,6 +108,22 @@ def scan_many(c):
 
 
 @operation
+def partitions(c):
+    options, keys = _draw_range(c)
+    parts = c.call("partitions", **options, **c.maybe(size="8K"))
+    found = [row for part in parts for row in c.drain(c.call("scan_partition", part))]
+    assert sorted(found) == [(key, c.value_of(key)) for key in keys]
+
+
+@operation
+def scan_partition(c):
+    """A repeated task finds the same rows."""
+    part = c.rng.choice(c.call("partitions", **_draw_range(c)[0]))
+    keys = [key for key, _ in c.drain(c.call("scan_partition", part))]
+    assert c.drain(c.call("scan_partition", part)) == [(key, c.value_of(key)) for key in sorted(keys)]
+
+
+@operation
 def delete_range(c):
     options, keys = _draw_range(c)
     deleted = c.call("delete_range", **options, **_allow_open(options))
@@ -154,6 +170,7 @@ def _inside_snapshot(c, options):
 def snapshot(c):
     """A fault may end the snapshot of a cluster."""
     options = c.maybe(start=c.prefix, stop=next_prefix(c.prefix), prefix=c.prefix, keep=600) if c.partition else {}
+    options |= c.maybe(spare=True) if c.partition else {}
     with suppress(*() if c.calm else [SnapshotLost]), _inside_snapshot(c, options) as view:
         earlier = copy.copy(c)
         earlier.db, earlier.rows = view, copy.deepcopy(c.rows)

@@ -92,7 +92,8 @@ def test_sizes_on_disk_and_what_the_status_says_of_a_snapshot(shared_cluster):
             sizes = [1000 * len([*each]) for each in partitions]
             assert sizes == pytest.approx([3e6] * 4, rel=0.25)
             assert [each.estimated_bytes for each in partitions] == pytest.approx(sizes, rel=0.1)
-            assert until(listed)[0].kept_bytes == 0
+            until(listed)
+            assert listed()[0].kept_bytes == 0
             load()
             until(lambda: 12e6 < listed()[0].kept_bytes < 13e6)
             assert sum(node.disk_snapshot_bytes for node in admin.nodes()) > 12e6

@@ -63,6 +63,7 @@ def spares_have_the_rows_and_the_clock_of_their_primaries():
                     started_at = peek()
                     expect([*snapshot.scan(with_ttl=True)] == before, f"A spare differs {when}.")
                     expect((snapshot.count(), snapshot.get_many(ROWS)) == (len(ROWS), ROWS), f"A read is wrong {when}.")
+                    expect([*snapshot.scan_many(["0"], limit=1)["0"]] == [before[0][:2]], f"scan_many is wrong {when}.")
                     _expect_all(db, partitions, when)
                     _expect_all(db, snapshot.partitions(), when)
                     expect(peek() - started_at < 20, f"The spares are slow {when}.")

@@ -12,7 +12,7 @@ from tests.simulation.world.cluster import ROUTERS
 from tests.simulation.world.program_threads import Event
 from tests.simulation.world.scheduler import rng
 
-_RETURN_OBJECTS = {"scan", "get_range", "lock", "transaction", "snapshot", "table", "index"}
+_RETURN_OBJECTS = {"scan", "scan_partition", "get_range", "lock", "transaction", "snapshot", "table", "index"}
 _BUFFERED = {"put", "put_many", "delete", "add", "abort"}
 
 

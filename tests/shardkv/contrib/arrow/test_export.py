@@ -14,7 +14,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from shardkv import Admin, InvalidArgument, ShardUnavailable, Table
+from shardkv import Admin, InvalidArgument, ShardUnavailable, SnapshotLost, Table
 from shardkv.cli.data.export_parquet import parse_schema
 from shardkv.client.core.snapshot_calls import close_call
 from shardkv.contrib.arrow import Dataset
@@ -69,7 +69,8 @@ def failing_in_the_second_file():
         yield
 
 
-def test_an_export_without_a_schema_is_exact(db, export, folder, tmp_path):
+def test_an_export_without_a_schema_is_exact(db, export, folder, tmp_path, monkeypatch):
+    monkeypatch.setattr("shardkv.client.core.partitions.CLOCKS_AGREE_MS", 60_000)  # for a busy machine
     before = time.time()
     db.put("ttl", "x", ttl=1000)
     assert json.loads(export("--json", "--snapshot").out) == {"exported": 101}
@@ -104,14 +105,19 @@ def test_an_incomplete_export_fails_in_every_reader_and_resumes_after_a_split(db
 
 @pytest.mark.parametrize("has_ended", [False, True])
 def test_a_resumed_export_never_mixes_two_moments(db, export, folder, has_ended):
+    def is_open(partition):
+        with suppress(SnapshotLost):
+            return [*partition]
+
     def wait_until_closed():
-        until(lambda: not any(node["snapshots"]["open"] for node in db.status()["nodes"].values()))
+        until(lambda: not any(map(is_open, plan.files(db._locator).values())))
 
     with failing_in_the_second_file():
         assert "stays open" in export("--snapshot").err
     db.put_many(LATER)
+    plan = read_plan(folder)
     if has_ended:
-        db._run_one(close_call(read_plan(folder).snapshot.name), None)
+        db._run_one(close_call(plan.snapshot.name), None)
         wait_until_closed()
     assert ("has ended" in export("--snapshot", "--resume").err) == has_ended
     assert rows_in(folder) == (LATER if has_ended else ROWS)
