@@ -249,7 +249,7 @@ class RouterWorld:
         me = Identity("router", "router-1")
         self.links = NodeLinks(me=lambda: me, limits=limits, on_usable=self._usable)
         self.forwarder = Forwarder(self.links, options)
-        self.scanner = Scanner(self.links, self.forwarder.calls, options)
+        self.scanner = Scanner(self.forwarder.calls, options)
         self.snapshots = Snapshots(self.links, self.forwarder.calls, options, DEFAULT_LIMITS)
         self.ranges = Ranges(self.forwarder.calls)
         self.loop = asyncio.get_running_loop()
