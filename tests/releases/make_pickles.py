@@ -69,6 +69,8 @@ def sample(hint, numbers, outer=()):
         return {sample(arguments[0], numbers, outer): sample(arguments[1], numbers, outer)}
     if origin in (list, tuple):
         return origin(sample(each, numbers, outer) for each in arguments)
+    if getattr(hint, "__name__", "") == "Identity":  # the pickle of a partition must not have its login
+        return None
     if hint in (int, float, bool):
         return hint(next(numbers))
     if hint is bytes:
