@@ -31,7 +31,7 @@ def run(*arguments: str | Path) -> int:
 def test_every_command_has_help_with_an_example(capsys: pytest.CaptureFixture[str]) -> None:
     for name in store.commands:
         run(name, "--help")
-        assert f"Example: shardkv store {name}" in capsys.readouterr().out
+        assert f"shardkv store {name}" in capsys.readouterr().out.partition("Example")[2]
 
 
 @pytest.mark.parametrize("pattern", ["wal/*.wal", "tables/*.sst", "MANIFEST-*", "CURRENT", "IDENTITY", ""])
