@@ -165,7 +165,8 @@ def oldest_key_is_locked_by_a_transaction():
     old = s.b + b"old"
     version = s.db.put(old, bytes(1000))
     s.admin.set_size("default", 10_000, when_full="evict")
-    commit = s.pause_before_commit(1.5, {s.a: put(b"new")}, {old: version})
+    # The commit also writes to the shard of `old`. One that is only read would check, and keep no lock (T39).
+    commit = s.pause_before_commit(1.5, {s.a: put(b"new"), s.b + b"new": put(b"new")}, {old: version})
     for number in range(20):
         s.db.put(s.b + b"%d" % number, bytes(1000))
     expect(s.db.get(s.b + b"0") is None, "A lock stops the eviction of other keys.")
