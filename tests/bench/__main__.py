@@ -27,7 +27,6 @@ import pytest
 from shardkv import __version__
 from shardkv.platform.kernels import KERNELS, load_kernel
 from tests.bench.figures import Effort
-from tests.bench.report import machine
 from tests.worlds.documents import DOCS
 
 PAGE = DOCS / "performance.md"
@@ -37,8 +36,7 @@ SECTION = re.compile(r"(?s)(?P<start><!-- measured: (?P<name>\S+) -->\n).*?(?=<!
 def label(name: str, effort: Effort) -> str:
     """Return the command that repeats a section, and what its figures depend on."""
     options = "" if effort == Effort() else f" --scale {effort.scale:g} --rounds {effort.rounds}"
-    python = f"{'optimized' if machine()['profile_guided'] else 'unoptimized'} Python {platform.python_version()}"
-    facts = [__version__, python, f"{os.cpu_count()} cores"]
+    facts = [__version__, f"Python {platform.python_version()}", f"{os.cpu_count()} cores"]
     if not all(load_kernel(kernel)[0] for kernel in KERNELS):
         facts.append("without the compiled modules")
     return f"`python -m tests.bench {name}{options}` ({', '.join(facts)})"

@@ -1,4 +1,4 @@
-"""What the benchmarks of replication share: a cluster on this machine, its figures, and a line of results."""
+"""What the benchmarks of replication share: a cluster on this machine, and its figures."""
 
 import tempfile
 from contextlib import contextmanager
@@ -6,7 +6,6 @@ from pathlib import Path
 
 from shardkv import Admin
 from shardkv.loadgen.cpu import cpu_s
-from tests.bench.report import row_line
 from tests.worlds.cluster import cluster_world
 
 TIMEOUT_S = 120
@@ -40,9 +39,3 @@ def node_pids(world):
 
 def nodes_cpu_s(world):
     return sum(map(cpu_s, node_pids(world).values()))
-
-
-def show(title, kind, target, ours, theirs=None):
-    """Print our figure of each round, as a ratio if there are figures to compare with."""
-    ratios = [one / other for one, other in zip(ours, theirs, strict=True)] if theirs else ours
-    print(row_line(title, kind, target, ratios, [ours, theirs] if theirs else []), flush=True)
