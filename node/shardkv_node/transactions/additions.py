@@ -69,9 +69,8 @@ class AddingWrite(DependentWrite):
         for key, (place, amount, ttl_ms) in self._additions.items():
             found = current(key)
             if key in self._alive and self._alive[key][2] <= self._clock():
-                return changed(
-                    key
-                )  # it must not start the counter again, as the rows that it read are still alive (T3)
+                # It must not start the counter again, as the rows that it read are still alive (T3).
+                return changed(key)
             try:
                 self.values[place] = sum_of(key, b"0" if found is None else found[0], amount)
             except InvalidNumber as error:
