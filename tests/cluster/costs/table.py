@@ -138,6 +138,20 @@ def checked(s, rows):
     return direct(2 * s.nodes) + lookups(s, rows)
 
 
+def read_widely(s):
+    """Shards that are only read store nothing: each other node checks them in one request. Rows with a TTL are held."""
+    reads = direct(2 * s.nodes)
+    if s.setup.ttl:
+        return reads + commit(s, min(11, s.setup.shards))
+    return reads + commit(s, 1) + direct(s.nodes - 1)
+
+
+def latest_rows(s):
+    """One request for each node. Without tags, each shard of a hash keyspace may have the last row of a prefix."""
+    shards = s.setup.shards if s.setup.layout == "hash" else 2
+    return routed(1, s.nodes) + ranges(s, 10 * shards, 10 * shards)
+
+
 def in_snapshot(s):
     with s.db.snapshot() as snapshot:
         snapshot.get_many(s.some(100))
@@ -193,6 +207,10 @@ SHARED_READS = {
         lambda s: s.gather(s.routed.get_many(s.some(2)) for _ in range(20)),
         lambda s: routed(20, 2 * s.nodes),
     ),
+    "latest rows of ten prefixes": (
+        lambda s: s.call("scan_many", [*map(s.prefix, range(10))], limit=1, reverse=True),
+        latest_rows,
+    ),
     "pipeline of GETs": (lambda s: s.redis(gets(s.some(50))), lambda s: routed(1, s.nodes)),
     "GETs of connections": (
         lambda s: s.redis(*spread(gets(s.some(CONNECTIONS)))),
@@ -219,6 +237,7 @@ WRITES = {
         lambda s: s.transact(s.some(3), s.some(3)),
         lambda s: direct(2 * min(3, s.nodes)) + commit(s, 3),  # reads of several nodes are checked
     ),
+    "transaction that reads many shards": (lambda s: s.transact(s.some(10), [b"order"]), read_widely),
     "SET": (lambda s: s.redis(sets(s.some(1))), lambda s: routed(1, 1) + synced(s, 1)),
     "pipelines of SETs": (
         lambda s: s.redis(*spread(sets(s.some(320)))),
