@@ -24,6 +24,8 @@ from shardkv_node.engine.tablets.tablet import Tablet
 
 SAMPLED_ROWS = 128
 """Rows of a memtable that stand for all of it in the search for the middle."""
+CUT_OFF_SHARE = 1 / 8
+"""Share of the bytes in the files of a tablet that must be cut off for a merge to be worth its cost."""
 
 
 class TabletSize(msgspec.Struct, frozen=True):
@@ -68,6 +70,12 @@ def size_of(tablet: Tablet) -> TabletSize:
         stored_bytes += table.meta.size * share
     memtable_bytes = sum(memtable.resident_bytes for memtable in tablet.memtables())
     return TabletSize(rows, round(raw_bytes), round(stored_bytes), memtable_bytes, memtable_rows)
+
+
+def has_much_cut_off(tablet: Tablet) -> bool:
+    """Return whether to merge the tablet for what its clips leave out. Until then, a cut file keeps its size."""
+    file_bytes = sum({table.meta.file_name: table.meta.size for table in tablet.tables()}.values())
+    return file_bytes - size_of(tablet).stored_bytes > file_bytes * CUT_OFF_SHARE
 
 
 def middle_of(tablet: Tablet) -> bytes | None:
