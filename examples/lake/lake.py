@@ -1,6 +1,7 @@
 """Loads eight days of events from Parquet, drops the oldest two, and exports the rest. Dask's workers do the work."""
 
 import argparse
+import base64
 import random
 import tempfile
 from functools import partial
@@ -43,7 +44,7 @@ def write_file(folder, rows, number):
         "id": [n * 618_033_988_749 % 10**12 for n in range(number * rows, (number + 1) * rows)],  # unique, unsorted
         "kind": rng.choices(["view", "click", "order"], k=rows),
         "cents": rng.choices(range(10_000), k=rows),
-        "text": [rng.randbytes(224).hex() * 2 for _ in range(rows)],
+        "text": [base64.b64encode(rng.randbytes(672)).decode() for _ in range(rows)],
     }
     day = folder / f"day={DAYS[number % len(DAYS)]}"
     day.mkdir(parents=True, exist_ok=True)
@@ -68,11 +69,19 @@ def export(db, workers, folder, progress=None):
         return Dataset(snapshot.partitions(), SCHEMA).to_parquet(folder, map=workers.map, progress=progress)
 
 
-def check(source, exported):
-    """Compare the number of rows, and a checksum of all their columns. Return the number."""
-    summary = "select count(*), sum(hash(day::varchar, id, kind, cents, text)) from read_parquet(?)"
-    expected = duckdb.execute(f"{summary} where day >= ?", [f"{source}/*/*.parquet", FIRST_KEPT_DAY]).fetchone()
-    found = duckdb.execute(summary, [f"{exported}/*.parquet"]).fetchone()
+def summarize(files, first_day=DAYS[0]):
+    """Return the number of rows, and a checksum of all their columns."""
+    query = "select count(*), sum(hash(day::varchar, id, kind, cents, text)) from read_parquet(?) where day >= ?"
+    return duckdb.execute(query, [str(files), first_day]).fetchone()
+
+
+def expected_of(source):
+    return summarize(source / "*/*.parquet", FIRST_KEPT_DAY)
+
+
+def check(expected, exported):
+    """Compare the export with what the input should have left. Return the number of rows."""
+    found = summarize(exported / "*.parquet")
     if found != expected:
         raise SystemExit(f"The export has the rows and checksum {found}, not {expected}.")
     return found[0]
@@ -95,7 +104,7 @@ def main():
 
         with Client(keyspace=KEYSPACE, timeout=30) as db:
             print(f"Exported {export(db, workers, exported):,} events.")
-        print(f"DuckDB finds the expected {check(source, exported):,} events.")
+        print(f"DuckDB finds the expected {check(expected_of(source), exported):,} events.")
 
 
 if __name__ == "__main__":

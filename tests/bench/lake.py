@@ -1,13 +1,14 @@
 """Parquet in and out through Dask's workers: the steps of examples/lake, at size and with faults.
 
     python -m tests.bench.lake [--gigabytes 10] [--workers 2] [--partition range] [--directory DIR] [--json]
-    python -m tests.bench.lake --against-delete --gigabytes 2 --partition hash
+    python -m tests.bench.lake --against-delete --gigabytes 1.4 --partition hash
 
 It bulk-loads three replicas on four nodes, with TLS and a user, and drops a quarter of the rows. It then exports a
 snapshot, during which it kills a worker and a node. It fails unless DuckDB finds the expected rows.
 
-Gigabytes are those of the keys and values that a step handles. The *driver* is the process that calls shardkv and runs
-Dask's scheduler. More machines do not take over its work, so its share bounds the speedup.
+`--gigabytes` is the size of the input as Parquet, and the run needs 4.5 times as much disk. The gigabytes of a step are
+those of the keys and values that it handles. The *driver* is the process that calls shardkv and runs Dask's scheduler.
+More machines do not take over its work, so its share bounds the speedup.
 
 `--against-delete` instead removes the middle half of two shards with one copy, by a drop and by `delete_range`. A step
 that removes rows includes the compactions that free their space.
@@ -17,7 +18,9 @@ from __future__ import annotations
 
 import argparse
 import json
+import multiprocessing
 import os
+import shutil
 import signal
 import tempfile
 import threading
@@ -39,16 +42,19 @@ from tests.worlds.cluster import ClusterWorld
 
 SAMPLE_INTERVAL_S = 0.5
 TIMEOUT_S = 120
-DISK_PER_BYTE = 1.8
-"""The input, the build, three replicas and the export, all compressed."""
+PARQUET_ROW_BYTES = 690
+DISK_PER_BYTE = 4.5
+"""For each byte of Parquet. The peak is at the end of the load: the built tables, and three replicas of them."""
 ROLES = {"multiprocessing": "worker", "shardkv_router": "router", "shardkv_node": "node"}
 """By a word in the command line."""
 
 
 class ProcessSamples:
-    """The CPU time and peak memory of this process and its descendants. One that ends keeps its last sample."""
+    """The CPU time, memory and disk of this process and its descendants. One that ends keeps its last sample."""
 
-    def __init__(self) -> None:
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self.peak_disk_bytes = 0
         self.cpu_s = Counter[str]()
         self.largest = (0, "")
         self._roles = {psutil.Process(): "driver"}
@@ -57,6 +63,7 @@ class ProcessSamples:
         self.cpu_s.clear()
 
     def sample(self) -> None:
+        self.peak_disk_bytes = max(self.peak_disk_bytes, directory_bytes(str(self._directory)))
         for process in (psutil.Process(), *psutil.Process().children(recursive=True)):
             with suppress(psutil.NoSuchProcess):
                 role = self._role_of(process)
@@ -98,6 +105,7 @@ class LakeBench:
         self._admin = admin
         self._workers = workers
         self._source = world.directory / "in"
+        self._rows = round(options.gigabytes * GB / PARQUET_ROW_BYTES)
         self._killed_at: float | None = None
         """The share of the export that was done at the kills."""
 
@@ -111,7 +119,7 @@ class LakeBench:
     def _step(self, name: str, share: float) -> Iterator[ProcessSamples]:
         """Measure a block that handles this share of the data."""
         note(name)
-        samples, stop, started_at = ProcessSamples(), threading.Event(), time.monotonic()
+        samples, stop, started_at = ProcessSamples(self._world.directory), threading.Event(), time.monotonic()
         sampler = threading.Thread(target=samples.run, args=[stop])
         sampler.start()
         try:
@@ -119,7 +127,7 @@ class LakeBench:
         finally:
             stop.set()
             sampler.join()
-        gigabytes = share * self._options.gigabytes
+        gigabytes = share * self._rows * lake.ROW_BYTES / GB
         self._report(
             name,
             gb=gigabytes,
@@ -129,15 +137,20 @@ class LakeBench:
             driver_share=samples.cpu_s["driver"] / samples.cpu_s.total(),
             largest_mb=samples.largest[0] // 10**6,
             largest=samples.largest[1],
+            peak_disk_gb=samples.peak_disk_bytes / GB,
             nodes_disk_gb=sum(directory_bytes(str(each)) for each in self._world.directory.rglob("store")) / GB,
         )
 
     def _load(self, **shape: int) -> None:
         def on_progress(progress: Any) -> None:
             note(f"load: {progress.phase}, {progress.done / GB:.1f} of {progress.total / GB:.1f} GB")
+            if progress.phase == "dividing":  # all input was read
+                shutil.rmtree(self._source, ignore_errors=True)
 
         note("making up events")
-        lake.make_up_events(self._workers, self._source, round(self._options.gigabytes * GB / lake.ROW_BYTES))
+        lake.make_up_events(self._workers, self._source, self._rows)
+        with multiprocessing.get_context("spawn").Pool(1) as pool:  # DuckDB's memory must not count as the driver's
+            self._expected = pool.apply(lake.expected_of, [self._source])
         self._report("input", parquet_gb=directory_bytes(str(self._source)) / GB)
         partition = self._options.partition
         with self._step("load", 1):
@@ -153,7 +166,7 @@ class LakeBench:
             lake.export(db, self._workers, exported, self._kill_once)
         if self._killed_at is None:
             raise SystemExit("The export ended before anything was killed. Pass more --gigabytes.")
-        self._report("check", expected_rows_found=lake.check(self._source, exported), killed_at=self._killed_at)
+        self._report("check", expected_rows_found=lake.check(self._expected, exported), killed_at=self._killed_at)
 
     def _kill_once(self, progress: Any) -> None:
         """Kill a worker, and the node with the most shards to serve. Both are restarted, the node without its pins."""

@@ -39,6 +39,7 @@ def test_the_example_runs_as_its_readme_says(tmp_path):
 
 
 def test_the_export_of_the_benchmark_survives_a_worker_and_a_node(tmp_path):
-    options = ["--gigabytes", "0.08", "--partition", "hash", "--json", "--directory", tmp_path]
+    options = ["--gigabytes", "0.0552", "--partition", "hash", "--json", "--directory", tmp_path]
     lines = output_of([sys.executable, "-m", "tests.bench.lake", *options], cwd=ROOT).splitlines()
+    assert json.loads(lines[0])["parquet_gb"] == pytest.approx(0.0552, rel=0.03)
     assert json.loads(lines[-1])["expected_rows_found"] == 60_000
