@@ -10,7 +10,6 @@ import gzip
 import io
 import math
 import os
-import re
 import shutil
 import stat
 import sys
@@ -30,10 +29,10 @@ from shardkv.cli.options import BYTES, ClientOptions, as_json, as_line, json_opt
 from shardkv.cli.progress import RowProgress, cancel_slow_message
 from shardkv.cli.terminal import echo, escaped_bytes
 from shardkv.errors import InvalidArgument, ShardKVError
+from shardkv.importing.moving_keys import MOVING_KEY, kind_of, moving_warning
 from shardkv.platform.data_directory import sync_directory
 from shardkv.platform.extras import require_extras
 from shardkv.platform.system import sync_file
-from shardkv.queues.format import ALL_QUEUES
 from shardkv.units import counted
 
 if TYPE_CHECKING:
@@ -47,10 +46,6 @@ OTHER_FORMATS = {
 }
 DESCRIPTORS = ("/dev/stdout", "/dev/stderr", "/dev/fd/", "/proc/self/fd/")
 """Names of files that the shell has opened. Replacing such a file would undo a `>>`."""
-MOVING_KEY = re.compile(
-    rb"(?P<queue>%s[^}]+\}:(?:wait|run|lease|dead|payload):)|[^!]+:![^:]+:.*#" % re.escape(ALL_QUEUES)
-)
-"""A key of a job, or an entry of a table's index. A change moves these, so a scan can see them twice or never."""
 
 
 @click.command()
@@ -121,26 +116,12 @@ def export(
     `get`, `pop`, `export` and `scan --json` preserve every byte.
     """
     _check_options(file, form, prefix, parquet)
-    moving: set[str] = set()
     with target.client() as db:
         if form == "parquet":
-            require_extras(["arrow"])
-            from shardkv.cli.data.export_parquet import export_parquet
-
-            db.ping()  # a wrong address is no outage to wait for
-            rows = export_parquet(target, db, file, prefix=prefix, snapshot=snapshot, **parquet)
+            rows, moving = _export_parquet(target, db, file, prefix, parquet, snapshot=snapshot)
         else:
-            rows = _export_lines(db, file, prefix, moving, snapshot=snapshot)
-        if wants_json():
-            click.echo(as_json({"exported": rows}), err=is_stdout(file))
-        else:
-            click.echo(f"Exported {counted(rows, 'row')}.", err=True)
-        if moving:
-            echo(
-                f"Warning: this export has {' and '.join(sorted(moving))}. If they were in use, it may have some twice"
-                " or miss some. Pass --snapshot to export one moment.",
-                err=True,
-            )
+            rows, moving = _export_lines(db, file, prefix, snapshot=snapshot)
+        _report(file, rows, moving)
         _name_other_keyspaces(db)
 
 
@@ -165,7 +146,21 @@ def _check_options(file: str, form: str | None, prefix: bytes | None, parquet: d
         echo(f"Warning: {file} will contain JSON lines, not what {suffix} suggests. {advice}.", err=True)
 
 
-def _export_lines(db: Client[bytes], file: str, prefix: bytes | None, moving: set[str], *, snapshot: bool) -> int:
+def _export_parquet(
+    target: ClientOptions, db: Client[bytes], place: str, prefix: bytes | None, given: dict[str, Any], *, snapshot: bool
+) -> tuple[int, set[str]]:
+    """Return the number of rows, and the kinds of moving keys among them."""
+    require_extras(["arrow"])
+    from shardkv.cli.data.export_parquet import ParquetCommand, ParquetOptions
+
+    db.ping()  # a wrong address is no outage to wait for
+    manifest = ParquetCommand(target, db, place, prefix, ParquetOptions(**given)).run(snapshot=snapshot)
+    return manifest.rows, {kind for file in manifest.files for kind in file.moving}
+
+
+def _export_lines(db: Client[bytes], file: str, prefix: bytes | None, *, snapshot: bool) -> tuple[int, set[str]]:
+    """Return the number of rows, and the kinds of moving keys among them."""
+    moving = set[str]()
     with open_output(file) as out:
         db.ping()  # a wrong address is no outage to wait for
         # The bar could disturb the output of a terminal, or of the next command in a pipe.
@@ -181,7 +176,7 @@ def _export_lines(db: Client[bytes], file: str, prefix: bytes | None, moving: se
                 f"Nothing to export. {file} is not empty and was not overwritten.",
                 hint="Check --prefix and --keyspace, or delete the file.",
             )
-    return rows
+    return rows, moving
 
 
 def _noting_moving_keys(
@@ -190,7 +185,7 @@ def _noting_moving_keys(
     """Yield the rows, and add to `kinds` what their moving keys belong to."""
     for row in scan:
         if found := MOVING_KEY.match(row[0]):
-            kinds.add("jobs of queues" if found["queue"] else "entries of table indexes")
+            kinds.add(kind_of(found))
         yield row
 
 
@@ -213,6 +208,15 @@ def _write_rows(
         if rows % ROWS_PER_UPDATE == 0:
             progress.show(0, rows)
     return rows
+
+
+def _report(file: str, rows: int, moving: set[str]) -> None:
+    if wants_json():
+        click.echo(as_json({"exported": rows}), err=is_stdout(file))
+    else:
+        click.echo(f"Exported {counted(rows, 'row')}.", err=True)
+    if moving:
+        echo(moving_warning(moving), err=True)
 
 
 def _name_other_keyspaces(db: Client[bytes]) -> None:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import re
-from collections.abc import Callable
 from contextlib import suppress
+from typing import NamedTuple
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -16,15 +17,18 @@ from shardkv.cli.options import ClientOptions
 from shardkv.cli.progress import ByteProgress
 from shardkv.cli.terminal import echo
 from shardkv.client.blocking.client import Client
+from shardkv.client.blocking.snapshot import Snapshot
 from shardkv.client.core.partitions import KeyPartition, is_outage
-from shardkv.client.core.snapshot_calls import close_call
 from shardkv.contrib.arrow.dataset import Dataset
-from shardkv.contrib.arrow.exporting import ExportProgress, read_plan, require_empty
+from shardkv.contrib.arrow.exporting import ExportPlan, ExportProgress, read_plan, require_empty
 from shardkv.contrib.arrow.folders import Folder, locate
-from shardkv.errors import InvalidArgument, ShardKVError, SnapshotLost, TryAgain
+from shardkv.contrib.arrow.manifest import ExportManifest
+from shardkv.errors import InvalidArgument, SnapshotLost, TryAgain
+from shardkv.limits import MIB
 from shardkv.units import counted
 from shardkv.wire.checks import to_bounds
 
+FILE_BYTES = 128 * MIB
 KEEP_S = 3600
 """For how long an interrupted export can continue with its snapshot."""
 COLUMN = re.compile(r"\s*([^:,]+?)\s*:\s*(?:decimal\((\d{1,2}), ?(\d{1,2})\)|([\w\[\]]+))\s*(?:,|$)")
@@ -56,99 +60,112 @@ def parse_schema(text: str) -> pa.Schema:
         ) from None
 
 
-def export_parquet(
-    target: ClientOptions,
-    db: Client[bytes],
-    place: str,
-    *,
-    prefix: bytes | None,
-    snapshot: bool,
-    resume: bool,
-    jobs: int | None,
-    dask: str | None,
-    schema: str | None,
-    table: str | None,
-    null: tuple[str, ...],
-    file_size: int | None,
-) -> int:
-    """Return the number of rows."""
-    folder, size = Folder(place), "128M" if file_size is None else file_size
-    stored = None
-    if table is not None:
-        stored = patiently(lambda: stored_table(db, table))
-        prefix = f"{table}:".encode()
-    dataset = Dataset([], None if schema is None else parse_schema(schema), table=stored, nulls=null)
-    if not resume:
-        require_empty(folder)
+class ParquetOptions(NamedTuple):
+    """The options that only this format has."""
 
-    def write(partitions: list[KeyPartition]) -> int:
-        dataset.partitions = partitions
-        with task_map(target, jobs, dask) as map_tasks, ByteProgress("Exporting") as bar:
+    resume: bool
+    jobs: int | None
+    dask: str | None
+    schema: str | None
+    table: str | None
+    null: tuple[str, ...]
+    file_size: int | None
+
+
+class ParquetCommand:
+    """One run of the command. Raises InvalidArgument for options that do not suit the folder."""
+
+    def __init__(
+        self, target: ClientOptions, db: Client[bytes], place: str, prefix: bytes | None, options: ParquetOptions
+    ) -> None:
+        self._target = target
+        self._db = db
+        self._folder = Folder(place)
+        self._prefix = prefix if options.table is None else os.fsencode(f"{options.table}:")
+        self._options = options
+        self._schema = None if options.schema is None else parse_schema(options.schema)
+        if not options.resume:
+            require_empty(self._folder)
+        self._earlier = read_plan(self._folder) if options.resume else None
+        self._file_size = _file_size(options.file_size, self._earlier)
+
+    def run(self, *, snapshot: bool) -> ExportManifest:
+        try:
+            return self._write_one_moment() if snapshot else self._write(self._db)
+        except SnapshotLost as error:
+            error.hint = "Repeat the command with --resume, which starts over if the snapshot has ended."
+            raise
+        except TryAgain as error:
+            error.hint = f"{error.hint} To continue, repeat the command with --resume.".strip()
+            raise
+
+    def _write_one_moment(self) -> ExportManifest:
+        earlier = self._earlier_snapshot()
+        if earlier is not None:
+            assert self._earlier is not None
+            try:
+                return self._write_snapshot(earlier, [*self._earlier.files(self._db._locator).values()])
+            except SnapshotLost as error:
+                echo(error.message, err=True)
+        taken = patient_snapshot(self._db, self._prefix, KEEP_S)
+        if earlier is not None:
+            earlier.close()
+        return self._write_snapshot(taken)
+
+    def _earlier_snapshot(self) -> Snapshot[bytes] | None:
+        """Return the snapshot of an interrupted export, if it is of this prefix. It may have ended."""
+        if self._earlier is None or self._earlier.snapshot is None:
+            return None
+        db, name = self._db, self._earlier.snapshot.name
+        if (name.start, name.stop) != to_bounds(b"", None, self._prefix, db._limits):
+            return None
+        return Snapshot(
+            name, db._run, db._pages, keyspace=db.keyspace, limits=db._limits, decode=bytes, decode_value=bytes
+        )
+
+    def _write_snapshot(self, snapshot: Snapshot[bytes], planned: list[KeyPartition] | None = None) -> ExportManifest:
+        """Write a snapshot, and close it unless a later --resume can use it."""
+        is_useful = False
+        try:
+            return self._write(snapshot, planned)
+        except BaseException as error:
+            has_ended = isinstance(error, SnapshotLost) and not is_outage(error)
+            # A row that does not fit would be the same in the next attempt.
+            is_useful = not (has_ended or "key" in getattr(error, "detail", ()))
+            with suppress(InvalidArgument):  # the folder may be out of reach for now
+                shared = getattr(read_plan(self._folder), "snapshot", None)
+                is_useful = is_useful and shared is not None and shared.name == snapshot._name
+            raise
+        finally:
+            if is_useful:
+                echo("The snapshot stays open for an hour, so that --resume can continue with it.", err=True)
+            else:
+                snapshot.close()
+
+    def _write(
+        self, source: Client[bytes] | Snapshot[bytes], planned: list[KeyPartition] | None = None
+    ) -> ExportManifest:
+        options, name = self._options, self._options.table
+        # The columns must be of the same moment as the rows, or a new field would be left out.
+        table = None if name is None else patiently(lambda: stored_table(source, name))
+        partitions = planned or patiently(lambda: source.partitions(prefix=self._prefix, size=self._file_size))
+        dataset = Dataset(partitions, self._schema, table=table, nulls=options.null)
+        export = dataset._export(self._folder, self._file_size)
+        with task_map(self._target, options.jobs, options.dask) as map_tasks, ByteProgress("Exporting") as bar:
 
             def show(state: ExportProgress) -> None:
                 bar.show_bytes(state.bytes_done, state.bytes_total, note=counted(state.rows, "row"))
 
-            return dataset.to_parquet(place, map=map_tasks or map, resume=resume, progress=show)
-
-    try:
-        if not snapshot:
-            return write(patiently(lambda: db.partitions(prefix=prefix, size=size)))
-        earlier = _earlier_partitions(db, folder, prefix) if resume else []
-        if earlier:
-            try:
-                return _write_snapshot(db, earlier, write, folder)
-            except SnapshotLost as error:
-                echo(error.message, err=True)
-        taken = patient_snapshot(db, prefix, KEEP_S)
-        try:
-            partitions = patiently(lambda: taken.partitions(size=size))
-        except BaseException:
-            taken.close()
-            raise
-        if earlier:
-            _close_snapshot(db, earlier)
-        return _write_snapshot(db, partitions, write, folder)
-    except SnapshotLost as error:
-        error.hint = "Repeat the command with --resume, which starts over if the snapshot has ended."
-        raise
-    except TryAgain as error:
-        error.hint = f"{error.hint} To continue, repeat the command with --resume.".strip()
-        raise
+            return export.run(map_tasks or map, resume=options.resume, progress=show)
 
 
-def _earlier_partitions(db: Client[bytes], folder: Folder, prefix: bytes | None) -> list[KeyPartition]:
-    """Return the partitions of an interrupted export, if it has a snapshot of this prefix."""
-    plan = read_plan(folder)
-    if plan is None or plan.snapshot is None:
-        return []
-    is_same = (plan.snapshot.name.start, plan.snapshot.name.stop) == to_bounds(b"", None, prefix, db._limits)
-    return [*plan.files(db._locator).values()] if is_same else []
-
-
-def _write_snapshot(
-    db: Client[bytes], partitions: list[KeyPartition], write: Callable[[list[KeyPartition]], int], folder: Folder
-) -> int:
-    """Write the partitions, and close their snapshot unless a later --resume can use it."""
-    shared = partitions[0]._snapshot
-    is_useful = False
-    try:
-        return write(partitions)
-    except BaseException as error:
-        has_ended = isinstance(error, SnapshotLost) and not is_outage(error)
-        # A row that does not fit would be the same in the next attempt.
-        is_useful = not (has_ended or "key" in getattr(error, "detail", ()))
-        with suppress(InvalidArgument):  # the folder may be out of reach for now
-            is_useful = is_useful and getattr(read_plan(folder), "snapshot", None) == shared
-        raise
-    finally:
-        if is_useful:
-            echo("The snapshot stays open for an hour, so that --resume can continue with it.", err=True)
-        else:
-            _close_snapshot(db, partitions)
-
-
-def _close_snapshot(db: Client[bytes], partitions: list[KeyPartition]) -> None:
-    shared = partitions[0]._snapshot
-    assert shared is not None
-    with suppress(ShardKVError):
-        db._run_one(close_call(shared.name), None)
+def _file_size(given: int | None, earlier: ExportPlan | None) -> int:
+    """A resumed export keeps the partitions of its plan, so it cannot honor another size."""
+    if earlier is None:
+        return FILE_BYTES if given is None else given
+    if given not in (None, earlier.file_size):
+        raise InvalidArgument(
+            "The incomplete export was not started with this --file-size.",
+            hint="Resume it without --file-size, or choose another folder.",
+        )
+    return earlier.file_size or FILE_BYTES

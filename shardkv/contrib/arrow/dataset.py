@@ -120,8 +120,10 @@ class Dataset:
         `resume`: keep the finished files of an interrupted export. If those are of another snapshot, start over.
         `progress`: called at the start and after each file, with `rows`, `bytes_done` and `bytes_total`.
         """
-        export = ParquetExport(Folder(folder), self.partitions, (self.schema, self._nulls, self._table))
-        return export.run(map, resume=resume, progress=progress)
+        return self._export(Folder(folder)).run(map, resume=resume, progress=progress).rows
+
+    def _export(self, folder: Folder, file_size: int | None = None) -> ParquetExport:
+        return ParquetExport(folder, self.partitions, (self.schema, self._nulls, self._table), file_size)
 
 
 def _frame(data: Dataset, columns: Sequence[str] | None = None, read_id: bytes = b"") -> Any:

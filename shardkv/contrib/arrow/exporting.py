@@ -31,6 +31,7 @@ from shardkv.contrib.arrow.manifest import (
     FORMAT_KEY,
     KEY,
     MANIFEST,
+    MOVING_KINDS_KEY,
     PLAN,
     ExportedFile,
     ExportManifest,
@@ -69,6 +70,8 @@ class ExportPlan(msgspec.Struct, frozen=True):
     origin: str
     snapshot: SharedSnapshot | None
     parts: Annotated[list[RangePart], msgspec.Meta(min_length=1)]
+    file_size: int | None = None
+    """The size by which a command has divided the range. None: a program has chosen the partitions."""
 
     def files(self, locator: Locator) -> dict[str, KeyPartition]:
         return {
@@ -98,7 +101,9 @@ def require_empty(folder: Folder) -> None:
 
 
 class ParquetExport:
-    def __init__(self, folder: Folder, partitions: Sequence[KeyPartition], columns: ReaderArguments) -> None:
+    def __init__(
+        self, folder: Folder, partitions: Sequence[KeyPartition], columns: ReaderArguments, file_size: int | None = None
+    ) -> None:
         if len({(each._origin, each._snapshot and each._snapshot.name.id) for each in partitions}) != 1:
             raise InvalidArgument("An export needs partitions, all of one keyspace and at most one snapshot.")
         first, parts = partitions[0], [each._part for each in partitions]
@@ -109,9 +114,11 @@ class ParquetExport:
         fields = [(field.name, str(field.type), field.nullable) for field in schema]
         source = first._locator.keyspace, bool(first._snapshot), _coverage(parts), table and table.key_pattern.pattern
         selection = hashlib.sha256(msgspec.json.encode([source, fields, sorted(nulls)])).hexdigest()
-        self._plan = ExportPlan(FORMAT, os.urandom(6).hex(), selection, first._origin, first._snapshot, parts)
+        self._plan = ExportPlan(
+            FORMAT, os.urandom(6).hex(), selection, first._origin, first._snapshot, parts, file_size
+        )
 
-    def run(self, map: TaskMap, *, resume: bool, progress: Callable[[ExportProgress], object] | None) -> int:
+    def run(self, map: TaskMap, *, resume: bool, progress: Callable[[ExportProgress], object] | None) -> ExportManifest:
         stored = (read_plan(self._folder) or read_manifest(self._folder)) if resume else None
         if stored is None:
             require_empty(self._folder)
@@ -122,7 +129,7 @@ class ParquetExport:
             )
         if isinstance(stored, ExportManifest):
             log.warning("The export in %s was already complete. For the present rows, use a new folder.", self._folder)
-            return stored.rows
+            return stored
         self._start(stored)
         files = self._plan.files(self._locator)
         state = ExportProgress(0, 0, sum(part.size for part in self._plan.parts))
@@ -163,7 +170,7 @@ class ParquetExport:
             if STAGED.fullmatch(name) or (PART.fullmatch(name) and self._plan.id not in name):
                 self._folder.delete(name)
 
-    def _finish(self, written: dict[str, ExportedFile]) -> int:
+    def _finish(self, written: dict[str, ExportedFile]) -> ExportManifest:
         self._delete_leftovers()
         plan, sizes, files = self._plan, self._folder.sizes(), []
         for name in plan.files(self._locator):
@@ -179,7 +186,7 @@ class ParquetExport:
             out.write(msgspec.json.format(msgspec.json.encode(manifest)) + b"\n")
         self._folder.delete(PLAN)
         self._folder.sync()
-        return rows
+        return manifest
 
 
 def _coverage(parts: Iterable[RangePart]) -> list[Any]:
@@ -221,11 +228,12 @@ def _write_part(
     schema = columns[0].with_metadata({FORMAT_KEY: str(FORMAT)})
     # Whole keys and values seldom repeat, and nobody filters by the order of values.
     options = {"use_dictionary": False, "write_statistics": [KEY, EXPIRY]} if schema == EXACT else {}
+    converter = PageConverter(*columns)
     group: list[pa.RecordBatch] = []
     rows = group_bytes = 0
     with folder.writing(name) as out:
         with pq.ParquetWriter(out, schema, compression="zstd", write_page_checksum=True, **options) as writer:
-            for batch in PageConverter(*columns).batches(partition):
+            for batch in converter.batches(partition):
                 group.append(batch)
                 rows += len(batch)
                 group_bytes += batch.nbytes
@@ -234,14 +242,18 @@ def _write_part(
                     group, group_bytes = [], 0
             if group:
                 writer.write_table(pa.Table.from_batches(group))
+            if moving := tuple(sorted(converter.moving)):
+                writer.add_key_value_metadata({MOVING_KINDS_KEY: " ".join(moving)})
         size = out.tell()
         _require_plan(folder, plan_id)  # a task that was given up must not change a finished export
-    return ExportedFile(name, rows, size)
+    return ExportedFile(name, rows, size, moving)
 
 
 def _finished(folder: Folder, name: str) -> ExportedFile | None:
     with suppress(OSError, pa.ArrowInvalid), folder.system.open_input_file(folder.path_of(name)) as file:
-        return ExportedFile(name, pq.read_metadata(file).num_rows, file.size())
+        footer = pq.read_metadata(file)
+        moving = (footer.metadata or {}).get(MOVING_KINDS_KEY, b"").decode(errors="replace").split()
+        return ExportedFile(name, footer.num_rows, file.size(), tuple(moving))
     return None
 
 

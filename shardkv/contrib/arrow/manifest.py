@@ -23,6 +23,8 @@ from shardkv.errors import InvalidArgument
 FORMAT = 1
 """Never renumber."""
 FORMAT_KEY = b"shardkv.export"
+MOVING_KINDS_KEY = b"shardkv.moving"
+"""In the footer of a part: its `ExportedFile.moving`, separated by spaces, for a resumed export."""
 MANIFEST = "_manifest.json"
 PLAN = "export-is-incomplete.parquet"
 
@@ -31,10 +33,12 @@ EXACT = pa.schema([(KEY, pa.binary()), (VALUE, pa.binary()), (EXPIRY, pa.int64()
 """The expiry is in milliseconds since 1970, and null for a key without a TTL."""
 
 
-class ExportedFile(msgspec.Struct, frozen=True):
+class ExportedFile(msgspec.Struct, frozen=True, omit_defaults=True):
     name: str
     rows: int
     bytes: int
+    moving: tuple[str, ...] = ()
+    """The kinds of moving keys that were read without a snapshot. See importing/moving_keys.py."""
 
 
 class ExportManifest(msgspec.Struct, frozen=True):

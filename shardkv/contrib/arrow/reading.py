@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import time
 import typing
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from decimal import Decimal
-from operator import attrgetter, methodcaller
+from functools import partial
+from itertools import chain
+from operator import attrgetter, is_not, itemgetter, methodcaller
 from typing import Any
 from uuid import UUID
 
@@ -25,14 +27,18 @@ from shardkv.client.core.partitions import KeyPartition, masked, scan_of, ttl_or
 from shardkv.contrib.arrow.manifest import EXPIRY, KEY, VALUE
 from shardkv.contrib.arrow.table_columns import AS_JSON, TableRows
 from shardkv.errors import InvalidArgument, InvalidRecord
+from shardkv.importing.moving_keys import moving_kinds
 from shardkv.wire.messages import Page
 
 VERSION = "_version"
 _BYTES = (pa.binary(), pa.large_binary(), pa.string(), pa.large_string())
+_STRINGS = (pa.string(), pa.large_string(), pa.string_view())
 ROW_COLUMNS = {KEY: _BYTES, VALUE: _BYTES, EXPIRY: (pa.int64(),), VERSION: (pa.int64(), pa.uint64())}
 """The columns that are no field of the value, and the types that they can have."""
 
 _UNFIT = (ValueError, TypeError, ArithmeticError, RecursionError, msgspec.DecodeError, InvalidRecord)
+_NEVER_LAX = (msgspec.Raw, Any, str | None)
+"""The annotations that a lax decoder reads as a strict one does."""
 _TO_UTC = (
     (r"^(\d{4}-\d\d-\d\d)$", r"\1T00:00:00"),
     (r"^(.{11}[\d:.]+)$", r"\1Z"),
@@ -57,9 +63,15 @@ class PageConverter:
                 raise InvalidArgument(f"The column {field.name} must have the type {' or '.join(map(str, allowed))}.")
             self._stored[field.name] = _stored(field.type, field.name)
         row_type, self._getters = _row_type({field.name: self._annotation(field) for field in self._fields})
-        # Not strict, since an import of CSV stores numbers as texts. The hook keeps all digits for a decimal.
-        self._decode = msgspec.json.Decoder(row_type, strict=False, float_hook=str).decode
+        # The hook keeps all digits of a number.
+        self._decode = msgspec.json.Decoder(row_type, float_hook=str).decode
+        self._decode_laxly = msgspec.json.Decoder(row_type, strict=False, float_hook=str).decode
+        self._lax_fields = [field for field in self._fields if self._annotation(field) not in _NEVER_LAX]
+        untyped, self._untyped_getters = _row_type({field.name: Any for field in self._lax_fields})
+        self._decode_untyped = msgspec.json.Decoder(untyped, float_hook=str).decode
         self._as_read = table.reading() if table else None
+        self.moving = set[str]()
+        """The kinds of moving keys that it has read outside a snapshot."""
 
     def _annotation(self, field: pa.Field) -> Any:
         if field.metadata == AS_JSON:
@@ -80,6 +92,8 @@ class PageConverter:
             origin_ms = ttl_origin_ms(partition, page, asked_ms)
             if self._table is not None:
                 page = masked(page, [*map(self._table.key_pattern.fullmatch, page.keys)])
+            if partition._snapshot is None:
+                self.moving |= moving_kinds(page.keys)
             yield self.batch_of(page, origin_ms)
             asked_ms = int(time.time() * 1000)
 
@@ -103,7 +117,7 @@ class PageConverter:
 
     def _convert(self, page: Page, origin_ms: int) -> pa.RecordBatch:
         values = (page.values or []) if self._fields else []
-        rows = [*map(self._decode, map(self._as_read, values) if self._as_read else values)]
+        rows = self._rows([*map(self._as_read, values)] if self._as_read else values)
         plain = {KEY: page.keys, VALUE: page.values, VERSION: page.versions}
         columns = []
         for field in self._schema:
@@ -122,14 +136,52 @@ class PageConverter:
             columns.append(column)
         return pa.record_batch(columns, schema=self._schema)
 
+    def _rows(self, values: list[bytes]) -> list[Any]:
+        with suppress(msgspec.ValidationError):
+            return [*map(self._decode, values)]
+        rows = [*map(self._decode_laxly, values)]  # an import of CSV stores numbers as texts
+        untyped = [*map(self._decode_untyped, values)]
+        for field in self._lax_fields:
+            try:
+                _check_exact(map(self._untyped_getters[field.name], untyped), self._stored[field.name][0])
+            except _UNFIT as error:
+                raise ValueError(f"column {field.name!r}: {error}") from None
+        return rows
+
     def _column(self, field: pa.Field, cells: list[Any]) -> pa.Array:
         stored, python = self._stored[field.name]
         if field.metadata == AS_JSON:
             texts = pa.array([*map(msgspec.json.encode, cells)], field.type)
             return pc.if_else(pc.equal(texts, "null"), None, texts)
         if self._has_null_texts(field):
-            cells = msgspec.convert([*map(self._nulls.get, cells, cells)], _LIST[python | None], strict=False)
+            untyped = [*map(self._nulls.get, cells, cells)]
+            cells = msgspec.convert(untyped, _LIST[python | None], strict=False)
+            _check_exact(untyped, stored)
         return _cast(pa.array(cells, stored), field.type)
+
+
+def _check_exact(untyped: Iterable[Any], stored: pa.DataType) -> None:
+    """Refuse what msgspec's lax mode has changed, at any depth: it takes "null" for a null, and rounds to integers."""
+    if stored in _STRINGS:
+        return
+    cells = [*filter(partial(is_not, None), untyped)]
+    if types.is_struct(stored):
+        objects = msgspec.convert(cells, list[dict[str, Any]])
+        for field in stored:
+            _check_exact(map(methodcaller("get", field.name), objects), field.type)
+    elif types.is_map(stored):
+        pairs = [*chain.from_iterable(msgspec.convert(cells, list[list[Any]]))]
+        _check_exact(map(itemgetter(0), pairs), stored.key_type)
+        _check_exact(map(itemgetter(1), pairs), stored.item_type)
+    elif _is_list(stored):
+        _check_exact(chain.from_iterable(msgspec.convert(cells, list[list[Any]])), stored.value_type)
+    else:
+        python = _stored(stored, "")[1]
+        converted = msgspec.convert(cells, _LIST[python], strict=False)  # this type allows no null
+        # Only a text with a fraction or an exponent has passed through a float.
+        may_be_rounded = python is int and msgspec.json.encode(cells).translate(None, b'[]",-0123456789')
+        if may_be_rounded and converted != [*map(Decimal, cells)]:
+            raise ValueError("the number would be rounded")
 
 
 # Types are built at run time here, which a type checker cannot follow.
@@ -182,7 +234,7 @@ def _stored(kind: pa.DataType, column: str) -> tuple[pa.DataType, Any]:
         return kind, Decimal
     if _is_binary(kind):  # as bytes, the lax decoder would take the base64 text "null" for a null
         return pa.string(), str
-    if kind in (pa.string(), pa.large_string(), pa.string_view()):
+    if kind in _STRINGS:
         return kind, str
     if kind == pa.uuid():
         return pa.string(), str

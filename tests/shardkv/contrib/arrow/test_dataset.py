@@ -24,6 +24,10 @@ from shardkv.wire.messages import Page
 NOON, ZONED = datetime(2026, 3, 1, 12, tzinfo=UTC), pa.timestamp("ms", "UTC")
 FITS = [
     (pa.int8(), '"12"', 12),
+    (pa.int8(), "12.0", 12),
+    (pa.int64(), '"9007199254740993"', 2**53 + 1),
+    (pa.struct({"a": pa.int8(), "b": pa.string()}), '{"a": "1e1", "b": "null"}', {"a": 10, "b": "null"}),
+    (pa.map_(pa.string(), pa.list_(pa.bool_())), '[["null", ["true", null]]]', [("null", [True, None])]),
     (pa.uint64(), "18446744073709551615", 2**64 - 1),
     (pa.float32(), '"-Infinity"', -math.inf),
     (pa.float16(), "1.5", 1.5),
@@ -49,6 +53,13 @@ MISFITS = [
     (pa.int64(), "1.5"),
     (pa.int64(), '"NA"'),
     (pa.int64(), "9" * 30),
+    (pa.int64(), "9007199254740993.0"),
+    (pa.int64(), '"4503599627370497.5"'),
+    (pa.int64(), "1e-400"),
+    *((kind, '"NULL"') for kind in (pa.int64(), pa.float64(), pa.bool_(), pa.decimal128(5, 2), pa.list_(pa.string()))),
+    (pa.list_(pa.struct({"a": pa.int8()})), '[{"a": "null"}]'),
+    (pa.map_(pa.int64(), pa.int8()), "[[9007199254740993.0, 1]]"),
+    (pa.map_(pa.int64(), pa.int8()), '[[1, "null"]]'),
     (pa.float32(), "1e300"),
     (pa.string(), "1"),
     (pa.string(), "not JSON"),
@@ -78,12 +89,13 @@ def test_types(kind, stored, value):
 
 @pytest.mark.parametrize(("kind", "stored"), MISFITS, ids=str)
 def test_a_value_that_does_not_fit_is_named(kind, stored):
-    with pytest.raises(InvalidArgument, match="key b'row4' does not fit"):
-        read(kind, [None] * 4 + [stored])
+    for nulls in ((), ("",)):
+        with pytest.raises(InvalidArgument, match="key b'row4' does not fit"):
+            read(kind, [None] * 4 + [stored], nulls)
 
 
 def test_any_value_fits_or_is_named_and_never_becomes_null():
-    rng, cells = random.Random(1), [each[1] for each in FITS + MISFITS if each[1] != '"null"']
+    rng, cells = random.Random(1), [each[1] for each in FITS + MISFITS]
     for _ in range(400):
         try:
             assert read(rng.choice(FITS)[0], [rng.choice(cells)], rng.choice([(), ("",)])) != [None]
@@ -102,6 +114,7 @@ def test_a_stalled_reader_gets_the_same_expiries(db):
 
 def test_null_texts_nan_and_odd_names():
     assert read(pa.int64(), ['"NA"', '""', '"3"'], ("", "NA")) == [None, None, 3]
+    assert read(pa.int64(), ['"null"'], ("null",)) == [None]
     assert math.isnan(read(pa.float64(), ['"NaN"'])[0])
     assert read(pa.int64(), ["1", None], name='a\\"b') == [1, None]
 

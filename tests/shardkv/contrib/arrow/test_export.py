@@ -5,7 +5,7 @@ import random
 import shutil
 import time
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, make_dataclass
 from decimal import Decimal
 from pathlib import Path
 from unittest import mock
@@ -16,6 +16,7 @@ import pytest
 
 from shardkv import Admin, InvalidArgument, ShardUnavailable, SnapshotLost, Table
 from shardkv.cli.data.export_parquet import parse_schema
+from shardkv.cli.data.outages import patient_snapshot
 from shardkv.client.core.snapshot_calls import close_call
 from shardkv.contrib.arrow import Dataset
 from shardkv.contrib.arrow.exporting import read_plan
@@ -168,6 +169,72 @@ def test_columns_from_a_schema_or_a_table(db, export, folder, tmp_path):
     db.table(Table("items", Item, key="id")).put(Item(1, 0.5, ["a"]))
     assert export("--table", "items", "--snapshot", to=(items := Folder(tmp_path / "items"))).code == 0
     assert table_in(items).to_pylist() == [{"id": 1, "weight": 0.5, "tags": '["a"]'}]
+
+
+def test_the_columns_of_a_table_are_those_of_the_snapshot(db, export, folder):
+    def put_with(*names):
+        record = make_dataclass("Record", [("id", int), *((name, int, 7) for name in names)])
+        db.table(Table("items", record, key="id")).put(record(1))
+
+    def after_a_new_field(*arguments):
+        put_with("before")
+        return patient_snapshot(*arguments)
+
+    put_with()
+    options = ["--table", "items", "--snapshot", "--resume"]
+    with (
+        mock.patch("shardkv.cli.data.export_parquet.patient_snapshot", after_a_new_field),
+        failing_in_the_second_file(),
+    ):
+        assert "stays open" in export(*options).err
+    put_with("before", "after")
+    assert export(*options, "--keyspace", "default").code != 0
+    assert export(*options).code == 0
+    assert table_in(folder).to_pylist() == [{"id": 1, "before": 7}]
+
+
+def test_a_plain_export_warns_of_keys_that_move_also_in_resumed_files(db, export, folder, tmp_path):
+    db.put_many({"queue:{a}:mine": "1", "note:!urgent:1": "1"})
+    assert "Warning" not in export(to=tmp_path / "plain").err
+    db.queue("mail").put("hello")
+    db.table(Table("items", Item, key="id", indexes={"by_weight": "weight"})).put(Item(1, 0.5, []))
+    assert "has jobs of queues." in export("--prefix", "queue:", to=tmp_path / "queue").err
+    assert "Warning" not in export("--snapshot", to=tmp_path / "moment").err
+    assert "Warning" not in export("--table", "items", to=tmp_path / "records").err
+    with mock.patch("shardkv.contrib.arrow.exporting.ParquetExport._finish", side_effect=InvalidArgument("Full.")):
+        assert export().code != 0
+    assert "has entries of table indexes and jobs of queues." in export("--resume").err
+    assert rows_in(folder).items() > ROWS.items()
+
+
+@pytest.mark.parametrize("same", [[], ["--file-size", "1024K"]])
+def test_a_resumed_export_refuses_another_file_size(export, folder, same):
+    with failing_in_the_second_file():
+        assert export("--file-size", "1M").code != 0
+    assert "without --file-size" in export("--resume", "--file-size", "2M").err
+    assert export("--resume", *same).code == 0
+    assert rows_in(folder) == ROWS
+
+
+@pytest.mark.long
+def test_dask_workers_resume_an_export_and_name_a_bad_row(db, export, folder, tmp_path):
+    import distributed
+
+    with failing_in_the_second_file():
+        assert export("--snapshot").code != 0
+    db.put_many(LATER)
+    db.table(Table("items", Item, key="id")).put(Item(1, 0.5, []))
+    loopback = {"host": "127.0.0.1", "dashboard_address": "127.0.0.1:0", "worker_dashboard_address": "127.0.0.1:0"}
+    with (
+        distributed.LocalCluster(n_workers=1, **loopback) as workers,
+        mock.patch.object(PageConverter, "batches", side_effect=AssertionError("read by the command")),
+    ):
+        options = ["--snapshot", "--dask", workers.scheduler_address]
+        assert "Exported 100 rows" in export(*options, "--resume").err
+        assert rows_in(folder) == ROWS
+        assert "Exported 1 row" in export(*options, "--table", "items", to=tmp_path / "items").err
+        refused = export(*options, "--schema", "n:int", to=tmp_path / "refused").err
+        assert "does not fit the schema" in refused and "stays open" not in refused
 
 
 def test_any_schema_is_read_or_refused():
