@@ -7,6 +7,7 @@ A test fails while they are outdated. The pages are formatted here, not by click
 
 import ast
 import functools
+import importlib
 import inspect
 import re
 import textwrap
@@ -66,6 +67,7 @@ API_PAGES = {
     "topics": ("Topics API", "[guide to topics](watch.md#topics)", ("Topic", "TopicSubscription")),
 }
 """For each package: the title, the guide, and the names that come first. `client` also gets all other packages."""
+ARROW_PACKAGES = ("shardkv.contrib.arrow", "shardkv.importing", "shardkv_node.bulk")
 CONSTRUCTED = {"Client", "Dataset", "Periodic", "Table", "TypedCodec", "WriteBatch"}
 """The classes that a program calls. It gets the others from methods, so their constructors are not public."""
 INTERNAL = {
@@ -381,19 +383,22 @@ def api(package):
     yield " ".join(link(name, name) for name in names)
     described = {}
     for name in names:
-        public = getattr(shardkv, name)
-        yield f"## {name}"
-        if inspect.isclass(public):
-            yield from api_class(public, described)
-        else:
-            yield from (api_signature(name, public), *api_text(public.__doc__))
+        yield from (f"## {name}", *api_entry(name, getattr(shardkv, name), described))
+
+
+def api_entry(name, public, described):
+    if inspect.isclass(public):
+        return api_class(public, described)
+    return api_signature(name, public), *api_text(public.__doc__)
 
 
 def arrow():
-    from shardkv.contrib.arrow import Dataset
-
-    yield from ("# Arrow API", NOTICE, "Import from `shardkv.contrib.arrow`. [The guide](large-data.md) has examples.")
-    yield from ("## Dataset", *api_class(Dataset, {}))
+    homes = {name: package for package in map(importlib.import_module, ARROW_PACKAGES) for name in package.__all__}
+    yield from ("# Arrow and import API", NOTICE, "[The guide](large-data.md) has examples.")
+    yield " ".join(link(name, name) for name in homes)
+    for name, package in homes.items():
+        yield from (f"## {name}", f"Import it from `{package.__name__}`.")
+        yield from api_entry(name, getattr(package, name), {})
 
 
 def backends():

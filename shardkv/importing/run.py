@@ -32,6 +32,7 @@ class ImportResult(msgspec.Struct, frozen=True, kw_only=True):
     imported: int
     """Stored rows, including the `repeated` ones and those of the run that was resumed."""
     expired: int
+    """Rows that were skipped because their expiry had passed."""
     repeated: int
     """Rows of this run that replaced another of its rows."""
     unchecked: int

@@ -49,6 +49,7 @@ class BulkLoaded(msgspec.Struct, frozen=True, kw_only=True):
     imported: int
     """The rows of the input that had not expired, including the `repeated` ones."""
     expired: int
+    """Rows that were skipped because their expiry had passed."""
     repeated: int
     """Rows that replaced an earlier one with the same key."""
     shards: int

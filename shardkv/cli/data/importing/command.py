@@ -73,14 +73,20 @@ bulk_options = combined(
     click.option(
         "--replace", is_flag=True, help="With --bulk: delete all data of the keyspace, at the end of the load."
     ),
-    click.option("--build-dir", metavar="DIR", help="With --bulk: a folder that all workers share.  [default: .]"),
+    click.option(
+        "--build-dir", metavar="DIR", help="With --bulk: a folder that all workers share.  [default: the current one]"
+    ),
     click.option(
         "--last-wins", is_flag=True, help="With --bulk: keep the last row of a repeated key instead of failing."
     ),
     click.option(
-        "--partition", type=click.Choice(["hash", "range"]), help="With --bulk.  [default: as before, else hash]"
+        "--partition",
+        type=click.Choice(["hash", "range"]),
+        help="With --bulk: how keys are spread over shards.  [default: the keyspace's, else hash]",
     ),
-    click.option("--shards", type=int, metavar="N", help="With --bulk.  [default: by the size of the data]"),
+    click.option(
+        "--shards", type=int, metavar="N", help="With --bulk: number of shards.  [default: by the size of the data]"
+    ),
     click.option(
         "--split-at",
         type=BYTES,
@@ -88,7 +94,12 @@ bulk_options = combined(
         metavar="KEY",
         help="With --bulk: first key of a range shard; repeatable.",
     ),
-    click.option("--replicas", type=int, metavar="N", help="With --bulk.  [default: as before, else the cluster's]"),
+    click.option(
+        "--replicas",
+        type=int,
+        metavar="N",
+        help="With --bulk: copies of each shard.  [default: the keyspace's, else the cluster's]",
+    ),
     yes_option,
 )
 BULK_NAMES = ("replace", "build_dir", "last_wins", "partition", "shards", "split_at", "replicas", "yes")
@@ -127,8 +138,8 @@ def import_command(
     """Import files, folders, s3:// URLs or a Redis, one key per row. Pass `-` to read standard input.
 
     A file holds Parquet, JSON, CSV or TSV; text may be compressed with gzip or zstd. With --key, the value is the whole
-    row as JSON. Otherwise, a row has the columns "key" and "value", or those that `export` writes. The rules are in
-    docs/command-line.md, and --bulk in docs/large-data.md.
+    row as JSON. Otherwise, a row has the columns "key" and "value", or those that `export` writes.
+    docs/command-line.md has the rules. For --bulk, see docs/large-data.md.
 
     \b
     Example:
@@ -192,14 +203,25 @@ def import_command(
     counts the keys of other types. The password comes from the URL or from REDISCLI_AUTH. The command fails if keys may
     be missing, as with a stale replica or one part of a Redis Cluster.
     """
-    passed = [name for name, value in given.items() if value is not False and value not in (None, "", ())]
     if any(isinstance(file, RedisUrl) for file in files):
-        if len(files) > 1:
-            raise click.UsageError("A Redis cannot be combined with other sources. Import one file or URL at a time.")
-        _refuse([name for name in passed if name != "prefix"], "to files")
-        import_redis(target, files[0], os.fsencode(given["prefix"]), resume=resume, allow_partial=allow_partial)
-        return
-    _refuse(["allow_partial"] * allow_partial, "to Redis")
+        _from_redis(target, files, given, resume=resume, allow_partial=allow_partial)
+    else:
+        _refuse({"allow_partial": allow_partial}, "to Redis")
+        _from_files(target, files, given, resume=resume)
+
+
+def _from_redis(
+    target: ClientOptions, urls: tuple[RedisUrl, ...], given: dict[str, Any], *, resume: bool, allow_partial: bool
+) -> None:
+    if len(urls) > 1:
+        raise click.UsageError("A Redis cannot be combined with other sources. Import one file or URL at a time.")
+    prefix = os.fsencode(given.pop("prefix"))
+    _refuse(given, "to files")
+    import_redis(target, urls[0], prefix, resume=resume, allow_partial=allow_partial)
+
+
+def _from_files(target: ClientOptions, files: tuple[str, ...], given: dict[str, Any], *, resume: bool) -> None:
+    """Choose between a bulk load, an import in tasks, and that of a single text file."""
     if "-" in files and in_shell():
         raise InvalidArgument("The shell reads standard input itself.", hint="Import a file.")
     jobs, dask, check_all = given.pop("jobs"), given.pop("dask"), given.pop("check_all_keys")
@@ -208,8 +230,7 @@ def import_command(
         given["build_dir"] = given["build_dir"] or "."
         import_bulk(target, files, workers, resume=resume, **given)
         return
-    _refuse([name for name in BULK_NAMES if name in passed], "with --bulk")
-    given = {name: value for name, value in given.items() if name not in BULK_NAMES}
+    _refuse({name: given.pop(name) for name in BULK_NAMES}, "with --bulk")
     options = ReadOptions(**given)
     if len(files) > 1 or dask or not _is_local_text(files[0], options):
         import_parts(target, files, workers, resume=resume, check_all_keys=check_all, **given)
@@ -219,9 +240,11 @@ def import_command(
     _import_text(target, files[0], options, resume=resume, check_all=check_all)
 
 
-def _refuse(unfit: list[str], where: str) -> None:
-    if unfit:
-        raise click.UsageError(f"--{unfit[0].replace('_', '-')} applies only {where}; omit it.")
+def _refuse(unfit: dict[str, Any], where: str) -> None:
+    """Raise UsageError if one of these options was passed."""
+    for name, value in unfit.items():
+        if value is not False and value not in (None, "", ()):
+            raise click.UsageError(f"--{name.replace('_', '-')} applies only {where}; omit it.")
 
 
 def _is_local_text(file: str, options: ReadOptions) -> bool:
