@@ -28,20 +28,39 @@ class FinishedParts:
         self.path = None if path is None else Path(path)
         self._warn = warn
 
-    def start(self, options: ReadOptions, keyspace: str, *, resume: bool) -> dict[str, tuple[int, int]]:
-        """Return the rows and expired rows of each part that an earlier run has finished. Raises InvalidArgument."""
+    def start(
+        self, options: ReadOptions, keyspace: str, ids: list[str], *, resume: bool, in_order: bool
+    ) -> dict[str, tuple[int, int]]:
+        """Return the rows and expired rows of each part that this run can skip. Raises InvalidArgument.
+
+        `in_order`: the last row of a key must win, so a part that runs makes all later ones run again.
+        """
         if self.path is None:
             return {}
         header = json.dumps({name: value for name, value in asdict(options).items() if value} | {"keyspace": keyspace})
-        if not resume or not self.path.exists():
-            if resume:
-                self._warn("This folder has no progress file of such an import; starting with the first row.")
-            self._write(header, "w")
+        finished = self._read(self.path, header) if resume else {}
+        if finished.keys() - ids:
+            self._warn(
+                "Warning: some imported files have changed, and are read again. Their earlier rows are not deleted."
+            )
+        skipped = {}
+        for id in ids:
+            if id in finished:
+                skipped[id] = finished[id]
+            elif in_order:
+                break
+        # Forget the others now, since this run may stop before it has repeated them.
+        self._write("\n".join([header, *(json.dumps([id, *counts]) for id, counts in skipped.items())]), "w")
+        return skipped
+
+    def _read(self, path: Path, header: str) -> dict[str, tuple[int, int]]:
+        if not path.exists():
+            self._warn("This folder has no progress file of such an import; starting with the first row.")
             return {}
         try:
-            first, *lines = self.path.read_text(errors="replace").split("\n")
+            first, *lines = path.read_text(errors="replace").split("\n")
         except OSError as error:
-            raise InvalidArgument(f"Cannot read {self.path}: {error.strerror}.", hint="Omit --resume.") from None
+            raise InvalidArgument(f"Cannot read {path}: {error.strerror}.", hint="Omit --resume.") from None
         if first != header:
             hint = "Pass the same options, or omit --resume to start over."
             raise InvalidArgument(f"The unfinished import was started with {first[:500]}.", hint=hint)

@@ -9,7 +9,7 @@ import os
 import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import BinaryIO, ClassVar
 
@@ -47,25 +47,45 @@ class InputFile:
     lacks_manifest: bool = False
     """Whether it was found in a folder that has no manifest of an export."""
 
-    def open(self) -> AbstractContextManager[BinaryIO]:
-        """Raises InvalidArgument, also if the file is no longer the one that was listed."""
+    @contextmanager
+    def open(self) -> Iterator[BinaryIO]:
+        """Raises InvalidArgument, also if the file is not the one that was listed, before or after the block."""
         if self.path == "-":
-            return nullcontext(sys.stdin.buffer)
-        try:
+            yield sys.stdin.buffer
+            return
+        with self._naming_errors():
+            self._check_unchanged()
             if self.path.startswith(S3):
                 from shardkv.contrib.arrow.inputs import open_object
 
                 file = open_object(self.path)
             else:
                 file = open(self.path, "rb")  # noqa: SIM115
+        with file:
+            yield file
+        with self._naming_errors():
+            self._check_unchanged()
+
+    def _check_unchanged(self) -> None:
+        if self.modified_ns is None:
+            return
+        if self.path.startswith(S3):
+            from shardkv.contrib.arrow.inputs import is_same_object
+
+            is_same = is_same_object(self.path, self.size, self.modified_ns)
+        else:
+            status = os.stat(self.path)
+            is_same = (status.st_size, status.st_mtime_ns) == (self.size, self.modified_ns)
+        if not is_same:
+            hint = "Wait until it is complete. A copy on a worker needs the same size and modification time."
+            raise InvalidArgument(f"{self.name} has changed during the import.", hint=hint)
+
+    @contextmanager
+    def _naming_errors(self) -> Iterator[None]:
+        try:
+            yield
         except OSError as error:
             raise InvalidArgument(f"Cannot read {self.name}: {error.strerror or error}.") from None
-        if self.modified_ns is not None:
-            if file.seek(0, os.SEEK_END) != self.size:
-                file.close()
-                raise InvalidArgument(f"{self.name} has changed during the import.", hint="Wait until it is complete.")
-            file.seek(0)
-        return file
 
 
 class InputPart(ABC):

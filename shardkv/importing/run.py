@@ -67,13 +67,13 @@ def import_files(
     db.ping()
     found = open_source(source, rules, map, meter, resume=resume)
     record = FinishedParts(progress_file if found.can_resume else None, meter.note)
-    earlier = record.start(rules.options, db.keyspace, resume=resume)
-    counts = [earlier[part.id] for part in found.parts if part.id in earlier]
+    ids = [part.id for part in found.parts]
+    in_order = found.map is None and not found.has_unique_keys
+    earlier = record.start(rules.options, db.keyspace, ids, resume=resume, in_order=in_order)
+    counts = list(earlier.values())
     parts = [part for part in found.parts if part.id not in earlier]
     if counts:
         meter.note(f"Resuming after {counted(sum(rows for rows, _ in counts), 'row')}.")
-    if len(counts) < len(earlier):
-        meter.note("Warning: some imported files have changed, and are read again. Their earlier rows are not deleted.")
 
     size = sum(part.size for part in parts)
     meter.start("importing", size)

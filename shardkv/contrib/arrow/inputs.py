@@ -38,6 +38,13 @@ def open_object(url: str) -> BinaryIO:
     return cast(BinaryIO, system.open_input_file(path))
 
 
+def is_same_object(url: str, size: int, modified_ns: int) -> bool:
+    system, path = locate(url)
+    found = system.get_file_info(path)
+    # A listing may have milliseconds, but the headers of an object have only seconds.
+    return found.size == size and abs((found.mtime_ns or 0) - modified_ns) < 10**9
+
+
 def list_objects(url: str) -> list[tuple[str, int, int]]:
     """Return the path below the prefix, size and time of each object. The path is empty if `url` names an object."""
     system, path = locate(url)

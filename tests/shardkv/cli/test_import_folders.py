@@ -14,7 +14,8 @@ import pytest
 import zstandard
 
 from shardkv.contrib.arrow import inputs
-from shardkv.importing import repeated_keys
+from shardkv.errors import InvalidArgument
+from shardkv.importing import import_files, repeated_keys
 from shardkv.importing.lines import BadRow, Lines
 from tests.shardkv.cli.importing_world import write
 
@@ -83,6 +84,31 @@ def test_a_corrected_folder_resumes(importer, monkeypatch):
     assert importer("in", "--key", "id", "--resume")["imported"] == 59
     assert importer.rows().keys() == set(map(str, range(58)))
     assert os.listdir() == ["in"]
+
+
+def test_the_last_row_still_wins_after_an_earlier_file_has_changed(importer):
+    write("in/a.csv", "key,value\nk,1\n")
+    write("in/c.csv", "key,value\nk,3\n")
+    write("in/d.csv", "key,value\n,4\n")
+    importer.refused("in")
+    write("in/a.csv", "key,value\nk,11\n")
+    os.rename("in/d.csv", "in/b.csv")
+    assert "have changed" in importer.refused("in", "--resume")
+    os.unlink("in/b.csv")
+    assert importer("in", "--resume")["imported"] == 2
+    assert importer.rows() == {"k": 3}
+
+
+@pytest.mark.parametrize("rows_read", [0, 1])
+def test_a_rewrite_of_the_same_size_is_noticed(importer, rows_read):
+    def rewrite(progress):
+        if (progress.phase, progress.rows) == ("importing", rows_read):
+            write("a.csv", "id\n2\n")
+
+    os.utime(write("a.csv", "id\n1\n"), (1, 1))
+    with pytest.raises(InvalidArgument, match="has changed during the import"):
+        import_files(importer.db, "a.csv", key="id", on_progress=rewrite)
+    assert "2" not in importer.rows()
 
 
 def test_refusals_before_the_first_row(importer):

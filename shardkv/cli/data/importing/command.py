@@ -194,8 +194,9 @@ def import_command(
 
     A single text file continues after its last acknowledged row, from FILE.shardkv-progress. Other imports keep such a
     file in the current folder. They repeat each unfinished text file, each unfinished run of Parquet row groups, and
-    each file whose size or time has changed. Repeated keys are reported only among the remaining rows. You can import
-    from a pipe, but not resume.
+    each file whose size or time has changed. Without --jobs or --dask, they also repeat all that follows, so that the
+    last row of a key still wins. Repeated keys are reported only among the remaining rows. You can import from a pipe,
+    but not resume.
 
     # Redis
 
