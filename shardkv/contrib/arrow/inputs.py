@@ -27,6 +27,8 @@ PART_ROWS = 500_000
 """A part ends with the row group that reaches one of these. It then takes seconds, which a retry can afford."""
 BUFFERS_BYTES = 32 * MIB
 """For all columns together. Without buffers, Arrow reads a whole row group, which may have gigabytes."""
+STEP_ROWS = 128
+"""Rows in one read. Nothing shows their size in advance. Shorter reads cost more, and most pages have more rows."""
 _UNREADABLE = (pa.ArrowException, OSError, UnicodeError)
 
 
@@ -143,10 +145,7 @@ class ParquetPart(InputPart):
             schema, index = _schema_and_index(parquet)
             rows = ArrowRows(self, schema, rules, self._file.columns, next_row)
             for group in self._groups:
-                # The rows so far may be much smaller than those to come.
-                sizes = parquet.metadata.row_group(group)
-                rows_max = max(1, BATCH_BYTES * sizes.num_rows // max(1, sizes.total_byte_size))
-                for stored in parquet.iter_batches(min(rows.batch_rows, rows_max), [group], use_threads=False):
+                for stored in _read_group(parquet, group, rows):
                     records = stored
                     if index is not None:
                         numbers = index[next_row - 1 :][: len(stored)]
@@ -154,10 +153,32 @@ class ParquetPart(InputPart):
                     for batch in rows.batches(records):
                         next_row = rows.next_row
                         yield batch, self.size * (next_row - self._rows.start) // len(self._rows)
-                    parquet.reader.set_batch_size(min(rows.batch_rows, rows_max))
             if next_row != self._rows.stop:
                 raise OSError("it has fewer rows than its footer says")
         notes += [f"{self.name}: {warning}" for warning in rows.warnings]
+
+
+def _read_group(parquet: pq.ParquetFile, group: int, rows: ArrowRows) -> Iterator[pa.RecordBatch]:
+    """Yield batches of the length that `rows` asks for, or shorter ones if another step would exceed BATCH_BYTES."""
+    sizes = parquet.metadata.row_group(group)
+    rows_max = max(1, BATCH_BYTES * sizes.num_rows // max(1, sizes.total_byte_size))
+    dictionaries = [at for at, kind in enumerate(parquet.schema_arrow.types) if pa.types.is_dictionary(kind)]
+    steps = []
+    count = size = 0
+    for step in parquet.iter_batches(min(STEP_ROWS, rows_max, rows.batch_rows), [group], use_threads=False):
+        steps.append(step)
+        count += len(step)
+        step_bytes = step.get_total_buffer_size()
+        size += step_bytes
+        if count >= rows.batch_rows or size + step_bytes > BATCH_BYTES:
+            yield pa.concat_batches(steps)
+            steps.clear()
+            count = size = 0
+        # Arrow copies a whole dictionary for each step. Longer steps keep that to a KiB for each row.
+        copied = sum(step.column(at).get_total_buffer_size() for at in dictionaries)
+        parquet.reader.set_batch_size(min(max(STEP_ROWS, copied // KIB), rows_max, rows.batch_rows - count))
+    if steps:
+        yield pa.concat_batches(steps)
 
 
 # DataFrames

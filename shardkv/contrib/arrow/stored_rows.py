@@ -18,7 +18,7 @@ import msgspec
 import pyarrow as pa
 
 from shardkv.contrib.arrow.manifest import EXPIRY, KEY, VALUE, is_exported
-from shardkv.contrib.arrow.stored_values import to_objects, to_records
+from shardkv.contrib.arrow.stored_values import expanded_bytes, to_objects, to_records
 from shardkv.importing.parts import BATCH_BYTES, BATCH_ROWS, InputPart, RowRules
 from shardkv.importing.reader import ImportBatch
 from shardkv.importing.rows import (
@@ -77,6 +77,9 @@ class ArrowRows:
         """Convert the next records of the part."""
         while len(records):
             some = records.slice(0, self.batch_rows)
+            # The rows so far, which have decided that number, may be much smaller than these.
+            while len(some) > 1 and sum(map(expanded_bytes, some.columns)) > 2 * BATCH_BYTES:
+                some = some.slice(0, len(some) // 2)
             try:
                 batch = self._convert(some)
             except ValueError as error:

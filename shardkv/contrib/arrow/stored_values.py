@@ -48,7 +48,7 @@ def to_objects(column: pa.Array) -> list[Any]:
         records = to_records([field.name for field in kind], list(map(to_objects, column.flatten())), len(column))
         objects = _with_nulls(column, records)
     elif types.is_map(kind):
-        lists = column.cast(pa.list_(pa.struct([kind.key_field, kind.item_field])))
+        lists = _as_lists(column)
         objects = _lists(lists, list(zip(*map(to_objects, lists.flatten().flatten()), strict=True)))
     elif any(test(kind) for test in _LIST):
         objects = _lists(column, to_objects(column.flatten()))
@@ -59,6 +59,37 @@ def to_objects(column: pa.Array) -> list[Any]:
     else:
         raise TypeError(f"has the type {kind}, which is not supported")
     return objects
+
+
+def expanded_bytes(column: pa.Array) -> int:
+    """Estimate the size of the values. `nbytes` counts a dictionary's entries once, and all buffers of a view."""
+    kind = column.type
+    if _has_lengths(kind):
+        return pc.sum(_lengths(column)).as_py() or 0
+    if types.is_dictionary(kind) and _has_lengths(kind.value_type):
+        return pc.sum(_lengths(column.dictionary).take(column.indices)).as_py() or 0
+    if types.is_struct(kind):
+        return sum(map(expanded_bytes, column.flatten()))
+    if types.is_map(kind):
+        return expanded_bytes(_as_lists(column))
+    if any(test(kind) for test in _LIST):
+        return expanded_bytes(column.flatten())
+    if isinstance(column, pa.ExtensionArray):
+        return expanded_bytes(column.storage)
+    return 8 * len(column)
+
+
+def _has_lengths(kind: pa.DataType) -> bool:
+    return any(test(kind) for test in (*_TEXT, *_BINARY))
+
+
+def _lengths(column: pa.Array) -> pa.Array:
+    is_view = types.is_string_view(column.type) or types.is_binary_view(column.type)
+    return pc.binary_length(column.cast(pa.large_binary()) if is_view else column)
+
+
+def _as_lists(maps: pa.Array) -> pa.Array:
+    return maps.cast(pa.list_(pa.struct([maps.type.key_field, maps.type.item_field])))
 
 
 def to_records(names: Sequence[str], columns: Sequence[Iterable[Any]], count: int) -> Iterable[Any]:

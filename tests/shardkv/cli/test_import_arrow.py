@@ -129,6 +129,27 @@ def test_memory_follows_neither_the_row_group_nor_the_size_of_its_rows(tmp_path)
     assert len(list(batches_of(write(tmp_path / "b", {"id": range(8_000)})))) <= 5
 
 
+@pytest.mark.parametrize("form", ["strings", "dictionary", "nested frame"])
+def test_memory_is_bounded_if_large_rows_follow_small_ones_in_a_row_group(tmp_path, form):
+    skewed = pa.DictionaryArray.from_arrays([0] * 600 + [1] * 2_000, ["x", "x" * 20_000])
+    if form == "nested frame":
+        lists = pa.ListArray.from_arrays(range(2_601), skewed)
+        source = pa.table({"id": range(2_600), "x": pa.StructArray.from_arrays([lists], ["a"])})
+    else:
+        source = write(tmp_path / "a", {"id": range(2_600), "x": skewed}, store_schema=form == "dictionary")
+    before, keys = pa.total_allocated_bytes(), []
+    for batch in batches_of(source):
+        assert pa.total_allocated_bytes() - before + batch.size < 30_000_000
+        keys += batch.keys
+    assert keys == [b"%d" % number for number in range(2_600)]
+
+
+def test_each_type_survives_the_joining_of_short_reads(tmp_path):
+    columns = {f"c{at}": pa.array([[value], []] * 200, pa.list_(kind)) for at, (kind, value, _) in enumerate(TYPES)}
+    table = pa.table({"id": pa.array(map(str, range(400))).dictionary_encode()} | columns)
+    assert values_of(write(tmp_path / "a", table, use_dictionary=False)) == values_of(table)
+
+
 @pytest.mark.long
 def test_the_frames_of_pandas_polars_and_duckdb():
     import duckdb
