@@ -9,8 +9,8 @@ from __future__ import annotations
 import os
 import posixpath
 import stat
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import PurePosixPath
 from typing import Any, BinaryIO
@@ -45,6 +45,16 @@ class ImportInput:
     can_resume: bool = False
     has_unique_keys: bool = False
     """Whether it is one export, read by its own keys."""
+    unfinished: Sequence[str] = ()
+    """The working folders of jobs that may still be writing the input, or have failed."""
+
+
+@dataclass
+class _FolderMarks:
+    """The manifests of complete exports, and the working folders of jobs, below the arguments."""
+
+    exports: list[str] = field(default_factory=list)
+    unfinished: set[str] = field(default_factory=set)
 
 
 def open_source(
@@ -71,8 +81,11 @@ def open_source(
 
 
 def _open_files(places: list[str], rules: RowRules, task_map: TaskMap | None, meter: ImportMeter) -> ImportInput:
-    exports: list[str] = []
-    files = [file for place in places for file in _files_of(place, meter, exports)]
+    marks = _FolderMarks()
+    files = [file for place in places for file in _files_of(place, meter, marks)]
+    unfinished = sorted(marks.unfinished)
+    if unfinished:
+        meter.note(f"Warning: {unfinished[0]} exists. The job that writes these files may not have finished.")
     pipes = [file.name for file in files if file.modified_ns is None]
     if pipes and task_map is not None:
         raise InvalidArgument(
@@ -94,8 +107,8 @@ def _open_files(places: list[str], rules: RowRules, task_map: TaskMap | None, me
     parts = [part for number in sorted(divided) for part in divided[number]]
     if task_map is not None and len(parts) == 1 and isinstance(parts[0], TextPart):
         meter.note("One worker reads the whole of a text file. To use more, split it into several files.")
-    is_one_export = len(places) == len(exports) == 1 and not any(file.lacks_manifest for file in files)
-    return ImportInput(parts, task_map, not pipes, is_one_export and rules.options.key is None)
+    is_one_export = len(places) == len(marks.exports) == 1 and not any(file.lacks_manifest for file in files)
+    return ImportInput(parts, task_map, not pipes, is_one_export and rules.options.key is None, unfinished)
 
 
 def _parts_of(rules: RowRules, file: InputFile) -> list[InputPart]:
@@ -123,8 +136,8 @@ def is_parquet(file: BinaryIO, options: ReadOptions) -> bool:
         return False
 
 
-def _files_of(place: str, meter: ImportMeter, exports: list[str]) -> list[InputFile]:
-    """Return the files of one argument, and add the complete exports among its folders to `exports`."""
+def _files_of(place: str, meter: ImportMeter, marks: _FolderMarks) -> list[InputFile]:
+    """Return the files of one argument, and add to `marks` what its folders have."""
     if place == "-":
         return [InputFile("standard input", place)]
     try:
@@ -144,7 +157,7 @@ def _files_of(place: str, meter: ImportMeter, exports: list[str]) -> list[InputF
                 return [InputFile(place, root)]
         if entries and not entries[0][0]:
             return [InputFile(place, root, *entries[0][1:])]
-        return _files_below(place, root, sorted(entries), meter, exports)
+        return _files_below(place, root, sorted(entries), meter, marks)
     except OSError as error:
         raise InvalidArgument(f"Cannot read {error.filename or place}: {error.strerror or error}.") from None
 
@@ -174,7 +187,7 @@ def _is_skipped(name: str, *, is_folder: bool) -> bool:
 
 
 def _files_below(
-    place: str, root: str, entries: list[Listed], meter: ImportMeter, exports: list[str]
+    place: str, root: str, entries: list[Listed], meter: ImportMeter, marks: _FolderMarks
 ) -> list[InputFile]:
     kept: list[Listed] = []
     skipped: list[str] = []
@@ -186,11 +199,12 @@ def _files_below(
         if logs := TABLE_LOGS.keys() & steps:
             problem = f"{place} holds a table of {TABLE_LOGS[min(logs)]}, whose files also have its deleted rows."
             raise InvalidArgument(problem, hint="Write its current rows to a folder of plain Parquet files.")
-        if "_temporary" in steps:
-            meter.note(f"Warning: {place} has a folder _temporary. The job that writes it may not have finished.")
+        for depth, step in enumerate(steps, 1):
+            if step == "_temporary" or step.startswith(".spark-staging-"):
+                marks.unfinished.add(posixpath.join(place, *steps[:depth]))
         is_visible = not any(_is_skipped(folder, is_folder=True) for folder in folders)
         if is_visible and name in EXPORT_MARKS and (names := _exported_names(root, folders, name)) is not None:
-            exports.append(path)
+            marks.exports.append(path)
             exported.update("/".join([*folders, each]) for each in names)
         elif not is_visible or _is_skipped(name, is_folder=False):
             skipped.append(path)
@@ -203,7 +217,7 @@ def _files_below(
             skipped.append(path)
     if skipped:
         meter.note(f"Skipped {counted(len(skipped), 'marker or hidden or empty file')} in {place}: {listed(skipped)}.")
-    if not kept and not exports:
+    if not kept and not marks.exports:
         raise InvalidArgument(f"{place} has no files to import.")
     return [
         InputFile(posixpath.join(place, path), f"{root}/{path}", size, ns, _columns_in(path), path not in exported)

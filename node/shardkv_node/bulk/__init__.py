@@ -1,6 +1,7 @@
 """Bulk loads: builds the tables of a keyspace outside the cluster, as a backup that the cluster then restores.
 
     loading   `bulk_load`: checks the cluster, runs the tasks, and restores the result
+    failures  what a failed load removes, and what it advises
     build     the tasks, and their rules
     shape     the number of shards, and their first keys
     spills    the files in which rows pass from one task to the next

@@ -214,7 +214,7 @@ class Build(msgspec.Struct, frozen=True, kw_only=True):
     def divide(self, number: int) -> None:
         division = self._work / f"division-{number}"
         layout = self._required("layout", BuildLayout)
-        if division.exists() or self._is_finished():
+        if division.exists() or self.is_finished():
             return
         try:
             shares = self._shares(layout.groups[number], layout.starts)
@@ -293,7 +293,12 @@ class Build(msgspec.Struct, frozen=True, kw_only=True):
     def backup_id(self) -> str:
         return time.strftime("000001-%Y%m%dT%H%M%SZ", time.gmtime(self.planned_ms // 1000))
 
-    def _is_finished(self) -> bool:
+    @property
+    def origin(self) -> str:
+        """The backup's stand-in for the id of a cluster."""
+        return f"load{self.version:x}"
+
+    def is_finished(self) -> bool:
         return Path(self.directory, format.name_in(self.backup_id, format.MANIFEST)).exists()
 
     def finish(self, shards_min: int, *, last_wins: bool) -> None:
@@ -309,7 +314,7 @@ class Build(msgspec.Struct, frozen=True, kw_only=True):
             )
         saved = [shard.saved for shard in shards]
         keyspace = format.SavedKeyspace(self.keyspace, self.partition, min(shards_min, len(saved)), 1, saved)
-        manifest = format.Manifest(self.backup_id, f"load{self.version:x}", self.planned_ms, 0, [keyspace], {}, 0, 0)
+        manifest = format.Manifest(self.backup_id, self.origin, self.planned_ms, 0, [keyspace], {}, 0, 0)
         objects = Directory(self.directory)
         with objects.locked():
             objects.write(format.name_in(manifest.id, format.STARTED), [])

@@ -9,18 +9,16 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from shardkv.backup.restoring.way_out import how_to_continue
-from shardkv.backup.results import Progress
+from shardkv.backup.results import Progress, Restored
 from shardkv.control.planning.placement import check_replicas
 from shardkv.control.state.keyspaces import active_nodes
-from shardkv.errors import InvalidArgument, ShardKVError, StorageError
+from shardkv.errors import InvalidArgument
 from shardkv.importing.blocks import RowColumns
 from shardkv.importing.parts import InputPart, RowRules
 from shardkv.importing.reader import ReadOptions
@@ -33,6 +31,7 @@ from shardkv.topology.view import Topology
 from shardkv.units import TTL_MS_MAX, size_text
 from shardkv.write_batch import Text, pack_text
 from shardkv_node.bulk.build import MEMORY_BYTES, Build, ShardReceipt, describe_repeats
+from shardkv_node.bulk.failures import naming_the_disk, way_out
 from shardkv_node.bulk.shape import shard_count
 
 if TYPE_CHECKING:
@@ -65,6 +64,7 @@ class _Destination:
     """The keyspace that a load will create."""
 
     topology: Topology
+    name: str
     partition: Partition
     replicas: int
     shards_min: int
@@ -112,40 +112,65 @@ def bulk_load(
     cluster = admin._for_backup(0, None)
     split_keys = [pack_text(key, "key") for key in split_at]
     wanted = _destination(cluster.topology(), name, partition, shards, split_keys, replicas)
-    if memory_bytes < 1024:
-        raise InvalidArgument(f"memory_bytes must be at least 1024, got {memory_bytes}.")
     rules = RowRules(ReadOptions(**options), cluster.connection.query("backup_view", Limits, field="limits"))
-    build = Build(
-        directory=os.path.abspath(os.path.join(build_dir, name + BUILD_SUFFIX)),
-        keyspace=name,
-        partition=wanted.partition,
-        limits=rules.limits,
-        memory_bytes=memory_bytes,
-        options=repr((rules.options, shards, split_keys)),
-    )
+    build = _new_build(build_dir, wanted, rules, memory_bytes)
     unfinished = _unfinished(build, resume=resume)
     if not replace and unfinished is None:  # a resumed load may find its own rows, which the restore can tell
         _check_empty(admin, wanted.topology, name)
     meter = ImportMeter(on_progress)
     found = open_source(source, rules, map, meter, resume=resume)
-    with _naming_the_disk(build):
+    if replace:
+        _check_complete(found)
+    with naming_the_disk(build):
         build = unfinished or build.create()
-    with _way_out(build, can_resume=found.can_resume), _naming_the_disk(build):
+    with way_out(admin, build, can_resume=found.can_resume), naming_the_disk(build):
         expired, built = _run(build, found, rules, wanted, meter)
         build.finish(wanted.shards_min, last_wins=last_wins)
-        if rules.options.ttl and build.planned_ms / 1000 + rules.options.ttl <= time.time():  # B2, as in a late resume
-            raise InvalidArgument(
-                "The TTL has passed since the load was started, so its rows have expired.",
-                hint="Start the load again, with a --ttl that outlasts it.",
-                detail={"start_over": True},
-            )
-        if repeats := describe_repeats(built):
-            meter.note(f"Warning: {repeats} The last row of each key was kept.")
+        _check_rows(build, built, rules.options.ttl, meter)
         meter.start("copying", sum(shard.saved.size for shard in built))
         report = partial(_report_restore, meter, wanted.topology.settings.refill_bytes_s)
         restored = admin.restore_backup(
             build.directory, build.backup_id, replace=replace, replicas=replicas, on_progress=report
         )
+    return _conclude(build, built, expired, restored, meter)
+
+
+def _new_build(build_dir: str | os.PathLike[str], wanted: _Destination, rules: RowRules, memory_bytes: int) -> Build:
+    if memory_bytes < 1024:
+        raise InvalidArgument(f"memory_bytes must be at least 1024, got {memory_bytes}.")
+    return Build(
+        directory=os.path.abspath(os.path.join(build_dir, wanted.name + BUILD_SUFFIX)),
+        keyspace=wanted.name,
+        partition=wanted.partition,
+        limits=rules.limits,
+        memory_bytes=memory_bytes,
+        options=repr((rules.options, wanted.shards_min if wanted.is_fixed else None, wanted.split_at)),
+    )
+
+
+def _check_complete(found: ImportInput) -> None:
+    if found.unfinished:
+        raise InvalidArgument(
+            "Cannot replace a keyspace with the output of an unfinished job.",
+            hint=f"Wait for the job, or run it again. If its files are complete, delete {found.unfinished[0]}.",
+        )
+
+
+def _check_rows(build: Build, built: list[ShardReceipt], ttl: float | None, meter: ImportMeter) -> None:
+    if ttl and build.planned_ms / 1000 + ttl <= time.time():  # B2, as in a late resume
+        raise InvalidArgument(
+            "The TTL has passed since the load was started, so its rows have expired.",
+            hint="Start the load again, with a --ttl that outlasts it.",
+            detail={"start_over": True},
+        )
+    if repeats := describe_repeats(built):
+        meter.note(f"Warning: {repeats} The last row of each key was kept.")
+
+
+def _conclude(
+    build: Build, built: list[ShardReceipt], expired: int, restored: Restored, meter: ImportMeter
+) -> BulkLoaded:
+    """Delete a build that is in place, and return the result."""
     for remedy in restored.remedies:
         meter.note(f"Warning: {remedy.text}")
     try:
@@ -153,7 +178,7 @@ def bulk_load(
     except OSError as error:
         meter.note(f"Warning: cannot delete {build.directory}, which is no longer needed: {error.strerror}.")
     return BulkLoaded(
-        keyspace=name,
+        keyspace=build.keyspace,
         imported=sum(shard.rows + shard.repeated for shard in built),
         expired=expired,
         repeated=sum(shard.repeated for shard in built),
@@ -189,6 +214,7 @@ def _destination(
     check_replicas(topology, 1 if replicas is None else replicas, len(active_nodes(topology)))
     return _Destination(
         topology,
+        name,
         partition=partition or (old.partition if old else "hash"),
         replicas=replicas or (topology.cluster.replicas if topology.cluster else 1),
         shards_min=shards or (old and old.shards) or SHARDS_MIN,
@@ -213,7 +239,7 @@ def _unfinished(build: Build, *, resume: bool) -> Build | None:
     if not resume:
         hint = f"If that load has stopped, pass --resume to continue it. {start_over}"
         raise InvalidArgument(f"{build.directory} holds an unfinished load.", hint=hint)
-    with _naming_the_disk(build):
+    with naming_the_disk(build):
         earlier = Build.open(build.directory)
     fixed = ("keyspace", "partition", "options", "release")
     if earlier is None or any(getattr(earlier, name) != getattr(build, name) for name in fixed):
@@ -268,6 +294,8 @@ def _write_part(
 
 
 def _report_restore(meter: ImportMeter, refill_bytes_s: int, progress: Progress) -> None:
+    if progress.warning.startswith("Interrupted."):  # it is advice for `backup restore`; `way_out` has ours
+        return
     if progress.warning:
         meter.note(f"Warning: {progress.warning}")
     elif progress.problem:
@@ -281,38 +309,3 @@ def _report_restore(meter: ImportMeter, refill_bytes_s: int, progress: Progress)
                 "refill_bytes_s with `shardkv cluster settings`."
             )
         meter.start("replicating", progress.bytes_total, progress.bytes_done)
-
-
-@contextmanager
-def _naming_the_disk(build: Build) -> Iterator[None]:
-    try:
-        yield
-    except OSError as error:
-        hint = "It needs room for about three times the compressed rows; --build-dir chooses its place."
-        raise StorageError(f"Cannot build in {build.directory}: {error.strerror or error}.", hint=hint) from error
-
-
-@contextmanager
-def _way_out(build: Build, *, can_resume: bool) -> Iterator[None]:
-    """After a failure, say how to continue, or delete a build that cannot be continued."""
-    start_over = f"To start over, delete {build.directory}."
-    resuming = f"To continue, run the same command with --resume. {start_over}"
-    try:
-        yield
-    except ShardKVError as error:
-        can_resume = can_resume and not error.detail.get("start_over")
-        # The restore's own advice is for the command `backup restore`.
-        hint = error.hint.replace(how_to_continue(f"--id {build.backup_id}"), "")
-        hint = hint.replace("your `backup restore` command", "the load")
-        hint = hint.replace("restore under another name with --keyspace and --as", "load into a new --keyspace")
-        way = start_over if error.detail.get("other_load") else resuming
-        error.hint = f"{hint} {way if can_resume else ''}".strip()
-        raise
-    except KeyboardInterrupt:
-        raise KeyboardInterrupt(resuming if can_resume else "") from None
-    else:
-        can_resume = True  # the caller deletes it, and reports if that fails
-    finally:
-        if not can_resume:
-            with suppress(OSError):
-                build.delete()

@@ -8,12 +8,19 @@ import pytest
 
 from shardkv import Admin
 from shardkv.contrib.arrow.writing import write_arrow
-from shardkv.errors import InvalidArgument
+from shardkv.control.commands.restore import stagings
+from shardkv.errors import InvalidArgument, ShardUnavailable
 from shardkv.importing import import_files
 from shardkv_node.bulk import bulk_load
 from tests.shardkv.cli.importing_world import write
 
 BULK = ("in", "--key", "id", "--bulk")
+
+
+def stagings_of(importer):
+    with Admin(importer.cluster.address) as admin:
+        topology = admin._for_backup(0, None).topology()
+    return [keyspace.name for keyspace, restoring in stagings(topology) if restoring.target == importer.db.keyspace]
 
 
 @pytest.mark.parametrize("jobs", [1, pytest.param(2, marks=pytest.mark.long)])
@@ -56,10 +63,41 @@ def test_a_failed_load_changes_nothing_and_resumes(importer):
     assert "1 row repeated a key, such as 2." in importer.refused(*words, "--resume")
     with mock.patch("shardkv.backup.restoring.restore.switch.owners_of", side_effect=InvalidArgument("No.")):
         message = importer.refused(*words, "--resume", "--last-wins")
-    assert "--resume" in message and "keyspace drop" in message and "--id" not in message
+    assert "--resume" in message and "keyspace drop" not in message and "--id" not in message
+    assert not stagings_of(importer)
     assert importer.rows() == {"old": 1}
     assert importer(*words, "--resume", "--last-wins")["repeated"] == 1
     assert importer.rows() == {"1": {"id": "1"}, "2": {"id": 2}, "3": {"id": 3}}
+
+
+def test_a_staging_that_remains_is_named_and_used_again(importer):
+    def stopped_by(error):
+        with (
+            mock.patch("shardkv.backup.restoring.restore.switch.owners_of", side_effect=error),
+            pytest.raises(type(error)) as caught,
+        ):
+            bulk_load(admin, "a.csv", importer.db.keyspace, key="id", shards=1, resume=True, on_progress=seen.append)
+        return str(caught.value)
+
+    write("a.csv", "id\n1\n")
+    seen = []
+    with Admin(importer.cluster.address, timeout=60) as admin:
+        message = stopped_by(KeyboardInterrupt())
+        [staging] = stagings_of(importer)
+        assert f"keyspace drop {staging}" in message and "--id" not in f"{message} {seen}"
+        with mock.patch.object(Admin, "drop_keyspace", side_effect=ShardUnavailable("No.")):
+            assert f"keyspace drop {staging}" in stopped_by(InvalidArgument("No."))
+        stopped_by(ZeroDivisionError())
+    assert not stagings_of(importer)
+
+
+@pytest.mark.parametrize("folder", ["in/_temporary", "in/day=1/.spark-staging-7"])
+def test_the_output_of_an_unfinished_job_replaces_nothing(importer, folder):
+    importer.db.put("old", "1")
+    write("in/a.csv", "id\n1\n")
+    write(f"{folder}/0/b.csv", "id\n2\n")
+    assert f"delete {folder}." in importer.refused(*BULK, "--replace", "--yes")
+    assert importer.rows() == {"old": 1} and os.listdir() == ["in"]
 
 
 def test_refusals_leave_no_build(importer):
