@@ -13,7 +13,7 @@ import msgspec
 
 from shardkv.errors import InvalidArgument, KeyTooLarge, ShardKVError, ValueTooLarge
 from shardkv.importing.finished_parts import FinishedParts
-from shardkv.importing.parts import InputPart, RowRules
+from shardkv.importing.parts import InputPart, RowRules, TextPart
 from shardkv.importing.reader import ReadOptions
 from shardkv.importing.repeated_keys import KeyLog, RepeatedKeys, Repeats
 from shardkv.importing.sources import open_source
@@ -138,9 +138,11 @@ class _StoreTask:
         share = (1 / self.parts + (part.size + 1) / (self.size + self.parts)) / 2
         result = _StoredPart(KeyLog(self.space_bytes * share))
         warn = result.notes.append if self.meter is None else self.meter.note
+        ttl = self.rules.options.ttl
+        exact = not isinstance(part, TextPart)  # programs rely on the expiries of text following the caller's clock
         for batch in part.batches(self.rules, result.notes, None if self.meter is None else self.meter.within_task):
             try:
-                stored = store_columns(db, batch.keys, batch.values, batch.expiries, warn, self.rules.options.ttl)
+                stored = store_columns(db, batch.keys, batch.values, batch.expiries, warn, ttl, exact=exact)
             except (KeyTooLarge, ValueTooLarge) as error:  # the cluster has lower limits than the client
                 sizes = list(map(len, batch.keys if isinstance(error, KeyTooLarge) else batch.values))
                 raise part.bad(batch.lines[sizes.index(max(sizes))], error.message.rstrip(".")) from error

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-import math
 import time
 from collections.abc import Callable
 from itertools import compress
 from typing import TYPE_CHECKING
 
-from shardkv.errors import DeadlineExceeded, OutcomeUnknown, ShardKVError, from_wire
+from shardkv.client.core.requests import put_columns
+from shardkv.errors import DeadlineExceeded, InvalidArgument, OutcomeUnknown, ShardKVError, from_wire
 from shardkv.importing.rows import ImportRow
-from shardkv.units import TTL_MS_MAX
+from shardkv.units import TTL_MS_MAX, to_ttl_ms
+from shardkv.wire.frames import EXPIRES_AT
 
 if TYPE_CHECKING:
     from shardkv.client.blocking.client import Client
@@ -33,24 +34,33 @@ def store_columns(
     expiries: list[int],
     warn: Callable[[str], object],
     ttl: float | None = None,
+    *,
+    exact: bool = False,
 ) -> list[bool]:
     """Store one batch, and return for each row whether it was stored: expired rows are skipped.
 
-    `ttl` applies to the rows without an expiry.
+    `ttl` applies to the rows without an expiry. `exact`: send expiries as times, not as what remains of them.
     Retries for up to RETRY_S, then raises the last error. Storing a row twice is harmless.
     """
+    default_ms = to_ttl_ms(ttl)
     end = None
     while True:
         now_ms = int(time.time() * 1000)
         is_live = [not expiry or expiry > now_ms for expiry in expiries]
         live_expiries = list(compress(expiries, is_live))
-        ttls: list[float] | float | None = ttl
+        ttl_ms: list[int] | int = default_ms
         if any(live_expiries):
-            ttls = [min(expiry - now_ms, TTL_MS_MAX) / 1000 if expiry else ttl or math.inf for expiry in live_expiries]
+            base, origin_ms = (EXPIRES_AT, 0) if exact else (0, now_ms)
+            ttl_ms = [base + min(expiry - origin_ms, TTL_MS_MAX) if expiry else default_ms for expiry in live_expiries]
         try:
-            db.batch_put(list(compress(keys, is_live)), list(compress(values, is_live)), ttl=ttls)
+            calls = put_columns(list(compress(keys, is_live)), list(compress(values, is_live)), ttl_ms, db._limits)
+            db._run(calls, None)
             return is_live
         except ShardKVError as error:
+            if exact and isinstance(error, InvalidArgument) and "TTL" in error.message:  # servers up to 0.6.0
+                warn("Warning: until all servers are upgraded, keys expire later by the time that their writes take.")
+                exact = False
+                continue
             if not (error.retriable or isinstance(error, OutcomeUnknown | DeadlineExceeded)):
                 raise
             now = time.monotonic()

@@ -5,7 +5,6 @@ import math
 import os
 import random
 import shutil
-import time
 from datetime import date, datetime, timedelta
 from decimal import Decimal
 from pathlib import Path
@@ -179,13 +178,8 @@ def test_an_exact_export_imports_to_the_same_keys_values_and_expiries(importer, 
     before = stored()
     Dataset(db.partitions(), EXACT).to_parquet("out")
     db.delete_many(list(rows))
-    started = time.time()
     assert importer("out", *["--bulk"] * is_bulk)["imported"] == 256
-    # A write has a TTL, not a time, so it expires as much later as it took to arrive.
-    slack_ms = 0 if is_bulk else 1000 * (time.time() - started) + 1
-    after = stored()
-    assert after.pop("_expires_at_ms") == pytest.approx(before.pop("_expires_at_ms"), abs=slack_ms)
-    assert after == before
+    assert stored() == before
 
 
 def test_a_typed_export_imports_by_its_keys(importer):

@@ -14,7 +14,7 @@ from shardkv.errors import (
 from shardkv.limits import Limits
 from shardkv.units import TTL_MS_MAX
 from shardkv.wire.checks import check_keys, check_range, check_read, check_values, check_write
-from shardkv.wire.frames import KEEP_TTL, Read, Write
+from shardkv.wire.frames import EXPIRES_AT, KEEP_TTL, Read, Write
 from shardkv.wire.messages import Kind
 
 LIMITS = Limits(key_bytes_max=10, value_bytes_max=20, operations_max=3)
@@ -112,6 +112,9 @@ GONE, ONE = (b"k", b""), (b"k", b"1")
         (write(PUT, K, ttl_ms=-2), "not -2"),
         (write(INCR, ONE, ttl_ms=KEEP_TTL - TTL_MS_MAX - 1), "A TTL must be from 1 to"),
         (write(EXPIRE, GONE, ttl_ms=KEEP_TTL), "not -1"),
+        (write(INCR, ONE, ttl_ms=EXPIRES_AT + 1), "A TTL must be from 1 to"),
+        (write(PUT, K, ttl_ms=EXPIRES_AT), "A TTL must be from 1 to"),
+        (write(PUT, K, ttl_ms=EXPIRES_AT + TTL_MS_MAX + 1), "A TTL must be from 1 to"),
         (write(PUT, K, ttl_ms=TTL_MS_MAX + 1), "A TTL must be from 1 to"),
         (write(PUT, K, ttl_ms=[1, 1]), "1 keys and 2 TTLs"),
         (write(DELETE, GONE, ttl_ms=1), "Only puts, increments and expires"),
