@@ -9,7 +9,7 @@ from shardkv.client.core import requests
 from shardkv.errors import ConditionFailed, InvalidArgument, KeyTooLarge, RequestError
 from shardkv.limits import DEFAULT_LIMITS, MIB
 from shardkv.wire.checks import check_write
-from shardkv.wire.frames import route_of
+from shardkv.wire.frames import EXPIRES_AT, route_of
 from shardkv.wire.moves import Moved, RowMove
 from tests.node.world import error_of, found, put, serving, tag_in
 
@@ -118,6 +118,13 @@ def test_a_move_stays_within_its_prefix_and_its_limits(fields):
     check_write(move(b"{t}"), DEFAULT_LIMITS)
     with pytest.raises(InvalidArgument):
         check_write(move(b"{t}", **fields), DEFAULT_LIMITS)
+
+
+def test_the_marks_of_a_move_take_no_time_as_their_ttl():
+    frame = move(b"{t}")
+    frame.ttl_ms = EXPIRES_AT + 1
+    with pytest.raises(InvalidArgument, match="A TTL must be"):
+        check_write(frame, DEFAULT_LIMITS)
 
 
 def test_a_damaged_move_is_refused_as_a_bad_request():

@@ -55,6 +55,7 @@ def test_a_failed_load_changes_nothing_and_resumes(importer):
     first = write("in/a.csv", "id\n1\n2\n")
     write("in/b", {"id": [2, None]})
     assert "in/b, row 2" in importer.refused(*words)
+    assert set(os.listdir()) == {"in", f"{importer.db.keyspace}.shardkv-load"}  # B9
     assert "unfinished load" in importer.refused(*words)
     assert "options of the first run" in importer.refused(*words, "--resume", "--prefix", "p")
     modified = os.stat(first).st_mtime_ns

@@ -69,7 +69,7 @@ def readers_wait_for_a_long_swap():
         results.update(zip(CALLS, found, strict=True))
 
     def swap_slowly(builder, *arguments):
-        if builder.topology.is_being_replaced(KEYSPACE):
+        if builder.topology.keyspace_documents[KEYSPACE].restoring:
             if not stalled_at:
                 stalled_at.append(scheduler.peek())
                 loop.create_task(read())

@@ -5,9 +5,11 @@ After a load, the keyspace has exactly its rows. After one that was refused, it 
 
 import json
 import shutil
+import time
 from itertools import count
 
 from shardkv import errors
+from shardkv.importing.storing import store_columns
 from shardkv_node.bulk import bulk_load
 from tests.simulation.workloads.rows import require
 from tests.simulation.workloads.solo import OperatingSolo, equal, refused
@@ -27,7 +29,7 @@ class BulkLoader(OperatingSolo):
         self._rows, self._versions, self._numbers = {}, set(), count()
 
     def calls(self):
-        return [self._replace, self._replace_after_an_interruption, self._fail]
+        return [self._replace, self._replace_after_an_interruption, self._fail, self._import_with_an_expiry]
 
     def _new_input(self):
         """Write files that share some keys. Return the rows that they should leave."""
@@ -56,15 +58,16 @@ class BulkLoader(OperatingSolo):
     def _replace_after_an_interruption(self):
         rows = self._new_input()
         phase = rng.choice(["reading", "dividing", "sorting", "copying", "replicating", "replicating"])
+        stop = rng.choice([errors.LaunchError, KeyboardInterrupt])  # only the second keeps the uploads
 
         def interrupt(progress):
             if progress.phase == phase and (progress.done or phase in ("copying", "replicating")):
-                raise errors.LaunchError("The load is interrupted.")
+                raise stop("The load is interrupted.")
 
         try:
             loaded = self._load(on_progress=interrupt)
             equal(phase, "replicating", "The phase that a load has skipped")
-        except errors.LaunchError:
+        except stop:
             self.check_everything()
             loaded = self._load(resume=True)
         self._check_load(rows, loaded)
@@ -82,6 +85,13 @@ class BulkLoader(OperatingSolo):
         self.db.delete(deleted)
         rows[key] = b"written"
         del rows[deleted]
+
+    def _import_with_an_expiry(self):
+        """Write as an import of Parquet does. The time is far beyond any difference between the clocks."""
+        key = rng.choice(KEYS).encode()
+        store_columns(self.db, [key], [b"imported"], [int(time.time() + 10**7) * 1000], _stop_retries, exact=True)
+        self._rows[key] = b"imported"
+        equal(round(self.db.ttl(key), -6), 10**7, "The TTL of an imported key")
 
     def _fail(self):
         self._new_input()
@@ -101,6 +111,11 @@ class BulkLoader(OperatingSolo):
             restoring = keyspace.restoring
             if restoring and (restoring.target, restoring.phase) == (self.keyspace, "loading") and not keyspace.dropped:
                 self.story.admin.drop_keyspace(keyspace.name)
+
+
+def _stop_retries(warning):
+    """The write that has failed may still arrive, which the model cannot follow."""
+    raise errors.OutcomeUnknown(warning)
 
 
 def _disorderly(task, items):
