@@ -40,15 +40,7 @@ from shardkv_router.protocols.redis import table
 
 LIST = Path(__file__).with_name("surface.txt")
 CHECKOUT = Path(shardkv.__file__).parents[1]
-PACKAGES = (
-    "shardkv",
-    "shardkv.admin",
-    "shardkv.backup",
-    "shardkv.contrib.arrow",
-    "shardkv.importing",
-    "shardkv_node.bulk",
-    "shardkv_node.engine",
-)
+PACKAGES = ("shardkv", "shardkv.admin", "shardkv.backup", "shardkv_node.engine")
 CLASSES = ("shardkv.pytest_plugin.ShardkvCluster", "shardkv.compat.KVClient", "shardkv_node.compat.StorageEngine")
 RETURNED = ((Client, "Scan"), (AsyncClient, "AsyncScan"))
 """Classes that are not exported, but whose objects programs get from a class that is."""
@@ -108,7 +100,7 @@ def declared():
     """Return the facts that can be read from the code."""
     facts = {f"error {code} {kind.__name__}" for code, kind in errors.BY_CODE.items()}
     facts |= {f"exit {name} {code}" for name, code in vars(main).items() if name.isupper() and type(code) is int}
-    for package in map(importlib.import_module, filter(importlib.util.find_spec, PACKAGES)):
+    for package in map(importlib.import_module, PACKAGES):
         for name in package.__all__:
             facts.update(_python(f"python {package.__name__}.{name}", getattr(package, name)))
     facts |= {f"redis {name.decode()}" for name in table.COMMANDS}

@@ -63,7 +63,7 @@ def loads_replace_each_other():
     _load(story)
     _expect_values(b"first", "Loaded keys have vanished.")
     with Client(ROUTERS, keyspace=KEYSPACE, timeout=20) as db:
-        _, loaded = db.get(key, with_version=True)
+        _, loaded = db.get(key, with_version=True) or (None, 0)
         term = db.put(key, b"written") >> SEQNO_BITS
 
         _write("b.csv", KEYS, b"last")
