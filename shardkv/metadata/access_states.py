@@ -30,14 +30,14 @@ class AccessStates:
 
     async def wait_for_users(self) -> None:
         """Wait until the routers and nodes enforce the users of the current view."""
-        await asyncio.gather(*(self._ask(*each, self._view.revision) for each in self._routers_and_nodes().items()))
+        await self._ask_all(self._routers_and_nodes(), self._view.revision)
 
     async def certificates(self) -> dict[str, int]:
         """Return the Unix time at which the certificate of each process expires. A silent one keeps its last answer."""
         if self._me().tls is not None and monotonic() >= self._fresh_until:
             metas = {Identity("meta", name): address for name, address in registered_metas(self._view).items()}
             processes = self._routers_and_nodes() | metas
-            states = await asyncio.gather(*(self._ask(*each, 0) for each in processes.items()))
+            states = await self._ask_all(processes, 0)
             self._expiries = {
                 process.name: expiry
                 for process, state in zip(processes, states, strict=True)
@@ -55,6 +55,16 @@ class AccessStates:
         topology = self._view.topology
         nodes = {Identity("node", name): node.address for name, node in topology.members.items() if node.address}
         return nodes | {Identity("router", name): router.address for name, router in topology.routers.items()}
+
+    async def _ask_all(self, processes: dict[Identity, str], revision: int) -> list[AccessState | None]:
+        calls = []
+        async with asyncio.TaskGroup() as group:
+            for process, address in processes.items():
+                calls.append(group.create_task(self._ask(process, address, revision)))
+                # Routers and nodes leave a metadata process that answers no ping for a second. On a busy machine, the
+                # TLS handshakes with all processes can take that long, so they must not share one turn of the loop.
+                await asyncio.sleep(0)
+        return [call.result() for call in calls]
 
     async def _ask(self, process: Identity, address: str, revision: int) -> AccessState | None:
         request = AccessState(revision)

@@ -1,5 +1,6 @@
 """Calls between processes that open a connection of their own, and so pay for a TLS handshake each time."""
 
+import asyncio
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
@@ -40,3 +41,18 @@ async def test_a_certificates_problem_stays_until_its_process_answers(pki, monke
     for expiry, problems in [(100, {"router-1": "expired"}), (100, {"router-1": "expired"}), (200, {})]:
         assert await states.certificates() == {"router-1": expiry}
         assert states.certificate_problems == problems
+
+
+async def test_the_event_loop_serves_others_between_two_handshakes(pki, monkeypatch):
+    events = []
+
+    async def call_once(*arguments, **options):
+        events.append("handshake")
+        asyncio.get_running_loop().call_soon(events.append, "other work")
+        return raw(AccessState(1, 100))
+
+    monkeypatch.setattr(access_states, "call_once", call_once)
+    view = view_of_router("unused")
+    view.topology.members = {name: SimpleNamespace(address="unused") for name in ("node-1", "node-2")}
+    await access_states.AccessStates(view, lambda: Identity("meta", "meta", tls=pki.tls())).certificates()
+    assert events == ["handshake", "other work"] * 3
