@@ -1,12 +1,14 @@
 """The jobs that the Helm chart runs before and after an upgrade, which may change the number of pods and nodes.
 
-python -m shardkv.host.helm_hooks check|finish|install RELEASE FIRST_POD PODS ROUTERS [NODES_PER_POD]
+python -m shardkv.host.helm_hooks check|finish|widen|install RELEASE FIRST_POD PODS ROUTERS [NODES_PER_POD]
 
-`install` runs after an installation with several nodes in a pod.
+`install` runs after an installation with several nodes in a pod. `widen` takes the place of `finish` if an upgrade
+raises their number.
 """
 
 from __future__ import annotations
 
+import secrets
 import sys
 import time
 
@@ -35,19 +37,27 @@ def check(admin: Admin, nodes: set[str]) -> None:
             )
 
 
-def finish(admin: Admin, nodes: set[str], routers: set[str], *, per_pod: int = 1, is_new: bool = False) -> None:
+def finish(admin: Admin, nodes: set[str], routers: set[str], *, per_pod: int = 1, step: str = "finish") -> None:
     """Wait for pods to start and stop, forget the stopped routers, and start moving shards to empty nodes."""
     end = time.monotonic() + TIMEOUT_S
+    token = secrets.token_hex(16)  # a lost reply must not lead to a second rebalance
     while True:
         try:
             status = admin.status()
             awaited = _awaited(status, nodes, routers)
-            if per_pod > 1:  # the setting for that is refused until all metadata pods are upgraded
+            has_empty_nodes = any(node.wish == "active" and not node.replicas for node in status.nodes)
+            # An upgrade that adds no nodes keeps what the operator has set.
+            separates = per_pod > 1 and (step != "finish" or has_empty_nodes)
+            if separates:  # the setting for that is refused until all metadata pods are upgraded
                 awaited |= {
                     each.name for each in status.processes if each.role == "meta" and each.version != __version__
                 }
             if not awaited:
-                _settle(admin, status, routers, per_pod=per_pod, is_new=is_new)
+                _forget_other_routers(admin, status, routers)
+                if separates:
+                    admin.change_settings(replace_on_same_host=False)
+                if has_empty_nodes and step != "install":
+                    print(f"Job {admin.rebalance(token=token).id} moves shards to the new nodes.")
                 break
         except (UnavailableError, DeadlineExceeded, OutcomeUnknown):  # the routers or the metadata may be restarting
             if time.monotonic() > end:
@@ -66,15 +76,10 @@ def _awaited(status: Status, nodes: set[str], routers: set[str]) -> set[str]:
     return (nodes - started) | (serving_routers - routers)
 
 
-def _settle(admin: Admin, status: Status, routers: set[str], *, per_pod: int, is_new: bool) -> None:
+def _forget_other_routers(admin: Admin, status: Status, routers: set[str]) -> None:
     for each in status.processes:
         if each.role == "router" and each.name not in routers:
             admin.forget(each.name)
-    has_grown = not is_new and any(node.wish == "active" and not node.replicas for node in status.nodes)
-    if per_pod > 1 and (is_new or has_grown):  # other upgrades keep what the operator has set
-        admin.change_settings(replace_on_same_host=False)
-    if has_grown:
-        print(f"Job {admin.rebalance().id} moves shards to the new nodes.")
 
 
 def main(step: str, release: str, first: int, pods: int, routers: int, per_pod: int = 1) -> int:
@@ -85,7 +90,7 @@ def main(step: str, release: str, first: int, pods: int, routers: int, per_pod: 
         if step == "check":
             check(admin, nodes)
         else:
-            finish(admin, nodes, router_names, per_pod=per_pod, is_new=step == "install")
+            finish(admin, nodes, router_names, per_pod=per_pod, step=step)
     return EXIT_OK
 
 

@@ -186,6 +186,7 @@ def test_pods_get_a_second_node(tmp_path):
         install(world)
         mark(world, PODS, ready=True)
         hooks = upgrade(world, "nodes.perPod=2")
+        assert "widen" in str(hooks["post-upgrade"])
         for pod in reversed(PODS[:3]):
             until(lambda pod=pod: len(world.pod(pod)["containers"]) == 2, timeout_s=120, what=f"the new {pod}")
             world.kill(pod)

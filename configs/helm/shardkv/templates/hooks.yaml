@@ -7,6 +7,11 @@
 {{- if and (eq (int (dig "ordinals" "start" 0 .spec)) (int $nodes.first)) (le (int .spec.replicas) (int $nodes.count)) (le (len .spec.template.spec.containers) $perPod) }}
 {{- $_ := set $hooks "check" "pre-rollback" }}
 {{- end }}
+{{- /* The job cannot tell that nodes are new, once automatic balance has given them shards. */}}
+{{- if lt (len .spec.template.spec.containers) $perPod }}
+{{- $_ := set $hooks "widen" $hooks.finish }}
+{{- $_ := unset $hooks "finish" }}
+{{- end }}
 {{- end }}
 {{- range $step, $events := $hooks }}
 ---
