@@ -74,15 +74,31 @@ class Members:
             ) from None
 
     def survey(self, addresses: Iterable[str]) -> FounderSurvey:
-        """Ask these machines, and the members that they name. Raises InvalidArgument if one is in another cluster."""
+        """Ask these machines, and the members that they name.
+
+        Raises InvalidArgument if one is in another cluster, unless the others know that no member has its address.
+        """
         answers: dict[str, FounderSurvey] = {}
+        foreign: dict[str, InvalidArgument] = {}
+
+        def ask(address: str) -> FounderSurvey:
+            try:
+                return self._ask(address)
+            except InvalidArgument as error:
+                foreign[address] = error
+                return FounderSurvey()
+
         while new := [address for address in dict.fromkeys(addresses) if address not in answers]:
             with ThreadPoolExecutor(len(new)) as pool:
-                answers.update(zip(new, pool.map(self._ask, new), strict=True))
+                answers.update(zip(new, pool.map(ask, new), strict=True))
             addresses = [member.address for answer in answers.values() for member in answer.members]
         lists = [answer.members for answer in answers.values() if answer.members]
         clocks = {address: skew for answer in answers.values() for address, skew in answer.clocks.items()}
-        return FounderSurvey(max(lists, key=lists.count) if lists else [], clocks)
+        members = max(lists, key=lists.count) if lists else []
+        for address in [member.address for member in members] or answers:
+            if address in foreign:
+                raise foreign[address]
+        return FounderSurvey(members, clocks)
 
     def _ask(self, address: str) -> FounderSurvey:
         before = time.time()

@@ -15,12 +15,12 @@ import pytest
 from msgspec.structs import replace
 
 from shardkv.control.status.status import Node
-from shardkv.errors import InvalidArgument, UnavailableError
+from shardkv.errors import InvalidArgument, OutcomeUnknown, UnavailableError
 from shardkv.host import checks, files, helm_hooks, layout
 from shardkv.host.credentials import credentials_for
 from shardkv.host.join_file import new_join_file, parse_peers, read_join_file
 from shardkv.host.layout import HostRecord, parse_host
-from shardkv.host.members import FounderSurvey, Member
+from shardkv.host.members import FounderSurvey, Member, Members
 from shardkv.host.roles import Role, choose_role, moved_role
 
 FOUNDERS = {"a": "etcd-1", "b": "etcd-2", "c": "etcd-3"}
@@ -66,11 +66,42 @@ def test_only_the_processes_of_the_machine_belong_to_it(monkeypatch, tmp_path):
     assert layout.belongs_to_host(secret_file) and not layout.belongs_to_host("shardkv-data/secret")
 
 
+def test_another_cluster_may_have_the_former_address_of_a_peer():
+    def survey(addresses, foreign):
+        def ask(address):
+            if address == foreign:
+                raise InvalidArgument("Another cluster.")
+            return FounderSurvey([A, B, C], {address: 0})
+
+        return Members.survey(Mock(_ask=ask), addresses)
+
+    assert [*survey("xa", foreign="x").clocks] == ["a", "b", "c"]
+    for addresses, foreign in (("a", "b"), ("x", "x")):
+        with pytest.raises(InvalidArgument, match="Another cluster"):
+            survey(addresses, foreign)
+
+
 def test_the_hook_of_an_upgrade_outlasts_an_outage(monkeypatch):
     monkeypatch.setattr(helm_hooks, "POLL_INTERVAL_S", 0)
     admin = Mock(**{"status.side_effect": [UnavailableError("Down."), Mock(processes=[], nodes=[])]})
     helm_hooks.finish(admin, set(), set())
     assert admin.status.call_count == 2
+
+
+@pytest.mark.parametrize("step", ["finish", "widen"])
+def test_the_hook_keeps_copies_apart_although_the_new_nodes_already_have_shards(step):
+    admin = Mock(**{"status.return_value": Mock(processes=[], nodes=[Mock(wish="active", replicas=1)])})
+    helm_hooks.finish(admin, set(), set(), per_pod=2, step=step)
+    assert admin.change_settings.called == (step == "widen")
+
+
+def test_the_hook_repeats_a_rebalance_with_the_same_token(monkeypatch):
+    monkeypatch.setattr(helm_hooks, "POLL_INTERVAL_S", 0)
+    admin = Mock(**{"status.return_value": Mock(processes=[], nodes=[Mock(wish="active", replicas=0)])})
+    admin.rebalance.side_effect = [OutcomeUnknown("No reply."), Mock()]
+    helm_hooks.finish(admin, set(), set())
+    first, second = (call.kwargs["token"] for call in admin.rebalance.call_args_list)
+    assert first and first == second
 
 
 def test_a_replacement_resumes_after_each_step():
