@@ -79,19 +79,13 @@ def disk_problems(host: HostRecord, with_data: Collection[str]) -> Iterator[str]
                 f"The data of {', '.join(lost)} is missing in {disk}. Mount its disk. If the data is lost, repeat the "
                 "command with --replace."
             )
-        elif closed := [path for path in (Path(disk), *Path(disk).parents) if not _may_enter(path)]:
-            yield f"The user {USER} cannot enter {closed[0]}. Allow that with `chmod o+x`."
-
-
-def replacement_problems(host: HostRecord) -> Iterator[str]:
-    """Check the disks of a reinstalled machine. Its record of their mount points is lost, and so may be its fstab."""
-    for disk, point in host.disks.items():
-        directory = os.path.join(disk, "shardkv")
-        if point == "/" and not os.path.isdir(directory):
+        elif recorded == "/" and not os.path.isdir(own := os.path.join(disk, "shardkv")):
             yield (
                 f"No disk is mounted at {disk}. Mount it. To use the root file system instead, run "
-                f"`mkdir -p {shlex.quote(directory)}`."
+                f"`mkdir {shlex.quote(own)}`."
             )
+        elif closed := [path for path in (Path(disk), *Path(disk).parents) if not _may_enter(path)]:
+            yield f"The user {USER} cannot enter {closed[0]}. Allow that with `chmod o+x`."
 
 
 def free_disks() -> list[str]:

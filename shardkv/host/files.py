@@ -37,7 +37,7 @@ _UNIT = """\
 [Unit]
 Description=shardkv {role}
 Wants=network-online.target
-After=network-online.target
+After={after}
 RequiresMountsFor={data}
 StartLimitIntervalSec=0
 
@@ -156,8 +156,11 @@ def unit(host: HostRecord, service: str, bind: str, etcd_program: str) -> str:
         lines = _PROCESS.format(python=_quoted(sys.executable), arguments=_arguments(host, service, bind))
     if service == "web":
         lines = lines.replace("Type=notify", "Type=exec")
+    after = "network-online.target"
     if service.startswith(("node", "old-node")):
         lines += _NODE
+        # A shutdown reverses the order. The handover needs the majority of etcd, which may depend on this machine.
+        after += f" {layout.unit_of('etcd')}"
     mounts, place = DATA, host.node_services.get(service)
     if place is not None and place.disk:
         mounts = _quoted(place.directory)
@@ -172,7 +175,7 @@ def unit(host: HostRecord, service: str, bind: str, etcd_program: str) -> str:
             mounts = _quoted(old.directory)  # a router serves its ports without it
             directory = old.directory.replace("%", "%%")
             lines += _IN_OLD_DIRECTORY.format(directory=directory, python=_quoted(sys.executable), name=_word(name))
-    return _UNIT.format(role=service, data=mounts, user=user, service=lines)
+    return _UNIT.format(role=service, after=after, data=mounts, user=user, service=lines)
 
 
 def _arguments(host: HostRecord, service: str, bind: str) -> str:

@@ -48,7 +48,7 @@ class Machine:
         if not (os.path.isdir(path) and _is_owner(owner, path)) and self.will(f"create {path} for {owner}"):
             os.makedirs(path, exist_ok=True)
             os.chmod(path, mode)
-            shutil.chown(path, owner)
+            shutil.chown(path, owner, pwd.getpwnam(owner).pw_gid)
             sync_directory(Path(path).parent)
 
     def write(self, path: str | Path, text: str, mode: int = 0o644) -> bool:

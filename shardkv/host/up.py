@@ -24,7 +24,7 @@ from shardkv.host.adoption import Adoption
 from shardkv.host.capacity import next_machine_node, unused_capacity, with_capacity, without_nodes
 from shardkv.host.checks import bind_address, etcd_version, find_problems, is_own_address
 from shardkv.host.credentials import PRIVATE, PUBLIC
-from shardkv.host.disks import disk_problems, free_disks, nodes_on, replacement_problems, with_new_mounts
+from shardkv.host.disks import disk_problems, free_disks, nodes_on, with_new_mounts
 from shardkv.host.layout import DATA, ETC, ETCD_DATA, USER, HostRecord, with_port
 from shardkv.host.machine import Machine, record_text, system_errors
 from shardkv.host.members import TIMEOUT_S, FounderSurvey, Members, founder_addresses
@@ -97,11 +97,9 @@ class _Setup:
         host = role.host
         with_data = [] if request.replaces == host.address else [place.name for place in self._host.nodes]
         problems = [*find_problems(host, survey), *disk_problems(host, with_data)]
-        if request.replaces and not self._host.node:
-            problems += replacement_problems(host)
         for disk, point in host.disks.items():
-            if point == "/" and disk not in self._host.disks and not problems:
-                self._report(f"Warning: {disk} is on the root file system. A later mount there would hide its data.")
+            if point != disk and disk not in self._host.disks:
+                self._report(f"Warning: {disk} is not a mount point. A later mount there would hide its data.")
         missing = [each for each in host.founders if each != host.address and each not in survey.clocks]
         if request.dry_run or not problems:
             host = self._enroll(role)
@@ -240,7 +238,8 @@ class _Setup:
             self._add_nodes(host)
         machine.add_user()
         machine.make_directory(ETC, 0o755)
-        machine.make_directory(DATA, 0o700, USER)
+        # Adopted routers run as another user, and reach PEERS_FILE through the group.
+        machine.make_directory(DATA, 0o710 if host.old else 0o700, USER)
         for directory in dict.fromkeys(os.path.dirname(place.directory) for place in host.places if place.disk):
             machine.make_directory(directory, 0o700, USER)
         for place in host.places:

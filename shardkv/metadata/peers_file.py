@@ -28,9 +28,12 @@ def read_peers(path: str) -> list[str]:
 
 def write_peers(path: str, addresses: Sequence[str]) -> None:
     """Blocks on the disk."""
+    if not os.access(Path(path).parent, os.W_OK):
+        return  # an adopted router, which runs as another user, reads what the nodes write
     own = Path(f"{path}.{os.getpid()}")  # all processes of the machine write at once
     try:
         write_private(own, "".join(f"{address}\n" for address in addresses).encode())
+        own.chmod(0o640)
         own.replace(path)
     except (OSError, StorageError) as error:
         log.warning("peers_not_saved reason=%r", str(error))

@@ -10,6 +10,7 @@ import pytest
 from shardkv import Client
 from shardkv.errors import AuthError
 from shardkv.host.join_file import read_join_file
+from shardkv.host.layout import PEERS_FILE
 from shardkv.security.certificates import create_authority, issue
 from tests.deployment import developer
 from tests.deployment.developer import DATA, HOME
@@ -21,6 +22,7 @@ from tests.worlds.waiting import until
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 
 BOXES = ["box-1", "box-2", "box-3"]
+AS_ROUTER = "setpriv --reuid dev --regid dev --groups shardkv"
 PAGE = """python -c "import urllib.request; urllib.request.urlopen('http://127.0.0.1:7480/metrics')" """
 
 
@@ -135,6 +137,7 @@ def test_an_open_cluster_of_an_earlier_release_is_adopted_across_a_power_cut(tmp
         assert "requires TLS" in developer.run(world, "shardkv get key --router 127.0.0.1:7400", None, "guest")
         developer.run(world, PAGE)
 
+        assert HOME not in world.run("box-1", "systemctl show --property=RequiresMountsFor shardkv-router").stdout
         world.run("box-1", f"mv {DATA} {DATA}.unmounted && systemctl restart shardkv-router")
         owner(world, "box-2", "cluster wait")
         assert b"kept" in redis_get(a) and not world.path("box-1", DATA).exists()
@@ -143,6 +146,12 @@ def test_an_open_cluster_of_an_earlier_release_is_adopted_across_a_power_cut(tmp
             lambda: "kept" in developer.run(world, f"shardkv get key --router unix:{DATA}/run/router-1.sock", None),
             timeout_s=60,
         )
+
+        # The adopted router can read the addresses that a node has learned, but not the node's data.
+        learn = f"from shardkv.metadata.peers_file import write_peers; write_peers('{PEERS_FILE}', ['{b}:7401'])"
+        developer.run(world, f'python -c "{learn}"', user="shardkv")
+        assert b in world.run("box-1", f"{AS_ROUTER} cat {PEERS_FILE}").stdout
+        assert "denied" in world.run("box-1", f"{AS_ROUTER} ls /var/lib/shardkv/node-1-1", code=2).stdout
 
         certify(*BOXES, "box-4")
         world.run("box-1", f"cp {HOME}/cert.pem {HOME}/key.pem /etc/shardkv")

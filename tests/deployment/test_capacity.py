@@ -90,8 +90,15 @@ def test_a_disk_must_be_mounted_as_fstab_or_the_record_says(tmp_path, monkeypatc
     fstab.unlink()
     mounts.unlink()
     assert "not mounted" in next(disks.disk_problems(disks.with_new_mounts(host), []))
-    assert not [*disks.replacement_problems(plain)]
-    assert "No disk is mounted" in next(disks.replacement_problems(replace(host, disks={str(tmp_path): "/"})))
+
+
+def test_a_directory_on_the_root_file_system_is_used_only_on_request(tmp_path, monkeypatch):
+    monkeypatch.setattr(disks, "_may_enter", lambda directory: True)
+    host = with_capacity(HOST, Capacity(disks={str(tmp_path): "/"}), ["node-2"], ())
+    [problem] = disks.disk_problems(host, [])
+    assert f"`mkdir {tmp_path}/shardkv`" in problem
+    (tmp_path / "shardkv").mkdir()
+    assert not [*disks.disk_problems(host, [])]
 
 
 @pytest.mark.parametrize("text", ["", "/a\nUser=root", "/a\\", "/a "])

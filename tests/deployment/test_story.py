@@ -84,6 +84,7 @@ def test_from_one_machine_to_many(tmp_path):
             admin = stack.enter_context(admin_of(world, [a, b, c]))
             status = admin.wait_safe(timeout=120)
             assert Counter(node.host for node in status.nodes if node.state != "removed") == {a: 4, b: 4, c: 4}
+            assert "a keyspace needs 24 shards. These have fewer: default" in str(status.notes)
             assert launcher().endswith("exit 0\n") and not [*world.path("box-1", DATA).glob("node-*")]
             until(lambda: "close-old-access" in developer.run(world, "shardkv cluster status", None), timeout_s=180)
             assert not admin.users()

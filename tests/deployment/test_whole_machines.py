@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 from collections import Counter
 
@@ -46,8 +47,12 @@ def test_machines_grow_lose_a_disk_and_change_their_address(tmp_path):
                 "mkdir /mnt/c && printf '[Mount]\\nWhat=/dev/c\\nWhere=/mnt/c' >/etc/systemd/system/mnt-c.mount",
             )
             assert "/mnt/c is not mounted" in up(world, "box-3", f"{c} --disk /mnt/c", code=2)
+            for option in ("--dry-run", ""):
+                refusal = up(world, "box-3", f"{c} --disk '{ODD_DISK}' {option}", code=2)
+                assert "No disk is mounted" in refusal and not [*world.path("box-3", ODD_DISK).iterdir()]
+            world.run("box-3", re.search("`(mkdir .*)`", refusal)[1])
             with each_copy_moving_once(admin):
-                assert "root file system" in up(world, "box-3", f"{c} --nodes 3 --routers 2 --disk '{ODD_DISK}'")
+                assert "not a mount point" in up(world, "box-3", f"{c} --nodes 3 --routers 2 --disk '{ODD_DISK}'")
             assert nodes_by_host(admin) == {a: 2, b: 2, c: 3}
             assert world.path("box-3", f"{ODD_DISK}/shardkv/node-3-3/node.json").exists()
             assert all(node.replicas for node in admin.nodes())
@@ -132,3 +137,19 @@ def test_copies_are_apart_if_only_a_later_founder_has_several_nodes(tmp_path):
         with admin_of(world, [a]) as admin:
             assert [node.replicas for node in admin.nodes() if node.host != b] == [4, 4]
             assert not admin.settings().replace_on_same_host
+
+
+def test_no_node_waits_in_vain_while_one_machine_after_another_shuts_down(tmp_path):
+    boxes = ["box-1", "box-2", "box-3", "box-4"]
+    with machines_world(tmp_path, boxes) as world:
+        a, b, c, *_ = world.net.addresses.values()
+        world.boot("box-1")
+        up(world, "box-1", f"{a} --peers {a},{b},{c} --shards 4")
+        shutil.copy(world.path("box-1", "/root/cluster.join"), tmp_path)
+        for host in boxes[1:]:
+            provide(world, host)
+            up(world, host, f"{world.net.addresses[host]} --join cluster.join")
+        for host in boxes:  # the second takes the majority of etcd with it
+            journal = world.shut_down(host)
+            assert "handover_unfinished" not in journal
+            assert "Stopped shardkv-node" in journal.partition("Stopping shardkv-etcd")[0]

@@ -107,6 +107,14 @@ class Machines:
             for directory, _, _ in os.walk(cgroup, topdown=False):
                 os.rmdir(directory)
 
+    def shut_down(self, host: str) -> str:
+        """Stop a machine in good order, and return its journal."""
+        self.run(host, "journalctl --flush && systemctl start --no-block poweroff.target", None)
+        self._running[host].wait(120)
+        self.power_off(host)
+        command = ["journalctl", "--output=cat", f"--directory={self.path(host, 'var/log/journal')}"]
+        return subprocess.check_output(command, text=True)
+
     def lose(self, host: str) -> None:
         """Destroy a machine with its disk."""
         self.power_off(host)
