@@ -6,6 +6,7 @@ The archive also has `expected.json`: what that release itself read before it wa
 `layers` has a table, a queue and the values of Celery and Django, and `backups` has what the keyspace `lost` has lost.
 From 0.5.0 on, two keyspaces have a maximum size, and the queue `reports` has a unique job and a schedule.
 From 0.6.0 on, the bounds of the keyspace `future` await their data, and the settings say how shards grow.
+From 0.7.0 on, the keyspace `loaded` comes from a bulk load, and a range of it was dropped.
 
 Formats whose data expires or is large, and encrypted backups, have their golden copies beside their own tests.
 """
@@ -39,6 +40,8 @@ HAS_LAYERS = hasattr(Client, "table")
 HAS_SIZES = hasattr(Admin, "set_size")
 HAS_GROWTH = hasattr(Admin, "hot_keys")
 GROWTH = {"split_node_parts": 48, "merge_bytes_fixed": True}
+HAS_DROPS = hasattr(Admin, "drop_range")
+DROPPED = "k1"
 MAX_BYTES = 1 << 20
 CACHED = {"number": 7, "pickled": {"day": date(2027, 1, 31)}}
 PAYLOADS = [{"to": "ann"}, "text", b"large" * 20_000]
@@ -144,6 +147,15 @@ def fill_sizes_and_reports(admin, address):
         return db.queue("reports").put("unique", unique="january", delay=CENTURY_S / 2)
 
 
+def load_and_drop(admin):
+    from shardkv_node.bulk import bulk_load
+
+    Path("rows.csv").write_text("key,value\n" + "".join(f"{key},loaded\n" for key in KEYS))
+    bulk_load(admin, "rows.csv", "loaded", shards=2)
+    admin.wait_ready()
+    assert admin.wait_job(admin.drop_range("loaded", prefix=DROPPED).id).state == "done"
+
+
 def lose_followed_keyspace(admin, address):
     """Leave stored changes, and an accepted loss of the rows that they have."""
     admin.create_keyspace("lost", shards=1, replicas=1)
@@ -193,6 +205,9 @@ def fill_cluster(address, node):
         if HAS_GROWTH:
             admin.change_settings(**GROWTH)
             admin.create_keyspace("future", partition="range", split_at=["2100"], replicas=1)
+        if HAS_DROPS:
+            admin.change_settings(replace_on_same_host=False)
+            load_and_drop(admin)
         unique_job = fill_sizes_and_reports(admin, address) if HAS_SIZES else None
         cursors = {name: watched_transaction(db) for name, db in clients.items() if hasattr(db, "watch")}
         for db in clients.values():

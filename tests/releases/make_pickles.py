@@ -23,7 +23,7 @@ import msgspec
 
 import shardkv
 
-PACKAGES = ("shardkv", "shardkv.admin", "shardkv.backup")
+PACKAGES = ("shardkv", "shardkv.admin", "shardkv.backup", "shardkv.importing", "shardkv_node.bulk")
 ATTRIBUTES = {
     "DeadLetter": ("id", "attempts", "error", "died_at", "payload"),
     "PartialCount": ("missing", "real"),

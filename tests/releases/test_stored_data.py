@@ -8,8 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from shardkv import Admin, KeyspaceFull, Periodic, __version__
+from shardkv import Admin, KeyspaceFull, Periodic, UnsupportedFormat, __version__
 from shardkv.contrib.celery.chords import ChordProgress
+from shardkv.launcher.state import ClusterFile, read_state
+from shardkv.metadata.sqlite_store import SqliteStore
 from shardkv_node.engine import Engine
 from tests.releases import make_golden
 from tests.releases.make_golden import CENTURY_S, MAX_BYTES, read, watched
@@ -48,7 +50,7 @@ def test_the_data_of_a_release_opens_whole(release, tmp_path):
 
 
 @pytest.mark.parametrize(
-    "release", ["0.4.0", pytest.param("0.5.0", marks=pytest.mark.long), pytest.param("0.6.0", marks=pytest.mark.long)]
+    "release", ["0.4.0", *(pytest.param(each, marks=pytest.mark.long) for each in ("0.5.0", "0.6.0", "0.7.0"))]
 )
 def test_the_data_of_a_release_opens_whole_with_its_layers_and_stored_changes(release, tmp_path):
     with checked_cluster(release, tmp_path) as (world, admin):
@@ -59,6 +61,11 @@ def test_the_data_of_a_release_opens_whole_with_its_layers_and_stored_changes(re
             assert admin.settings().split_node_parts is None
         else:
             check_growth(world, admin)
+        if release in ("0.4.0", "0.5.0", "0.6.0"):
+            assert admin.settings().replace_on_same_host
+        else:
+            assert not admin.settings().replace_on_same_host
+            check_drop(world, admin)
         status, settings = admin.status(), admin.settings()
         assert status.default_replicas == 3 and status.followed is not None
         assert (settings.auto_balance, settings.balance_after_ms) == (False, 12_345)
@@ -73,6 +80,14 @@ def test_the_data_of_a_release_opens_whole_with_its_layers_and_stored_changes(re
             assert db.count() == 0
             admin.restore_backup(tmp_path / "backups", lost=True)
             assert dict(db.scan()) == make_golden.LOST_ROWS
+
+
+def test_the_old_directory_of_an_adopted_cluster_stays_closed(tmp_path):
+    subprocess.run(["tar", "-xf", GOLDEN / "adopted.tar.gz"], cwd=tmp_path, check=True)
+    with pytest.raises(UnsupportedFormat, match="was adopted"):
+        read_state(tmp_path / "run/cluster.json", ClusterFile)
+    with pytest.raises(UnsupportedFormat, match="moved to etcd"):
+        SqliteStore(tmp_path / "meta")
 
 
 def test_this_release_has_golden_data():
@@ -96,6 +111,14 @@ def check_growth(world, admin):
     assert {name: getattr(settings, name) for name in make_golden.GROWTH} == make_golden.GROWTH
     meta = Meta(world.address_of("meta"))
     assert [meta.shard(shard.id).awaits_data for shard in admin.shards("future")] == [True, True]
+
+
+def check_drop(world, admin):
+    kept = [key.encode() for key in make_golden.KEYS if not key.startswith(make_golden.DROPPED)]
+    with world.client(keyspace="loaded", timeout=30) as db:
+        assert dict(db.scan()) == db.get_many(kept) == dict.fromkeys(kept, b"loaded")
+    meta = Meta(world.address_of("meta"))
+    assert all(meta.shard(shard.id).last_drop for shard in admin.shards("loaded"))
 
 
 def check_reports(world, unique_job):
