@@ -40,7 +40,14 @@ from shardkv_router.protocols.redis import table
 
 LIST = Path(__file__).with_name("surface.txt")
 CHECKOUT = Path(shardkv.__file__).parents[1]
-PACKAGES = ("shardkv", "shardkv.admin", "shardkv.backup", "shardkv_node.engine")
+PACKAGES = (
+    "shardkv",
+    "shardkv.admin",
+    "shardkv.backup",
+    "shardkv.importing",
+    "shardkv_node.bulk",
+    "shardkv_node.engine",
+)
 CLASSES = ("shardkv.pytest_plugin.ShardkvCluster", "shardkv.compat.KVClient", "shardkv_node.compat.StorageEngine")
 RETURNED = ((Client, "Scan"), (AsyncClient, "AsyncScan"))
 """Classes that are not exported, but whose objects programs get from a class that is."""
@@ -86,7 +93,8 @@ CHANGING_COMMANDS = (
     "cluster recover --accept-clock node-1 --yes; "
     "user add ann; user grant ann read; user list; user revoke ann read; user rotate ann; user remove ann; "
     "cluster add-node --host 127.0.0.1 --no-wait; job pause 7; job resume 7; job cancel 7; "
-    "cluster add-node --no-rebalance; cluster set-replicas 3 --no-wait; cluster down"
+    "cluster add-node --no-rebalance; drop-range --prefix z --yes --router=127.0.0.1:{port}; "
+    "cluster set-replicas 3 --no-wait; cluster down"
 )
 """They need a cluster of their own."""
 GROUPS = ("keyspace", "cluster", "store", "shard", "job", "meta", "backup", "user", "queue", "table")
@@ -100,7 +108,7 @@ def declared():
     """Return the facts that can be read from the code."""
     facts = {f"error {code} {kind.__name__}" for code, kind in errors.BY_CODE.items()}
     facts |= {f"exit {name} {code}" for name, code in vars(main).items() if name.isupper() and type(code) is int}
-    for package in map(importlib.import_module, PACKAGES):
+    for package in map(importlib.import_module, filter(importlib.util.find_spec, PACKAGES)):
         for name in package.__all__:
             facts.update(_python(f"python {package.__name__}.{name}", getattr(package, name)))
     facts |= {f"redis {name.decode()}" for name in table.COMMANDS}
@@ -110,7 +118,7 @@ def declared():
 
 
 def adapters():
-    """Return the facts about `shardkv.contrib`, which needs Celery, Channels, and Django with its tasks."""
+    """Return the facts about `shardkv.contrib`, which needs pyarrow, Celery, Channels, and Django with its tasks."""
     if not importlib.util.find_spec("shardkv.contrib"):
         return set()
     from celery import Celery
@@ -134,7 +142,15 @@ def adapters():
         scheme = url.partition(":")[0]
         facts |= {f"contrib celery {scheme} broker option {name}" for name in broker.read}
         facts |= {f"contrib celery {scheme} result option {name}" for name in results.read}
-    return {*facts, *_tasks_and_channels()}
+    return {*facts, *_tasks_and_channels(), *_arrow()}
+
+
+def _arrow():
+    if importlib.util.find_spec("shardkv.contrib.arrow"):
+        from shardkv.contrib import arrow
+
+        for name in arrow.__all__:
+            yield from _python(f"contrib arrow.{name}", getattr(arrow, name))
 
 
 def _tasks_and_channels():

@@ -22,6 +22,7 @@ def test_no_name_argument_command_flag_key_or_wire_field_is_gone():
 def test_no_name_or_option_of_the_adapters_is_gone():
     pytest.importorskip("celery")
     pytest.importorskip("channels")
+    pytest.importorskip("pyarrow")
     pytest.importorskip("shardkv.contrib.tasks", exc_type=ImportError)
     assert OF_ADAPTERS and sorted(OF_ADAPTERS - surface.adapters()) == []
 
