@@ -20,6 +20,7 @@ from shardkv.client.blocking.dialer import Dialer
 from shardkv.client.core.outcome import ConnectionLost
 from shardkv.client.core.retries import pause_s
 from shardkv.errors import (
+    AuthError,
     ClientClosed,
     DeadlineExceeded,
     InvalidArgument,
@@ -28,9 +29,11 @@ from shardkv.errors import (
     RouterUnavailable,
     ShardKVError,
     UnavailableError,
+    UnknownOperation,
 )
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.platform.forks import call_on_fork, notice_fork
+from shardkv.security.access import VERB_RIGHTS, not_owner
 from shardkv.transport.address import Address, is_socket, parse_address
 from shardkv.transport.old_access import for_nodes
 from shardkv.units import encode_number
@@ -38,6 +41,7 @@ from shardkv.wire.frames import Call, Message, payload_of
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Op
 
+OUTDATED_HINT = "The cluster runs a version without this. Upgrade it first."
 KEYSPACE = "default"
 """Every connection needs a keyspace; admin requests ignore it."""
 ATTEMPT_TIMEOUT_S = 10.0
@@ -89,7 +93,17 @@ class AdminConnection:
         self, command: str, arguments: dict[str, Any], token: str | None = None, *, timeout_s: float = 0
     ) -> msgspec.Raw:
         request = {"verb": command, **arguments} | ({"token": token} if token is not None else {})
-        return self._request(Op.META_ADMIN, request, command, token, timeout_s or self._timeout_s)
+        try:
+            return self._request(Op.META_ADMIN, request, command, token, timeout_s or self._timeout_s)
+        except AuthError as error:
+            # A router leaves the commands that it does not know to the owner. For the others, it names a right.
+            if self._me.login and command in VERB_RIGHTS and error.message == not_owner().message:
+                raise UnknownOperation(f"The router does not know {command}.", hint=OUTDATED_HINT) from error
+            raise
+        except InvalidArgument as error:
+            if any(f"unknown field `{name}`" in error.message for name in arguments):
+                error.hint = OUTDATED_HINT
+            raise
 
     def _request(self, op: Op, request: object, command: str, token: str | None, timeout_s: float) -> msgspec.Raw:
         """Send a request and return the reply. `command`: its name in errors.
