@@ -39,9 +39,9 @@ class LaunchedCluster:
         self.address = f"127.0.0.1:{self.port}"
         self._options = ""
 
-    def up(self, options):
-        self._options = f"{options} --routers 2 --shards 4 --port {self.port} --config small.toml"
-        (self.directory / "small.toml").write_text("[engine]\nmemtable_bytes_max = 65536\n")
+    def up(self, options, *, shards=4, config="[engine]\nmemtable_bytes_max = 65536\n"):
+        self._options = f"{options} --routers 2 --shards {shards} --port {self.port} --config small.toml"
+        (self.directory / "small.toml").write_text(config)
         self.run(f"cluster up --detach {self._options}")
 
     def run(self, line, *, code=0, input=None):
@@ -84,9 +84,9 @@ class LaunchedCluster:
 
 
 @contextmanager
-def old_cluster(commit, directory, options="--nodes 2"):
+def old_cluster(commit, directory, options="--nodes 2", **sizes):
     cluster = LaunchedCluster(commit, directory)
-    cluster.up(options)
+    cluster.up(options, **sizes)
     try:
         yield cluster
     finally:

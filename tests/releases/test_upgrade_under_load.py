@@ -1,13 +1,14 @@
 """Secured, replicated clusters are upgraded in place, under load.
 
 0.3.0 has transactions, watchers and `backup follow`. 0.4.0 has a table, a queue and Celery's workers.
-0.5.0 gets both loads.
+0.5.0 gets both loads. With UPGRADE_MB=2000, the first test upgrades that much data at the default sizes.
 """
 
 import base64
 import http.client
 import json
 import os
+import random
 import re
 import shutil
 import signal
@@ -25,12 +26,11 @@ from tests.releases import upgrade_load
 from tests.releases.launched_cluster import old_cluster
 from tests.shardkv.contrib.celery_world import CeleryWorld
 from tests.worlds.ports import free_port
-from tests.worlds.releases import FIFTH, FOURTH, ROOT, SIXTH, release
+from tests.worlds.releases import FIFTH, FOURTH, ROOT, SEVENTH, SIXTH, release
 from tests.worlds.waiting import until
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
-
-COMMITS = {"0.3.0": FOURTH, "0.4.0": FIFTH, "0.5.0": SIXTH}
+COMMITS = {"0.3.0": FOURTH, "0.4.0": FIFTH, "0.5.0": SIXTH, "0.6.0": SEVENTH}
+MEGABYTES = int(os.environ.get("UPGRADE_MB", "0"))
 SCRIPT = """
 local keys = redis.call('KEYS', 'lua:*')
 for _, key in ipairs(keys) do redis.call('INCRBY', KEYS[1], redis.call('GET', key)) end
@@ -46,6 +46,8 @@ CELERY_SETTINGS = {
     "broker_transport_options": {"timeout": 60},
     "result_backend_transport_options": {"timeout": 60},
 }
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600 + MEGABYTES)]
 
 
 @contextmanager
@@ -90,6 +92,11 @@ def stored_moment(follower, db, name):
     return datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=stored_ms), rows
 
 
+def megabyte(number):
+    data = random.Random(number).randbytes(1_000_000)
+    return {b"%05d:%06d" % (number, at): data[at : at + 4000] for at in range(0, len(data), 4000)}
+
+
 def use_old_processes(cluster, version, admin, login, web_port):
     """Make the old processes load modules and start programs, which now come from the new files."""
     cluster.run("user add ann --password-stdin", input=PASSWORD)
@@ -120,16 +127,21 @@ def use_old_launcher(cluster, version, admin):
     cluster.run("cluster wait")
 
 
-@pytest.mark.parametrize("version", ["0.3.0", "0.5.0"])
+@pytest.mark.parametrize("version", ["0.3.0", "0.5.0", "0.6.0"])
 def test_nothing_is_lost_or_missed_and_moments_from_both_sides_restore(tmp_path, version):
     commit = COMMITS[version]
     web_port = free_port()
     with ExitStack() as stack:
         options = f"--replicas 3 --secure --lua --web-port {web_port}"
-        cluster = stack.enter_context(old_cluster(commit, tmp_path, options))
+        sizes = {"config": ""} if MEGABYTES else {}
+        cluster = stack.enter_context(old_cluster(commit, tmp_path, options, **sizes))
         login = cluster.add_user("admin")
         db = stack.enter_context(Client(cluster.address, timeout=60, **login))
         admin = stack.enter_context(Admin(cluster.address, timeout=120, **login))
+        admin.create_keyspace("archive", shards=4, replicas=3)
+        archive = stack.enter_context(Client(cluster.address, keyspace="archive", timeout=120, **login))
+        for number in range(MEGABYTES):
+            archive.put_many(megabyte(number))
         load = stack.enter_context(running_load(release(commit).python, cluster.address, json.dumps(login)))
         holder = stack.enter_context(ended(cluster.start("lock --ttl 40 nightly -- cat")))
         until(lambda: db.exists("nightly"), timeout_s=60)
@@ -151,6 +163,8 @@ def test_nothing_is_lost_or_missed_and_moments_from_both_sides_restore(tmp_path,
         for process in (holder, load):
             process.stdin.close()
             assert process.wait() == 0
+        for number in range(MEGABYTES):
+            assert dict(archive.scan(prefix=f"{number:05}:")) == megabyte(number)
         cluster.run("cluster verify")
         cluster.run("backup verify backups")
         for name, (at, fewest_rows) in moments.items():
