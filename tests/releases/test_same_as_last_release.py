@@ -137,7 +137,7 @@ def observe(directory, partition, value_bytes, *, is_new):
         cluster.run("cluster down")
 
 
-@pytest.mark.parametrize(("partition", "value_bytes"), [("hash", 20)])
+@pytest.mark.parametrize(("partition", "value_bytes"), [("hash", 20), ("hash", 40_000), ("range", 2000)])
 def test_programs_see_the_same_and_cost_no_more(tmp_path, partition, value_bytes):
     old_seen, old_costs, old_clients = observe(tmp_path / "old", partition, value_bytes, is_new=False)
     seen, costs, clients = observe(tmp_path / "new", partition, value_bytes, is_new=True)

@@ -1,7 +1,7 @@
 """Secured, replicated clusters are upgraded in place, under load.
 
 0.3.0 has transactions, watchers and `backup follow`. 0.4.0 has a table, a queue and Celery's workers.
-0.5.0 gets both loads. With UPGRADE_MB=2000, the first test upgrades that much data at the default sizes.
+Later releases get both loads. With UPGRADE_MB=2000, the first test upgrades that much data at the default sizes.
 """
 
 import base64
@@ -193,7 +193,7 @@ def wait_for_shop(db, shop):
     until(lambda: db.exists(f"runs:{shop}:{tasks}"), timeout_s=120)
 
 
-@pytest.mark.parametrize("version", ["0.4.0", "0.5.0"])
+@pytest.mark.parametrize("version", ["0.4.0", "0.5.0", "0.6.0"])
 def test_no_order_job_or_task_is_lost_or_doubled(tmp_path, version):
     """The workers and the new shop share the installation of the cluster. The old shop has its own."""
     commit = COMMITS[version]
