@@ -72,6 +72,7 @@ def export(db, workers, folder, progress=None):
 def summarize(files, first_day=DAYS[0]):
     """Return the number of rows, and a checksum of all their columns."""
     query = "select count(*), sum(hash(day::varchar, id, kind, cents, text)) from read_parquet(?) where day >= ?"
+    duckdb.execute("set enable_progress_bar = false")  # it would print into the results
     return duckdb.execute(query, [str(files), first_day]).fetchone()
 
 
