@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any
 
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from shardkv.client.core.partitions import KeyPartition
 from shardkv.contrib.arrow.exporting import ExportProgress, ParquetExport, TaskMap
@@ -53,7 +54,10 @@ class Dataset:
         try:
             self.schema = pa.schema(schema)
         except (TypeError, ValueError) as error:
-            raise InvalidArgument(f"This is not a schema of Arrow: {error}.") from None
+            raise InvalidArgument(
+                f"This is not a schema of Arrow: {error}.",
+                hint='Use names such as "int64" and "timestamp[us]", or types such as pyarrow.decimal128(9, 2).',
+            ) from None
         if not self.schema.names:
             raise InvalidArgument("The schema has no column.", hint="Pass a schema with the columns to read.")
         self._table = None if table is None else TableRows.of(table)
@@ -90,10 +94,14 @@ class Dataset:
         return pa.Table.from_batches(self.batches(), self.schema)
 
     def to_pandas(self) -> Any:
-        """Read all rows into a DataFrame. It keeps Arrow's types, so that a null turns no integer into a float."""
+        """Read all rows into a DataFrame. It keeps Arrow's types, so that a null turns no integer into a float.
+
+        NaN becomes null, as pandas expects.
+        """
         import pandas
 
-        return self.to_arrow().to_pandas(types_mapper=pandas.ArrowDtype, ignore_metadata=True)
+        table = pa.table([*map(_with_nan_as_null, self.to_arrow().columns)], names=self.schema.names)
+        return table.to_pandas(types_mapper=pandas.ArrowDtype)
 
     def to_dask(self) -> Any:
         """Return a Dask DataFrame with a task for each partition. Needs the extra `dask`."""
@@ -124,6 +132,14 @@ class Dataset:
 
     def _export(self, folder: Folder, file_size: int | None = None) -> ParquetExport:
         return ParquetExport(folder, self.partitions, (self.schema, self._nulls, self._table), file_size)
+
+
+def _with_nan_as_null(column: pa.ChunkedArray) -> pa.ChunkedArray:
+    """A NaN makes the sum of its partition NaN. Dask takes that for a missing value, and skips the whole partition."""
+    if not pa.types.is_floating(column.type):
+        return column
+    wide = column.cast(pa.float64())  # few functions take float16
+    return pc.if_else(pc.is_nan(wide), None, wide).cast(column.type)
 
 
 def _frame(data: Dataset, columns: Sequence[str] | None = None, read_id: bytes = b"") -> Any:

@@ -184,6 +184,16 @@ def test_duckdb_polars_and_pandas(db, events):
 
 
 @pytest.mark.long
+def test_a_nan_hides_no_other_row_from_a_sum(db):
+    db.put_many({"{a}1": '{"kg": 1.5}', "{a}2": '{"kg": "NaN"}', "{a}3": "{}"})
+    for kind in ("float32", "float64"):
+        weights = Dataset(db.partitions(), {"kg": kind})
+        assert weights.to_dask().kg.sum().compute() == weights.to_pandas().kg.sum() == 1.5
+        assert weights.to_arrow()["kg"].null_count == 1
+    assert Dataset(db.partitions(), {"kg": "float16"}).to_pandas().kg.count() == 1
+
+
+@pytest.mark.long
 def test_dask_workers_read_only_the_needed_columns_and_never_old_rows(db, events, tmp_path):
     import distributed
 
