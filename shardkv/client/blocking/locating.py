@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import os
+import socket
 from functools import lru_cache
 
 from shardkv.client.blocking.client import Client
+from shardkv.client.core.connecting import nothing_runs
 from shardkv.client.core.locator import Locator
 from shardkv.client.core.target import Target, split_urls, to_target
+from shardkv.errors import InvalidArgument
+from shardkv.transport.address import Address, is_loopback, is_socket
 from shardkv.wire.messages import Login
 
 CLIENTS_MAX = 16
@@ -32,6 +36,7 @@ def client_at(locator: Locator) -> Client[bytes]:
 @lru_cache(CLIENTS_MAX)
 def _client(locator: Locator, credentials: object) -> Client[bytes]:
     """`credentials` keeps the clients of different users apart."""
+    _refuse_foreign_loopback(locator)
     return Client(
         _target(locator),
         keyspace=locator.keyspace,
@@ -39,6 +44,29 @@ def _client(locator: Locator, credentials: object) -> Client[bytes]:
         limits=locator.limits,
         direct=locator.direct,
     )
+
+
+def _refuse_foreign_loopback(locator: Locator) -> None:
+    """A task would take that for an outage, and wait for minutes with a warning that only its worker's log shows."""
+    if locator.machine in ("", socket.gethostname()):
+        return
+    # The name alone proves nothing: a container can share the network of its host.
+    if all(_is_closed_loopback(address, locator.timeout_s) for address in split_urls(locator.addresses)[0]):
+        raise InvalidArgument(
+            f"A worker on {socket.gethostname()} finds no router at {locator.addresses}, "
+            f"which is a local address of {locator.machine}.",
+            hint="Give the client, or SHARDKV_ROUTER, an address that all workers can reach.",
+        )
+
+
+def _is_closed_loopback(address: Address, timeout_s: float) -> bool:
+    if is_socket(address[0]) or not is_loopback(address[0]):
+        return False
+    try:
+        socket.create_connection(address, timeout_s).close()
+    except OSError as error:
+        return nothing_runs(address, error)
+    return False
 
 
 def _target(locator: Locator) -> Target:

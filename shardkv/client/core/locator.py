@@ -5,6 +5,7 @@ Invariant: its pickle has no login and no secret.
 
 from __future__ import annotations
 
+import socket
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -23,10 +24,13 @@ class Locator:
     limits: Limits = field(default=DEFAULT_LIMITS, repr=False)
     identity: Identity | None = field(default=None, repr=False, compare=False)
     """That of the client, until it is pickled."""
+    machine: str = field(default="", repr=False, compare=False)
+    """The name of the host that has first pickled it."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         limits = () if self.limits == DEFAULT_LIMITS else (self.limits,)
-        return Locator, (self.addresses, self.keyspace, self.ca_file, self.timeout_s, self.direct, *limits)
+        arguments = (self.addresses, self.keyspace, self.ca_file, self.timeout_s, self.direct, *limits)
+        return Locator, arguments, {"machine": self.machine or socket.gethostname()}
 
     def __dask_tokenize__(self) -> object:
         """Dask names a task by the fields of its dataclasses. It would hash the login, and fail on the TLS context."""

@@ -2,9 +2,10 @@
 
 import os
 import pickle
+import socket
 import subprocess
 import sys
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import pytest
 
@@ -138,3 +139,17 @@ def test_a_table_and_its_index_in_a_snapshot(shared_cluster, read_as):
             assert (accounts.count(), accounts.get(3), db.count()) == (2, None, 0)
         with pytest.raises(SnapshotLost):
             accounts.get(1)
+
+
+def test_a_worker_on_another_machine_does_not_wait_for_a_local_address(shared_cluster, monkeypatch):
+    with shared_cluster.client(keyspace=shared_cluster.new_keyspace(shards=1), timeout=60) as db:
+        db.put("a", "1")
+        partitions = db.partitions()
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        locator = replace(db._locator, addresses=f"127.0.0.1:{closed.getsockname()[1]}")
+        reachable, unreachable = pickle.loads(pickle.dumps([partitions, replace(partitions[0], _locator=locator)]))
+        monkeypatch.setattr(socket, "gethostname", lambda: "other")
+        assert rows_of(reachable) == [(b"a", b"1")]  # as in a container with its host's network
+        with pytest.raises(InvalidArgument, match="A worker on other finds no router at 127"):
+            iter(pickle.loads(pickle.dumps(unreachable)))
