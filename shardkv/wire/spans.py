@@ -8,6 +8,15 @@ Span = tuple[Any, Any]
 """A half-open range of keys or of hash tokens. Its end is None if it has none."""
 
 
+def common_prefix(keys: list[bytes]) -> bytes:
+    """Return the longest prefix of all these keys."""
+    first, last = min(keys, default=b""), max(keys, default=b"")
+    for at, byte in enumerate(first):
+        if byte != last[at]:
+            return first[:at]
+    return first
+
+
 def next_prefix(prefix: bytes) -> bytes | None:
     """Return the smallest key above all keys that start with `prefix`, or None if there is none."""
     kept = prefix.rstrip(b"\xff")

@@ -10,11 +10,10 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
-from os.path import commonprefix
-from typing import Protocol, cast
+from typing import Protocol
 
 from shardkv.errors import ShardKVError
-from shardkv.wire.spans import Span, overlap
+from shardkv.wire.spans import Span, common_prefix, overlap
 from shardkv.wire.watch import Position
 from shardkv_node.engine.writes.history import History
 from shardkv_node.engine.writes.history_rows import BOUND_BYTES_MAX
@@ -112,5 +111,5 @@ def _prefix_of(keys: Span) -> bytes:
     start, stop = keys
     if stop is None:
         return b""
-    prefix = cast(bytes, start if stop.startswith(start) else commonprefix([start, stop]))  # noqa: RUF071
+    prefix = start if stop.startswith(start) else common_prefix([start, stop])
     return prefix[: 4 * BOUND_BYTES_MAX]

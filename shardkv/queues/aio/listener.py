@@ -15,7 +15,6 @@ import threading
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Sequence
-from os.path import commonprefix
 from typing import Any, Protocol, cast
 
 from shardkv.errors import AuthError, ClientClosed, CursorExpired, ShardKVError, StoreClosed
@@ -23,6 +22,7 @@ from shardkv.layers.aio import AsyncRawClient, AsyncRawStore
 from shardkv.queues.aio.background import spawn
 from shardkv.queues.aio.taker import AsyncQueueTaker
 from shardkv.queues.format import prefix_of
+from shardkv.wire.spans import common_prefix
 
 FEW_QUEUES = 4
 """Up to this many queues are watched and polled separately."""
@@ -76,7 +76,7 @@ class AsyncQueueListeners:
         prefixes = [taker.store.keys.waiting for taker in takers]
         if self.may_be_wide and len({*by_prefix, *prefixes}) > FEW_QUEUES and not by_prefix.keys() >= set(prefixes):
             # If it stands for one queue, it also includes the others, so that the next queue probably fits.
-            common = cast(bytes, commonprefix(prefixes if len(takers) > FEW_QUEUES else [*by_prefix, *prefixes]))  # noqa: RUF071
+            common = common_prefix(prefixes if len(takers) > FEW_QUEUES else [*by_prefix, *prefixes])
             prefixes = [next(filter(common.startswith, by_prefix), common)] * len(takers)
         served = defaultdict(list)
         for prefix, taker in zip(prefixes, takers, strict=True):

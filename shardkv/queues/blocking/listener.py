@@ -8,7 +8,6 @@ import time
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Sequence
-from os.path import commonprefix
 from typing import Any, Protocol, cast
 
 from shardkv.errors import AuthError, ClientClosed, CursorExpired, ShardKVError, StoreClosed
@@ -16,6 +15,7 @@ from shardkv.layers.blocking import RawClient, RawStore
 from shardkv.queues.blocking.background import spawn
 from shardkv.queues.blocking.taker import QueueTaker
 from shardkv.queues.format import prefix_of
+from shardkv.wire.spans import common_prefix
 
 FEW_QUEUES = 4
 """Up to this many queues are watched and polled separately."""
@@ -69,7 +69,7 @@ class QueueListeners:
         prefixes = [taker.store.keys.waiting for taker in takers]
         if self.may_be_wide and len({*by_prefix, *prefixes}) > FEW_QUEUES and not by_prefix.keys() >= set(prefixes):
             # If it stands for one queue, it also includes the others, so that the next queue probably fits.
-            common = cast(bytes, commonprefix(prefixes if len(takers) > FEW_QUEUES else [*by_prefix, *prefixes]))  # noqa: RUF071
+            common = common_prefix(prefixes if len(takers) > FEW_QUEUES else [*by_prefix, *prefixes])
             prefixes = [next(filter(common.startswith, by_prefix), common)] * len(takers)
         served = defaultdict(list)
         for prefix, taker in zip(prefixes, takers, strict=True):

@@ -1,0 +1,13 @@
+"""The arithmetic of ranges."""
+
+import random
+
+from shardkv.wire.spans import common_prefix
+
+
+def test_a_common_prefix_is_the_longest_that_all_keys_have():
+    rng = random.Random(1)
+    for _ in range(500):
+        keys = [bytes(rng.choices(b"\0\0\0\xff", k=rng.randrange(6))) for _ in range(rng.randint(1, 4))]
+        shared = [keys[0][:size] for size in range(6) if all(key.startswith(keys[0][:size]) for key in keys)]
+        assert common_prefix(keys) == shared[-1]
