@@ -1,12 +1,9 @@
 """CPU time of `export --snapshot` as JSON lines and as Parquet, on 3 and on 12 nodes.
 
-    python -m tests.bench.exports [--megabytes 50] [--row-bytes 100] [--nodes 3 12]
-
 The rows are JSON objects with five fields, in compacted tables of a hash keyspace with 24 shards and one copy. The
 command runs in this process, so its imports are not counted. Neither is what the servers use while they are idle.
 """
 
-import argparse
 import json
 import random
 import tempfile
@@ -17,6 +14,7 @@ import psutil
 
 from shardkv import Admin
 from shardkv.cli.main import main as command
+from tests.bench.figures import table
 from tests.worlds.cluster import cluster_world
 
 WAYS = {
@@ -24,6 +22,9 @@ WAYS = {
     "Parquet, exact": ["--format", "parquet"],
     "Parquet, typed": ["--format", "parquet", "--schema", "_key:string,id:int,kind:string,x:float,ok:bool,text:string"],
 }
+MEGABYTES = 50
+ROW_BYTES = 100
+NODES = (3, 12)
 BATCH_ROWS = 5000
 IDLE_S = 5
 
@@ -56,10 +57,11 @@ def cpu_of(world, work, *arguments):
     return [after - first for after, first in zip(clocks(), before, strict=True)]
 
 
-def measure(folder, nodes, options):
+def measure(folder, nodes, wanted_bytes):
+    cells = []
     with cluster_world(folder, "--nodes", str(nodes), "--shards", "24") as world:
         with world.client(timeout=120) as db, Admin(world.address, timeout=120) as admin:
-            gigabytes = load(db, options.megabytes * 10**6, options.row_bytes) / 1e9
+            gigabytes = load(db, wanted_bytes, ROW_BYTES) / 1e9
             admin.compact()
         export = ["export", "--snapshot", "--router", world.address, "--timeout", "120"]
         assert not command([*export, "--format", "parquet", "--prefix", "event:000000", str(folder / "warm")])
@@ -67,16 +69,15 @@ def measure(folder, nodes, options):
         for name, words in WAYS.items():
             wall_s, *used = cpu_of(world, command, [*export, *words, str(folder / name)])
             costs = [(busy - rest * wall_s / idle_s) / gigabytes for busy, rest in zip(used, idle, strict=True)]
-            parts = " + ".join(f"{cost:.1f}" for cost in costs)
-            print(f"{nodes} nodes, {name}: {sum(costs):.1f} s/GB = {parts} (command, router, nodes)", flush=True)
+            cells.append(" + ".join(f"{max(0, cost):.0f}" for cost in costs))
+    return cells
 
 
-if __name__ == "__main__":
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--megabytes", type=int, default=50)
-    parser.add_argument("--row-bytes", type=int, default=100)
-    parser.add_argument("--nodes", type=int, nargs="+", default=[3, 12])
-    options = parser.parse_args()
-    for count in options.nodes:
+def formats(effort):
+    wanted_bytes, columns = effort.scaled(MEGABYTES * 10**6), []
+    for nodes in NODES:
         with tempfile.TemporaryDirectory() as temporary:
-            measure(Path(temporary), count, options)
+            columns.append(measure(Path(temporary), nodes, wanted_bytes))
+    yield f"""CPU seconds per GB for one `export --snapshot` of {wanted_bytes / 1e6:g} MB, as command + router + nodes,
+        without start-up and idle time. The rows have {ROW_BYTES} bytes and five fields, in one copy."""
+    yield table(["format", *(f"{nodes} nodes" for nodes in NODES)], zip(WAYS, *columns, strict=True))
