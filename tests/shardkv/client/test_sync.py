@@ -21,7 +21,7 @@ from tests.worlds.waiting import until
 
 
 def test_threads_share_a_client_and_each_gets_its_own_answers(router):
-    with Client(router.address) as db, ThreadPoolExecutor(16) as threads:
+    with Client(router.address, timeout=60) as db, ThreadPoolExecutor(16) as threads:
 
         def use(name: str) -> None:
             for number in range(50):
