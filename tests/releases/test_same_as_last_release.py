@@ -11,9 +11,9 @@ import socket
 import ssl
 import subprocess
 from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
 from urllib.parse import quote
 
-import psutil
 import pytest
 
 from shardkv import Admin, Client
@@ -45,6 +45,7 @@ MARGINS = {"commits": 40, "groups": 300, "copies": 0, "read_kb": 10_000, "writte
 class ComparedCluster(LaunchedCluster):
     def prepare(self, partition):
         self.web = Web(free_port())
+        self._io_by_thread = {}
         self.up(f"--nodes 5 --replicas 3 --secure --web-port {self.web.port}", shards=10, config=CONFIG)
         self.login = self.add_user("admin")
         password = quote(self.login["password"], safe="")
@@ -70,12 +71,22 @@ class ComparedCluster(LaunchedCluster):
 
         cached = scrape()
         text = first_result(fresh_metrics, timeout_s=120)
-        nodes = [psutil.Process(self.record_of(f"node-{number}")["pid"]).io_counters() for number in range(1, 6)]
+        threads = self.io_of_node_threads()
         return {name: int(total(text, metric) or 0) for name, metric in METRICS.items()} | {
-            "read_kb": sum(node.read_chars for node in nodes) // 1000,
-            "written_kb": sum(node.write_chars for node in nodes) // 1000,
+            "read_kb": sum(int(each["rchar"]) for each in threads) // 1000,
+            "written_kb": sum(int(each["wchar"]) for each in threads) // 1000,
             "cpu_ms": int(1000 * total(text, "process_cpu_seconds_total")),
         }
+
+    def io_of_node_threads(self):
+        """The counters of a whole process would jump by those of a storage worker, whenever an idle one ends."""
+        for number in range(1, 6):
+            pid = self.record_of(f"node-{number}")["pid"]
+            for thread in Path(f"/proc/{pid}/task").iterdir():
+                with suppress(FileNotFoundError, ProcessLookupError):
+                    lines = (thread / "io").read_text().splitlines()
+                    self._io_by_thread[thread] = dict(line.split(": ") for line in lines)
+        return self._io_by_thread.values()
 
     def run_program(self, name, value_bytes):
         command = [self.installation.python, "-I", compared_programs.__file__, name, self.url, str(value_bytes)]
