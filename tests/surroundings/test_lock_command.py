@@ -96,10 +96,10 @@ def test_a_daemon_can_be_kept(lock, capfd, code):
 
 
 @pytest.mark.long
-def test_a_script_with_a_paused_process_outlives_the_command(lock):
+def test_a_paused_process_of_the_calling_script_outlives_the_command(lock):
     """The script leads its session, as under cron or systemd."""
-    script = 'sleep 100 & kill -STOP $!; "$@"; code=$?; kill -KILL $!; exit $code'
+    script = 'sleep 100 & kill -STOP $!; "$@"; echo $?; kill -KILL $!; wait $!; echo $?'
     # The command ends once the guard has left its process group.
     job = 'until [ "$(cut -d " " -f 5 /proc/$PPID/stat)" = $PPID ]; do sleep 0.05; done; exit 7'
     command = ["env", "--default-signal=HUP", "sh", "-c", script, "sh", *shardkv(*lock, "job", "sh", "-c", job)]
-    assert subprocess.run(command, start_new_session=True, check=False).returncode == 7
+    assert subprocess.check_output(command, start_new_session=True, text=True) == f"7\n{128 + signal.SIGKILL}\n"

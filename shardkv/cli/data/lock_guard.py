@@ -131,8 +131,8 @@ class _Guard:
             os.write(2, os.fsencode(f"Error: Cannot run {command[0]}: {error.strerror}.\n"))
             return EXIT_NO_COMMAND if isinstance(error, FileNotFoundError) else EXIT_CANNOT_RUN
         try:
-            # Another group is not enough. The command's end would then count as orphaning the caller's group, which the
-            # kernel hangs up if one of its processes is paused.
+            # Another group is not enough. The command's end would then count as orphaning the caller's group, and the
+            # kernel would hang up its paused processes.
             os.setsid()
             self._watch(tree)
             if self._keeps_daemons and self._code is not None:
