@@ -23,7 +23,7 @@ import pytest
 from shardkv.security.certificates import create_authority, issue
 from shardkv.units import parse_size
 from tests.worlds.network import network
-from tests.worlds.waiting import until
+from tests.worlds.waiting import first_result, until
 
 CORE = "/api/v1/namespaces/default"
 ZONE_LABEL = "topology.kubernetes.io/zone"
@@ -122,8 +122,7 @@ class Kubernetes:
         def found():
             return [pod for pod in self.api(f"{CORE}/pods")["items"] if pod["metadata"]["name"].startswith(prefix)]
 
-        until(found, timeout_s=120, what=f"pod {prefix}")
-        return found()[0]["spec"]
+        return first_result(found, timeout_s=120, what=f"pod {prefix}")[0]["spec"]
 
     def run_pod(self, name, host, spec=None, stdout=None):
         spec, address = spec or self.pod(name), self.net.addresses[host]
