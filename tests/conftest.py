@@ -100,6 +100,16 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     FORKS.enabled = not any(item.get_closest_marker(name) for name in ("long", "new_interpreters"))
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol() -> Generator[None, object, object]:
+    """A server's command that runs in this process makes new files private. Later tests need them as other users."""
+    before = os.umask(0o022)
+    try:
+        return (yield)
+    finally:
+        os.umask(before)
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """The slow files first: several processes share the files, and a short one is the best one to end with.
 
