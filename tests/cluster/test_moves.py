@@ -47,14 +47,13 @@ def world(cluster: WiredCluster) -> Iterator[WiredCluster]:
 def test_moves_under_load_lose_and_repeat_nothing(world: WiredCluster, moves: tuple[str, ...]) -> None:
     """`moves`: the node that is to own all shards, one after the other."""
     meta, load = Meta(world.proxies["meta"].address), Load(world, seed=7)
-    load.start()
-    for there in moves:
-        for shard in [one.id for one in meta.topology().shards.values() if one.node != there]:
-            done = meta.wait_over(shard, meta.move(shard, there))
-            assert done is not None
-            assert (done.node, done.problem) == (there, "")
-    until(lambda: load.scans.counts > 1 or load.scans.surprises, timeout_s=60)
-    load.stop()
+    with load:
+        for there in moves:
+            for shard in [one.id for one in meta.topology().shards.values() if one.node != there]:
+                done = meta.wait_over(shard, meta.move(shard, there))
+                assert done is not None
+                assert (done.node, done.problem) == (there, "")
+        until(lambda: load.scans.counts > 1 or load.scans.surprises, timeout_s=60)
     refused = [writer.refused for writer in load.writers]
     assert not any(refused), f"calls did not outlast a move: {refused}"
     check_owners(world, meta)
@@ -63,14 +62,13 @@ def test_moves_under_load_lose_and_repeat_nothing(world: WiredCluster, moves: tu
 @pytest.mark.long
 def test_splits_and_merges_under_load_lose_and_repeat_nothing(world: WiredCluster) -> None:
     meta, load = Meta(world.proxies["meta"].address), Load(world, seed=8)
-    load.start()
-    for shard in list(meta.topology().shards.values()):
-        middle = shard.start + 2**61 if isinstance(shard.start, int) else (shard.start or b"0") + b"-still-01"
-        assert meta.wait_over(shard.id, meta.split(shard.id, middle)) is None
-        halves = meta.halves(shard)
-        assert meta.wait_over(halves[0], meta.merge(*halves)) is None
-    until(lambda: load.scans.counts > 1 or load.scans.surprises, timeout_s=60)
-    load.stop()
+    with load:
+        for shard in list(meta.topology().shards.values()):
+            middle = shard.start + 2**61 if isinstance(shard.start, int) else (shard.start or b"0") + b"-still-01"
+            assert meta.wait_over(shard.id, meta.split(shard.id, middle)) is None
+            halves = meta.halves(shard)
+            assert meta.wait_over(halves[0], meta.merge(*halves)) is None
+        until(lambda: load.scans.counts > 1 or load.scans.surprises, timeout_s=60)
     refused = [writer.refused for writer in load.writers]
     assert not any(refused), f"calls did not outlast a split or merge: {refused}"
     check_owners(world, meta)

@@ -68,17 +68,17 @@ ETCD_IS_AWAY = r"etcd(://| at http://).* (did not answer|cannot be reached)"
 
 @pytest.mark.timeout(300)
 def test_etcd_is_named_when_it_is_the_cause(world: Hosts) -> None:
+    def names_each_member() -> bool:
+        found = seen(world)[1]
+        assert {node["name"] for node in found["nodes"]} == {"node-1", "node-2", "node-3"}
+        states = {each["name"]: each["state"] for each in found["processes"] if each["role"] == "etcd"}
+        return states == {"etcd-1": "not answering", "etcd-2": "not answering", "etcd-3": "no majority"}
+
     wait_well(world)
     world.kill("etcd-1", "etcd-2")
-    wait_advice(world, "metadata store cannot be reached", "members of etcd must run")
-    found = seen(world)[1]
-    assert {node["name"] for node in found["nodes"]} == {"node-1", "node-2", "node-3"}
-    assert {each["name"]: each["state"] for each in found["processes"] if each["role"] == "etcd"} == {
-        "etcd-1": "not answering",
-        "etcd-2": "not answering",
-        "etcd-3": "no majority",
-    }
     try:
+        wait_advice(world, "metadata store cannot be reached", "members of etcd must run")
+        until(names_each_member)  # on a busy machine, a status can lack them
         with world.admin(timeout=4) as admin, pytest.raises(MetadataUnavailable, match=ETCD_IS_AWAY):
             admin.shards()
     finally:

@@ -269,9 +269,13 @@ class Load:
         self._hot = HotKeys(world.addresses, KEYS, seed=seed, threads=3, tasks=3)
         self.scans = Scans(world, self.rows)
 
-    def start(self) -> None:
+    def __enter__(self) -> None:
         for one in (*self.writers, self._hot, self.scans):
             one.start()
+
+    def __exit__(self, *_: object) -> None:
+        """Also after a failure, or it would write into the next tests of its cluster."""
+        self.stop()
 
     def stop(self) -> None:
         """End it, and compare all that was told with what is there."""
