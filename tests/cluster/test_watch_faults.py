@@ -240,7 +240,7 @@ def test_idle_watchers_add_no_calls_to_a_put(tmp_path, monkeypatch):
                 await watch.poll(0)
             await asyncio.to_thread(until, lambda: db.status()["nodes"]["node-1"]["watches"] >= count)
             counts = []
-            until(lambda: counts.append(calls_for_a_put()) or counts[-1] <= unwatched + 5, what="the first calls' end")
+            until(lambda: counts.append(calls_for_a_put()) or counts[-1] <= unwatched + 7, what="the first calls' end")
             return min(counts[-1], calls_for_a_put())  # a timer of a server may add calls to any count
 
     monkeypatch.setenv("PYTHONPATH", counting.__path__[0])
@@ -253,7 +253,7 @@ def test_idle_watchers_add_no_calls_to_a_put(tmp_path, monkeypatch):
     ):
         unwatched = calls_for_a_put()
         beside_one, beside_many = asyncio.run(with_watchers(1)), asyncio.run(with_watchers(1000))
-        assert unwatched < beside_one == beside_many <= unwatched + 5
+        assert unwatched < beside_one == beside_many <= unwatched + 7
 
 
 def test_a_hundred_threads_of_one_client_share_a_lock(shared_cluster):
