@@ -20,9 +20,9 @@ restart_most_ms = 100
 crash_loop_starts = 1000
 """
 NODES = 2
-ROWS, VALUE_BYTES = 4_000, 7_000
-GROWTH_BYTES_MAX = 9 * MIB
-"""The rows are 27 MiB, of which each node has half."""
+ROWS, VALUE_BYTES = 12_000, 7_000
+GROWTH_BYTES_MAX = 16 * MIB
+"""The rows are 80 MiB, of which each node has half."""
 
 
 @pytest.fixture(scope="module", params=["hash", pytest.param("range", marks=pytest.mark.long)])
