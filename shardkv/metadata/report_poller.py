@@ -68,7 +68,6 @@ class ReportPoller:
         self._on_report = on_report
         self._polled: dict[str, tuple[tuple[str, int], asyncio.Task[None]]] = {}
         """By node: its address and incarnation, and the task that polls it."""
-        """By node: its address, and the task that polls it."""
         self._interval_s = 1.0
         self._shortened_at = 0.0
         """When the interval last got shorter."""
@@ -155,6 +154,8 @@ class NodeReports:
         self._poller = ReportPoller(me=me, on_report=self._on_report)
         self._last_reports: dict[str, LastReport] = {}
         """By node. None: it did not answer in time, and has not reported since."""
+        self._silent_incarnations: dict[str, int] = {}
+        """By node: the last one that did not answer in time."""
         self._arrived = asyncio.Event()
         self._idle_timer: asyncio.TimerHandle | None = None
 
@@ -174,7 +175,7 @@ class NodeReports:
             self._poller.hurry()
         started = loop.time()
         while missing := {name for name in topology.members if not self._is_fresh(topology, name, since_ms)}:
-            if missing <= {name for name, last in self._last_reports.items() if last.report is None}:
+            if all(self._is_known_silent(topology, name) for name in missing):
                 break
             self._arrived.clear()
             try:
@@ -183,6 +184,7 @@ class NodeReports:
             except TimeoutError:
                 break
         self._last_reports |= dict.fromkeys(missing, LastReport(None, steady_ms()))
+        self._silent_incarnations |= {name: topology.nodes[name].incarnation for name in missing}
         return {name: self._last_reports[name] for name in topology.members}
 
     def forget_silence(self) -> None:
@@ -199,6 +201,13 @@ class NodeReports:
     def _on_report(self, report: NodeReport) -> None:
         self._last_reports[report.name] = LastReport(report, steady_ms())
         self._arrived.set()
+
+    def _is_known_silent(self, topology: Topology, name: str) -> bool:
+        """A node that has restarted since its silence is awaited again, or a plan would leave it out."""
+        last = self._last_reports.get(name)
+        if last is None or last.report is not None:
+            return False
+        return self._silent_incarnations[name] == topology.nodes[name].incarnation
 
     def _has_old_report(self, topology: Topology) -> bool:
         answering = (name for name, last in self._last_reports.items() if last.report and name in topology.members)

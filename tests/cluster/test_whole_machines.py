@@ -25,11 +25,12 @@ class LoopbackMachines:
         self._directory, self._etcd = directory, etcd
         self._meta_port, self._router_port = kept_port(), kept_port()
         self.routers = ",".join(f"{host}:{self._router_port}" for host in HOSTS)
+        self.metas = [f"{host}:{self._meta_port}" for host in HOSTS]
         self.running = {}
 
     def start(self, host, program):
         number = host.split(".")[2]
-        metas = ",".join(f"{each}:{self._meta_port}" for each in HOSTS)
+        metas = ",".join(self.metas)
         nodes = [f"node-{number}{letter}" for letter in "ab"]
         lines = [f"node run --name {name} --meta {metas} --data-dir {name} --port 0 --host {host}" for name in nodes]
         if host in HOSTS:
@@ -84,6 +85,9 @@ def test_the_next_machine_can_stop_after_the_wait_for_one_that_was_long_away(mac
         machines.start(HOSTS[0], shardkv())
         if is_upgrade:
             assert "Run `shardkv cluster rebalance`" in machines.command("wait --safe --timeout 200", code=2)
+            for meta in machines.metas:  # in 0.6.0, its first command takes a returned node for silent
+                with Admin(meta, timeout=60) as asked:
+                    until(lambda asked=asked: all(node.state == "serving" for node in asked.nodes()))
             machines.command("rebalance")
         machines.command("wait --safe --timeout 200")
         assert [copies_on(admin, host) for host in HOSTS] == [6, 6, 6]

@@ -1,6 +1,7 @@
 """The polls for the status do not grow with the cluster, and its reports are still recent."""
 
 import asyncio
+from unittest.mock import AsyncMock, Mock
 
 import msgspec
 
@@ -44,5 +45,26 @@ async def test_a_large_cluster_is_polled_when_a_command_finds_old_reports(monkey
         now_ms = 60_000
         assert {last.report and last.at_ms for last in (await reports.latest(topology)).values()} == {now_ms}
         assert len(polled) == 2 * len(NODES)
+    finally:
+        reports.stop()
+
+
+async def test_the_first_command_after_a_silent_node_has_restarted_waits_for_it(monkeypatch):
+    async def call(op, request, *, timeout_s):
+        return msgspec.msgpack.encode({"report": report})
+
+    def topology(incarnation):
+        nodes = {"n0": Mock(address="127.0.0.1:1", incarnation=incarnation)}
+        return Mock(nodes=nodes, members=nodes)
+
+    monkeypatch.setattr(report_poller, "Channel", lambda *_, **__: Mock(call=call, close=AsyncMock()))
+    monkeypatch.setattr(report_poller, "REPORT_TIMEOUT_S", 0.001)
+    report, reports = None, NodeReports(me=lambda: Identity("meta", "meta"))
+    try:
+        assert (await reports.latest(topology(1)))["n0"].report is None
+        monkeypatch.setattr(report_poller, "REPORT_TIMEOUT_S", 1000)
+        assert (await reports.latest(topology(1)))["n0"].report is None  # at once
+        report = NodeReport("n0", 2, 2, [])
+        assert (await reports.latest(topology(2)))["n0"].report == report
     finally:
         reports.stop()
