@@ -75,8 +75,10 @@ def copies_on(admin, host):
 def test_the_next_machine_can_stop_after_the_wait_for_one_that_was_long_away(machines, is_upgrade):
     for host in HOSTS:
         machines.start(host, [release("8965beaf").shardkv] if is_upgrade else shardkv())
-    assert "survives the loss of any one machine" in machines.command("wait --safe --timeout 200")
+    machines.command("wait --timeout 200")
     with Admin(machines.routers, timeout=60) as admin, Client(machines.routers, timeout=60) as db:
+        until(lambda: len(admin.status().processes) == 3 * len(HOSTS), what="each etcd, metadata process and router")
+        assert "survives the loss of any one machine" in machines.command("wait --safe --timeout 200")
         db.put_many(ROWS)
         admin.change_settings(replace_after_ms=8000, away_ms=8000, balance_after_ms=0, auto_balance=not is_upgrade)
         machines.kill(HOSTS[0])
