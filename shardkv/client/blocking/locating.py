@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import socket
+import time
 from functools import lru_cache
 
 from shardkv.client.blocking.client import Client
@@ -15,6 +16,7 @@ from shardkv.transport.address import Address, is_loopback, is_socket
 from shardkv.wire.messages import Login
 
 CLIENTS_MAX = 16
+PROBE_INTERVAL_S = 0.2
 VARIABLES = ("SHARDKV_USER", "SHARDKV_PASSWORD", "SHARDKV_CA_FILE")
 
 _inherited: dict[str, object] = {}
@@ -50,13 +52,16 @@ def _refuse_foreign_loopback(locator: Locator) -> None:
     """A task would take that for an outage, and wait for minutes with a warning that only its worker's log shows."""
     if locator.machine in ("", socket.gethostname()):
         return
-    # The name alone proves nothing: a container can share the network of its host.
-    if all(_is_closed_loopback(address, locator.timeout_s) for address in split_urls(locator.addresses)[0]):
-        raise InvalidArgument(
-            f"A worker on {socket.gethostname()} finds no router at {locator.addresses}, "
-            f"which is a local address of {locator.machine}.",
-            hint="Give the client, or SHARDKV_ROUTER, an address that all workers can reach.",
-        )
+    # The name alone proves nothing: a container can share the network of its host, whose router may be restarting.
+    deadline = time.monotonic() + locator.timeout_s
+    while all(_is_closed_loopback(address, locator.timeout_s) for address in split_urls(locator.addresses)[0]):
+        if time.monotonic() >= deadline:
+            raise InvalidArgument(
+                f"A worker on {socket.gethostname()} finds no router at {locator.addresses}, "
+                f"which is a local address of {locator.machine}.",
+                hint="Give the client, or SHARDKV_ROUTER, an address that all workers can reach.",
+            )
+        time.sleep(PROBE_INTERVAL_S)
 
 
 def _is_closed_loopback(address: Address, timeout_s: float) -> bool:

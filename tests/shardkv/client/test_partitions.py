@@ -11,6 +11,7 @@ import pytest
 
 from shardkv import Admin, AsyncClient, InvalidArgument, SnapshotLost, Table
 from shardkv.cli.admin.cluster_status import _snapshots
+from shardkv.client.blocking import locating
 from shardkv.client.core.calls import PageCall
 from tests.worlds.waiting import until
 
@@ -147,9 +148,20 @@ def test_a_worker_on_another_machine_does_not_wait_for_a_local_address(shared_cl
         partitions = db.partitions()
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
-        locator = replace(db._locator, addresses=f"127.0.0.1:{closed.getsockname()[1]}")
+        locator = replace(db._locator, addresses=f"127.0.0.1:{closed.getsockname()[1]}", timeout_s=0.1)
         reachable, unreachable = pickle.loads(pickle.dumps([partitions, replace(partitions[0], _locator=locator)]))
         monkeypatch.setattr(socket, "gethostname", lambda: "other")
         assert rows_of(reachable) == [(b"a", b"1")]  # as in a container with its host's network
         with pytest.raises(InvalidArgument, match="A worker on other finds no router at 127"):
             iter(pickle.loads(pickle.dumps(unreachable)))
+
+
+def test_a_worker_in_a_container_waits_for_a_router_that_restarts(shared_cluster, monkeypatch):
+    with shared_cluster.client(keyspace=shared_cluster.new_keyspace(shards=1), timeout=60) as db:
+        db.put("a", "1")
+        partitions = pickle.loads(pickle.dumps(db.partitions()))
+    refusals = [True]
+    monkeypatch.setattr(socket, "gethostname", lambda: "other")
+    monkeypatch.setattr(locating, "_is_closed_loopback", lambda *_: refusals and refusals.pop())
+    assert rows_of(partitions) == [(b"a", b"1")]
+    assert not refusals
