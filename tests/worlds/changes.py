@@ -282,10 +282,10 @@ class Load:
         self.scans.stop()
         for writer in self.writers:
             writer.stop()
+        self._hot.stop()
         for writer in self.writers:
             writer.join(30)
             assert not writer.surprises, writer.surprises
-        self._hot.stop()
         assert not self._hot.surprises, self._hot.surprises
         check_versions(self._hot.versions)
         check(self._hot.operations, Register())
