@@ -96,7 +96,7 @@ class Dataset:
     def to_pandas(self) -> Any:
         """Read all rows into a DataFrame. It keeps Arrow's types, so that a null turns no integer into a float.
 
-        NaN becomes null, as pandas expects.
+        In a column of floats, NaN becomes null, as pandas expects.
         """
         import pandas
 
