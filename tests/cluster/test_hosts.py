@@ -185,7 +185,7 @@ def test_a_machine_that_was_lost_has_its_shards_when_it_is_back(tmp_path: Path) 
 def says_what_to_do(world: Hosts) -> bool:
     with world.admin(timeout=20) as admin:
         advice = " ".join(admin.status().advice)
-    return "node-2 does not answer" in advice and "Start node-2 on host-2" in advice
+    return "node-2 does not answer" in advice and f"Start node-2 on {world.net.addresses['host-2']}" in advice
 
 
 def outcome(db: Client[bytes], key: bytes) -> str:
@@ -237,7 +237,7 @@ def test_a_machine_is_drained_and_taken_away(tmp_path: Path) -> None:
         world.start()
         with load(world, seed=4) as hot:
             told = world.run("cluster", "remove-node", "node-4", "--router", world.addresses[0])
-            assert "Stop it on host-4, and delete its data directory" in told
+            assert f"Stop it on {world.net.addresses['host-4']}, and delete its data directory" in told
             assert owned(world)["node-4"] == 0
             assert world.stop("router-4") == world.stop("node-4") == 0
             world.net.unplug("host-4")
