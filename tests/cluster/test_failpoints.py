@@ -16,7 +16,7 @@ import pytest
 
 from shardkv import Admin
 from shardkv.errors import InvalidArgument, ShardKVError
-from tests.worlds.change_steps import SHARD_OPERATIONS, split_in_half
+from tests.worlds.change_steps import DROPPED, SHARD_OPERATIONS, split_in_half
 from tests.worlds.changes import SMALL, Meta, status_of
 from tests.worlds.leftovers import check_whole, left_over
 from tests.worlds.waiting import until
@@ -133,6 +133,8 @@ class Case:
         shards = self.shards()
         assert len(shards) == (2 if self.operation.kind == "split" else 1)
         assert {len(shard.isr) for shard in shards} == {self.operation.replicas_after}
+        if self.operation.kind == "drop":
+            self.rows = {key: value for key, value in self.rows.items() if not key.startswith(DROPPED)}
         for shard in shards:
             for name in [shard.node, *{*shard.holders} - {shard.node}]:
                 with suppress(InvalidArgument):  # it is the primary already
