@@ -333,6 +333,8 @@ def stalled_copy_lets_go_of_the_log():
     Pacing.wait_for = stuck
     story.faults.lose_disk(story.replicas_of_first_shard()[2], 0.1)
     story.wait(lambda: any(node._replication.status()["copying"] for node in _nodes(story)), seconds=20)
+    # The other two keep the log of an absence's first second, since they have not counted it as missed.
+    story.wait(lambda: sum(node._replication.storage.counts_bytes for node in _nodes(story)) == 2)
     _write(db, 20), run(6)
     story.admin.compact(), run(3)
     expect(_log_bytes(story) < 8 * ROUND_BYTES, f"A stalled copy keeps {_log_bytes(story)} bytes of log.")
