@@ -33,6 +33,7 @@ CONFIG = f"""
 [engine]
 memtable_bytes_max = "4M"
 block_cache_bytes = "1M"
+scrub_bytes_per_s = 0  # it would read all tables during whichever program runs a minute after the start
 [limits]
 connections_max = {CONNECTIONS_MAX}
 """
@@ -40,8 +41,6 @@ METRICS = {"commits": "transaction_commits_total", "groups": "commit_groups_tota
 FACTOR = 1.5
 MARGINS = {"commits": 40, "groups": 300, "copies": 0, "read_kb": 10_000, "written_kb": 10_000}
 """A count may grow by FACTOR and its margin, since it depends on which calls happen to meet."""
-UNSTEADY = {("returning_node", "read_kb")}
-"""This count varies threefold in either release. The copies and the written bytes show what a returning node gets."""
 
 
 class ComparedCluster(LaunchedCluster):
@@ -105,7 +104,10 @@ class ComparedCluster(LaunchedCluster):
             finally:
                 os.kill(pid, signal.SIGCONT)
             admin.wait_ready()
-        self.run("cluster verify")
+
+    def compact(self):
+        with Admin(self.url, timeout=120) as admin:
+            admin.compact()
 
     def admitted_clients(self):
         """Return how many connections the routers serve at once."""
@@ -145,6 +147,10 @@ def observe(directory, partition, value_bytes, *, is_new):
                 seen[name] = cluster.run_program(name, value_bytes)
         with counted("returning_node"):
             cluster.let_node_return()
+        cluster.compact()  # or the bytes that `verify` reads would depend on which nodes happen to have flushed
+        before = cluster.counts()
+        with counted("verify"):
+            cluster.run("cluster verify")
         return seen, costs, cluster.admitted_clients()
     finally:
         cluster.run("cluster down")
@@ -162,4 +168,4 @@ def test_programs_see_the_same_and_cost_no_more(tmp_path, partition, value_bytes
     assert len(seen["counters"]["events"]["w:visits"]) == compared_programs.CALLERS * compared_programs.ROUNDS
     assert seen == old_seen
     assert clients >= old_clients > CONNECTIONS_MAX
-    assert {*grown} - UNSTEADY == set()
+    assert grown == []
