@@ -194,6 +194,16 @@ def test_a_nan_hides_no_other_row_from_a_sum(db):
 
 
 @pytest.mark.long
+def test_a_nan_in_a_struct_stays_and_makes_dask_skip_its_partition(db):
+    """The guide warns of this."""
+    db.put_many({"{a}1": '{"box": {"kg": 1.5}}', "{a}2": '{"box": {"kg": "NaN"}}'})
+    boxes = Dataset(db.partitions(), {"box": pa.struct({"kg": pa.float64()})}).to_dask().box
+    weights = boxes.map_partitions(lambda each: each.struct.field("kg"))
+    assert weights.sum().compute() == 0
+    assert weights[weights < math.inf].sum().compute() == 1.5
+
+
+@pytest.mark.long
 def test_dask_workers_read_only_the_needed_columns_and_never_old_rows(db, events, tmp_path):
     import distributed
 
