@@ -137,10 +137,14 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 
 
 def pytest_sessionfinish() -> None:
-    """The adapters never close their clients, and Python may warn about each open socket when it exits."""
+    """Adapters and tasks never close their clients, and Python may warn about each open socket when it exits."""
     if adapters := sys.modules.get("shardkv.contrib.clients"):
         for client in adapters._clients.values():
             client.close()
+    if tasks := sys.modules.get("shardkv.client.blocking.locating"):
+        for cached in gc.get_referents(tasks._client):  # an `lru_cache` has no other way to list its values
+            if isinstance(cached, tasks.Client):
+                cached.close()
 
 
 @pytest.fixture(scope="session")
