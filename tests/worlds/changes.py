@@ -33,7 +33,7 @@ from tests.worlds.wired_cluster import WiredCluster
 
 T = TypeVar("T")
 TIMEOUT_S = 60.0
-"""Only a change that hangs takes this long."""
+"""Only a change or call that hangs takes this long. On a busy machine, the test's own proxies can stall for seconds."""
 SCAN_PAUSE_S = 0.1
 ROWS = 3_000
 WRITERS = 4
@@ -66,7 +66,7 @@ class Meta:
         async def run(client: MetaClient) -> None:
             while True:
                 txn = build(await _topology(client))
-                if (await client.txn(txn.compares, txn.puts)).applied:
+                if (await client.txn(txn.compares, txn.puts, timeout_s=TIMEOUT_S)).applied:
                     return
 
         self._with(run)
@@ -181,7 +181,7 @@ class Meta:
 
 
 async def _topology(client: MetaClient) -> Topology:
-    found = await client.read("")
+    found = await client.read("", timeout_s=TIMEOUT_S)
     return Topology().with_entries(found.revision, [(one.key, one.value, one.revision) for one in found.entries])
 
 
