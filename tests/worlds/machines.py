@@ -138,9 +138,13 @@ def _is_unified() -> bool:
 
 
 def _cgroups(host: str) -> list[Path]:
-    """The cgroups of a machine, below those of this process, in the hierarchies that systemd tracks processes in."""
+    """The cgroups of a machine, below those of this process, in the hierarchies that systemd tracks processes in.
+
+    One in `cpu` gives the whole machine one share of the cores. In the root group, the kernel would give a share to
+    each session, and so to each service, but only one to all the other tests together.
+    """
     own = dict(line.split(":", 2)[1:] for line in Path("/proc/self/cgroup").read_text().splitlines())
-    mounts = {"": ""} if _is_unified() else {"": "unified", "name=systemd": "systemd"}
+    mounts = {"": ""} if _is_unified() else {"": "unified", "name=systemd": "systemd", "cpu": "cpu"}
     parents = [Path("/sys/fs/cgroup", mount, own[kind].lstrip("/")) for kind, mount in mounts.items() if kind in own]
     return [parent / f"shardkv-{os.getpid()}-{host}" for parent in parents if parent.is_dir()]
 
