@@ -7,6 +7,7 @@ import logging
 import os
 import random
 import resource
+import shlex
 import shutil
 import signal
 import sys
@@ -19,8 +20,9 @@ from itertools import count
 from time import monotonic as real_monotonic
 from time import process_time as real_cpu_s
 
-CPU_S_MAX, REAL_S_MAX = 90, 400
-"""For one story."""
+CPU_S_MAX = 90
+"""For one story. Its wall time has no limit, since it may run at idle priority."""
+EXIT_CODE = "Exit code: "
 COMMAND = "python -m tests.simulation"
 _PLANNED = ("kind", "size", "workloads", "crowds", "faults", "operations", "features", "steps", "length")
 _REPEATED = ("scenario", "without", *_PLANNED)
@@ -30,7 +32,7 @@ def parse():
     parser = argparse.ArgumentParser(prog=COMMAND, description=__doc__)
     parser.add_argument("--seed", type=int, default=0, help="the first seed (default: 0)")
     parser.add_argument("--seconds", type=float, default=60, help="start no more seeds after this time (default: 60)")
-    parser.add_argument("--cpu-seconds", type=float, help="start no more seeds once they have used this much CPU time")
+    parser.add_argument("--cpu-seconds", type=float, help="start no more stories after this much CPU time")
     parser.add_argument("--seeds", type=int, help="run this many seeds, however long that takes")
     parser.add_argument("--keep-going", action="store_true", help="continue after a finding")
     parser.add_argument(
@@ -43,7 +45,7 @@ def parse():
     parser.add_argument(
         "--scenario",
         help="run these, separated by commas, once each by default: scenarios, `all` of them, or the cases of "
-        "interruptions.py whose names start so, such as hand_over/",
+        "interruptions.py whose names start so, such as hand_over/; `all/` is all cases",
     )
     parser.add_argument("--without", help="remove this rule of removals/__init__.py")
     parser.add_argument("--workloads", help="only these workloads, separated by commas")
@@ -57,6 +59,8 @@ def parse():
     )
     parser.add_argument("--crowds", help="only these crowds")
     parser.add_argument("--length", type=float, default=0, help="the simulated seconds of a schedule, until faults end")
+    parser.add_argument("--shuffle", action="store_true", help="run the scenarios in an order that the seed draws")
+    parser.add_argument("--batch", action="store_true", help="import once, and run each line of options on stdin")
     return parser, parser.parse_args()
 
 
@@ -65,29 +69,50 @@ def main():
     if os.environ.get("PYTHONHASHSEED") != "0":  # the order of sets of strings
         os.execve(sys.executable, sys.orig_argv, os.environ | {"PYTHONHASHSEED": "0"})
     gc.disable()
-    from tests.simulation.world import scheduler, seams
+    from tests.simulation.world import seams
 
     reach = import_module("tests.simulation.reach").Reach() if options.reach else None
     measuring = reach.measuring if reach else lambda *arguments: nullcontext()
     with measuring("imports"):
         seams.install()
         stories = _stories(parser, options)
+    if options.batch:
+        for line in sys.stdin:
+            options = parser.parse_args(shlex.split(line))
+            failures = _run(_stories(parser, options), options, measuring)
+            print(f"{EXIT_CODE}{1 if failures else 0}", flush=True)
+        return 0
+    failures = _run(stories, options, measuring)
+    has_gaps = reach and not reach.report()
+    return 1 if failures or has_gaps else 0
+
+
+def _run(stories, options, measuring):
+    """Run the stories with each seed, and return how many runs had a finding."""
+    from tests.simulation.world import scheduler
+
+    names = list(stories)
+    if options.shuffle:
+        random.Random(options.seed).shuffle(names)
     seeds = options.seeds or (1 if options.scenario else None)
+    cpu_s_max = options.cpu_seconds or float("inf")
     end, runs, failures, cpu_s = real_monotonic() + options.seconds, 0, 0, 0.0
     for seed in range(options.seed, options.seed + seeds) if seeds else count(options.seed):
-        for name, story in stories.items():
-            is_clean, used_s = _in_child(partial(_tell, story, name, seed, options), measuring(runs, scheduler.states))
+        for name in names:
+            tell = partial(_tell, stories[name], name, seed, options)
+            is_clean, used_s = _in_child(tell, measuring(runs, scheduler.states))
             runs, failures, cpu_s = runs + 1, failures + (not is_clean), cpu_s + used_s
             if not is_clean:
                 chosen = {each: getattr(options, each) for each in _REPEATED} | {"scenario": name}
-                arguments = "".join(f" --{option} {value}" for option, value in chosen.items() if value)
+                arguments = "".join(f" --{each} {shlex.quote(str(value))}" for each, value in chosen.items() if value)
                 print(f"  To replay it: {COMMAND} --seed {seed} --seeds 1{arguments} --trace")
-        is_over = cpu_s >= options.cpu_seconds if options.cpu_seconds else not seeds and real_monotonic() >= end
+            if cpu_s >= cpu_s_max:
+                break
+        is_over = cpu_s >= cpu_s_max if options.cpu_seconds else not seeds and real_monotonic() >= end
         if is_over or (failures and not options.keep_going):
             break
     print(f"{runs} runs, {failures} with findings, {cpu_s:.1f} s of CPU: {60 * runs / cpu_s:.0f} per CPU-minute")
-    has_gaps = reach and not reach.report()
-    return 1 if failures or has_gaps else 0
+    return failures
 
 
 def _stories(parser, options):
@@ -103,7 +128,7 @@ def _stories(parser, options):
         return chosen
 
     if "/" in (options.scenario or ""):
-        starts = tuple(options.scenario.split(","))
+        starts = tuple(start.removeprefix("all/") for start in options.scenario.split(","))
         cases = {name: story for name, story in interruptions.CASES.items() if name.startswith(starts)}
         if unknown := [start for start in starts if not any(name.startswith(start) for name in cases)]:
             parser.error(f"No case starts with {unknown[0]}. The first one is {next(iter(interruptions.CASES))}.")
@@ -161,9 +186,8 @@ def _tell(story, name, seed, options):
     scheduler.note.listeners.append(lambda line: drawn.extend(line.split(" DREW ")[1:]))
     scheduler.note.listeners += [lambda line: digest.update(line.encode()), *[print] * options.trace]
     logging.basicConfig(level=logging.INFO, handlers=[ending.LogChecker()], format="%(message)s")
-    for number in signal.SIGXCPU, signal.SIGALRM:
-        signal.signal(number, partial(_give_up, drawn))
-    signal.alarm(REAL_S_MAX)
+    signal.signal(signal.SIGXCPU, partial(_give_up, drawn))
+    signal.signal(signal.SIGINT, signal.SIG_DFL)  # as an exception, it would become a finding
     scheduler.rng.seed(seed), random.seed(seed)
     calls = 0
     try:

@@ -1,8 +1,6 @@
 """The simulation notices the removal of each rule of SHARD_CHANGES.md, and of those for read leases."""
 
 import re
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -12,11 +10,6 @@ from tests.simulation.scenarios import SCENARIOS
 
 ROOT = Path(__file__).parents[2]
 REMOVAL_SEEDS = 12
-
-
-def simulate(scenario, *arguments):
-    command = [sys.executable, "-m", "tests.simulation", "--scenario", scenario, *arguments]
-    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
 
 
 def test_every_rule_has_a_removal_that_fits_the_code_or_a_reason():
@@ -31,22 +24,25 @@ def test_every_rule_has_a_removal_that_fits_the_code_or_a_reason():
 
 
 def test_the_scenario_of_each_removal_also_runs_with_all_rules():
-    """`test_scenarios` runs those of SCENARIOS, with the same seeds as a removal."""
+    """`test_scenario` runs those of SCENARIOS, with the first seed of a removal."""
     assert {each.scenario for each in REMOVALS.values()} <= SCENARIOS.keys()
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", REMOVALS)
-def test_the_removal_is_noticed(name):
+def test_the_removal_is_noticed(simulator, name):
     """Any timing may change with the code, so a removal gets a few seeds. A run ends at its first finding.
 
     That may be another symptom than the one that the rule is about, so the next run continues behind that seed.
     """
     removal, seed, output = REMOVALS[name], 0, ""
     while removal.finding not in output and seed < REMOVAL_SEEDS:
-        result = simulate(removal.scenario, "--without", name, f"--seed={seed}", f"--seeds={REMOVAL_SEEDS - seed}")
-        output += result.stdout
-        assert result.returncode == 1, output + result.stderr
+        seeds = f"--seed={seed}", f"--seeds={REMOVAL_SEEDS - seed}"
+        code, printed = simulator.run("--scenario", removal.scenario, "--without", name, *seeds)
+        output += printed
+        assert code == 1, output
         seed = int(re.findall(r"To replay it: .* --seed (\d+)", output)[-1]) + 1
     assert removal.finding in output, output
     assert not re.search(r"crashed|failed\.\n|(Type|Attribute|Name|Key)Error", output), output
+    if noticing_seed := seed - 1:  # no other test shows that this seed is clean with the rule
+        simulator.assert_no_finding(1, "--scenario", removal.scenario, "--seed", noticing_seed)

@@ -1,4 +1,4 @@
-"""Runs the simulation in processes of its own, since it replaces the clock and the sockets of its process."""
+"""The simulation covers what it should, and its seeds replay exactly."""
 
 import re
 import subprocess
@@ -9,7 +9,6 @@ import pytest
 
 from shardkv import Admin
 from tests.simulation import important
-from tests.simulation.interruptions import CASES
 from tests.simulation.plan import Plan, draw_plan
 from tests.simulation.scenarios import SCENARIOS
 from tests.simulation.workloads.catalog import WORKLOADS
@@ -25,18 +24,6 @@ CHANGE_NOTHING = {
     "history",  # `free_history` runs it
     "watch_compaction",  # `compact` runs it
 }
-
-
-def simulate(*arguments):
-    command = [sys.executable, "-m", "tests.simulation", *map(str, arguments)]
-    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
-
-
-def assert_no_finding(runs, *arguments):
-    result = simulate(*arguments)
-    assert result.returncode == 0, result.stdout + result.stderr
-    assert f"{runs} runs, 0 with findings" in result.stdout
-    return re.findall(r"trace (\w+)$", result.stdout, re.MULTILINE)
 
 
 def test_every_method_of_admin_that_changes_a_cluster_is_simulated():
@@ -57,20 +44,23 @@ def test_every_failpoint_of_a_change_is_a_step_of_some_case():
 
 @pytest.mark.timeout(600)
 @pytest.mark.long
-def test_a_seed_replays_exactly_also_after_another_one_and_with_its_trace():
-    traces = assert_no_finding(2, "--seed", 0, "--seeds", 2, "--kind", "busy", "--length", 1)
+def test_a_seed_replays_exactly_also_after_another_one_and_with_its_trace(simulator):
+    traces = simulator.assert_no_finding(2, "--seed", 0, "--seeds", 2, "--kind", "busy", "--length", 1)
     assert traces[0] != traces[1]
-    assert assert_no_finding(1, "--seed", 1, "--seeds", 1, "--kind", "busy", "--length", 1, "--trace") == traces[1:]
+    simulator.stop()
+    replayed = simulator.assert_no_finding(1, "--seed", 1, "--seeds", 1, "--kind", "busy", "--length", 1, "--trace")
+    assert replayed == traces[1:]
 
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
-def test_a_scenario_replays_exactly_also_after_another_one_and_with_its_trace():
+def test_a_scenario_replays_exactly_also_after_another_one_and_with_its_trace(simulator):
     chosen = {"reverted_primary_meets_a_stale_follower", "rebuild_during_a_split"}
     first, second = (name for name in SCENARIOS if name in chosen)
-    traces = assert_no_finding(2, "--scenario", f"{first},{second}")
+    traces = simulator.assert_no_finding(2, "--scenario", f"{first},{second}")
     assert traces[0] != traces[1]
-    assert assert_no_finding(1, "--scenario", second, "--trace") == traces[1:]
+    simulator.stop()
+    assert simulator.assert_no_finding(1, "--scenario", second, "--trace") == traces[1:]
 
 
 def test_each_important_state_names_one_line():
@@ -79,8 +69,10 @@ def test_each_important_state_names_one_line():
 
 @pytest.mark.long
 @pytest.mark.timeout(2400)
-def test_random_seeds_reach_the_important_states():
-    result = simulate("--reach", "--seeds", 90)
+def test_random_seeds_have_no_finding_and_reach_the_important_states():
+    command = [sys.executable, "-m", "tests.simulation", "--reach", "--seeds", "90"]
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert "90 runs, 0 with findings" in result.stdout, result.stdout.partition("Not reached")[0] + result.stderr
     assert "All important states were reached." in result.stdout, result.stdout[-2000:] + result.stderr
 
 
@@ -91,36 +83,12 @@ def test_any_45_seeds_draw_nearly_every_workload():
 
 
 @pytest.mark.long
-def test_a_finding_names_what_its_seed_has_drawn():
-    result = simulate("--workloads", "quota", "--kind", "calm", "--seeds", 40, "--without", "Z7/shrinks")
-    assert result.returncode == 1, result.stdout + result.stderr
-    assert re.search(r"It drew: kind calm; size [\d,]+; workloads quota", result.stdout), result.stdout
+def test_a_finding_names_what_its_seed_has_drawn(simulator):
+    code, output = simulator.run("--workloads", "quota", "--kind", "calm", "--seeds", 40, "--without", "Z7/shrinks")
+    assert code == 1, output
+    assert re.search(r"It drew: kind calm; size [\d,]+; workloads quota", output), output
 
 
 @pytest.mark.timeout(600)
-def test_a_short_random_schedule():
-    assert_no_finding(1, "--seed", 1, "--seeds", 1, "--kind", "busy", "--workloads", "ledger", "--length", 1)
-
-
-@pytest.mark.long
-@pytest.mark.parametrize(("first", "seeds"), [(0, 1), (1, 4)], ids=["first_seed", "further_seeds"])
-@pytest.mark.parametrize("module", sorted({each.__module__.rpartition(".")[2] for each in SCENARIOS.values()}))
-@pytest.mark.timeout(1800)
-def test_scenarios(module, first, seeds):
-    """`.ci/run` runs the first seed."""
-    names = [name for name, each in SCENARIOS.items() if each.__module__.endswith(f".{module}")]
-    assert_no_finding(len(names) * seeds, "--scenario", ",".join(names), "--seed", first, "--seeds", seeds)
-
-
-@pytest.mark.long
-@pytest.mark.timeout(2400)
-@pytest.mark.parametrize("change", SHARD_OPERATIONS)
-def test_a_change_ends_whatever_strikes_at_any_step(change):
-    assert_no_finding(sum(name.startswith(f"{change}/") for name in CASES), "--scenario", f"{change}/")
-
-
-@pytest.mark.long
-@pytest.mark.timeout(2400)
-@pytest.mark.parametrize("first", range(0, 300, 30))
-def test_random_schedules(first):
-    assert_no_finding(30, "--seed", first, "--seeds", 30)
+def test_a_short_random_schedule(simulator):
+    simulator.assert_no_finding(1, "--seed", 1, "--seeds", 1, "--kind", "busy", "--workloads", "ledger", "--length", 1)
