@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-import functools
 import gc
-import importlib
 import os
 import signal
 import sys
 from collections.abc import Generator, Iterator
-from contextlib import suppress
 
 import pytest
-from hypothesis import HealthCheck, settings
+from hypothesis import HealthCheck, core, is_hypothesis_test, settings
 from hypothesis.internal.conjecture import providers
 
 from shardkv import Admin
+from tests.cases import SEARCH_SEED
 from tests.worlds.cluster import SMALL_ENGINE, ClusterWorld, cluster_world
 from tests.worlds.coroutines import pytest_pyfunc_call  # noqa: F401
 from tests.worlds.forked import FORKS
@@ -33,15 +31,8 @@ settings.register_profile("any machine", deadline=None, suppress_health_check=[H
 settings.load_profile("any machine")
 
 
-ORDER = (
-    *("tests/simulation/", "tests/model/", "tests/test_", "tests/cluster/", "tests/security/", "tests/releases/"),
-    *(f"tests/shardkv/{part}/" for part in ("launcher", "backup", "web", "admin", "cli", "client")),
-    *("tests/router/", "tests/node/engine/test_", "tests/node/replication/"),
-    *(f"tests/shardkv/{part}" for part in ("tables/test_notes", "locks/", "queues/", "transactions/")),
-)
-"""First the longest files, then those that wait for processes and disks."""
-ASK_FOR_SHARED_CLUSTER = tuple(f"tests/shardkv/{part}/" for part in ("locks", "queues", "tables", "transactions"))
-"""Their fixtures do so only while they run, since the same tests also use an `Engine`."""
+STARTED_AS_USERS_DO = ("tests/deployment/", "tests/releases/", "tests/shardkv/launcher/", "tests/surroundings/")
+"""The long tests of these folders get new interpreters instead of forks."""
 LONG_TIMEOUT_S = 600
 """For long tests without their own. Some need 40 s of CPU, and get a third of a core."""
 
@@ -51,38 +42,28 @@ def _is_default_run(config: pytest.Config) -> bool:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """In the default run, property tests try 25 in 100 examples, and do not borrow constants from the sources."""
-    if _is_default_run(config):
-        settings.register_profile("default run", settings(), max_examples=25)
-        settings.load_profile("default run")
-        providers.is_local_module_file = lambda path: False  # or each process parses every source file
+    """Property tests try the same examples in each run of the proof, and new ones in the search."""
+    if SEARCH_SEED is None:
+        chosen = {"derandomize": True, "max_examples": 25 if _is_default_run(config) else 100}
+    else:
+        chosen = {"derandomize": False, "max_examples": 200}
+        core.global_force_seed = SEARCH_SEED
+    settings.register_profile("this run", settings(), database=None, **chosen)
+    settings.load_profile("this run")
+    # Or each process parses every source file for constants, and the examples depend on what it has imported.
+    providers.is_local_module_file = lambda path: False
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_collection(session: pytest.Session) -> Generator[None, object, object]:
+def pytest_collection() -> Generator[None, object, object]:
     """Modules and collected tests stay to the end: spare the garbage collector its walks through them."""
     gc.disable()
     try:
-        _import_share(session.config)
         return (yield)
     finally:
         gc.freeze()
         gc.set_threshold(10_000)
         gc.enable()
-
-
-def _import_share(config: pytest.Config) -> None:
-    """Have each process import another share of the test files first.
-
-    In a fresh clone, all would otherwise rewrite the assertions of the same file at the same time.
-    """
-    worker = getattr(config, "workerinput", None)
-    if worker is None or config.args != config.getini("testpaths") or config.getoption("part", None):
-        return
-    files = sorted(config.rootpath.glob("tests/**/test_*.py"))
-    for file in files[int(worker["workerid"].removeprefix("gw")) :: worker["workercount"]]:
-        with suppress(Exception, pytest.skip.Exception):  # the collection reports it
-            importlib.import_module(".".join(file.relative_to(config.rootpath).with_suffix("").parts))
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -96,8 +77,9 @@ def pytest_pycollect_makeitem(collector: pytest.Module | pytest.Class, name: str
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Imports would take a fifth of the default run. The long battery starts its processes as users do."""
-    FORKS.enabled = not any(item.get_closest_marker(name) for name in ("long", "new_interpreters"))
+    """Nearly all of the time that a server takes to start goes into its imports."""
+    as_users_do = item.get_closest_marker("long") and item.nodeid.startswith(STARTED_AS_USERS_DO)
+    FORKS.enabled = not (as_users_do or item.get_closest_marker("new_interpreters"))
 
 
 @pytest.hookimpl(wrapper=True)
@@ -110,24 +92,10 @@ def pytest_runtest_protocol() -> Generator[None, object, object]:
         os.umask(before)
 
 
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """The slow files first: several processes share the files, and a short one is the best one to end with.
-
-    The default run ends with the files that use `shared_cluster`, which costs CPU time from its start on, even idle.
-    """
-    late = set()
-    if _is_default_run(config):
-        late = {
-            item.path
-            for item in items
-            if "shared_cluster" in item.fixturenames or item.nodeid.startswith(ASK_FOR_SHARED_CLUSTER)
-        }
-
-    @functools.cache
-    def rank(file: str) -> list[bool]:
-        return [config.rootpath / file in late, *(not file.startswith(start) for start in ORDER)]
-
-    items.sort(key=lambda item: rank(item.nodeid.partition("::")[0]))
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """The search runs only the tests that its seed changes."""
+    if SEARCH_SEED is not None:
+        items[:] = [item for item in items if item.get_closest_marker("search") or is_hypothesis_test(item.obj)]
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:

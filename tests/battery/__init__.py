@@ -1,9 +1,13 @@
-"""The battery: all tests, the long ones included, in parts of about ten minutes on two cores.
+"""The battery, which is the proof: every test once, with fixed seeds. `tests/search` draws new ones.
 
-    parts.py        which part a test belongs to
-    durations.json  the seconds that slow files and slow tests take
-    plugin.py       pytest's option `--part K/N`, and the skips that a part may have
-    __main__.py     installs the servers, runs the next part, and keeps the results of each commit
+    __main__.py     the command; `tests/run.sh` calls it for the default tests
+    lanes.py        which tests may run side by side, and in what order
+    durations.json  the wall time of the slow files, for that order
+    pool.py         starts the workers, and hands each one file at a time
+    worker.py       the pytest plugin of a worker
+    inputs.py       what the result of a file depends on
+    results.py      what has passed, and how long it took
+    cpu.py          idle priority, and the CPU time of a process with its descendants
 
-Invariant: for any N, every test is in exactly one of the N parts. Outdated durations only make the parts uneven.
+Invariant: a test counts as passed only if it has run on the inputs that it has now.
 """

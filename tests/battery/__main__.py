@@ -1,133 +1,137 @@
-"""Install the servers, run the next part of the battery, and show which parts have passed on this commit.
-
-Exits with 1 if a part that it ran has failed.
-"""
+"""Install the servers, and run every test that has not passed on its present inputs. Exits with 1 unless all have."""
 
 import argparse
 import json
 import os
+import shutil
 import subprocess
 import sys
 import tempfile
-import time
 from pathlib import Path
 
-from tests.battery.parts import DURATIONS, Timeline, slow_durations
+from tests.battery.inputs import DURATIONS, Inputs
+from tests.battery.lanes import DEFAULT_WORKERS, LONG_WORKERS, UNRECORDED_S, Job, Lanes
+from tests.battery.pool import Pool, stop_on_signals
+from tests.battery.results import Results
 
-ROOT = Path(__file__).parents[2]
-RESULTS = ROOT / ".battery"
+ROOT = Path(__file__).resolve().parents[2]
+DEFAULT_CPU_S_MAX = 400
+"""The budget of the default tests: two cores give about this much in four minutes."""
+UNSET_VARIABLES = (
+    "PYTEST_ADDOPTS",  # could deselect tests
+    "SEARCH_SEED",  # does deselect them
+    "PYTHONDONTWRITEBYTECODE",  # each new process would compile the sources again
+)
 
 
-def parse(count):
+def parse():
     parser = argparse.ArgumentParser(prog="python -m tests.battery", description=__doc__)
+    parser.add_argument("paths", nargs="*", type=Path, help="only these files or folders; installs nothing")
+    parser.add_argument("--default", action="store_true", help="only the default tests, which may skip")
     choice = parser.add_mutually_exclusive_group()
-    choice.add_argument("--part", type=int, nargs="+", choices=range(1, count + 1), metavar="K", help="run these parts")
-    choice.add_argument("--all", action="store_true", help="run every part that has not passed")
+    choice.add_argument("--again", action="store_true", help="also run the tests that have passed")
     choice.add_argument("--status", action="store_true", help="only show the results")
-    choice.add_argument("--json", action="store_true", help="only show the results, as JSON")
-    choice.add_argument("--save-durations", action="store_true", help=f"rewrite {DURATIONS} from the results")
+    choice.add_argument("--json", action="store_true", help="only show the results and durations, as JSON")
+    choice.add_argument("--save-durations", action="store_true", help=f"copy the recorded durations to {DURATIONS}")
     return parser.parse_args()
 
 
 def main():
-    battery = Battery()
-    options = parse(battery.count)
-    if options.json:
-        print(json.dumps(battery.status(), indent=2))
-        return 0
-    if options.save_durations:
-        battery.save_durations()
-        return 0
-    pending = battery.pending()
-    chosen = [] if options.status else options.part or (pending if options.all else pending[:1])
-    if chosen:
-        battery.require_unchanged()
+    options = parse()
+    only_reads = options.status or options.json or options.save_durations
+    if not (only_reads or options.default or options.paths):
         subprocess.run([ROOT / "tests/servers.sh", "--long"], check=True)
-    passed = [battery.run(part) for part in chosen]
-    print(describe(battery.status()))
-    return 0 if all(passed) else 1
+    inputs = Inputs(ROOT)
+    files = chosen_files(inputs.test_files, options.paths)
+    jobs = [Job(file, is_long) for is_long in ([False] if options.default else [False, True]) for file in files]
+    results = Results(ROOT / ".battery", inputs, jobs)
+    if options.json:
+        entries = {str(job): {"state": result.state, **vars(result)} for job, result in results.by_job.items()}
+        print(json.dumps({"passed": not results.pending(), "files": entries}, indent=2))
+    elif options.status:
+        print_status(results)
+    elif options.save_durations:
+        slow = {name: round(each) for name, each in sorted(durations(results).items()) if each >= 3 * UNRECORDED_S}
+        existing = {name: each for name, each in slow.items() if name.split()[0] in inputs.test_files}
+        (ROOT / DURATIONS).write_text(json.dumps(existing, indent=2) + "\n")
+    else:
+        return prove(results, options)
+    return 0
 
 
-class Battery:
-    """The parts of the commit that is checked out, and their results."""
-
-    def __init__(self):
-        self.commit = git("rev-parse", "HEAD")
-        self.timeline = Timeline.of_project(ROOT)
-        self.count = self.timeline.part_count()
-        self.parts = range(1, self.count + 1)
-
-    def result(self, part):
-        file = self._result_file(part)
-        return json.loads(file.read_text()) if file.exists() else {"state": "not run"}
-
-    def _result_file(self, part):
-        return RESULTS / self.commit / f"{part}-of-{self.count}.json"
-
-    def pending(self):
-        """Return the parts that have not passed. Failed ones come last, so that they do not hold up the others."""
-        return [part for state in ("not run", "failed") for part in self.parts if self.result(part)["state"] == state]
-
-    def require_unchanged(self):
-        if git("status", "--porcelain") or git("rev-parse", "HEAD") != self.commit:
-            sys.exit(
-                f"The files differ from commit {self.commit[:8]}, so a result would not count for it. "
-                f"Commit your changes, or run `tests/run.sh --long --part K/{self.count}`."
-            )
-
-    def run(self, part):
-        """Run a part, store its result, and return whether it passed."""
-        print(f"Running part {part}/{self.count} on commit {self.commit[:8]}.", flush=True)
-        variables = os.environ | {"PYTEST_ADDOPTS": ""}  # it could deselect tests
-        started = time.monotonic()
-        with tempfile.NamedTemporaryFile("r") as file:
-            command = [ROOT / "tests/run.sh", "--long", f"--part={part}/{self.count}", f"--part-report={file.name}"]
-            code = subprocess.run(command, env=variables, check=False).returncode
-            report = file.read()
-        if not report:
-            sys.exit(f"Part {part} ended without a result, with exit code {code}.")
-        self.require_unchanged()
-        result = {"state": "failed" if code else "passed", "seconds": round(time.monotonic() - started)}
-        before = self.result(part)
-        result["failed_earlier"] = sorted({*before.get("failed_earlier", ()), *before.get("failed", ())})
-        self._result_file(part).parent.mkdir(parents=True, exist_ok=True)
-        self._result_file(part).write_text(json.dumps(result | json.loads(report)))
-        return code == 0
-
-    def status(self):
-        parts = []
-        for part in self.parts:
-            files, result = self.timeline.files(part, self.count), self.result(part)
-            result.pop("seconds_by_test", None)
-            parts.append({"part": part, "first_file": files[0], "last_file": files[-1], **result})
-        return {"commit": self.commit, "passed": not self.pending(), "parts": parts}
-
-    def save_durations(self):
-        if pending := self.pending():
-            sys.exit(f"Part {pending[0]} has not passed on this commit. Run `python -m tests.battery --all` first.")
-        seconds = {test: each for part in self.parts for test, each in self.result(part)["seconds_by_test"].items()}
-        (ROOT / DURATIONS).write_text(json.dumps(slow_durations(seconds), indent=2) + "\n")
+def chosen_files(files, paths):
+    chosen = set()
+    for path in paths:
+        folder = path.resolve()
+        if not (found := {file for file in files if (ROOT / file).is_relative_to(folder)}):
+            sys.exit(f"There are no tests in {path}. Pass a file or a folder of tests/.")
+        chosen |= found
+    return sorted(chosen or files)
 
 
-def describe(status):
-    parts = status["parts"]
-    passed = sum(part["state"] == "passed" for part in parts)
-    lines = [f"{passed} of {len(parts)} parts have passed on commit {status['commit'][:8]}."]
-    for part in parts:
-        lines.append(f"{part['part']:3}  {part['state']:7}  {part['first_file']} to {part['last_file']}")
-        if part["state"] != "not run":
-            counts = f"{part['passed']} passed, {len(part['failed'])} failed, {len(part['skipped'])} skipped"
-            details = [f"{counts} in {part['seconds']} s"]
-            details += [f"failed: {test}" for test in part["failed"]]
-            flaky = [test for test in part.get("failed_earlier", ()) if test not in part["failed"]]
-            details += [f"failed in an earlier run: {test}" for test in flaky]
-            details += [f"skipped: {test}: {message}" for test, message in part["skipped"].items()]
-            lines += [" " * 14 + detail for detail in details]
-    return "\n".join(lines)
+def durations(results):
+    """Return the wall time of each job: as recorded here, or else as committed."""
+    recorded = {str(job): result.wall_s for job, result in results.by_job.items() if result.wall_s is not None}
+    return json.loads((ROOT / DURATIONS).read_text()) | recorded
 
 
-def git(*arguments):
-    return subprocess.run(["git", *arguments], cwd=ROOT, stdout=subprocess.PIPE, text=True, check=True).stdout.strip()
+def prove(results, options):
+    """Run the pending jobs, print the outcome, and return the exit code."""
+    if options.again:
+        results.forget_passes()
+    run(results)
+    print_costs(results)
+    print_status(results)
+    print(", ".join(f"{results.counts[state]} {state}" for state in ("passed", "failed", "skipped")))
+    if options.default:
+        return int(any(result.failed or not result.is_complete for result in results.by_job.values()))
+    return int(bool(results.pending() or results.disturbed))
+
+
+def run(results):
+    os.chdir(ROOT)
+    for name in UNSET_VARIABLES:
+        os.environ.pop(name, None)
+    stop_on_signals()
+    directory = Path(tempfile.mkdtemp(prefix="shardkv-tests-"))
+    pool = Pool(Lanes(ROOT, results.pending(), durations(results)), results, directory)
+    try:
+        pool.run(DEFAULT_WORKERS)
+        pool.run(LONG_WORKERS)
+    except KeyboardInterrupt:
+        print("Interrupted. `python -m tests.battery` continues from here.")
+    finally:
+        results.save()
+    if results.counts["failed"]:
+        print(f"The logs, and the files of the failed tests, are in {directory}.")
+    else:
+        shutil.rmtree(directory, ignore_errors=True)
+
+
+def print_costs(results):
+    if not results.cpu_s:
+        return
+    print(f"\nThis run took {results.elapsed_s():.0f} s, and {results.cpu_s.total():.0f} s of CPU. Costliest files:")
+    for job, cpu_s in results.cpu_s.most_common(10):
+        print(f"{cpu_s:7.1f} s  {job}")
+    default_s = sum(cpu_s for job, cpu_s in results.cpu_s.items() if not job.is_long)
+    if default_s > DEFAULT_CPU_S_MAX:
+        print(f"The default tests used {default_s:.0f} s of CPU, and their budget is {DEFAULT_CPU_S_MAX} s.")
+
+
+def print_status(results):
+    for result in results.by_job.values():
+        for test, message in result.skipped.items():
+            print(f"skipped: {test}: {message}")
+        for test in sorted({*result.failed_earlier} - {*result.failed}):
+            print(f"failed in an earlier run: {test}")
+        for test in result.failed:
+            print(f"failed: {test}")
+    if disturbed := {job.file for job in results.disturbed}:
+        print(f"The inputs of {len(disturbed)} files were edited during the run, so their results do not count.")
+    files = {job.file for job in results.by_job}
+    passed = files - {job.file for job in results.pending()} - disturbed
+    print(f"{len(passed)} of {len(files)} files have passed.")
 
 
 if __name__ == "__main__":

@@ -1,15 +1,54 @@
 """Makes sure that a test ends after its timeout, so that a hang is reported and the run goes on.
 
 pytest-timeout interrupts a test once. Its clean-up may then wait for the same thread or process again, forever.
+The timeout of a test that only computes counts CPU time, since it runs at idle priority.
 """
 
+import os
 import signal
+import time
+from contextlib import suppress
+from pathlib import Path
 
+import psutil
 import pytest
 from pytest_timeout import Settings
 
+from tests.battery.cpu import family_cpu_s
+from tests.battery.lanes import only_computes
+
 REPEAT_S_MAX = 15.0
 SETTINGS = pytest.StashKey[Settings]()
+
+
+class CpuLimit:
+    """A limit on the CPU time of this process and its descendants. Time in which they all sleep counts too."""
+
+    def __init__(self, limit_s):
+        self._cpu_s_max = family_cpu_s(os.getpid()) + limit_s
+        self._asleep_s = 0.0
+        self._checked = time.monotonic(), _awake_s()
+
+    def is_exceeded(self):
+        before_s, before_awake_s = self._checked
+        now_s, awake_s = self._checked = time.monotonic(), _awake_s()
+        if not _has_running_descendant():
+            self._asleep_s += min((now_s - before_s) - (awake_s - before_awake_s), REPEAT_S_MAX)
+        return family_cpu_s(os.getpid()) + self._asleep_s > self._cpu_s_max
+
+
+def _awake_s():
+    """Return how long this thread has run, or waited for a core."""
+    with suppress(OSError):
+        running_ns, waiting_ns, _ = Path("/proc/thread-self/schedstat").read_text().split()
+        return (int(running_ns) + int(waiting_ns)) / 1e9
+    return time.thread_time()
+
+
+def _has_running_descendant():
+    with suppress(psutil.NoSuchProcess):
+        return any(each.status() == psutil.STATUS_RUNNING for each in psutil.Process().children(recursive=True))
+    return True
 
 
 @pytest.hookimpl(wrapper=True)
@@ -22,11 +61,13 @@ def pytest_timeout_set_timer(item, settings):
     item.stash[SETTINGS] = settings
     if settings.method == "signal":
         interrupt = signal.getsignal(signal.SIGALRM)
+        limit = CpuLimit(settings.timeout) if only_computes(item.nodeid.partition("::")[0]) else None
 
         def interrupt_and_repeat(number, frame):
             __tracebackhide__ = True
             signal.setitimer(signal.ITIMER_REAL, min(settings.timeout, REPEAT_S_MAX))
-            interrupt(number, frame)
+            if limit is None or limit.is_exceeded():
+                interrupt(number, frame)
 
         signal.signal(signal.SIGALRM, interrupt_and_repeat)
     return result

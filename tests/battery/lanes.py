@@ -1,0 +1,87 @@
+"""Which tests may run side by side, and in what order.
+
+Real servers miss their heartbeats when they are starved, so only a few of their tests run at once. Tests that only
+compute use the CPU time that those leave.
+"""
+
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from fnmatch import fnmatch
+from pathlib import Path
+from typing import NamedTuple
+
+DEFAULT, MACHINES, PROCESSES, COMPUTING = "default", "machines", "processes", "computing"
+DEFAULT_WORKERS = [(DEFAULT,)] * 4
+"""The lanes of each worker, in the order in which it takes them. Default tests wait for half of their time."""
+LONG_WORKERS = [(MACHINES, PROCESSES), (PROCESSES,), (PROCESSES,), (COMPUTING,), (COMPUTING,)]
+
+ONLY_COMPUTING = (
+    "tests/simulation/*",
+    "tests/node/engine/test_*crash.*",
+    "tests/node/engine/test_every_fault.*",
+    "tests/node/engine/test_late_syncs.*",
+    "tests/node/engine/compaction/test_merger.*",
+    "tests/node/engine/tablets/test_compiled_*",
+    "tests/node/replication/test_log.*",
+    "tests/node/replication/test_sim.*",
+    "tests/shardkv/control/test_planner_goals.*",
+)
+"""Files whose tests never wait for real time. Their timeouts count CPU time."""
+UNRECORDED_S = 1
+
+
+class Job(NamedTuple):
+    """Either the default or the long tests of one file."""
+
+    file: str
+    is_long: bool
+
+    def __str__(self) -> str:
+        return f"{self.file} (long)" if self.is_long else self.file
+
+    @property
+    def folder(self) -> str:
+        return self.file.rpartition("/")[0]
+
+
+def only_computes(file: str) -> bool:
+    return any(fnmatch(file, pattern) for pattern in ONLY_COMPUTING)
+
+
+def lane_of(job: Job, root: Path) -> str:
+    if not job.is_long:
+        return DEFAULT
+    if only_computes(job.file):
+        return COMPUTING
+    return MACHINES if "machines_world" in (root / job.file).read_text(encoding="utf-8") else PROCESSES
+
+
+class Lanes:
+    """The jobs that no worker has taken yet. Outdated durations only make the order worse."""
+
+    def __init__(self, root: Path, jobs: Iterable[Job], durations: Mapping[str, float]) -> None:
+        self._seconds = {job: durations.get(str(job), UNRECORDED_S) for job in jobs}
+        self._waiting = {lane: [] for lane in (DEFAULT, MACHINES, PROCESSES, COMPUTING)}
+        for job in sorted(self._seconds, key=self._seconds.get, reverse=True):
+            self._waiting[lane_of(job, root)].append(job)
+
+    def take(self, lanes: Sequence[str], last: Job | None, running: Iterable[Job]) -> Job | None:
+        """Return the next job of a worker, or None if its lanes are empty.
+
+        A worker stays in the folder of its last job, since those files share imports and clusters. It then moves to
+        the folder that has the most work left for it, and starts with the longest file.
+        """
+        waiting = next((self._waiting[lane] for lane in lanes if self._waiting[lane]), None)
+        if not waiting:
+            return None
+        left_s = Counter()
+        for job in waiting:
+            left_s[job.folder] += self._seconds[job]
+        if last and last.folder in left_s:
+            folder = last.folder
+        else:
+            workers = Counter(job.folder for job in running)
+            folder = max(left_s, key=lambda each: left_s[each] / (1 + workers[each]))
+        job = next(job for job in waiting if job.folder == folder)
+        waiting.remove(job)
+        return job
