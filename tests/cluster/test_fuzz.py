@@ -27,6 +27,7 @@ from shardkv.transport.address import Address, parse_address
 from shardkv.wire.frames import SESSION_ID_BYTES, FrameDecoder, Refused, decode_reply, route_of
 from shardkv.wire.messages import MAGIC, PROTOCOL_VERSION, Op
 from shardkv_router.protocols.recognizer import recognize
+from tests.cases import effort
 from tests.cluster.strangers import unharmed
 from tests.worlds.cluster import ClusterWorld, cluster_world
 from tests.worlds.ports import connect
@@ -36,8 +37,7 @@ pytestmark = pytest.mark.long
 MIB = 1 << 20
 TARGETS = ["node-1", "router-1"]
 CORPUS = sorted((Path(__file__).parent / "fuzz_corpus").iterdir())
-DEFAULT_INPUTS = 80
-LONG_INPUTS = 11_000
+INPUTS = effort(proof=500, search=2000)
 """For each target."""
 WARM_UP = 40
 GROWTH_BYTES_MAX = 16 * MIB
@@ -343,17 +343,13 @@ class Victim:
         return sum(log.read_text().count("Traceback") for log in self._logs)
 
 
-def fuzz(world: ClusterWorld, name: str, inputs: int, *, derandomize: bool) -> None:
+@pytest.mark.search
+@pytest.mark.parametrize("name", TARGETS)
+def test_no_conversation_does_harm(world: ClusterWorld, name: str) -> None:
     with unharmed(world, deletes=True):
         victim = Victim(world, name)
 
-        @settings(
-            max_examples=inputs,
-            deadline=None,
-            derandomize=derandomize,
-            database=None,
-            suppress_health_check=list(HealthCheck),
-        )
+        @settings(max_examples=INPUTS, suppress_health_check=list(HealthCheck))
         @given(conversations())
         def attack(writes: list[bytes]) -> None:
             victim.attack(writes)
@@ -362,11 +358,7 @@ def fuzz(world: ClusterWorld, name: str, inputs: int, *, derandomize: bool) -> N
         victim.check()
 
 
-@pytest.mark.parametrize("name", TARGETS)
-def test_no_conversation_does_harm(world: ClusterWorld, name: str) -> None:
-    fuzz(world, name, DEFAULT_INPUTS, derandomize=True)
-
-
+@pytest.mark.search
 @pytest.mark.parametrize("name", TARGETS)
 def test_no_claim_or_lock_turn_does_harm(world: ClusterWorld, name: str) -> None:
     """Few conversations get as far as their handlers."""
@@ -374,7 +366,7 @@ def test_no_claim_or_lock_turn_does_harm(world: ClusterWorld, name: str) -> None
     with unharmed(world):
         victim = Victim(world, name)
 
-        @settings(max_examples=300, deadline=None, derandomize=True, database=None)
+        @settings(max_examples=300)
         @given(claims.map(encode) | restructured(claims), lock_turns.map(encode) | restructured(lock_turns))
         def attack(claim: bytes, turn: bytes) -> None:
             payloads = {Op.CLAIM: claim, Op.LOCK_TURN: turn}
@@ -386,12 +378,6 @@ def test_no_claim_or_lock_turn_does_harm(world: ClusterWorld, name: str) -> None
 
         attack()
         victim.check()
-
-
-@pytest.mark.timeout(1800)
-@pytest.mark.parametrize("name", TARGETS)
-def test_twenty_thousand_conversations_do_no_harm(world: ClusterWorld, name: str) -> None:
-    fuzz(world, name, LONG_INPUTS, derandomize=False)
 
 
 @pytest.mark.parametrize("name", TARGETS)

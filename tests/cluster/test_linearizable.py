@@ -7,18 +7,18 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from collections.abc import Iterable
 from pathlib import Path
 
 import pytest
 
+from tests.cases import seeds
 from tests.worlds.hot_keys import HotKeys, check_versions
 from tests.worlds.linearizability import Register, check
 from tests.worlds.nemesis import Nemesis
 from tests.worlds.waiting import until
 from tests.worlds.wired_cluster import WiredCluster, few_connection_attempts, wired_cluster
 
-CLIENTS, CLIENTS_LONG = 6, 12
+CLIENTS = 12
 """So many threads, and as many asyncio tasks, read and write at once."""
 KEYS = [b"0hot", b"a hot", b"hot", b"last hot", b"very hot", b"~"]
 """Spread over the shards in both modes."""
@@ -61,25 +61,13 @@ def one_history(world: WiredCluster, seed: int, *, rounds: int, clients: int) ->
     return f"{load.counts.total()} operations ({told}), {faults.total()} faults ({', '.join(sorted(faults))})"
 
 
-def run(directory: Path, partition: str, seeds: Iterable[int], *, rounds: int, clients: int) -> None:
+@pytest.mark.parametrize("seed", seeds(0, long=1, first=100))
+@pytest.mark.parametrize("partition", ["hash", "range"])
+def test_every_key_is_linearizable(tmp_path: Path, partition: str, seed: int) -> None:
     config = CONFIG.format(durability=DURABILITY[partition])
-    with few_connection_attempts(), wired_cluster(directory, partition=partition, config=config) as world:
-        for seed in seeds:
-            try:
-                print(f"\n{partition}, seed {seed}: {one_history(world, seed, rounds=rounds, clients=clients)}")
-            except BaseException as error:
-                error.add_note(f"Partition {partition}, seed {seed}.\n{world.logs()}")
-                raise
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("partition", ["hash", "range"])
-def test_every_key_is_linearizable(tmp_path: Path, partition: str) -> None:
-    run(tmp_path, partition, [1 if partition == "hash" else 2], rounds=1, clients=CLIENTS)
-
-
-@pytest.mark.long
-@pytest.mark.timeout(900)
-@pytest.mark.parametrize("partition", ["hash", "range"])
-def test_every_key_is_linearizable_for_long(tmp_path: Path, partition: str) -> None:
-    run(tmp_path, partition, range(100, 110), rounds=3, clients=CLIENTS_LONG)
+    with few_connection_attempts(), wired_cluster(tmp_path, partition=partition, config=config) as world:
+        try:
+            print(one_history(world, seed, rounds=3, clients=CLIENTS))
+        except BaseException as error:
+            error.add_note(world.logs())
+            raise

@@ -79,8 +79,12 @@ class Run:
         """Run all faults in random order, again and again, for at least this long."""
         end = time.monotonic() + seconds
         while time.monotonic() < end:
-            for fault in self.rng.sample(self.setup.faults, len(self.setup.faults)):
-                self.round(fault, shared=self.rng.random() < 0.5)
+            self.each_fault()
+
+    def each_fault(self):
+        """Run each fault once, in random order."""
+        for fault in self.rng.sample(self.setup.faults, len(self.setup.faults)):
+            self.round(fault, shared=self.rng.random() < 0.5)
 
     def round(self, fault, *, shared=False):
         """Run all callers through a fault. `shared`: they share clients, which join their rows into one frame."""

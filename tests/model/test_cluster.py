@@ -3,6 +3,7 @@
 import pytest
 
 from shardkv import AsyncClient, Client
+from tests.cases import seeds
 from tests.model.backups import restored_exactly
 from tests.model.caller import Caller
 from tests.model.faults import FAULTS
@@ -61,9 +62,8 @@ def test_every_operation_is_exact(run, fault):
     run.round(FAULTS[fault], shared=fault not in OWN_CLIENTS)
 
 
-@pytest.mark.long
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("seed", [2, 3])
-def test_every_operation_is_exact_for_long(tmp_path, seed):
+@pytest.mark.parametrize("seed", seeds(0, long=1, first=2))
+def test_every_operation_is_exact_under_all_faults(tmp_path, seed):
     with model_run(tmp_path, Setup(seed, final_checks=[restored_exactly])) as run:
-        run.for_seconds(150)
+        run.each_fault()

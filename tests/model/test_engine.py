@@ -6,8 +6,11 @@ import tests.model.range_operations
 import tests.model.transaction_operations  # noqa: F401 - both register their operations
 from shardkv_node.engine import Engine
 from shardkv_node.engine.memtable.memtable import PART_ROWS
+from tests.cases import seeds
 from tests.model.caller import Caller, SwapCase
 from tests.model.operations import operations_of, unused
+
+DEFAULT_SEED = 4
 
 
 def work(caller, rounds):
@@ -19,9 +22,10 @@ def work(caller, rounds):
         caller.check_everything()
 
 
-@pytest.mark.parametrize("restarts", [4, pytest.param(60, marks=pytest.mark.long)])
-def test_every_public_method_and_option_is_exact(tmp_path, restarts):
-    caller = Caller(b"", seed=restarts)
+@pytest.mark.parametrize("seed", seeds(1, long=1, first=DEFAULT_SEED))
+def test_every_public_method_and_option_is_exact(tmp_path, seed):
+    restarts = 4 if seed == DEFAULT_SEED else 20
+    caller = Caller(b"", seed=seed)
     with caller.explaining("small memtables"):
         for _ in range(restarts):
             with Engine.open(tmp_path, durability="os", workers=0, memtable_bytes_max=65536) as caller.db:

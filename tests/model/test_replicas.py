@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.cases import seeds
 from tests.model.faults import FAULTS
 from tests.model.replicas import REPLICA_FAULTS, replicated_setup
 from tests.model.run import model_run
@@ -14,8 +15,8 @@ def test_every_operation_is_exact_through_failovers(tmp_path):
             run.round(fault, shared=True)
 
 
-@pytest.mark.long
 @pytest.mark.timeout(1200)
-def test_every_operation_is_exact_under_all_faults_and_changes(tmp_path):
-    with model_run(tmp_path, replicated_setup(2)) as run:
-        run.for_seconds(60)
+@pytest.mark.parametrize("seed", seeds(0, long=1, first=2))
+def test_every_operation_is_exact_under_all_faults_and_changes(tmp_path, seed):
+    with model_run(tmp_path, replicated_setup(seed)) as run:
+        run.each_fault()

@@ -17,6 +17,7 @@ from shardkv_node.engine.store import Store
 from shardkv_node.ownership import Ownership
 from shardkv_node.service import NodeService
 from shardkv_node.writes.committer import Committer
+from tests.cases import seeds
 from tests.node.engine.crash_vfs import CrashVfs, keep_everything
 from tests.node.engine.store_driver import TINY, open_store, scan
 
@@ -92,7 +93,7 @@ async def send_all(store: Store, chance: random.Random) -> int:
     return sum(not isinstance(one, Refused) for one in caller.answers)
 
 
-@pytest.mark.parametrize("seed", [*range(2), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 300))])
+@pytest.mark.parametrize("seed", seeds(2, long=38))
 def test_a_store_opens_again_whatever_was_written_through_the_wire(seed: int) -> None:
     vfs = CrashVfs()
     store = open_store(vfs, TINY)

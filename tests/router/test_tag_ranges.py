@@ -9,6 +9,7 @@ from shardkv.topology.pages import frontier_after
 from shardkv.topology.tokens import has_one_tag, hash_token
 from shardkv.wire.checks import next_prefix
 from shardkv.wire.messages import Count, DeleteRange, Page, ScanRequest
+from tests.cases import seeds
 from tests.router.range_world import Shards
 from tests.router.world import Node, router_world
 
@@ -77,7 +78,7 @@ async def test_a_long_scan_over_large_tags_fetches_each_row_about_once(tag_rows,
 
 
 @pytest.mark.parametrize("reverse", [False, True])
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", seeds(3))
 async def test_a_long_scan_misses_no_key_around_tags(seed, reverse):
     keys = sorted(bytes(key) for size in range(1, 6) for key in itertools.product(b"a{}~", repeat=size))
     rng = random.Random(seed)

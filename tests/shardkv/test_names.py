@@ -49,6 +49,7 @@ def test_a_hostile_name_changes_nothing_but_what_it_names() -> None:
 
 
 @pytest.mark.long
+@pytest.mark.search
 def test_any_text_as_a_name_changes_nothing_but_what_it_names() -> None:
     settings(max_examples=1000)(given(hostile)(changes_only_what_it_names))()
 

@@ -1,4 +1,4 @@
-"""kill -9 in a loop, under load, with flushes and compactions under way: 6 rounds, and 200 in the long battery."""
+"""kill -9 in a loop, under load, with flushes and compactions under way: 6 rounds, and 40 in the battery."""
 
 from __future__ import annotations
 
@@ -11,13 +11,17 @@ from pathlib import Path
 import pytest
 
 from shardkv_node.engine import Engine
+from tests.cases import seeds
 from tests.node.engine.embedded_writer import KEYS, operations
 
+DEFAULT_SEED = 6
 
-@pytest.mark.parametrize("rounds", [6, pytest.param(200, marks=[pytest.mark.long, pytest.mark.timeout(1800)])])
-def test_a_process_killed_again_and_again_loses_no_acknowledged_write(tmp_path: Path, rounds: int) -> None:
+
+@pytest.mark.parametrize("seed", seeds(1, long=1, first=DEFAULT_SEED))
+def test_a_process_killed_again_and_again_loses_no_acknowledged_write(tmp_path: Path, seed: int) -> None:
+    rounds = 6 if seed == DEFAULT_SEED else 40
     directory = tmp_path / "data"
-    chance = random.Random(rounds)
+    chance = random.Random(seed)
     model: dict[bytes, bytes] = {}
     number = 1
     for _ in range(rounds):

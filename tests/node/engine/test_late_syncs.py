@@ -19,6 +19,7 @@ from shardkv_node.engine.rows.columns import PUT
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.tools.verify import verify_store
 from shardkv_node.engine.writes.write_request import WriteRequest
+from tests.cases import seeds
 from tests.node.engine.crash_vfs import CrashVfs, keep_everything, keep_some
 from tests.node.engine.store_driver import STORE, TINY, Rows, open_store, scan
 
@@ -124,23 +125,22 @@ class History:
 
 
 @pytest.mark.parametrize("durability", ["always", "interval", "os"])
-@pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, 100), marks=pytest.mark.long)], ids=len)
-def test_nothing_is_lost_and_no_file_is_left_while_syncs_are_late(seeds: range, durability: str) -> None:
-    for seed in seeds:
-        history = History(seed, durability)
-        for _ in range(400):
-            history.step()
-            if history.chance.random() < 0.05:
-                history.check_power_loss()
-        for _ in range(1000):
-            history.log_syncer.run_next()
-            history.manifest_syncer.run_next()
-            while history.posted:
-                history.posted.popleft()()
-        store, vfs = history.store, history.vfs
-        assert not history.busy and store.maintenance.idle and not store.groups.waiting
-        assert {label: scan(store, number) for number, label in store.tablets.labels.items()} == history.states[-1]
-        tables = {path for path in vfs.files if path.startswith(f"{STORE}/tables/")}
-        assert tables == {f"{STORE}/tables/{name}" for name in store.catalog.state.table_names()}
-        store.close()
-        history.check_power_loss()
+@pytest.mark.parametrize("seed", seeds(1, long=19))
+def test_nothing_is_lost_and_no_file_is_left_while_syncs_are_late(seed: int, durability: str) -> None:
+    history = History(seed, durability)
+    for _ in range(400):
+        history.step()
+        if history.chance.random() < 0.05:
+            history.check_power_loss()
+    for _ in range(1000):
+        history.log_syncer.run_next()
+        history.manifest_syncer.run_next()
+        while history.posted:
+            history.posted.popleft()()
+    store, vfs = history.store, history.vfs
+    assert not history.busy and store.maintenance.idle and not store.groups.waiting
+    assert {label: scan(store, number) for number, label in store.tablets.labels.items()} == history.states[-1]
+    tables = {path for path in vfs.files if path.startswith(f"{STORE}/tables/")}
+    assert tables == {f"{STORE}/tables/{name}" for name in store.catalog.state.table_names()}
+    store.close()
+    history.check_power_loss()

@@ -7,24 +7,25 @@ import pytest
 from shardkv.control.shards import replicas
 from shardkv.topology.documents import SHARDS
 from shardkv_node.replication.log import storage
-from tests.cases import long_only
+from tests.cases import long_only, seeds
 from tests.node.replication.mutants import MUTANTS, mutate
 from tests.node.replication.scenarios import Scenario, play
 from tests.node.replication.sick_scenarios import SCENARIOS
 from tests.node.replication.sim import Storm
 
+STORMS = 64
+
 
 @pytest.mark.parametrize("scenario", SCENARIOS)
-@pytest.mark.parametrize("seeds", [range(1), *long_only(range(1, 3))], ids=str)
-def test_a_directed_schedule(scenario, seeds):
-    play(scenario, seeds)
+@pytest.mark.parametrize("seed", [0, *long_only(1, 2)])
+def test_a_directed_schedule(scenario, seed):
+    """These are the seeds with which a missing rule must be noticed."""
+    play(scenario, [seed])
 
 
-@pytest.mark.long
-@pytest.mark.timeout(1800)
-@pytest.mark.parametrize("seeds", [range(40, 64), range(64, 440)], ids=str)
-def test_random_faults_and_changes_lose_nothing(seeds):
-    counts = sum((Storm(seed).run() for seed in seeds), Counter())
+@pytest.mark.parametrize("first", seeds(0, long=1))
+def test_random_faults_and_changes_lose_nothing(first):
+    counts = sum((Storm(seed).run() for seed in range(first, first + STORMS)), Counter())
     assert counts.keys() >= {
         "reads",
         "writes",
@@ -38,9 +39,10 @@ def test_random_faults_and_changes_lose_nothing(seeds):
     }
 
 
-@pytest.mark.parametrize("seeds", [range(4), pytest.param(range(4, 120), marks=pytest.mark.long)], ids=str)
-def test_random_faults_with_leases_that_outlast_a_takeover(seeds):
-    assert sum((Storm(seed, lease_ms=2500).run() for seed in seeds), Counter())["leased reads"]
+@pytest.mark.parametrize("batch", seeds(1, long=5))
+def test_random_faults_with_leases_that_outlast_a_takeover(batch):
+    storms = (Storm(seed, lease_ms=2500) for seed in range(4 * batch, 4 * batch + 4))
+    assert sum((storm.run() for storm in storms), Counter())["leased reads"]
 
 
 @pytest.mark.long

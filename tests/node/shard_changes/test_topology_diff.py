@@ -36,7 +36,7 @@ from shardkv.topology.view import Topology
 from shardkv.wire.messages import MetaTxn
 from shardkv_node.shard_changes.tablet_index import TabletIndex
 from shardkv_node.shard_changes.topology_diff import diff_topology, full_diff
-from tests.cases import long_only
+from tests.cases import seeds
 from tests.shardkv.control.world import commit
 
 ME, OTHERS = "node-1", ["node-2", "node-3"]
@@ -134,7 +134,7 @@ def _sorted(steps: Iterable[Step]) -> list[str]:
     return sorted(re.sub(r"partner=\d+|Shard \d+ replaced", "", repr(step)) for step in steps)
 
 
-@pytest.mark.parametrize("seed", [*range(3), *long_only(*range(3, 40))])
+@pytest.mark.parametrize("seed", seeds(3, long=37))
 def test_the_part_that_changed_has_all_there_is_to_do(seed: int) -> None:
     world = World(seed)
     first = world.duties_of(*_of(full_diff(world.topology, world.labels)))

@@ -5,10 +5,8 @@ from __future__ import annotations
 import contextlib
 import inspect
 import json
-import os
 import random
 import socket
-import time
 from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
@@ -25,6 +23,7 @@ from shardkv_router.protocols import long_json
 from shardkv_router.protocols.redis.parser import Parser
 from shardkv_router.protocols.redis.patterns import Pattern
 from shardkv_router.protocols.redis.table import COMMANDS
+from tests.cases import effort, seeds
 from tests.router.protocols.commands import WORDS
 from tests.router.protocols.conftest import FAST
 from tests.router.protocols.old_peer import HELLO, OldPeer, frame
@@ -32,7 +31,7 @@ from tests.router.protocols.peers import JsonPeer, RedisPeer, pack
 from tests.worlds.cluster import cluster_world
 from tests.worlds.damage import PIECES, damaged
 
-FUZZ_S = 300
+CONVERSATIONS = effort(proof=300, search=2000)
 ARGUMENTS = [*(word for words in WORDS.values() for word in words), "MATCH", "COUNT", "IFEQ", "REV", "AUTH", "SETNAME"]
 
 
@@ -216,13 +215,10 @@ def test_damaged_conversations(world, talk):
     assert_no_crash(world)
 
 
-@pytest.mark.long
-@pytest.mark.timeout(600)
-def test_five_minutes_of_fuzzing(tmp_path):
+@pytest.mark.parametrize("first", seeds(0, long=1, first=1000))
+def test_fuzzing_all_protocols_at_once(tmp_path, first):
     def fuzz(talk, check):
-        count = 0
-        while time.monotonic() < end:
-            seed = os.urandom(8).hex()
+        for seed in range(first, first + CONVERSATIONS):
             try:
                 talk(rng := random.Random(seed), world.address)
                 for _ in range(5 if check else 0):
@@ -230,14 +226,12 @@ def test_five_minutes_of_fuzzing(tmp_path):
             except BaseException as error:
                 error.add_note(f"{talk.__name__} with seed {seed!r}")
                 raise
-            count += 1
-        return count
 
     with cluster_world(tmp_path, "--nodes", "1", "--routers", "1", config=FAST) as world, ThreadPoolExecutor(3) as pool:
         router = psutil.Process(world.pid("router-1"))
-        before, end = router.memory_info().rss, time.monotonic() + FUZZ_S
-        counts = list(pool.map(fuzz, [talk_redis, talk_json, talk_wire_v1], [check_resp, check_json, None]))
+        before = router.memory_info().rss
+        list(pool.map(fuzz, [talk_redis, talk_json, talk_wire_v1], [check_resp, check_json, None]))
         grown = router.memory_info().rss - before
-        print(f"{counts} conversations, router grew by {grown / MIB:.1f} MiB")
+        print(f"The router grew by {grown / MIB:.1f} MiB")
         assert grown < 64 * MIB
         assert_no_crash(world)

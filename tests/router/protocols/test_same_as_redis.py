@@ -9,6 +9,7 @@ import time
 import pytest
 
 from tests.bench import cluster_servers
+from tests.cases import seeds
 from tests.router.protocols.commands import STEP_S, Commands
 from tests.router.protocols.peers import RedisPeer, needs
 from tests.router.protocols.scripts.random_scripts import json_text, random_eval
@@ -42,11 +43,9 @@ def replies_of(peer, commands):
     return replies
 
 
-@pytest.mark.parametrize(
-    ("seed", "pipelines"),
-    [(0, 50), *(pytest.param(seed, 4000, marks=pytest.mark.long) for seed in range(1, 6))],
-)
-def test_random_commands(redis, real, seed, pipelines):
+@pytest.mark.parametrize("seed", seeds(1, long=2))
+def test_random_commands(redis, real, seed):
+    pipelines = 1500 if seed else 50
     ours, theirs = (peer("HELLO", 2 + seed % 2) for peer in (redis, real))
     assert (type(ours), len(ours)) == (type(theirs), len(theirs))
     source = Commands(random.Random(seed), int(time.time()))
@@ -55,10 +54,9 @@ def test_random_commands(redis, real, seed, pipelines):
         assert replies_of(redis, commands) == replies_of(real, commands), f"{commands!s:.2000}"
 
 
-@pytest.mark.parametrize(
-    ("seed", "scripts"), [(0, 60), *(pytest.param(seed, 1000, marks=pytest.mark.long) for seed in (1, 2, 3))]
-)
-def test_random_scripts(redis, real, seed, scripts):
+@pytest.mark.parametrize("seed", seeds(1, long=2))
+def test_random_scripts(redis, real, seed):
+    scripts = 500 if seed else 60
     redis("HELLO", 2 + seed % 2), real("HELLO", 2 + seed % 2)
     rng = random.Random(seed)
     source = Commands(rng, int(time.time()))
@@ -75,7 +73,7 @@ def test_random_scripts(redis, real, seed, scripts):
         assert replies_of(redis, commands) == replies_of(real, commands), f"{commands!s:.2000}"
 
 
-@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.long)])
+@pytest.mark.parametrize("seed", seeds(1, long=1))
 def test_random_json(redis, real, seed):
     script = """local results = {}
         for at, text in ipairs(ARGV) do

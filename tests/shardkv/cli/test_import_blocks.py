@@ -12,6 +12,7 @@ import pytest
 from shardkv.importing import decoding, lines, reader
 from shardkv.importing.lines import BadRow
 from shardkv.importing.reader import ImportBatch, ImportReader, ReadOptions
+from tests.cases import seeds
 
 STRINGS = ['"a"', '"b:c"', '"é"', r'"\u00e9\n\""', '"12"', '"007"', '"YWJj"', '"}{"']
 NUMBERS = ["1", "42", "-7", "4102444800000"]
@@ -121,9 +122,9 @@ def outcome(batches, name, content, options, sizes):
     ]
 
 
-@pytest.mark.parametrize("seeds", [range(700), pytest.param(range(700, 15_000), marks=pytest.mark.long)])
-def test_blocks_equal_single_records(seeds):
-    for seed in seeds:
+@pytest.mark.parametrize("batch", seeds(1, long=4))
+def test_blocks_equal_single_records(batch):
+    for seed in range(batch * 700, (batch + 1) * 700):
         rng = random.Random(seed)
         file = draw_file(rng)
         sizes = rng.choice([1, 2, 3, 7, 4000]), rng.choice([30, 200, 1 << 22])

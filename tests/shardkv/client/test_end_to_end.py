@@ -77,6 +77,7 @@ def test_every_operation(db):
 
 @pytest.mark.long
 @pytest.mark.parametrize("db", clients("hash sync direct"), indirect=True)
+@pytest.mark.search
 def test_scans_equal_a_sorted_dict_across_flushes(db):
     """Random data, overwritten and deleted, several times the memtable; any range, either way, any limit."""
     rng = random.Random(3)

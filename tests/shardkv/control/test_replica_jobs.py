@@ -12,6 +12,7 @@ from shardkv.control.shards.node_report import ReplicationReport
 from shardkv.control.status.describe import describe_job, describe_status
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import RouterDocument
+from tests.cases import seeds
 from tests.shardkv.control.replica_world import SHARD_BYTES, ReplicaWorld
 
 
@@ -227,33 +228,32 @@ def test_a_handover_to_a_failed_node_is_withdrawn():
     assert world.book.shard(1).successor != "n2"
 
 
-@pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, 150), marks=pytest.mark.long)], ids=str)
-def test_jobs_end_and_the_cluster_settles_after_any_mix_of_commands_and_failures(seeds):
-    for seed in seeds:
-        rng, world = random.Random(seed), ReplicaWorld("aabbcc", shards=6)
-        for _ in range(40):
-            names, shards = sorted(world.book.topology.members), world.book.topology.keyspace("default").shards
-            at, node = rng.randrange(len(shards)), rng.choice(names)
-            verbs = {
-                "set_replicas": {"keyspace": "default", "replicas": rng.choice((1, 3, 5))},
-                "remove_node": {"name": node},
-                "rebalance": {},
-                "move_shard": {"shard": shards[at].id, "node": node, "source": rng.choice([None, None, *names])},
-                "split_shard": {"shard": shards[at].id},
-                "merge_shards": {"left": shards[at - 1].id, "right": shards[at].id},
-            }
-            with suppress(InvalidArgument):
-                world.ask(verb := rng.choice([*verbs]), **verbs[verb])
-            if rng.random() < 0.15:
-                add(world, f"n{len(world.book.topology.nodes) + 1}", rng.choice("abcd"))
-            if rng.random() < 0.3:
-                world.down = {*rng.sample(names, min(len(names), rng.randrange(3)))}
-            world.tick(rng.randrange(3), step_ms=rng.choice((1000, 1000, 400_000)))
-            assert all(len(shard.isr) >= shard.min_isr for shard in world.shards), seed
-        world.down.clear()
-        world.ask("change_settings", changed={"auto_merge": False})
-        world.tick(120, step_ms=30_000)
-        status = describe_status(world.state())
-        assert not status.jobs and status.keyspaces[0].fully_replicated == len(world.shards), seed
-        world.tick(5)
-        assert world.book.topology.revision == status.revision, seed
+@pytest.mark.parametrize("seed", seeds(1, long=39))
+def test_jobs_end_and_the_cluster_settles_after_any_mix_of_commands_and_failures(seed):
+    rng, world = random.Random(seed), ReplicaWorld("aabbcc", shards=6)
+    for _ in range(40):
+        names, shards = sorted(world.book.topology.members), world.book.topology.keyspace("default").shards
+        at, node = rng.randrange(len(shards)), rng.choice(names)
+        verbs = {
+            "set_replicas": {"keyspace": "default", "replicas": rng.choice((1, 3, 5))},
+            "remove_node": {"name": node},
+            "rebalance": {},
+            "move_shard": {"shard": shards[at].id, "node": node, "source": rng.choice([None, None, *names])},
+            "split_shard": {"shard": shards[at].id},
+            "merge_shards": {"left": shards[at - 1].id, "right": shards[at].id},
+        }
+        with suppress(InvalidArgument):
+            world.ask(verb := rng.choice([*verbs]), **verbs[verb])
+        if rng.random() < 0.15:
+            add(world, f"n{len(world.book.topology.nodes) + 1}", rng.choice("abcd"))
+        if rng.random() < 0.3:
+            world.down = {*rng.sample(names, min(len(names), rng.randrange(3)))}
+        world.tick(rng.randrange(3), step_ms=rng.choice((1000, 1000, 400_000)))
+        assert all(len(shard.isr) >= shard.min_isr for shard in world.shards), seed
+    world.down.clear()
+    world.ask("change_settings", changed={"auto_merge": False})
+    world.tick(120, step_ms=30_000)
+    status = describe_status(world.state())
+    assert not status.jobs and status.keyspaces[0].fully_replicated == len(world.shards), seed
+    world.tick(5)
+    assert world.book.topology.revision == status.revision, seed

@@ -10,6 +10,7 @@ import pytest
 
 from shardkv import InvalidArgument, decode_key, encode_key
 from shardkv.tables.keys import encode_column
+from tests.cases import seeds
 
 
 class Size(Enum):
@@ -39,7 +40,7 @@ DRAW = {
 }
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", seeds(3))
 def test_keys_sort_as_tuples_and_come_back(seed):
     rng = Random(seed)
     for _ in range(40):

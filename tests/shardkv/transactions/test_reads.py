@@ -21,6 +21,7 @@ from shardkv.wire.frames import WANT_NO_VALUES, encode
 from shardkv.wire.messages import ScanRequest
 from shardkv.wire.snapshot import OpenSnapshot
 from shardkv.wire.transactions import ClaimedRows, ClaimKind, ClaimRequest, fit_into_frame
+from tests.cases import seeds
 
 LETTERS = [bytes([letter]) for letter in b"abcdefghijkl"]
 
@@ -30,7 +31,7 @@ def random_range(rng):
     return start, rng.choice([stop, stop, None])
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", seeds(3))
 def test_a_page_of_reserved_rows_has_all_rows_of_the_range_that_it_claims(seed):
     rng, pages = random.Random(seed), 0
     for _ in range(300):

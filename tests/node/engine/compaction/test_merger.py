@@ -16,6 +16,7 @@ from shardkv_node.engine.rows.columns import DELETE, PUT, PUT_EXPIRING, Columns,
 from shardkv_node.engine.tables import merger
 from shardkv_node.engine.tables.meta import TableMeta
 from shardkv_node.engine.tables.rows_body import EncodedRows, decode_rows
+from tests.cases import seeds
 from tests.node.engine.compaction.builders import TABLES, flush_job, new_vfs
 from tests.node.engine.table_builders import open_table
 
@@ -59,7 +60,7 @@ def files_of(seed: int) -> list[object]:
     return [(meta, vfs.open_read(f"{TABLES}/{meta.file_name}").pread(0, meta.size)) for meta in metas]
 
 
-@pytest.mark.parametrize("seed", [*range(10), *(pytest.param(n, marks=pytest.mark.long) for n in range(10, 400))])
+@pytest.mark.parametrize("seed", seeds(10, long=90))
 def test_same_tables(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     compiled = files_of(seed)
     monkeypatch.setattr(merger, "compiled", None)

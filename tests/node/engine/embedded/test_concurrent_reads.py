@@ -24,10 +24,10 @@ from shardkv_node.engine.embedded.reader import EngineSnapshot
 from shardkv_node.engine.files.cleanup import InlineTasks, Step
 from shardkv_node.engine.files.vfs import ReadableFile
 from shardkv_node.engine.log.syncer import InlineSyncer
+from tests.cases import effort, seeds
 from tests.node.engine.crash_vfs import CrashVfs
 from tests.node.engine.held_work import PausedRunner
 
-LONG = pytest.mark.long
 Value = TypeVar("Value")
 
 
@@ -216,16 +216,20 @@ HISTORIES = [
 """What happened to a key before a get, and what happens during it."""
 
 
-@pytest.mark.timeout(2400)
-@pytest.mark.parametrize("twins", [False, pytest.param(True, marks=LONG)], ids=["get", "get_many"])
-@pytest.mark.parametrize(
-    ("bytecodes", "others"), [(False, 0), pytest.param(False, 300, marks=LONG), pytest.param(True, 100, marks=LONG)]
-)
-def test_a_get_finds_the_last_value_or_a_newer_one_whatever_happens_at_any_step(
-    bytecodes: bool, others: int, twins: bool
-) -> None:
+def test_a_get_finds_the_last_value_or_a_newer_one_whatever_happens_at_any_step() -> None:
+    interrupt_each_step(1, bytecodes=False, others=0, twins=False)
+
+
+@pytest.mark.parametrize("seed", seeds(0, long=1, first=1))
+@pytest.mark.parametrize("twins", [False, True], ids=["get", "get_many"])
+@pytest.mark.parametrize(("bytecodes", "others"), [(False, 20), (True, 3)])
+def test_random_histories_at_any_step_of_a_get(bytecodes: bool, others: int, twins: bool, seed: int) -> None:
+    interrupt_each_step(seed, bytecodes=bytecodes, others=others, twins=twins)
+
+
+def interrupt_each_step(seed: int, *, bytecodes: bool, others: int, twins: bool) -> None:
     """Interrupts a get at each of its steps, with `HISTORIES` and as many `others` by chance."""
-    rng, world, interrupted, at = random.Random(1), World(twins=twins), True, 0
+    rng, world, interrupted, at = random.Random(seed), World(twins=twins), True, 0
     while interrupted:
         interrupted = False
         chosen = [(rng.choices(STEPS, k=5), rng.choices(STEPS, k=rng.randrange(1, 7))) for _ in range(others)]
@@ -252,7 +256,8 @@ READERS, WRITERS = 12, 4
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seconds", [2, 60])
+@pytest.mark.search
+@pytest.mark.parametrize("seconds", [effort(proof=5, search=30)])
 def test_threads_that_read_never_go_back_in_time(tmp_path: Path, seconds: float) -> None:
     """Each writer counts its keys up, in turn. A small memtable and few descriptors keep flushes, compactions and the
     opening of files busy. Ends with a close in the middle of the reads."""

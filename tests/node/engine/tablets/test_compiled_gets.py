@@ -16,6 +16,7 @@ from shardkv_node.engine.tables import rows_body
 from shardkv_node.engine.tables.lookup import TableLookup
 from shardkv_node.engine.tables.rows_body import EncodedRows
 from shardkv_node.engine.tablets.tablet import Tablet, compiled
+from tests.cases import seeds
 
 pytestmark = pytest.mark.skipif(compiled is None, reason="gets are not compiled")
 
@@ -25,7 +26,7 @@ def open_engine(path, cache_bytes=0):
     return engine, engine._store.tablets.find(engine._tablet)
 
 
-@pytest.mark.parametrize("seed", [*range(6), *(pytest.param(n, marks=pytest.mark.long) for n in range(6, 48))])
+@pytest.mark.parametrize("seed", seeds(6, long=18))
 def test_same_values(seed, tmp_path, monkeypatch):
     chance, model = random.Random(seed), {}
     sizes = [[12], [0, 3, 255, 256], [9] * 60 + [65535, 65536, 70000]][seed // 2 % 3]

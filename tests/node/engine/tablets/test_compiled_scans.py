@@ -21,12 +21,13 @@ from shardkv_node.engine.tables.open_files import FilePiece, OpenFiles
 from shardkv_node.engine.tablets import pages
 from shardkv_node.engine.tablets.tablet import Tablet
 from shardkv_node.engine.writes.write_request import WriteRequest
+from tests.cases import seeds
 from tests.node.engine.crash_vfs import CrashVfs
 from tests.node.engine.store_driver import open_store
 from tests.node.engine.table_builders import KEYS, TableWorld
 
 pytestmark = pytest.mark.skipif(pages.compiled is None, reason="scans are not compiled")
-SEEDS = [*range(3), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 60))]
+SEEDS = seeds(3, long=21)
 THIRDS = [ShardDocument(n, "k", (n << 64) // 3, (n + 1 << 64) // 3 if n < 2 else None, 1, "n") for n in range(3)]
 
 

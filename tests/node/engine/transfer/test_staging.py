@@ -18,7 +18,7 @@ from shardkv_node.engine.tools.verify import verify_store
 from shardkv_node.engine.transfer.memtable_dump import DumpSlice
 from shardkv_node.engine.transfer.outgoing import decode_manifest
 from shardkv_node.engine.writes.write_request import WriteRequest
-from tests.cases import long_only
+from tests.cases import seeds
 from tests.node.engine.crash_vfs import CrashVfs, keep_everything, keep_nothing
 from tests.node.engine.moving import ADOPTED, STAGED, Move
 from tests.node.engine.store_driver import STORE, TINY, commit, commit_write, open_store, plain_writes, scan
@@ -96,7 +96,7 @@ class Writer:
 
 
 @pytest.mark.parametrize("ahead_ms", [-900_000, 3_600_000])
-@pytest.mark.parametrize("seed", [0, *long_only(1, 2, 3)])
+@pytest.mark.parametrize("seed", seeds(1, long=3))
 def test_a_time_to_live_is_as_long_on_a_node_with_another_clock(ahead_ms: int, seed: int) -> None:
     vfs, clocks, chance = CrashVfs(), (Clock(), Clock()), random.Random(seed)
     clocks[1].now_ms += ahead_ms
@@ -123,7 +123,7 @@ def test_a_time_to_live_is_as_long_on_a_node_with_another_clock(ahead_ms: int, s
     assert len(expected[0]) > len(expected[-1])
 
 
-@pytest.mark.parametrize("seed", [0, *long_only(*range(1, 12))])
+@pytest.mark.parametrize("seed", seeds(1, long=11))
 @pytest.mark.parametrize("place", [NEAR, FAR])
 def test_any_writes_during_a_move_are_there_afterwards_with_versions_expiries_and_tokens(seed: int, place: str) -> None:
     vfs, clock, chance = CrashVfs(), Clock(), random.Random(seed)

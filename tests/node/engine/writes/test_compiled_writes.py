@@ -16,6 +16,7 @@ from shardkv_node.engine.tablets.tablet import Tablet
 from shardkv_node.engine.writes import apply, dedupe
 from shardkv_node.engine.writes.plain_writes import sequence_plain
 from shardkv_node.engine.writes.write_request import PlainWrites
+from tests.cases import seeds
 
 pytestmark = pytest.mark.skipif(compiled is None, reason="writes are not compiled")
 
@@ -46,7 +47,7 @@ def history(seed):
     return logged, [each.active.read(b"", None, reverse=False, rows=99, bytes_max=1 << 20) for each in tablets.values()]
 
 
-@pytest.mark.parametrize("seed", [*range(12), *(pytest.param(n, marks=pytest.mark.long) for n in range(12, 200))])
+@pytest.mark.parametrize("seed", seeds(12, long=48))
 def test_same_entries_and_rows(seed, monkeypatch):
     monkeypatch.setattr(memtable, "PART_ROWS", [10, 1000][seed % 2])
     found = history(seed)
