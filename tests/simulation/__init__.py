@@ -7,6 +7,7 @@ Left out: TLS, Lua, full socket buffers, worker processes, S3, failed reads, and
     world/          the machines, and what can go wrong with them
     workloads/      what programs and the operator do, each with the model of its results
     checks/         what must hold whatever they do
+    effects/        every kind of call with all its effects, at the end of most random schedules
     story           all of these together
     transactions    a story with transactions, and the check for a serial order
     plan            what a seed draws

@@ -115,6 +115,12 @@ class Rows:
         for key in keys:
             self.rows.pop(key, None)
 
+    def forget_version(self, key):
+        """Accept any version at the next read."""
+        self._last_versions.pop(key, None)
+        if key in self.rows:
+            self.rows[key] = replace(self.rows[key], version=0)
+
     def add(self, key, by, total, span, *, ttl=None, ttl_if_new=None, is_buffered=False):
         """Check and apply an `incr`. Requires: the key has only had positive numbers."""
         before = self.saw(key, span, value=None if total == by else b"%d" % (total - by))
