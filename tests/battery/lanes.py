@@ -4,14 +4,20 @@ Real servers miss their heartbeats when they are starved, so only a few of their
 compute use the CPU time that those leave.
 """
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from fnmatch import fnmatch
 from pathlib import Path
 from typing import NamedTuple
 
-DEFAULT, MACHINES, PROCESSES, COMPUTING = "default", "machines", "processes", "computing"
-DEFAULT_WORKERS = [(DEFAULT,)] * 4
+DEFAULT = "default tests"
+SHARED = "default tests that use `shared_cluster`"
+"""Most workers take these last, since that cluster costs CPU time from its start on, even idle."""
+MACHINES = "long tests that boot machines"
+COMPUTING = "long tests that only compute"
+PROCESSES = "other long tests"
+
+DEFAULT_WORKERS = [(SHARED, DEFAULT), *[(DEFAULT, SHARED)] * 3]
 """The lanes of each worker, in the order in which it takes them. Default tests wait for half of their time."""
 LONG_WORKERS = [(MACHINES, PROCESSES), (PROCESSES,), (PROCESSES,), (COMPUTING,), (COMPUTING,)]
 
@@ -49,11 +55,13 @@ def only_computes(file: str) -> bool:
 
 
 def lane_of(job: Job, root: Path) -> str:
+    paths = root / job.file, root / job.folder / "conftest.py"
+    text = "".join(path.read_text(encoding="utf-8") for path in paths if path.exists())
     if not job.is_long:
-        return DEFAULT
+        return SHARED if "shared_cluster" in text else DEFAULT
     if only_computes(job.file):
         return COMPUTING
-    return MACHINES if "machines_world" in (root / job.file).read_text(encoding="utf-8") else PROCESSES
+    return MACHINES if "machines_world" in text else PROCESSES
 
 
 class Lanes:
@@ -61,7 +69,7 @@ class Lanes:
 
     def __init__(self, root: Path, jobs: Iterable[Job], durations: Mapping[str, float]) -> None:
         self._seconds = {job: durations.get(str(job), UNRECORDED_S) for job in jobs}
-        self._waiting = {lane: [] for lane in (DEFAULT, MACHINES, PROCESSES, COMPUTING)}
+        self._waiting = defaultdict(list)
         for job in sorted(self._seconds, key=self._seconds.get, reverse=True):
             self._waiting[lane_of(job, root)].append(job)
 

@@ -1,0 +1,93 @@
+"""`python -m tests.search` in a small project, and its seeds in the real one."""
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+from tests import cases
+from tests.battery.project import ROOT, VARIABLES, Project
+from tests.search import turns
+
+ONLY_NEW_SEEDS_FAIL = (
+    "import pytest\nfrom tests.cases import seeds\n"
+    "@pytest.mark.parametrize('seed', seeds(2))\ndef test_it(seed): assert seed < 2\n"
+)
+PRINTS_EXAMPLES = (
+    "from hypothesis import given, strategies\n"
+    "@given(strategies.integers())\ndef test_it(number): print('example', number)\n"
+)
+
+
+@pytest.fixture
+def project(tmp_path):
+    project = Project(tmp_path)
+    shutil.copytree(ROOT / "tests/search", tmp_path / "tests/search", ignore=shutil.ignore_patterns("test_*"))
+    shutil.copy(ROOT / "tests/cases.py", tmp_path / "tests")
+    return project
+
+
+def test_a_finding_joins_the_battery_under_its_name():
+    *default, named = cases.seeds(2, lost_expiry=48213977)
+    assert (default, named.id, named.values) == ([0, 1], "lost_expiry", (48213977,))
+
+
+@pytest.mark.long
+def test_each_finding_has_a_new_seed_and_a_command_that_repeats_it(project):
+    project.write("tests/test_a.py", ONLY_NEW_SEEDS_FAIL)
+    project.run("tests/run.sh")
+    command = [sys.executable, "-m", "tests.search", "--only=properties", "--jobs=1", "--minutes=5"]
+    with subprocess.Popen(command, cwd=project.root, env=VARIABLES, stdout=subprocess.PIPE, text=True) as search:
+        next(line for line in search.stdout if "2 runs, 2 findings" in line)
+        search.terminate()
+        summary = search.stdout.read()
+    assert search.returncode == 1
+    assert re.search(r"properties +[1-9]\d* +\d\.\d", summary)
+    first, second, *_ = re.findall(r"  (SEARCH_SEED=(\d+) .*)", summary)
+    assert first != second
+    repeat, seed = first
+    assert f"assert {seed} < 2" in project.run("sh", "-c", f"PATH=.venv/bin {repeat}", code=1)
+
+
+@pytest.mark.long
+def test_it_ends_in_time_and_reports_no_success_without_a_run(project):
+    project.write("tests/simulation.py", "import time\ntime.sleep(1000)")
+    output = project.run(sys.executable, "-m", "tests.search", "--only=schedules", "--minutes=0.02", code=2)
+    assert "No run has finished" in output
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("options", "runs", "text", "repeat"),
+    [
+        (["--without=Z7/shrinks"], 1, "  FINDING", "--seeds 1 --scenario"),
+        (["--misspelled"], 0, "It ended with exit code 2", "--misspelled"),
+    ],
+)
+def test_a_finding_or_a_crash_of_the_simulation_is_reported(monkeypatch, options, runs, text, repeat):
+    from tests.simulation.removals import REMOVALS
+
+    monkeypatch.setitem(turns.SIMULATED, "scenarios", [f"--scenario={REMOVALS['Z7/shrinks'].scenario}", *options])
+    monkeypatch.setattr(turns, "become_idle", None)
+    turn = turns.SimulationTurn("scenarios", 0)
+    turn.process.wait()
+    finished, (finding,) = turn.outcome()
+    assert finished == runs
+    assert finding.text.startswith(text)
+    assert repeat in finding.command
+
+
+@pytest.mark.long
+def test_the_examples_of_a_property_follow_the_seed(tmp_path):
+    (file := tmp_path / "test_it.py").write_text(PRINTS_EXAMPLES)
+
+    def examples(seed):
+        command = [sys.executable, "-m", "pytest", "-s", "-p", "tests.conftest", file]
+        output = subprocess.check_output(command, cwd=ROOT, env=os.environ | {"SEARCH_SEED": seed}, text=True)
+        return re.findall(r"example \S+", output)
+
+    assert examples("") == examples("")
+    assert examples("1") == examples("1") != examples("2")
