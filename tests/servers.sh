@@ -3,7 +3,7 @@
 #   tests/servers.sh           for the default tests
 #   tests/servers.sh --long    for the long battery as well
 # Debian's packages need root. The others go into .venv/servers, where tests/conftest.py finds them.
-# A failed installation is only reported: the tests that need it skip, and that fails their part of the battery.
+# A failed installation is only reported: the tests that need it skip, and that fails the battery.
 set -eu
 cd "$(dirname -- "$0")/.."
 conda_prefix="$PWD/.venv/servers/conda" npm_prefix="$PWD/.venv/servers/npm"

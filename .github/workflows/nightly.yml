@@ -1,4 +1,4 @@
-# The long battery, each part on a machine of its own.
+# The proof and the search, each on a machine of its own.
 name: Nightly
 
 on:
@@ -10,29 +10,13 @@ permissions:
   contents: read
 
 jobs:
-  parts:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 5
-    outputs:
-      numbers: ${{ steps.list.outputs.numbers }}
-    steps:
-      - uses: actions/checkout@v6
-        with:
-          persist-credentials: false
-      - id: list
-        shell: bash
-        run: |
-          numbers=$(python3 -m tests.battery --json | jq --compact-output '[.parts[].part]')
-          echo "numbers=$numbers" >>"$GITHUB_OUTPUT"
-
-  battery:
-    needs: parts
+  tests:
     strategy:
       fail-fast: false
       matrix:
-        part: ${{ fromJSON(needs.parts.outputs.numbers) }}
+        command: [tests.battery, tests.search --minutes 60]
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 180
     container:
       # The tests mount file systems, create network namespaces and boot systemd.
       image: python:3.11-bookworm
@@ -47,5 +31,6 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
+      - run: tests/servers.sh
       - run: .ci/install
-      - run: .venv/bin/python -m tests.battery --part ${{ matrix.part }}
+      - run: .venv/bin/python -m ${{ matrix.command }}
