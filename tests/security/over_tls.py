@@ -5,7 +5,6 @@ Tests that start none, because they have a cluster or a fake peer, run as usual.
 """
 
 import asyncio
-import sys
 
 import pytest
 
@@ -24,16 +23,12 @@ def shared_tls(tmp_path_factory):
 
 @pytest.fixture(autouse=True)
 def over_tls(shared_tls, monkeypatch, request):
-    create, start, open_plain = Server.__init__, TlsTransport.start, asyncio.open_connection
+    create, start = Server.__init__, TlsTransport.start
 
     def create_with_tls(*arguments, **options):
         monkeypatch.setattr(Identity, "tls", property(lambda _: shared_tls, lambda *_: None))
-        monkeypatch.setattr(asyncio, "open_connection", open_connection)
+        monkeypatch.setattr(asyncio, "open_connection", open_tls)
         create(*arguments, **options)
-
-    def open_connection(*address, **options):
-        is_proxy = sys._getframe(1).f_globals["__name__"] == "tests.worlds.proxy"
-        return (open_plain if is_proxy else open_tls)(*address, **options)
 
     async def open_tls(*address, limit=65536, **options):
         loop, reader = asyncio.get_running_loop(), asyncio.StreamReader(limit)

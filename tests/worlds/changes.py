@@ -33,7 +33,7 @@ from tests.worlds.wired_cluster import WiredCluster
 
 T = TypeVar("T")
 TIMEOUT_S = 60.0
-"""Only a change or call that hangs takes this long. On a busy machine, the test's own proxies can stall for seconds."""
+"""Only a change or call that hangs takes this long."""
 SCAN_PAUSE_S = 0.1
 ROWS = 3_000
 WRITERS = 4

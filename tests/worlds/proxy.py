@@ -12,195 +12,147 @@
 
 A connection that lost bytes stays mute after `heal`, for a stream with a hole is worth nothing: whoever uses it has
 to notice by himself. `cut()` ends it, `cut_mute()` no other.
+
+A separate process forwards the bytes (proxy_process.py), so a test that is short of CPU does not stall its own links.
+Any thread may give a command. It is in effect when the call returns.
 """
 
 from __future__ import annotations
 
 import asyncio
+import atexit
 import contextlib
+import json
+import os
 import socket
-import struct
+import subprocess
+import sys
+import threading
 from collections.abc import AsyncIterator
-from enum import Flag
+from typing import Any
 
-PIECE_BYTES = 64 * 1024
-SLOW_PIECE_BYTES = 4096
-
-
-class Way(Flag):
-    """Which way bytes go."""
-
-    TO_TARGET = 1
-    BACK = 2
-    BOTH = TO_TARGET | BACK
+from tests.worlds import proxy_process
+from tests.worlds.proxy_process import Way
 
 
-NEITHER = Way(0)
-
-
-class _Link:
-    """One connection through the proxy: two pumps."""
+class _ProxyProcess:
+    """The caller's side. The process starts with the first proxy, and ends when the caller does."""
 
     def __init__(self) -> None:
-        self.mute = NEITHER
-        self.delivering = asyncio.Event()
-        self.delivering.set()
-        self.writers: list[asyncio.StreamWriter] = []
+        self._lock = threading.Lock()
+        self._channel = None
+        self._requests = 0
+        os.register_at_fork(after_in_child=self._disconnect)
 
-    def reset(self) -> None:
-        for writer in self.writers:
-            _reset(writer)
+    def call(self, index: int | None, command: str, *arguments: object) -> Any:
+        with self._lock:
+            if self._channel is None:
+                self._start()
+            self._requests += 1
+            self._channel.write(json.dumps([self._requests, index, command, arguments]).encode() + b"\n")
+            for line in self._channel:
+                number, result = json.loads(line)
+                if number == self._requests:  # a call that a test's timeout interrupted has left its reply
+                    return result
+        raise AssertionError("The process of the proxies has exited.")
+
+    def _start(self) -> None:
+        ours, theirs = socket.socketpair()
+        command = [sys.executable, "-I", "-S", proxy_process.__file__]
+        with ours, theirs:
+            # Its own session keeps Ctrl-C away, after which tests still close their proxies.
+            process = subprocess.Popen(command, stdin=theirs, stdout=subprocess.DEVNULL, start_new_session=True)
+            self._channel = ours.makefile("rwb", buffering=0)
+        atexit.register(process.wait)
+        atexit.register(self._disconnect)
+
+    def _disconnect(self) -> None:
+        """Also runs in each fork of the caller, which must neither keep the process alive nor read its replies."""
+        if self._channel is not None:
+            self._channel.close()
+        self._channel = None
+        self._lock = threading.Lock()
+
+
+_PROCESS = _ProxyProcess()
 
 
 class Proxy:
     """Forwards 127.0.0.1:`port` to `target`. Use `fault_proxy`."""
 
     def __init__(self, target: tuple[str, int]) -> None:
-        self.target = target
-        self.port = 0
-        self.connections = 0
-        """Accepted so far."""
-        self.bytes_passed = 0
-        self._server: asyncio.Server | None = None
-        self._links: list[_Link] = []
-        self._flowing = {Way.TO_TARGET: asyncio.Event(), Way.BACK: asyncio.Event()}
-        self._muting = NEITHER
-        self._refusing = False
-        self._bytes_per_s: float | None = None
-        self._delay_s = 0.0
-        self.heal()
+        self._target = target
+        self._index, self.port = _PROCESS.call(None, "open", *target)
 
     @property
     def address(self) -> str:
         return f"127.0.0.1:{self.port}"
 
-    async def start(self) -> None:
-        self._server = await asyncio.start_server(self._accept, "127.0.0.1", self.port, limit=PIECE_BYTES)
-        self.port = self._server.sockets[0].getsockname()[1]
+    @property
+    def target(self) -> tuple[str, int]:
+        return self._target
 
-    async def close(self) -> None:
-        assert self._server is not None
-        self._server.close()
-        self.heal()
-        self.cut()
-        await asyncio.sleep(0)
+    @target.setter
+    def target(self, target: tuple[str, int]) -> None:
+        self._target = target
+        self._call("redirect", *target)
+
+    @property
+    def connections(self) -> int:
+        """Accepted so far."""
+        return self._call("get", "connections")
+
+    @property
+    def bytes_passed(self) -> int:
+        return self._call("get", "bytes_passed")
+
+    def close(self) -> None:
+        self._call("close")
 
     def hold(self, way: Way = Way.BOTH) -> None:
-        for one in way:
-            self._flowing[one].clear()
+        self._call("hold", way.value)
 
     def mute(self) -> None:
-        self._muting = Way.BOTH
+        self._call("mute")
 
     def lose_answers(self, chance: float) -> None:
         """`chance` in [0, 1) says which connection; none when there is none."""
-        whole = [link for link in self._links if not link.mute]
-        if whole:
-            whole[int(chance * len(whole))].mute = Way.BACK
+        self._call("lose_answers", chance)
 
     def lose_all_answers(self) -> None:
-        for link in self._links:
-            link.mute |= Way.BACK
+        self._call("lose_all_answers")
 
     def strand(self) -> None:
-        self.lose_all_answers()
-        for link in self._links:
-            link.delivering.clear()
+        self._call("strand")
 
     def cut_senders(self) -> None:
         """Reset the near end of stranded connections. The target does not notice."""
-        for link in self._links:
-            if not link.delivering.is_set():
-                _reset(link.writers[0])
+        self._call("cut_senders")
 
     def throttle(self, bytes_per_s: float) -> None:
-        self._bytes_per_s = bytes_per_s
+        self._call("throttle", bytes_per_s)
 
     def delay(self, seconds: float) -> None:
-        self._delay_s = seconds
+        self._call("delay", seconds)
 
     def refuse(self) -> None:
-        self._refusing = True
-        self.cut()
+        self._call("refuse")
 
     def cut(self) -> None:
-        for link in self._links:
-            link.reset()
+        self._call("cut")
 
     def cut_mute(self) -> None:
-        for link in self._links:
-            if link.mute:
-                link.reset()
+        self._call("cut_mute")
 
     def heal(self) -> None:
-        self._muting = NEITHER
-        self._refusing = False
-        self._bytes_per_s = None
-        self._delay_s = 0.0
-        for flowing in self._flowing.values():
-            flowing.set()
-        for link in self._links:
-            link.delivering.set()
+        self._call("heal")
 
-    async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self.connections += 1
-        if self._refusing:
-            _reset(writer)
-            return
-        link = _Link()
-        link.writers.append(writer)
-        self._links.append(link)
-        try:
-            far_reader, far_writer = await asyncio.open_connection(*self.target, limit=PIECE_BYTES)
-            link.writers.append(far_writer)
-            await asyncio.gather(
-                self._pump(link, Way.TO_TARGET, reader, far_writer), self._pump(link, Way.BACK, far_reader, writer)
-            )
-            for one in link.writers:
-                one.close()
-        except OSError:
-            _reset(writer)
-        finally:
-            self._links.remove(link)
-
-    async def _pump(self, link: _Link, way: Way, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with contextlib.suppress(OSError):
-            while piece := await self._next_piece(way, reader):
-                await link.delivering.wait()
-                link.mute |= self._muting
-                if way not in link.mute:
-                    self.bytes_passed += len(piece)
-                    writer.write(piece)
-                    await writer.drain()
-        link.mute |= self._muting
-        if not link.mute:
-            writer.close()
-
-    async def _next_piece(self, way: Way, reader: asyncio.StreamReader) -> bytes:
-        """Empty at the end of the stream."""
-        await self._flowing[way].wait()
-        piece = await reader.read(PIECE_BYTES if self._bytes_per_s is None else SLOW_PIECE_BYTES)
-        if self._bytes_per_s is not None:
-            await asyncio.sleep(len(piece) / self._bytes_per_s)
-        if self._delay_s:
-            await asyncio.sleep(self._delay_s)
-        await self._flowing[way].wait()
-        return piece
-
-
-def _reset(writer: asyncio.StreamWriter) -> None:
-    """Close so that the other side sees a reset, not an end."""
-    sock = writer.get_extra_info("socket")
-    if sock is not None and sock.fileno() >= 0:
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-    writer.transport.abort()
+    def _call(self, command: str, *arguments: object) -> Any:
+        return _PROCESS.call(self._index, command, *arguments)
 
 
 @contextlib.asynccontextmanager
 async def fault_proxy(host: str, port: int) -> AsyncIterator[Proxy]:
-    proxy = Proxy((host, port))
-    await proxy.start()
-    try:
+    # The first proxy starts the process, which must not stall the servers on this loop.
+    with contextlib.closing(await asyncio.to_thread(Proxy, (host, port))) as proxy:
         yield proxy
-    finally:
-        await proxy.close()

@@ -8,15 +8,13 @@ Invariant: only processes started here are signalled, and `close` ends them all,
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import os
 import signal
 import subprocess
-import threading
 import time
 import tomllib
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, TypeVar
 from unittest import mock
@@ -34,46 +32,24 @@ SERVING_TIMEOUT_S = 60
 
 
 class Wires:
-    """Proxies on an event loop of their own, in a thread; to be used from any other thread."""
+    """Proxies that are closed together."""
 
     def __init__(self) -> None:
-        self._loop = asyncio.new_event_loop()
-        self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
-        self._thread.start()
         self._proxies: list[Proxy] = []
 
     def add(self, port: int) -> Proxy:
         """A proxy of 127.0.0.1:`port`."""
         proxy = Proxy((HOST, port))
-        self._await(proxy.start())
         self._proxies.append(proxy)
         return proxy
 
     def do(self, command: Callable[[], T]) -> T:
-        """Run a proxy's command where it belongs."""
-
-        async def run() -> T:
-            return command()
-
-        return self._await(run())
+        """Run a proxy's command. Calling it directly does the same."""
+        return command()
 
     def close(self) -> None:
         for proxy in self._proxies:
-            self._await(proxy.close())
-        self._await(_cancel_other_tasks())
-        self._loop.call_soon_threadsafe(self._loop.stop)
-        self._thread.join(10)
-
-    def _await(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(10)
-
-
-async def _cancel_other_tasks() -> None:
-    """End the links that still wait out a delay."""
-    tasks = asyncio.all_tasks() - {asyncio.current_task()}
-    for task in tasks:
-        task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)
+            proxy.close()
 
 
 class WiredCluster:
@@ -171,7 +147,7 @@ class WiredCluster:
     def heal(self) -> None:
         """No more faults on any link; links that lost bytes stay mute until `cut`."""
         for proxy in self.links:
-            self.wires.do(proxy.heal)
+            proxy.heal()
 
     @property
     def links(self) -> list[Proxy]:
@@ -205,7 +181,7 @@ class WiredCluster:
 
 
 def few_connection_attempts() -> contextlib.AbstractContextManager[object]:
-    """For tests with many callers, which share this process with the proxies.
+    """For tests with many callers.
 
     On a busy machine, four attempts per second and caller are more than the proxies accept, and they never catch up.
     """
