@@ -23,6 +23,7 @@ SHORT_TTL_S = 2
 LONG_TTLS_S = [3000, 9000, 10**7]
 """They outlast a story. The last one needs more than 32 bits of milliseconds."""
 ROOMY_BYTES = 1 << 30
+SLOW_S = 0.12
 REPORT_S_MAX = 30
 
 
@@ -66,7 +67,7 @@ class Audit:
         shard = rng.choice(self.cluster.topology.keyspaces[self.keyspace].shards)
         slow = rng.choice([name for name in shard.holders if name != shard.node])
         note(f"SLOW {slow}")
-        network.delays_s.update({(name, slow): 0.12 for name in self.nodes if name != slow})
+        network.delays_s.update({(name, slow): SLOW_S for name in self.nodes if name != slow})
         try:
             yield
         finally:

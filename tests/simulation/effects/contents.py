@@ -4,7 +4,7 @@ from contextlib import contextmanager
 from functools import partial
 
 from tests.simulation.effects import upkeep
-from tests.simulation.effects.audit import LONG_TTLS_S, ROOMY_BYTES, SHORT_TTL_S, Audit
+from tests.simulation.effects.audit import BRIEF_TTL_S, LONG_TTLS_S, ROOMY_BYTES, SHORT_TTL_S, SLOW_S, Audit
 from tests.simulation.workloads.ledger import TIMEOUT_S, since
 from tests.simulation.workloads.rows import PRECISION_S, require
 from tests.simulation.workloads.solo import equal
@@ -27,6 +27,7 @@ class Contents(Audit):
         with self._watching(), self.slow_replica():
             self.write(writes, ttls=[SHORT_TTL_S, *LONG_TTLS_S])
             self._pile_up()
+            self._persist_just_in_time()
         soon = scheduler.peek() + SHORT_TTL_S
         short_lived = [key for key, row in self.rows.rows.items() if row.expiry[1] <= soon]
         self._compare_all("After the writes")
@@ -34,6 +35,7 @@ class Contents(Audit):
         for step in rng.sample([upkeep.flush, upkeep.CHANGES[self.turn % len(upkeep.CHANGES)]], 2):
             step(self)
             self.compare(f"After a {step.__name__}")
+        self._shadow_old_rows()
         scheduler.run(max(0, soon + 2 * PRECISION_S - scheduler.peek()))
         self.read(short_lived)
         self._compare_all("After some keys have expired")
@@ -60,6 +62,26 @@ class Contents(Audit):
         add = partial(db.incr, key, 300)
         self.callers.run([add, partial(db.expire, key, ttl), add, add])
         self.rows.put(key, b"1020", since(started_at), ttl=ttl)
+
+    def _persist_just_in_time(self):
+        """Beside a slow replica, the old row expires while the new one is in flight."""
+        key, value = self.new_key(name="persisted late"), self.new_value()
+        self.put({key: value}, {key: 1.5 * SLOW_S})
+        started_at = scheduler.peek()
+        exists = self.db.persist(key)
+        if self.rows.saw(key, since(started_at), exists=exists):
+            self.rows.put(key, value, None)
+
+    def _shadow_old_rows(self):
+        """Write tables in which all rows have a TTL. No old row may return, and no row may leave with the first."""
+        upkeep.flush(self)
+        ttls_s = rng.sample([BRIEF_TTL_S, 0.4, LONG_TTLS_S[0]], 2)  # they end before the flush, after it, or never
+        ttls = {key: rng.choice(ttls_s) for key in rng.sample(self.keys, 12)}
+        self.put({key: self.new_value() for key in ttls}, ttls)
+        scheduler.run(2 * BRIEF_TTL_S)
+        upkeep.flush(self)
+        self._get(self.db, self.rows, [*ttls])  # they expire in the caches too
+        scheduler.run(0.4)
 
     def _drop_a_range(self):
         upkeep.finish(self, self.admin.drop_range(self.keyspace, prefix=b"m"))
