@@ -40,7 +40,7 @@ def seeds(default: int, *, long: int = 0, first: int = 0, **findings: int) -> li
 
 
 def effort(*, proof: int, search: int) -> int:
-    """The length of a random test, in its own unit."""
+    """The length of a random test, in its own unit. Not for one with `seeds`, whose findings must repeat."""
     return proof if SEARCH_SEED is None else search
 
 

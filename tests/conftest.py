@@ -32,7 +32,8 @@ settings.load_profile("any machine")
 
 
 STARTED_AS_USERS_DO = ("tests/deployment/", "tests/releases/", "tests/shardkv/launcher/", "tests/surroundings/")
-"""The long tests of these folders get new interpreters instead of forks."""
+STARTED_AS_USERS_DO += ("tests/test_readme",)
+"""The long tests with these prefixes get new interpreters instead of forks."""
 LONG_TIMEOUT_S = 600
 """For long tests without their own. Some need 40 s of CPU, and get a third of a core."""
 

@@ -78,26 +78,31 @@ def durations(results):
 def prove(results, options):
     """Run the pending jobs, print the outcome, and return the exit code."""
     if options.again:
-        results.forget_passes()
-    run(results)
+        results.forget_passes(results.by_job)
+    has_finished = run(results)
     print_costs(results)
     print_status(results)
     print(", ".join(f"{results.counts[state]} {state}" for state in ("passed", "failed", "skipped")))
+    if not has_finished:
+        return 1
     if options.default:
         return int(any(result.failed or not result.is_complete for result in results.by_job.values()))
     return int(bool(results.pending() or results.disturbed))
 
 
 def run(results):
+    """Return False if it was interrupted."""
     os.chdir(ROOT)
     for name in UNSET_VARIABLES:
         os.environ.pop(name, None)
     stop_on_signals()
     directory = Path(tempfile.mkdtemp(prefix="shardkv-tests-"))
     pool = Pool(Lanes(ROOT, results.pending(), durations(results)), results, directory)
+    has_finished = False
     try:
         pool.run(DEFAULT_WORKERS)
         pool.run(LONG_WORKERS)
+        has_finished = True
     except KeyboardInterrupt:
         print("Interrupted. `python -m tests.battery` continues from here.")
     finally:
@@ -106,6 +111,7 @@ def run(results):
         print(f"The logs, and the files of the failed tests, are in {directory}.")
     else:
         shutil.rmtree(directory, ignore_errors=True)
+    return has_finished
 
 
 def print_costs(results):
@@ -128,10 +134,10 @@ def print_status(results):
         for test in result.failed:
             print(f"failed: {test}")
     if disturbed := {job.file for job in results.disturbed}:
-        print(f"The inputs of {len(disturbed)} files were edited during the run, so their results do not count.")
+        print(f"The inputs of {len(disturbed)} files were edited during the run, so their results are not kept.")
     files = {job.file for job in results.by_job}
     passed = files - {job.file for job in results.pending()} - disturbed
-    print(f"{len(passed)} of {len(files)} files have passed.")
+    print(f"{len(passed)} of {len(files)} files count as passed for the battery.")
 
 
 if __name__ == "__main__":

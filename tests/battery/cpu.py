@@ -1,6 +1,7 @@
 """Idle priority, and the CPU time of a process with its descendants."""
 
 import os
+import time
 from contextlib import suppress
 from pathlib import Path
 
@@ -15,8 +16,15 @@ def become_idle() -> None:
     with suppress(AttributeError, OSError):
         os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
     # Linux may share the cores among sessions first, and then the settings above count only within the session.
-    with suppress(OSError):
-        Path("/proc/self/autogroup").write_text(str(NICEST))
+    while True:
+        try:
+            Path("/proc/self/autogroup").write_text(str(NICEST))
+        except BlockingIOError:  # it allows users other than root ten such changes a second
+            time.sleep(0.1)
+            continue
+        except OSError:
+            pass
+        return
 
 
 def family_cpu_s(pid: int) -> float:
@@ -28,3 +36,12 @@ def family_cpu_s(pid: int) -> float:
             times = member.cpu_times()
             total_s += times.user + times.system + times.children_user + times.children_system
     return total_s
+
+
+def family_wants_cpu(pid: int) -> bool:
+    """Return whether a process or a descendant runs, or waits for a core. The calling process does not count."""
+    with suppress(psutil.NoSuchProcess):  # one that has just ended was running
+        process = psutil.Process(pid)
+        others = [member for member in (process, *process.children(recursive=True)) if member.pid != os.getpid()]
+        return any(member.status() == psutil.STATUS_RUNNING for member in others)
+    return True

@@ -25,6 +25,8 @@ SEPARATE_FOLDERS = tuple(
     f"tests/{name}/" for name in ("bench", "deployment", "model", "releases", "search", "simulation")
 )
 SOURCE_TREES = ("shardkv", "node", "router")
+VARIABLES = ("SHARDKV_", "PYTHONPATH", "PYTHONOPTIMIZE", "UPGRADE_MB")
+"""Prefixes."""
 MODULE = re.compile(r"(tests(?:\.\w+)*)(?: import (\([^)]*\)|.*))?")
 FILE_NAME = re.compile(r"""["'/]([\w-]+\.(?:md|py))\b""")
 READS_ANY_FILE = re.compile(r"""glob\(.*\.(?:md|py|\*)"|ls-files|\}\.md|"pytest"|pytest\.main|\n *from \.""")
@@ -44,7 +46,7 @@ class Inputs:
     def __init__(self, root: Path) -> None:
         self._root = root
         self._stamps = {name: _stamp(root / name) for name in _project_files(root)}
-        self._digests = {name: hashlib.sha256((root / name).read_bytes()).hexdigest() for name in self._stamps}
+        self._digests = {name: _file_digest(root / name) for name in self._stamps}
         self._separate = {name for name in self._stamps if _is_separate(name)}
         self._by_base = defaultdict(set)
         for name in self._separate:
@@ -63,7 +65,8 @@ class Inputs:
     def disturbed_files(self) -> set[str]:
         """Return the test files that have an input that was written since, even if it has its old content again."""
         written = {name for name, stamp in self._stamps.items() if _stamp(self._root / name) != stamp}
-        if written - self._separate:
+        added = _project_files(self._root) - self._stamps.keys()
+        if added or written - self._separate:
             return set(self.test_files)
         return {file for file in self.test_files if written & self._needed[file]}
 
@@ -117,13 +120,15 @@ def _project_files(root: Path) -> set[str]:
 def _software(root: Path, is_long: bool) -> list[str]:
     """Describe the kernel, the user, Python and its packages, the servers, and the variables that change shardkv."""
     packages = sorted(path.name for path in Path(sysconfig.get_path("purelib")).glob("*.dist-info"))
-    variables = sorted(f"{name}={value}" for name, value in os.environ.items() if name.startswith("SHARDKV_"))
+    variables = sorted(f"{name}={value}" for name, value in os.environ.items() if name.startswith(VARIABLES))
     # The programs that only the long tests need are those on indented lines.
     indent = " *" if is_long else ""
     programs = re.findall(rf"(?m)^{indent}from_\w+ (\S+)", (root / "tests/servers.sh").read_text())
     path = f"{os.environ['PATH']}:{sys.prefix}/servers/conda/bin"
     found = filter(None, (shutil.which(program, path=path) for program in programs))
     servers = [f"{program} {_stamp(program)}" for program in found]
+    if is_long:
+        servers.append(str(_stamp(f"{sys.prefix}/servers/npm/package-lock.json")))
     return [os.uname().release, str(os.geteuid()), sys.version, *packages, *variables, *servers]
 
 
@@ -132,6 +137,10 @@ def _stamp(path: Path | str) -> tuple[int, int] | None:
         status = os.stat(path)
         return status.st_mtime_ns, status.st_size
     return None
+
+
+def _file_digest(path: Path) -> str:
+    return f"{hashlib.sha256(path.read_bytes()).hexdigest()} {path.stat().st_mode}"
 
 
 def _digest(lines: Iterable[str]) -> str:

@@ -11,15 +11,20 @@ from contextlib import suppress
 from multiprocessing.connection import Pipe, wait
 from pathlib import Path
 
+import psutil
 import pytest
 
-from tests.battery.cpu import become_idle, family_cpu_s
+from tests.battery.cpu import become_idle, family_cpu_s, family_wants_cpu
 from tests.battery.lanes import COMPUTING, DEFAULT, Job, Lanes
 from tests.battery.results import Results
 
 CLEAN_EXITS = (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED, pytest.ExitCode.NO_TESTS_COLLECTED)
+MARK = "BATTERY_WORKER"
+"""The variable by which a worker's descendants are recognized, also orphans in other sessions."""
 POLL_INTERVAL_S = 1
 CLEAN_UP_S_MAX = 120
+HUNG_AFTER_S = 3600
+"""For a worker that is frozen, or hangs between its tests. No test takes as long."""
 
 
 class Worker:
@@ -27,12 +32,15 @@ class Worker:
 
     def __init__(self, lanes: Sequence[str], directory: Path) -> None:
         self.lanes = lanes
-        self.job = None
+        self.jobs = []
+        """All that it was given; the last one is running."""
+        self.last_heard_s = time.monotonic()
         self.is_leaving = False
         self.channel, theirs = Pipe()
         self._since_s = time.monotonic()
         self._cpu_s = 0.0
         temporary = Path(tempfile.mkdtemp(prefix="", dir=directory))
+        self._mark = str(temporary)
         self._log = temporary.with_suffix(".log")
         command = [sys.executable, "-m", "pytest", "-p", "tests.battery.worker", f"--channel={theirs.fileno()}"]
         command += ["-m", "not long" if DEFAULT in lanes else "long", "--durations=100", "-p", "no:cacheprovider"]
@@ -40,6 +48,7 @@ class Worker:
         with theirs, self._log.open("w") as log:
             self.process = subprocess.Popen(
                 command,
+                env=os.environ | {MARK: self._mark},
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -47,6 +56,10 @@ class Worker:
                 start_new_session=True,
                 preexec_fn=become_idle if COMPUTING in lanes else None,
             )
+
+    @property
+    def job(self) -> Job:
+        return self.jobs[-1]
 
     def send(self, request: object) -> None:
         with suppress(OSError):  # it has died, which the pool notices next
@@ -62,8 +75,23 @@ class Worker:
         """Leave it a zombie, so that its pid stays its own."""
         return bool(os.waitid(os.P_PID, self.process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT))
 
-    def problem(self) -> str:
-        """Wait for its exit, and describe that unless it was orderly."""
+    def hangs(self) -> bool:
+        if time.monotonic() < self.last_heard_s + HUNG_AFTER_S:
+            return False
+        return COMPUTING not in self.lanes or not family_wants_cpu(self.process.pid)
+
+    def kill_family(self) -> None:
+        self.process.kill()
+        for process in psutil.process_iter():
+            with suppress(psutil.Error):
+                if process.environ().get(MARK) == self._mark:
+                    process.kill()
+
+    def close(self) -> str:
+        """End it with all that it has started. Return a description of its exit, unless that was orderly."""
+        with suppress(subprocess.TimeoutExpired):
+            self.process.wait(CLEAN_UP_S_MAX)
+        self.kill_family()
         code = self.process.wait()
         output = self._log.read_text(errors="replace")
         if self.is_leaving and code in CLEAN_EXITS:
@@ -89,7 +117,11 @@ class Pool:
                     self._serve(worker)
                 self._results.tick(self._running())
         finally:
-            interrupt([worker.process for worker in self._workers])
+            try:
+                interrupt([worker.process for worker in self._workers])
+            finally:
+                for worker in self._workers:
+                    worker.kill_family()
 
     def _running(self) -> list[Job]:
         return [worker.job for worker in self._workers if not worker.is_leaving]
@@ -101,7 +133,7 @@ class Pool:
 
     def _assign(self, worker: Worker, job: Job | None) -> None:
         if job:
-            worker.job = job
+            worker.jobs.append(job)
             worker.send((job.file, self._results.start(job)))
         else:
             worker.is_leaving = True
@@ -111,6 +143,7 @@ class Pool:
         has_ended = worker.has_ended()  # a fork of it may keep the channel open
         try:
             while worker.channel.poll():
+                worker.last_heard_s = time.monotonic()
                 if outcome := worker.channel.recv():
                     self._results.add(worker.job, *outcome)
                 else:
@@ -118,9 +151,11 @@ class Pool:
                     self._assign(worker, self._waiting.take(worker.lanes, worker.job, self._running()))
         except (EOFError, ConnectionResetError):
             has_ended = True
-        if has_ended:
-            if problem := worker.problem():
+        if has_ended or worker.hangs():
+            if problem := worker.close():
                 self._results.add(worker.job, "failed", worker.job.file, problem)
+                # The cause may be the teardown of a fixture that any of its files has used.
+                self._results.forget_passes(worker.jobs)
             self._workers.remove(worker)
             self._start_worker(worker.lanes)
 

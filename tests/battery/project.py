@@ -37,7 +37,7 @@ class Project:
         path.chmod(0o755)
 
     def run(self, *command, code=0, **variables):
-        env = VARIABLES | variables
+        env = VARIABLES | {"TMPDIR": str(self.root / ".git")} | variables  # a run that fails leaves its logs
         done = subprocess.run(command, cwd=self.root, env=env, capture_output=True, text=True, check=False)
         assert done.returncode == code, done.stdout + done.stderr
         return done.stdout + done.stderr

@@ -4,7 +4,7 @@ import json
 import os
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -74,16 +74,15 @@ class Results:
     def pending(self) -> list[Job]:
         return [job for job, result in self.by_job.items() if result.state != "passed"]
 
-    def forget_passes(self) -> None:
-        for result in self.by_job.values():
-            result.is_complete = False
-            result.passed = []
+    def forget_passes(self, jobs: Iterable[Job]) -> None:
+        for job in jobs:
+            self.by_job[job].is_complete = False
+            self.by_job[job].passed = []
+            self._store(job)
 
     def start(self, job: Job) -> set[str]:
         """Return the tests that need not run again."""
         result = self.by_job[job]
-        if job.file in result.failed:  # a failure outside the tests, which any of them may have caused
-            result.passed = []
         result.failed_earlier = sorted({*result.failed_earlier, *result.failed})
         result.is_complete = False
         result.failed = []
@@ -131,10 +130,13 @@ class Results:
         disturbed_files = self._inputs.disturbed_files()
         self.disturbed |= {job for job in self.by_job if job.file in disturbed_files}
         for job in self._unsaved - self.disturbed:
-            path = self._path(job)
-            path.parent.mkdir(parents=True, exist_ok=True)
-            temporary = path.with_suffix(f".{os.getpid()}")
-            temporary.write_text(json.dumps(vars(self.by_job[job])))
-            temporary.replace(path)
+            self._store(job)
         self._unsaved.clear()
         self._saved_s = time.monotonic()
+
+    def _store(self, job: Job) -> None:
+        path = self._path(job)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        temporary = path.with_suffix(f".{os.getpid()}")
+        temporary.write_text(json.dumps(vars(self.by_job[job])))
+        temporary.replace(path)

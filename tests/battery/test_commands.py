@@ -2,11 +2,13 @@
 
 import json
 
+import psutil
 import pytest
 
 from tests.battery.inputs import DURATIONS
 from tests.battery.project import Project
 from tests.battery.results import ALLOWED_SKIPS
+from tests.worlds.waiting import until
 
 IMPORTS = "import os, signal, time, pytest\n"
 TESTS = f"""{IMPORTS}
@@ -62,7 +64,7 @@ def test_a_failure_outside_an_assertion_fails_each_run(project, source):
 def test_a_skip_fails_only_the_battery_and_only_unless_it_is_allowed(project):
     project.write("tests/test_a.py", f"{IMPORTS}pytest.skip('no server', allow_module_level=True)")
     assert "skipped: tests/test_a.py: no server" in project.run("tests/run.sh")
-    assert "0 of 1 files have passed" in project.battery(code=1)
+    assert "0 of 1 files count as passed" in project.battery(code=1)
     message = next(iter(ALLOWED_SKIPS))
     project.write("tests/test_a.py", f"{IMPORTS}def test_it(): pytest.skip({message!r})")
     assert f"skipped: tests/test_a.py::test_it: {message}" in project.battery()
@@ -109,3 +111,27 @@ def test_a_run_that_fails_records_its_durations_too(project):
     assert 0 < result["cpu_s"] < result["wall_s"] - 2
     project.battery("--save-durations")
     assert json.loads((project.root / DURATIONS).read_text())["tests/test_a.py"] >= 3
+
+
+@pytest.mark.long
+def test_a_broken_teardown_is_not_forgotten_if_another_file_gets_the_blame(project):
+    one_worker = f"{IMPORTS}pytestmark = pytest.mark.long  # machines_world\n"
+    project.write("tests/test_a.py", one_worker + BROKEN_FIXTURE.format("session"))
+    project.write("tests/test_b.py", one_worker + "def test_it(): pass")
+    for _ in range(2):
+        assert "ZeroDivisionError" in project.battery(code=1)
+
+
+@pytest.mark.long
+def test_a_frozen_worker_fails_and_leaves_no_process(project):
+    source = f"""{IMPORTS}
+def test_it():
+    os.system('setsid sleep 1000 & echo $! >.git/orphan')
+    os.kill(os.getpid(), signal.SIGSTOP)
+"""
+    project.write("tests/test_a.py", source)
+    with (project.root / "tests/battery/pool.py").open("a") as file:
+        file.write("HUNG_AFTER_S, CLEAN_UP_S_MAX = 20, 0\n")
+    assert "exit code -9" in project.run("tests/run.sh", code=1)
+    orphan = int((project.root / ".git/orphan").read_text())
+    until(lambda: not psutil.pid_exists(orphan))

@@ -17,7 +17,7 @@ from typing import Literal
 import pytest
 
 from shardkv import Admin, AsyncClient, Client
-from tests.cases import effort, seeds
+from tests.cases import seeds
 from tests.worlds.cluster import SMALL_ENGINE
 from tests.worlds.hot_keys import IMPATIENT
 from tests.worlds.nemesis import Nemesis
@@ -158,7 +158,7 @@ def count(world: WiredCluster, partition: Partition, strikes: list[tuple[str, st
 @pytest.mark.parametrize("seed", seeds(0, long=1))
 @pytest.mark.parametrize("partition", ["hash", "range"])
 def test_counters_are_exact(tmp_path: Path, partition: Partition, seed: int) -> None:
-    strikes = [*KILLS, *CUTS] * effort(proof=2, search=6)
+    strikes = [*KILLS, *CUTS] * 2
     random.Random(f"{partition} {seed}").shuffle(strikes)
     with wired_cluster(tmp_path, partition=partition, nodes=2, config=CONFIG) as world:
         count(world, partition, strikes)

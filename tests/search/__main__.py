@@ -6,6 +6,7 @@ Exits with 1 on a finding, and with 2 if no run has finished.
 import argparse
 import os
 import random
+import signal
 import sys
 import time
 from collections import Counter
@@ -54,6 +55,7 @@ class Search:
         except KeyboardInterrupt:
             print("Interrupted.")
         finally:
+            signal.signal(signal.SIGINT, signal.SIG_IGN)  # a second Ctrl-C would leave turns running
             for turn in list(self._turns):
                 turn.is_cut_short = turn.process.poll() is None
                 interrupt([turn.process])
@@ -83,6 +85,8 @@ class Search:
         runs, findings = turn.outcome()
         self.runs[turn.kind] += runs
         self.findings += findings
+        for note in turn.notes:
+            print(note)
         for finding in findings:
             print(f"\nA finding in {turn.kind}:\n{finding.text.rstrip()}\nTo repeat it: {finding.command}\n")
         print(f"{self._elapsed_s():5.0f} s: {self.runs.total()} runs, {len(self.findings)} findings", flush=True)

@@ -59,7 +59,9 @@ class Turn:
         self._machine_times = psutil.cpu_times()
         self._output = tempfile.TemporaryFile("w+", errors="replace")  # noqa: SIM115 - `outcome` closes it
         self._prefix = [*(f"{name}={value}" for name, value in variables.items()), "python"]
-        self._arguments = arguments
+        self.command = shlex.join([*self._prefix, *arguments])
+        self.notes = []
+        """What it has left unchecked."""
         self.process = subprocess.Popen(
             [sys.executable, *arguments],
             cwd=ROOT,
@@ -83,7 +85,7 @@ class Turn:
         runs, findings = self._read(output)
         if self.process.returncode and not findings and not self.is_cut_short:
             text = f"It ended with exit code {self.process.returncode}.\n{output[-5000:]}"
-            findings.append(Finding(text, shlex.join([*self._prefix, *self._arguments])))
+            findings.append(Finding(text, self.command))
         return runs, findings
 
     def _read(self, output: str) -> tuple[int, list[Finding]]:
@@ -103,12 +105,16 @@ class SimulationTurn(Turn):
 
 class PytestTurn(Turn):
     def __init__(self, kind: str, seed: int, file: str) -> None:
-        super().__init__(kind, ["-m", "pytest", file, "-x", "-rfE", "--tb=short", "--color=no"], SEARCH_SEED=str(seed))
+        super().__init__(kind, ["-m", "pytest", file, "-x", "-rfEs", "--tb=short", "--color=no"], SEARCH_SEED=str(seed))
 
     def _read(self, output: str) -> tuple[int, list[Finding]]:
-        runs = sum(map(int, re.findall(r"(\d+) (?:passed|failed)", output.rstrip().rpartition("\n")[2])))
+        summary = output.rstrip().rpartition("\n")[2]
+        runs = sum(map(int, re.findall(r"(\d+) (?:passed|failed)", summary)))
+        self.notes += re.findall(r"^SKIPPED .*", output, re.M)
         failed = re.search(r"^(?:FAILED|ERROR) (tests/.*?)(?: - .*)?$", output, re.M)
-        if not failed:
+        if self.is_cut_short:  # a failure may come from the interruption, which also reaches the test's servers
+            self.notes.append(f"Not finished: {self.command}")
+        if self.is_cut_short or not failed:
             return runs, []
         text = output[-10_000:]
         if self.machine_was_busy():

@@ -78,6 +78,7 @@ def changes_only_what_it_names(name: str) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.search
 def test_a_running_cluster_is_as_it_was_after_a_thousand_hostile_names(tmp_path: Path) -> None:
     """Those that are names after all were tried above, without the work that a keyspace and a node are."""
     with cluster_world(tmp_path, "--nodes", "1", "--shards", "1") as world, Admin(world.address) as admin:

@@ -17,11 +17,14 @@ from contextlib import ExitStack, nullcontext
 from functools import partial
 from importlib import import_module
 from itertools import count
+from pathlib import Path
 from time import monotonic as real_monotonic
 from time import process_time as real_cpu_s
 
 CPU_S_MAX = 90
 """For one story. Its wall time has no limit, since it may run at idle priority."""
+ASLEEP_S_MAX = 60
+"""A story never waits for real time, so one that sleeps for this long is blocked."""
 EXIT_CODE = "Exit code: "
 COMMAND = "python -m tests.simulation"
 _PLANNED = ("kind", "size", "workloads", "crowds", "faults", "operations", "features", "steps", "length")
@@ -166,10 +169,29 @@ def _in_child(call, measuring):
             sys.stdout.flush()
             os._exit(not is_clean)
     try:
-        _, status, usage = os.wait4(child, 0)
+        status, usage = _wait_for(child)
     finally:
         shutil.rmtree(directory, ignore_errors=True)
     return status == 0, usage.ru_utime + usage.ru_stime
+
+
+def _wait_for(child):
+    """Return its exit status and its use of resources. If it is blocked, let it report where."""
+    last_seen = None
+
+    def check(number, frame):
+        nonlocal last_seen
+        state, *counters = Path(f"/proc/{child}/stat").read_text().rpartition(")")[2].split()
+        if state == "S" and counters == last_seen:
+            os.kill(child, signal.SIGXCPU)
+        last_seen = counters
+        signal.alarm(ASLEEP_S_MAX)
+
+    signal.signal(signal.SIGALRM, check)
+    signal.alarm(ASLEEP_S_MAX)
+    os.waitid(os.P_PID, child, os.WEXITED | os.WNOWAIT)  # its pid stays valid for `check`
+    signal.alarm(0)
+    return os.wait4(child, 0)[1:]
 
 
 def _memory_directory():

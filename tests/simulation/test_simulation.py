@@ -92,3 +92,15 @@ def test_a_finding_names_what_its_seed_has_drawn(simulator):
 @pytest.mark.timeout(600)
 def test_a_short_random_schedule(simulator):
     simulator.assert_no_finding(1, "--seed", 1, "--seeds", 1, "--kind", "busy", "--workloads", "ledger", "--length", 1)
+
+
+@pytest.mark.long
+def test_a_story_that_blocks_is_ended():
+    program = """
+import contextlib, signal
+from tests.simulation import __main__ as command
+command.ASLEEP_S_MAX = 1
+signal.signal(signal.SIGXCPU, lambda *arguments: command._give_up([], *arguments))
+command._in_child(signal.pause, contextlib.nullcontext())
+"""
+    assert "The story does not end" in subprocess.check_output([sys.executable, "-c", program], cwd=ROOT, text=True)

@@ -10,11 +10,10 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-import psutil
 import pytest
 from pytest_timeout import Settings
 
-from tests.battery.cpu import family_cpu_s
+from tests.battery.cpu import family_cpu_s, family_wants_cpu
 from tests.battery.lanes import only_computes
 
 REPEAT_S_MAX = 15.0
@@ -32,7 +31,7 @@ class CpuLimit:
     def is_exceeded(self):
         before_s, before_awake_s = self._checked
         now_s, awake_s = self._checked = time.monotonic(), _awake_s()
-        if not _has_running_descendant():
+        if not family_wants_cpu(os.getpid()):
             self._asleep_s += min((now_s - before_s) - (awake_s - before_awake_s), REPEAT_S_MAX)
         return family_cpu_s(os.getpid()) + self._asleep_s > self._cpu_s_max
 
@@ -43,12 +42,6 @@ def _awake_s():
         running_ns, waiting_ns, _ = Path("/proc/thread-self/schedstat").read_text().split()
         return (int(running_ns) + int(waiting_ns)) / 1e9
     return time.thread_time()
-
-
-def _has_running_descendant():
-    with suppress(psutil.NoSuchProcess):
-        return any(each.status() == psutil.STATUS_RUNNING for each in psutil.Process().children(recursive=True))
-    return True
 
 
 @pytest.hookimpl(wrapper=True)

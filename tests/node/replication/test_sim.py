@@ -49,11 +49,15 @@ def test_random_faults_with_leases_that_outlast_a_takeover(batch):
 @pytest.mark.parametrize("rule", MUTANTS)
 def test_a_missing_rule_is_noticed(rule, monkeypatch):
     mutate(monkeypatch, *MUTANTS[rule])
+    seed = 0
     with pytest.raises(AssertionError):
         for scenario in SCENARIOS:
             play(scenario)
         for seed in range(150):
             Storm(seed).run()
+    if seed >= STORMS:  # no other test shows that this seed is clean with the rule
+        monkeypatch.undo()
+        Storm(seed).run()
 
 
 def test_shards_of_one_group_have_their_own_outcomes():

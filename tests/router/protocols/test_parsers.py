@@ -23,7 +23,7 @@ from shardkv_router.protocols import long_json
 from shardkv_router.protocols.redis.parser import Parser
 from shardkv_router.protocols.redis.patterns import Pattern
 from shardkv_router.protocols.redis.table import COMMANDS
-from tests.cases import effort, seeds
+from tests.cases import seeds
 from tests.router.protocols.commands import WORDS
 from tests.router.protocols.conftest import FAST
 from tests.router.protocols.old_peer import HELLO, OldPeer, frame
@@ -31,7 +31,7 @@ from tests.router.protocols.peers import JsonPeer, RedisPeer, pack
 from tests.worlds.cluster import cluster_world
 from tests.worlds.damage import PIECES, damaged
 
-CONVERSATIONS = effort(proof=300, search=2000)
+CONVERSATIONS = 1000
 ARGUMENTS = [*(word for words in WORDS.values() for word in words), "MATCH", "COUNT", "IFEQ", "REV", "AUTH", "SETNAME"]
 
 
