@@ -27,6 +27,8 @@ STEPS = 8
 """Random operations of each caller in a round, after its own."""
 TIMEOUT_S = 60
 """Longer than any fault, so every call must succeed."""
+BRIEF_SEED = 2
+"""The proof runs each operation into each fault with this seed. The search adds more callers and random steps."""
 SPANNING = (delete_range, scan, write)
 """Operations whose callers span two range shards from the start."""
 

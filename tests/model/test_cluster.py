@@ -8,7 +8,7 @@ from tests.model.backups import restored_exactly
 from tests.model.caller import Caller
 from tests.model.faults import FAULTS
 from tests.model.operations import operations_of, unused
-from tests.model.run import Setup, model_run
+from tests.model.run import BRIEF_SEED, Setup, model_run
 
 ONLY_LONG = {
     "calm",
@@ -63,7 +63,7 @@ def test_every_operation_is_exact(run, fault):
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("seed", seeds(0, long=1, first=2))
+@pytest.mark.parametrize("seed", seeds(0, long=1, first=BRIEF_SEED))
 def test_every_operation_is_exact_under_all_faults(tmp_path, seed):
-    with model_run(tmp_path, Setup(seed, final_checks=[restored_exactly])) as run:
+    with model_run(tmp_path, Setup(seed, brief=seed == BRIEF_SEED, final_checks=[restored_exactly])) as run:
         run.each_fault()

@@ -192,10 +192,14 @@ def forking() -> Iterator[None]:
 def start_module(
     module: str, arguments: Sequence[str], *, output: Path, environment: Mapping[str, str]
 ) -> subprocess.Popen[bytes]:
-    """Start `python -P -m module arguments`, as a fork in any test; what it prints is appended to `output`."""
+    """Start `python -P -m module arguments`, as a fork in any test; what it prints is appended to `output`.
+
+    It leads a session, as under a launcher. Linux may share the cores by sessions, and would starve a cluster in one.
+    """
     command = [sys.executable, "-P", "-m", module, *arguments]
     with forking(), output.open("ab") as file:
-        return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=file, stderr=file, env=environment)
+        streams = {"stdin": subprocess.DEVNULL, "stdout": file, "stderr": file}
+        return subprocess.Popen(command, env=environment, start_new_session=True, **streams)
 
 
 # The server's process
@@ -227,6 +231,8 @@ def _serve_descendants(channel: socket.socket) -> tuple[Request, list[int]]:
         request, descriptors = _serve(channel)
         if request.new_session:
             os.setsid()
+            if os.sched_getscheduler(0) == os.SCHED_IDLE:  # in the search; a new session has a normal share
+                importlib.import_module("tests.battery.cpu").become_idle()
         module, *arguments = request.argv
         FORKS.enabled = module == "shardkv_node" or module.startswith(TEST_PROGRAMS) or "up" in arguments
         if not FORKS.enabled:
