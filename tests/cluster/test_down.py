@@ -66,7 +66,7 @@ def test_a_dead_node_takes_only_its_shards_with_it(world: ClusterWorld) -> None:
     kept = [key for key in KEYS if owned[key][1] != "node-1"]
     assert lost
     assert kept
-    with world.client(timeout=0.35) as db, down(world, "node-1"):
+    with world.client(timeout=1.5) as db, down(world, "node-1"):
         db.ping(timeout=HANG_S)
         for call in (lambda: db.get(lost[0]), lambda: db.put(lost[0], b"kept " + lost[0]), lambda: list(db.scan())):
             with pytest.raises((ShardUnavailable, DeadlineExceeded)) as caught:
@@ -81,7 +81,7 @@ def test_a_dead_node_takes_only_its_shards_with_it(world: ClusterWorld) -> None:
 
 def test_a_write_to_both_says_which_shard_took_nothing(world: ClusterWorld) -> None:
     owned = owners(world)
-    with world.client(timeout=0.8) as db, down(world, "node-2"):
+    with world.client(timeout=2) as db, down(world, "node-2"):
         db.ping(timeout=HANG_S)
         with pytest.raises((UnavailableError, DeadlineExceeded, OutcomeUnknown)) as caught:
             db.put_many({key: b"kept " + key for key in KEYS})

@@ -408,7 +408,9 @@ def test_64_tasks_that_cancel_and_time_out_never_get_what_was_meant_for_another(
     async def task(db: AsyncClient[bytes], number: int) -> None:
         nonlocal cancelled, timed_out, answered
         rng = random.Random(number)
-        for _ in range(12):
+        for turn in range(200):
+            if turn >= 12 and min(cancelled, timed_out, answered) > 20:
+                return
             key = rng.choice(keys)
             many = rng.sample(keys, 5)
             call: Coroutine[Any, Any, Any]

@@ -78,7 +78,7 @@ async def test_a_write_that_may_have_been_applied_is_in_doubt_until_it_is_answer
 async def test_a_write_in_doubt_whose_node_stays_away_is_unknown_and_not_just_unavailable() -> None:
     node = Node("node-1", hold)
     async with router_world(node) as world:
-        (sent,) = world.send(write(b"a", number=3), timeout_s=0.3)
+        (sent,) = world.send(write(b"a", number=3), timeout_s=1)
         await async_until(lambda: node.asked)
         await node.stop()
         assert isinstance(await sent.error(), OutcomeUnknown)
@@ -288,6 +288,7 @@ async def test_another_node_at_a_known_address_is_sent_nothing() -> None:
         stranger = Node("node-2")
         stranger.port = node.port
         await stranger.start()
+        await async_until(lambda: "node-2" in world.links.peers["node-1"].last_problem.message)
         (sent,) = world.send(write(b"a"))
         error = await sent.error()
         assert isinstance(error, ShardUnavailable)

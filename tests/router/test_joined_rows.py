@@ -167,7 +167,7 @@ async def test_a_slow_node_delays_only_its_own_rows() -> None:
 async def test_the_rows_of_a_stopped_node_end_before_the_deadline_and_the_others_are_answered() -> None:
     one, two = Node("node-1"), Node("node-2", hold)
     async with router_world(one, two, shards=4) as world:
-        reading, apart, writing = world.send(read(*KEYS), read(*KEYS, apart=True), write(*KEYS), timeout_s=0.3)
+        reading, apart, writing = world.send(read(*KEYS), read(*KEYS, apart=True), write(*KEYS), timeout_s=1)
         assert isinstance(await reading.answered(), DeadlineExceeded)
         assert problems_of(await writing.answered()) == {"outcome_unknown": [0, 3]}
         (some,) = apart.some

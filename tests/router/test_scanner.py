@@ -70,12 +70,10 @@ async def test_a_range_scan_ends_its_page_before_a_shard_that_is_away(
 @pytest.mark.parametrize("reverse", [False, True])
 async def test_a_partial_page_does_without_shards_that_are_away_and_names_them(partition: str, reverse: bool) -> None:
     one, two = Node("node-1"), Node("node-2")
-    async with router_world(one, two, partition=partition, shards=5) as world:  # type: ignore[arg-type]
-        await two.stop()
-        await async_until(lambda: not world.links.usable("node-2"))
-        start = time.monotonic()
-        page = await world.page(reverse=reverse, partial=True)
-        assert time.monotonic() - start < 2, "it does not wait for what is away"
+    async with router_world(one, two, partition=partition, shards=5, park_ms=3_600_000) as world:  # type: ignore[arg-type]
+        await world.stopped(two)
+        async with asyncio.timeout(30):  # a page that waited for the node would take an hour
+            page = await world.page(reverse=reverse, partial=True, timeout_s=3600)
         assert page.keys == sorted([b"a", b"c", b"e"], reverse=reverse)
         assert page.frontier is None
         assert sorted(problem.shard for problem in page.problems) == [2, 4]

@@ -26,7 +26,7 @@ from shardkv.wire.frames import (
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Op, raw
 
-LIMITS = Limits(frame_bytes_max=100_000, requests_in_flight_max=10, hello_timeout_ms=300)
+LIMITS = Limits(frame_bytes_max=100_000, requests_in_flight_max=10, hello_timeout_ms=1000)
 SERVER = Identity("node", "node-1", "cluster-a", 7)
 
 

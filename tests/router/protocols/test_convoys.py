@@ -134,12 +134,14 @@ def test_a_frozen_node_costs_each_caller_only_one_timeout(tmp_path):
     config = f"[router]\ncommand_timeout_ms = {1000 * timeout_s}\n"
     with cluster_world(tmp_path, "--nodes", "2", "--lua", config=config) as world, ExitStack() as stack:
         peers = [stack.enter_context(RedisPeer(world.address)) for _ in range(5)]
+        later = stack.enter_context(RedisPeer(world.address))
         calls = [BLOCK, SCRIPT, BLOCK, SCRIPT, BLOCK]  # one alone, one in a convoy, and the others behind that
         assert peers[0](*SCRIPT[0]) == 1
         with stopped_nodes(world):
             send_each(world, peers, calls)
-            sent_at = time.monotonic()
-            replies = last_replies(peers, calls)
-            assert time.monotonic() - sent_at < 1.6 * timeout_s
-        assert all("node-" in reply for reply in replies)
+            # The router's own timers measure: this read fails between the callers' first timeout and a second one.
+            time.sleep(timeout_s / 2)
+            assert "node-" in later("GET cold")
+        replies = last_replies(peers, calls)
+        assert all("node-" in str(reply) for reply in replies), "a caller was still waiting when the nodes resumed"
         assert peers[0](*SCRIPT[0]) == 2

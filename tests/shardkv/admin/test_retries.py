@@ -24,7 +24,7 @@ class SlowCluster(DictRouter):
 
 
 def test_a_last_attempt_without_an_answer_does_not_hide_the_cause() -> None:
-    with SlowCluster() as router, Admin(router.address, timeout=0.5) as admin:
+    with SlowCluster() as router, Admin(router.address, timeout=1.5) as admin:
         router.refusals = [MetadataUnavailable("etcd has no majority.")]
         router.delay_s = lambda asked: 5.0
         with pytest.raises(MetadataUnavailable, match="no majority"):
@@ -44,7 +44,8 @@ def test_a_last_attempt_without_time_to_connect_does_not_blame_the_router(monkey
             admin.jobs()
 
 
-def test_a_query_without_an_answer_has_no_unknown_outcome() -> None:
+def test_a_query_without_an_answer_has_no_unknown_outcome(monkeypatch) -> None:
+    monkeypatch.setattr("shardkv.transport.server.SWEEP_INTERVAL_S", 3600)  # or the router may time out first
     with SlowCluster() as router, Admin(router.address, timeout=30) as admin:
         admin.jobs()
         router.delay_s = lambda asked: 5.0

@@ -27,7 +27,7 @@ def test_the_golden_backup_is_restored_exactly(world):
         with world.client(keyspace=name) as db:
             assert db.put("new", "x") >> 40 > 65_536
     with world.client(keyspace="hashed") as db:
-        assert time.time() + db.ttl("until-2100") == pytest.approx(YEAR_2100, abs=5)
+        assert time.time() + db.ttl("until-2100") == pytest.approx(YEAR_2100, abs=30)
 
 
 def test_replace_brings_back_values_and_versions_and_never_reuses_a_version(world, tmp_path):

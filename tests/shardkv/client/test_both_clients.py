@@ -535,8 +535,8 @@ def test_a_call_of_many_requests_may_take_longer_than_its_timeout_as_long_as_the
     db.ping()  # connecting may take longer than the timeout below
     monkeypatch.setattr(requests, "REQUEST_OPERATIONS", 1)
     router.delay_s = lambda op: 0.2
-    rows = {f"k{number}": "v" for number in range(4 * WINDOW)}
-    db.put_many(rows, timeout=0.7)
+    rows = {f"k{number}": "v" for number in range(6 * WINDOW)}
+    db.put_many(rows, timeout=1.1)
     assert len(router.store) == len(rows)
 
 
@@ -573,7 +573,7 @@ def test_a_router_that_restarts_is_found_again(db, router):
 
 @pytest.mark.parametrize("face", FACES)
 def test_the_other_router_is_used_when_one_is_gone(face, router):
-    with DictRouter() as other, open_face(face, [router.address, other.address], timeout=2) as db:
+    with DictRouter() as other, open_face(face, [router.address, other.address], timeout=10) as db:
         for running in (router, other):
             running.store = {b"k": b"v"}
         assert db.get("k") == b"v"

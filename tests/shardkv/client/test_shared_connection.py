@@ -48,7 +48,7 @@ def test_a_call_that_waits_delays_no_other_and_ends_at_its_deadline(db, router):
     router.delay_s = lambda asked: 60.0 if asked is Read else 0.0
     db.ping()
     with ThreadPoolExecutor(1) as threads:
-        waiting = threads.submit(db.get, "k", timeout=0.3)
+        waiting = threads.submit(db.get, "k", timeout=1)
         until(lambda: Read in router.requests)
         db.put("k", "v")
         with pytest.raises(DeadlineExceeded):

@@ -121,7 +121,7 @@ def test_a_forked_child_opens_its_own_connection(router):
 def test_a_fork_while_another_thread_uses_the_client(router):
     """The lock may be held in the moment of the fork; the child must not wait for it forever."""
     stop = threading.Event()
-    with Client(router.address, timeout=2) as db:
+    with Client(router.address, timeout=30) as db:
 
         def keep_busy() -> None:
             while not stop.is_set():

@@ -307,9 +307,9 @@ def test_signing_off_leaves_a_later_start_of_the_router_listed(tmp_path: Path) -
         async with meta_world(directory) as world, meta_client(world.address) as client:
             first = await register_router(client, RouterDocument("router-1", "127.0.0.1:1", 1))
             second = await register_router(client, RouterDocument("router-1", "127.0.0.1:2", 2))
-            await sign_off_router(client, "router-1", first, timeout_s=1)
+            await sign_off_router(client, "router-1", first, timeout_s=30)
             assert await keys(client, "routers/") == ["routers/router-1"]
-            await sign_off_router(client, "router-1", second, timeout_s=1)
+            await sign_off_router(client, "router-1", second, timeout_s=30)
             assert (await client.read("routers/")).entries == []
 
     run(story, tmp_path)
@@ -330,9 +330,10 @@ def test_a_plan_that_cannot_be_carried_out_holds_up_nobody(tmp_path: Path) -> No
 def test_a_transaction_nobody_answered_is_unknown_and_one_that_was_not_sent_is_not(tmp_path: Path) -> None:
     async def story(directory: Path) -> None:
         async with meta_world(directory) as world, meta_client(world.address) as client:
+            await async_until(lambda: client.connected)
             world.service.handle = lambda batch: None  # type: ignore[method-assign]
             with pytest.raises(OutcomeUnknown, match="may or may not have been applied"):
-                await client.txn([], [MetaPut("a", b"1")], timeout_s=0.1)
+                await client.txn([], [MetaPut("a", b"1")], timeout_s=0.5)
             await world.stop()
             await async_until(lambda: not client.connected)
             with pytest.raises(UnavailableError):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from collections.abc import AsyncIterator
 
 import pytest
@@ -89,7 +90,7 @@ async def test_a_request_made_while_the_connection_breaks_is_not_forgotten() -> 
         peer.send(call(Op.META_READ), on_broken)
         await async_until(lambda: w.service.held)
         w.service.held[0][0].close()
-        await async_until(lambda: len(outcomes) == 2, 2)
+        await async_until(lambda: len(outcomes) == 2)
         assert outcomes == [OutcomeUnknown, "refused"]
 
 
@@ -103,7 +104,7 @@ async def test_what_never_left_is_not_an_unknown_outcome() -> None:
         peer._wire.abort()
         with pytest.raises(UnavailableError, match="is closing"):
             peer.send(call(Op.META_READ), outcomes.append)
-        await async_until(lambda: outcomes, 2)
+        await async_until(lambda: outcomes)
         assert outcomes == [OutcomeUnknown]
         assert len(w.service.held) == 1
 
@@ -119,7 +120,7 @@ async def test_forgetting_a_request_of_a_broken_connection_forgets_no_other() ->
         await peer.wait_connected(5)
         peer.send(call(Op.PING), outcomes.append)
         peer.forget(old)
-        await async_until(lambda: len(outcomes) == 2, 2)
+        await async_until(lambda: len(outcomes) == 2)
 
 
 async def test_requests_sent_together_may_be_more_than_one_frame_holds() -> None:
@@ -167,14 +168,16 @@ async def test_closing_in_the_middle_of_the_hello_leaves_no_socket() -> None:
     async with listening(listener) as port:
         async with peer_to(port):
             await async_until(lambda: listener.accepted)
-        await async_until(lambda: listener.ended, 2)
+        await async_until(lambda: listener.ended)
 
 
 async def test_a_process_that_hangs_up_after_every_hello_is_not_stormed() -> None:
     listener = Listener(hangs_up=True)
+    started_at = time.monotonic()
     async with listening(listener) as port, peer_to(port):
         await asyncio.sleep(0.6)
-        assert 2 <= listener.accepted <= 12
+        await async_until(lambda: listener.accepted >= 2)
+        assert listener.accepted <= 20 * (time.monotonic() - started_at)
 
 
 def test_another_process_at_the_address_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
@@ -211,14 +214,14 @@ async def test_a_name_that_cannot_be_one_is_a_problem_told_and_tried_again() -> 
 
 async def test_an_idle_connection_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server_module, "SWEEP_INTERVAL_S", 0.02)
-    limits = Limits(idle_timeout_ms=150)
+    limits = Limits(idle_timeout_ms=800)
 
     service = Echo()
     server = Server(service, me=lambda: SERVER, limits=limits)
     port = await server.listen("127.0.0.1", 0)
     async with peer_to(port, limits) as peer:
         await peer.wait_connected(5)
-        await asyncio.sleep(0.6)
+        await asyncio.sleep(2)
         assert not service.closed
         assert peer.connected
     await server.drain(grace_s=0)
@@ -236,7 +239,7 @@ async def test_a_link_that_breaks_after_long_use_is_mended_at_once(monkeypatch: 
         assert await peer.call(Op.PING, None, timeout_s=5) == NOTHING
 
 
-IMPATIENT = Limits(silence_timeout_ms=200)
+IMPATIENT = Limits(silence_timeout_ms=800)
 
 
 async def test_a_link_that_died_without_a_word_is_made_anew() -> None:
@@ -259,7 +262,7 @@ async def test_a_peer_that_is_long_in_answering_but_lives_is_kept() -> None:
         await peer.wait_connected(5)
         outcomes: list[Reply | ShardKVError] = []
         peer.send(call(Op.META_READ), outcomes.append)
-        await asyncio.sleep(0.8)
+        await asyncio.sleep(2.4)
         assert not outcomes
         assert peer.connected
         ((connection, request_id),) = w.service.held

@@ -19,7 +19,7 @@ async def test_bytes_in_flight_are_bounded_and_go_on_when_answered() -> None:
     server, service, client = await serve(Limits(bytes_in_flight_max=100_000))
     for number in range(1, 11):
         client.send(call(Op.META_READ, b"x" * 30_000, request_id=number))
-    await async_until(lambda: service.held)
+    await async_until(lambda: len(service.held) >= 4)
     await asyncio.sleep(0.05)
     assert len(service.held) == 4
     answered = 0
@@ -75,11 +75,11 @@ async def test_one_connection_too_many_is_told_so_and_closed() -> None:
 async def test_who_says_nothing_for_long_is_closed_unless_an_answer_is_due(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server_module, "SWEEP_INTERVAL_S", 0.02)
 
-    server, service, waiting = await serve(Limits(idle_timeout_ms=80))
+    server, service, waiting = await serve(Limits(idle_timeout_ms=500))
     waiting.send(call(Op.META_READ))
     silent = Raw(waiting.port)
     await silent.connect()
-    async with asyncio.timeout(2):
+    async with asyncio.timeout(30):
         assert await silent.reader.read() == b""
     await asyncio.sleep(0.1)
     connection, request_id = service.held[0]

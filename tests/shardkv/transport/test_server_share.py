@@ -134,10 +134,10 @@ async def test_a_frame_in_drops_is_given_up() -> None:
 
 
 async def test_frames_that_keep_coming_are_no_frame_that_never_ends() -> None:
-    server, _, client = await serve(Limits(frame_timeout_ms=60))
+    server, _, client = await serve(Limits(frame_timeout_ms=500))
     ping = frame(call(Op.PING))
     client.writer.write(ping[:9])
-    for _ in range(20):
+    for _ in range(60):  # more than twice the timeout
         client.writer.write(ping[9:] + ping[:9])
         await client.answer()
         await asyncio.sleep(0.02)

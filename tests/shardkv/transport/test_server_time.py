@@ -114,10 +114,10 @@ async def test_time_a_frame_lay_unread_counts_against_its_deadline() -> None:
     sent_now.clock, sent_long_ago.clock = wall_ms() << 16, wall_ms() - 10_000 << 16
     client.send(sent_now)
     await client.reply()
-    await asyncio.sleep(0.12)
+    await asyncio.sleep(0.6)
     client.send(sent_long_ago)
     assert (await client.refusal()).code == "deadline_exceeded"
-    in_time = read(3, ms=50)
+    in_time = read(3, ms=400)
     in_time.clock = wall_ms() << 16
     client.send(in_time)
     assert isinstance(await client.reply(), Values)

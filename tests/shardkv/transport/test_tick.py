@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from shardkv.transport.loop import ROUNDS_PER_TICK, tick_of
+from tests.worlds.waiting import async_until
 
 
 async def test_calls_run_once_in_order_and_not_inside_of_defer() -> None:
@@ -24,7 +25,7 @@ async def test_one_that_fails_keeps_none_of_the_others_from_running() -> None:
     turn.defer(lambda: 1 // 0)
     turn.defer(lambda: turn.defer(lambda: done.append("later")))
     turn.defer(lambda: done.append("now"))
-    await asyncio.sleep(0.01)
+    await async_until(lambda: len(done) == 2)
     assert done == ["now", "later"]
 
 
