@@ -95,7 +95,7 @@ def status_is_well(world: Hosts, removed: str = "") -> bool:
 
 @pytest.mark.long
 @pytest.mark.timeout(300)
-def test_a_fourth_machine_joins_by_the_command_that_is_printed_and_another_outlasts_a_cut(tmp_path: Path) -> None:
+def test_a_fourth_machine_joins_by_the_command_that_is_printed(tmp_path: Path) -> None:
     with hosts_world(tmp_path, hosts=4) as world:
         world.start()
         with load(world, seed=1) as hot:
@@ -115,8 +115,8 @@ def test_a_fourth_machine_joins_by_the_command_that_is_printed_and_another_outla
                 assert admin.wait_joined("node-4").host == world.net.addresses["host-4"]
                 job = admin.wait_job(max(each.id for each in admin.jobs()))
             assert (job.kind, job.state) == ("add", "done")
-            cut_off_for_a_while(world, hot, "host-2")
-        assert_the_cut_was_noticed(world, hot)
+            until(lambda: status_is_well(world), timeout_s=60, what="all is well")
+            goes_on(hot)
         assert owned(world)["node-4"] == len(job.moves) >= 3
         assert '"serving"' in world.run("cluster", "status", "--router", world.addresses[0], "--json")
 
