@@ -40,14 +40,14 @@ def test_a_crash_before_every_operation(percent: int) -> None:
 
 @pytest.mark.parametrize("code", [errno.EIO, errno.ENOSPC, errno.EMFILE])
 @pytest.mark.parametrize("sticky", [False, True])
-@pytest.mark.parametrize("keep", [keep_everything, keep_nothing])
-def test_every_operation_fails_once_or_from_then_on(code: int, sticky: bool, keep: object) -> None:
+def test_every_operation_fails_once_or_from_then_on(code: int, sticky: bool) -> None:
     clean = CrashVfs()
     run_workload(clean)
     for n in range(1, clean.operations + 1):
         vfs, driver = run_failing(run_workload, n, code, sticky=sticky)
-        survivor = vfs.crash(keep_everything if keep is keep_everything else keep_nothing)
-        check(survivor, driver, context=f"operation {n} failed: {clean.journal[n - 1]}")
+        for keep in (keep_everything, keep_nothing):
+            context = f"operation {n} failed: {clean.journal[n - 1]}; {keep.__name__}"
+            check(vfs.crash(keep), driver, context=context)
 
 
 @pytest.mark.parametrize("percent", [0, 30, 70, 100])
@@ -64,14 +64,14 @@ def test_a_crash_before_every_operation_on_whole_tablets(percent: int) -> None:
 
 @pytest.mark.parametrize("code", [errno.EIO, errno.ENOSPC])
 @pytest.mark.parametrize("sticky", [False, True])
-@pytest.mark.parametrize("keep", [keep_everything, keep_nothing])
-def test_every_operation_on_whole_tablets_fails_once_or_from_then_on(code: int, sticky: bool, keep: object) -> None:
+def test_every_operation_on_whole_tablets_fails_once_or_from_then_on(code: int, sticky: bool) -> None:
     clean = CrashVfs()
     tablets.run_workload(clean)
     for n in range(1, clean.operations + 1):
         vfs, driver = run_failing(tablets.run_workload, n, code, sticky=sticky)
-        survivor = vfs.crash(keep_everything if keep is keep_everything else keep_nothing)
-        tablets.check(survivor, driver, context=f"operation {n} failed: {clean.journal[n - 1]}")
+        for keep in (keep_everything, keep_nothing):
+            context = f"operation {n} failed: {clean.journal[n - 1]}; {keep.__name__}"
+            tablets.check(vfs.crash(keep), driver, context=context)
 
 
 @pytest.mark.parametrize("percent", [0, 30, 70, 100])
@@ -88,16 +88,14 @@ def test_a_crash_before_every_operation_on_tablets_that_come_part_and_join(perce
 
 @pytest.mark.parametrize("code", [errno.EIO, errno.ENOSPC])
 @pytest.mark.parametrize("sticky", [False, True])
-@pytest.mark.parametrize("keep", [keep_everything, keep_nothing])
-def test_every_operation_on_tablets_that_come_part_and_join_fails_once_or_from_then_on(
-    code: int, sticky: bool, keep: object
-) -> None:
+def test_every_operation_on_tablets_that_come_part_and_join_fails_once_or_from_then_on(code: int, sticky: bool) -> None:
     clean = CrashVfs()
     changes.run_workload(clean)
     for n in range(1, clean.operations + 1):
         vfs, driver = run_failing(changes.run_workload, n, code, sticky=sticky)
-        survivor = vfs.crash(keep_everything if keep is keep_everything else keep_nothing)
-        tablets.check(survivor, driver, context=f"operation {n} failed: {clean.journal[n - 1]}")
+        for keep in (keep_everything, keep_nothing):
+            context = f"operation {n} failed: {clean.journal[n - 1]}; {keep.__name__}"
+            tablets.check(vfs.crash(keep), driver, context=context)
 
 
 @pytest.mark.parametrize("kind", ["log", "table", "manifest", "pointer and identity"])
