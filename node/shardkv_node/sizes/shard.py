@@ -127,6 +127,9 @@ class ShardSize:
         assert page.expiries is not None
         stop, now_ms = page.frontier, self._store.time_ms()
         written = {key: row for key, row in self.last_rows.items() if start <= key and (stop is None or key < stop)}
+        for key, (size, expiry_ms) in written.items():
+            if size:  # neither `write` nor `scan` has sampled it
+                self.sample.put(key, self._store.groups.last_version, size, expiry_ms)
         if written or any(page.expiries):
             stored = zip(page.keys, page.values, page.expiries, strict=True)
             rows = {key: (len(key) + len(value), expiry_ms) for key, value, expiry_ms in stored} | written
