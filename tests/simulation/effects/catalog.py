@@ -11,6 +11,8 @@ from tests.simulation.world.scheduler import note
 
 DECK = [Contents, Limits, Backups, Contents, Rights]
 """Seeds take them in turn."""
+SETTINGS = {"auto_split": False, "auto_merge": False, "auto_balance": False, "auto_spread": False, "jobs_kept": 100}
+"""Only the audit changes shards. A new primary, for example, does not know which keys were just read."""
 
 
 def run_audit(story, number):
@@ -18,7 +20,7 @@ def run_audit(story, number):
     rounds, place = divmod(number, len(DECK))
     kind = DECK[place]
     note(f"AUDIT {kind.__name__}")
-    story.admin.change_settings(auto_split=False, auto_merge=False, auto_balance=False, jobs_kept=100)
+    story.admin.change_settings(**SETTINGS)
     if not scheduler.run(JOB_S_MAX, lambda: all(job.ended_ms for job in story.cluster.topology.jobs.values())):
         return
     check_effects(kind(story, turn=rounds * DECK.count(kind) + DECK[:place].count(kind)))
