@@ -14,8 +14,9 @@ from shardkv.transport.server import Server
 from shardkv.wire.frames import Refused, Values, Written
 from shardkv.wire.hello import Identity
 from shardkv_node.engine.options import Options
+from shardkv_node.engine.rows.columns import PUT
 from shardkv_node.engine.store import Store
-from shardkv_node.engine.writes.write_request import PlainWrites
+from shardkv_node.engine.writes.write_request import PlainWrites, WriteRequest
 from shardkv_node.ownership import Ownership
 from shardkv_node.service import NodeService
 from shardkv_node.writes import write_queue
@@ -107,3 +108,22 @@ async def test_time_spent_empty_is_no_stall(monkeypatch):
     now += 60
     queue.add(burst)
     assert queue.take() == [burst]
+
+
+@pytest.mark.parametrize("from_side_lane", [False, True])
+async def test_the_idle_time_before_writes_return_is_no_stall(monkeypatch, from_side_lane):
+    def writes(count):
+        return [QueuedWrite(WriteRequest(1, [b"key"], PUT, [b""])) for _ in range(count)]
+
+    monkeypatch.setattr(write_queue, "monotonic", lambda: 0)
+    queue, side = (write_queue.WriteQueue(LIMITS, lambda tablet, key: 0) for _ in range(2))
+    queue._shed()  # the timer of an earlier burst
+    monkeypatch.setattr(write_queue, "monotonic", lambda: 60)
+    if from_side_lane:
+        side.add_first(writes(1))
+        queue.take_back(side)
+    else:
+        queue.add_first(writes(1))
+    for write in writes(150):
+        queue.add(write)
+    assert len(queue.take()) == 151

@@ -66,7 +66,7 @@ class WriteQueue:
         self._backlogged_since = 0.0
         self._backlogged_group = -1
         """Number of groups when the queue was first seen over its limits. While it is unchanged, there is no
-        progress."""
+        progress. Each way into an empty queue resets it, since idle time is no stall."""
         self._shed_scheduled = False
         self._value_bytes = value_bytes
         self._loop = asyncio.get_running_loop()
@@ -104,6 +104,8 @@ class WriteQueue:
 
     def add_first(self, items: Sequence[QueuedWrite]) -> None:
         """Queue writes again that have waited elsewhere, ahead of all others. They are never refused for their size."""
+        if not self.length:
+            self._backlogged_group = -1
         for item in reversed(items):
             item.size = _size_of(item)
             self._items.appendleft(item)
@@ -112,6 +114,8 @@ class WriteQueue:
 
     def take_back(self, other: WriteQueue) -> None:
         """Move all items of another queue ahead of those here. They are never refused for their size."""
+        if not self.length:
+            self._backlogged_group = -1
         while other._withdrawn:
             other._refuse_withdrawn()
         if any(isinstance(item, _Barrier) for item in self._items):
