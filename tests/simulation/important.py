@@ -1,4 +1,4 @@
-"""The states that random seeds must keep reaching. A part of the battery fails if they no longer do."""
+"""The states that random seeds must keep reaching. The battery fails if they no longer do."""
 
 from pathlib import Path
 

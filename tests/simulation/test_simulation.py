@@ -104,3 +104,8 @@ signal.signal(signal.SIGXCPU, lambda *arguments: command._give_up([], *arguments
 command._in_child(signal.pause, contextlib.nullcontext())
 """
     assert "The story does not end" in subprocess.check_output([sys.executable, "-c", program], cwd=ROOT, text=True)
+
+
+@pytest.mark.long
+def test_a_move_that_meets_an_automatic_handover_is_no_finding(simulator):
+    simulator.assert_no_finding(1, "--seed", 135180304, "--seeds", 1)

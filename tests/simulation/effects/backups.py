@@ -20,7 +20,7 @@ from tests.simulation.world.scheduler import rng
 
 PATH = SPARE / "audited"
 LOAD_FOLDER = SPARE / "audited-load"
-CACHE, COPY = "audited-cache", "audited-copy"
+CACHE, COPY, EVICTING = "audited-cache", "audited-copy", "audited-evicting"
 REMOVED_USER, CHANGED_USER = "removed", "changed"
 
 
@@ -31,6 +31,7 @@ class Backups(Audit):
         self._when_full = rng.choice(["evict", "evict", "refuse"])
         self.create_keyspace(may_replicate=rng.random() < 0.3, max_bytes=ROOMY_BYTES, when_full=self._when_full)
         self.admin.create_keyspace(CACHE, shards=1, replicas=1, max_bytes=ROOMY_BYTES, cache=True)
+        self.admin.create_keyspace(EVICTING, shards=1, replicas=1, max_bytes=ROOMY_BYTES, when_full="evict")
         for name in REMOVED_USER, CHANGED_USER:
             self.admin.add_user(name)
             self.admin.grant(name, "read", keyspace=self.keyspace, prefix=b"a")
@@ -76,7 +77,7 @@ class Backups(Audit):
         self.admin.follow_backup(PATH, every=0.2, stop=stop, on_progress=reports.append)
         require(any(each.stored_ms for each in reports), f"`follow` stores no moment: {reports[-1:]}")
         followed = {name for period in list_periods(PATH) for name in period.keyspaces}
-        equal(followed & {self.keyspace, CACHE}, {self.keyspace}, "What `follow` stores")
+        equal(followed & {self.keyspace, EVICTING, CACHE}, {self.keyspace, EVICTING}, "What `follow` stores")
         return {"at": "latest"}
 
     def _change_rows(self):

@@ -3,15 +3,18 @@
 from contextlib import contextmanager
 from functools import partial
 
+from shardkv import errors
+from shardkv.limits import DEFAULT_LIMITS
 from tests.simulation.effects import upkeep
 from tests.simulation.effects.audit import BRIEF_TTL_S, LONG_TTLS_S, ROOMY_BYTES, SHORT_TTL_S, SLOW_S, Audit
 from tests.simulation.workloads.ledger import TIMEOUT_S, since
 from tests.simulation.workloads.rows import PRECISION_S, require
-from tests.simulation.workloads.solo import equal
+from tests.simulation.workloads.solo import equal, refused
 from tests.simulation.world import scheduler
 from tests.simulation.world.scheduler import rng
 
 LIMITS = [{"max_bytes": ROOMY_BYTES}, {"max_bytes": ROOMY_BYTES, "cache": True}, {}]
+OPEN_RANGES = [{}, {"prefix": b""}, {"start": b"a"}, {"stop": b"z"}, {"start": b"", "stop": b"z"}]
 
 
 class Contents(Audit):
@@ -28,6 +31,7 @@ class Contents(Audit):
             self.write(writes, ttls=[SHORT_TTL_S, *LONG_TTLS_S])
             self._pile_up()
             self._persist_just_in_time()
+        self._make_mistakes()
         soon = scheduler.peek() + SHORT_TTL_S
         short_lived = [key for key, row in self.rows.rows.items() if row.expiry[1] <= soon]
         self._compare_all("After the writes")
@@ -49,6 +53,18 @@ class Contents(Audit):
         self.compare(when)
         if self._limit:
             self.compare_size(when)
+
+    def _make_mistakes(self):
+        """Each is refused. The next comparison shows that it has changed nothing."""
+        db, key = self.db, self.keys[0]
+        too_long = bytes(DEFAULT_LIMITS.key_bytes_max + 1)
+        mistakes = [partial(db.delete_range, **bounds) for bounds in OPEN_RANGES]
+        mistakes += [partial(db.put_many, {key: "refused", bad: ""}) for bad in (b"", too_long)]
+        mistakes += [partial(db.put, key, "refused", ttl=ttl) for ttl in (0, -1, float("nan"))]
+        mistakes.append(partial(db.put, key, bytes(DEFAULT_LIMITS.value_bytes_max + 1)))
+        for number, mistake in enumerate(mistakes):
+            with refused(errors.RequestError, f"Mistake {number}, a {mistake.func.__name__},"):
+                mistake()
 
     def _pile_up(self):
         """Writes of one key that share a group, or follow one that is in flight, build on each other."""

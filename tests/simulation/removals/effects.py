@@ -6,6 +6,7 @@ from shardkv.control.commands import sizes
 from shardkv.security import access
 from shardkv.transactions import buffered_write
 from shardkv.transport.guard import Guard
+from shardkv.wire import checks
 from shardkv_node.sizes import admission
 from shardkv_node.sizes.service import SizeService
 from shardkv_node.sizes.shard import ShardSize
@@ -13,6 +14,8 @@ from shardkv_node.sizes.shard import ShardSize
 _BUGS = {
     "contents": {
         "kept-ttl": ("has a TTL of", (buffered_write.combined, "= earlier.ttl_ms if", "= 0 if")),
+        "two-adds": ("tx add twice", (buffered_write.combined, "(earlier.kind, sum_of", "(PUT, sum_of")),
+        "open-range": ("a delete_range", (checks.check_bounded, "(start and", "(start is not None and")),
         "size": ("the reported size", (ShardSize.write, "live.add(size, expiry_ms", "live.add(size, 0")),
     },
     "limits": {
@@ -23,6 +26,7 @@ _BUGS = {
     },
     "backups": {
         "cache": ("What a backup has", (cut.saved_keyspaces, " or each.is_cache", "")),
+        "evicting": ("What a backup has", (cut.saved_keyspaces, "each.is_cache", "each.evicts")),
         "partial": ("The last backup", (create.create, "if not manifest.omitted", "if True")),
         "other-ttl": ("a restore of a prefix", (put_back.put_back, "abs_tol=SAME_TTL_S", "abs_tol=2000")),
         "users": ("The list of users", (restore._RestoreRun._restore_documents, "self.request.users", "False")),

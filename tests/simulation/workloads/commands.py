@@ -67,7 +67,14 @@ class Commands(OperatingSolo):
         shard = rng.choice(self._shards())
         before, target = self._holders(shard.id), rng.choice([name for name in self._nodes() if name != shard.node])
         source = rng.choice([None, *before]) if target not in before else None
-        self._finish(partial(self.admin.move_shard, shard.id, target, source=source))
+        try:
+            self._finish(partial(self.admin.move_shard, shard.id, target, source=source))
+        except errors.InvalidArgument:
+            # The controller spreads the primaries, and may just have made the same handover.
+            is_moved_by_hand = shard.id in self.admin.status().pinned_shards
+            if self.cluster.topology.shards[shard.id].node != target or is_moved_by_hand:
+                raise
+            return
         after = self._holders(shard.id)
         require(target in after and len(after) == len(before), f"A move to {target} takes {before} to {after}.")
         require(source not in after, f"A move from {source} takes {before} to {after}.")

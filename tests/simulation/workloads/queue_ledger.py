@@ -180,6 +180,8 @@ class QueueLedger(Solo):
             await self._fail(job, held)
             await self._find(id)
             scheduler.current().clock.offset_s += 10_000
+        await self._end_dead_letters()
+        await self._find(id)
         self._queue, self._name, self._jobs = main
 
     async def _transact(self):

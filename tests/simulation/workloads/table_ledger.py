@@ -88,7 +88,9 @@ class _Query:
             choices = [each for each in CHOICES[self._fields[given]] if each is not None]
             start, stop = sorted(rng.choices(choices, k=2))
             ways = [{"start": start}, {"stop": stop}, {"start": start, "stop": stop}]
-            self.bounds = rng.choice(ways + [{"prefix": stop[:3]}] * 2 if isinstance(stop, str) else ways)
+            if isinstance(stop, str):
+                ways += [{"prefix": stop[:3]}, {"prefix": start[:1], "start": stop}, {"prefix": stop[:1], "stop": stop}]
+            self.bounds = rng.choice(ways)
 
     def __str__(self):
         return f"{self._fields} = {self.values}, {self.bounds}, reverse={self.reverse}"
@@ -106,8 +108,8 @@ class _Query:
     def _is_within(self, value):
         if value is None:
             return False
-        if "prefix" in self.bounds:
-            return value.startswith(self.bounds["prefix"])
+        if "prefix" in self.bounds and not value.startswith(self.bounds["prefix"]):
+            return False
         return self.bounds.get("start", value) <= value and ("stop" not in self.bounds or value < self.bounds["stop"])
 
 
