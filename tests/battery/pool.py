@@ -76,9 +76,12 @@ class Worker:
         return bool(os.waitid(os.P_PID, self.process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT))
 
     def hangs(self) -> bool:
-        if time.monotonic() < self.last_heard_s + HUNG_AFTER_S:
+        silent_s = time.monotonic() - self.last_heard_s
+        # At idle priority, one test can take hours. A single look may miss its running process, so there are many.
+        if COMPUTING in self.lanes and silent_s > HUNG_AFTER_S / 2 and family_wants_cpu(self.process.pid):
+            self.last_heard_s = time.monotonic()
             return False
-        return COMPUTING not in self.lanes or not family_wants_cpu(self.process.pid)
+        return silent_s > HUNG_AFTER_S
 
     def kill_family(self) -> None:
         self.process.kill()

@@ -3,10 +3,13 @@
 import fnmatch
 import os
 import subprocess
+import time
 from functools import partial
+from types import SimpleNamespace
 
+from tests.battery import pool
 from tests.battery.cpu import NICEST, become_idle
-from tests.battery.lanes import DEFAULT, DEFAULT_WORKERS, LONG_WORKERS, ONLY_COMPUTING, Job, Lanes
+from tests.battery.lanes import COMPUTING, DEFAULT, DEFAULT_WORKERS, LONG_WORKERS, ONLY_COMPUTING, Job, Lanes
 from tests.battery.project import ROOT
 
 FILES = [path.relative_to(ROOT).as_posix() for path in ROOT.glob("tests/**/test_*.py")]
@@ -44,3 +47,14 @@ def test_idle_priority():
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE, start_new_session=True, preexec_fn=become_idle) as idle:
         assert os.getpriority(os.PRIO_PROCESS, idle.pid) == NICEST
         assert os.sched_getscheduler(idle.pid) == os.SCHED_IDLE
+
+
+def test_a_starved_worker_does_not_hang_if_one_look_finds_it_asleep(monkeypatch):
+    long_ago_s = time.monotonic() - 2 * pool.HUNG_AFTER_S
+    worker = SimpleNamespace(lanes=[COMPUTING], last_heard_s=long_ago_s, process=SimpleNamespace(pid=0))
+    monkeypatch.setattr(pool, "family_wants_cpu", lambda pid: True)
+    assert not pool.Worker.hangs(worker)
+    monkeypatch.setattr(pool, "family_wants_cpu", lambda pid: False)
+    assert not pool.Worker.hangs(worker)
+    worker.last_heard_s = long_ago_s
+    assert pool.Worker.hangs(worker)
