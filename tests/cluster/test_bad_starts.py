@@ -247,7 +247,10 @@ def test_the_data_of_another_cluster_is_refused(
         )
         assert (code, "cluster" in printed) == (4, True), printed
     shutil.copytree(stopped.data_dir, tmp_path / "data")
-    shutil.copy(shared_cluster.data_dir / "node-1" / "node.json", tmp_path / "data" / "node-1")
+    # Only the id: the rest of that file depends on whether earlier tests have used replicas.
+    foreign = json.loads((shared_cluster.data_dir / "node-1" / "node.json").read_text())
+    own = tmp_path / "data" / "node-1" / "node.json"
+    own.write_text(json.dumps(json.loads(own.read_text()) | {"cluster_id": foreign["cluster_id"]}))
     code, printed = up("--data-dir", str(tmp_path / "data"))
     assert (code, "cluster" in printed) == (3, True), printed
 
