@@ -59,6 +59,8 @@ class Controller:
     _last_measured: dict[int, ShardReport] = field(default_factory=dict)
     _backlogs: dict[int, ReplicaBacklog] = field(default_factory=dict)
     """By job."""
+    _restarted_ms: dict[str, int] = field(default_factory=dict)
+    """By node: when it first registered again after its last report."""
 
     def on_report(self, report: NodeReport, now_ms: int) -> None:
         """Store the report of a node, unless it is from an earlier incarnation. `now_ms`: monotonic time."""
@@ -66,6 +68,7 @@ class Controller:
             return  # it has not registered, and may be an empty directory that never will
         before = self._last_reports.get(report.name)
         if before is None or before.report is None or before.report.incarnation <= report.incarnation:
+            self._restarted_ms.pop(report.name, None)
             last = self._last_reports[report.name] = next_report(before, report, now_ms)
             self._last_measured |= last.shards if report.only is None else {each.shard: each for each in report.shards}
 
@@ -114,13 +117,17 @@ class Controller:
             return JobRun(cluster, job, wall_ms, self.new_change_id).failure(error)
 
     def _cluster_state(self, topology: Topology, now_ms: int) -> ClusterState:
-        for name in topology.nodes:
-            self._last_reports.setdefault(name, LastReport(None, now_ms))
+        for name, node in topology.nodes.items():
+            report = self._last_reports.setdefault(name, LastReport(None, now_ms)).report
+            if report is not None and report.incarnation < node.incarnation:
+                self._restarted_ms.setdefault(name, now_ms)
         for name in self._last_reports.keys() - topology.nodes.keys():
             del self._last_reports[name]
+            self._restarted_ms.pop(name, None)
         if len(self._last_measured) > 2 * len(topology.shards):
             self._last_measured = {n: each for n, each in self._last_measured.items() if n in topology.shards}
-        return ClusterState(topology, dict(self._last_reports), now_ms, self._last_measured)
+        returning = {name for name, at_ms in self._restarted_ms.items() if now_ms - at_ms <= topology.settings.away_ms}
+        return ClusterState(topology, dict(self._last_reports), now_ms, self._last_measured, returning)
 
     # Changes in progress
 

@@ -80,6 +80,8 @@ class ClusterState:
     now_ms: int
     last_measured: Mapping[int, ShardReport] = field(default_factory=dict)
     """By shard: its last report by any node. After a move or a failover, the new primary takes a while to report."""
+    returning: set[str] = field(default_factory=set)
+    """Nodes that have registered again within `away_ms`, and have not reported since."""
     reserved: set[int] = field(init=False)
     """Shards in doubt or in a change, including changes that start in this tick."""
     changes_by_node: Counter[str] = field(init=False)
@@ -130,6 +132,10 @@ class ClusterState:
         if last is None or last.report is None or known is None or self.is_unreachable(node):
             return False
         return last.report.incarnation == known.incarnation
+
+    def is_about_to_report(self, node: str) -> bool:
+        """Return whether a node is not up only because it, or the controller, has just started."""
+        return not self.is_up(node) and (node in self.returning or not self.is_unreachable(node))
 
     def replication_of(self, node: str) -> ReplicationReport:
         """Return what a node last reported about its replicas; the defaults if it has not reported."""
