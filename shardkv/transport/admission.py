@@ -14,6 +14,7 @@ stalls if it does not finish sending a frame, or does not read its replies; `Sta
 from __future__ import annotations
 
 from collections.abc import Sequence
+from math import inf
 from typing import NamedTuple
 
 from shardkv.errors import Overloaded
@@ -118,7 +119,7 @@ class Freshness:
     clock it took longer than usual on this connection, and no frame was on time for as long as that.
     """
 
-    __slots__ = ("_late_since", "lag_ms", "on_time_at")
+    __slots__ = ("_late_since", "_sent_ms", "held_at", "lag_ms", "on_time_at")
 
     def __init__(self, now: float) -> None:
         self.lag_ms = UNKNOWN_MS
@@ -126,7 +127,10 @@ class Freshness:
         USUAL_MS of it is on time."""
         self.on_time_at = now
         """Time at which the last frame on time was read."""
+        self.held_at = -inf
+        """Time at which the server last left frames unread. It then knows why the next ones are late."""
         self._late_since: float | None = None
+        self._sent_ms = 0
 
     def late_ms(self, clock_ms: int, wall_ms: int, now: float) -> int:
         """Return by how many milliseconds a frame is late; 0: it is on time.
@@ -134,6 +138,10 @@ class Freshness:
         `clock_ms`: when it was sent, by the sender's clock. `wall_ms`: when it was read, by ours. `now`: monotonic
         seconds.
         """
+        is_held = now - self.held_at < CLOCK_ACCEPTED_AFTER_S
+        if is_held and clock_ms < self._sent_ms:  # the sender's clock was set back
+            self.lag_ms += self._sent_ms - clock_ms
+        self._sent_ms = clock_ms
         lag_ms = wall_ms - clock_ms
         usual_lag_ms = self.lag_ms
         if lag_ms <= usual_lag_ms + USUAL_MS:
@@ -143,6 +151,8 @@ class Freshness:
         late_ms = min(lag_ms - usual_lag_ms, int((now - self.on_time_at) * 1000))
         if self._late_since is None or self._late_since <= self.on_time_at:  # the caller may set `on_time_at`
             self._late_since = now
+        if is_held and lag_ms - usual_lag_ms <= late_ms + USUAL_MS:
+            return late_ms  # unlike a change of the clock, a backlog grows no faster than time passes
         if late_ms > USUAL_MS and now - self._late_since < CLOCK_ACCEPTED_AFTER_S:
             return late_ms
         self.lag_ms, self.on_time_at, self._late_since = lag_ms, now, None

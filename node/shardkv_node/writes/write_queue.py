@@ -22,6 +22,7 @@ from time import monotonic
 from shardkv.errors import DeadlineExceeded, Overloaded, ShardFenced
 from shardkv.limits import Limits
 from shardkv.transport.admission import overloaded
+from shardkv.transport.stages import ROW_BYTES
 from shardkv.transport.turns import Turns
 from shardkv_node.writes.queued_write import QueuedWrite
 
@@ -84,11 +85,15 @@ class WriteQueue:
         self._groups = 0
         self._withdrawn: set[int] = set()
 
+    def rows(self) -> int:
+        """Return the size of the waiting writes, as a stage counts it."""
+        return self._queued_bytes // ROW_BYTES
+
     def add(self, item: QueuedWrite) -> None:
         """Queue a write or a batch. Raises Overloaded."""
         if not self.length:
             self._backlogged_group = -1
-        item.size = size = _size_of(item)
+        item.size = size = queued_size(item)
         count = item.write.count
         if self._queued_bytes >= self._stalled_bytes_max or self.length + count > self._stalled_writes_max:
             self._check_backlog(size, is_bulk=item.bulk_caller is not None)
@@ -107,7 +112,7 @@ class WriteQueue:
         if not self.length:
             self._backlogged_group = -1
         for item in reversed(items):
-            item.size = _size_of(item)
+            item.size = queued_size(item)
             self._items.appendleft(item)
             self.length += item.write.count
             self._queued_bytes += item.size
@@ -323,6 +328,6 @@ class WriteQueue:
         return singles
 
 
-def _size_of(item: QueuedWrite) -> int:
+def queued_size(item: QueuedWrite) -> int:
     write = item.write
     return write.size + OPERATION_BYTES * len(write.keys) + WRITE_BYTES * write.count

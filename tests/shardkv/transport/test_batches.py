@@ -19,6 +19,7 @@ from shardkv.wire.frames import FrameDecoder, Read, Refused, Reply, Values, deco
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Hello, Op
 from tests.worlds.echo_server import SERVER, call, frame, read
+from tests.worlds.waiting import async_until
 
 
 class Link(asyncio.Transport):
@@ -143,6 +144,7 @@ async def test_a_list_has_a_bounded_number_of_rows_and_nobody_is_passed_over() -
     world = World()
     peers = [world.connect()[0] for _ in range(2 * ROWS_PER_TICK // ROWS_PER_TURN)]
     await world.hear(*((peer, frames(1, ROWS_PER_TURN)) for peer in peers))
+    await async_until(lambda: not any(peer.in_flight for peer in peers))
     assert max(map(len, world.service.batches)) <= ROWS_PER_TICK + ROWS_PER_TURN
     assert sum(map(len, world.service.batches)) == len(peers) * ROWS_PER_TURN
 

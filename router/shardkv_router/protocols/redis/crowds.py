@@ -44,6 +44,8 @@ _IN_CROWD = done(b"")
 class Crowd(ServerConnection):
     """The connection that the service sees in place of its members. The server does not list it."""
 
+    peer_retries = False
+
     def __init__(self, server: Server, redis: RedisServer, rights: Rights, number: int, protocol: int) -> None:
         super().__init__(server)
         self.rights = rights

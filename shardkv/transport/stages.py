@@ -1,0 +1,72 @@
+"""`Stage`: a part of a service that works on a limited amount at a time, such as the writes of the next group. Pure.
+
+Requests for a full stage stay in the server's waiting room, where they have had no effect and can still be refused. A
+stage counts only work that advances. What waits for a lock, a watch or a failover must not be in its `used`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import inf
+
+ROW_BYTES = 64
+"""Work is measured in rows. This many bytes of a request count as another one."""
+QUEUEING_S = 0.25
+"""Time that load may add to the work of a timed stage. Much less would cost the gain of large groups."""
+LATENCY_WEIGHT = 0.25
+"""Weight of the newest measurement in the average."""
+
+
+class Stage:
+    """`name`: its work, for messages. `used` and `limit` count requests, or with `in_rows` their rows."""
+
+    def __init__(
+        self, name: str, limit: float = inf, used: Callable[[], float] = float, *, in_rows: bool = False
+    ) -> None:
+        self.name = name
+        self.limit = limit
+        self.used = used
+        self.in_rows = in_rows
+        self.latency_s = 0.0
+        """How long its work has recently taken, once started."""
+        self.on_room: Callable[[], None] | None = None
+        """Set by the waiting room while it has requests for this stage."""
+
+    @property
+    def is_full(self) -> bool:
+        return self.used() >= self.limit
+
+    def note_room(self) -> None:
+        """Report that `used` has fallen."""
+        if self.on_room is not None and not self.is_full:
+            self.on_room()
+
+    def note_latency(self, seconds: float, weight: float = LATENCY_WEIGHT) -> None:
+        self.latency_s += (seconds - self.latency_s) * weight
+
+
+class TimedStage(Stage):
+    """A stage whose limit, between `least` and `most`, is as much as it finishes quickly.
+
+    A slow disk or link is not load, and less work would only lower the throughput. So the time is compared with that
+    of the smallest work.
+    """
+
+    def __init__(self, name: str, least: int, most: int, used: Callable[[], float], *, in_rows: bool = False) -> None:
+        super().__init__(name, most, used, in_rows=in_rows)
+        self._least = least
+        self._most = most
+        self._unloaded_s = 0.0
+
+    def note_finished(self, amount: float, seconds: float, *, is_one_request: bool = False) -> None:
+        """Report that work took this long while the stage had this amount."""
+        self.note_latency(seconds)
+        if amount <= self._least or is_one_request or seconds < self._unloaded_s:
+            self._unloaded_s = seconds
+        allowed_s = self._unloaded_s + max(self._unloaded_s, QUEUEING_S)
+        if seconds > allowed_s:
+            self.limit = max(self._least, min(self.limit, amount * allowed_s / seconds))
+        elif self.limit < self._most:
+            is_quick = seconds < QUEUEING_S / 8
+            fitting = 2 * self.limit if is_quick else amount * allowed_s / seconds
+            self.limit = min(self._most, max(self.limit, fitting))

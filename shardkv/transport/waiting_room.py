@@ -1,0 +1,218 @@
+"""`WaitingRoom`: a server starts only what it can finish in time, and refuses the rest before it has had any effect.
+
+A request waits here for one of two reasons:
+  - Its `Stage` is full.
+  - The requests of this turn of the event loop have used their allowance. That is as many rows as keep a turn at about
+    TURN_S. Each turn runs all that has started, and all that never waits here: the cluster's own traffic, and an
+    operator's calls. So these go first, and a request that waits for a lock costs no other its place.
+
+Invariants: a request that waits here has had no effect since it arrived; it starts or is refused before its deadline,
+unless the process is paused. A full stage delays no request for another one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable
+from operator import attrgetter
+from typing import TYPE_CHECKING
+
+from shardkv.transport.admission import overloaded
+from shardkv.transport.stages import Stage
+from shardkv.transport.waiting_line import WaitingLine
+from shardkv.wire.operations import WORKS, Work, work_of
+
+if TYPE_CHECKING:
+    from shardkv.transport.server_connection import Incoming
+
+TURN_S = 0.05
+"""A commit takes a dozen turns, and a heartbeat must be answered within a few."""
+IDLE_ROWS = 2048
+"""The least allowance while nothing waits, so that a short burst starts at once."""
+ROWS_MIN = 128
+"""The least one under load, since turns can also be long for other reasons."""
+ROWS_MAX = 65_536
+CHECK_S = 0.1
+"""Interval at which waiting requests are checked for their deadlines."""
+NEEDED_TURNS = 4
+NEEDED_LATENCIES = 3
+"""A request starts only with time for this many turns and latencies of its stage, and for one more check."""
+RETRY_AFTER_S = 0.25
+WAIT_STEP_MS = 20
+"""Waits are rounded down to this, since a router joins only requests with the same time left."""
+
+_served_rows = attrgetter("served_rows")
+
+
+class WaitingRoom:
+    """The requests of one server that have not started. `start` passes requests to its service."""
+
+    def __init__(self, start: Callable[[list[Incoming]], None], name: Callable[[], str]) -> None:
+        self._start = start
+        self._name = name
+        self._loop = asyncio.get_running_loop()
+        self._lines: dict[Stage, WaitingLine] = {}
+        self._by_work: dict[Work | None, WaitingLine] = {}
+        self._allowance: float = IDLE_ROWS
+        self._rows_left = self._allowance
+        self._turned_at = self._loop.time()
+        self._turn_s = 0.0
+        """Average length of the recent turns that had more requests than their allowance."""
+        self._was_behind = False
+        """Whether the last turn was one of those."""
+        self._served_rows = 0.0
+        self._is_turn_scheduled = False
+        self._is_check_scheduled = False
+        self.refused = Counter[str]()
+        """Number of refused requests so far, by the name of their stage."""
+        for work in WORKS:
+            self.set_stage(work, Stage(work))
+
+    def set_stage(self, work: Work, stage: Stage) -> None:
+        """Start the requests of one kind only while this stage has room. Call it before the server listens."""
+        if work in self._by_work:
+            del self._lines[self._by_work[work].stage]
+        self._by_work[work] = self._lines[stage] = WaitingLine(stage)
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether requests wait for CPU time."""
+        return self._was_behind
+
+    def waiting(self) -> Counter[str]:
+        """Return the number of waiting requests, by the name of their stage."""
+        counts = Counter[str]()
+        for stage, line in self._lines.items():
+            counts[stage.name] += len(line)
+        return counts
+
+    def admit(self, batch: list[Incoming]) -> list[Incoming]:
+        """Return the requests that start now, and keep the others."""
+        admitted = []
+        for incoming in batch:
+            connection, request, _ = incoming
+            line = None if connection.has_priority else self._by_work.get(work_of(request))
+            if line is not None:
+                rows = connection.rows_of(request)
+                if line.by_caller or line.credit <= 0 or self._rows_left <= 0:
+                    self._add(line, incoming, rows)
+                    continue
+                self._rows_left -= rows
+                line.credit -= rows if line.stage.in_rows else 1
+            admitted.append(incoming)
+        return admitted
+
+    def take_back(self, incoming: Incoming, stage: Stage) -> None:
+        """Keep a request that has had no effect, but turns out to need a full stage. The service gets it again."""
+        if stage not in self._lines:
+            self._lines[stage] = WaitingLine(stage)
+        self._add(self._lines[stage], incoming, incoming[0].rows_of(incoming[1]))
+
+    def _add(self, line: WaitingLine, incoming: Incoming, rows: int) -> None:
+        connection, request, deadline = incoming
+        if not connection.peer_retries:  # it has sent no deadline: that is ours, and counts from the start
+            connection.set_deadline(request, None)
+            deadline = None
+        if not line.by_caller:
+            line.served_rows = max(line.served_rows, self._served_rows)  # an idle line saves up no turns
+            line.choose_order(self._loop.time())
+            line.stage.on_room = self._schedule_turn
+            self._schedule_turn()
+        line.add(incoming, rows, deadline)
+
+    def _schedule_turn(self) -> None:
+        if not self._is_turn_scheduled:
+            self._is_turn_scheduled = True
+            self._loop.call_soon(self._turn)
+
+    def _turn(self) -> None:
+        """Start the waiting requests for which there is room."""
+        now = self._loop.time()
+        self._renew_allowance(now)
+        for stage, line in self._lines.items():
+            line.credit = stage.limit - stage.used()
+        batch = self._take(now)
+        self._was_behind = any(line.by_caller and line.credit > 0 for line in self._lines.values())
+        if batch:
+            self._start(batch)
+        self._is_turn_scheduled = False
+        is_waiting = False
+        for stage, line in self._lines.items():
+            if line.by_caller:
+                is_waiting = True
+                stage.note_room()  # after `start`, so that the tasks of this batch count in the next turn
+            else:
+                stage.on_room = None
+        if is_waiting and not self._is_check_scheduled:
+            self._is_check_scheduled = True
+            self._loop.call_later(CHECK_S, self._check)
+
+    def _renew_allowance(self, now: float) -> None:
+        """Raise the allowance if it was used up in less than TURN_S, and lower it if the turn took longer."""
+        elapsed_s, self._turned_at = now - self._turned_at, now
+        self._turn_s += ((elapsed_s if self._was_behind else 0.0) - self._turn_s) / 4
+        if self._rows_left <= 0 or elapsed_s > TURN_S:
+            self._allowance *= 2 * TURN_S / (TURN_S + elapsed_s)
+        least = ROWS_MIN if self._is_check_scheduled else IDLE_ROWS
+        self._rows_left = self._allowance = min(max(self._allowance, least), ROWS_MAX)
+
+    def _take(self, now: float) -> list[Incoming]:
+        batch: list[Incoming] = []
+        open_lines = [line for line in self._lines.values() if line.by_caller and line.credit > 0]
+        while open_lines and self._rows_left > 0:
+            line = min(open_lines, key=_served_rows)
+            late: list[Incoming] = []
+            found = line.pop(now, self._needed_s(line), late)
+            if late:
+                self._refuse(line, late)
+            if found is not None:
+                incoming, rows = found
+                batch.append(_as_started(incoming, now))
+                self._rows_left -= rows
+                self._served_rows = line.served_rows
+                line.served_rows += rows
+                line.credit -= rows if line.stage.in_rows else 1
+            if not line.by_caller or line.credit <= 0:
+                open_lines.remove(line)
+        return batch
+
+    def _needed_s(self, line: WaitingLine) -> float:
+        return CHECK_S + NEEDED_TURNS * self._turn_s + NEEDED_LATENCIES * line.stage.latency_s
+
+    def _check(self) -> None:
+        """Refuse the requests that can no longer finish in time."""
+        now = self._loop.time()
+        lines = [line for line in self._lines.values() if line.by_caller]
+        for line in lines:
+            late: list[Incoming] = []
+            line.remove_late(now, self._needed_s(line), late)
+            if late:
+                self._refuse(line, late)
+        self._is_check_scheduled = bool(lines)
+        if lines:
+            self._loop.call_later(CHECK_S, self._check)
+            self._schedule_turn()  # a stage need not report each way in which it gets room
+
+    def _refuse(self, line: WaitingLine, late: list[Incoming]) -> None:
+        stage = line.stage.name
+        message = f"{self._name()} has more {stage} than it can finish in time, so it did not start this request."
+        refusal = overloaded(message, retry_after_s=RETRY_AFTER_S)
+        refusal.detail["behind"] = stage
+        self.refused[stage] += len(late)
+        for connection, request, _ in late:
+            connection.fail(request.id, refusal)
+
+
+def _as_started(incoming: Incoming, now: float) -> Incoming:
+    """Return a request with the time that it has after its wait, which a router passes on."""
+    connection, request, deadline = incoming
+    if deadline is None or request.deadline_ms is None:
+        return incoming
+    if connection.peer_retries:
+        waited_ms = request.deadline_ms - int((deadline - now) * 1000)
+        request.deadline_ms -= max(0, waited_ms - waited_ms % WAIT_STEP_MS)
+        return incoming
+    deadline = now + request.deadline_ms / 1000
+    connection.set_deadline(request, deadline)
+    return connection, request, deadline
