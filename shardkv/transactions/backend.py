@@ -49,7 +49,7 @@ class Backend(Protocol):
         """Hold back other writers of these keys and ranges for the next attempt. Returns whether that succeeded.
 
         `timeout_s`: what is left of the timeout of the call. `conflict_key`: that of the last attempt.
-        Raises TransactionConflict if the caller has lost its place in the queue.
+        Raises TransactionConflict if the caller has lost its place in the queue, and Overloaded.
         """
         ...
 

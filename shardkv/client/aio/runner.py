@@ -119,6 +119,7 @@ class AsyncRunner:
                 pause_s = attempts.on_exchanged(now, asyncio.get_running_loop().time())
                 if pause_s:
                     await asyncio.sleep(pause_s)
+                    attempts.on_paused(asyncio.get_running_loop().time())
         finally:
             if self._sessions is not None:
                 self._sessions.take_back(calls)

@@ -111,6 +111,7 @@ class BlockingRunner:
                 pause_s = attempts.on_exchanged(now, time.monotonic())
                 if pause_s:
                     time.sleep(pause_s)
+                    attempts.on_paused(time.monotonic())
         finally:
             if self._sessions is not None:
                 self._sessions.take_back(calls)

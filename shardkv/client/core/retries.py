@@ -18,10 +18,11 @@ import logging
 import os
 import random
 from collections.abc import Iterable, Sequence
+from math import inf
 
 from shardkv.backoff import backoff_s
 from shardkv.client.core.calls import CallState, ClientCall, Session, WriteCall, worst
-from shardkv.errors import ShardKVError
+from shardkv.errors import Overloaded, ShardKVError, is_behind
 from shardkv.platform.forks import SAME_PROCESS, call_on_fork, notice_fork
 from shardkv.wire.frames import SESSION_ID_BYTES
 
@@ -135,6 +136,8 @@ CONNECT_NEEDS_S = 0.005
 ANSWER_NEEDS_S = 0.2
 """Minimum time left for sending a request again. With less, the outcome might stay unknown, which is worse than the
 known refusal."""
+BUSY_ANSWER_NEEDS_S = 0.5
+"""The same after Overloaded, since that server answers more slowly. It takes at most a tenth of the timeout."""
 
 
 def pause_s(attempt: int, chance: float, *, left_s: float, needed_s: float, retry_after_s: float = 0.0) -> float | None:
@@ -144,15 +147,21 @@ def pause_s(attempt: int, chance: float, *, left_s: float, needed_s: float, retr
     Jitter", AWS Architecture Blog, 2015.
 
     `chance`: a random number in [0, 1). `left_s`: time until the deadline, of which the next attempt needs `needed_s`;
-    a pause takes at most half of the rest, so that attempts continue until the deadline. `retry_after_s`: the minimum
-    that the server requested; the pause is up to 1.5 times as long, so that clients do not return at the same time.
+    a pause takes at most half of the rest, so that attempts continue until the deadline. `retry_after_s`: the pause
+    that the server requested. It is kept if it fits, and is up to 1.5 times as long, for jitter. Otherwise at most two
+    attempts follow: it is only an estimate, and the server may have room before the deadline.
     """
     spare_s = left_s - needed_s
     if spare_s <= 0:
         return None
     upper_s = backoff_s(attempt, initial_s=PAUSE_INITIAL_S, max_s=PAUSE_MAX_S)
-    pause = max(upper_s * (0.25 + 0.75 * chance), retry_after_s * (1 + chance / 2))
-    return min(pause, max(spare_s / 2, 0.001))
+    own_s = min(upper_s * (0.25 + 0.75 * chance), max(spare_s / 2, 0.001))
+    if retry_after_s <= spare_s:
+        jitter_s = min(retry_after_s, spare_s - retry_after_s) * chance / 2
+        return max(own_s, retry_after_s + jitter_s)
+    if attempt == 0:
+        return spare_s * (0.25 + chance / 2)
+    return spare_s + needed_s * chance / 4
 
 
 def retry_after_s(errors: Iterable[ShardKVError | None]) -> float:
@@ -179,6 +188,8 @@ class Attempts:
         self._window_size = WINDOW
         self._failures = 0
         """Number of exchanges with refusals since the last one with an answer."""
+        self._send_by = inf
+        """Time after which the current pause has taken too long for a retry."""
 
     def window(self) -> Sequence[ClientCall]:
         """Return the calls to send now. Empty: the operation has ended."""
@@ -199,23 +210,43 @@ class Attempts:
         waiting = [*(call for call in window if call.state is CallState.WAITING), *rest]
         if any(call.error is None and not call.timed_out for call in window):
             self.deadline, self._failures = now + self._timeout_s, 0
-        refused = [call for call in window if call.error is not None]
+        errors = [call.error for call in window if call.error is not None]
         left_s = self.deadline - now
         pause = 0.0 if left_s > 0 else None
-        if refused:
-            needed_s = min(ANSWER_NEEDS_S, self._timeout_s / 2)
-            min_pause_s = retry_after_s(call.error for call in refused)
-            pause = pause_s(
-                self._failures, random.random(), left_s=left_s, needed_s=needed_s, retry_after_s=min_pause_s
-            )
-        if pause is None:
-            for call in waiting:
-                call.expire(self._timeout_s)
-            return 0.0
+        if errors:
+            pause = self._pause_after(errors, left_s)
         self._waiting = waiting
-        self._window_size = 1 if refused else min(self._window_size + 1, WINDOW)
-        if refused:
+        if pause is None:
+            self._expire()
+            return 0.0
+        self._window_size = 1 if errors else min(self._window_size + 1, WINDOW)
+        if errors:
             self._failures += 1
-            reason = worst([call.error for call in refused if call.error is not None]).message
-            log.info("retry attempt=%d requests=%d reason=%s", self._failures, len(refused), reason)
+            log.info("retry attempt=%d requests=%d reason=%s", self._failures, len(errors), worst(errors).message)
         return pause
+
+    def on_paused(self, now: float) -> None:
+        """Handle the end of a pause. In a busy program, that may come too late for an answer."""
+        if now > self._send_by:
+            self._expire()
+
+    def _pause_after(self, errors: Sequence[ShardKVError], left_s: float) -> float | None:
+        """Return the pause before the retry of refused calls. None: it could not be answered in time."""
+        needed_s = min(ANSWER_NEEDS_S, self._timeout_s / 2)
+        requested_s = retry_after_s(errors)
+        if any(map(is_behind, errors)):
+            # That server has kept the request for as long as it could still finish. So a retry helps only if other
+            # answers have extended the deadline, or if the refusal came early.
+            needed_s = self._timeout_s / 2
+            requested_s = backoff_s(self._failures, initial_s=requested_s, max_s=inf)
+            if requested_s > left_s - needed_s:
+                return None
+        elif any(isinstance(error, Overloaded) for error in errors):
+            needed_s = max(needed_s, min(BUSY_ANSWER_NEEDS_S, self._timeout_s / 10))
+        self._send_by = self.deadline - needed_s / 2
+        return pause_s(self._failures, random.random(), left_s=left_s, needed_s=needed_s, retry_after_s=requested_s)
+
+    def _expire(self) -> None:
+        for call in self._waiting:
+            call.expire(self._timeout_s)
+        self._waiting = ()

@@ -4,6 +4,7 @@ somebody waits."""
 from __future__ import annotations
 
 import asyncio
+import time
 from unittest.mock import patch
 
 from shardkv.client.aio.request_batcher import Deadlines, RequestBatcher
@@ -136,3 +137,19 @@ async def test_an_argument_that_the_server_refuses_fails_only_its_own_request() 
     peer.on_reply(refused(1, 0, InvalidArgument("Upgrade all nodes.")))
     peer.on_reply(Values(3, 0, [b"B"]))
     assert await other == Values(3, 0, [b"B"])
+
+
+async def test_the_parts_of_a_call_end_at_the_same_time_although_each_is_sent_later() -> None:
+    clock = [0.0]
+    ends_ms = []
+
+    class SlowPeer(SilentPeer):
+        def send(self, request: Request, on_reply: OnReply) -> int:
+            ends_ms.append(1000 * clock[0] + (request.deadline_ms or 0))
+            clock[0] += 0.25
+            return 1
+
+    parts = [Read(0, 0, 0, None, [key]) for key in (b"a", b"b")]
+    with patch.object(time, "monotonic", lambda: clock[0]):
+        RequestBatcher().send_parts([SlowPeer(), SlowPeer()], parts, asyncio.get_running_loop().time() + 5)
+    assert ends_ms[0] == ends_ms[1]

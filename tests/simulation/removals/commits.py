@@ -195,7 +195,7 @@ COMMIT_REMOVALS = {
         (Retries.begin, "self._reserve(self._attempt.footprint)", "()"),
     ),
     "T20/release": (ENDS_EARLY, "A call has ended", (Retries.end, "self._backend.release()", "()")),
-    "T20/cancel": (ENDS_EARLY, "A call has ended", (Retries._reserve, "self._backend.release()", "()")),
+    "T20/cancel": (ENDS_EARLY, "A call has ended", (Retries._reserve, "except BaseException:", "except ():")),
     "T20/expiring": (COUNTING, "do not take turns", _returns(Locker.keys_expiring_soon, "set()")),
     "T21/lingers": (LINGERS, "groups on a participant", _returns(Parts._is_awaited, True)),
     "T21/awaited": (LINGERS, "FINISH that lingers", _returns(ClaimTable.note_waiter, None)),
