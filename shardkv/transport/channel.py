@@ -88,6 +88,8 @@ PINGS_PER_IDLE_TIMEOUT = 3
 """Number of pings on an idle connection within `idle_timeout_ms`, after which the server would close it."""
 CHECKS_PER_SILENCE_TIMEOUT = 4
 """Number of checks within `silence_timeout_ms`. After half of them without progress, the peer is pinged."""
+SLOW_FOR_CHECKS = 4 * CHECKS_PER_SILENCE_TIMEOUT
+"""A peer counts as slow for this many checks after it has kept one request waiting while it answered others."""
 
 OnReply = Callable[[Reply | ShardKVError], object]
 """Handles the reply to a request, or the error if there will be none. Returns True if it expects more replies, which
@@ -101,7 +103,8 @@ class Channel:
     """A connection to one process, which may have several addresses.
 
     `expected`: the process that must answer. `on_up` runs when the connection is usable, `on_room` when a peer that had
-    stopped reading accepts requests again.
+    stopped reading accepts requests again. `slow_patience`: a peer that was just slow may be silent this many times
+    as long.
     """
 
     def __init__(
@@ -112,6 +115,7 @@ class Channel:
         expected: Identity | None = None,
         limits: Limits = DEFAULT_LIMITS,
         retry_max_s: float | None = None,
+        slow_patience: int = 1,
         on_up: Callable[[], None] | None = None,
         on_room: Callable[[], None] | None = None,
     ) -> None:
@@ -119,6 +123,7 @@ class Channel:
         self.me = me
         self.expected = expected
         self.limits = limits
+        self.slow_patience = slow_patience
         self.remote: Hello | None = None
         self.writable = False
         """Whether it is connected and the peer reads its requests. If not, new requests would only be buffered here."""
@@ -409,6 +414,11 @@ class _ChannelProtocol(asyncio.Protocol):
         self._awaits_reply = False
         """Whether the peer owes a reply."""
         self._silent_checks = 0
+        self._slow_checks = 0
+        self._oldest_id: int | None = None
+        """Of the unanswered requests at the last check."""
+        self._has_received = False
+        """Whether data came since the last check."""
         self._unsent_bytes = 0
         self.end: str | None = None
         self.link = Carrier()
@@ -457,9 +467,20 @@ class _ChannelProtocol(asyncio.Protocol):
         silent = self._awaits_reply and unsent_bytes >= self._unsent_bytes
         self._unsent_bytes = unsent_bytes
         self._silent_checks = self._silent_checks + 1 if silent else 0
-        if self._silent_checks > CHECKS_PER_SILENCE_TIMEOUT:
+        self._check_slowness()
+        patience = self._peer.slow_patience if self._slow_checks else 1
+        if self._silent_checks > CHECKS_PER_SILENCE_TIMEOUT * patience:
             self._break_off(UnavailableError("it was silent for too long"))
         return self._silent_checks
+
+    def _check_slowness(self) -> None:
+        oldest_id = next(iter(self.pending), None)
+        if self._has_received and oldest_id is not None and oldest_id == self._oldest_id:
+            self._slow_checks = SLOW_FOR_CHECKS
+        elif self._slow_checks:
+            self._slow_checks -= 1
+        self._oldest_id = oldest_id
+        self._has_received = False
 
     def abort(self) -> None:
         if self._transport is not None:
@@ -502,6 +523,7 @@ class _ChannelProtocol(asyncio.Protocol):
         except (RemoteProtocolError, *UNDECODABLE) as error:
             self._break_off(error if isinstance(error, RemoteProtocolError) else malformed(error))
         self._silent_checks = 0
+        self._has_received = True
         self._awaits_reply = bool(self.pending)
 
     def _break_off(self, error: ShardKVError) -> None:

@@ -52,6 +52,8 @@ if TYPE_CHECKING:
 
 SILENCE_BEFORE_PING_S = 0.4
 """Silence of a replaceable peer before it is pinged, and then again before the connection is closed."""
+SLOW_FOR_S = 3.0
+"""A peer counts as slow for this long after it has answered a ping, but not the request."""
 SOCKET_TIMEOUT_S = 1.0
 """Time allowed for the handshake on a Unix socket, after the one over TCP succeeded."""
 TIMEOUT_SHARE = 0.01
@@ -77,6 +79,10 @@ class BlockingConnection:
         """Whether it counts towards the size of its pool, which then takes it back. False for extra connections."""
         self.replaceable = False
         """Whether another process could answer instead of the peer. A silent peer is then not waited for."""
+        self.slow_patience = 1
+        """A peer that was just slow may be silent this many times as long."""
+        self._slow_until = 0.0
+        self._silent_since = 0.0
         self.shares_port = False
         """Whether other processes listen on the same port as the peer."""
         self.silent = False
@@ -395,17 +401,25 @@ class BlockingConnection:
 
         Raises TimeoutError at the deadline, and ConnectionResetError if a replaceable peer does not answer a ping.
         """
-        if time.monotonic() >= deadline:
+        now = time.monotonic()
+        if now >= deadline:
             raise TimeoutError("timed out")
-        if self.replaceable and self._pinged:
+        if not self._pinged:
+            self._silent_since = now - SILENCE_BEFORE_PING_S
+        elif self.replaceable and not self._may_be_busy(now):
             self.silent = True
             raise ConnectionResetError("it fell silent")
-        if self.replaceable and not sending:  # a ping must not interrupt a half-sent frame
+        if self.replaceable and not (sending or self._pinged):  # a ping must not interrupt a half-sent frame
             ping = encode_frame(encode(Call(PING_ID, 0, 0, None, Op.PING, NOTHING)))
             if (self._tls or self._sock).send(ping) < len(ping):
                 raise ConnectionResetError("it fell silent")
         self._pinged = True
         self._set_timeout(self._wait_s(deadline))
+
+    def _may_be_busy(self, now: float) -> bool:
+        """Return whether to keep waiting for a peer that has not answered a ping."""
+        is_slow = self.slow_patience > 1 and self._silent_since < self._slow_until
+        return is_slow and now - self._silent_since < 2 * SILENCE_BEFORE_PING_S * self.slow_patience
 
     def _set_timeout(self, remaining_s: float) -> None:
         """Make socket calls time out after `remaining_s`, or slightly later. Raises TimeoutError if no time is left."""
@@ -450,6 +464,8 @@ class BlockingConnection:
                 raise self._peer_error
         self.used_at = time.monotonic()
         if not outcomes:
+            if self._pinged:
+                self._slow_until = self.used_at + SLOW_FOR_S
             self._pinged = False
             wait_s = self._wait_s(deadline)
             if not 0 <= self._timeout_s - wait_s <= wait_s * TIMEOUT_SHARE:

@@ -13,6 +13,10 @@ CTX = 1
 ANSWER_MARGIN_S = 0.1
 """The deadline sent to the server is earlier than ours by this much, or by a third of the remaining time if that is
 less. So the server's own timeout error, which says more than ours, still arrives in time."""
+SLOW_NODE_PATIENCE = 3
+"""A node that has just kept a request waiting may be silent this many times as long as another. It is probably busy,
+and dropping the connection would send it all requests again, and leave the outcomes of the writes unknown. If it is
+frozen after all, its failover takes about as long."""
 REFUSED_S = 0.3
 """How long a client that has never reached a router retries while all addresses on this machine refuse connections:
 most likely no cluster is running. A client that has reached a router before retries until the timeout of the call."""
