@@ -19,6 +19,7 @@ from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from shardkv.transport.admission import overloaded
+from shardkv.transport.loop import tick_of
 from shardkv.transport.stages import Stage
 from shardkv.transport.waiting_line import WaitingLine
 from shardkv.wire.operations import WORKS, Work, work_of
@@ -27,10 +28,10 @@ if TYPE_CHECKING:
     from shardkv.transport.server_connection import Incoming
 
 TURN_S = 0.05
-"""A commit takes a dozen turns, and a heartbeat must be answered within a few."""
+"""A commit takes dozens of turns, and a heartbeat must be answered within a few."""
 IDLE_ROWS = 2048
-"""The least allowance while nothing waits, so that a short burst starts at once."""
-ROWS_MIN = 128
+"""The least allowance while there is CPU time to spare, so that a short burst starts at once."""
+ROWS_MIN = 32
 """The least one under load, since turns can also be long for other reasons."""
 ROWS_MAX = 65_536
 CHECK_S = 0.1
@@ -52,6 +53,7 @@ class WaitingRoom:
         self._start = start
         self._name = name
         self._loop = asyncio.get_running_loop()
+        self._tick = tick_of(self._loop)
         self._lines: dict[Stage, WaitingLine] = {}
         self._by_work: dict[Work | None, WaitingLine] = {}
         self._allowance: float = IDLE_ROWS
@@ -87,8 +89,10 @@ class WaitingRoom:
             counts[stage.name] += len(line)
         return counts
 
-    def admit(self, batch: list[Incoming]) -> list[Incoming]:
+    def admit(self, batch: list[Incoming], now: float) -> list[Incoming]:
         """Return the requests that start now, and keep the others."""
+        if now - self._turned_at > CHECK_S:
+            self._schedule_turn()  # the allowance and the credits may be from a time with less load
         admitted = []
         for incoming in batch:
             connection, request, _ = incoming
@@ -154,7 +158,7 @@ class WaitingRoom:
         self._turn_s += ((elapsed_s if self._was_behind else 0.0) - self._turn_s) / 4
         if self._rows_left <= 0 or elapsed_s > TURN_S:
             self._allowance *= 2 * TURN_S / (TURN_S + elapsed_s)
-        least = ROWS_MIN if self._is_check_scheduled else IDLE_ROWS
+        least = ROWS_MIN if self._was_behind or self._tick.lag_s > TURN_S / 2 else IDLE_ROWS
         self._rows_left = self._allowance = min(max(self._allowance, least), ROWS_MAX)
 
     def _take(self, now: float) -> list[Incoming]:

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass
+from time import monotonic
 from typing import TypeVar
 
 from shardkv_node.engine.writes.write_request import WriteGroup
@@ -38,6 +39,10 @@ class Lane:
     """The part of the group that the store logs itself. That is all of it, unless it has replicated tablets."""
     replicated: Set[int] = NO_TABLETS
     """The tablets of the group that wait for followers. In a side lane, these are all of its tablets."""
+    items: Sequence[QueuedWrite] = ()
+    """The writes of the group, if its time is to be measured."""
+    started_at: float = 0.0
+    """When the group was formed, or the wait began."""
 
 
 class Lanes:
@@ -72,7 +77,7 @@ class Lanes:
 
     def start(self, key: Hashable, tablets: Set[int]) -> Lane:
         """Open a side lane for a group that writes these tablets."""
-        lane = self.open[key] = Lane(key, self._new_queue())
+        lane = self.open[key] = Lane(key, self._new_queue(), started_at=monotonic())
         self.holding.update(dict.fromkeys(tablets, lane))
         return lane
 

@@ -1,0 +1,68 @@
+"""`LaneStages`: keeps the queue of each lane as short as it commits quickly. Further writes stay in the waiting room.
+
+Side lanes have stages of their own, so that their writes delay no others. Writes that wait for a claim, or for a shard
+that has stalled, belong to no stage.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Sequence
+from functools import partial
+from time import monotonic
+
+from shardkv.transport.loop import tick_of
+from shardkv.transport.stages import ROW_BYTES, TimedStage
+from shardkv_node.engine.write_admission import SLOWED
+from shardkv_node.writes.lanes import Lane, Lanes
+from shardkv_node.writes.queued_write import QueuedWrite
+from shardkv_node.writes.write_queue import GROUP_BYTES, queued_size
+
+ROWS_MIN = 1024
+ROWS_MAX = 4 * GROUP_BYTES // ROW_BYTES
+"""Bounds of the length of a queue."""
+TIMED_FROM_S = 0.02
+"""A quicker group is not measured while its queue may have the full length, since that would change nothing."""
+
+
+class LaneStages:
+    """The stages of the writes of one node."""
+
+    def __init__(self, lanes: Lanes) -> None:
+        self._lanes = lanes
+        self._tick = tick_of(asyncio.get_running_loop())
+        new_stage = partial(TimedStage, "writes", ROWS_MIN, ROWS_MAX, in_rows=True)
+        self.main = new_stage(lanes.main.queue.rows)
+        self._lagging: TimedStage = new_stage(lambda: self._rows_in(self._lagging))
+        self._slowed: TimedStage = new_stage(lambda: self._rows_in(self._slowed))
+
+    def _stage_of(self, lane: Lane) -> TimedStage | None:
+        if lane.key is None:
+            return self.main
+        if isinstance(lane.key, str):
+            return self._slowed if lane.key == SLOWED else None
+        return self._lagging
+
+    def _rows_in(self, stage: TimedStage) -> int:
+        return sum(lane.queue.rows() for lane in self._lanes.open.values() if self._stage_of(lane) is stage)
+
+    def full_side_stage(self, tablets: Iterable[int], *, is_shared: bool) -> TimedStage | None:
+        """Return the stage that a frame for these tablets must wait for. `is_shared`: only if all its rows must."""
+        lanes = {*map(self._lanes.holding.get, tablets)}
+        if is_shared and len(lanes) > 1:
+            return None
+        stages = [self._stage_of(lane) for lane in lanes if lane is not None]
+        return next((stage for stage in (self._slowed, self._lagging) if stage in stages and stage.is_full), None)
+
+    def note_finished(self, lane: Lane, items: Sequence[QueuedWrite]) -> None:
+        """Measure the group or the wait that a lane has just ended for these writes."""
+        stage = self._stage_of(lane)
+        if stage is None or not items:
+            return
+        seconds = monotonic() - lane.started_at
+        if seconds > TIMED_FROM_S or stage.latency_s > TIMED_FROM_S or stage.limit < ROWS_MAX:
+            rows = sum(map(queued_size, items)) // ROW_BYTES
+            is_one_frame = len(items) == 1 and not items[0].patience_of_rows
+            stage.note_finished(rows, seconds, self._tick.lag_s, is_one_request=is_one_frame)
+        if stage.on_room is not None:
+            stage.on_room()
