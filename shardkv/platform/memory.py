@@ -38,11 +38,11 @@ def node_memory_bytes(known_nodes: int = 1, proc: Path = Path("/proc")) -> int:
     return min(shares)
 
 
-def requested_bytes() -> int:
-    """Return the memory that a supervisor has reserved for this node; 0: unknown. Raises ConfigError."""
-    text = os.environ.get(REQUEST_VARIABLE) or "0"
+def requested_bytes(variable: str = REQUEST_VARIABLE) -> int:
+    """Return the memory that a supervisor has reserved for this process; 0: unknown. Raises ConfigError."""
+    text = os.environ.get(variable) or "0"
     if not text.isdecimal():
-        raise ConfigError([f"{REQUEST_VARIABLE} = {text!r}: expected a number of bytes."], where="the environment")
+        raise ConfigError([f"{variable} = {text!r}: expected a number of bytes."], where="the environment")
     return int(text)
 
 
