@@ -9,8 +9,7 @@ from shardkv.metrics import Span
 from shardkv.topology.view import Topology
 from shardkv.transport.slow_log import Explanation
 from shardkv.wire.frames import Call, Request, Write, shard_of
-from shardkv.wire.messages import Op, ScanRequest
-from shardkv.wire.scan_many import ScanMany
+from shardkv.wire.operations import routes_of
 from shardkv_node.engine.store import Store
 
 
@@ -38,12 +37,7 @@ def explain(
 
 
 def _shards_of(request: Request) -> set[int]:
-    if not isinstance(request, Call):
-        return {shard_of(route) for route in set(request.routes or ())}
-    if request.op not in (Op.SCAN, Op.SCAN_MANY):
-        return set() if request.route is None else {shard_of(request.route)}
     try:
-        kind = ScanRequest if request.op == Op.SCAN else ScanMany
-        return {shard for shard, _ in kind.decode(request.payload).shards or ()}
+        return {shard_of(route) for route in set(routes_of(request))}
     except InvalidArgument:
         return set()

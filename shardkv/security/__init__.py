@@ -1,10 +1,11 @@
 """Rights, password hashes and certificates. `shardkv.transport` applies them to connections. See docs/security.md.
 
-    access        the right that each operation needs, and what the grants of a user allow
+    access        the right that each admin command needs, and what the grants of a user allow
     credentials   the hashes of tokens and passwords
     certificates  creates a certificate authority, and issues certificates
 
-Invariant: an operation or admin command without an entry in access.py is for the cluster's owner alone.
+Invariant: an admin command without an entry in access.py is for the cluster's owner alone. So is an operation
+without one in shardkv/wire/operations.py.
 
 tests/security/test_every_right.py tries each operation with each right, and fails until a new one is listed there.
 """

@@ -4,6 +4,8 @@
     messages         `Op`, the operations of calls, and their payloads
     transactions, watch, history, snapshot, backup, lock_turns, redis, sizes, hot_keys, scan_many, partitions
                      more payloads, by subject
+    operations       the right, the label and the kind of work of each operation
+    reach            the keys and shards that a call names
     hello, features  the handshake, and the features that all processes must know
     checks           validates keys, values and ranges
     cut_hold         how long a cut may hold writes
@@ -14,6 +16,6 @@
 Invariants: a decoder returns only the declared types, with bounded lengths. Numbers are never reused. New fields go to
 the end, with a default, because two releases talk to each other during an upgrade.
 
-A new operation needs a number in `Op`, a right in shardkv/security/access.py, a handler in the service.py of the node
+A new operation needs a number in `Op`, its description in operations.py, a handler in the service.py of the node
 or the router, and its entry in PROTOCOL.md, which tests/shardkv/wire/test_protocol_document.py compares with the code.
 """

@@ -1,20 +1,130 @@
-"""What kind of work a request is. Pure."""
+"""What each operation is: its right, its keys and shards, its label, and where it waits under load. Pure.
+
+The guard, the meter, the waiting room and the slow log ask this table, so a new operation changes none of them.
+
+Invariant: each `Op` has an entry. One that lacks it, or its `reach`, is denied to users with grants for only some keys.
+"""
 
 from __future__ import annotations
 
-from typing import Literal, get_args
+from collections.abc import Callable
+from typing import Literal, NamedTuple, get_args
 
-from shardkv.wire.frames import Read, Request, Write
-from shardkv.wire.messages import Op
-from shardkv.wire.transactions import is_commit
+from shardkv.errors import InvalidArgument
+from shardkv.wire import reach
+from shardkv.wire.frames import Call, Read, Request, Write
+from shardkv.wire.messages import DeleteRange, Op, ScanRequest
+from shardkv.wire.partitions import Divide
+from shardkv.wire.reach import ReachOf, RoutesOf, range_in, route_of_frame, shards_in
+from shardkv.wire.scan_many import ScanMany
+from shardkv.wire.snapshot import InSnapshot, OpenSnapshot
+from shardkv.wire.transactions import ClaimRequest, is_commit
+from shardkv.wire.watch import WatchRequest
+
+OWNER = "owner"
+"""The right of peers with the cluster's secret or its Unix socket. It cannot be granted."""
+RENEWAL_BYTES_MAX = 64
+"""A longer request inside IN_SNAPSHOT is a read, and need not be decoded to see that."""
 
 Work = Literal["reads", "writes", "commits", "scans"]
 WORKS: tuple[Work, ...] = get_args(Work)
 
-_CALLS: dict[int, Work] = {
-    **dict.fromkeys((Op.SCAN, Op.SCAN_MANY, Op.COUNT, Op.DELETE_RANGE, Op.IN_SNAPSHOT, Op.READ_CUT), "scans"),
-    **dict.fromkeys((Op.CLAIM, Op.LOCK_TURN, Op.OPEN_SNAPSHOT, Op.DIVIDE), "reads"),
+
+class OperationKind(NamedTuple):
+    """The description of one operation."""
+
+    right: str
+    reach: ReachOf | None = None
+    """Required with the rights `read` and `write`."""
+    routes: RoutesOf = route_of_frame
+    """Returns the shards that a node uses for a call, with their epochs."""
+    keyspace: Callable[[Call], str] | None = None
+    """Returns the keyspace that a node uses, if that does not follow from the shards."""
+    other_right: str | None = None
+    """A right for the whole cluster that allows it too."""
+    label: str | None = None
+    """Its name in the metrics and the slow log. None: it is not measured, for example because it waits on purpose."""
+    work: Work | None = None
+    """The line in which it waits on a server that is behind. None: it goes first."""
+
+
+OPERATIONS: dict[int, OperationKind] = {
+    # Applications
+    Op.SCAN: OperationKind("read", reach.of_scan, shards_in(ScanRequest), label="scan", work="scans"),
+    Op.SCAN_MANY: OperationKind("read", reach.of_scan_many, shards_in(ScanMany), label="scan", work="scans"),
+    Op.COUNT: OperationKind("read", reach.of_count, label="count", work="scans"),
+    Op.DELETE_RANGE: OperationKind("write", range_in(DeleteRange), label="delete_range", work="scans"),
+    Op.DIVIDE: OperationKind("read", range_in(Divide), work="reads"),
+    Op.WATCH: OperationKind("read", range_in(WatchRequest), shards_in(WatchRequest), other_right="backup"),
+    Op.LOCK_TURN: OperationKind("write", reach.of_lock_turn, work="reads"),
+    Op.CLAIM: OperationKind("read", reach.of_claim, shards_in(ClaimRequest), work="reads"),
+    Op.RELEASE: OperationKind("read", reach.no_keys),
+    Op.ROUTES: OperationKind("read", reach.no_keys),
+    Op.OPEN_SNAPSHOT: OperationKind("read", range_in(OpenSnapshot), work="reads"),
+    Op.IN_SNAPSHOT: OperationKind("read", reach.of_snapshot_read, keyspace=reach.keyspace_of_snapshot, work="scans"),
+    # The connection answers these itself, before it asks for a right
+    Op.HELLO: OperationKind(OWNER),
+    Op.CONTEXT: OperationKind(OWNER),
+    Op.PING: OperationKind(OWNER),
+    Op.AUTH: OperationKind(OWNER),
+    # Operators
+    Op.STATUS: OperationKind("monitor"),
+    Op.METRICS: OperationKind("monitor"),
+    Op.SAMPLE_KEYS: OperationKind("monitor"),
+    Op.BACKUP_PREPARE: OperationKind("backup"),
+    Op.BACKUP_PIN: OperationKind("backup"),
+    Op.BACKUP_PIN_FOLLOWER: OperationKind("backup"),
+    Op.BACKUP_RESUME: OperationKind("backup"),
+    Op.BACKUP_SHARD: OperationKind("backup"),
+    Op.BACKUP_TABLES: OperationKind("backup"),
+    Op.BACKUP_READ: OperationKind("backup"),
+    Op.CONFIRM_HISTORY: OperationKind("backup"),
+    Op.RESTORE_BEGIN: OperationKind("admin"),
+    Op.RESTORE_WRITE: OperationKind("admin"),
+    Op.RESTORE_INSTALL: OperationKind("admin"),
+    Op.LIST_HISTORY: OperationKind("admin"),
+    Op.END_HISTORY: OperationKind("admin"),
+    Op.META_ADMIN: OperationKind(OWNER),  # unless `VERB_RIGHTS` has its command
+    # The cluster's own processes
+    Op.ACCESS_STATE: OperationKind(OWNER),
+    Op.COMPACT: OperationKind(OWNER),
+    Op.CURSOR: OperationKind(OWNER),
+    Op.REDIS: OperationKind(OWNER),
+    Op.META_READ: OperationKind(OWNER),
+    Op.META_TXN: OperationKind(OWNER),
+    Op.META_WATCH: OperationKind(OWNER),
+    Op.REPLICATE: OperationKind(OWNER),
+    Op.SNAPSHOT_BEGIN: OperationKind(OWNER),
+    Op.SNAPSHOT_DUMP: OperationKind(OWNER),
+    Op.SNAPSHOT_FILE: OperationKind(OWNER),
+    Op.SNAPSHOT_CLOCK: OperationKind(OWNER),
+    Op.CHANGE_STEP: OperationKind(OWNER),
+    Op.COMPARE: OperationKind(OWNER),
+    Op.COMPARE_STEP: OperationKind(OWNER),
+    Op.LIMIT_HISTORY: OperationKind(OWNER),
+    Op.EXCHANGE_SIZES: OperationKind(OWNER),
+    Op.PREPARE: OperationKind(OWNER),
+    Op.FINISH: OperationKind(OWNER),
+    Op.ASK: OperationKind(OWNER),
+    Op.KEEP: OperationKind(OWNER),
+    Op.CUT: OperationKind(OWNER),
+    Op.PIN_SPARE: OperationKind(OWNER),
+    Op.END_CUT: OperationKind(OWNER),
+    Op.READ_CUT: OperationKind(OWNER, work="scans"),
 }
+_UNKNOWN = OperationKind(OWNER)
+_IN_SNAPSHOT = int(Op.IN_SNAPSHOT)
+
+
+def operation_of(call: Call) -> OperationKind:
+    return OPERATIONS.get(call.op, _UNKNOWN)
+
+
+def routes_of(request: Request) -> list[int]:
+    """Return the shards of a request to a node, with their epochs. Raises InvalidArgument."""
+    if type(request) is Call:
+        return operation_of(request).routes(request)
+    return request.routes or []
 
 
 def work_of(request: Request) -> Work | None:
@@ -23,4 +133,17 @@ def work_of(request: Request) -> Work | None:
         return "reads"
     if type(request) is Write:
         return "commits" if is_commit(request) else "writes"
-    return _CALLS.get(request.op)
+    if request.op == _IN_SNAPSHOT and _renews_or_closes(request):
+        return None  # or an overload would end the snapshots that are in use, and keep the others
+    return OPERATIONS.get(request.op, _UNKNOWN).work
+
+
+def _renews_or_closes(call: Call) -> bool:
+    try:
+        outer = InSnapshot.decode(call.payload)
+        if len(outer.request) > RENEWAL_BYTES_MAX:
+            return False
+        inner = outer.decode_request()
+    except InvalidArgument:
+        return False  # its handler reports that
+    return inner is None or (type(inner) is Call and inner.op == Op.PING)

@@ -6,7 +6,7 @@ from shardkv.control.commands import sizes
 from shardkv.security import access
 from shardkv.transactions import buffered_write
 from shardkv.transport.guard import Guard
-from shardkv.wire import checks
+from shardkv.wire import checks, reach
 from shardkv_node.sizes import admission
 from shardkv_node.sizes.service import SizeService
 from shardkv_node.sizes.shard import ShardSize
@@ -32,8 +32,8 @@ _BUGS = {
         "users": ("The list of users", (restore._RestoreRun._restore_documents, "self.request.users", "False")),
     },
     "rights": {
-        "ranges": ("is denied", (Guard._check_scans, "in scans.ranges", "in scans.ranges[:1]")),
-        "backup": ("The error of", (Guard._check_call, "call.op == Op.WATCH and", "right == 'read' and")),
+        "ranges": ("is denied", (reach.of_scan_many, "in scans.ranges", "in scans.ranges[:1]")),
+        "backup": ("The error of", (Guard._check_call, "operation.other_right", "right == 'read' and 'backup'")),
         "commit": ("is denied", (access.Rights.check_transaction, "keyspace, written)", "keyspace, written[:1])")),
     },
 }
