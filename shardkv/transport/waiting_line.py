@@ -32,6 +32,7 @@ RANKED_FROM_SHARE = 0.25
 """Share of the recent requests that must have been refused."""
 HALF_LIFE_S = 1.0
 """Of the recent requests."""
+USUAL_DECAY = 0.9
 
 _Entry = tuple[float, int, float, int, "Incoming"]
 """The rank, the number of the arrival, the deadline, the rows, and the request."""
@@ -46,12 +47,12 @@ def rank_of(request: Request) -> float:
 class WaitingLine:
     """The waiting requests for `stage`."""
 
-    def __init__(self, stage: Stage) -> None:
+    def __init__(self, stage: Stage, rows_left: float) -> None:
         self.stage = stage
         self.credit = stage.limit
         """What may start before the stage is asked again."""
-        self.served_rows = 0.0
-        """Lines take turns by this."""
+        self.rows_left = rows_left
+        """What may start in this turn of the event loop."""
         self.by_caller: dict[Hashable, list[_Entry]] = {}
         """A heap for each caller that has a place in `_turns`."""
         self.is_ranked = False
@@ -59,6 +60,8 @@ class WaitingLine:
         self._arrivals = count()
         self._started = self._refused = 0.0
         self._aged_at = 0.0
+        self.usual_s = 0.0
+        """The time that its requests allow: the longest of the recent ones."""
 
     def __len__(self) -> int:
         return sum(map(len, self.by_caller.values()))
@@ -72,6 +75,7 @@ class WaitingLine:
             heap = self.by_caller[caller] = []
             self._turns.add(caller, rows, caller)
         deadline = inf if deadline is None else deadline
+        self.usual_s = max(self.usual_s * USUAL_DECAY, (request.deadline_ms or 0) / 1000)
         heappush(heap, (self._rank(request, deadline), next(self._arrivals), deadline, rows, incoming))
 
     def _rank(self, request: Request, deadline: float) -> float:

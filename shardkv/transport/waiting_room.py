@@ -2,7 +2,7 @@
 
 A request waits here for one of two reasons:
   - Its `Stage` is full.
-  - The requests of this turn of the event loop have used their allowance. That is as many rows as keep a turn at about
+  - Its kind has used its allowance in this turn of the event loop. That is as many rows as keep a turn at about
     TURN_S. Each turn runs all that has started, and all that never waits here: the cluster's own traffic, and an
     operator's calls. So these go first, and a request that waits for a lock costs no other its place.
 
@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable
-from operator import attrgetter
+from math import inf
 from typing import TYPE_CHECKING
 
 from shardkv.transport.admission import overloaded
@@ -30,20 +30,21 @@ if TYPE_CHECKING:
 TURN_S = 0.05
 """A commit takes dozens of turns, and a heartbeat must be answered within a few."""
 IDLE_ROWS = 2048
-"""The least allowance while there is CPU time to spare, so that a short burst starts at once."""
+"""The least allowance while there is CPU time to spare, so that a short burst starts at once. A limited stage
+always has that much: it keeps its turns short by itself, and smaller groups would only cost more."""
 ROWS_MIN = 32
 """The least one under load, since turns can also be long for other reasons."""
 ROWS_MAX = 65_536
 CHECK_S = 0.1
 """Interval at which waiting requests are checked for their deadlines."""
-NEEDED_TURNS = 4
-NEEDED_LATENCIES = 3
+NEEDED_TURNS = 10
+NEEDED_LATENCIES = 2
 """A request starts only with time for this many turns and latencies of its stage, and for one more check."""
+NEEDED_SHARE_MAX = 0.6
+"""Of the usual timeout. Otherwise a very slow server would start nothing, and never learn that it has caught up."""
 RETRY_AFTER_S = 0.25
 WAIT_STEP_MS = 20
 """Waits are rounded down to this, since a router joins only requests with the same time left."""
-
-_served_rows = attrgetter("served_rows")
 
 
 class WaitingRoom:
@@ -57,13 +58,9 @@ class WaitingRoom:
         self._lines: dict[Stage, WaitingLine] = {}
         self._by_work: dict[Work | None, WaitingLine] = {}
         self._allowance: float = IDLE_ROWS
-        self._rows_left = self._allowance
         self._turned_at = self._loop.time()
-        self._turn_s = 0.0
-        """Average length of the recent turns that had more requests than their allowance."""
         self._was_behind = False
-        """Whether the last turn was one of those."""
-        self._served_rows = 0.0
+        """Whether the last turn had more requests than its allowance."""
         self._is_turn_scheduled = False
         self._is_check_scheduled = False
         self.refused = Counter[str]()
@@ -75,7 +72,7 @@ class WaitingRoom:
         """Start the requests of one kind only while this stage has room. Call it before the server listens."""
         if work in self._by_work:
             del self._lines[self._by_work[work].stage]
-        self._by_work[work] = self._lines[stage] = WaitingLine(stage)
+        self._by_work[work] = self._lines[stage] = WaitingLine(stage, IDLE_ROWS)
 
     @property
     def is_behind(self) -> bool:
@@ -99,10 +96,10 @@ class WaitingRoom:
             line = None if connection.has_priority else self._by_work.get(work_of(request))
             if line is not None:
                 rows = connection.rows_of(request)
-                if line.by_caller or line.credit <= 0 or self._rows_left <= 0:
+                if line.by_caller or line.credit <= 0 or line.rows_left <= 0:
                     self._add(line, incoming, rows)
                     continue
-                self._rows_left -= rows
+                line.rows_left -= rows
                 line.credit -= rows if line.stage.in_rows else 1
             admitted.append(incoming)
         return admitted
@@ -110,7 +107,7 @@ class WaitingRoom:
     def take_back(self, incoming: Incoming, stage: Stage) -> None:
         """Keep a request that has had no effect, but turns out to need a full stage. The service gets it again."""
         if stage not in self._lines:
-            self._lines[stage] = WaitingLine(stage)
+            self._lines[stage] = WaitingLine(stage, IDLE_ROWS)
         self._add(self._lines[stage], incoming, incoming[0].rows_of(incoming[1]))
 
     def _add(self, line: WaitingLine, incoming: Incoming, rows: int) -> None:
@@ -119,7 +116,6 @@ class WaitingRoom:
             connection.set_deadline(request, None)
             deadline = None
         if not line.by_caller:
-            line.served_rows = max(line.served_rows, self._served_rows)  # an idle line saves up no turns
             line.choose_order(self._loop.time())
             line.stage.on_room = self._schedule_turn
             self._schedule_turn()
@@ -134,9 +130,12 @@ class WaitingRoom:
         """Start the waiting requests for which there is room."""
         now = self._loop.time()
         self._renew_allowance(now)
-        for stage, line in self._lines.items():
+        batch: list[Incoming] = []
+        for stage, line in [*self._lines.items()]:
             line.credit = stage.limit - stage.used()
-        batch = self._take(now)
+            line.rows_left = self._allowance if stage.limit == inf else max(self._allowance, IDLE_ROWS)
+            if line.by_caller:
+                self._take(line, now, batch)
         self._was_behind = any(line.by_caller and line.credit > 0 for line in self._lines.values())
         if batch:
             self._start(batch)
@@ -155,34 +154,26 @@ class WaitingRoom:
     def _renew_allowance(self, now: float) -> None:
         """Raise the allowance if it was used up in less than TURN_S, and lower it if the turn took longer."""
         elapsed_s, self._turned_at = now - self._turned_at, now
-        self._turn_s += ((elapsed_s if self._was_behind else 0.0) - self._turn_s) / 4
-        if self._rows_left <= 0 or elapsed_s > TURN_S:
+        if elapsed_s > TURN_S or any(line.rows_left <= 0 for line in self._lines.values()):
             self._allowance *= 2 * TURN_S / (TURN_S + elapsed_s)
         least = ROWS_MIN if self._was_behind or self._tick.lag_s > TURN_S / 2 else IDLE_ROWS
-        self._rows_left = self._allowance = min(max(self._allowance, least), ROWS_MAX)
+        self._allowance = min(max(self._allowance, least), ROWS_MAX)
 
-    def _take(self, now: float) -> list[Incoming]:
-        batch: list[Incoming] = []
-        open_lines = [line for line in self._lines.values() if line.by_caller and line.credit > 0]
-        while open_lines and self._rows_left > 0:
-            line = min(open_lines, key=_served_rows)
-            late: list[Incoming] = []
-            found = line.pop(now, self._needed_s(line), late)
-            if late:
-                self._refuse(line, late)
-            if found is not None:
-                incoming, rows = found
-                batch.append(_as_started(incoming, now))
-                self._rows_left -= rows
-                self._served_rows = line.served_rows
-                line.served_rows += rows
-                line.credit -= rows if line.stage.in_rows else 1
-            if not line.by_caller or line.credit <= 0:
-                open_lines.remove(line)
-        return batch
+    def _take(self, line: WaitingLine, now: float, batch: list[Incoming]) -> None:
+        """Add the next requests of a line to `batch`."""
+        needed_s = self._needed_s(line)
+        late: list[Incoming] = []
+        while line.credit > 0 and line.rows_left > 0 and (found := line.pop(now, needed_s, late)):
+            incoming, rows = found
+            batch.append(_as_started(incoming, now))
+            line.rows_left -= rows
+            line.credit -= rows if line.stage.in_rows else 1
+        if late:
+            self._refuse(line, late)
 
     def _needed_s(self, line: WaitingLine) -> float:
-        return CHECK_S + NEEDED_TURNS * self._turn_s + NEEDED_LATENCIES * line.stage.latency_s
+        needed_s = CHECK_S + NEEDED_TURNS * self._tick.lag_s + NEEDED_LATENCIES * line.stage.latency_s
+        return min(needed_s, NEEDED_SHARE_MAX * line.usual_s)
 
     def _check(self) -> None:
         """Refuse the requests that can no longer finish in time."""
