@@ -40,6 +40,11 @@ class UntypedTable(Table[bytes]):
         self.definition = definition
         self._schema = _UntypedSchema(name, definition)
 
+    def with_known_key(self, key: bytes, record: bytes) -> bytes:
+        """Return `record`, and spare its put, if that comes next, from parsing it for this key again."""
+        cast(_UntypedSchema, self._schema)._last_id = record, key.removeprefix(self._schema.keys.prefix)
+        return record
+
 
 class _JsonCodec:
     def encode(self, record: bytes) -> bytes:
