@@ -1,4 +1,4 @@
-"""`InputPart`: the rows that one task reads. contrib/arrow/inputs.py has the parts of Parquet files and DataFrames.
+"""`InputPart`: the rows that one task reads. importing/arrow/inputs.py has the parts of Parquet files and DataFrames.
 
 Invariant: the part of a file is a small value without a secret, and gives the same rows each time.
 """
@@ -8,22 +8,29 @@ from __future__ import annotations
 import os
 import sys
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Generator, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import BinaryIO, ClassVar
+from itertools import chain
+from typing import TYPE_CHECKING, BinaryIO, ClassVar
 
 from xxhash import xxh3_128_hexdigest
 
 from shardkv.errors import InvalidArgument
-from shardkv.importing.lines import BadRow
+from shardkv.importing.lines import BadRow, Lines
 from shardkv.importing.reader import ImportBatch, ImportReader, ReadOptions
 from shardkv.importing.rows import FolderColumns
+from shardkv.importing.tasks import Note
 from shardkv.limits import Limits
+
+if TYPE_CHECKING:
+    from shardkv.importing.records import RecordFile, RecordRules
 
 BATCH_ROWS = 4_000
 BATCH_BYTES = 4 * 1024 * 1024
 S3 = "s3://"
+
+Batches = Generator[ImportBatch, None, None]
 
 
 @dataclass(frozen=True)
@@ -32,6 +39,8 @@ class RowRules:
 
     options: ReadOptions
     limits: Limits
+    table: RecordRules | None = None
+    """None: the rows are plain keys and values."""
 
 
 @dataclass(frozen=True)
@@ -48,15 +57,16 @@ class InputFile:
     """Whether it was found in a folder that has no manifest of an export."""
 
     @contextmanager
-    def open(self) -> Iterator[BinaryIO]:
+    def open(self, *, may_change: bool = False) -> Iterator[BinaryIO]:
         """Raises InvalidArgument, also if the file is not the one that was listed, before or after the block."""
         if self.path == "-":
             yield sys.stdin.buffer
             return
         with self._naming_errors():
-            self._check_unchanged()
+            if not may_change:
+                self._check_unchanged()
             if self.path.startswith(S3):
-                from shardkv.contrib.arrow.inputs import open_object
+                from shardkv.importing.arrow.inputs import open_object
 
                 file = open_object(self.path)
             else:
@@ -64,13 +74,14 @@ class InputFile:
         with file:
             yield file
         with self._naming_errors():
-            self._check_unchanged()
+            if not may_change:
+                self._check_unchanged()
 
     def _check_unchanged(self) -> None:
         if self.modified_ns is None:
             return
         if self.path.startswith(S3):
-            from shardkv.contrib.arrow.inputs import is_same_object
+            from shardkv.importing.arrow.inputs import is_same_object
 
             is_same = is_same_object(self.path, self.size, self.modified_ns)
         else:
@@ -93,48 +104,65 @@ class InputPart(ABC):
 
     unit: ClassVar[str] = "row"
     """What the numbers in `ImportBatch.lines` count."""
+    has_exact_expiries: ClassVar[bool] = True
+    """False: they follow the caller's clock, on which programs rely."""
 
     def __init__(self, name: str, size: int, identity: object) -> None:
         self.name = name
         self.size = size
+        self.label = f"{name}, {self.unit}"
+        """The words before the number of a row."""
         self.id = xxh3_128_hexdigest(ascii(identity).encode())
 
     @abstractmethod
-    def _read(self, rules: RowRules, notes: list[str]) -> Iterator[tuple[ImportBatch, int]]:
-        """Yield each batch, with the share of `size` that has been read."""
-
-    def batches(
-        self, rules: RowRules, notes: list[str], on_batch: Callable[[int, int], None] | None = None
-    ) -> Iterator[ImportBatch]:
-        """Yield the rows, and add remarks to `notes`. `on_batch` gets the finished bytes and rows. Raises BadRow."""
-        rows = 0
-        for batch, position in self._read(rules, notes):
-            if batch.keys:
-                yield batch
-            if batch.bad is not None:
-                raise batch.bad
-            rows += len(batch.keys)
-            if on_batch is not None:
-                on_batch(position, rows)
+    def batches(self, rules: RowRules, note: Note) -> Batches:
+        """Yield the rows. Raises BadRow, or yields it as `bad` with the rows before it."""
 
     def bad(self, number: int, why: str, hint: str = "Correct the row.") -> BadRow:
         return BadRow(f"{self.name}, {self.unit} {number}: {why}.", detail={self.unit: number}, hint=hint)
 
 
 class TextPart(InputPart):
-    """A whole text file. Compression and quoted line breaks rule out starting in its middle."""
+    """A whole text file. Compression and quoted line breaks rule out dividing it.
+
+    `is_alone`: it is all that a command reads. Notes then omit its name, and it may grow while it is read.
+    """
 
     unit = "line"
+    has_exact_expiries = False
 
-    def __init__(self, file: InputFile) -> None:
+    def __init__(self, file: InputFile, *, is_alone: bool = False) -> None:
         super().__init__(file.name, file.size, (file.path, file.size, file.modified_ns, file.columns))
-        self._file = file
+        self.file = file
+        self._is_alone = is_alone
+        self._offset = 0
+        if is_alone:
+            self.label = self.unit
 
-    def _read(self, rules: RowRules, notes: list[str]) -> Iterator[tuple[ImportBatch, int]]:
-        with self._file.open() as stream:
-            reader = ImportReader(stream, self.name, rules.options, self._file.columns, rules.limits)
+    def resume_at(self, offset: int, digest: str, rules: RowRules) -> bool:
+        """Skip the text before the `position` of an earlier batch. Returns False if that text has changed."""
+        with self.file.open(may_change=True) as stream:
+            lines = Lines(stream, self.name, rules.options.encoding)
+            is_same = lines.skip(offset) and lines.digest() == digest
+        self._offset = offset if is_same else 0
+        return is_same
+
+    def batches(self, rules: RowRules, note: Note) -> Batches:
+        with self.file.open(may_change=self._is_alone) as stream:
+            reader: ImportReader | RecordFile
+            if rules.table is None:
+                reader = ImportReader(stream, self.name, rules.options, self.file.columns, rules.limits)
+            else:
+                reader = rules.table.read(stream, self.name, rules.options, self.file.columns)
             if reader.detected:
-                notes.append(f"Detected {reader.detected}.")
-            for batch in reader.batches(BATCH_ROWS, BATCH_BYTES):
-                yield batch, stream.tell() if self.size else 0
-        notes += [f"{self.name}: {note}" for note in reader.notes()]
+                note(f"Detected {reader.detected}.")
+            reader.lines.skip(self._offset)
+            try:
+                for batch in chain([ImportBatch()], reader.batches(BATCH_ROWS, BATCH_BYTES)):
+                    batch.done = stream.tell() if self.size else 0
+                    if not batch.last:  # after the last, the reader is past a bad row or the end of a JSON array
+                        batch.position = reader.lines.offset, reader.lines.digest()
+                    yield batch
+            finally:  # the notes concern rows that are stored, and may explain an error
+                for text in reader.notes():
+                    note(text if self._is_alone else f"{self.name}: {text}")

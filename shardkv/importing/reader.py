@@ -9,7 +9,7 @@ from functools import partial
 from itertools import accumulate
 from operator import add
 from pathlib import PurePath
-from typing import BinaryIO
+from typing import Any, BinaryIO
 
 from shardkv.errors import InvalidArgument
 from shardkv.importing.blocks import BLOCK_BYTES, RecordBlock, stored_rows, templated_rows
@@ -121,6 +121,10 @@ class ImportBatch:
     """Bytes in the keys and values."""
     last: bool = False
     bad: BadRow | None = None
+    done: int = 0
+    """The share of its part's size that has been read."""
+    position: Any = None
+    """Where its part can resume once it is stored. None: only at an earlier place."""
 
     def append(self, row: ImportRow, line: int) -> None:
         """Add one row."""

@@ -105,9 +105,9 @@ class RepeatedKeys:
         self._logs: list[KeyLog] = []
         self._chunks: list[tuple[str, _Place]] = []
 
-    def only_log(self) -> KeyLog:
-        """Return the log of an import that reads one file, in this process."""
-        self._logs.append(KeyLog(self.space_bytes, lambda chunk: self._keep("line", chunk)))
+    def local_log(self, space_bytes: float, label: str) -> KeyLog:
+        """Return the log of a task in this process. It needs no `take`."""
+        self._logs.append(KeyLog(space_bytes, lambda chunk: self._keep(label, chunk)))
         return self._logs[-1]
 
     def take(self, log: KeyLog, label: str) -> None:

@@ -3,22 +3,25 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Sequence
-from contextlib import closing
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, closing, nullcontext
+from dataclasses import dataclass
+from functools import partial
 from itertools import compress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
 from shardkv.errors import InvalidArgument, KeyTooLarge, ShardKVError, ValueTooLarge
-from shardkv.importing.finished_parts import FinishedParts
-from shardkv.importing.parts import InputPart, RowRules, TextPart
-from shardkv.importing.reader import ReadOptions
-from shardkv.importing.repeated_keys import KeyLog, RepeatedKeys, Repeats
-from shardkv.importing.sources import open_source
-from shardkv.importing.storing import store_columns, with_progress
-from shardkv.importing.tasks import ImportMeter, ImportProgress, TaskMap, run_tasks
+from shardkv.importing.loop import run_parts
+from shardkv.importing.parts import InputPart, RowRules
+from shardkv.importing.patience import Patience
+from shardkv.importing.progress_files import RESUME_HINT, FinishedParts, ProgressFile
+from shardkv.importing.reader import ImportBatch, ReadOptions
+from shardkv.importing.repeated_keys import ADVICE, KeyLog, RepeatedKeys, Repeats
+from shardkv.importing.sources import ImportInput, open_source
+from shardkv.importing.storing import TableWriter, store_columns, with_progress
+from shardkv.importing.tasks import ImportMeter, ImportProgress, Note, TaskMap
 from shardkv.units import counted
 
 if TYPE_CHECKING:
@@ -55,8 +58,8 @@ def import_files(
     """Store the rows of files, folders and `s3://` URLs, like `shardkv import`. The client's codec is not used.
 
     `options`: `key`, `prefix`, `ttl`, and the command's options for text, such as `encoding`. `map`: that of an
-    executor or a Dask client, whose workers log in by SHARDKV_USER and SHARDKV_PASSWORD. `resume`: skip the parts that
-    `progress_file` lists as finished.
+    executor or a Dask client, whose workers log in by SHARDKV_USER and SHARDKV_PASSWORD. `resume`: skip what
+    `progress_file` lists as stored.
 
     Raises InvalidArgument, with the file and row, for what cannot be stored exactly. Rows stored until then stay.
     """
@@ -64,89 +67,119 @@ def import_files(
         raise InvalidArgument("`resume` needs the `progress_file` of the earlier run.")
     rules = RowRules(ReadOptions(**options), db._limits)
     meter = ImportMeter(on_progress)
-    db.ping()
+    Patience(meter.note).call(db.ping)
     found = open_source(source, rules, map, meter, resume=resume)
     record = FinishedParts(progress_file if found.can_resume else None, meter.note)
-    ids = [part.id for part in found.parts]
-    in_order = found.map is None and not found.has_unique_keys
-    earlier = record.start(rules.options, db.keyspace, ids, resume=resume, in_order=in_order)
-    counts = list(earlier.values())
-    parts = [part for part in found.parts if part.id not in earlier]
-    if counts:
-        meter.note(f"Resuming after {counted(sum(rows for rows, _ in counts), 'row')}.")
+    return store_input(db, found, rules, record, meter, resume=resume, check_all_keys=check_all_keys)
 
+
+def store_input(
+    db: Client[Any],
+    found: ImportInput,
+    rules: RowRules,
+    record: ProgressFile,
+    meter: ImportMeter,
+    *,
+    resume: bool,
+    check_all_keys: bool = False,
+    while_checking: Callable[[], AbstractContextManager[object]] = nullcontext,
+) -> ImportResult:
+    """Store the parts in the keyspace of `db`, or in the table of `rules`."""
+
+    def report_repeats() -> Repeats:
+        if found.has_unique_keys:
+            return Repeats(0, 0, [])
+        with while_checking():
+            advice = ADVICE if rules.table is None else "To keep every row, give each its own key."
+            repeats = keys.report(advice, in_order=found.map is None)
+        for line in repeats.warning:
+            meter.note(line)
+        return repeats
+
+    parts = record.start(found, rules, db.keyspace, resume=resume)
     size = sum(part.size for part in parts)
     meter.start("importing", size)
     with closing(RepeatedKeys(check_all=check_all_keys)) as keys:
         space = 0 if found.has_unique_keys else keys.space_bytes
-        task = _StoreTask(db._locator, rules, space, len(parts), size, meter if found.map is None else None)
+        caller = _ImportCaller(db, record, keys) if found.map is None else None
+        destination = _PartWriter(db._locator, rules, space, len(parts), size, caller)
         try:
-            for number, stored in run_tasks(found.map, task, parts):
-                part = parts[number]
-                record.add(part.id, stored.keys.rows, stored.expired)
-                counts.append((stored.keys.rows, stored.expired))
-                keys.take(stored.keys, f"{part.name}, {part.unit}")
-                meter.advance(part.size, stored.keys.rows, stored.notes)
-        except ShardKVError as error:
-            raise with_progress(error, _stop_message(record, counts)) from error
-        except KeyboardInterrupt:
-            raise KeyboardInterrupt(_stop_message(record, counts)) from None
-        repeats = Repeats(0, 0, []) if found.has_unique_keys else keys.report(in_order=found.map is None)
-    record.delete()
-    for line in repeats.warning:
-        meter.note(line)
+            for part, (log, expired) in run_parts(parts, rules, destination, found.map, meter):
+                if caller is None:
+                    keys.take(log, part.label)
+                    record.rows[part.id] += log.rows
+                    record.expired[part.id] += expired
+                record.finish(part)
+        except (ShardKVError, KeyboardInterrupt) as error:
+            message = record.stop()
+            if len(found.parts) == 1:  # a resumed run no longer sees these keys
+                report_repeats()
+            if isinstance(error, KeyboardInterrupt):
+                raise KeyboardInterrupt(message) from None
+            if rules.table is not None and caller is not None:
+                stored = counted(record.rows.total() + error.detail.get("loaded", 0), "record")
+                way = RESUME_HINT if record.path else " You can import the whole file again."
+                message = f"Stored until then: {stored}.{way}"
+            raise with_progress(error, message) from error
+        record.delete()
+        repeats = report_repeats()
     return ImportResult(
-        imported=sum(rows for rows, _ in counts),
-        expired=sum(expired for _, expired in counts),
+        imported=record.rows.total(),
+        expired=record.expired.total(),
         repeated=repeats.count,
         unchecked=repeats.unchecked,
         notes=meter.notes,
     )
 
 
-def _stop_message(record: FinishedParts, counts: list[tuple[int, int]]) -> str:
-    if not counts:
-        record.delete()
-        return "Any rows that were stored until then stay."
-    hint = "" if record.path is None else " To continue, run the same command with --resume."
-    return f"Stored at least {counted(sum(rows for rows, _ in counts), 'row')}.{hint}"
+class _ImportCaller(NamedTuple):
+    """What a task shares with its caller if both are in one process. It then records each batch."""
 
-
-@dataclass
-class _StoredPart:
-    keys: KeyLog
-    expired: int = 0
-    notes: list[str] = field(default_factory=list)
+    db: Client[Any]
+    record: ProgressFile
+    keys: RepeatedKeys
 
 
 @dataclass(frozen=True)
-class _StoreTask:
+class _PartWriter:
+    """The `Destination` for a keyspace or a table. Its receipt has the stored keys, and the number of expired rows."""
+
     locator: Locator
     rules: RowRules
     space_bytes: float
     """For the logs of all parts together, which is also all that the tasks send back."""
     parts: int
     size: int
-    meter: ImportMeter | None
-    """None on a worker."""
+    caller: _ImportCaller | None
 
-    def __call__(self, part: InputPart) -> _StoredPart:
+    def __call__(self, part: InputPart, batches: Iterator[ImportBatch], warn: Note) -> tuple[KeyLog, int]:
         from shardkv.client.blocking.locating import client_at
 
-        db = client_at(self.locator)
+        caller = self.caller
+        db = caller.db if caller else client_at(self.locator)
+        table = self.rules.table
+        store = TableWriter(db, table.table(), warn).store if table else partial(self._put, db, part, warn)
         # Half of the space is divided evenly, because files differ in how well they are compressed.
-        share = (1 / self.parts + (part.size + 1) / (self.size + self.parts)) / 2
-        result = _StoredPart(KeyLog(self.space_bytes * share))
-        warn = result.notes.append if self.meter is None else self.meter.note
+        space = self.space_bytes * (1 / self.parts + (part.size + 1) / (self.size + self.parts)) / 2
+        log = caller.keys.local_log(space, part.label) if caller else KeyLog(space)
+        expired = 0
+        for batch in batches:
+            stored = store(batch) if batch.keys else []
+            rows = stored.count(True)
+            expired += len(stored) - rows
+            log.add(list(compress(batch.keys, stored)), list(compress(batch.lines, stored)))
+            if caller:
+                caller.record.rows[part.id] += rows
+                caller.record.expired[part.id] += len(stored) - rows
+                if batch.position is not None:
+                    caller.record.reach(part, batch.position)
+        log.flush()
+        return log, expired
+
+    def _put(self, db: Client[Any], part: InputPart, warn: Note, batch: ImportBatch) -> list[bool]:
         ttl = self.rules.options.ttl
-        exact = not isinstance(part, TextPart)  # programs rely on the expiries of text following the caller's clock
-        for batch in part.batches(self.rules, result.notes, None if self.meter is None else self.meter.within_task):
-            try:
-                stored = store_columns(db, batch.keys, batch.values, batch.expiries, warn, ttl, exact=exact)
-            except (KeyTooLarge, ValueTooLarge) as error:  # the cluster has lower limits than the client
-                sizes = list(map(len, batch.keys if isinstance(error, KeyTooLarge) else batch.values))
-                raise part.bad(batch.lines[sizes.index(max(sizes))], error.message.rstrip(".")) from error
-            result.expired += stored.count(False)
-            result.keys.add(list(compress(batch.keys, stored)), list(compress(batch.lines, stored)))
-        result.keys.flush()
-        return result
+        try:
+            return store_columns(db, batch.keys, batch.values, batch.expiries, warn, ttl, exact=part.has_exact_expiries)
+        except (KeyTooLarge, ValueTooLarge) as error:  # the cluster has lower limits than the client
+            sizes = list(map(len, batch.keys if isinstance(error, KeyTooLarge) else batch.values))
+            raise part.bad(batch.lines[sizes.index(max(sizes))], error.message.rstrip(".")) from error

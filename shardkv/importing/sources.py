@@ -32,7 +32,7 @@ HIVE_NULL = "__HIVE_DEFAULT_PARTITION__"
 TABLE_LOGS = {"_delta_log": "Delta Lake", ".hoodie": "Hudi"}
 """The folders of these formats keep the files of deleted and replaced rows."""
 EXPORT_MARKS = ("_manifest.json", "export-is-incomplete.parquet")
-"""See contrib/arrow/manifest.py, which needs pyarrow."""
+"""See importing/arrow/manifest.py, which needs pyarrow."""
 
 Listed = tuple[str, int, int]
 """The path of a file below a folder, its size, and the time of its last change in nanoseconds."""
@@ -69,7 +69,7 @@ def open_source(
     if isinstance(source, list | tuple) and all(isinstance(each, str | os.PathLike) for each in source):
         found = _open_files([os.fspath(each) for each in source], rules, task_map, meter)
     else:
-        from shardkv.contrib.arrow.inputs import frame_parts
+        from shardkv.importing.arrow.inputs import frame_parts
 
         found = ImportInput(*frame_parts(source, task_map))
     if resume and not found.can_resume:
@@ -78,6 +78,25 @@ def open_source(
     if unfit and not any(isinstance(part, TextPart) for part in found.parts):
         raise InvalidArgument(f"--{unfit[0].replace('_', '-')} applies only to text files.", hint="Omit it.")
     return found
+
+
+def is_lone_text(places: Sequence[str], options: ReadOptions) -> bool:
+    """Return whether the arguments of a command name just one local text file or pipe."""
+    place = places[0]
+    if len(places) > 1 or place.startswith(S3) or (place != "-" and os.path.isdir(place)):
+        return False
+    if not is_regular(place):
+        return True
+    with InputFile(place, place).open() as stream:
+        return not is_parquet(stream, options)
+
+
+def open_lone_text(place: str, meter: ImportMeter, *, resume: bool) -> ImportInput:
+    """Requires: `is_lone_text`. Raises InvalidArgument."""
+    [file] = _files_of(place, meter, _FolderMarks())
+    if resume and file.modified_ns is None:
+        raise InvalidArgument(f"Cannot resume from {file.name}.", hint="Import a regular file, or omit --resume.")
+    return ImportInput([TextPart(file, is_alone=True)], None, can_resume=file.modified_ns is not None)
 
 
 def _open_files(places: list[str], rules: RowRules, task_map: TaskMap | None, meter: ImportMeter) -> ImportInput:
@@ -96,7 +115,8 @@ def _open_files(places: list[str], rules: RowRules, task_map: TaskMap | None, me
         if file.path in seen:
             raise InvalidArgument(f"{file.name} is given twice.", hint="Name either a folder or its files, once.")
         seen.add(file.path)
-    if rules.options.key is None and any(file.columns for file in files):
+    by_own_keys = rules.options.key is None and rules.table is None
+    if by_own_keys and any(file.columns for file in files):
         meter.note("The columns in the names of folders are not stored. They need --key.")
 
     meter.start("checking", sum(file.size for file in files))
@@ -108,14 +128,14 @@ def _open_files(places: list[str], rules: RowRules, task_map: TaskMap | None, me
     if task_map is not None and len(parts) == 1 and isinstance(parts[0], TextPart):
         meter.note("One worker reads the whole of a text file. To use more, split it into several files.")
     is_one_export = len(places) == len(marks.exports) == 1 and not any(file.lacks_manifest for file in files)
-    return ImportInput(parts, task_map, not pipes, is_one_export and rules.options.key is None, unfinished)
+    return ImportInput(parts, task_map, not pipes, is_one_export and by_own_keys, unfinished)
 
 
 def _parts_of(rules: RowRules, file: InputFile) -> list[InputPart]:
     if file.modified_ns is not None:
-        with file.open() as stream:
+        with file.open(may_change=True) as stream:
             if is_parquet(stream, rules.options):
-                from shardkv.contrib.arrow.inputs import parquet_parts
+                from shardkv.importing.arrow.inputs import parquet_parts
 
                 return parquet_parts(file, stream, rules)
     return [TextPart(file)]
@@ -142,7 +162,7 @@ def _files_of(place: str, meter: ImportMeter, marks: _FolderMarks) -> list[Input
         return [InputFile("standard input", place)]
     try:
         if "://" in place and not os.path.exists(place):
-            from shardkv.contrib.arrow.inputs import list_objects
+            from shardkv.importing.arrow.inputs import list_objects
 
             root = place.rstrip("/")
             entries = list_objects(place)
@@ -232,7 +252,7 @@ def _exported_names(root: str, folders: list[str], mark: str) -> list[str] | Non
         with open(f"{folder}/{mark}", "rb") as file:
             if b'"shardkv_export"' not in file.read():  # a folder of text files needs no pyarrow
                 return None
-    from shardkv.contrib.arrow.inputs import exported_names
+    from shardkv.importing.arrow.inputs import exported_names
 
     return exported_names(folder)
 

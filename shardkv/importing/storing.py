@@ -5,26 +5,28 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from itertools import compress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from shardkv.client.core.requests import put_columns
-from shardkv.errors import DeadlineExceeded, InvalidArgument, OutcomeUnknown, ShardKVError, from_wire
-from shardkv.importing.rows import ImportRow
+from shardkv.errors import DeadlineExceeded, InvalidArgument, OutcomeUnknown, ShardKVError, UniqueViolation, from_wire
+from shardkv.importing.parts import BATCH_ROWS
+from shardkv.importing.patience import Patience
+from shardkv.importing.reader import ImportBatch
+from shardkv.importing.tasks import Note
 from shardkv.units import TTL_MS_MAX, to_ttl_ms
 from shardkv.wire.frames import EXPIRES_AT
 
 if TYPE_CHECKING:
     from shardkv.client.blocking.client import Client
+    from shardkv.tables.reports import TableProgress
+    from shardkv.tables.untyped import UntypedTable
 
 RETRY_S = 30.0
 """How long to retry a failed batch. A crashed node restarts well within this time."""
-RETRY_PAUSE_S = 0.2
 
 
-def store_rows(db: Client[bytes], rows: list[ImportRow], warn: Callable[[str], object]) -> list[bool]:
-    """Like `store_columns`, for a list of rows."""
-    expiries = [row.expires_at_ms for row in rows]
-    return store_columns(db, [row.key for row in rows], [row.value for row in rows], expiries, warn)
+def _may_pass(error: ShardKVError) -> bool:
+    return error.retriable or isinstance(error, OutcomeUnknown | DeadlineExceeded)
 
 
 def store_columns(
@@ -43,7 +45,7 @@ def store_columns(
     Retries for up to RETRY_S, then raises the last error. Storing a row twice is harmless.
     """
     default_ms = to_ttl_ms(ttl)
-    end = None
+    patience = Patience(warn, RETRY_S, _may_pass)
     while True:
         now_ms = int(time.time() * 1000)
         is_live = [not expiry or expiry > now_ms for expiry in expiries]
@@ -61,16 +63,37 @@ def store_columns(
                 warn("Warning: until all servers are upgraded, keys expire later by the time that their writes take.")
                 exact = False
                 continue
-            if not (error.retriable or isinstance(error, OutcomeUnknown | DeadlineExceeded)):
-                raise
-            now = time.monotonic()
-            if end is None:
-                end = now + RETRY_S
-                if RETRY_S:
-                    warn(f"{error.message} Retrying for up to {RETRY_S:g} s.")
-            if now >= end:
-                raise
-        time.sleep(RETRY_PAUSE_S)
+            patience.pause_or_raise(error)
+
+
+class TableWriter:
+    """Puts the batches of one part into a table, with their index entries."""
+
+    def __init__(self, db: Client[Any], table: UntypedTable, warn: Note) -> None:
+        self._table = table
+        self._load = db.table(table).load
+        self._patience = Patience(warn, RETRY_S, _may_pass)
+        self._step = BATCH_ROWS
+        """The records that fit into a transaction. Each call of `load` would find that out again, by failing."""
+
+    def store(self, batch: ImportBatch) -> list[bool]:
+        """Like `store_columns`. An error gets the number of its records that are stored as `loaded`."""
+        done = 0
+        while done < len(batch.keys):
+            some = slice(done, done + self._step)
+            steps: list[TableProgress] = []
+            try:
+                records = map(self._table.with_known_key, batch.keys[some], batch.values[some])
+                done += self._load(records, progress=steps.append)
+                self._patience.reset()
+            except ShardKVError as error:
+                done += error.detail.get("loaded", 0)
+                error.detail["loaded"] = done
+                if isinstance(error, UniqueViolation):
+                    error.hint = "Change one of them, in the file or in the table."
+                self._patience.pause_or_raise(error)
+            self._step = steps[0].done if len(steps) > 1 else min(BATCH_ROWS, self._step + self._step // 16 + 1)
+        return [True] * done
 
 
 def with_progress(error: ShardKVError, stop_message: str) -> ShardKVError:

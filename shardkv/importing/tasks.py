@@ -16,6 +16,8 @@ R = TypeVar("R")
 
 TaskMap = Callable[[Any, Any], Iterable[Any]]
 """Calls a function with each item, anywhere. It returns the results or their futures, in any order."""
+Note = Callable[[str], object]
+"""Takes a warning or remark for the user."""
 ImportPhase = Literal["checking", "importing", "reading", "dividing", "sorting", "copying", "replicating"]
 
 FILE_NOTES_MAX = 20
@@ -75,11 +77,15 @@ class ImportMeter:
         self._done += done
         self._rows += rows
         for note in notes:
-            self._file_notes += note not in self.notes
-            # Remarks must not crowd out warnings.
-            limit = FILE_NOTES_MAX * (50 if "Warning: " in note else 1)
-            self.note(note if self._file_notes <= limit else "Remarks on further files are not shown.")
+            self.remark(note)
         self.within_task(0, 0)
+
+    def remark(self, text: str) -> None:
+        """Pass on a note about one file, unless there have been too many."""
+        self._file_notes += text not in self.notes
+        # Remarks must not crowd out warnings.
+        limit = FILE_NOTES_MAX * (50 if "Warning: " in text else 1)
+        self.note(text if self._file_notes <= limit else "Remarks on further files are not shown.")
 
     def note(self, text: str) -> None:
         if text not in self.notes:

@@ -20,10 +20,12 @@ from shardkv.control.planning.placement import check_replicas
 from shardkv.control.state.keyspaces import active_nodes
 from shardkv.errors import InvalidArgument
 from shardkv.importing.blocks import RowColumns
+from shardkv.importing.loop import run_parts
 from shardkv.importing.parts import InputPart, RowRules
-from shardkv.importing.reader import ReadOptions
+from shardkv.importing.patience import Patience
+from shardkv.importing.reader import ImportBatch, ReadOptions
 from shardkv.importing.sources import BUILD_SUFFIX, ImportInput, open_source
-from shardkv.importing.tasks import ImportMeter, ImportProgress, TaskMap, run_tasks
+from shardkv.importing.tasks import ImportMeter, ImportProgress, Note, TaskMap, run_tasks
 from shardkv.limits import SHARDS_MAX, Limits
 from shardkv.names import check_name
 from shardkv.topology.documents import Partition
@@ -109,15 +111,17 @@ def bulk_load(
     a load of files.
     """
     name = check_name(keyspace, "keyspace")
+    meter = ImportMeter(on_progress)
+    patiently = Patience(meter.note).call
     cluster = admin._for_backup(0, None)
     split_keys = [pack_text(key, "key") for key in split_at]
-    wanted = _destination(cluster.topology(), name, partition, shards, split_keys, replicas)
-    rules = RowRules(ReadOptions(**options), cluster.connection.query("backup_view", Limits, field="limits"))
+    wanted = _destination(patiently(cluster.topology), name, partition, shards, split_keys, replicas)
+    limits = patiently(lambda: cluster.connection.query("backup_view", Limits, field="limits"))
+    rules = RowRules(ReadOptions(**options), limits)
     build = _new_build(build_dir, wanted, rules, memory_bytes)
     unfinished = _unfinished(build, resume=resume)
     if not replace and unfinished is None:  # a resumed load may find its own rows, which the restore can tell
-        _check_empty(admin, wanted.topology, name)
-    meter = ImportMeter(on_progress)
+        patiently(lambda: _check_empty(admin, wanted.topology, name))
     found = open_source(source, rules, map, meter, resume=resume)
     if replace:
         _check_complete(found)
@@ -254,11 +258,10 @@ def _run(
     """Run all tasks. Return the number of expired rows, and the shards."""
     size = expired = 0
     meter.start("reading", sum(part.size for part in found.parts))
-    task = partial(_write_part, build, rules, meter.within_task if found.map is None else None)
-    for number, (rows, part_expired, part_size, notes) in run_tasks(found.map, task, found.parts):
+    destination = partial(_write_part, build, rules.options.ttl)
+    for _, (part_expired, part_size) in run_parts(found.parts, rules, destination, found.map, meter):
         size += part_size
         expired += part_expired
-        meter.advance(found.parts[number].size, rows, notes)
     layout = build.lay_out([part.id for part in found.parts], wanted.shards_for(size), wanted.split_at)
 
     meter.start("dividing", size)
@@ -274,23 +277,21 @@ def _run(
 
 
 def _write_part(
-    build: Build, rules: RowRules, on_batch: Callable[[int, int], None] | None, part: InputPart
-) -> tuple[int, int, int, list[str]]:
-    """Return the number of rows, that of expired ones, their bytes, and notes."""
-    notes: list[str] = []
-    ttl = rules.options.ttl
+    build: Build, ttl: float | None, part: InputPart, batches: Iterator[ImportBatch], warn: Note
+) -> tuple[int, int]:
+    """The `Destination` of a load. Return the number of expired rows, and the bytes of the others."""
     default = build.planned_ms + max(1, round(ttl * 1000)) if ttl else 0
     latest = build.planned_ms + TTL_MS_MAX
 
     def columns() -> Iterator[RowColumns]:
-        for batch in part.batches(rules, notes, on_batch):
+        for batch in batches:
             expiries = batch.expiries
             if default or any(expiries):
                 expiries = [min(expiry, latest) or default for expiry in expiries]
             yield RowColumns(batch.keys, batch.values, expiries)
 
     receipt = build.write_part(part.id, columns())
-    return receipt.rows, receipt.expired, sum(spill.size for spill in receipt.spills), notes
+    return receipt.expired, sum(spill.size for spill in receipt.spills)
 
 
 def _report_restore(meter: ImportMeter, refill_bytes_s: int, progress: Progress) -> None:

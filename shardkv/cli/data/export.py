@@ -23,7 +23,7 @@ from typing import IO, TYPE_CHECKING, Any
 
 import click
 
-from shardkv.cli.data.outages import patient_scan, patient_snapshot
+from shardkv.cli.data.outages import despite_overload, patient_scan, patient_snapshot
 from shardkv.cli.data.workers import worker_options
 from shardkv.cli.options import BYTES, ClientOptions, as_json, as_line, json_option, size, wants_json, with_target
 from shardkv.cli.progress import RowProgress, cancel_slow_message
@@ -88,8 +88,8 @@ def export(
 
     # Outages
 
-    While a shard is unavailable, the export says so and retries for 30 seconds, as an import does. For the rows of a
-    Parquet file, it waits two minutes.
+    While a shard is unavailable, the export says so and retries for two minutes. While the cluster is overloaded, it
+    slows down, however long that lasts.
 
     # JSON lines
 
@@ -153,7 +153,7 @@ def _export_parquet(
     require_extras(["arrow"])
     from shardkv.cli.data.export_parquet import ParquetCommand, ParquetOptions
 
-    db.ping()  # a wrong address is no outage to wait for
+    despite_overload(db.ping)
     manifest = ParquetCommand(target, db, place, prefix, ParquetOptions(**given)).run(snapshot=snapshot)
     return manifest.rows, {kind for file in manifest.files for kind in file.moving}
 
@@ -162,7 +162,7 @@ def _export_lines(db: Client[bytes], file: str, prefix: bytes | None, *, snapsho
     """Return the number of rows, and the kinds of moving keys among them."""
     moving = set[str]()
     with open_output(file) as out:
-        db.ping()  # a wrong address is no outage to wait for
+        despite_overload(db.ping)
         # The bar could disturb the output of a terminal, or of the next command in a pipe.
         to_file = stat.S_ISREG(os.fstat(out.fileno()).st_mode)
         with compressed(out, file) as packed, RowProgress("Exporting", None, visible=to_file) as progress:

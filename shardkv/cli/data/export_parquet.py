@@ -21,9 +21,9 @@ from shardkv.client.blocking.snapshot import Snapshot
 from shardkv.client.core.partitions import KeyPartition, is_outage
 from shardkv.contrib.arrow.dataset import Dataset
 from shardkv.contrib.arrow.exporting import ExportPlan, ExportProgress, read_plan, require_empty
-from shardkv.contrib.arrow.folders import Folder, locate
-from shardkv.contrib.arrow.manifest import ExportManifest
 from shardkv.errors import InvalidArgument, SnapshotLost, TryAgain
+from shardkv.importing.arrow.folders import Folder, locate
+from shardkv.importing.arrow.manifest import ExportManifest
 from shardkv.limits import MIB
 from shardkv.units import counted
 from shardkv.wire.checks import to_bounds

@@ -1,8 +1,7 @@
-"""Lets the reads of an export outlast the outages that an import does."""
+"""Lets the reads of an export outlast the outages that those of a partition do."""
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -10,7 +9,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from shardkv.cli.progress import cancel_slow_message
 from shardkv.cli.terminal import echo
 from shardkv.errors import ShardKVError
-from shardkv.importing import storing
+from shardkv.importing.patience import Patience
 
 if TYPE_CHECKING:
     from shardkv.client.blocking.client import Client
@@ -22,29 +21,24 @@ SNAPSHOT_KEEP_S = 600
 """How long the reader of a pipe may pause."""
 
 
-class _Outage:
-    def __init__(self) -> None:
-        self._give_up_at: float | None = None
+def _patience() -> Patience:
+    from shardkv.client.blocking.client_partitions import PATIENCE_S
 
-    def pause_or_raise(self, error: ShardKVError) -> None:
-        from shardkv.client.core.partitions import is_outage, waiting_text
+    return Patience(_warn, PATIENCE_S)
 
-        if not is_outage(error) or time.monotonic() >= (self._give_up_at or float("inf")):
-            raise error
-        if self._give_up_at is None:
-            self._give_up_at = time.monotonic() + storing.RETRY_S
-            cancel_slow_message()
-            echo(waiting_text(error, storing.RETRY_S), err=True)
-        time.sleep(storing.RETRY_PAUSE_S)
+
+def _warn(text: str) -> None:
+    cancel_slow_message()
+    echo(text, err=True)
+
+
+def despite_overload(read: Callable[[], Result]) -> Result:
+    """Make the first call of a command. A wrong address is no outage to wait for."""
+    return Patience(_warn).call(read)
 
 
 def patiently(read: Callable[[], Result]) -> Result:
-    outage = _Outage()
-    while True:
-        try:
-            return read()
-        except ShardKVError as error:
-            outage.pause_or_raise(error)
+    return _patience().call(read)
 
 
 def patient_snapshot(db: Client[bytes], prefix: bytes | None, keep_s: float = SNAPSHOT_KEEP_S) -> Snapshot[bytes]:
@@ -54,13 +48,15 @@ def patient_snapshot(db: Client[bytes], prefix: bytes | None, keep_s: float = SN
 def patient_scan(source: Client[bytes] | Snapshot[bytes], **bounds: Any) -> Iterator[tuple[bytes, bytes, float]]:
     """Yield keys, values and TTLs. After an outage, continue at the next row."""
     scan = source.scan(with_ttl=True, **bounds)
-    outage, cursor = _Outage(), None
+    patience = _patience()
+    cursor = None
     while True:
         try:
             yield from scan
             return
         except ShardKVError as error:
             if scan.cursor != cursor:  # it has advanced since the last one
-                outage, cursor = _Outage(), scan.cursor
-            outage.pause_or_raise(error)
+                patience.reset()
+                cursor = scan.cursor
+            patience.pause_or_raise(error)
             scan = source.scan(with_ttl=True, cursor=cursor)

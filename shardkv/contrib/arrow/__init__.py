@@ -4,12 +4,7 @@
     reading        from stored values to columns
     table_columns  the schema of a table
     exporting      writes a dataset as Parquet, and resumes that
-    manifest       the format of an export's folder
-    folders        a folder on a disk or in S3
-    writing        `write_arrow`
-    inputs         Parquet files, S3 and DataFrames as the parts of an import (shardkv/importing)
-    stored_rows    from batches to keys and values
-    stored_values  from columns to JSON
+    writing        `write_arrow`, which is an import (shardkv/importing)
 
 Invariant: a task is safe to repeat, and carries no secret. Each process finds its own in its environment.
 

@@ -12,11 +12,11 @@ import pyarrow.compute as pc
 
 from shardkv.client.core.partitions import KeyPartition
 from shardkv.contrib.arrow.exporting import ExportProgress, ParquetExport, TaskMap
-from shardkv.contrib.arrow.folders import Folder
-from shardkv.contrib.arrow.manifest import EXACT, KEY
 from shardkv.contrib.arrow.reading import PageConverter
 from shardkv.contrib.arrow.table_columns import TableRows, columns_of
 from shardkv.errors import InvalidArgument
+from shardkv.importing.arrow.folders import Folder
+from shardkv.importing.arrow.manifest import EXACT, KEY
 from shardkv.layers.views import copy_with
 from shardkv.platform.extras import require_extras
 from shardkv.tables.table import Table

@@ -23,8 +23,11 @@ import pyarrow.parquet as pq
 
 from shardkv.client.core.locator import Locator
 from shardkv.client.core.partitions import KeyPartition, SharedSnapshot
-from shardkv.contrib.arrow.folders import STAGED, Folder
-from shardkv.contrib.arrow.manifest import (
+from shardkv.contrib.arrow.reading import PageConverter
+from shardkv.contrib.arrow.table_columns import TableRows
+from shardkv.errors import InvalidArgument
+from shardkv.importing.arrow.folders import STAGED, Folder
+from shardkv.importing.arrow.manifest import (
     EXACT,
     EXPIRY,
     FORMAT,
@@ -38,9 +41,6 @@ from shardkv.contrib.arrow.manifest import (
     check_format,
     read_manifest,
 )
-from shardkv.contrib.arrow.reading import PageConverter
-from shardkv.contrib.arrow.table_columns import TableRows
-from shardkv.errors import InvalidArgument
 from shardkv.limits import MIB
 from shardkv.wire.partitions import RangePart
 

@@ -24,9 +24,9 @@ from pyarrow import types
 
 from shardkv.client.blocking.locating import client_at
 from shardkv.client.core.partitions import KeyPartition, masked, scan_of, ttl_origin_ms
-from shardkv.contrib.arrow.manifest import EXPIRY, KEY, VALUE
-from shardkv.contrib.arrow.table_columns import AS_JSON, TableRows
+from shardkv.contrib.arrow.table_columns import TableRows
 from shardkv.errors import InvalidArgument, InvalidRecord
+from shardkv.importing.arrow.manifest import AS_JSON, EXPIRY, KEY, VALUE
 from shardkv.importing.moving_keys import moving_kinds
 from shardkv.wire.messages import Page
 

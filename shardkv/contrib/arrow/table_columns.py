@@ -9,14 +9,12 @@ from typing import Any, NamedTuple
 
 import pyarrow as pa
 
+from shardkv.importing.arrow.manifest import AS_JSON
 from shardkv.tables.definition import id_pattern
 from shardkv.tables.records import RecordCodec, RecordField
 from shardkv.tables.shapes import declared_fields, options_of
 from shardkv.tables.table import Table, schema_of
 from shardkv.tables.untyped import UntypedTable
-
-AS_JSON = {b"shardkv": b"json"}
-"""The metadata of a string column that has the JSON of a field, whatever its type."""
 
 _TYPE_OF_KIND = {
     "text": pa.string(),

@@ -7,7 +7,7 @@ import pytest
 
 from shardkv import Client, ShardUnavailable, Table
 from shardkv.client.core.calls import PageCall
-from shardkv.importing import storing
+from shardkv.importing import patience
 
 
 @dataclass
@@ -36,13 +36,13 @@ def test_an_export_waits_and_continues_at_the_next_row(shared_cluster, run, monk
     with Client(url, timeout=60) as db:
         db.table(NOTES).put_many([Note(id, "x" * 10_000) for id in range(20)])
         monkeypatch.setattr(Client, "_run_one", fail_after_a_page)
-        monkeypatch.setattr(storing, "RETRY_PAUSE_S", 0)
+        monkeypatch.setattr(patience, "RETRY_PAUSE_S", 0)
         words = [*command, "-", *snapshot, "--router", url, "--timeout", "60"]
         done = run(*words)
         lines = [json.loads(line) for line in done.out.splitlines() if b"x" * 100 in line]
         ids = [(json.loads(line["value"]) if "value" in line else line)["id"] for line in lines]
         assert ids == [*range(20 if snapshot else 19)]
-        assert done.err.count("A node is down. Retrying for up to 30 s.") == 1
+        assert done.err.count("A node is down. Retrying for up to 120 s.") == 1
         pages.clear()
-        monkeypatch.setattr(storing, "RETRY_S", 0)
+        monkeypatch.setattr("shardkv.client.blocking.client_partitions.PATIENCE_S", 0)
         assert run(*words).code != 0

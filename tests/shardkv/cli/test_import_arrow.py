@@ -15,11 +15,11 @@ import pyarrow as pa
 import pytest
 
 from shardkv.contrib.arrow import Dataset, write_arrow
-from shardkv.contrib.arrow.folders import Folder
-from shardkv.contrib.arrow.manifest import EXACT, MANIFEST, PLAN
-from shardkv.contrib.arrow.stored_values import to_objects
 from shardkv.errors import InvalidArgument
 from shardkv.importing import sources
+from shardkv.importing.arrow.folders import Folder
+from shardkv.importing.arrow.manifest import EXACT, MANIFEST, PLAN
+from shardkv.importing.arrow.stored_values import to_objects
 from shardkv.importing.parts import RowRules
 from shardkv.importing.reader import ReadOptions
 from shardkv.importing.tasks import ImportMeter
@@ -50,7 +50,10 @@ TYPES = [
 def batches_of(source, key="id"):
     rules = RowRules(ReadOptions(key=key), DEFAULT_LIMITS)
     for part in sources.open_source(source, rules, None, ImportMeter(None), resume=False).parts:
-        yield from part.batches(rules, [])
+        for batch in part.batches(rules, print):
+            yield batch
+            if batch.bad:
+                raise batch.bad
 
 
 def values_of(source):

@@ -145,7 +145,9 @@ def test_on_the_workers_of_dask(importer):
         distributed.LocalCluster(n_workers=2, host="127.0.0.1", dashboard_address="127.0.0.1:0") as workers,
         distributed.Client(workers) as dask,
         Admin(importer.cluster.address, timeout=60) as admin,
-        mock.patch("shardkv.importing.parts.InputPart.batches", side_effect=AssertionError("read by the caller")),
+        mock.patch(
+            "shardkv.importing.arrow.stored_rows.ArrowRows.batches", side_effect=AssertionError("read by the caller")
+        ),
     ):
         frame = dd.read_parquet(os.path.abspath("in"))
         for load in [

@@ -14,10 +14,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shardkv.cli.data.importing import command
 from shardkv.cli.options import as_line
 from shardkv.errors import InvalidArgument, ShardUnavailable
-from shardkv.importing import storing
+from shardkv.importing import parts, storing
 from shardkv.importing.lines import ROW_BYTES_MAX
 from shardkv.importing.reader import ImportReader, ReadOptions
 from shardkv.limits import DEFAULT_LIMITS
@@ -203,7 +202,7 @@ def test_the_format_follows_the_name_and_the_prefix_is_put_in_front(run, router,
 
 
 def test_an_export_that_fails_leaves_the_old_file(run, router, tmp_path, monkeypatch):
-    monkeypatch.setattr(storing, "RETRY_S", 0)
+    monkeypatch.setattr("shardkv.client.blocking.client_partitions.PATIENCE_S", 0)
     target = tmp_path / "out.jsonl"
     target.write_text("old")
     router.store = {b"k": b"v"}
@@ -224,7 +223,7 @@ def test_an_export_of_nothing_does_not_replace_a_file(run, router, tmp_path):
 
 
 def test_a_bad_row_stops_the_import_and_correcting_it_lets_it_go_on(run, router, tmp_path, monkeypatch):
-    monkeypatch.setattr(command, "BATCH_ROWS", 10)
+    monkeypatch.setattr(parts, "BATCH_ROWS", 10)
     rows = [as_line(b"k%03d" % number, b"v") for number in range(50)]
     source = tmp_path / "in.jsonl"
     source.write_bytes(b"".join([*rows[:35], b"nonsense\n", *rows[36:]]))
@@ -244,7 +243,7 @@ def test_a_bad_row_stops_the_import_and_correcting_it_lets_it_go_on(run, router,
 
 @pytest.mark.parametrize("form", ["csv", "tsv"])
 def test_an_import_resumes_after_the_last_acknowledged_row(form, run, router, tmp_path, monkeypatch):
-    monkeypatch.setattr(command, "BATCH_ROWS", 10)
+    monkeypatch.setattr(parts, "BATCH_ROWS", 10)
     between = "," if form == "csv" else "\t"
     source = tmp_path / f"in.{form}"
     source.write_text(
@@ -279,7 +278,7 @@ class Failing(dict):
 
 
 def test_a_resume_of_something_else_is_refused(run, router, tmp_path, monkeypatch):
-    monkeypatch.setattr(command, "BATCH_ROWS", 2)
+    monkeypatch.setattr(parts, "BATCH_ROWS", 2)
     source = tmp_path / "in.jsonl"
     rows = [as_line(b"k%d" % number, b"v") for number in range(5)]
     source.write_bytes(b"".join([*rows, b"nonsense\n"]))
@@ -329,7 +328,7 @@ def test_an_import_writes_a_batch_again_whose_outcome_is_unknown(run, router, tm
 @pytest.mark.long
 def test_an_import_that_gives_up_says_how_to_go_on_and_nothing_about_single_keys(run, router, tmp_path, monkeypatch):
     monkeypatch.setattr(storing, "RETRY_S", 0)
-    monkeypatch.setattr(command, "BATCH_ROWS", 1)
+    monkeypatch.setattr(parts, "BATCH_ROWS", 1)
     source = tmp_path / "in.jsonl"
     source.write_bytes(as_line(b"a", b"v") + as_line(b"b", b"v"))
     router.lost_keys = {b"b": ShardProblem(3, "outcome_unknown", "Shard 3 was lost.", {}, "Read the key.")}

@@ -13,9 +13,9 @@ import pyarrow as pa
 import pytest
 import zstandard
 
-from shardkv.contrib.arrow import inputs
 from shardkv.errors import InvalidArgument
 from shardkv.importing import import_files, repeated_keys
+from shardkv.importing.arrow import inputs
 from shardkv.importing.lines import BadRow, Lines
 from tests.shardkv.cli.importing_world import write
 
@@ -187,7 +187,7 @@ def test_repeated_keys_are_counted_exactly(seed, monkeypatch):
     keys = [b"x" * rng.choice([0, 46, 99]) + b"%d" % rng.randrange(200) for _ in range(300)]
     keys = [*sorted(set(keys)), keys[0]] if seed % 2 else keys
     with closing(repeated_keys.RepeatedKeys()) as check:
-        log = check.only_log()
+        log = check.local_log(check.space_bytes, "line")
         for line, key in enumerate(keys):
             log.add([key], [line])
         assert check.report().count == len(keys) - len(set(keys))

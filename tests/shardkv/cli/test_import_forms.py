@@ -15,9 +15,8 @@ import sys
 import pytest
 import xxhash
 
-from shardkv.cli.data.importing import command
 from shardkv.errors import InvalidArgument
-from shardkv.importing import decoding, lines, table
+from shardkv.importing import decoding, lines, parts, table
 from shardkv.importing.reader import ImportReader, ReadOptions
 
 CSV = "id,name\n1,Crème\n2,Tray\n"
@@ -214,7 +213,7 @@ def test_input_past_a_limit_is_refused_within_300_mb(router, start, piece, count
 
 
 def test_repeated_keys_are_reported(run, router, monkeypatch):
-    monkeypatch.setattr(command, "BATCH_ROWS", 2)
+    monkeypatch.setattr(parts, "BATCH_ROWS", 2)
     done = run("import", "-", "--json", stdin=b"key,value\na,1\na,2\nb,3\nc,4\nb,5\na,6\n")
     assert json.loads(done.out) == {"imported": 6, "expired": 0, "repeated": 3}
     assert "  a: line 7 replaced line 2\n  b: line 6 replaced line 4\n" in done.err
@@ -222,7 +221,7 @@ def test_repeated_keys_are_reported(run, router, monkeypatch):
 
 
 def test_a_compressed_array_resumes(run, router, tmp_path, monkeypatch):
-    monkeypatch.setattr(command, "BATCH_ROWS", 2)
+    monkeypatch.setattr(parts, "BATCH_ROWS", 2)
     source = tmp_path / "rows"
     for last, code in (({}, 2), ({"id": 4}, 0)):
         router.store.clear()

@@ -13,11 +13,11 @@ from urllib.parse import quote
 import pytest
 import redis
 
-from shardkv.cli.data.importing import redis_source
-from shardkv.cli.data.importing.redis_replies import ErrorReply, Skipped, read_reply
-from shardkv.cli.data.importing.redis_url import is_url, parse_url
 from shardkv.errors import InvalidArgument
 from shardkv.importing.reader import ImportReader, ReadOptions
+from shardkv.importing.redis import source as redis_source
+from shardkv.importing.redis.replies import ErrorReply, Skipped, read_reply
+from shardkv.importing.redis.url import is_url, parse_url
 from shardkv.limits import MIB
 from tests.router.protocols.peers import needs
 from tests.shardkv.cli.redis_source import PASSWORD, redis_server

@@ -9,11 +9,12 @@ import pytest
 import redis
 from click.testing import CliRunner
 
-from shardkv.cli.data.importing import redis_import, redis_source
 from shardkv.cli.data.importing.command import import_command
-from shardkv.cli.data.importing.redis_server import RedisServerInfo, parse_hello, parse_info
-from shardkv.cli.data.importing.redis_url import TLS_OPTIONS, parse_url
 from shardkv.errors import InvalidArgument, ShardKVError
+from shardkv.importing.redis import source as redis_source
+from shardkv.importing.redis.server import RedisServerInfo, parse_hello, parse_info
+from shardkv.importing.redis.url import TLS_OPTIONS, parse_url
+from shardkv.importing.storing import store_columns
 from tests.router.protocols.peers import needs
 from tests.shardkv.cli.redis_source import redis_server
 from tests.worlds.ports import free_port
@@ -173,18 +174,18 @@ def test_an_interrupted_import_resumes(source, shared_cluster, tmp_path, monkeyp
     theirs.mset({f"key{number}": 1 for number in range(100)})
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(redis_source, "SCAN_COUNT", 10)
-    batches, store_rows = [], redis_import.store_rows
+    batches = []
 
-    def fail_once(db, rows, progress):
+    def fail_once(db, rows, *more, **options):
         batches.append(rows)
         if len(batches) == 4:
             raise ShardKVError("Failed.")
-        return store_rows(db, rows, progress)
+        return store_columns(db, rows, *more, **options)
 
     def run(*more):
         return CliRunner().invoke(import_command, ["--router", shared_cluster.address, "--keyspace", keyspace, *more])
 
-    monkeypatch.setattr(redis_import, "store_rows", fail_once)
+    monkeypatch.setattr("shardkv.importing.run.store_columns", fail_once)
     assert "--resume" in run(url).exception.hint
     (path,) = tmp_path.glob("*.shardkv-progress")
     saved = path.read_text()

@@ -11,9 +11,9 @@ from unittest import mock
 import pytest
 
 from shardkv import Client, InvalidArgument, Table
-from shardkv.cli.data.tables import loading
 from shardkv.cli.data.tables.catalog import stored_table
 from shardkv.importing.reader import ReadOptions
+from shardkv.importing.records import CellOptions, RecordFile, RecordRules
 
 pytestmark = pytest.mark.blocking_only
 
@@ -40,11 +40,13 @@ def read(options):
 
     def read(text, flag=""):
         flags = {name: name == flag for name in ("decimal_comma", "quoted_empty", "spreadsheet")}
-        cells = loading.CellOptions(types={}, ignored=(), **flags)
-        records = loading.RecordFile(io.BytesIO(text.encode()), "a", table, ReadOptions(), cells)
+        cells = CellOptions(types={}, ignored=(), **flags)
+        records = RecordRules(table.name, table.definition, cells).read(
+            io.BytesIO(text.encode()), "a", ReadOptions(), {}
+        )
         found = []
         try:
-            found.extend(records)
+            found.extend(records.batches(1000, 10**6))
         except InvalidArgument as error:
             found.append(str(error))
         return found, records.notes()
@@ -66,11 +68,9 @@ def test_blocks_give_the_same_records_errors_and_notes(read, format):
         for first in ({}, {"note": ""}):
             text = file_of(format, [first, {}, change, {}])
             flag = rng.choice(["", "", "quoted_empty", "spreadsheet"]) if format == "csv" else ""
-            with mock.patch.object(loading, "BLOCK_RECORDS", 0):
+            with mock.patch.object(RecordFile, "_add_block", return_value=False):
                 expected = read(text, flag)
             assert read(text, flag) == expected, text
-    with mock.patch.object(
-        loading.RecordFile, "_document", autospec=True, side_effect=loading.RecordFile._document
-    ) as one:
-        assert len(read(file_of(format, [{}] * 100))[0]) == 100
+    with mock.patch.object(RecordFile, "_document", autospec=True, side_effect=RecordFile._document) as one:
+        assert len(read(file_of(format, [{}] * 100))[0][0].keys) == 100
     assert one.call_count == 1

@@ -3,39 +3,27 @@
 from __future__ import annotations
 
 import os
-import sys
-from contextlib import AbstractContextManager, closing, nullcontext
-from dataclasses import dataclass
-from itertools import compress
-from typing import Any, BinaryIO
+from typing import Any
 
 import click
 
-from shardkv.cli.data.importing.checkpoint import ImportCheckpoint
-from shardkv.cli.data.importing.in_tasks import import_bulk, import_parts, show_counts
+from shardkv.cli.data.importing.files import import_bulk, import_rows
 from shardkv.cli.data.importing.redis_import import import_redis
-from shardkv.cli.data.importing.redis_url import RedisUrl, is_url, parse_url
 from shardkv.cli.data.workers import task_map, worker_options
 from shardkv.cli.options import (
     BYTES,
     SECONDS,
     ClientOptions,
-    announce,
     in_shell,
     json_option,
     with_target,
     yes_option,
 )
-from shardkv.cli.progress import RowProgress, cancel_slow_message, message_when_slow
-from shardkv.cli.terminal import echo
-from shardkv.errors import InvalidArgument, ShardKVError
-from shardkv.importing.parts import BATCH_BYTES, BATCH_ROWS, S3
-from shardkv.importing.reader import FORMATS, ImportReader, ReadOptions
-from shardkv.importing.repeated_keys import RepeatedKeys
-from shardkv.importing.sources import is_parquet, is_regular
-from shardkv.importing.storing import store_columns, with_progress
+from shardkv.errors import InvalidArgument
+from shardkv.importing.parts import S3
+from shardkv.importing.reader import FORMATS
+from shardkv.importing.redis.url import RedisUrl, is_url, parse_url
 from shardkv.server.server_command import combined
-from shardkv.units import counted
 
 
 def _delimiter(text: str) -> str:
@@ -105,7 +93,7 @@ bulk_options = combined(
 BULK_NAMES = ("replace", "build_dir", "last_wins", "partition", "shards", "split_at", "replicas", "yes")
 
 
-class _FileOrUrl(click.Path):
+class FileOrUrl(click.Path):
     """An existing file or folder, or a URL, which must not appear in the message about a missing file."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
@@ -119,7 +107,7 @@ class _FileOrUrl(click.Path):
 
 
 @click.command("import")
-@click.argument("files", metavar="FILE...", nargs=-1, required=True, type=_FileOrUrl(exists=True, allow_dash=True))
+@click.argument("files", metavar="FILE...", nargs=-1, required=True, type=FileOrUrl(exists=True, allow_dash=True))
 @click.option("--key", metavar="COLUMN", help="Column to use as the key, or a template such as '{a}:{b.c}'.")
 @click.option("--prefix", default="", show_default=False, help="Prefix to add to every key.")
 @click.option("--ttl", type=SECONDS, help="Expire the rows that have no expiry of their own.  [default: never]")
@@ -193,10 +181,13 @@ def import_command(
     # Resuming
 
     A single text file continues after its last acknowledged row, from FILE.shardkv-progress. Other imports keep such a
-    file in the current folder. They repeat each unfinished text file, each unfinished run of Parquet row groups, and
-    each file whose size or time has changed. Without --jobs or --dask, they also repeat all that follows, so that the
-    last row of a key still wins. Repeated keys are reported only among the remaining rows. You can import from a pipe,
-    but not resume.
+    file in the current folder. They repeat each unfinished run of Parquet row groups, each unfinished Arrow file, and
+    each file whose size or time has changed. With --jobs or --dask, they repeat each unfinished text file. Without,
+    they continue inside it, but repeat all that follows, so that the last row of a key still wins. Repeated keys are
+    reported only among the remaining rows. You can import from a pipe, but not resume.
+
+    While a shard is unavailable, the import retries for 30 seconds. While the cluster is overloaded, it slows down,
+    however long that lasts.
 
     # Redis
 
@@ -222,23 +213,16 @@ def _from_redis(
 
 
 def _from_files(target: ClientOptions, files: tuple[str, ...], given: dict[str, Any], *, resume: bool) -> None:
-    """Choose between a bulk load, an import in tasks, and that of a single text file."""
     if "-" in files and in_shell():
         raise InvalidArgument("The shell reads standard input itself.", hint="Import a file.")
-    jobs, dask, check_all = given.pop("jobs"), given.pop("dask"), given.pop("check_all_keys")
-    workers = task_map(target, jobs, dask)
     if given.pop("bulk"):
+        del given["check_all_keys"]  # a build always does
         given["build_dir"] = given["build_dir"] or "."
+        workers = task_map(target, given.pop("jobs"), given.pop("dask"))
         import_bulk(target, files, workers, resume=resume, **given)
-        return
-    _refuse({name: given.pop(name) for name in BULK_NAMES}, "with --bulk")
-    options = ReadOptions(**given)
-    if len(files) > 1 or dask or not _is_local_text(files[0], options):
-        import_parts(target, files, workers, resume=resume, check_all_keys=check_all, **given)
-        return
-    if jobs not in (None, 1):
-        echo("One process reads the whole of a text file. To use more, split it into several files.", err=True)
-    _import_text(target, files[0], options, resume=resume, check_all=check_all)
+    else:
+        _refuse({name: given.pop(name) for name in BULK_NAMES}, "with --bulk")
+        import_rows(target, files, resume=resume, **given)
 
 
 def _refuse(unfit: dict[str, Any], where: str) -> None:
@@ -246,98 +230,3 @@ def _refuse(unfit: dict[str, Any], where: str) -> None:
     for name, value in unfit.items():
         if value is not False and value not in (None, "", ()):
             raise click.UsageError(f"--{name.replace('_', '-')} applies only {where}; omit it.")
-
-
-def _is_local_text(file: str, options: ReadOptions) -> bool:
-    if not is_regular(file):
-        return file == "-" or not (file.startswith(S3) or os.path.isdir(file))
-    with open_input(file) as stream:
-        return not is_parquet(stream, options)
-
-
-def _import_text(target: ClientOptions, file: str, options: ReadOptions, *, resume: bool, check_all: bool) -> None:
-    """Import one text file. It is a single task however large it is, so its progress is kept by rows."""
-    name = "standard input" if file == "-" else file
-    regular = is_regular(file)
-    if resume and not regular:
-        raise InvalidArgument(f"Cannot resume from {name}.", hint="Import a regular file, or omit --resume.")
-    announce(target, f"Importing {name} into")
-    with open_input(file) as stream:
-        reader = ImportReader(stream, name, options)
-        if reader.detected:
-            echo(f"Detected {reader.detected}.", err=True)
-        checkpoint = ImportCheckpoint(file if regular else None, reader.lines, options, target.keyspace)
-        done = _load(
-            target, reader, checkpoint, stream if regular else None, options.ttl, resume=resume, check_all=check_all
-        )
-    counts = {"expired": done.expired, "repeated": done.repeated, "unchecked": done.unchecked}
-    show_counts({"imported": done.rows - done.expired} | counts, str(done))
-
-
-def open_input(file: str) -> AbstractContextManager[BinaryIO]:
-    try:
-        return nullcontext(sys.stdin.buffer) if file == "-" else open(file, "rb")
-    except OSError as error:
-        raise InvalidArgument(f"Cannot read {file}: {error.strerror}.") from None
-
-
-@dataclass(slots=True)
-class Imported:
-    """Number of acknowledged rows, including the `before` rows of an earlier run and the skipped `expired` ones."""
-
-    before: int = 0
-    rows: int = 0
-    expired: int = 0
-    repeated: int = 0
-    unchecked: int = 0
-
-    def __str__(self) -> str:
-        now = self.rows - self.before
-        parts = f": {self.before:,} in the earlier run, {now:,} in this one" if self.before else ""
-        return f"Imported {counted(self.rows - self.expired, 'row')}{parts}."
-
-
-def _load(
-    target: ClientOptions,
-    reader: ImportReader,
-    checkpoint: ImportCheckpoint,
-    file: BinaryIO | None,
-    ttl: float | None,
-    *,
-    resume: bool,
-    check_all: bool,
-) -> Imported:
-    """Store the rows. `file`: the input, if it is a regular file, whose position shows the progress."""
-    before = checkpoint.resume() if resume else 0
-    imported = Imported(before, before)
-    size = os.fstat(file.fileno()).st_size if file else None
-    with closing(RepeatedKeys(check_all=check_all)) as keys:
-        log = keys.only_log()
-        try:
-            with target.client() as db, RowProgress("Importing", size) as progress:
-                db.ping()
-                checkpoint.save(imported.rows, progress.print)
-                for batch in reader.batches(BATCH_ROWS, BATCH_BYTES):
-                    stored = store_columns(db, batch.keys, batch.values, batch.expiries, progress.print, ttl)
-                    imported.expired += stored.count(False)
-                    imported.rows += len(stored)
-                    log.add(list(compress(batch.keys, stored)), list(compress(batch.lines, stored)))
-                    progress.show(file.tell() if file else 0, imported.rows, rows_before=before)
-                    if batch.bad is not None:
-                        raise batch.bad
-                    if not batch.last:  # after the last, the reader is past the end of a JSON array
-                        checkpoint.save(imported.rows, progress.print)
-            checkpoint.delete()
-        except ShardKVError as error:
-            raise with_progress(error, checkpoint.stop_message(imported.rows)) from error
-        except KeyboardInterrupt:
-            raise KeyboardInterrupt(checkpoint.stop_message(imported.rows)) from None
-        finally:
-            cancel_slow_message()
-            with message_when_slow("Checking for repeated keys ..."):
-                repeats = keys.report()
-            imported.repeated = repeats.count
-            imported.unchecked = repeats.unchecked
-            for line in (*reader.notes(), *repeats.warning):
-                echo(line, err=True)
-    return imported

@@ -9,46 +9,27 @@ from collections import Counter
 
 import click
 
-from shardkv.cli.data.importing.redis_progress import RedisProgressFile, RedisTally
-from shardkv.cli.data.importing.redis_source import RedisSource
-from shardkv.cli.data.importing.redis_url import RedisUrl
+from shardkv.cli.data.importing.files import RowsBar
+from shardkv.cli.data.outages import despite_overload
 from shardkv.cli.options import ClientOptions, announce, as_json, wants_json
-from shardkv.cli.progress import RowProgress
 from shardkv.cli.terminal import echo
-from shardkv.errors import InvalidArgument, ShardKVError
-from shardkv.importing.storing import store_rows, with_progress
+from shardkv.errors import InvalidArgument
+from shardkv.importing.redis.copying import copy_redis
+from shardkv.importing.redis.progress import RedisTally
+from shardkv.importing.redis.source import RedisSource
+from shardkv.importing.redis.url import RedisUrl
+from shardkv.importing.tasks import ImportMeter
 from shardkv.units import counted
 
 
 def import_redis(target: ClientOptions, url: RedisUrl, prefix: bytes, *, resume: bool, allow_partial: bool) -> None:
     """Copy what can be copied. Then raise InvalidArgument if strings did not fit, or keys may be missing."""
     announce(target, f"Importing {url} into")
-    file = RedisProgressFile(str(url), prefix, str(target))
-    with target.client() as db, RedisSource(url, prefix) as source:
-        db.ping()
-        server = source.server()
-        if server.staleness() and not allow_partial:  # old values must not replace newer ones
-            hint = "Import from the primary. To import the data that the replica has, pass --allow-partial."
-            raise InvalidArgument(f"{server.staleness()} Nothing was imported.", hint=hint)
-        tally = source.tally = _starting_point(file, server.run_id, resume=resume)
-        try:
-            with RowProgress("Importing", source.size()) as progress:
-                before = tally.imported
-                for page in source.pages():
-                    for rows in page:
-                        stored = store_rows(db, rows, progress.print)
-                        tally.imported += stored.count(True)
-                        tally.expired += stored.count(False)
-                        progress.show(tally.seen, tally.imported, rows_before=before)
-                    if server.run_id and tally.cursor != b"0":
-                        file.save(tally)
-            doubts = [*dict.fromkeys([*server.doubts(), *source.server().doubts()]), *_unread(tally)]
-        except ShardKVError as error:
-            raise with_progress(error, _stop_message(tally, file)) from error
-        except KeyboardInterrupt:
-            raise KeyboardInterrupt(_stop_message(tally, file)) from None
-    file.delete()
-    notes = server.notes(url.database)
+    identity = str(url), prefix, str(target)
+    with target.client() as db, RedisSource(url, prefix) as source, RowsBar("Importing", source.size()) as bar:
+        despite_overload(db.ping)
+        tally, doubts = copy_redis(db, source, identity, ImportMeter(bar), resume=resume, allow_partial=allow_partial)
+    notes = []
     if url.database and target.keyspace == "default":
         notes.append("Redis clients find these keys in database 0, which is the keyspace default.")
     _report(tally, notes, doubts)
@@ -58,34 +39,6 @@ def import_redis(target: ClientOptions, url: RedisUrl, prefix: bytes, *, resume:
     if doubts and not allow_partial:
         hint = "The imported rows stay. If you expect only a part, pass --allow-partial to exit with 0."
         raise InvalidArgument("The import may be incomplete.", hint=hint)
-
-
-def _starting_point(file: RedisProgressFile, run_id: str, *, resume: bool) -> RedisTally:
-    if resume and (tally := file.load(run_id)):
-        echo(f"Resuming after {counted(tally.imported, 'row')}.", err=True)
-        return tally
-    if resume:
-        echo("No unfinished import of this Redis in this folder; starting with the first key.", err=True)
-    file.delete()
-    return RedisTally(run_id=run_id)
-
-
-def _stop_message(tally: RedisTally, file: RedisProgressFile) -> str:
-    if file.is_saved:
-        return f"Imported {counted(tally.imported, 'row')}. To continue, run the same command with --resume."
-    return f"Imported {counted(tally.imported, 'row')}.{' Another run starts over.' if tally.imported else ''}"
-
-
-def _unread(tally: RedisTally) -> list[str]:
-    reasons = []
-    if tally.denied:
-        reasons.append(f"This user may not read {counted(tally.denied, 'key')}. For all keys, use one with ~*.")
-    if tally.moved:
-        reasons.append(
-            f"The server sent the reads of {counted(tally.moved, 'key')} to another one in its Redis Cluster. Import "
-            "each primary, while no slots move."
-        )
-    return reasons
 
 
 def _report(tally: RedisTally, notes: list[str], doubts: list[str]) -> None:

@@ -5,19 +5,19 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any
 
 import click
 import msgspec
 
 from shardkv.cli.data.export import compressed, has_content, is_stdout, is_stream, open_output
-from shardkv.cli.data.importing.command import check_all_option, open_input, reading_options
-from shardkv.cli.data.outages import patient_scan, patient_snapshot, patiently
+from shardkv.cli.data.importing.command import FileOrUrl, check_all_option, reading_options
+from shardkv.cli.data.importing.files import show_counts, shown, store_files
+from shardkv.cli.data.outages import despite_overload, patient_scan, patient_snapshot, patiently
 from shardkv.cli.data.tables.catalog import named_migrations, stored_table, table_names
-from shardkv.cli.data.tables.cells import KINDS, value_of
-from shardkv.cli.data.tables.loading import CellOptions, RecordFile, known_fields
 from shardkv.cli.data.tables.saving import CsvDoubts, one_line, write_csv, write_lines
+from shardkv.cli.data.workers import worker_options
 from shardkv.cli.options import (
     ClientOptions,
     ListingGroup,
@@ -32,10 +32,10 @@ from shardkv.cli.options import (
 )
 from shardkv.cli.progress import ProgressBar, RowProgress, cancel_slow_message
 from shardkv.cli.terminal import echo
-from shardkv.errors import InvalidArgument, InvalidRecord, ShardKVError, UniqueViolation, UnsupportedFormat
-from shardkv.importing.reader import ReadOptions, format_of_name
-from shardkv.importing.repeated_keys import RepeatedKeys, Repeats
-from shardkv.importing.storing import with_progress
+from shardkv.errors import InvalidArgument, InvalidRecord, UnsupportedFormat
+from shardkv.importing.cells import KINDS, value_of
+from shardkv.importing.reader import FORMATS, format_of_name
+from shardkv.importing.records import CellOptions, RecordRules, known_fields
 from shardkv.tables.definition import IndexDefinition, KeyField, describe, encode_definition
 from shardkv.tables.table import schema_of
 from shardkv.tables.untyped import UntypedTable
@@ -265,10 +265,12 @@ def _kinds(ctx: click.Context, param: click.Parameter, given: tuple[str, ...]) -
     return kinds
 
 
-@table.command("import", short_help="Put the records of a CSV or JSON file into a table.")
+@table.command("import", short_help="Put the records of Parquet, CSV or JSON files into a table.")
 @click.argument("name")
-@click.argument("file", type=click.Path(exists=True, dir_okay=False, allow_dash=True))
-@_format
+@click.argument("files", metavar="FILE...", nargs=-1, required=True, type=FileOrUrl(exists=True, allow_dash=True))
+@click.option("--format", type=click.Choice(FORMATS), help="File format.  [default: detected]")
+@worker_options
+@click.option("--resume", is_flag=True, help="Continue an import that has stopped.")
 @click.option(
     "--type",
     "types",
@@ -289,19 +291,18 @@ def import_records(
     target: ClientOptions,
     /,
     name: str,
-    file: str,
+    files: tuple[str, ...],
     *,
     types: dict[str, str],
     ignored: tuple[str, ...],
     decimal_comma: bool,
     quoted_empty: bool,
     spreadsheet: bool,
-    check_all_keys: bool,
     **given: Any,
 ) -> None:
     """Put the records of FILE into an existing table, and update its indexes. Pass `-` to read standard input.
 
-    FILE holds CSV, TSV, JSON lines or a JSON array, also compressed with gzip or zstd. Each row replaces the whole
+    FILE is any file, folder or s3:// URL that `import` reads, such as an export. Each row replaces the whole
     record with its key. Values must have the kinds that `shardkv table show` lists; validators do not run.
     An empty cell is null if the field allows that, else an empty text, else the field's default, as for an enum.
     Booleans and times may be written as PostgreSQL's COPY does.
@@ -318,29 +319,19 @@ def import_records(
       shardkv table import orders orders.csv
       shardkv table import cities cities.csv --ignore comment --type 'area=number?'
     """
-    if file == "-" and in_shell():
+    if not all(isinstance(file, str) for file in files):
+        raise click.UsageError("A Redis has no records for a table. Name files, folders or s3:// URLs.")
+    if "-" in files and in_shell():
         raise InvalidArgument("The shell reads standard input itself.", hint="Import a file.")
-    source = "standard input" if file == "-" else file
-    with target.client() as db, open_input(file) as stream:
-        stored = stored_table(db, name)
-        announce(target, f"Importing {source} into the table {name} of")
-        cells = CellOptions(
-            types=types,
-            ignored=ignored,
-            decimal_comma=decimal_comma,
-            quoted_empty=quoted_empty,
-            spreadsheet=spreadsheet,
-        )
-        records = RecordFile(stream, source, stored, ReadOptions(**given), cells)
-        if records.reader.detected:
-            echo(f"Detected {records.reader.detected}.", err=True)
-        _warn_of_migrations(db, stored)
-        count, repeats = _load(db, stored, records, check_all=check_all_keys)
-    if wants_json():
-        unchecked = {"unchecked": repeats.unchecked} if repeats.unchecked else {}
-        click.echo(as_json({"imported": count, "repeated": repeats.count} | unchecked))
-    else:
-        echo(f"Imported {counted(count, 'record')}.", err=True)
+    cells = CellOptions(
+        types=types, ignored=ignored, decimal_comma=decimal_comma, quoted_empty=quoted_empty, spreadsheet=spreadsheet
+    )
+    with target.client() as db:
+        stored = despite_overload(lambda: stored_table(db, name))
+        announce(target, f"Importing {shown(files)} into the table {name} of")
+        despite_overload(lambda: _warn_of_migrations(db, stored))
+        result, _ = store_files(target, db, files, RecordRules(name, stored.definition, cells), **given)
+    show_counts(result, f"Imported {counted(result.imported, 'record')}.", always="repeated")
 
 
 def _warn_of_migrations(db: Client[bytes], stored: UntypedTable) -> None:
@@ -358,31 +349,6 @@ def _warn_of_migrations(db: Client[bytes], stored: UntypedTable) -> None:
             f"records. If they have passed one, {SKIP_MIGRATION}",
             err=True,
         )
-
-
-def _load(db: Client[bytes], stored: UntypedTable, records: RecordFile, *, check_all: bool) -> tuple[int, Repeats]:
-    """Return the number of records, and how many of them have replaced an earlier one of the file."""
-
-    def noting_keys() -> Iterator[bytes]:
-        for key, data, line in records:
-            log.add([key], [line])
-            yield data
-
-    with closing(RepeatedKeys(check_all=check_all)) as keys, RowProgress("Importing", None) as bar:
-        log = keys.only_log()
-        try:
-            count = db.table(stored).load(noting_keys(), progress=lambda step: bar.show(0, step.done))
-        except ShardKVError as error:
-            for line in records.notes():  # they concern records that may be stored, and may explain the error
-                echo(line, err=True)
-            if isinstance(error, UniqueViolation):
-                error.hint = "Change one of them, in the file or in the table."
-            loaded = counted(error.detail.get("loaded", 0), "record")
-            raise with_progress(error, f"Stored until then: {loaded}. You can import the whole file again.") from error
-        repeats = keys.report(advice="To keep every row, give each its own key.")
-    for line in (*records.notes(), *repeats.warning):
-        echo(line, err=True)
-    return count, repeats
 
 
 @table.command("export", short_help="Write the records of a table to a CSV or JSON lines file.")
@@ -416,7 +382,7 @@ def export_records(
         raise click.UsageError("--spreadsheet writes CSV or TSV. Name the file accordingly, or pass --format csv.")
     doubts = CsvDoubts()
     with target.client() as db, ExitStack() as stack:
-        db.ping()  # a wrong address is no outage to wait for
+        despite_overload(db.ping)
         source = stack.enter_context(patient_snapshot(db, os.fsencode(f"{name}:"))) if snapshot else db
         stored = patiently(lambda: stored_table(source, name))
         migrations = patiently(lambda: named_migrations(source, name))

@@ -10,8 +10,8 @@ from typing import IO, NamedTuple
 
 import msgspec
 
-from shardkv.cli.data.tables.cells import cell_of, is_formula, marked
 from shardkv.cli.terminal import escaped_bytes
+from shardkv.importing.cells import cell_of, is_formula, marked
 from shardkv.tables.history import TypeHistory
 
 _FIELDS = msgspec.json.Decoder(dict[str, msgspec.Raw])

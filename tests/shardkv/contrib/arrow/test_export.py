@@ -20,9 +20,9 @@ from shardkv.cli.data.outages import patient_snapshot
 from shardkv.client.core.snapshot_calls import close_call
 from shardkv.contrib.arrow import Dataset
 from shardkv.contrib.arrow.exporting import read_plan
-from shardkv.contrib.arrow.folders import Folder
-from shardkv.contrib.arrow.manifest import EXACT, MANIFEST, PLAN, is_exported, read_manifest
 from shardkv.contrib.arrow.reading import PageConverter
+from shardkv.importing.arrow.folders import Folder
+from shardkv.importing.arrow.manifest import EXACT, MANIFEST, PLAN, is_exported, read_manifest
 from tests.worlds.s3 import BUCKET, s3_server
 from tests.worlds.waiting import until
 

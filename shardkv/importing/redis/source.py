@@ -15,11 +15,12 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from typing import Any, Self
 
-from shardkv.cli.data.importing.redis_progress import RedisTally
-from shardkv.cli.data.importing.redis_replies import ErrorReply, Skipped, read_reply
-from shardkv.cli.data.importing.redis_server import RedisServerInfo, parse_hello, parse_info
-from shardkv.cli.data.importing.redis_url import RedisUrl
 from shardkv.errors import AuthError, InvalidArgument, ShardKVError, UnavailableError
+from shardkv.importing.reader import ImportBatch
+from shardkv.importing.redis.progress import RedisTally
+from shardkv.importing.redis.replies import ErrorReply, Skipped, read_reply
+from shardkv.importing.redis.server import RedisServerInfo, parse_hello, parse_info
+from shardkv.importing.redis.url import RedisUrl
 from shardkv.importing.rows import ImportRow, check_sizes
 
 PASSWORD_VARIABLE = "REDISCLI_AUTH"
@@ -34,7 +35,7 @@ class RedisSource:
     """A connection to one database. Use it as a context manager. Its methods raise ShardKVError."""
 
     def __init__(self, url: RedisUrl, prefix: bytes) -> None:
-        self._url = url
+        self.url = url
         self._prefix = prefix
         self._password = url.password or os.fsencode(os.environ.get(PASSWORD_VARIABLE, ""))
         self._resources = ExitStack()
@@ -45,10 +46,10 @@ class RedisSource:
             with self._errors():
                 self._socket = resources.enter_context(self._connect())
                 self._stream = resources.enter_context(self._socket.makefile("rb"))
-            if self._password or self._url.user:
+            if self._password or self.url.user:
                 self._log_in()
-            if self._url.database:
-                self._call(str, b"SELECT", b"%d" % self._url.database)
+            if self.url.database:
+                self._call(str, b"SELECT", b"%d" % self.url.database)
             self._resources = resources.pop_all()
         return self
 
@@ -71,7 +72,7 @@ class RedisSource:
         _, nodes = self._pipeline([[b"READONLY"], [b"CLUSTER", b"NODES"]])
         return replace(server, cluster_nodes=nodes.decode(errors="replace") if isinstance(nodes, bytes) else "")
 
-    def pages(self) -> Iterator[Iterator[list[ImportRow]]]:
+    def pages(self) -> Iterator[Iterator[ImportBatch]]:
         """Scan from the cursor in `tally`. Each page yields batches of strings, and counts the other keys there.
 
         A batch may be empty. Once a page is exhausted, `tally` is a position to resume from.
@@ -112,8 +113,9 @@ class RedisSource:
                     group, group_bytes = [], 0
         yield group
 
-    def _read(self, keys: list[bytes]) -> list[ImportRow]:
-        now_ms, rows = time.time_ns() // 1_000_000, []
+    def _read(self, keys: list[bytes]) -> ImportBatch:
+        now_ms = time.time_ns() // 1_000_000
+        rows = ImportBatch(done=self.tally.seen)
         replies = self._pipeline([[command, key] for key in keys for command in (b"PTTL", b"GET")])
         for key, ttl_ms, value in zip(keys, replies[::2], replies[1::2], strict=True):
             if self._is_withheld(ttl_ms) or self._is_withheld(value):
@@ -124,7 +126,8 @@ class RedisSource:
                 self._fits(key, len(key), value.size)
             else:
                 expires_at_ms = 0 if ttl_ms == -1 else now_ms + ttl_ms
-                rows.append(ImportRow(self._prefix + key, self._checked(bytes, b"GET", value), expires_at_ms))
+                row = ImportRow(self._prefix + key, self._checked(bytes, b"GET", value), expires_at_ms)
+                rows.append(row, self.tally.seen)
         return rows
 
     def _is_withheld(self, reply: Any) -> bool:
@@ -152,7 +155,7 @@ class RedisSource:
     # The connection
 
     def _connect(self) -> socket.socket:
-        url = self._url
+        url = self.url
         if url.socket_path:
             with socket.socket(socket.AF_UNIX) as local:
                 local.settimeout(TIMEOUT_S)
@@ -160,14 +163,14 @@ class RedisSource:
                 return local.dup()
         if url.tls is None:
             return socket.create_connection((url.host, url.port), TIMEOUT_S)
-        from shardkv.cli.data.importing.redis_tls import tls_context
+        from shardkv.importing.redis.tls import tls_context
 
         context = tls_context(url.tls)
         with socket.create_connection((url.host, url.port), TIMEOUT_S) as plain:
             return context.wrap_socket(plain, server_hostname=url.host)
 
     def _log_in(self) -> None:
-        url = self._url
+        url = self.url
         logins = [[url.user]] if url.is_one_word else []
         logins.append([url.user, self._password] if url.user else [self._password])
         if url.user == b"default":  # before Redis 6, there are no users
@@ -175,7 +178,7 @@ class RedisSource:
         # The text of a refusal may repeat the password.
         if all(isinstance(self._pipeline([[b"AUTH", *login]])[0], ErrorReply) for login in logins):
             hint = f"Check the user, and the password in the URL or in {PASSWORD_VARIABLE}. In a URL, write % as %25."
-            raise AuthError(f"{self._url} refused the login.", hint=hint)
+            raise AuthError(f"{self.url} refused the login.", hint=hint)
 
     def _call(self, kind: type, *words: bytes) -> Any:
         return self._checked(kind, words[0], self._pipeline([words])[0])
@@ -197,16 +200,16 @@ class RedisSource:
             raise self._not_redis()
         if reply.text.startswith("NOAUTH"):
             hint = f"Set {PASSWORD_VARIABLE}, or write redis://USER:PASSWORD@HOST:PORT/DB."
-            raise AuthError(f"{self._url} needs a password.", hint=hint)
+            raise AuthError(f"{self.url} needs a password.", hint=hint)
         hint = (
             "The user needs the rights +scan +strlen +type +pttl +get +select."
             if reply.text.startswith("NOPERM")
             else ""
         )
-        raise ShardKVError(f"{self._url} refused {command.decode()}: {reply.text[:300]!r}.", hint=hint)
+        raise ShardKVError(f"{self.url} refused {command.decode()}: {reply.text[:300]!r}.", hint=hint)
 
     def _not_redis(self) -> ShardKVError:
-        return InvalidArgument(f"{self._url} does not answer as a Redis server.", hint="Check the port.")
+        return InvalidArgument(f"{self.url} does not answer as a Redis server.", hint="Check the port.")
 
     @contextmanager
     def _errors(self) -> Iterator[None]:
@@ -215,12 +218,12 @@ class RedisSource:
         except (OSError, EOFError, UnicodeError) as error:
             reason = getattr(error, "strerror", None) or str(error) or "the server closed the connection"
             hint = "Check that it runs there. If it uses TLS, write rediss://."
-            if self._url.tls is not None:
+            if self.url.tls is not None:
                 hint = (
                     "Check that it runs there, with TLS. For a private CA, add ?ssl_ca_certs=FILE to the URL, and for "
                     "a client certificate &ssl_certfile=FILE&ssl_keyfile=FILE. ?ssl_cert_reqs=none trusts any server."
                 )
-            raise UnavailableError(f"Cannot read from {self._url}: {reason}.", hint=hint) from None
+            raise UnavailableError(f"Cannot read from {self.url}: {reason}.", hint=hint) from None
         except ValueError:
             raise self._not_redis() from None
 

@@ -17,10 +17,11 @@ from typing import Any
 import msgspec
 import pyarrow as pa
 
-from shardkv.contrib.arrow.manifest import EXPIRY, KEY, VALUE, is_exported
-from shardkv.contrib.arrow.stored_values import expanded_bytes, to_objects, to_records
+from shardkv.importing.arrow.manifest import AS_JSON, EXPIRY, KEY, VALUE, is_exported
+from shardkv.importing.arrow.stored_values import expanded_bytes, to_objects, to_records
 from shardkv.importing.parts import BATCH_BYTES, BATCH_ROWS, InputPart, RowRules
 from shardkv.importing.reader import ImportBatch
+from shardkv.importing.records import TypedRecords
 from shardkv.importing.rows import (
     FolderColumns,
     KeyTemplate,
@@ -33,6 +34,7 @@ from shardkv.importing.rows import (
     look_up,
     quoted,
 )
+from shardkv.importing.tasks import Note
 
 FIRST_ROWS = 8
 """The size of the first batch. A file's own sizes say little: a dictionary stores a repeated large value only once."""
@@ -64,8 +66,12 @@ class ArrowRows:
             except (TypeError, NotImplementedError) as error:
                 hint = "Cast the column to a string or a number, or leave it out."
                 raise part.bad(first_row, f"its column {quoted(field.name)} {error}", hint) from None
+        self._records = None
         try:
-            if self._template is None:
+            if rules.table is not None:
+                as_json = {field.name for field in schema if _holds_json(field)}
+                self._records = TypedRecords(rules.table, rules.options, part, as_json)
+            elif self._template is None:
                 self._roles = _roles_in(schema)
             else:
                 fields = [*schema, *(pa.field(name, pa.string()) for name in self._added)]
@@ -92,9 +98,17 @@ class ArrowRows:
             records = records.slice(len(some))
             yield batch
 
+    def report(self, note: Note) -> None:
+        """Pass on the warnings about the rows."""
+        for warning in self.warnings + (self._records.notes() if self._records else []):
+            note(f"{self._part.name}: {warning}")
+
     def _convert(self, records: pa.RecordBatch) -> ImportBatch:
         count = len(records)
         columns = {name: _objects(name, records.column(name)) for name in records.schema.names}
+        if self._records is not None:
+            columns |= {name: [text] * count for name, text in self._added.items()}
+            return self._records.batch(columns, range(self.next_row, self.next_row + count))
         expiries = [0] * count
         values = None
         if self._template is None:
@@ -138,6 +152,10 @@ class ArrowRows:
                 self.warnings += template.order_warning(name, spec, texts[at], f"Row {self.next_row + at}")
             pieces.append(texts)
         return list(map(str.encode, map("".join, zip(*pieces, strict=True))))
+
+
+def _holds_json(field: pa.Field) -> bool:
+    return AS_JSON.items() <= (field.metadata or {}).items() or isinstance(field.type, pa.JsonType)
 
 
 def _objects(name: str, column: pa.Array) -> list[Any]:

@@ -12,14 +12,13 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 from pyarrow import fs
 
-from shardkv.contrib.arrow.folders import Folder, locate
-from shardkv.contrib.arrow.manifest import MANIFEST, is_exported, read_manifest
-from shardkv.contrib.arrow.stored_rows import ArrowRows
 from shardkv.errors import InvalidArgument
+from shardkv.importing.arrow.folders import Folder, locate
+from shardkv.importing.arrow.manifest import MANIFEST, is_exported, read_manifest
+from shardkv.importing.arrow.stored_rows import ArrowRows
 from shardkv.importing.lines import BadRow
-from shardkv.importing.parts import BATCH_BYTES, InputFile, InputPart, RowRules
-from shardkv.importing.reader import ImportBatch
-from shardkv.importing.tasks import TaskMap
+from shardkv.importing.parts import BATCH_BYTES, Batches, InputFile, InputPart, RowRules
+from shardkv.importing.tasks import Note, TaskMap
 from shardkv.limits import KIB, MIB
 
 PART_BYTES = 64 * MIB
@@ -136,12 +135,12 @@ class ParquetPart(InputPart):
         self._groups = groups
         self._rows = rows
 
-    def _read(self, rules: RowRules, notes: list[str]) -> Iterator[tuple[ImportBatch, int]]:
+    def batches(self, rules: RowRules, note: Note) -> Batches:
         next_row = self._rows.start
         with self._file.open() as stream, _reading(lambda: f"{self.name}, row {next_row} or later"):
             parquet = _open_parquet(stream)
             if any(column.physical_type == "INT96" for column in parquet.schema):
-                notes.append("Times of the legacy type INT96 are read in microseconds, as Spark writes them.")
+                note("Times of the legacy type INT96 are read in microseconds, as Spark writes them.")
             schema, index = _schema_and_index(parquet)
             rows = ArrowRows(self, schema, rules, self._file.columns, next_row)
             for group in self._groups:
@@ -152,10 +151,11 @@ class ParquetPart(InputPart):
                         records = stored.append_column(schema.names[-1], pa.array(numbers, pa.int64()))
                     for batch in rows.batches(records):
                         next_row = rows.next_row
-                        yield batch, self.size * (next_row - self._rows.start) // len(self._rows)
+                        batch.done = self.size * (next_row - self._rows.start) // len(self._rows)
+                        yield batch
             if next_row != self._rows.stop:
                 raise OSError("it has fewer rows than its footer says")
-        notes += [f"{self.name}: {warning}" for warning in rows.warnings]
+        rows.report(note)
 
 
 def _read_group(parquet: pq.ParquetFile, group: int, rows: ArrowRows) -> Iterator[pa.RecordBatch]:
@@ -191,7 +191,7 @@ class FramePart(InputPart):
         super().__init__(name, 1, name)
         self.data = data
 
-    def _read(self, rules: RowRules, notes: list[str]) -> Iterator[tuple[ImportBatch, int]]:
+    def batches(self, rules: RowRules, note: Note) -> Batches:
         data = self.data
         try:
             if hasattr(type(data), "reset_index") and any(data.index.names):
@@ -203,9 +203,8 @@ class FramePart(InputPart):
         kept = [at for at, name in enumerate(stream.schema.names) if not name.startswith("__index_level_")]
         rows = ArrowRows(self, pa.schema(map(stream.schema.field, kept)), rules, {})
         for records in stream:
-            for batch in rows.batches(records.select(kept)):
-                yield batch, 0
-        notes += [f"{self.name}: {warning}" for warning in rows.warnings]
+            yield from rows.batches(records.select(kept))
+        rows.report(note)
 
 
 def frame_parts(data: Any, task_map: TaskMap | None) -> tuple[list[InputPart], TaskMap | None]:

@@ -17,8 +17,8 @@ from __future__ import annotations
 import msgspec
 import pyarrow as pa
 
-from shardkv.contrib.arrow.folders import Folder
 from shardkv.errors import InvalidArgument
+from shardkv.importing.arrow.folders import Folder
 
 FORMAT = 1
 """Never renumber."""
@@ -31,6 +31,8 @@ PLAN = "export-is-incomplete.parquet"
 KEY, VALUE, EXPIRY = "_key", "_value", "_expires_at_ms"
 EXACT = pa.schema([(KEY, pa.binary()), (VALUE, pa.binary()), (EXPIRY, pa.int64())])
 """The expiry is in milliseconds since 1970, and null for a key without a TTL."""
+AS_JSON = {b"shardkv": b"json"}
+"""The metadata of a string column that has the JSON of a field, whatever its type."""
 
 
 class ExportedFile(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -1,0 +1,14 @@
+"""The inputs that need pyarrow. An import loads this package only when it meets one of them.
+
+    inputs         Parquet files, Arrow's own files and DataFrames as parts
+    stored_rows    from batches to keys and values
+    stored_values  from columns to JSON
+    manifest       the format of an export's folder
+    folders        a folder on a disk or in S3
+
+Exports (contrib/arrow) share the folders and the manifest.
+"""
+
+from shardkv.platform.extras import require_extras
+
+require_extras(["arrow"])

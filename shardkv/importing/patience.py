@@ -1,0 +1,56 @@
+"""`Patience`: how long imports and exports retry. An outage ends them after a time, but an overload never does."""
+
+from __future__ import annotations
+
+import random
+import time
+from collections.abc import Callable
+from typing import TypeVar
+
+from shardkv.client.core.partitions import is_outage, waiting_text
+from shardkv.client.core.retries import retry_after_s
+from shardkv.errors import Overloaded, ShardKVError
+from shardkv.importing.tasks import Note
+
+T = TypeVar("T")
+
+RETRY_PAUSE_S = 0.2
+
+
+class Patience:
+    """`outage_s`: how long to retry the errors that `may_pass`. By default, it waits only for an overload."""
+
+    def __init__(self, warn: Note, outage_s: float = 0, may_pass: Callable[[ShardKVError], bool] = is_outage) -> None:
+        self._warn = warn
+        self._outage_s = outage_s
+        self._may_pass = may_pass
+        self._give_up_at: float | None = None
+        self._was_overloaded = False
+
+    def call(self, attempt: Callable[[], T]) -> T:
+        self.reset()
+        while True:
+            try:
+                return attempt()
+            except ShardKVError as error:
+                self.pause_or_raise(error)
+
+    def reset(self) -> None:
+        """Count the next error as the start of a new outage."""
+        self._give_up_at = None
+
+    def pause_or_raise(self, error: ShardKVError) -> None:
+        if isinstance(error, Overloaded):
+            self.reset()
+            if not self._was_overloaded:
+                self._warn(f"{error.message} Slowing down until the cluster has room.")
+            self._was_overloaded = True
+        elif not (self._outage_s and self._may_pass(error)):
+            raise error
+        elif self._give_up_at is None:
+            self._give_up_at = time.monotonic() + self._outage_s
+            self._warn(waiting_text(error, self._outage_s))
+        elif time.monotonic() >= self._give_up_at:
+            raise error
+        # The jitter keeps the workers from returning together.
+        time.sleep(max(RETRY_PAUSE_S, retry_after_s([error]) * random.uniform(1, 1.5)))

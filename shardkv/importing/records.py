@@ -1,0 +1,385 @@
+"""The records of a table, from a text file or from typed columns. Independent of the client.
+
+Invariant: a value is stored with the kind that the application reads, or the import stops at its row. It never guesses.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass
+from itertools import repeat
+from typing import Any, BinaryIO
+
+import msgspec
+from msgspec.structs import replace
+
+from shardkv.errors import InvalidArgument
+from shardkv.importing.blocks import BLOCK_BYTES, RecordBlock
+from shardkv.importing.cells import KINDS, check_json, json_of, loses_digits, plain_column, unmarked
+from shardkv.importing.lines import BadRow
+from shardkv.importing.parts import InputPart
+from shardkv.importing.reader import ColumnReader, ImportBatch, ReadOptions
+from shardkv.importing.rows import Columns, FolderColumns, folded, listed, quoted
+from shardkv.importing.table import DelimitedFile
+from shardkv.tables.definition import TableDefinition, parse_document
+from shardkv.tables.forms import fits
+from shardkv.tables.history import KnownField
+from shardkv.tables.table import schema_of
+from shardkv.tables.untyped import UntypedTable
+
+LOAD_RECORDS = 1_000
+"""As many as `load` puts in one transaction."""
+NULL = b"null"
+NO_KEY_HINT = "The file needs a column for each field of the key. To find its header, use --delimiter or --header-line."
+
+
+def known_fields(definition: TableDefinition, given: Mapping[str, str]) -> dict[str, KnownField]:
+    """Return the fields of a record, as the latest type that has each declares it. `given`: the kinds of --type."""
+    history = definition.history
+    fields = {field.name: KnownField(0, kind=field.kind, required=True) for field in definition.key}
+    for name, known in history.fields.items():
+        if known.kind:  # a field that the latest type lacks may have been removed
+            is_current = known.type == len(history.types) - 1
+            fields[name] = replace(known, required=name in fields or (known.required and is_current))
+    for name, kind in given.items():
+        known = fields.get(name, KnownField(0))
+        fields[name] = replace(known, kind=kind.removesuffix("?"), nullable=kind.endswith("?"))
+    return fields
+
+
+def _spelling(name: str) -> str:
+    """Return the form in which "Is Sold" matches is_sold."""
+    return folded(name).replace(" ", "_")
+
+
+@dataclass(frozen=True, kw_only=True)
+class CellOptions:
+    """The options of `shardkv table import` that turn cells into fields."""
+
+    types: Mapping[str, str]
+    ignored: Collection[str]
+    decimal_comma: bool
+    quoted_empty: bool
+    spreadsheet: bool
+
+
+class RecordRules(msgspec.Struct, frozen=True):
+    """The table that an import fills."""
+
+    name: str
+    definition: TableDefinition
+    cells: CellOptions
+
+    def table(self) -> UntypedTable:
+        return UntypedTable(self.name, self.definition)
+
+    def read(self, file: BinaryIO, name: str, options: ReadOptions, added: FolderColumns) -> RecordFile:
+        return RecordFile(file, name, self, options, added)
+
+
+class _RecordBuilder(ABC):
+    """Turns the cells of a row into a record. Raises BadRow."""
+
+    _unit = "line"
+
+    def __init__(self, rules: RecordRules, options: ReadOptions) -> None:
+        table = rules.table()
+        cells = rules.cells
+        history = table.definition.history
+        self._number = 0
+        """That of the current line or row."""
+        self._schema = schema_of(table)
+        self._cells = cells
+        self._fields = known_fields(table.definition, cells.types)
+        self._choices = {field: each for field, each in history.choices.items() if each and field not in cells.types}
+        self._forms = {field: each for field, each in history.forms.items() if each and field not in cells.types}
+        self._warnings: dict[str, str] = {}
+        """The first of each field."""
+        indexed = [field for index in table.definition.maintained().values() for field in index.fields]
+        self._unchecked = [
+            field for field in indexed if field.path or field.name not in history.fields or field.name in cells.types
+        ]
+        """The indexed fields whose values may be wrong although they have the kind of their field."""
+        self._has_history = bool(history.types)
+        self._ignored = {*map(folded, cells.ignored)}
+        self._field_names: dict[str, str | None] = {}
+        """By column. None: it is ignored."""
+        self._empty_lines: dict[bool, int] = {}
+        """The first line with an empty cell, by whether that is quoted."""
+
+    @abstractmethod
+    def _bad(self, why: str, hint: str = "Correct the line.") -> BadRow:
+        """Return an error for the current line or row."""
+
+    def notes(self) -> list[str]:
+        return [*self._warnings.values()]
+
+    def _add(self, batch: ImportBatch, data: bytes) -> None:
+        try:
+            record_id = self._schema.id_of(data)
+            self._check_indexed(data)
+        except InvalidArgument as error:
+            raise self._bad(error.message.rstrip(".")) from None
+        batch.keys.append(self._schema.keys.prefix + record_id)
+        batch.values.append(data)
+        batch.lines.append(self._number)
+        batch.size += len(data)
+
+    def _check_indexed(self, data: bytes) -> None:
+        """Check that the indexes can hold a record. The put does too, but cannot name the line."""
+        document = parse_document(data) if self._unchecked else {}
+        for field in self._unchecked:
+            field.parts_in(document)
+
+    def _document(self, columns: Columns, in_quotes: Collection[str] = ()) -> bytes:
+        document = {}
+        for column, cell in columns.items():
+            if column == cell == "":  # every line ends with the delimiter
+                continue
+            if column not in self._field_names:
+                self._field_names[column] = self._field_for(self._text_of(column), is_text=isinstance(cell, str))
+            name = self._field_names[column]
+            if name in document:
+                raise self._bad(f"two columns stand for the field {name}", "Pass --ignore for one of them.")
+            if name is None:
+                continue
+            if cell == "":
+                self._empty_lines.setdefault(column in in_quotes, self._number)
+            if (value := self._value(name, cell, is_quoted=column in in_quotes)) is not None:
+                document[name] = value
+        for name, field in self._fields.items():
+            if field.required and document.keys().isdisjoint((name, *field.aliases)):
+                hint = "Give it a value. The table's record type has no default for it."
+                raise self._bad(f"it has no value for the field {name}", hint)
+        return msgspec.json.encode(document)
+
+    def _text_of(self, cell: str) -> str:
+        return unmarked(cell) if self._cells.spreadsheet else cell
+
+    def _field_for(self, column: str, *, is_text: bool) -> str | None:
+        if folded(column) in self._ignored:
+            return None
+        if column in self._fields:
+            return column
+        similar = [
+            name for name, field in self._fields.items() if _spelling(column) in map(_spelling, (name, *field.aliases))
+        ]
+        if len(similar) == 1:
+            return similar[0]
+        if not is_text and not self._has_history:  # JSON has kinds of its own
+            return column
+        problem = f"the table does not know the field {quoted(column)}"
+        if (parent := column.partition(".")[0]) in self._fields:
+            raise self._bad(problem, f"Give all of {parent} as JSON in one column, or pass --ignore.")
+        raise self._bad(
+            problem,
+            f"`shardkv table show NAME` lists its fields. Rename it, pass --ignore {quoted(column)}, "
+            f"or pass --type {quoted(column + '=KIND')} with one of "
+            f"{', '.join(KINDS)}.",
+        )
+
+    def _value(self, name: str, cell: str | msgspec.Raw, *, is_quoted: bool) -> msgspec.Raw | None:
+        """Return the JSON of a field, or None to leave it to its default."""
+        field = self._fields.get(name)
+        choices = self._choices.get(name)
+        if field is None:
+            assert not isinstance(cell, str)
+            return cell
+        try:
+            if not isinstance(cell, str):
+                if field.nullable and bytes(cell) == NULL:
+                    return cell
+                check_json(data := cell, field.kind)
+            elif self._has_value(cell, field, choices, is_quoted=is_quoted):
+                data = json_of(self._text_of(cell), field.kind, decimal_comma=self._cells.decimal_comma)
+            else:
+                return msgspec.Raw(NULL) if field.nullable else None
+        except ValueError as error:
+            raise self._wrong_value(name, cell, str(error)) from None
+        if choices and msgspec.json.decode(data) not in (*choices, None):
+            hint = f"Correct the line. If your program has a new value, pass --type {quoted(f'{name}={field.kind}')}."
+            if isinstance(cell, str) and cell.lstrip(" ") in choices:
+                hint = "If a space follows each delimiter, pass --skip-spaces."
+            raise self._wrong_value(name, cell, f"one of {listed(map(str, choices))}", hint)
+        if field.kind in ("json", "datetime") and name not in self._warnings:
+            self._note_misreading(name, field.kind, cell if isinstance(cell, str) else bytes(cell).decode(), data)
+        return data
+
+    def _note_misreading(self, name: str, kind: str, text: str, data: msgspec.Raw) -> None:
+        if kind == "datetime" and loses_digits(text):
+            problem = "which programs read in microseconds. To keep all digits, use an integer field of nanoseconds"
+        elif kind == "json" and not self._is_readable(name, data):
+            problem = "which no known record type can read. Correct such lines, and import the file again"
+        else:
+            return
+        shown = " ".join(text[:60].split())
+        self._warnings[name] = (
+            f"Warning: {self._unit} {self._number} gives the field {name} the value {shown}, {problem}."
+        )
+
+    def _is_readable(self, name: str, data: msgspec.Raw) -> bool:
+        try:
+            return name not in self._forms or fits(msgspec.json.decode(data), self._forms[name])
+        except (ValueError, RecursionError, msgspec.DecodeError):  # such as a number that no float can hold
+            return False
+
+    def _has_value(self, cell: str, field: KnownField, choices: Collection[object] | None, *, is_quoted: bool) -> bool:
+        if field.kind != "text":
+            return bool(cell.strip())
+        if cell or (choices and "" not in choices):
+            return bool(cell)
+        return not field.nullable or (is_quoted and self._cells.quoted_empty)
+
+    def _wrong_value(
+        self, name: str, cell: str | msgspec.Raw, expected: str, hint: str = "Correct the line."
+    ) -> BadRow:
+        shown = quoted(cell) if isinstance(cell, str) else bytes(cell).decode()[:60]
+        if isinstance(cell, str) and "," in cell and expected.startswith("a number") and not self._cells.decimal_comma:
+            hint = "If the comma marks the decimals, pass --decimal-comma. Remove any marks between thousands."
+        return self._bad(f"the field {name} is {shown}, but must be {expected}", hint)
+
+
+class RecordFile(_RecordBuilder):
+    """The records in a CSV, TSV or JSON file. `added`: more cells for each. Raises InvalidArgument for options."""
+
+    def __init__(
+        self, file: BinaryIO, name: str, rules: RecordRules, options: ReadOptions, added: FolderColumns
+    ) -> None:
+        super().__init__(rules, options)
+        cells = rules.cells
+        needed = [each for each in self._schema.key_names if folded(each) not in map(folded, added)]
+        self.reader = ColumnReader(file, name, options, needed, whole=True, hint=NO_KEY_HINT)
+        self.lines = self.reader.lines
+        self.detected = self.reader.detected
+        self._added = {column: text or "" for column, text in added.items()}
+        self._delimited = self.reader.records if isinstance(self.reader.records, DelimitedFile) else None
+        if self._delimited is None and (cells.quoted_empty or cells.spreadsheet):
+            raise InvalidArgument(
+                f"{name} holds JSON.", hint="Omit --quoted-empty and --spreadsheet: they are for CSV."
+            )
+        if cells.quoted_empty and options.quotes == "text":
+            raise InvalidArgument("With --quotes text, no cell is quoted.", hint="Omit --quoted-empty.")
+
+    def _bad(self, why: str, hint: str = "Correct the line.") -> BadRow:
+        return self.lines.bad(why, hint, line=self._number)
+
+    def notes(self) -> list[str]:
+        """Describe what was skipped or interpreted so far."""
+        notes = [*self.reader.notes(), *self._warnings.values()]
+        if len(self._empty_lines) < 2 or self._cells.quoted_empty:
+            return notes
+        return [
+            *notes,
+            f'Warning: line {self._empty_lines[True]} has a quoted empty cell, "", and line {self._empty_lines[False]} '
+            "a bare one. Both were read alike. If the first is an empty text and the second is null, as PostgreSQL "
+            "writes them, import the file again with --quoted-empty.",
+        ]
+
+    def batches(self, rows_max: int, bytes_min: int) -> Iterator[ImportBatch]:
+        """Like `ImportReader.batches`. It reads one record with all checks, and the like ones after it as a block."""
+        lines = self.lines
+        rows_max = min(rows_max, LOAD_RECORDS)
+        batch = ImportBatch()
+        single_until = 0
+        for columns, _ in self.reader.records:
+            self._number = lines.number
+            in_quotes = self._delimited.quoted_columns() if self._delimited and "" in columns.values() else ()
+            self._add(batch, self._document(self._added | columns, in_quotes))
+            may_have_block = lines.offset >= single_until and not self._added
+            if may_have_block and not self._add_block(batch, list(columns), rows_max - len(batch.keys)):
+                single_until = lines.offset + min(len(lines.ahead), BLOCK_BYTES)
+            if len(batch.keys) == rows_max or batch.size >= bytes_min:
+                yield batch
+                batch = ImportBatch()
+        batch.last = True
+        yield batch
+
+    def _add_block(self, batch: ImportBatch, columns: list[str], records_max: int) -> bool:
+        """Returns False, without any effect, if the next records must be read one at a time."""
+        warnings = self._warnings.copy()
+        try:
+            block = self.reader.parse_block(records_max)
+            documents = self._block_documents(block, columns) if block.records else []
+            if self._warnings != warnings:
+                raise ValueError("a warning needs its line")
+        except (ValueError, BadRow):
+            self._warnings = warnings
+            return False
+        if documents:
+            self.lines.take(block.ends[-1])
+        for data, line in zip(documents, block.lines, strict=True):
+            self._number = line
+            self._add(batch, data)
+        return True
+
+    def _block_documents(self, block: RecordBlock, columns: list[str]) -> list[bytes]:
+        """Do what `_document` does, column by column. Raises ValueError unless the records are all ordinary."""
+        if "" in columns or any(map(columns.__ne__, map(list, block.records))):
+            raise ValueError("other columns")
+        may_be_empty = False in self._empty_lines and self.reader.lines.ahead.find(b'""', 0, block.ends[-1]) < 0
+        fields = {}
+        for column in columns:
+            if (name := self._field_names[column]) is not None:
+                cells = [record[column] for record in block.exact]
+                if name in fields or (not may_be_empty and "" in cells):
+                    raise ValueError("a cell needs a remark")
+                fields[name] = self._column(name, cells)
+        documents = list(map(dict, map(zip, repeat(fields), zip(*fields.values(), strict=True))))
+        for name in [name for name, values in fields.items() if None in values]:
+            if any(field.required and name in (own, *field.aliases) for own, field in self._fields.items()):
+                raise ValueError("a value may be missing")
+            for document in documents:
+                if document[name] is None:
+                    del document[name]
+        return list(map(msgspec.json.encode, documents))
+
+    def _column(self, name: str, cells: list[Any]) -> list[Any]:
+        field = self._fields.get(name)
+        has_rules = name in self._choices or self._cells.spreadsheet or self._cells.decimal_comma
+        if field is not None and not has_rules and (plain := plain_column(cells, field.kind)):
+            return plain
+        if self._delimited is None:
+            return [self._value(name, cell, is_quoted=False) for cell in cells]
+        converted = {cell: self._value(name, cell, is_quoted=False) for cell in set(cells)}
+        return list(map(converted.__getitem__, cells))
+
+
+class TypedRecords(_RecordBuilder):
+    """The records in the columns of Parquet or Arrow. `as_json`: the columns whose strings are JSON."""
+
+    _unit = "row"
+
+    def __init__(self, rules: RecordRules, options: ReadOptions, part: InputPart, as_json: set[str]) -> None:
+        super().__init__(rules, options)
+        self._part = part
+        self._as_json = as_json
+        if rules.cells.quoted_empty or rules.cells.spreadsheet or rules.cells.decimal_comma:
+            hint = "Omit --decimal-comma, --quoted-empty and --spreadsheet: they are for CSV."
+            raise InvalidArgument(f"{part.name} has typed columns.", hint=hint)
+
+    def _bad(self, why: str, hint: str = "Correct the line.") -> BadRow:
+        return self._part.bad(self._number, why, hint.replace("the line", "the row"))
+
+    def batch(self, columns: dict[str, list[Any]], numbers: range) -> ImportBatch:
+        self._number = numbers.start
+        cells = {column: self._cells_of(column, values) for column, values in columns.items()}
+        batch = ImportBatch()
+        for at, number in enumerate(numbers):
+            self._number = number
+            row = {column: own[at] for column, own in cells.items() if own[at] is not None}
+            self._add(batch, self._document(row))
+        return batch
+
+    def _cells_of(self, column: str, values: list[Any]) -> list[str | msgspec.Raw | None]:
+        """Return a text where the field's kind decides the JSON, as for 7.0 or a time. None takes the default."""
+        field = self._fields.get(self._field_for(column, is_text=False) or "")
+        null = msgspec.Raw(NULL) if field is None or field.nullable else None
+        as_text = field is not None and field.kind != "text" and (field.kind != "json" or column in self._as_json)
+
+        def cell_of(value: Any) -> str | msgspec.Raw:
+            if as_text and isinstance(value, str | int | float):
+                return str(value)
+            return msgspec.Raw(msgspec.json.encode(value))
+
+        return [null if value is None else cell_of(value) for value in values]
