@@ -13,8 +13,6 @@ ROW_BYTES = 64
 """Work is measured in rows. This many bytes of a request count as another one."""
 QUEUEING_S = 0.25
 """Time that load may add to the work of a timed stage. Much less would cost the gain of large groups."""
-COMMIT_TURNS = 30
-"""Turns of the event loop that the longest work takes: a commit across replicated shards. Its lag delays each."""
 LATENCY_WEIGHT = 0.25
 """Weight of the newest measurement in the average."""
 
@@ -60,11 +58,11 @@ class TimedStage(Stage):
         self._most = most
         self._unloaded_s = 0.0
 
-    def note_finished(self, amount: float, seconds: float, lag_s: float, *, is_one_request: bool = False) -> None:
-        """Report that work took this long while the stage had this amount, and the event loop this lag."""
+    def note_finished(self, amount: float, seconds: float, slack_s: float, *, is_one_request: bool = False) -> None:
+        """Report that work took this long while the stage had this amount. Up to `slack_s` of it was load."""
         self.note_latency(seconds)
         if amount <= self._least or is_one_request or seconds < self._unloaded_s:
-            self._unloaded_s = max(0.0, seconds - COMMIT_TURNS * lag_s)
+            self._unloaded_s = max(0.0, seconds - slack_s)
         allowed_s = self._unloaded_s + max(self._unloaded_s, QUEUEING_S)
         if seconds > allowed_s:
             self.limit = max(self._least, min(self.limit, amount * allowed_s / seconds))

@@ -39,7 +39,7 @@ CHECK_S = 0.1
 """Interval at which waiting requests are checked for their deadlines."""
 NEEDED_TURNS = 10
 NEEDED_LATENCIES = 2
-"""A request starts only with time for this many turns and latencies of its stage, and for one more check."""
+"""A request starts only with time for this many turns and latencies of its stage, and for a few checks."""
 NEEDED_SHARE_MAX = 0.6
 """Of the usual timeout. Otherwise a very slow server would start nothing, and never learn that it has caught up."""
 RETRY_AFTER_S = 0.25
@@ -172,7 +172,7 @@ class WaitingRoom:
             self._refuse(line, late)
 
     def _needed_s(self, line: WaitingLine) -> float:
-        needed_s = CHECK_S + NEEDED_TURNS * self._tick.lag_s + NEEDED_LATENCIES * line.stage.latency_s
+        needed_s = 3 * CHECK_S + NEEDED_TURNS * self._tick.lag_s + NEEDED_LATENCIES * line.stage.latency_s
         return min(needed_s, NEEDED_SHARE_MAX * line.usual_s)
 
     def _check(self) -> None:

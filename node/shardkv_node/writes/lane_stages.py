@@ -63,6 +63,6 @@ class LaneStages:
         if seconds > TIMED_FROM_S or stage.latency_s > TIMED_FROM_S or stage.limit < ROWS_MAX:
             rows = sum(map(queued_size, items)) // ROW_BYTES
             is_one_frame = len(items) == 1 and not items[0].patience_of_rows
-            stage.note_finished(rows, seconds, self._tick.lag_s, is_one_request=is_one_frame)
+            stage.note_finished(rows, seconds, self._tick.slack_s, is_one_request=is_one_frame)
         if stage.on_room is not None:
             stage.on_room()

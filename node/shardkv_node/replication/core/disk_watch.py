@@ -55,7 +55,7 @@ class DiskWatch:
         sync_s = max((seconds for _, seconds in self._slow_syncs), default=0.0)
         others = [peer.disk.sync_s for peer in node.peers.values() if node.now - peer.reported_at <= WAIT_S]
         usual_s = sorted([sync_s, *others])[(len(others) + 1) // 2]
-        node.wait_s = patience_s(usual_s)
+        node.wait_s = patience_s(usual_s) + node.slack_s
         node.hung = node.broken or node.now - min(self._synced_at, self._applied_at) > node.wait_s
         self.slow_s = sync_s if sum(seconds for _, seconds in self._slow_syncs) >= SLOW_TOTAL_S else 0.0
         self._outlier_since = min(self._outlier_since, node.now) if is_outlier(self.slow_s, usual_s) else inf
@@ -73,7 +73,7 @@ class DiskWatch:
         node, storage, slow = self._node, self._node.storage, self._slow_syncs
         busy, has_synced = storage.segments.busy, storage.segments.synced != self._synced
         if has_synced or not busy:
-            if self._running_s >= SLOW_SYNC_S:
+            if self._running_s >= SLOW_SYNC_S + node.slack_s:
                 slow.append((node.now, self._running_s))
             self._synced, self._synced_at, self._running_s = storage.segments.synced, node.now, 0.0
         if busy or has_synced:
