@@ -211,11 +211,10 @@ def test_a_damaged_input_is_named_and_nothing_is_written() -> None:
 
 def test_output_that_the_disk_spoiled_is_noticed_before_it_is_reported() -> None:
     class SpoilingVfs(CrashVfs):
-        def sync_dir(self, directory: str) -> None:
-            super().sync_dir(directory)
-            for path, inode in self.files.items():
-                if path.startswith(TABLES):
-                    inode.data[7] ^= 1
+        def operate(self, what: str, path: str) -> None:
+            super().operate(what, path)
+            if what == "sync" and path.startswith(TABLES):
+                self.files[path].data[7] ^= 1
 
     vfs = SpoilingVfs()
     vfs.make_dirs(TABLES)
