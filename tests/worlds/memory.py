@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import tracemalloc
+from collections.abc import Callable, Mapping
 from pathlib import Path
+from typing import Any
 
 RESET_PEAK = "5"
 """What `clear_refs` of proc(5) takes for this."""
@@ -26,6 +28,15 @@ class Peaks:
     def grown_bytes(self) -> dict[str, int]:
         """By how much each had grown at most since the start."""
         return {name: status_bytes(pid, "VmHWM") - self._before[name] for name, pid in self._pids.items()}
+
+
+def allocated_peak(call: Callable[[], Any]) -> tuple[Any, int]:
+    """Return the result of a call in this process, and the most bytes that Python had allocated for it."""
+    tracemalloc.start()
+    try:
+        return call(), tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
 
 
 def status_bytes(pid: int | str, field: str) -> int:

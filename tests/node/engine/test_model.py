@@ -73,7 +73,8 @@ class StoreMachine(RuleBasedStateMachine):
         self.moves = 0
         self.snapshots: list[tuple[StoreSnapshot, int, dict[bytes, Row]]] = []
 
-    def open_store(self) -> Store:
+    def open_store(self, *, overflows: bool = False) -> Store:
+        """`overflows`: the log is too long for the memtables, so recovery writes tables."""
         return Store.open(
             STORE,
             self.options,
@@ -82,6 +83,8 @@ class StoreMachine(RuleBasedStateMachine):
             syncer=InlineSyncer(),
             now_ms=lambda: self.wall_ms,
             monotonic=lambda: self.ticks,
+            memtable_bytes_for=(lambda table_bytes: 1) if overflows else None,
+            compaction_memory_bytes=int(overflows),
         )
 
     def live(self) -> dict[bytes, Row]:
@@ -368,7 +371,8 @@ class StoreMachine(RuleBasedStateMachine):
         self.snapshots.clear()
         self.wall_ms = self.now_ms  # time that was looked at but not logged is forgotten with a crash
         self.vfs = self.vfs.crash(keep_some(seed, percent) if percent else keep_nothing)
-        self.store = self.open_store()
+        with patch("shardkv_node.engine.log.reader._WINDOW_BYTES", 64):
+            self.store = self.open_store(overflows=seed % 2 == 0)
 
     @invariant()
     def nothing_is_left_lying_about(self) -> None:

@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
+import random
 from collections.abc import Callable
 from dataclasses import replace
 
+import pytest
+
 from shardkv.errors import DiskFull, StorageError
+from shardkv_node.engine import write_admission
+from shardkv_node.engine.compaction.job import FlushJob
+from shardkv_node.engine.log.syncer import InlineSyncer
 from shardkv_node.engine.options import MIB, Options
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.store_health import StoreHealth
 from shardkv_node.engine.write_admission import Backpressure
 from tests.node.engine.crash_vfs import CrashVfs, keep_everything
-from tests.node.engine.store_driver import STORE, TINY, Driver, open_store, scan
+from tests.node.engine.held_work import PausedRunner, paused_store
+from tests.node.engine.store_driver import STORE, TINY, Driver, commit, open_store, scan
 
 Done = Callable[[StorageError | None], None]
 
@@ -76,6 +83,52 @@ def test_a_store_that_is_behind_slows_its_writers_and_says_so() -> None:
     assert 0 < store.admission.delay_s() < 0.1
     assert store.stats()["slowdowns"] == 1 and store.stats()["stalls"] == 0
     store.close()
+
+
+@pytest.mark.parametrize("tablets", [1, 4])
+def test_writers_follow_slow_compactions_instead_of_stalling(monkeypatch, tablets: int) -> None:
+    """On virtual time, compactions read 20 KB per second, and flushes take no time."""
+    monkeypatch.setattr(write_admission, "SLOW_BYTES_PER_S_MIN", 1)
+    vfs, chance, now_s = CrashVfs(), random.Random(1), 0.0
+    options = Options(workers=0, memtable_bytes_max=20_000, disk_reserve_bytes=0, scrub_bytes_per_s=0)
+    store = Store.open(
+        STORE, options, vfs=vfs, post=lambda call: call(), syncer=InlineSyncer(), monotonic=lambda: now_s
+    )
+    store.jobs.runner = runner = PausedRunner(vfs)
+    numbers = store.tablets.create_many([b"t"] * tablets)
+    busy_s = progress_bytes = 0
+    while store.flusher.flushes < 40:
+        if not store.admission.stalled and not store.admission.delay_s():
+            commit(store, numbers[store.groups.applied % tablets], [(chance.randbytes(8), chance.randbytes(2000))])
+        now_s += 0.02
+        if runner.waiting and isinstance(runner.waiting[-1][0], FlushJob):
+            runner.waiting.reverse()
+            runner.run_next()
+        if runner.waiting:
+            busy_s += 0.02
+            progress_bytes += 400
+            if progress_bytes >= sum(table.meta.size for run in runner.waiting[0][0].runs for table in run):
+                progress_bytes = 0
+                runner.run_next()
+    assert store.admission.backpressure.stalled_s < 0.03 * now_s
+    assert busy_s > 0.9 * now_s, "writers are no slower than they must be"
+
+
+def test_large_groups_count_with_their_size_and_do_not_share_a_set(monkeypatch) -> None:
+    monkeypatch.setattr(write_admission, "TOTAL_BYTES_MIN", 0)
+    store, runner = paused_store(CrashVfs())
+    driver, large = Driver(store), [(b"large", bytes(4 * TINY.memtable_bytes_max))]
+    driver.write(large)
+    assert len(store.flusher.frozen) == 1 and store.admission.stalled_for_all and not store.admission.ready()
+    runner.run_all()
+    for _ in range(2):
+        driver.write([(b"k", bytes(TINY.memtable_bytes_max))])
+    assert not store.admission.stalled_for_all
+    driver.write(large)
+    runner.run_all()
+    assert store.admission.stalled_for_all and not store.groups.active_bytes
+    runner.run_all()
+    assert store.admission.ready()
 
 
 def late_store(vfs: CrashVfs) -> tuple[Store, LateSyncer]:

@@ -1,6 +1,7 @@
 """Heavy work in worker processes: flush, compaction, splits.
 
     flusher, compactor, picker  decide in the store what to do next
+    pace                        how fast compactions advance, for the writers that they slow down
     job, table_jobs             a job as a plain value; submit it, and open the tables that it wrote
     runner, worker_process, worker_protocol, worker
                                 run it in a worker process

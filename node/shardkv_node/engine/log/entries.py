@@ -79,6 +79,11 @@ def tablets_of(entry: Entry) -> set[int]:
     return {tablets} if isinstance(tablets, int) else set(tablets)
 
 
+def row_bytes(rows: RowsEntry) -> int:
+    """Return the size of the keys and values."""
+    return sum(map(len, rows.keys)) + sum(map(len, rows.values))
+
+
 def shape_error(entry: Entry) -> str | None:
     """Return what is wrong with the columns of a decoded entry, or None."""
     rows = as_rows(entry)

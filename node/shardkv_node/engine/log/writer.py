@@ -12,7 +12,7 @@ from __future__ import annotations
 import os
 import struct
 import threading
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 import google_crc32c
 import msgspec
@@ -143,7 +143,7 @@ class LogWriter:
         number: int,
         previous: tuple[int, int] = (NO_SEGMENT, 0),
         magic: bytes = LOG_MAGIC,
-        payloads: Sequence[bytes] = (),
+        payloads: Iterable[bytes] = (),
         hlc: int = 0,
     ) -> LogWriter:
         """Create the file at `path` with `payloads` as its first groups; durable on return."""
@@ -156,7 +156,7 @@ class LogWriter:
             writer = cls(file, path, number, hlc)
             for payload in payloads:
                 writer.append_payload(payload, hlc)
-            if payloads:
+            if writer.needs_sync:
                 file.sync()
                 writer.note_synced(file.offset)
                 writer.mark(hlc)

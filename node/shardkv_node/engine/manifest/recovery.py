@@ -1,27 +1,29 @@
 """Recovery: opens a store from its files after a clean close or a crash.
 
     1. read the manifest that CURRENT names: it lists the tablets, the tables and the first log segment needed;
-    2. read the log segments from there on, and apply writes later than a tablet's `flushed_version` to memtables;
+    2. read the log segments from there on, and apply writes later than a tablet's `flushed_version` to memtables.
+       If they overflow, all rows go to tables instead, one set of memtables at a time (replay_tables.py);
     3. copy the part of the last segment that may not be synced into a new, synced segment: such data can still be
        readable after a crash of the process, but lost after a crash of the machine;
     4. make a new manifest the current one, with the term increased by one;
     5. delete files that the manifest does not refer to.
 
 Invariants: until step 4 is durable, no file that the old manifest needs is changed, so recovery can be interrupted and
-repeated any number of times. Damage raises `Corruption` and changes nothing.
+repeated any number of times. Damage raises `Corruption` and changes nothing. Memory does not depend on the length of
+the log, unless the disk has no room for the tables.
 """
 
 from __future__ import annotations
 
 import logging
 import os
-from bisect import bisect_right
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import dataclass, field
+from math import inf
 from operator import gt
 
-from shardkv.errors import Corruption
+from shardkv.errors import Corruption, DiskFull
 from shardkv_node.engine.files import filenames
 from shardkv_node.engine.files.vfs import Vfs
 from shardkv_node.engine.log.entries import Entry, RowsEntry, as_rows, split_by_tablet
@@ -31,14 +33,19 @@ from shardkv_node.engine.log.row_runs import clip, rows_in
 from shardkv_node.engine.log.writer import LogWriter, join_payloads
 from shardkv_node.engine.manifest.identity import STORE_ID_BYTES, create_store, make_directories, read_identity
 from shardkv_node.engine.manifest.manifest import (
+    FlushedEdit,
     ManifestState,
+    TablesEdit,
     manifest_numbers,
     read_current,
     read_manifest,
     start_manifest,
 )
+from shardkv_node.engine.manifest.replay_tables import open_output, remove_leftovers, write_memtable
 from shardkv_node.engine.memtable.memtable import Memtable
 from shardkv_node.engine.rows.columns import SEQNO_BITS, VERSION_MAX, expand_u64
+from shardkv_node.engine.tables.meta import TableMeta, TableOptions
+from shardkv_node.engine.tables.output import TableOutput
 
 _log = logging.getLogger(__name__)
 
@@ -58,6 +65,8 @@ class RecoveryReport:
     rows_replayed: int = 0
     swept: list[str] = field(default_factory=list)
     """Names of unreferenced files that were deleted."""
+    tables_written: int = 0
+    """Number of tables that took the replayed rows, if these did not fit into the memtables."""
 
     @property
     def writes_replayed(self) -> int:
@@ -80,8 +89,34 @@ class RecoveredStore:
     report: RecoveryReport
 
 
-def recover(vfs: Vfs, directory: str, *, now_hlc: int, random_bytes: Callable[[int], bytes]) -> RecoveredStore:
-    """Recover the store in `directory`, or create it if there is none. Requires: the lock is held."""
+def recover(
+    vfs: Vfs,
+    directory: str,
+    *,
+    now_hlc: int,
+    random_bytes: Callable[[int], bytes],
+    options: TableOptions,
+    bytes_max: Callable[[int], float],
+) -> RecoveredStore:
+    """Recover the store in `directory`, or create it if there is none. Requires: the lock is held.
+
+    `bytes_max`: returns the size at which the memtables overflow, given the size of the store's tables.
+    """
+    try:
+        return _recover(vfs, directory, now_hlc, random_bytes, options, bytes_max)
+    except DiskFull as error:  # the store must still open, for reads and for the deletes that make room
+        _log.warning("recovery_lacks_disk reason=%r next='keep the whole log in memory'", error.message)
+    return _recover(vfs, directory, now_hlc, random_bytes, options, lambda table_bytes: inf)
+
+
+def _recover(
+    vfs: Vfs,
+    directory: str,
+    now_hlc: int,
+    random_bytes: Callable[[int], bytes],
+    options: TableOptions,
+    bytes_max: Callable[[int], float],
+) -> RecoveredStore:
     report = RecoveryReport()
     make_directories(vfs, directory)
     store_id = read_identity(vfs, directory)
@@ -95,9 +130,20 @@ def recover(vfs: Vfs, directory: str, *, now_hlc: int, random_bytes: Callable[[i
     state, torn = read_manifest(vfs, directory, read_current(vfs, directory), store_id)
     report.torn_tails += [torn] if torn is not None else []
     require_files(vfs, directory, state, torn)
+    remove_leftovers(vfs, directory, state, table_names(vfs, directory))
+    table_bytes = sum(meta.size for tablet in state.tablets.values() for level in tablet.levels for meta in level)
     replay = LogReplay(vfs, directory, state, report)
-    replay.run()
+    with open_output(vfs, directory, state, options, random_bytes) as output:
+        tables = replay.run_within(bytes_max(table_bytes), output)
     log = replay.continue_log(max(now_hlc, replay.hlc + 1, state.hlc + 1))
+    if tables:
+        for tablet, version in replay.last_versions.items():
+            added = [(0, meta) for meta in tables.get(tablet, [])]
+            state.apply([TablesEdit(tablet, added, []), FlushedEdit(tablet, version)])
+        report.tables_written = sum(map(len, tables.values()))
+        state.next_file += report.tables_written
+        state.first_segment = log.number
+        replay.segments.clear()
     state.term += 1
     state.closed = None
     number = max([*manifest_numbers(vfs, directory), 0]) + 1
@@ -112,8 +158,8 @@ def recover(vfs: Vfs, directory: str, *, now_hlc: int, random_bytes: Callable[[i
 
 
 class LogReplay:
-    """Replays the needed log segments into memtables. Call `run` once, then read the attributes. Requires: no segment
-    is missing, see `require_files`."""
+    """Replays the needed log segments into memtables. Call `run` or `run_within` once, then read the attributes.
+    Requires: no segment is missing, see `require_files`."""
 
     def __init__(self, vfs: Vfs, directory: str, state: ManifestState, report: RecoveryReport) -> None:
         self._vfs = vfs
@@ -124,10 +170,32 @@ class LogReplay:
         self.memtables = {number: Memtable() for number in state.tablets}
         self.last_versions = {number: tablet.flushed_version for number, tablet in state.tablets.items()}
         self.segments: list[tuple[int, int]] = []
-        self.tail: list[bytes] = []
-        """Payloads of the groups in the last segment that may not be on disk."""
-        self._tail_ends: list[int] = []
+        self._valid_end = 0
+        """Of the last segment. The groups between its end in `segments` and here may not be on disk."""
+        self._resident_bytes = 0
+        self._bytes_max = inf
+        self._output: TableOutput | None = None
         self.hlc = 0
+
+    def run_within(self, bytes_max: float, output: TableOutput) -> dict[int, list[TableMeta]]:
+        """Like `run`, but if the memtables overflow, leave them empty and write all rows to `output`.
+
+        Returns the durable tables of each tablet, oldest first.
+        """
+        self._bytes_max, self._output = bytes_max, output
+        self.run()
+        if output.stored_bytes:
+            self._write_memtables()
+        return output.finish().tables
+
+    def _write_memtables(self) -> None:
+        assert self._output is not None
+        for tablet, memtable in self.memtables.items():
+            if len(memtable):
+                write_memtable(self._output, tablet, memtable)
+                self.memtables[tablet] = Memtable()
+        self._resident_bytes = 0
+        _log.info("store_opening rows_flushed=%d", self._report.rows_replayed)
 
     def run(self) -> None:
         first = self._state.first_segment
@@ -168,20 +236,25 @@ class LogReplay:
                 if groups.offsets[0] >= logged_offset + BYTES_PER_PROGRESS:
                     logged_offset = groups.offsets[0]
                     _log.info("store_opening segment=%d offset=%d", number, logged_offset)
-                if end is None:
-                    self._note_tail(groups, reader.synced_end)
+        self._valid_end = reader.valid_end
         if reader.torn_tail is not None:
             self._report.torn_tails.append(reader.torn_tail)
         self.segments.append((number, reader.synced_end if end is None else reader.valid_end))
 
-    def _note_tail(self, groups: GroupRun, synced_end: int) -> None:
-        self.tail += groups.payloads
-        self._tail_ends += groups.ends()
-        synced = bisect_right(self._tail_ends, synced_end)
-        del self.tail[:synced], self._tail_ends[:synced]
+    def _unsynced_payloads(self) -> Iterator[bytes]:
+        """Read the groups again that may not be on disk. With durability `os`, that can be a whole segment."""
+        if not self.segments:
+            return
+        number, synced_end = self.segments[-1]
+        with closing(self._open(number, self._valid_end)) as reader:
+            reader.valid_end = synced_end
+            for groups in reader.runs():
+                yield from join_payloads(groups.payloads)
 
     def _replay_groups(self, reader: SegmentReader[Entry], groups: GroupRun) -> None:
         """Apply the rows that are not in tables yet."""
+        if self._resident_bytes >= self._bytes_max and any(groups.payloads):
+            self._write_memtables()
         rows = rows_in(reader, groups)
         if any(self._misplaced(tablet, found) for tablet, found in rows.items()):
             self._raise_misplaced(reader, groups)
@@ -192,7 +265,8 @@ class LogReplay:
             self.last_versions[tablet] = max(self.last_versions[tablet], newest)
             new = clip(found, self._state.tablets[tablet].flushed_version, VERSION_MAX)
             if new.keys:
-                self.memtables[tablet].apply(new.keys, new.kinds, new.versions, new.values, new.expiries)
+                memtable = self.memtables[tablet]
+                self._resident_bytes += memtable.apply(new.keys, new.kinds, new.versions, new.values, new.expiries)
                 self._report.rows_replayed += len(new.keys)
 
     def _misplaced(self, tablet: int, rows: RowsEntry) -> tuple[str, str] | None:
@@ -235,7 +309,7 @@ class LogReplay:
             store_id=self._state.store_id,
             number=number,
             previous=previous,
-            payloads=join_payloads(self.tail),
+            payloads=self._unsynced_payloads(),
             hlc=hlc,
         )
 

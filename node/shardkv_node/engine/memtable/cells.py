@@ -104,7 +104,7 @@ def pack_cells(
 
 
 def unpack_cells(keys: list[bytes], cells: list[bytes]) -> Columns:
-    """Return the rows of these cells as columns. Requires: the keys are sorted."""
+    """Return the rows of these cells as columns, in the order of `keys`."""
     kinds, n = bytes(map(_kind_of, cells)), len(cells)
     versions = b"".join(map(_version_of, cells))
     if PUT_EXPIRING not in kinds:

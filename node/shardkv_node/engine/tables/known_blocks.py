@@ -19,6 +19,7 @@ class KnownBlocks:
 
     def __init__(self, codec: int) -> None:
         self.codec = codec
+        self.bytes_max = BYTES_MAX
         self._blocks: dict[int, tuple[bytes, bytes]] = {}
         self._bytes = 0
 
@@ -28,7 +29,7 @@ class KnownBlocks:
         self._pop(name)
         self._blocks[name] = body, framed
         self._bytes += len(body)
-        while self._bytes > BYTES_MAX:
+        while self._bytes > self.bytes_max:
             self._pop(next(iter(self._blocks)))
 
     def take(self, body: bytes) -> bytes | None:

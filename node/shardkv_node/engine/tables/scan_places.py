@@ -24,11 +24,13 @@ FREED_PER_TICK = 256
 class ScanPlaces:
     """Indexes and bodies by their keys in the cache. The least recently used ones are dropped first."""
 
-    __slots__ = ("_idle_ticks", "_kept", "kept_bytes", "tablets")
+    __slots__ = ("_idle_ticks", "_kept", "kept_bytes", "memory_scale", "tablets")
 
     def __init__(self) -> None:
         self.tablets: Sized = ()
         """Those of the store. The budget follows their number."""
+        self.memory_scale = 1.0
+        """The share of `KEPT_BYTES_MAX` that a node with little memory allows."""
         self.kept_bytes = 0
         self._kept: OrderedDict[int, tuple[Any, int]] = OrderedDict()
         self._idle_ticks = 0
@@ -47,7 +49,7 @@ class ScanPlaces:
         self._kept[key] = part, charge
         self.kept_bytes += charge
         self._idle_ticks = 0
-        bytes_max = min(BYTES_PER_TABLET * len(self.tablets), KEPT_BYTES_MAX)
+        bytes_max = min(BYTES_PER_TABLET * len(self.tablets), KEPT_BYTES_MAX * self.memory_scale)
         while self.kept_bytes > bytes_max:
             self._drop_oldest()
 

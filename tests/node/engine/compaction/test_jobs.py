@@ -9,6 +9,7 @@ from itertools import pairwise
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from shardkv.errors import Corruption, DiskFull, StorageError
 from shardkv_node.engine.compaction import flush
@@ -18,12 +19,14 @@ from shardkv_node.engine.log.entries import RowsEntry
 from shardkv_node.engine.log.writer import LogWriter
 from shardkv_node.engine.memtable.cells import cell_version
 from shardkv_node.engine.rows.columns import DELETE, PUT, collapse
+from shardkv_node.engine.tables import merger
 from shardkv_node.engine.tables.lookup import TableLookup
 from shardkv_node.engine.tables.meta import JobResult, TableMeta
 from tests.cases import examples
 from tests.node.engine.compaction.builders import TABLES, flush_job, new_vfs
 from tests.node.engine.crash_vfs import CrashVfs
 from tests.node.engine.table_builders import open_table, options, read_all, value_in, write_table
+from tests.worlds.memory import allocated_peak
 
 Op = tuple[int, bytes, bytes | None]
 """(tablet, key, value or None for a delete)"""
@@ -73,8 +76,11 @@ def rows_in(vfs: CrashVfs, metas: list[TableMeta]) -> dict[bytes, bytes | None]:
     cut=st.integers(0, 25),
     after=st.integers(0, 5),
     write_rows=st.sampled_from([1, 3, 2048]),
+    memory_bytes=st.sampled_from([0, 1]),
 )
-def test_a_flush_equals_a_replay(batches: list[list[Op]], cut: int, after: int, write_rows: int) -> None:
+def test_a_flush_equals_a_replay(
+    batches: list[list[Op]], cut: int, after: int, write_rows: int, memory_bytes: int
+) -> None:
     vfs = new_vfs()
     segments = [
         write_log(vfs, batches[:cut], number=1),
@@ -83,7 +89,8 @@ def test_a_flush_equals_a_replay(batches: list[list[Op]], cut: int, after: int, 
     upto = len(batches) - 2
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(flush, "_WRITE_ROWS", write_rows)
-        result = run(vfs, flush_job(segments, {1: (after, upto), 2: (0, len(batches))}))
+        job = flush_job(segments, {1: (after, upto), 2: (0, len(batches))})
+        result = run(vfs, replace(job, memory_bytes=memory_bytes))
     for tablet, (low, high) in {1: (after, upto), 2: (0, len(batches))}.items():
         expected: dict[bytes, bytes | None] = {}
         for batch in batches[low : max(high, 0)]:
@@ -221,3 +228,40 @@ def test_output_that_the_disk_spoiled_is_noticed_before_it_is_reported() -> None
     with pytest.raises(Corruption):
         run(vfs, compaction_job(vfs, [[{b"a": b"1"}]], drop_tombstones=False))
     assert vfs.list(TABLES) == []
+
+
+def test_a_flush_keeps_no_pile_of_overwritten_rows() -> None:
+    vfs = new_vfs()
+    batches: list[list[Op]] = [[(1, b"k%d" % key, b"%1000d" % turn) for key in range(20)] for turn in range(200)]
+    job = flush_job([write_log(vfs, batches)], {1: (0, 9999)})
+    _, unlimited_bytes = allocated_peak(lambda: run(vfs, replace(job, file_number=50)))
+    result, limited_bytes = allocated_peak(lambda: run(vfs, replace(job, memory_bytes=100_000)))
+    assert limited_bytes < unlimited_bytes / 3
+    assert rows_in(vfs, result.tables[1]) == {key: value for _, key, value in batches[-1]}
+
+
+def test_a_compaction_with_little_memory_holds_few_large_values_at_once() -> None:
+    vfs = new_vfs()
+    job = compaction_job(vfs, [[{b"%d" % number: bytes(200_000)}] for number in range(24)], drop_tombstones=True)
+    _, unlimited_bytes = allocated_peak(lambda: run(vfs, replace(job, file_number=50)))
+    result, limited_bytes = allocated_peak(lambda: run(vfs, replace(job, memory_bytes=400_000)))
+    assert limited_bytes < unlimited_bytes / 2
+    assert len(rows_in(vfs, result.tables[1])) == 24
+
+
+@pytest.mark.parametrize("kernel", [merger.compiled, None], ids=["as installed", "in Python"])
+@pytest.mark.parametrize(
+    "kind", [{}, {"start": b"2", "stop": b"6"}, {"split": (1 << 63, 2)}, {"sides": (1 << 63, [False] * 3 + [True] * 4)}]
+)
+def test_several_passes_write_the_same_rows_as_one_and_leave_no_other_file(monkeypatch, kernel, kind) -> None:
+    monkeypatch.setattr(merger, "compiled", kernel)
+    chance, found = random.Random(1), []
+    runs = [[{b"%d" % chance.randrange(60): chance.choice([None, b"%d" % age]) for _ in range(30)}] for age in range(7)]
+    for memory_bytes in 0, 1, 200:
+        vfs = new_vfs()
+        job = replace(compaction_job(vfs, runs, drop_tombstones=True), memory_bytes=memory_bytes, **kind)
+        tables = run(vfs, job).tables
+        found.append({tablet: rows_in(vfs, metas) for tablet, metas in tables.items()})
+        assert vfs.list(TABLES) == sorted(meta.file_name for metas in tables.values() for meta in metas)
+        assert all(vfs.exists(table.path) for (table,) in job.runs)
+    assert found[0] and found == [found[0]] * 3
