@@ -110,7 +110,7 @@ class Upload:
             check_table_sizes(vfs, os.path.join(self._directory, name), meta, bytes_max)
         for each in read_slices(vfs, os.path.join(self._directory, DUMP), bytes_max):
             found.add_slice(each)
-            if found.dump_bytes > self._store.options.memtable_bytes_max // 2:
+            if found.dump_bytes > self._store.admission.dump_bytes_max:
                 found.write_dump()
         found.fetch()
 

@@ -110,7 +110,7 @@ class Download:
             self._progress.add(len(data))
             self._require_room(found.dump_bytes)
             index += 1
-            if found.dump_bytes > self._context.store.options.memtable_bytes_max // 2:
+            if found.dump_bytes > self._context.store.admission.dump_bytes_max:
                 await self._context.in_thread(found.write_dump, clean_up=found.abandon)
             await self._pacing.wait_for(len(data))
 

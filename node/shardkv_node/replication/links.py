@@ -15,6 +15,7 @@ from dataclasses import replace
 from functools import partial
 
 import google_crc32c
+import msgspec
 
 from shardkv.errors import InvalidArgument, ShardKVError, UnknownOperation
 from shardkv.limits import MIB, Limits
@@ -34,6 +35,9 @@ PIECES_IN_FLIGHT = 4
 SILENCE_MS = 3_000
 RECONNECT_S = 0.1
 """Both are short, because a shard with too few replicas waits for the new connection."""
+
+_BIN32 = b"\xc6"
+"""The type of long bytes in msgpack."""
 
 _Done = Callable[[Replicated | None], None]
 
@@ -60,6 +64,16 @@ def piece_bytes(limits: Limits) -> int:
     return min(PIECE_BYTES, limits.frame_bytes_max // 2)
 
 
+def encode_around_rows(request: Replicate) -> list[bytes]:
+    """Encode a request with one group in three parts. The second is its rows, which all followers then share."""
+    (group,) = request.groups
+    hollow = msgspec.structs.replace(group, rows=b"")
+    data = encode(msgspec.structs.replace(request, groups=[hollow]))
+    end = len(encode([request.clock_ms, request.shards, [hollow]]))  # its first fields, which end with the rows
+    head = data[: end - len(encode(b""))] + _BIN32 + len(group.rows).to_bytes(4, "big")
+    return [head, group.rows, data[end:]]
+
+
 def peer_name(connection: ServerConnection) -> str:
     """Return the node on the other end. Raises UnknownOperation if it is no node."""
     if connection.peer is None or connection.peer.role != "node":
@@ -74,7 +88,8 @@ class PeerLink:
         self.node = node
         self._loop = asyncio.get_running_loop()
         self._piece_bytes = piece_bytes(limits)
-        self._unsent: deque[tuple[Piece, _Done | None]] = deque()
+        self._unsent: deque[tuple[memoryview, int, int, _Done | None]] = deque()
+        """Data, index and count of each piece. It is copied only when it is sent."""
         self._refusal = ""
         self._in_flight = 0
         """Unanswered pieces, other than last ones."""
@@ -93,21 +108,24 @@ class PeerLink:
 
     def send(self, request: Replicate, done: _Done) -> None:
         """Send a request. `done` is called once, later: with the answer, or with None if there will be none."""
-        data, size = encode(request), self._piece_bytes
-        if len(data) <= size and not (request.groups and self._unsent):
-            self._send_piece(Piece.of(data), done)
-            return
-        starts = range(0, len(data), size)
-        for index, start in enumerate(starts):
-            piece = Piece.of(data[start : start + size], index, len(starts))
-            self._unsent.append((piece, done if start == starts[-1] else None))
+        size, groups = self._piece_bytes, request.groups
+        if len(groups) == 1 and len(groups[0].rows) > size:
+            parts = encode_around_rows(request)
+        else:
+            parts = [encode(request)]
+            if len(parts[0]) <= size and not (groups and self._unsent):
+                self._send_piece(Piece.of(parts[0]), done)
+                return
+        views = [memoryview(part)[start : start + size] for part in parts for start in range(0, len(part), size)]
+        for index, view in enumerate(views):
+            self._unsent.append((view, index, len(views), done if view is views[-1] else None))
         self._send_more()
 
     def _send_more(self) -> None:
         while self._unsent and self._in_flight < PIECES_IN_FLIGHT:
-            piece, done = self._unsent.popleft()
+            view, index, count, done = self._unsent.popleft()
             self._in_flight += done is None
-            self._send_piece(piece, done)
+            self._send_piece(Piece.of(bytes(view), index, count), done)
 
     def _send_piece(self, piece: Piece, done: _Done | None) -> None:
         try:
@@ -142,7 +160,9 @@ class Assembler:
             raise InvalidArgument(f"Got piece {piece.index} of a request after {len(earlier)} others.")
         earlier.append(piece.verified())
         if len(earlier) == piece.count:
-            return Replicate.decode(b"".join(earlier))
+            data = b"".join(earlier)
+            earlier.clear()  # before decoding makes a third copy
+            return Replicate.decode(data)
         self._pieces[connection] = earlier
         return None
 

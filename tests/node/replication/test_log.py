@@ -12,6 +12,8 @@ from shardkv_node.engine.files.vfs import OsVfs
 from shardkv_node.engine.log.entries import RowsEntry, select_rows, split_by_tablet
 from shardkv_node.engine.log.syncer import InlineSyncer
 from shardkv_node.engine.rows.columns import PUT, make_version, pack_u64
+from shardkv_node.replication.core.messages import Append, Replicate
+from shardkv_node.replication.links import encode_around_rows
 from shardkv_node.replication.log import records
 from shardkv_node.replication.log.records import (
     NO_ROWS,
@@ -25,7 +27,7 @@ from shardkv_node.replication.log.records import (
     encode,
 )
 from shardkv_node.replication.log.recovery import read_records, recover, replay, segment_path
-from shardkv_node.replication.log.segments import Segments
+from shardkv_node.replication.log.segments import SEGMENT_BATCHES, Segments
 from shardkv_node.replication.log.storage import Storage
 from shardkv_node.replication.log.stream import StreamReader
 from tests.cases import long_only
@@ -210,3 +212,20 @@ def test_batches_for_its_successor_do_not_make_a_kept_tablet_look_shortened():
     chains = recover(log, engine.get)
     assert chains and recover([Checkpoint([chains[1].checkpoint(7)])], engine.get)
     assert recover(log, {1: 8, 2: 5}.get) is None
+
+
+def test_with_little_memory_a_segment_has_few_batches_to_replay():
+    replica = Replica(vfs := CrashVfs())
+    replica.segments._segment_bytes = 1 << 20
+    replica.segments.memory_scale = 5 / SEGMENT_BATCHES
+    replica.follow({}, 30)
+    assert 3 < replica.segments.number < 15
+    assert len(list(read_records(vfs, LOG, replica.segments.number, replica.store.store_id))) < 8
+
+
+def test_the_followers_share_the_rows_of_a_large_group():
+    group = Group(5, 9, [Link(7, 2, ORIGIN, 3, 0)], bytes(70_000))
+    request = Replicate(1 << 40, [Append(7, 2, 1, ORIGIN, 0)] * 20, [group], quiet=[4])
+    parts = encode_around_rows(request)
+    assert b"".join(parts) == encode(request)
+    assert parts[1] is group.rows

@@ -19,11 +19,13 @@ from shardkv_node.engine.files.vfs import Vfs
 from shardkv_node.engine.log.store_log import BLOCKING_SYNC_BYTES_MAX, RESERVE_BYTES
 from shardkv_node.engine.log.syncer import Done, Syncer
 from shardkv_node.engine.log.writer import LogWriter
-from shardkv_node.replication.log.records import MAGIC, Record, encode
+from shardkv_node.replication.log.records import MAGIC, Group, Record, encode
 from shardkv_node.replication.log.recovery import segment_numbers, segment_path
 
 SEGMENT_BYTES = 16 * MIB
 """New records after which the next segment starts. Recovery reads this much."""
+SEGMENT_BATCHES = 256 * 1024
+"""The same in batches. Recovery needs some 500 bytes for each, which is far more than a small one takes in the log."""
 
 
 @dataclass(slots=True)
@@ -58,6 +60,9 @@ class Segments:
         self.failure: StorageError | None = None
         self.on_progress: Callable[[], None] = lambda: None
         """Called after each sync, and after a failure."""
+        self.memory_scale = 1.0
+        """The share of their sizes that the buffers of replication get; see `shardkv.sizing`."""
+        self._batches = 0
         self._syncer = syncer
         self._segment_bytes = segment_bytes
         self._full_at = 0
@@ -91,6 +96,10 @@ class Segments:
     def append(self, record: Record) -> int:
         """Write a record, and return its serial number."""
         payload = encode([record])
+        if isinstance(record, Group):
+            self._batches += len(record.links)
+            if self._batches >= SEGMENT_BATCHES * self.memory_scale:
+                self._full_at = 0
         self.appended += 1
         self.appended_bytes += len(payload)
         if self._unwritten is None:
@@ -137,6 +146,7 @@ class Segments:
     def roll(self, first_records: Sequence[Record], sync_engine: Callable[[Done], None]) -> None:
         """Start the next segment in the background. `first_records` replace all so far. Requires: not `busy`."""
         self.busy, self._unwritten = True, []
+        self._batches = 0
         serial, number, created = self.appended, self.number + 1, list[LogWriter]()
 
         def on_engine_synced(error: StorageError | None) -> None:
@@ -156,7 +166,7 @@ class Segments:
         """Blocks on the disk."""
         if self.current is not None:
             self.current.trim()
-        path, payloads = segment_path(self.directory, number), [encode([record]) for record in records]
+        path, payloads = segment_path(self.directory, number), (encode([record]) for record in records)
         segment = LogWriter.create(
             self.vfs, path, store_id=self.store_id, number=number, magic=MAGIC, payloads=payloads
         )
