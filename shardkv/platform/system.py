@@ -380,6 +380,17 @@ def set_malloc_thresholds(*, mmap_bytes: int, trim_bytes: int) -> None:
     _tune_malloc(_M_TRIM_THRESHOLD, trim_bytes)
 
 
+def return_freed_memory(buffer_bytes: int) -> None:
+    """Return freed buffers of this size or more to the system at once, here and in the processes started from now on.
+
+    That costs page faults, but each process could otherwise keep 64 MiB that it does not use.
+    """
+    set_malloc_thresholds(mmap_bytes=buffer_bytes, trim_bytes=2 * buffer_bytes)
+    os.environ.setdefault("MALLOC_MMAP_THRESHOLD_", str(buffer_bytes))
+    os.environ.setdefault("MALLOC_TRIM_THRESHOLD_", str(2 * buffer_bytes))
+    share_heaps_among_threads()
+
+
 def share_heaps_among_threads() -> None:
     """Make threads share one heap, unless the environment sets the number. Call it before the first thread starts.
 

@@ -7,7 +7,7 @@ import pytest
 from shardkv.limits import MIB, Limits
 from shardkv.server import startup
 from shardkv.server.config import EngineSection
-from shardkv.sizing import GROWING_OPTIONS, PROCESS_BYTES, TOP_INDEX_SHARE, BudgetGrowth, Budgets, within_memory
+from shardkv.sizing import GROWING_OPTIONS, PROCESS_BYTES, TOP_INDEX_SHARE, BudgetGrowth, Budgets
 
 GIB = 1024 * MIB
 TIB = 1024 * GIB
@@ -15,8 +15,8 @@ TIB = 1024 * GIB
 
 def budgets(table_bytes, memory_bytes, *, row_bytes=576, **given) -> Budgets:
     options = EngineSection(**given)
-    wanted = BudgetGrowth(GROWING_OPTIONS - given.keys()).wanted(options, table_bytes, table_bytes // row_bytes)
-    return within_memory(wanted, options, table_bytes, memory_bytes)
+    growth = BudgetGrowth(GROWING_OPTIONS - given.keys())
+    return growth.allowed(options, table_bytes, table_bytes // row_bytes, memory_bytes)
 
 
 @pytest.mark.parametrize(
@@ -25,7 +25,8 @@ def budgets(table_bytes, memory_bytes, *, row_bytes=576, **given) -> Budgets:
         (4 * GIB, 512 * GIB, (64, 64, 1)),
         (10 * GIB, 64 * GIB, (160, 102, 1)),
         (TIB, 64 * GIB, (256, 10_485, 4)),
-        (TIB, 256 * MIB, (64, 64, 4)),
+        (TIB, 256 * MIB, (8, 8, 4)),
+        (GIB, 512 * MIB, (36, 36, 1)),
         (20 * GIB, 768 * MIB, (69, 106, 1)),
     ],
 )
@@ -39,7 +40,7 @@ def test_the_filters_of_small_rows_fit_into_the_cache():
 
 def test_values_that_were_set_stay_even_at_their_defaults():
     given = {"memtable_bytes_max": 64 * MIB, "block_cache_bytes": 0, "scrub_bytes_per_s": 0}
-    assert budgets(TIB, 64 * GIB, **given) == Budgets(**given)
+    assert budgets(TIB, 64 * GIB, **given) == budgets(TIB, 256 * MIB, **given) == Budgets(**given)
     assert budgets(TIB, GIB, memtable_bytes_max=GIB) == budgets(TIB, GIB)._replace(memtable_bytes_max=GIB)
 
 

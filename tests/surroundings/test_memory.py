@@ -72,6 +72,9 @@ def test_the_limit_that_only_throttles_counts_too(tmp_path):
     machine.limit("one", 6000)
     machine.limit("one", 5000, "memory.high")
     assert machine.share() == 5000
+    machine.limit("", "max")
+    machine.limit("", 4000, "memory.high")
+    assert machine.share() == 4000
 
 
 @pytest.mark.parametrize(("version", "group", "root"), [(1, "/docker/id", "/docker/id"), (2, "/", "/")])

@@ -4,6 +4,7 @@ from unittest.mock import patch
 
 from shardkv import Client
 from shardkv.admin import admin as admin_module
+from shardkv.sizing import NODE_BYTES_MIN
 from shardkv_node.engine.compaction.runner import JobRunner
 from shardkv_node.shard_changes import shard_reporter
 from tests.simulation.stage import Sender
@@ -77,7 +78,7 @@ def budgets_follow_the_data_and_the_memory():
     run(5)
     expect(has_grown() == {True}, "The budgets are small again after a restart.")
     _expect_rows(rows)
-    machine.memory_bytes = 0
+    machine.memory_bytes = NODE_BYTES_MIN
     expect(run(20, lambda: has_grown() == {False}), "The budgets do not shrink with the memory.")
     _expect_rows(rows | _load(story, 50_000))
     return story
@@ -88,7 +89,7 @@ def grown_memtables_end_a_stall():
     story = Story(Shape(nodes=1, replicas=1, shards=1, memtable_bytes=MEMTABLE_BYTES, engine={"grows": True}))
     story.clients.stop()
     machine, db, held = story.cluster.machines["node-1"], Sender(), []
-    machine.memory_bytes = 0
+    machine.memory_bytes = NODE_BYTES_MIN
     story.admin.create_keyspace("bulk", shards=1)
     _load(story, 200_000)
     run(3)
@@ -99,6 +100,7 @@ def grown_memtables_end_a_stall():
                 break
         assert not write.is_done
         machine.memory_bytes = 1 << 36
+        machine.process._budgets._updates_until_measurement = 0
         expect(run(5, lambda: write.is_done), "A write waits for a flush, although the memtables have room.")
     for arguments in held:
         machine.loop.call_soon(JobRunner.submit, *arguments)

@@ -13,7 +13,7 @@ from shardkv.errors import ShardKVError, StorageError, StorePoisoned
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.metadata import service
 from shardkv.server.config import NodeSection, RouterSection
-from shardkv.sizing import BudgetGrowth
+from shardkv.sizing import NODE_BYTES_MIN, BudgetGrowth
 from shardkv.topology.documents import ClusterDocument
 from shardkv.topology.view import Topology
 from shardkv_node.engine.options import Options
@@ -96,7 +96,7 @@ class Machine:
         """Where its directory is, while an old copy has taken its place."""
 
     def measure_memory(self):
-        return rng.choice([0, 1 << 36, 1 << 36]) if self.memory_bytes is None else self.memory_bytes
+        return rng.choice([NODE_BYTES_MIN, 1 << 36, 1 << 36]) if self.memory_bytes is None else self.memory_bytes
 
     @property
     def runs(self):
