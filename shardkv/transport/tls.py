@@ -31,6 +31,9 @@ RECORD_BYTES = 16 * KIB
 """Maximum plain text in a TLS record. A peer can use a record only once it is complete."""
 RELOAD_INTERVAL_S = 0.5
 FILE_BYTES_MAX = 4 * MIB
+MEMBER_MARK = b"shardkv-member"
+"""The cluster's own processes offer this as a protocol (ALPN), which no server selects. It shows in their first
+message, so that their handshakes can go first. It proves nothing, and gives no right."""
 
 _CERTIFICATE = re.compile(rb"-----BEGIN CERTIFICATE-----[\w+/=\s]*-----END CERTIFICATE-----")
 _NOT_YET_VALID, _EXPIRED, _WRONG_PURPOSE, _WRONG_HOST, _WRONG_IP = 9, 10, 26, 62, 64
@@ -129,8 +132,11 @@ class Tls:
         if self.mode == "accept" or is_socket(host):
             return None
         name = host if is_entry and not self._is_member else self.name or host
+        context = self.contexts().client
+        if self._is_member:
+            context.set_alpn_protocols([MEMBER_MARK.decode()])
         try:
-            return TlsStream(self.contexts().client, name)
+            return TlsStream(context, name)
         except ValueError:
             raise OSError(f"{name!r} is not a valid host name") from None
 

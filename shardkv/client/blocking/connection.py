@@ -122,15 +122,17 @@ class BlockingConnection:
         deadline: float,
         expected: Identity | None = None,
         on_hello: Callable[[], None] = lambda: None,
+        is_wanted: Callable[[], bool] = lambda: True,
     ) -> BlockingConnection:
         """Connect and complete the handshake before `deadline` (monotonic). Raises OSError, ShardKVError.
 
         `expected`: the node that must answer; default: any router. If a process of the same user on this machine
         announces a Unix socket, the connection uses that. `on_hello` runs when the process has first answered.
+        `is_wanted`: see `TlsSocket.shake`.
         """
         who = f"{expected.role} {expected.name}" if expected is not None else "router"
         label = f"{who} at {format_address(*address)}"
-        connection, hello = cls._greet(address, label, limits, me, expected, deadline)
+        connection, hello = cls._greet(address, label, limits, me, expected, deadline, is_wanted)
         try:
             on_hello()
             if hello.socket is not None:
@@ -150,10 +152,18 @@ class BlockingConnection:
 
     @classmethod
     def _greet(
-        cls, address: Address, label: str, limits: Limits, me: Identity, expected: Identity | None, deadline: float
+        cls,
+        address: Address,
+        label: str,
+        limits: Limits,
+        me: Identity,
+        expected: Identity | None,
+        deadline: float,
+        is_wanted: Callable[[], bool] = lambda: True,
     ) -> tuple[BlockingConnection, Hello]:
         """Connect and exchange hellos. Returns the connection and the peer's hello. Raises OSError, ShardKVError."""
-        sock, tls = open_socket(address, me.tls and me.tls.connect(address[0], is_entry=expected is None), deadline)
+        stream = me.tls and me.tls.connect(address[0], is_entry=expected is None)
+        sock, tls = open_socket(address, stream, deadline, is_wanted)
         try:
             connection = cls(sock, label, limits, tls)
             connection._next_id = 0

@@ -139,6 +139,15 @@ class Pool:
             except IndexError:
                 return None
 
+    def take_unused(self, *, since: float) -> BlockingConnection | None:
+        """Take an open connection that was last used before `since` (monotonic). Then `release` it."""
+        with self._lock:
+            for connection in self._idle:
+                if connection.used_at < since and connection.quiet():
+                    self._idle.remove(connection)
+                    return connection
+        return None
+
     def park(self, connection: BlockingConnection) -> None:
         """Keep a connection here until its prefetched reply is needed, or another call needs its place."""
         with self._lock:

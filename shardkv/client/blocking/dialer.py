@@ -162,6 +162,7 @@ class _Search:
                 limits=dialer.limits,
                 deadline=deadline,
                 on_hello=on_hello,
+                is_wanted=lambda: not self._is_over,
             )
         except (OSError, ShardKVError) as error:
             result = error

@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 import struct
 import time
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from shardkv.limits import KIB, MIB
@@ -24,7 +25,9 @@ if TYPE_CHECKING:
     from shardkv.transport.tls import TlsStream
 
 
-def open_socket(address: Address, tls: TlsStream | None, deadline: float) -> tuple[socket.socket, TlsSocket | None]:
+def open_socket(
+    address: Address, tls: TlsStream | None, deadline: float, is_wanted: Callable[[], bool] = lambda: True
+) -> tuple[socket.socket, TlsSocket | None]:
     """Connect before `deadline` (monotonic). Returns the socket and its TLS layer. Raises OSError, TlsError."""
     sock, layer = _connected(address, deadline), None
     try:
@@ -35,7 +38,7 @@ def open_socket(address: Address, tls: TlsStream | None, deadline: float) -> tup
             from shardkv.client.blocking.tls_socket import TlsSocket
 
             layer = TlsSocket(sock, tls)
-            layer.shake(format_address(*address), deadline)
+            layer.shake(format_address(*address), deadline, is_wanted)
     except BaseException:
         sock.close()
         raise

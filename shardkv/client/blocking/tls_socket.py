@@ -10,12 +10,15 @@ import socket
 import ssl
 import time
 from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
 
 from shardkv.transport.tls import RECORD_BYTES, TlsStream
 
 SEND_BYTES_MAX = 16 * RECORD_BYTES
 RECEIVE_BYTES_MAX = 7 * RECORD_BYTES
 """Below the size at which each allocation maps new memory."""
+WANTED_CHECK_S = 0.25
 
 
 class TlsSocket:
@@ -34,10 +37,13 @@ class TlsSocket:
     def fingerprint(self) -> bytes:
         return self._stream.fingerprint
 
-    def shake(self, peer: str, deadline: float) -> None:
-        """Complete the handshake before `deadline` (monotonic). Raises TlsError, OSError."""
+    def shake(self, peer: str, deadline: float, is_wanted: Callable[[], bool] = lambda: True) -> None:
+        """Complete the handshake before `deadline` (monotonic). Raises TlsError, OSError.
+
+        It ends early once `is_wanted` returns false, so that a server with a long queue does not sign it for nothing.
+        """
         data = b""
-        while (remaining_s := deadline - time.monotonic()) > 0:
+        while (remaining_s := deadline - time.monotonic()) > 0 and is_wanted():
             self._sock.settimeout(remaining_s)
             try:
                 is_complete = self._stream.shake(data)
@@ -46,8 +52,11 @@ class TlsSocket:
             self._sock.sendall(self._stream.output())
             if is_complete:
                 return
-            if not (data := self._sock.recv(RECORD_BYTES)):
-                raise ConnectionResetError("it was closed during the TLS handshake")
+            data = b""
+            self._sock.settimeout(min(remaining_s, WANTED_CHECK_S))
+            with suppress(TimeoutError):
+                if not (data := self._sock.recv(RECORD_BYTES)):
+                    raise ConnectionResetError("it was closed during the TLS handshake")
         raise TimeoutError("timed out")
 
     def send(self, data: bytes | memoryview) -> int:

@@ -1,0 +1,124 @@
+"""A crowd of new TLS connections: the order of the handshakes, and how few of them clients ask for."""
+
+import asyncio
+import socket
+import time
+from contextlib import ExitStack
+from itertools import count
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from shardkv import Client
+from shardkv.client.blocking import tls_socket
+from shardkv.client.core import direct
+from shardkv.transport import tls_transport
+from shardkv.transport.server import Server
+from shardkv.transport.tls import Tls
+from shardkv.transport.tls_transport import TlsListener
+from shardkv.wire.hello import Identity
+from tests.worlds.echo_server import Echo
+from tests.worlds.waiting import async_until
+
+
+def server_of(pki):
+    me = Identity("router", "r", tls=pki.tls())
+    return Server(Echo(), me=lambda: me)
+
+
+def start_handshake(tls):
+    stream = tls.connect("127.0.0.1", is_entry=True)
+    stream.shake(b"")
+    return stream
+
+
+async def test_the_cluster_and_begun_handshakes_go_first_and_then_the_newest(pki, monkeypatch):
+    monkeypatch.setattr(tls_transport, "monotonic", count(step=0.0006).__next__)  # time for one in each tick
+    monkeypatch.setattr(tls_transport, "TlsTransport", Mock())
+    listener = TlsListener(server_of(pki), pki.tls())
+    client = Tls(str(pki.ca))
+    turns = []
+
+    def arrive(name, tls):
+        stream = start_handshake(tls)
+        arrival = listener()
+        transport = Mock(is_closing=lambda: False, write=stream.shake, resume_reading=lambda: turns.append(name))
+        arrival.connection_made(transport)
+        arrival.data_received(stream.output())
+        return lambda: arrival.data_received(stream.output())
+
+    finish = arrive("begun", client)
+    await async_until(lambda: turns)
+    turns.clear()
+    arrive("old", client)
+    arrive("node", pki.tls())
+    finish()
+    arrive("new", client)
+    await asyncio.sleep(0)
+    assert turns == ["node"], "open connections get a turn in between"
+    await async_until(lambda: len(turns) == 4)
+    assert turns == ["node", "begun", "new", "old"]
+
+
+def test_a_crowd_does_not_wait_in_the_queue_of_the_kernel(pki):
+    async def run(stack):
+        server = server_of(pki)
+        port = await server.listen("127.0.0.1", 0)
+        crowd = [stack.enter_context(socket.create_connection(("127.0.0.1", port))) for _ in range(50)]
+        crowd[0].sendall(start_handshake(Tls(str(pki.ca))).output())
+        for _ in range(25):
+            await asyncio.sleep(0)
+        accepted = len(server.arrivals)
+        await server.drain(grace_s=0)
+        return accepted
+
+    with ExitStack() as stack:
+        assert pytest.importorskip("uvloop").run(run(stack)) == 50
+
+
+async def test_a_peer_that_leaves_while_it_waits_is_forgotten(pki, monkeypatch):
+    monkeypatch.setattr(TlsListener, "_work", Mock())
+    monkeypatch.setattr(tls_transport.Arrival, "_on_timeout", Mock())
+    server = server_of(pki)
+    _, writer = await asyncio.open_connection("127.0.0.1", await server.listen("127.0.0.1", 0))
+    writer.write(start_handshake(Tls(str(pki.ca))).output())
+    await async_until(lambda: TlsListener._work.called)
+    writer.close()
+    await async_until(lambda: not server.arrivals)
+    await server.drain(grace_s=0)
+
+
+async def test_the_blocking_client_asks_for_routes_over_its_open_connection(pki):
+    server = server_of(pki)
+    port = await server.listen("127.0.0.1", 0)
+    with Client(f"127.0.0.1:{port}", ca_file=str(pki.ca), timeout=60) as db:
+        await asyncio.to_thread(db.get, "k")
+        db._transport.routers.uncounted = lambda *_: pytest.fail("It opens another connection.")
+        server.service.handle = Mock(wraps=server.service.handle)
+        await asyncio.to_thread(db._transport._nodes._fetch_routes)
+        await async_until(lambda: server.service.handle.called)
+    await server.drain(grace_s=0)
+
+
+def test_attempts_that_time_out_become_rarer(monkeypatch):
+    now = 1000.0
+    monkeypatch.setattr(direct, "time", SimpleNamespace(monotonic=lambda: now))
+    cooldown = direct.Cooldown()
+    attempts = 0
+    while now < 1100:
+        now += 0.2
+        if cooldown.over:
+            attempts += 1
+            now += 2
+            cooldown.begin(took_s=2)
+    assert attempts <= 13
+
+
+def test_a_blocking_handshake_ends_once_another_attempt_has_won(pki, monkeypatch):
+    monkeypatch.setattr(tls_socket, "WANTED_CHECK_S", 0.001)
+    is_wanted = Mock(side_effect=[True, True, False])
+    ours, theirs = socket.socketpair()
+    with ours, theirs, pytest.raises(TimeoutError):
+        tls_socket.TlsSocket(ours, start_handshake(pki.tls())).shake("router", time.monotonic() + 30, is_wanted)
+    assert is_wanted.call_count == 3
