@@ -6,6 +6,7 @@
     forwarding, client_request       reads and writes, until each row is answered
     combining, bulk_window           join the requests of several connections; limit bulk writes
     scanner, ranges                  the pages of a scan; counts and deletes of ranges
+    page_room                        memory for the pages that nodes send
     claims, snapshots, watching      the router's part in transactions, snapshots and watches
     pins, dividing                   where a snapshot is read; the partitions of a range
     node_calls, retry                the channels to the nodes, and when a request is retried

@@ -49,9 +49,10 @@ def run(*, meta: str, reuse_port: bool, own_port: int | None, lua: bool | None, 
         from shardkv.host.layout import PEERS_FILE, belongs_to_host
         from shardkv.names import check_name
         from shardkv.platform.extras import require_extras
+        from shardkv.platform.memory import node_memory_bytes, requested_bytes
         from shardkv.server.startup import share_open_files
         from shardkv.transport.old_access import OldAccess, OwnerFile
-        from shardkv_router.process import RouterProcess, RouterSettings
+        from shardkv_router.process import MEMORY_VARIABLE, RouterProcess, RouterSettings
 
         check_name(settings["name"], "router")
         if config.router.lua:
@@ -67,6 +68,8 @@ def run(*, meta: str, reuse_port: bool, own_port: int | None, lua: bool | None, 
             reuse_port=reuse_port,
             own_port=own_port or 0,
             options=config.router,
+            given=config.given,
+            memory_bytes=min(filter(None, (node_memory_bytes(), requested_bytes(MEMORY_VARIABLE)))),
             limits=shares.limits,
             reserved_connections=shares.reserved_connections,
         )

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from shardkv.topology.view import Topology
 from shardkv.wire.messages import Count, CountSoFar, ScanRequest
+from shardkv_router.page_room import PAGE_ROOM
 from shardkv_router.ranges import Ranges
 from shardkv_router.refreshed import Refreshed
 from shardkv_router.scanner import Scanner
@@ -47,6 +48,7 @@ class KeyCounts:
         return self._counts[keyspace]
 
     async def _count(self, keyspace: str) -> KeyCount:
+        PAGE_ROOM.set(None)  # this task may have inherited that of the call before
         shown, so_far = self._counts[keyspace], CountSoFar(0, None)
         while True:
             request = Count(b"", None, so_far=so_far)

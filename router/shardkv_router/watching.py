@@ -55,7 +55,17 @@ class _Forwarded:
     channel: Channel
     id_on_node: int = 0
 
-    def on_reply(self, reply: Reply | ShardKVError) -> None:
+    def takes_reply(self, size: int) -> bool:
+        """Find room for a large page. Without any, its client gets an empty answer once there is, and asks again."""
+        connection = self.connection
+        if not isinstance(connection, ServerConnection):  # a `Feed`
+            return True
+        if connection.memory.take_for_reply(self.call.id, size, is_on_its_way=True):
+            return True
+        connection.memory.wait_for_reply(self.call, None, size, lambda: self.answer(WatchAnswer()), self.answer)
+        return False
+
+    def __call__(self, reply: Reply | ShardKVError) -> None:
         try:
             self.answer(payload_of(reply))
         except OutcomeUnknown:  # the connection to the node broke
@@ -121,7 +131,7 @@ class Watching:
         self.calls.add(forwarded.connection, forwarded.call, forwarded)
         message: Any = request
         try:
-            forwarded.id_on_node = forwarded.channel.send(Call(0, 0, 0, None, Op.WATCH, message), forwarded.on_reply)
+            forwarded.id_on_node = forwarded.channel.send(Call(0, 0, 0, None, Op.WATCH, message), forwarded)
         except ShardKVError as error:
             forwarded.answer(error)
 

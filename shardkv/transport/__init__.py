@@ -10,6 +10,8 @@ Incoming connections:
     old_access                    the address and socket that a router keeps after an adoption
     admission, open_requests, waiting_calls, turns
                                   limits, deadlines and fairness
+    memory_budget, connection_memory, frame_gate
+                                  room for large requests and replies
     meter, slow_log, refusal_log  what the server reports about itself
     probe, systemd, socket_file   health checks, and the file of a Unix socket
 

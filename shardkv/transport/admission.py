@@ -3,6 +3,7 @@ peers that stall. Pure: time is an argument, in seconds.
 
 Invariants: while the process holds more than `process_requests_in_flight_max` or `process_bytes_in_flight_max`, only
 connections within their fair share may add to it, so one peer's flood is refused but another's single request is not.
+With little memory, these limits are lower for the small calls, which take no room from the `MemoryBudget`.
 Every refusal says when to retry. The load is measured about every LOAD_CHECK_INTERVAL_S, not with each request; the
 excess is bounded by what the process can read in that time.
 
@@ -28,6 +29,8 @@ RATE_WINDOW_S = 0.5
 RETRY_AFTER_MIN_S = 0.02
 RETRY_AFTER_MAX_S = 5.0
 """Bounds of the pause that a refusal requests."""
+BUDGET_BYTES_PER_REQUEST = 4096
+"""An open request has about a quarter of this in objects."""
 
 
 class ConnectionLoad(NamedTuple):
@@ -49,6 +52,9 @@ class Admission:
 
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
+        self._requests_max = limits.process_requests_in_flight_max
+        self._bytes_max = limits.process_bytes_in_flight_max
+        self._unread_max = 2 * self._bytes_max
         self.total = NO_LOAD
         self.is_overloaded = False
         """Whether the process is over its limits. Requests of connections above their fair share are then refused."""
@@ -56,15 +62,24 @@ class Admission:
         self._answers_per_s = 0.0
         self._updated_at: float | None = None
 
+    def fit_into(self, budget_bytes: int, allotted_bytes: int) -> None:
+        """Lower the limits to what a budget leaves for the calls without an allotment."""
+        limits = self._limits
+        self._requests_max = min(limits.process_requests_in_flight_max, budget_bytes // BUDGET_BYTES_PER_REQUEST)
+        self._bytes_max = min(limits.process_bytes_in_flight_max, allotted_bytes + budget_bytes // 2)
+        self._unread_max = min(2 * limits.process_bytes_in_flight_max, budget_bytes // 2 + 2 * limits.frame_bytes_max)
+
+    @property
+    def is_over_bytes_limit(self) -> bool:
+        """Whether `process_bytes_in_flight_max` itself is reached."""
+        return self.total.bytes >= self._limits.process_bytes_in_flight_max
+
     def update(self, loads: Sequence[ConnectionLoad], answered: int, now: float) -> None:
         """Update the load. `answered`: the number of requests answered since the last update."""
         requests, held_bytes, unread = map(sum, zip(*loads, strict=True)) if loads else NO_LOAD
         self.total = ConnectionLoad(requests, held_bytes, unread)
         self._busy_connections = max(1, sum(load.bytes > 0 or load.requests > 0 for load in loads))
-        self.is_overloaded = (
-            requests >= self._limits.process_requests_in_flight_max
-            or held_bytes >= self._limits.process_bytes_in_flight_max
-        )
+        self.is_overloaded = requests >= self._requests_max or held_bytes >= self._bytes_max
         if self._updated_at is not None and now > self._updated_at:
             elapsed_s = now - self._updated_at
             self._answers_per_s += (answered / elapsed_s - self._answers_per_s) * min(1.0, elapsed_s / RATE_WINDOW_S)
@@ -73,14 +88,14 @@ class Admission:
     def over_share(self, load: ConnectionLoad) -> bool:
         """Return whether a connection holds more than an equal share of the process's limits."""
         return (
-            load.requests * self._busy_connections >= self._limits.process_requests_in_flight_max
-            or load.bytes * self._busy_connections >= self._limits.process_bytes_in_flight_max
+            load.requests * self._busy_connections >= self._requests_max
+            or load.bytes * self._busy_connections >= self._bytes_max
         )
 
     @property
     def over_unread_limit(self) -> bool:
         """Whether unread replies alone are so far over the limit that a connection must be closed."""
-        return self.total.unread >= 2 * self._limits.process_bytes_in_flight_max
+        return self.total.unread >= self._unread_max
 
     def refusal_of(self, load: ConnectionLoad) -> Overloaded | None:
         """Return the error for requests of a connection with this load while the process is overloaded.

@@ -55,6 +55,7 @@ from shardkv.transport.overlap import ATTEMPT_TIMEOUT_S, overlap_after_s
 from shardkv.transport.refusal_log import TEXT_LENGTH_MAX
 from shardkv.wire.frames import (
     HEADER_BYTES,
+    LARGE_BYTES,
     UNDECODABLE,
     Call,
     FrameDecoder,
@@ -63,6 +64,7 @@ from shardkv.wire.frames import (
     Request,
     decode_reply,
     encode,
+    head_fields,
     malformed,
     payload_of,
 )
@@ -93,7 +95,10 @@ SLOW_FOR_CHECKS = 4 * CHECKS_PER_SILENCE_TIMEOUT
 
 OnReply = Callable[[Reply | ShardKVError], object]
 """Handles the reply to a request, or the error if there will be none. Returns True if it expects more replies, which
-only rows `apart` have."""
+only rows `apart` have.
+
+If it has a method `takes_reply`, that gets the size of a large reply first. If it returns False, the reply is skipped,
+and the request is forgotten."""
 
 _FINAL_PROBLEMS = (AuthError, ClientClosed, ClusterMismatch, VersionMismatch)
 _Greeted = tuple[Address, "_ChannelProtocol", Hello]
@@ -405,7 +410,7 @@ class _ChannelProtocol(asyncio.Protocol):
     def __init__(self, peer: Channel) -> None:
         self._peer = peer
         self._loop = asyncio.get_running_loop()
-        self._decoder = FrameDecoder(peer.limits.frame_bytes_max)
+        self._decoder = FrameDecoder(peer.limits.frame_bytes_max, self._takes_reply)
         self._transport: asyncio.Transport | None = None
         self.pending: dict[int, OnReply] = {}
         self.closed = asyncio.Event()
@@ -512,7 +517,7 @@ class _ChannelProtocol(asyncio.Protocol):
         decoder, length = self._decoder, len(data) - HEADER_BYTES
         single_frame = not decoder.held_bytes and int.from_bytes(data[:HEADER_BYTES], "big") == length
         try:
-            for body in (data[HEADER_BYTES:],) if single_frame else decoder.feed(data):
+            for body in (data[HEADER_BYTES:],) if single_frame and length <= LARGE_BYTES else decoder.feed(data):
                 reply = decode_reply(body)
                 on_reply = self.pending.pop(reply.id, None)
                 if on_reply is not None:
@@ -526,6 +531,15 @@ class _ChannelProtocol(asyncio.Protocol):
         self._has_received = True
         self._awaits_reply = bool(self.pending)
 
+    def _takes_reply(self, head: bytes, size: int) -> bool:
+        fields, _ = head_fields(head, 2)
+        if len(fields) < 2 or not (request_id := fields[1]):
+            return True
+        takes_reply = getattr(self.pending.get(request_id), "takes_reply", None)
+        if takes_reply is not None and not takes_reply(size):
+            self.pending.pop(request_id, None)
+        return request_id in self.pending
+
     def _break_off(self, error: ShardKVError) -> None:
         self.problem = error
         log.warning("connection_broken_off peer=%r reason=%r", self._peer.label, error.message[:TEXT_LENGTH_MAX])
@@ -533,6 +547,7 @@ class _ChannelProtocol(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._transport = None
+        self._decoder = FrameDecoder(0)  # its gate forms a cycle, which would keep an incomplete frame
         self.closed.set()
         reason = self.problem.message.rstrip(".") if self.problem else "it was closed"
         detail = self.problem.detail if self.problem else None

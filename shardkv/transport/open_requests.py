@@ -8,7 +8,8 @@ A watch is *waiting* instead of open: it can be answered, but has no deadline an
 
 Open requests may wait too: for a transaction whose commit is behind them on the same connection, or for a frozen node
 that later requests do not need. So if a connection is at its limit and hardly anything is answered, its open requests
-are *set aside*: they keep their deadline and their share of memory, but leave their slots to the next ones.
+are *set aside*: they keep their deadline and their share of memory, but leave their slots to the next ones. So are
+those that wait to start, in the waiting room or for memory.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from typing import Any
 
 from shardkv.errors import DeadlineExceeded, OutcomeUnknown, ShardKVError
 from shardkv.limits import Limits
+from shardkv.transport.memory_budget import UNLIMITED_BYTES
 from shardkv.transport.meter import Meter
 from shardkv.wire.frames import Call, Request, Write
 from shardkv.wire.messages import Op
@@ -130,8 +132,22 @@ class OpenRequests:
         room = min(in_slots, self._aside_max - len(self._aside))
         if room > 0 and (self._finished - self._finished_at_check) * STALL_DIVISOR < in_slots:
             for request_id in [each for each in self.by_id if each not in self._aside][:room]:
-                self._aside.add(request_id)
-                self._large_aside += not self.by_id[request_id][2]
+                self.set_aside(request_id)
+
+    def set_aside(self, request_id: int) -> None:
+        """Give the slot of a request to the next one, unless too many are set aside."""
+        if request_id in self.by_id and request_id not in self._aside and len(self._aside) < self._aside_max:
+            self._aside.add(request_id)
+            self._large_aside += not self.by_id[request_id][2]
+
+    def return_to_slot(self, request_id: int) -> None:
+        if request_id in self._aside:
+            self._aside.remove(request_id)
+            self._large_aside -= not self.by_id[request_id][2]
+
+    def ignore_reply_sizes(self) -> None:
+        """Stop limiting the expected replies, for a service that finds room for each one before it builds it."""
+        self._reply_bytes_max = UNLIMITED_BYTES
 
     def count_partial_reply(self, size: int) -> None:
         """Record the size of a reply that leaves its request open."""

@@ -531,9 +531,6 @@ def test_hundreds_of_long_calls_do_not_hold_up_a_read(world: ClusterWorld, op: O
     with world.client(timeout=20) as db, Stranger(world, "router-1", greet=True) as greedy:
         for part in range(2):
             db.put_many({b"1-%d-%d" % (part, number): b"" for number in range(5000)})
-        # After large replies, as in the test above, a node starts only a few of its router's requests at a time.
-        for _ in range(50):
-            db.count(prefix="none")
         greedy.socket.sendall(b"".join(frame(encode(one)) for one in calls))
         greedy.answer()
         began = time.monotonic()

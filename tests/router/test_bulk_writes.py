@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from shardkv.errors import DeadlineExceeded
+from shardkv.errors import Overloaded
 from shardkv.limits import KIB, Limits
 from shardkv.transport.server import Server
 from shardkv.wire.frames import WANT_TURN
@@ -62,7 +62,7 @@ async def test_a_write_that_was_never_sent_is_reported_as_not_applied():
     async with router_world(node, limits=LIMITS) as world:
         load(world, 7, 2, timeout_s=60)
         [late] = load(world, 7, 1, timeout_s=0.05)
-        assert type(await late.error()) is DeadlineExceeded
+        assert type(await late.error()) is Overloaded
         node.answer_held()
         await async_until(lambda: not world.forwarder._windows)
         assert len(node.asked) == 2

@@ -165,6 +165,8 @@ class ManyScans:
         request.check(self._limits)
         shards = checked_shards(request)
         self._ownership.tablets_of(request.shards)
+        if connection.postpone(call, deadline):
+            return
         builder = PagesBuilder(self._store, request, documents_of(self._topology(), shards), deadline)
         answering = self._answer((connection, call, deadline), request, builder)
         rows = sum(SEEK_ROWS + limit for _, _, limit in request.ranges)
@@ -196,9 +198,13 @@ class ManyScans:
                 wait = wait or self._claims.new_wait(deadline)
                 if lock := _first_lock(wait, request, tablets, pages, len(builder.pages)):
                     is_one_step = False
+                    del pages  # they have no allotment
                     yield lock
                     continue
-            if builder.add(pages):
+            is_complete = builder.add(pages)
+            if not incoming[0].reserve_reply(incoming[1], deadline, builder.bytes):
+                return
+            if is_complete:
                 break
             is_one_step = False
             yield None

@@ -17,15 +17,20 @@ from operator import itemgetter
 from typing import Any
 
 from shardkv.errors import ShardFenced
-from shardkv.limits import Limits
+from shardkv.limits import MIB, Limits
 from shardkv.transport.loop import tick_of
 from shardkv.transport.server_connection import Incoming
-from shardkv.wire.frames import Answer, Values, Written
+from shardkv.transport.stages import Stage
+from shardkv.wire.frames import LARGE_BYTES, Answer, Values, Written
 from shardkv_node.writes.committer import Committer
 
 _Held = tuple[Incoming, Answer | Values | Written, int, set[int]]
 """A request, its reply, the size of the values in that, and its replicated tablets."""
 _tablets_of = itemgetter(3)
+SMALL_BYTES_MAX = 8 * MIB
+"""Of the held replies that are too small for an allotment."""
+RESUMED_READS = 256
+"""Number of waiting reads that start in one turn. Their sizes are unknown, so some may have to wait again."""
 
 
 class ReadGate:
@@ -41,9 +46,11 @@ class ReadGate:
         self._round: list[_Held] = []
         """The replies of this tick."""
         self._held_bytes, self._held_bytes_max = 0, limits.output_bytes_max // 2
+        self._small_bytes = 0
+        """The part of them that has no allotment."""
         self.is_full = False
         """Whether the held replies use so much memory that further reads must `wait_for_room`."""
-        self._waiting: list[Incoming] = []
+        self._stage = Stage("reads", RESUMED_READS, lambda: RESUMED_READS * self.is_full)
 
     def is_too_early(self, tablets: Collection[int]) -> bool:
         """Return whether what was just read from these tablets must be discarded, and read again later."""
@@ -61,7 +68,7 @@ class ReadGate:
         self._committer.after_group(call, min(limits.keys() & tablets, key=limits.__getitem__))
 
     def wait_for_room(self, incoming: Incoming) -> None:
-        self._waiting.append(incoming)
+        incoming[0].wait_for_stage(incoming[1], incoming[2], self._stage)
 
     def answer_read(self, incoming: Incoming, reply: Values, tablets: Collection[int]) -> None:
         """Answer a read with what was just read from these tablets."""
@@ -105,8 +112,12 @@ class ReadGate:
         if not self._round:
             self._tick.defer(self._confirm)
         self._round.append((incoming, reply, size, replicated))
+        if size > LARGE_BYTES:
+            incoming[0].memory.count_reply(incoming[1].id, size)
+        else:
+            self._small_bytes += size
         self._held_bytes += size
-        self.is_full = self._held_bytes > self._held_bytes_max
+        self.is_full = self._held_bytes > self._held_bytes_max or self._small_bytes > SMALL_BYTES_MAX
 
     def _confirm(self) -> None:
         held, self._round = self._round, []
@@ -118,11 +129,11 @@ class ReadGate:
     def _release(self, replies: list[_Held], confirmed: bool) -> None:  # noqa: FBT001 - a callback
         for (connection, request, deadline), reply, size, _ in replies:
             self._held_bytes -= size
+            if size <= LARGE_BYTES:
+                self._small_bytes -= size
             if not confirmed:
                 connection.fail(request.id, ShardFenced("The other replicas of the shard did not confirm the read."))
             elif connection.writable or not connection.postpone(request, deadline):
                 connection.answer(reply)
-        self.is_full = self._held_bytes > self._held_bytes_max
-        if self._waiting and not self.is_full:
-            waiting, self._waiting = self._waiting, []
-            self._repeat(waiting)
+        self.is_full = self._held_bytes > self._held_bytes_max or self._small_bytes > SMALL_BYTES_MAX
+        self._stage.note_room()

@@ -14,6 +14,7 @@ from functools import partial
 from shardkv.errors import ShardFenced, ShardKVError, UnavailableError
 from shardkv.transport.loop import tick_of
 from shardkv.transport.server_connection import ServerConnection
+from shardkv.wire.frames import LARGE_BYTES
 from shardkv.wire.watch import PAGE_BYTES_MAX, WatchAnswer
 from shardkv_node.engine.store import Store
 from shardkv_node.ownership import ServingPeriod
@@ -48,7 +49,10 @@ class Replies:
 
     def has_room(self, connection: ServerConnection) -> bool:
         """Return whether a page may be built now."""
-        return connection.writable and self._held_bytes < HELD_BYTES_MAX
+        pool = connection.memory.reply_pool
+        # Most pages are small, so they do not wait behind large replies. But only one large page is then held.
+        held_max = LARGE_BYTES if pool.is_short else min(HELD_BYTES_MAX, pool.limit // 4)
+        return connection.writable and self._held_bytes < held_max
 
     def wait_for_room(self, connection: ServerConnection, resume: Callable[[], None]) -> None:
         if not self._without_room:

@@ -37,6 +37,8 @@ class Errand(TextConnection):
 
     def collect(self, batch: list[Incoming], now: float, wall: int) -> int:
         rows = 0
+        batch += self._postponed
+        self._postponed = []
         while self._unsent:
             rows += self._start(self._unsent.popleft(), batch, now)
         self.is_queued = False

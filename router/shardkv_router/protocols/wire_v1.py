@@ -124,6 +124,7 @@ class WireV1Connection(FrameConnection):
 
     def __init__(self, server: Server, backend: ProtocolBackend) -> None:
         super().__init__(server)
+        self._decoder.gate = None  # a frame has many requests, so only `Admission` limits it
         self._backend = backend
         self._unanswered: dict[int, Request] = {}
         self._untranslated: deque[tuple[_Request, int]] = deque()
@@ -185,6 +186,7 @@ class WireV1Connection(FrameConnection):
 
     def answer(self, reply: Any) -> None:
         body = self._encode(reply) if reply.id in self._requests.by_id else b""
+        self.memory.release(reply.id)
         if self._requests.finish(reply, len(body)):
             self._send_body(reply, body)
             self.resume()

@@ -8,7 +8,7 @@ DEADLINE_REMOVALS = {
     "deadline/in-flight": (
         "deadlines_pass_while_all_nodes_are_stopped",
         _LATE,
-        (Forwarder._check, "request.answer_by <= now", "False"),
+        (Forwarder._check_frame, "request.answer_by <= now", "False"),
     ),
     "deadline/parked": (
         "deadlines_pass_while_all_nodes_are_dead",
@@ -18,11 +18,11 @@ DEADLINE_REMOVALS = {
     "deadline/other-rows": (
         "stopped_node_delays_only_its_own_rows",
         "is answered after",
-        (Forwarder._check, "request.answer_some_rows()", "pass"),
+        (Forwarder._check_frame, "request.answer_some_rows()", "pass"),
     ),
     "deadline/forgotten": (
         "deadlines_pass_while_all_nodes_are_stopped",
         "still holds a request",
-        (Forwarder._check, "self.in_flight.pop(node_request, None)", "pass"),
+        (Forwarder._check_frame, "self.in_flight.pop(frame, None)", "pass"),
     ),
 }

@@ -14,14 +14,14 @@ from collections.abc import Iterable, Sequence
 from types import SimpleNamespace
 from typing import Any, cast
 
-from shardkv.errors import AuthError, KeyspaceFull, RequestError, ShardKVError
+from shardkv.errors import AuthError, KeyspaceFull, RequestError, ShardKVError, is_behind
 from shardkv.security.access import Rights
 from shardkv.transport.admission import ConnectionLoad
 from shardkv.transport.server import Server
 from shardkv.transport.server_connection import Incoming, ServerConnection
 from shardkv.transport.server_handshake import ServerHandshake
 from shardkv.wire.checks import PUT
-from shardkv.wire.frames import Read, Refused, Values, Write, Written
+from shardkv.wire.frames import Read, Refused, Request, Values, Write, Written
 from shardkv.wire.hello import Identity
 from shardkv_router.protocols.redis.database import CONTEXTS
 from shardkv_router.protocols.redis.parser import lone_command
@@ -103,7 +103,15 @@ class Crowd(ServerConnection):
         _, parts = view.by_owner([call[2] for call in calls])
         return [[*map(calls.__getitem__, places)] for _, places in parts.values()]
 
+    def renew_deadline(self, request: Request, timeout_s: float) -> float | None:
+        calls = self._open[request.id][0] if request.id in self._open else []
+        if any(call[0].may_have_left for call in calls if call is not None):
+            return None  # the others go back to their connections
+        return super().renew_deadline(request, timeout_s)
+
     def answer(self, reply: Any) -> None:
+        if self.memory.replies:
+            self.memory.release(reply.id)
         if self._requests.finish(reply, 0):
             self.answer_some(reply)
             self._redis.backend.write_ids.take_back_all(self._open.pop(reply.id)[1])
@@ -207,7 +215,10 @@ class RedisConnection(TextConnection):
     def leave_after(self, error: ShardKVError, command: bytes) -> None:
         """Handle the failure of its command in a crowd."""
         self._crowd = None
-        if not isinstance(error, RequestError | AuthError | KeyspaceFull):  # its time is up, or it may be applied
+        must_wait = is_behind(error) and not self.may_have_left
+        if not must_wait and not isinstance(
+            error, RequestError | AuthError | KeyspaceFull
+        ):  # its time is up, or it may be applied
             self._redis.totals.commands += 1
             self.leave_with(self._session.encode_error(error))
         elif not self.closed:

@@ -51,6 +51,10 @@ class Parser:
         """Whether any part of another command has arrived."""
         return bool(self.buffer or self._missing_words)
 
+    def drop_incomplete(self) -> None:
+        """Free the words of a command that will never be complete."""
+        self._words = []
+
     def take(self) -> list[Words] | None:
         """Return the next commands, possibly none yet; None: it needs more data. Raises RemoteProtocolError."""
         if not self._missing_words and (commands := self._take_uniform()):

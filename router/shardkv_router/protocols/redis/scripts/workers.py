@@ -96,6 +96,7 @@ class ScriptWorkers:
         self._workers: set[_ScriptWorker] = set()
         self._idle: list[_ScriptWorker] = []
         self._waiting: deque[ScriptJob] = deque()
+        self._releases = 0
         self._reclaiming: asyncio.TimerHandle | None = None
         self._tasks = Tasks()
 
@@ -105,7 +106,7 @@ class ScriptWorkers:
         if self._idle:
             self._idle.pop().start(job)
         else:
-            job.timer = self.loop.call_later(self.options.command_timeout_ms / 1000, self._refuse, job)
+            job.timer = self.loop.call_later(self.options.command_timeout_ms / 1000, self._check, job, self._releases)
             self._waiting.insert(0 if is_urgent else len(self._waiting), job)
             self._grow()
             self._reclaiming = self._reclaiming or self.loop.call_later(PATIENCE_S / 2, self._reclaim)
@@ -119,6 +120,7 @@ class ScriptWorkers:
         self._waiting.remove(job)
 
     def release(self, worker: _ScriptWorker) -> None:
+        self._releases += 1
         if self._waiting:
             self.withdraw(job := self._waiting[0])
             worker.start(job)
@@ -136,6 +138,13 @@ class ScriptWorkers:
         for worker in self._workers:
             worker.kill()
         await self._tasks.wait()
+
+    def _check(self, job: ScriptJob, releases: int) -> None:
+        """Refuse a waiting job only if the queue has not advanced for a whole timeout."""
+        if releases == self._releases:
+            self._refuse(job)
+        else:
+            job.timer = self.loop.call_later(self.options.command_timeout_ms / 1000, self._check, job, self._releases)
 
     def _refuse(self, job: ScriptJob, error: ShardKVError | None = None) -> None:
         self.withdraw(job)

@@ -1,0 +1,63 @@
+"""`PageRoom`: the memory for the pages that nodes send for one call of a client, such as a scan.
+
+The router learns their size only when they start to arrive. If it has no room then, it skips them, and the whole call
+runs again when it has. So a call that waits holds no page.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextvars import ContextVar
+
+from shardkv.errors import ShardKVError
+from shardkv.transport.server import CallPostponed
+from shardkv.transport.server_connection import Incoming
+from shardkv.wire.frames import Reply
+
+
+class PageRoom:
+    """`nodes`: how many may send a page for the call."""
+
+    __slots__ = ("_allotted_bytes", "_incoming", "_nodes", "_received_bytes", "has_skipped")
+
+    def __init__(self, incoming: Incoming, nodes: int) -> None:
+        self._incoming = incoming
+        self._nodes = nodes
+        self._received_bytes = self._allotted_bytes = 0
+        self.has_skipped = False
+
+    def takes(self, size: int) -> bool:
+        """Take room for a page, and with the first one for those of the other nodes. Returns whether there is any."""
+        connection, call, deadline = self._incoming
+        self._received_bytes += size
+        if self._received_bytes > self._allotted_bytes and not self.has_skipped:
+            expected_bytes = min(size * self._nodes + size // 2, connection.limits.frame_bytes_max)
+            self._allotted_bytes = max(self._received_bytes, expected_bytes)
+            if not connection.memory.take_for_reply(call.id, self._allotted_bytes, is_on_its_way=True):
+                self.has_skipped = True
+                connection.wait_for_memory(call, deadline, self._allotted_bytes)
+        return not self.has_skipped
+
+
+PAGE_ROOM = ContextVar[PageRoom | None]("page_room", default=None)
+"""That of the call which the current task works for, if it only reads."""
+
+
+class PageReceiver:
+    """The callback for one reply of a node, which completes a future."""
+
+    __slots__ = ("_future", "_room")
+
+    def __init__(self, room: PageRoom, future: asyncio.Future[Reply | ShardKVError]) -> None:
+        self._room = room
+        self._future = future
+
+    def __call__(self, reply: Reply | ShardKVError) -> None:
+        if not self._future.done():
+            self._future.set_result(reply)
+
+    def takes_reply(self, size: int) -> bool:
+        if not self._future.done() and not self._room.takes(size):
+            self._future.set_exception(CallPostponed())
+            self._future.exception()  # marks it as retrieved: its task may be cancelled first
+        return not self._future.done()

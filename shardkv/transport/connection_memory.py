@@ -1,0 +1,161 @@
+"""`ConnectionMemory`: the allotments of one connection, from the first byte of a request until its reply is read.
+
+Invariant: those of a request end with its answer, and all end with the connection.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from shardkv.errors import Overloaded
+from shardkv.transport.admission import overloaded
+from shardkv.transport.memory_budget import Allotment
+from shardkv.wire.frames import Request
+
+if TYPE_CHECKING:
+    from shardkv.transport.server import Server
+    from shardkv.transport.server_connection import ServerConnection
+
+STAGE_NAME = "memory"
+RETRY_AFTER_S = 0.25
+NEEDED_SHARE = 1 / 5
+NEEDED_MAX_S = 2.0
+"""A call stops waiting with this share of its time left, but at most this much. Large data takes a while to move."""
+PATIENT_REVIEWS = 6
+"""Slow reviews before the eviction of a peer that cannot simply retry: a router, or a Redis or JSON client."""
+
+
+class ConnectionMemory:
+    """The `AllotmentOwner` of a connection."""
+
+    __slots__ = ("_connection", "_server", "_unread", "arriving", "frames", "replies", "reply_pool")
+
+    def __init__(self, connection: ServerConnection, server: Server) -> None:
+        self._connection = connection
+        self._server = server
+        self.reply_pool = server.memory.replies
+        self.frames: dict[int, Allotment] = {}
+        """By request: the allotment of its frame."""
+        self.replies: dict[int, Allotment] = {}
+        """By request: that of its reply, until it is sent."""
+        self.arriving: Allotment | None = None
+        """That of the data which the peer is sending."""
+        self._unread: Allotment | None = None
+
+    def take_for_reply(self, request_id: int, size: int, *, is_on_its_way: bool = False) -> bool:
+        """Take room for the reply to a request, if there is any.
+
+        `is_on_its_way`: another process has built the reply, so it goes before the calls that wait.
+        """
+        allotment = self._reply_of(request_id)
+        had_turn = allotment.has_turn
+        allotment.has_turn = had_turn or is_on_its_way
+        if not allotment.take(size):
+            allotment.has_turn = had_turn
+            return False
+        if request_id not in self.replies:
+            allotment.release()
+        return True
+
+    def count_reply(self, request_id: int, size: int) -> None:
+        """Count a reply that is built already, and will be sent later."""
+        allotment = self._reply_of(request_id)
+        if request_id in self.replies:
+            self.reply_pool.resize(allotment, size)
+            allotment.take(size)
+
+    def _reply_of(self, request_id: int) -> Allotment:
+        allotment = self.replies.get(request_id) or Allotment(self.reply_pool, self)
+        if self._connection.is_unanswered(request_id):
+            self.replies[request_id] = allotment
+        return allotment
+
+    def wait_for_reply(
+        self,
+        request: Request,
+        deadline: float | None,
+        size: int,
+        on_turn: Callable[[], None],
+        refuse: Callable[[Overloaded], None],
+    ) -> None:
+        """Let a request wait for room for its reply. Neither callback runs once it is answered."""
+        connection, allotment = self._connection, self._reply_of(request.id)
+        if request.id not in self.replies:
+            refuse(self.refusal())  # only ends the work on it
+            return
+        if not connection.peer_retries:
+            connection.set_deadline(request, None)
+            deadline = None
+        self.reply_pool.wait(allotment, size, (connection, request.ctx), on_turn)
+        self.refuse_before(deadline, allotment, refuse)
+
+    def refuse_before(self, deadline: float | None, allotment: Allotment, refuse: Callable[[Overloaded], None]) -> None:
+        """End the wait of an allotment if its turn does not come early enough."""
+
+        def on_late() -> None:
+            allotment.release()
+            self._server.room.refused[STAGE_NAME] += 1
+            refuse(self.refusal())
+
+        if deadline is not None and allotment.timer is None:
+            loop = self._server.loop
+            needed_s = min(NEEDED_SHARE * (deadline - loop.time()), NEEDED_MAX_S)
+            allotment.timer = loop.call_at(deadline - needed_s, on_late)
+
+    def refusal(self) -> Overloaded:
+        me = self._server.me()
+        message = f"{me.role.capitalize()} {me.name} has more large calls than fit into its memory."
+        refusal = overloaded(message, retry_after_s=RETRY_AFTER_S)
+        refusal.detail["behind"] = STAGE_NAME
+        return refusal
+
+    def empty_reply(self, request_id: int) -> None:
+        """Give up the room of a reply, but not its turn."""
+        if (allotment := self.replies.get(request_id)) is not None:
+            self.reply_pool.resize(allotment, 0)
+
+    def release_reply(self, request_id: int) -> None:
+        if (allotment := self.replies.pop(request_id, None)) is not None:
+            allotment.release()
+
+    def release(self, request_id: int) -> None:
+        """End the allotments of a request that is answered."""
+        self.release_reply(request_id)
+        if (allotment := self.frames.pop(request_id, None)) is not None:
+            allotment.release()
+
+    def count_sent(self, size: int) -> None:
+        """Count a large reply that was just written. The transport frees none of it before the peer has read all."""
+        if (unread_bytes := self._connection.unread_bytes) and not self._connection.has_priority:
+            self._unread = self._unread or Allotment(self.reply_pool, self)
+            self.reply_pool.unread[self] = None
+            self.reply_pool.resize(self._unread, max(size, unread_bytes))
+
+    def close(self) -> None:
+        for request_id in [*self.frames, *self.replies]:
+            self.release(request_id)
+        if self.arriving is not None:
+            self.arriving.release()
+        self.measure_unread()
+
+    # AllotmentOwner
+
+    def measure_unread(self) -> None:
+        if self._unread is not None and not self._connection.unread_bytes:
+            self._unread.release()
+            self._unread = None
+            del self.reply_pool.unread[self]
+
+    def moved_bytes(self, allotment: Allotment) -> int | None:
+        if allotment is self._unread:
+            return self._connection.read_bytes
+        return self._connection.arrived_bytes if allotment is self.arriving else None
+
+    def evict(self, slow_reviews: int) -> bool:
+        connection = self._connection
+        retries = connection.peer_retries and connection.peer is not None and connection.peer.role == "client"
+        if not retries and slow_reviews < PATIENT_REVIEWS:
+            return False
+        connection.abort("slow_peer_closed_for_memory")
+        return True

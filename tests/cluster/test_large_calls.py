@@ -1,0 +1,164 @@
+"""Many large calls at once, on nodes and a router that have 256 MiB each: with control groups, TLS and replicas."""
+
+import asyncio
+import os
+import socket
+import ssl
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+
+import pytest
+import redis
+
+from shardkv import AsyncClient, Client, ShardKVError
+from shardkv.limits import MIB
+from shardkv.wire.checks import PUT
+from shardkv.wire.frames import Read, Write
+from tests.worlds.control_groups import ControlGroup
+from tests.worlds.echo_server import HELLO, frame
+from tests.worlds.ports import kept_port
+from tests.worlds.secure import Pki
+from tests.worlds.waiting import until
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+
+CALLERS = int(os.environ.get("LARGE_CALLERS", "30"))
+TIMEOUT_S = 240
+PICTURE = os.urandom(1_000_000)
+PICTURES = [b"picture:%d" % number for number in range(20)]
+FILM = os.urandom(8_000_000)
+both_ways = pytest.mark.parametrize("direct", [True, False], ids=["direct", "routed"])
+
+
+class SmallCluster:
+    def __init__(self, directory, stack):
+        self.directory, self._stack = directory, stack
+        self.pki = Pki(directory / "tls")
+        (directory / "config.toml").write_text(self.pki.config(users=False))
+        self.groups = {}
+        self.port, meta_port = kept_port(), kept_port()
+        self.address = f"127.0.0.1:{self.port}"
+        meta = "--meta", f"127.0.0.1:{meta_port}"
+        layout = "--nodes", 3, "--replicas", 3, "--shards", 6
+        self._start("meta", "meta", "--port", meta_port, "--data-dir", directory / "meta", *layout)
+        self._start("router", "router-1", "--name", "router-1", "--port", self.port, *meta)
+        for name in ("node-1", "node-2", "node-3"):
+            self._start("node", name, "--name", name, "--port", kept_port(), "--data-dir", directory / name, *meta)
+
+    def _start(self, role, name, *options):
+        group = self.groups[name] = self._stack.enter_context(ControlGroup(memory_bytes=256 * MIB))
+        words = [sys.executable, "-m", "shardkv", role, "run", "--config", self.directory / "config.toml", *options]
+        with (self.directory / f"{name}.out").open("w") as output:
+            process = self._stack.enter_context(subprocess.Popen(group.command(words), stdout=output, stderr=output))
+        self._stack.callback(process.kill)
+
+    def client(self, kind=Client, **options):
+        return kind(self.address, ca_file=self.pki.ca, timeout=TIMEOUT_S, **options)
+
+    def redis(self):
+        return redis.Redis(
+            "127.0.0.1", self.port, ssl=True, ssl_ca_certs=str(self.pki.ca), retry=None, socket_timeout=TIMEOUT_S
+        )
+
+    def connect(self):
+        context = ssl.create_default_context(cafile=self.pki.ca)
+        peer = context.wrap_socket(socket.create_connection(("127.0.0.1", self.port)), server_hostname="shardkv")
+        peer.sendall(frame(HELLO))
+        peer.recv(4096)
+        return peer
+
+    def is_serving(self):
+        with suppress(ShardKVError), self.client() as db:
+            db.put_many(dict.fromkeys(PICTURES, PICTURE))
+            return True
+
+
+@pytest.fixture(scope="module")
+def small_cluster(tmp_path_factory):
+    with ExitStack() as stack:
+        cluster = SmallCluster(tmp_path_factory.mktemp("small"), stack)
+        until(cluster.is_serving, timeout_s=120)
+        yield cluster
+
+
+@pytest.fixture
+def cluster(small_cluster):
+    for group in small_cluster.groups.values():
+        group.peak_bytes = 0
+    yield small_cluster
+    print("peaks in MiB:", {name: group.peak_bytes // MIB for name, group in small_cluster.groups.items()})
+    assert not [name for name, group in small_cluster.groups.items() if group.kills]
+    assert not [each.name for each in small_cluster.directory.glob("*.out") if "Traceback" in each.read_text()]
+
+
+async def all_at_once(cluster, call, *, direct):
+    clients = [cluster.client(AsyncClient, direct=direct) for _ in range(CALLERS)]
+    try:
+        for _ in range(20):  # a client learns the nodes from its first calls
+            await asyncio.gather(*(db.get_many(["a", "b", "c", "d", "e"]) for db in clients), asyncio.sleep(0.05))
+        await asyncio.gather(*map(call, clients, range(CALLERS)))
+    finally:
+        await asyncio.gather(*(db.close() for db in clients))
+
+
+def in_threads(call):
+    with ThreadPoolExecutor(CALLERS) as threads:
+        return list(threads.map(call, range(CALLERS)))
+
+
+@both_ways
+async def test_readers(cluster, direct):
+    async def read(db, _):
+        assert [value == PICTURE for value in (await db.get_many(PICTURES)).values()] == [True] * len(PICTURES)
+
+    await all_at_once(cluster, read, direct=direct)
+
+
+@both_ways
+async def test_scans(cluster, direct):
+    async def scan(db, _):
+        assert [value == PICTURE async for _, value in db.scan(prefix="picture:", limit=3)] == [True] * 3
+
+    await all_at_once(cluster, scan, direct=direct)
+
+
+def test_reads_of_a_snapshot(cluster):
+    with cluster.client() as db, db.snapshot() as snapshot:
+        assert in_threads(lambda _: len(snapshot.get_many(PICTURES[:10]))) == [10] * CALLERS
+
+
+def test_redis_readers(cluster):
+    with cluster.redis() as db:
+        assert all(in_threads(lambda _: db.mget(PICTURES[:10]) == [PICTURE] * 10))
+
+
+def test_peers_that_stall_do_not_stop_others(cluster):
+    with ExitStack() as stack, cluster.client(direct=False) as db:
+        for _ in range(10):
+            stack.enter_context(cluster.connect()).sendall(frame(Read(1, 0, 0, None, PICTURES)))
+            write = frame(Write(1, 0, 0, None, None, 0, PUT, [b"never"], [FILM]))
+            stack.enter_context(cluster.connect()).sendall(write[:-1])
+        db.put("beside", FILM)
+        assert len(db.get_many(PICTURES)) == len(PICTURES)
+    log = (cluster.directory / "router-1.out").read_text()
+    assert "slow_peer_closed_for_memory" in log
+
+
+@both_ways
+async def test_writers(cluster, direct):
+    await all_at_once(cluster, lambda db, number: db.put(f"film:{number}", FILM), direct=direct)
+
+
+def test_blocking_writers(cluster):
+    with cluster.client() as db:
+        for _ in range(100):
+            db.get("a")
+        in_threads(lambda number: db.put(f"film:{number}", FILM))
+        assert db.count(prefix="film:") == CALLERS
+
+
+def test_redis_writers(cluster):
+    with cluster.redis() as db:
+        assert all(in_threads(lambda number: db.set(f"film:{number}", FILM)))

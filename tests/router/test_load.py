@@ -1,0 +1,172 @@
+"""A router under load, in front of a node that the test plays: memory, turns, and clients that do not retry."""
+
+import asyncio
+import json
+from contextlib import asynccontextmanager
+from functools import partial
+from itertools import count
+
+import pytest
+
+from shardkv.errors import Overloaded
+from shardkv.limits import DEFAULT_LIMITS, MIB
+from shardkv.server.config import RouterSection
+from shardkv.transport import memory_budget
+from shardkv.transport.memory_budget import Allotment
+from shardkv.transport.server import Server
+from shardkv.transport.stages import Stage
+from shardkv.wire.frames import Read, Values, Write
+from shardkv.wire.hello import Identity
+from shardkv.wire.messages import Op, Page, ScanRequest
+from shardkv_router.client_request import ClientRequest
+from shardkv_router.protocols.backend import ProtocolBackend
+from shardkv_router.protocols.cursors import Cursors
+from shardkv_router.protocols.recognizer import Recognizer
+from shardkv_router.protocols.redis.server import RedisServer
+from shardkv_router.service import RouterService
+from tests.router.world import Caller, Node, hold, read, reply_ok, router_world, write
+from tests.worlds.echo_server import Raw, call
+from tests.worlds.waiting import async_until
+
+LARGE = b"v" * 300_000
+
+
+@pytest.fixture(autouse=True)
+def no_reviews(monkeypatch):
+    monkeypatch.setattr(memory_budget, "POLLS_PER_REVIEW", 10**9)
+
+
+@asynccontextmanager
+async def routing(node):
+    me = partial(Identity, "router", "router-1")
+    async with router_world(node, shards=1) as world:
+        service = RouterService(world.forwarder, world.scanner, world.snapshots, DEFAULT_LIMITS, dict)
+        backend = ProtocolBackend(RouterSection(), None, Cursors(me))
+        service.update(world.topology)
+        backend.update(world.topology)
+        server = Server(service, me=me)
+        server.memory.resize(256 * MIB, MIB)
+        server.new_connection = partial(Recognizer, backend, RedisServer(me, backend, DEFAULT_LIMITS, None))
+        yield server, await server.listen("127.0.0.1", 0)
+        await async_until(lambda: not server.memory.used_bytes)
+        await server.drain(grace_s=0)
+
+
+def fill(pool):
+    allotment = Allotment(pool, None)
+    allotment.take(pool.limit)
+    return allotment
+
+
+def resp(*words):
+    return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%b\r\n" % (len(word), word) for word in words)
+
+
+def line(**fields):
+    return json.dumps(fields).encode() + b"\n"
+
+
+def large_values(node, connection, request):
+    if isinstance(request, Read):
+        connection.answer(Values(request.id, 0, [LARGE if key == b"large" else key for key in request.keys]))
+    else:
+        connection.reply(request.id, Page([b"large"], [LARGE], None, [1]))
+
+
+@pytest.mark.parametrize(
+    "request_", [Read(1, 0, 0, None, [b"large"]), call(Op.SCAN, ScanRequest(b"", None, False, False, 9, MIB, None))]
+)
+async def test_a_reply_without_room_is_requested_again_and_delays_no_small_one(request_):
+    async with routing(Node("node-1", large_values)) as (server, port):
+        taken, client = fill(server.memory.replies), Raw(port)
+        await client.connect()
+        client.send(request_, Read(2, 0, 0, None, [b"small"]))
+        assert (await client.reply()).id == 2
+        await async_until(lambda: server.memory.waiting == 1)
+        taken.release()
+        reply = await client.reply()
+        assert (reply if isinstance(reply, Values) else Page.decode(reply.payload)).values == [LARGE]
+
+
+@pytest.mark.parametrize(
+    "command", [resp(b"SET", b"a", LARGE * 9), line(command="put", key="a", value="v" * 2 * MIB)], ids=["redis", "json"]
+)
+async def test_a_long_command_stays_unread_until_there_is_room(command):
+    async with routing(node := Node("node-1")) as (server, port):
+        taken = fill(server.memory.requests)
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+        writer.write(command)
+        await async_until(lambda: server.memory.waiting)
+        await asyncio.sleep(0.02)
+        assert not node.asked and sum(each.load().bytes for each in server.connections) < MIB
+        taken.release()
+        assert b"ok" in (await reader.readline()).lower()
+
+
+@pytest.mark.parametrize(
+    ("command", "expected"),
+    [
+        (resp(b"GET", b"a"), b"$1"),
+        (resp(b"SET", b"a", b"1"), b"+OK"),
+        (resp(b"SET", b"a", b"1") + resp(b"SET", b"b", b"1"), b"+OK"),
+        (resp(b"KEYS", b"*"), b"*1"),
+        (line(command="put", key="a", value=1), b'{"status": "ok"'),
+    ],
+)
+async def test_a_client_that_does_not_retry_waits_for_a_node_that_is_behind(command, expected):
+    attempts = count()
+
+    def behind_at_first(node, connection, request):
+        if next(attempts) < 3:
+            connection.fail(request.id, Overloaded("Behind.", detail={"behind": "reads"}))
+        else:
+            reply_ok(node, connection, request)
+
+    async with routing(Node("node-1", behind_at_first)) as (_, port):
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+        writer.write(command)
+        assert (await reader.readline()).startswith(expected)
+
+
+@pytest.mark.long
+async def test_a_nodes_refusal_arrives_before_the_router_gives_up():
+    async with router_world(node := Node("node-1")) as world:
+        node.server.room.set_stage("writes", Stage("writes", 0))
+        (caller,) = world.send(write(b"a"), timeout_s=2)
+        assert type(await caller.error()) is Overloaded
+
+
+async def test_a_frame_that_a_node_has_skipped_is_sent_again(monkeypatch):
+    monkeypatch.setattr("shardkv.transport.frame_gate.PAUSE_S", 0)
+    async with router_world(node := Node("node-1")) as world:
+        node.server.memory.resize(256 * MIB, MIB)
+        taken, large = fill(node.server.memory.requests), write(b"a")
+        large.values = [LARGE]
+        writer, reader = world.send(large, read(b"a"))
+        await reader.answered()
+        assert not writer.answers
+        taken.release()
+        assert not (await writer.answered()).problems
+        assert [*map(type, node.asked)] == [Read, Write]
+
+
+async def test_only_light_callers_share_a_frame_and_its_turn():
+    async with router_world(node := Node("node-1", hold)) as world:
+        callers = [(7, True), (8, False), (7, True), (9, False)]
+        requests = []
+        for number, is_heavy in callers:
+            rows = read(b"%d" % number)
+            requests.append(ClientRequest(Caller(rows, world.limits), rows, None, "default", 0, 0, number, is_heavy))
+        world.forwarder.place([(request, None) for request in requests])
+        await async_until(lambda: len(node.rows) == 4)
+        assert {frame.ctx: frame.keys for frame in node.asked} == {7: [b"7", b"7"], 8: [b"8", b"9"]}
+
+
+async def test_frames_that_wait_on_a_node_are_not_part_of_every_check():
+    async with router_world(Node("node-1", hold)) as world:
+        checked, check_frame = [], world.forwarder._check_frame
+        world.forwarder._check_frame = lambda *arguments: checked.append(check_frame(*arguments))
+        world.send(read(b"a"))
+        for _ in range(10):
+            world.forwarder._check()
+        assert len(checked) == 1

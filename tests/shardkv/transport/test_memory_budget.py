@@ -1,0 +1,175 @@
+"""Large frames and replies wait for room, and keep nothing else waiting."""
+
+import asyncio
+from contextlib import asynccontextmanager
+from functools import partial
+
+import pytest
+
+from shardkv.limits import MIB, Limits
+from shardkv.transport import frame_gate, memory_budget
+from shardkv.transport.memory_budget import Allotment, MemoryPool
+from shardkv.transport.server import Server
+from shardkv.transport.stages import Stage
+from shardkv.wire.checks import PUT
+from shardkv.wire.frames import LARGE_BYTES, FrameDecoder, Read, Values, Write, Written, encode, head_fields
+from shardkv.wire.messages import Op
+from tests.worlds.echo_server import SERVER, Raw, call, frame, read
+from tests.worlds.waiting import async_until
+
+POOL_BYTES = MIB
+
+
+class Holding:
+    """Holds all writes. The key of a read is the size of its value."""
+
+    def __init__(self):
+        self.writes = []
+        self.built = 0
+
+    def handle(self, batch):
+        for connection, request, deadline in batch:
+            if not isinstance(request, Read):
+                self.writes.append(partial(connection.answer, Written(request.id, 0)))
+            elif connection.reserve_reply(request, deadline, size := int(request.keys[0])):
+                self.built += 1
+                connection.answer(Values(request.id, 0, [bytes(size)]))
+
+    def on_closed(self, connection):
+        pass
+
+
+@pytest.fixture(autouse=True)
+def no_reviews(monkeypatch):
+    monkeypatch.setattr(memory_budget, "POLLS_PER_REVIEW", 10**9)
+    monkeypatch.setattr(frame_gate, "PAUSE_S", 0.01)
+
+
+@asynccontextmanager
+async def serving(peers, **limits):
+    server = Server(Holding(), me=lambda: SERVER, limits=Limits(**limits))
+    server.memory.resize(256 * MIB, POOL_BYTES)
+    port = await server.listen("127.0.0.1", 0)
+    clients = [Raw(port) for _ in range(peers)]
+    for client in clients:
+        await client.connect()
+    yield server, *clients
+    for client in clients:
+        client.writer.transport.abort()
+    await async_until(lambda: not server.connections)
+    assert (server.memory.used_bytes, server.memory.waiting) == (0, 0)
+    await server.drain(grace_s=0)
+
+
+def put(key, size=2 * POOL_BYTES, *, request_id=1, ms=None):
+    return Write(request_id, 0, 0, ms, None, 0, PUT, [key], [bytes(size)])
+
+
+@pytest.mark.parametrize("piece_bytes", [3, 100, 40_000, 10**6])
+def test_a_decoder_skips_and_delays_frames_however_they_arrive(piece_bytes):
+    requests = [put(b"k", size, request_id=number) for number, size in enumerate([LARGE_BYTES, 1, LARGE_BYTES, 1], 300)]
+    verdicts = {300: [None, False], 302: [None, True]}
+    decoder = FrameDecoder(MIB, lambda head, _: verdicts[head_fields(head, 2)[0][1]].pop(0))
+    data = frame(*requests)
+    pieces = [data[at : at + piece_bytes] for at in range(0, len(data), piece_bytes)]
+    assert [body for piece in [*pieces, b"", b""] for body in decoder.feed(piece)] == [*map(encode, requests[1:])]
+    assert not decoder.held_bytes
+
+
+async def test_a_frame_without_room_keeps_its_turn_and_delays_nothing_behind_it(monkeypatch):
+    monkeypatch.setattr(memory_budget, "INVITED_S", 60)
+    async with serving(3) as (server, first, second, third):
+        writes = server.service.writes
+        first.send(put(b"a"))
+        await async_until(lambda: writes)
+        second.send(put(b"b"), call(Op.PING, request_id=2), read(3, b"100000"))
+        assert {(await second.reply()).id for _ in range(2)} == {2, 3}
+        assert server.memory.requests.used_bytes < 3 * POOL_BYTES
+        writes.pop()()
+        assert (await second.refusal()).detail["resend"]
+        first.send(put(b"newer"))
+        await async_until(lambda: server.memory.waiting)
+        third.send(put(b"b"))  # as from another connection of a pool
+        await async_until(lambda: writes)
+        writes.pop()()
+        assert isinstance(await third.reply(), Written)
+
+
+async def test_a_short_wait_needs_no_second_transfer(monkeypatch):
+    monkeypatch.setattr(frame_gate, "PAUSE_S", 60)
+    async with serving(1) as (server, client):
+        client.send(put(b"a"), put(b"b", request_id=2))
+        await async_until(lambda: server.memory.waiting)
+        for _ in range(2):
+            await async_until(lambda: len(server.service.writes) == 1)
+            server.service.writes.pop()()
+            assert isinstance(await client.reply(), Written)
+
+
+async def test_a_frame_that_never_finds_room_is_refused():
+    async with serving(1) as (server, client):
+        client.send(put(b"a"), put(b"b", request_id=2, ms=50))
+        refusal = await client.refusal()
+        assert (refusal.id, refusal.code, refusal.detail["behind"]) == (2, "overloaded", "memory")
+        assert len(server.service.writes) == 1
+
+
+async def test_the_clusters_own_traffic_does_not_wait():
+    async with serving(1) as (server, peer):
+        next(iter(server.connections)).has_priority = True
+        peer.send(put(b"a"), put(b"b", request_id=2))
+        await async_until(lambda: len(server.service.writes) == 2)
+
+
+async def test_a_large_reply_is_built_only_when_the_last_one_was_read():
+    async with serving(2) as (server, slow, other):
+        slow.send(read(1, b"16000000"))
+        await async_until(lambda: server.service.built)
+        other.send(read(1, b"100000"), read(2, b"10"))
+        assert (await other.reply()).id == 2
+        assert (server.service.built, server.memory.waits) == (2, 1)
+        await slow.reply()
+        assert (await other.reply()).values == [bytes(100_000)]
+
+
+@pytest.mark.parametrize("kind", ["reader", "sender"])
+async def test_one_slow_peer_is_set_aside_and_the_next_makes_way(kind, monkeypatch):
+    monkeypatch.setattr(frame_gate, "PAUSE_S", 60)
+    data = frame(read(1, b"16000000")) if kind == "reader" else frame(put(b"a"))[:1000]
+    async with serving(3) as (server, *peers):
+        pool = server.memory.replies if kind == "reader" else server.memory.requests
+        peers[0].writer.write(data)
+        await async_until(lambda: pool.used_bytes)
+        size = pool.used_bytes
+        peers[1].writer.write(data)
+        await async_until(lambda: pool.review() or pool.used_bytes > size)
+        for _ in range(5):
+            pool.review()
+            await asyncio.sleep(0)
+        assert len(server.connections) == 3, "no call waits for them"
+        peers[2].writer.write(data)
+        await async_until(lambda: pool.review() or len(server.connections) == 2)
+        await async_until(lambda: not pool.waiting)
+        assert sorted(each.number for each in server.connections) == [1, 3]
+
+
+async def test_a_small_call_passes_large_ones_that_wait():
+    pool, order = MemoryPool(), []
+    pool.limit = 10
+    holder = Allotment(pool, None)
+    assert holder.take(1000), "the largest call proceeds"
+    for name, size in [("large", 1000), ("larger", 2000), ("small", 5)]:
+        allotment = Allotment(pool, None)
+        assert not allotment.take(size)
+        pool.wait(allotment, size, name, partial(order.append, name))
+    holder.release()
+    await asyncio.sleep(0)
+    assert order == ["small", "large"]
+
+
+async def test_requests_in_the_waiting_room_leave_their_slots(monkeypatch):
+    monkeypatch.setattr("shardkv.transport.frame_connection.STALL_S", 60)
+    async with serving(1, requests_in_flight_max=4) as (server, client):
+        server.room.set_stage("reads", Stage("reads", 0))
+        client.send(*(read(number, b"1") for number in range(1, 30)), call(Op.PING, request_id=99))
+        assert (await client.answer()).id == 99
