@@ -19,7 +19,9 @@ PROCESSES = "other long tests"
 
 DEFAULT_WORKERS = [(SHARED, DEFAULT), *[(DEFAULT, SHARED)] * 3]
 """The lanes of each worker, in the order in which it takes them. Default tests wait for half of their time."""
-LONG_WORKERS = [(MACHINES, PROCESSES), (PROCESSES,), (PROCESSES,), (COMPUTING,), (COMPUTING,)]
+LONG_WORKERS = [(MACHINES,), (PROCESSES,), (COMPUTING,), (COMPUTING,)]
+SUCCESSORS = {(MACHINES,): [(PROCESSES,), (PROCESSES,)]}
+"""The workers that start when one has no more jobs. A test that boots machines runs as many servers as two others."""
 
 ONLY_COMPUTING = (
     "tests/simulation/*",

@@ -15,7 +15,7 @@ import psutil
 import pytest
 
 from tests.battery.cpu import become_idle, family_cpu_s, family_wants_cpu
-from tests.battery.lanes import COMPUTING, DEFAULT, Job, Lanes
+from tests.battery.lanes import COMPUTING, DEFAULT, SUCCESSORS, Job, Lanes
 from tests.battery.results import Results
 
 CLEAN_EXITS = (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED, pytest.ExitCode.NO_TESTS_COLLECTED)
@@ -133,6 +133,9 @@ class Pool:
         if job := self._waiting.take(lanes, None, self._running()):
             self._workers.append(worker := Worker(lanes, self._directory))
             self._assign(worker, job)
+        else:
+            for successor in SUCCESSORS.get(tuple(lanes), ()):
+                self._start_worker(successor)
 
     def _assign(self, worker: Worker, job: Job | None) -> None:
         if job:
