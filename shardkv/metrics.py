@@ -49,6 +49,9 @@ CAUSES = {
     "work": "processing",
 }
 """Where the time of a slow request can go, and how the command line and the page call it."""
+DISK_STAGE = "reads from the disk"
+MEMORY_STAGE = "large calls"
+"""The kinds of work in `Pressure.refused` that more CPU time would not help."""
 
 Span = tuple[float, float]
 """The start and end of a period, in monotonic seconds."""
@@ -87,6 +90,15 @@ class Latency(msgspec.Struct, frozen=True):
     """99th percentile of their durations, in seconds; None if there was no request."""
     paused_s: float
     """Seconds in which the process did not respond: it was stopped, got no CPU, or was blocked by one piece of work."""
+
+
+class Pressure(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What a node or router lacks at present."""
+
+    refused: dict[str, int] = {}
+    """By kind of work, such as scans: the requests of the last 15 seconds that it could not start in time."""
+    memory_problem: str = ""
+    """Why it needs more memory; empty if it does not."""
 
 
 class Sample(msgspec.Struct, frozen=True, gc=False):
@@ -159,6 +171,8 @@ class ProcessMetrics(msgspec.Struct, frozen=True):
     """Of a node: syncs of its log and manifest."""
     details: dict[str, Any] = {}
     """The figures of its role, as in its STATUS."""
+    pressure: Pressure | None = None
+    """None: it lacks nothing."""
 
 
 def quantile(counts: Sequence[int], share: float) -> float | None:

@@ -81,6 +81,22 @@ groups:
           summary: "{{ $labels.process }} is slow."
           description: "`shardkv cluster slow` shows where the time goes."
 
+      - alert: ShardkvOverloaded
+        expr: avg_over_time(shardkv_overloaded[2m]) > 0.5
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.process }} refuses calls that it cannot finish in time."
+          description: "Send less, or add capacity. `shardkv cluster status` says what the process lacks."
+
+      - alert: ShardkvShortOfMemory
+        expr: avg_over_time(shardkv_short_of_memory[5m]) > 0.5
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.process }} is short of memory."
+          description: "Raise its limit of memory. `shardkv cluster status` says what it needs."
+
       - alert: ShardkvHighLatency
         expr: |
           histogram_quantile(0.99, sum by (job, process, le) (

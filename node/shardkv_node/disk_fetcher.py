@@ -22,7 +22,9 @@ from dataclasses import dataclass, field
 from functools import partial
 from time import monotonic
 
+from shardkv.metrics import DISK_STAGE
 from shardkv.transport.loop import tick_of
+from shardkv.transport.stages import Stage
 from shardkv_node.engine.log.syncer import SWITCH_INTERVAL_S
 from shardkv_node.engine.rows.source import MissingPiece
 from shardkv_node.engine.tables.open_files import IN_FLIGHT_MAX, OpenFiles
@@ -33,6 +35,8 @@ READ_BYTES = 256 * 1024
 """The system splits a larger piece into several reads."""
 SHARE = IN_FLIGHT_MAX // 4
 """A large fetch waits for this much room, so that its reads overlap. No piece takes more, so others can pass it."""
+QUEUED_MAX = 4 * IN_FLIGHT_MAX
+"""With this many fetches in the queue, further requests that need the disk stay in the waiting room."""
 POLL_S = 0.0003
 """How long the loop checks for single pieces in each of its turns, before a thread waits. That costs about as much as
 the thread, and is enough for a local SSD."""
@@ -59,6 +63,7 @@ class DiskFetcher:
         self._files = files
         self._room = IN_FLIGHT_MAX
         self._queue: OrderedDict[asyncio.Future[None], _Fetch] = OrderedDict()
+        self.stage = Stage(DISK_STAGE, QUEUED_MAX, self._queue.__len__)
         self.pieces = 0
         """Number of pieces so far."""
         self._loop = asyncio.get_running_loop()
@@ -91,6 +96,7 @@ class DiskFetcher:
             del self._queue[fetch.done]
             self._start(fetch)
         self._files.room = 0 if self._queue else max(0, self._room)
+        self.stage.note_room()
 
     def _start(self, fetch: _Fetch) -> None:
         """Announce as many of its pieces as there is room for."""

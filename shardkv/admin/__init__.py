@@ -30,7 +30,7 @@ from shardkv.control.status.recorded_range import RecordedRange
 from shardkv.control.status.repairs import Repair
 from shardkv.control.status.status import Compaction, Job, Keyspace, Node, Process, Settings, Shard, Status
 from shardkv.control.status.zone_status import Zone, ZoneSurvival
-from shardkv.metrics import Latency, SlowRequest, SlowRequests
+from shardkv.metrics import Latency, Pressure, SlowRequest, SlowRequests
 from shardkv.topology.documents import PlannedMove
 from shardkv.topology.remedies import Advice, Step, advice_of
 from shardkv.topology.users import Grant
@@ -55,6 +55,7 @@ __all__ = [
     "Node",
     "Plan",
     "PlannedMove",
+    "Pressure",
     "Process",
     "RecordedRange",
     "Recovered",

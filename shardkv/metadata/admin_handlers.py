@@ -43,6 +43,7 @@ from shardkv.control.status.describe import (
     describe_status,
     with_advice,
 )
+from shardkv.control.status.pressure_advice import pressure_findings
 from shardkv.control.status.status import Compaction, Process, ProcessRole, Status
 from shardkv.errors import InvalidArgument, MetadataUnavailable, ShardKVError, UnknownOperation
 from shardkv.metadata.access_states import AccessStates
@@ -52,6 +53,7 @@ from shardkv.metadata.monitoring import last_backup, last_followed, refused_scri
 from shardkv.metadata.own_pauses import STARVED_S, has_silent_peers, with_pauses, without_blame
 from shardkv.metadata.report_poller import NodeReports
 from shardkv.metadata.store import steady_ms, wall_ms
+from shardkv.metrics import Pressure
 from shardkv.topology.documents import METAS, ROUTERS, USERS, NodeDocument
 from shardkv.topology.remedies import Advice
 from shardkv.transport.single_call import call_once
@@ -298,9 +300,10 @@ class AdminHandlers:
         except MetadataUnavailable as error:
             store_problem = error.message
         topology, metas, me = self._view.topology, registered_metas(self._view), self._me()
+        pressures: dict[str, Pressure] = {}
         last_reports, processes, certificates, refused = await asyncio.gather(
             self._reports.latest(topology, fresh=fresh),
-            self._check_processes(),
+            self._check_processes(pressures),
             self._access.certificates(),
             refused_scripts(topology, self._me, ANSWER_TIMEOUT_S),
         )
@@ -310,23 +313,37 @@ class AdminHandlers:
             seen_by=f"{me.name} at {metas.get(me.name, 'an unlisted address')}",
             store_problem=store_problem,
         )
+        for node in status.nodes:
+            if node.state == "serving" and (report := last_reports[node.name].report) and report.pressure:
+                pressures[node.name] = report.pressure
         problems = self._access.certificate_problems
         warnings = [
             *reload_warnings(problems),
             *expiry_warnings(certificates, wall_ms() / 1000),
             *script_warnings(refused),
+            *(
+                " ".join(finding)
+                for name, pressure in sorted(pressures.items())
+                for finding in pressure_findings("node" if name in topology.nodes else "router", name, pressure)
+            ),
         ]
         status = with_advice(status, [Advice(text) for text in warnings])
         status = msgspec.structs.replace(
-            status, certificates=certificates, certificate_problems=problems, refused_scripts=refused
+            status,
+            certificates=certificates,
+            certificate_problems=problems,
+            refused_scripts=refused,
+            pressure=pressures,
         )
         if last_backup(self._view) or last_followed(self._view):
             status = with_advice(status, loss_advice(topology))
         status = msgspec.structs.replace(status, followed=last_followed(self._view))
         return msgspec.structs.replace(status, meta=[*metas.values()], last_backup=last_backup(self._view))
 
-    async def _check_processes(self) -> list[Process]:
+    async def _check_processes(self, pressures: dict[str, Pressure]) -> list[Process]:
         """Check every process without shards, including this one. Sorted by role and name.
+
+        Adds what they lack to `pressures`.
 
         All checks run concurrently, each on its own connection, so a process that hangs delays the caller by at most
         one timeout. The results are from the viewpoint of this process; another machine may get different ones.
@@ -335,17 +352,19 @@ class AdminHandlers:
             *(("meta", name, address) for name, address in registered_metas(self._view).items()),
             *(("router", router.name, router.address) for _, router in sorted(self._view.topology.routers.items())),
         ]
-        pings = asyncio.gather(*(self._ping(*process) for process in registered))
+        pings = asyncio.gather(*(self._ping(*process, pressures) for process in registered))
         members, processes = await asyncio.gather(self._service.store.members(), pings)
         return [*processes, *members]
 
-    async def _ping(self, role: ProcessRole, name: str, address: str) -> Process:
+    async def _ping(self, role: ProcessRole, name: str, address: str, pressures: dict[str, Pressure]) -> Process:
         me = self._me()
         if (role, name) != (me.role, me.name):
             try:
-                await _call(Identity(role, name), address, Op.PING, NOTHING, self._me)
+                answer = await _call(Identity(role, name), address, Op.PING, NOTHING, self._me)
             except ShardKVError as error:
                 return Process(name, role, address, "not answering", error.message)
+            if pressure := msgspec.msgpack.decode(answer, type=Pressure | None):
+                pressures[name] = pressure
         version = registered_version(self._view, f"{METAS if role == 'meta' else ROUTERS}{name}")
         return Process(name, role, address, "serving", version=version)
 

@@ -12,6 +12,8 @@ Incoming connections:
                                   limits, deadlines and fairness
     memory_budget, connection_memory, frame_gate
                                   room for large requests and replies
+    waiting_room, waiting_line, stages
+                                  when a request starts, and what is refused under overload
     meter, slow_log, refusal_log  what the server reports about itself
     probe, systemd, socket_file   health checks, and the file of a Unix socket
 

@@ -61,7 +61,8 @@ class TimedStage(Stage):
     def note_finished(self, amount: float, seconds: float, slack_s: float, *, is_one_request: bool = False) -> None:
         """Report that work took this long while the stage had this amount. Up to `slack_s` of it was load."""
         self.note_latency(seconds)
-        if amount <= self._least or is_one_request or seconds < self._unloaded_s:
+        # The last request that starts may exceed the limit.
+        if amount <= 1.5 * self._least or is_one_request or seconds < self._unloaded_s:
             self._unloaded_s = max(0.0, seconds - slack_s)
         allowed_s = self._unloaded_s + max(self._unloaded_s, QUEUEING_S)
         if seconds > allowed_s:

@@ -29,18 +29,19 @@ if TYPE_CHECKING:
 
 TURN_S = 0.05
 """A commit takes dozens of turns, and a heartbeat must be answered within a few."""
+STAGED_TURN_S = 0.2
+"""The same for the requests of a limited stage. That mostly keeps turns short by itself, and small groups cost more."""
 IDLE_ROWS = 2048
-"""The least allowance while there is CPU time to spare, so that a short burst starts at once. A limited stage
-always has that much: it keeps its turns short by itself, and smaller groups would only cost more."""
-ROWS_MIN = 32
+"""The least allowance while there is CPU time to spare, so that a short burst starts at once."""
+ALLOWANCE_MIN = 32
 """The least one under load, since turns can also be long for other reasons."""
-ROWS_MAX = 65_536
+ALLOWANCE_MAX = 65_536
 CHECK_S = 0.1
 """Interval at which waiting requests are checked for their deadlines."""
 NEEDED_TURNS = 10
 NEEDED_LATENCIES = 2
 """A request starts only with time for this many turns and latencies of its stage, and for a few checks."""
-NEEDED_SHARE_MAX = 0.6
+NEEDED_SHARE_MAX = 0.5
 """Of the usual timeout. Otherwise a very slow server would start nothing, and never learn that it has caught up."""
 ROUTER_MARGIN_S = 0.25
 ROUTER_MARGIN_SHARE = 0.2
@@ -51,23 +52,26 @@ WAIT_STEP_MS = 20
 
 
 class WaitingRoom:
-    """The requests of one server that have not started. `start` passes requests to its service."""
+    """The requests of one server that have not started. `start` passes requests to its service.
 
-    def __init__(self, start: Callable[[list[Incoming]], None], name: Callable[[], str]) -> None:
+    `name` returns that of the process. `refused` counts the refusals, by the name of their stage.
+    """
+
+    def __init__(self, start: Callable[[list[Incoming]], None], name: Callable[[], str], refused: Counter[str]) -> None:
         self._start = start
         self._name = name
         self._loop = asyncio.get_running_loop()
         self._tick = tick_of(self._loop)
         self._lines: dict[Stage, WaitingLine] = {}
         self._by_work: dict[Work | None, WaitingLine] = {}
-        self._allowance: float = IDLE_ROWS
-        self._turned_at = self._loop.time()
+        self._allowances: dict[float, float] = {TURN_S: IDLE_ROWS, STAGED_TURN_S: IDLE_ROWS}
+        """By the length of a turn: the rows of each line that fit into it."""
+        self._turned_at = self._scheduled_at = self._loop.time()
         self._was_behind = False
         """Whether the last turn had more requests than its allowance."""
         self._is_turn_scheduled = False
         self._is_check_scheduled = False
-        self.refused = Counter[str]()
-        """Number of refused requests so far, by the name of their stage."""
+        self._refused = refused
         for work in WORKS:
             self.set_stage(work, Stage(work))
 
@@ -129,6 +133,7 @@ class WaitingRoom:
     def _schedule_turn(self) -> None:
         if not self._is_turn_scheduled:
             self._is_turn_scheduled = True
+            self._scheduled_at = self._loop.time()
             self._loop.call_soon(self._turn)
 
     def _turn(self) -> None:
@@ -138,7 +143,7 @@ class WaitingRoom:
         batch: list[Incoming] = []
         for stage, line in [*self._lines.items()]:
             line.credit = stage.limit - stage.used()
-            line.rows_left = self._allowance if stage.limit == inf else max(self._allowance, IDLE_ROWS)
+            line.rows_left = self._allowances[_turn_s_of(stage)]
             if line.by_caller:
                 self._take(line, now, batch)
         self._was_behind = any(line.by_caller and line.credit > 0 for line in self._lines.values())
@@ -157,12 +162,15 @@ class WaitingRoom:
             self._loop.call_later(CHECK_S, self._check)
 
     def _renew_allowance(self, now: float) -> None:
-        """Raise the allowance if it was used up in less than TURN_S, and lower it if the turn took longer."""
+        """Raise an allowance that was used up in a short turn, and lower it after a long one."""
         elapsed_s, self._turned_at = now - self._turned_at, now
-        if elapsed_s > TURN_S or any(line.rows_left <= 0 for line in self._lines.values()):
-            self._allowance *= 2 * TURN_S / (TURN_S + elapsed_s)
-        least = ROWS_MIN if self._was_behind or self._tick.lag_s > TURN_S / 2 else IDLE_ROWS
-        self._allowance = min(max(self._allowance, least), ROWS_MAX)
+        is_busy = self._was_behind or self._tick.lag_s > TURN_S / 2 or now - self._scheduled_at > STAGED_TURN_S
+        for turn_s, allowed in self._allowances.items():
+            lines = (line for stage, line in self._lines.items() if _turn_s_of(stage) == turn_s)
+            used = allowed - max(0, min((line.rows_left for line in lines), default=allowed))
+            fitting = used * 2 * turn_s / (turn_s + elapsed_s)
+            rows = fitting if elapsed_s > turn_s else max(allowed, fitting)
+            self._allowances[turn_s] = min(max(rows, ALLOWANCE_MIN if is_busy else IDLE_ROWS), ALLOWANCE_MAX)
 
     def _take(self, line: WaitingLine, now: float, batch: list[Incoming]) -> None:
         """Add the next requests of a line to `batch`."""
@@ -178,6 +186,8 @@ class WaitingRoom:
 
     def _needed_s(self, line: WaitingLine) -> float:
         needed_s = 3 * CHECK_S + NEEDED_TURNS * self._tick.lag_s + NEEDED_LATENCIES * line.stage.latency_s
+        if not line.is_ranked:  # the end of a burst may just fit
+            needed_s /= 2
         return min(needed_s, NEEDED_SHARE_MAX * line.usual_s)
 
     def _check(self) -> None:
@@ -199,9 +209,13 @@ class WaitingRoom:
         message = f"{self._name()} has more {stage} than it can finish in time, so it did not start this request."
         refusal = overloaded(message, retry_after_s=RETRY_AFTER_S)
         refusal.detail["behind"] = stage
-        self.refused[stage] += len(late)
+        self._refused[stage] += len(late)
         for connection, request, _ in late:
             connection.fail(request.id, refusal)
+
+
+def _turn_s_of(stage: Stage) -> float:
+    return TURN_S if stage.limit == inf else STAGED_TURN_S
 
 
 def _as_started(incoming: Incoming, now: float) -> Incoming:

@@ -20,7 +20,7 @@ from prometheus_client.utils import floatToGoString
 from shardkv.control.state.job_documents import ENDED
 from shardkv.control.status.repairs import Repair
 from shardkv.control.status.status import Status
-from shardkv.metrics import BOUNDS_S, Histogram, ProcessMetrics
+from shardkv.metrics import BOUNDS_S, Histogram, Pressure, ProcessMetrics
 from shardkv.topology.documents import JobState
 from shardkv.web.collector import ClusterSample
 from shardkv.web.health import shard_states
@@ -158,6 +158,9 @@ def _add_process(out: _Families, labels: Labels, metrics: ProcessMetrics) -> Non
         out.add_histogram("sync_duration_seconds", labels, metrics.sync)
     if labels["role"] == "meta":
         return
+    pressure = metrics.pressure or Pressure()
+    out.add("overloaded", labels, bool(pressure.refused))
+    out.add("short_of_memory", labels, bool(pressure.memory_problem))
     for name, operation in metrics.operations.items():
         named = {**labels, "operation": name}
         out.add_histogram("request_duration_seconds", named, operation)

@@ -9,6 +9,7 @@ from typing import Literal
 import msgspec
 
 from shardkv.control.status.certificate_expiry import expiry_warnings, reload_warnings
+from shardkv.control.status.pressure_advice import pressure_findings
 from shardkv.control.status.slow_nodes import slow_nodes
 from shardkv.control.status.stalled_follow import STALL_ADVICE, describe_stall
 from shardkv.units import counted
@@ -104,6 +105,10 @@ def _has_router(snapshot: ClusterSample) -> bool:
 def _process_findings(process: ProcessState) -> Iterator[Finding]:
     details = process.metrics.details if process.metrics is not None else {}
     engine, disk = details.get("engine", {}), details.get("disk")
+    for title, text in pressure_findings(
+        process.role, process.name, process.metrics.pressure if process.metrics else None
+    ):
+        yield Finding("warn", title, text)
     if engine.get("poisoned"):
         yield Finding("bad", f"{process.name} refuses writes.", "A write to its disk failed; see its log.")
     if damaged := engine.get("scrub_corrupt_tables"):

@@ -2,7 +2,7 @@
 
 PROCESSES = {
     "up": "1 if the process answered within a second.",
-    "loop_lag_seconds": "Histogram of how late a 100 ms timer on the event loop fires.",
+    "loop_lag_seconds": "Histogram of how late a regular timer on the event loop fires.",
     "process_cpu_seconds_total": "CPU time, without a node's flush and compaction workers.",
     "process_resident_memory_bytes": "Memory, without a node's flush and compaction workers.",
     "process_start_time_seconds": "Start of the process, since 1970.",
@@ -20,6 +20,8 @@ ROUTERS_AND_NODES = {
         "Requests that failed in whole or in part, by `code`. Includes errors that are retried, such as stale_epoch. "
         "The page, dashboard and alerts leave out condition_failed and transaction_conflict."
     ),
+    "overloaded": "1 if the process has refused requests in the last 15 s that it could not finish in time.",
+    "short_of_memory": "1 if the process has less memory than its options need, or calls have just waited for memory.",
     "parked_requests": "Requests that wait in a router for an unavailable shard.",
     "watches": "Watches that wait for changes, counted once for each node that they use.",
     "history_bytes": "Changes that are kept for watches, in all replicas on the node.",

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from shardkv.errors import StorageError
 from shardkv.limits import Limits
+from shardkv.metrics import DISK_STAGE
 from shardkv.wire.frames import (
     WANT_EXISTED,
     WANT_NO_VALUES,
@@ -454,3 +455,15 @@ async def test_a_batch_reads_few_values_in_one_step_that_it_does_not_return(tmp_
         monkeypatch.setattr(node.store, "get_row", get_row)
         reply = await node.ask(get(2, *LARGE, b"none", want=WANT_VERSIONS | WANT_NO_VALUES))
         assert (reply.values, get_row.call_count) == ([*[b""] * 40, None], 3)
+
+
+async def test_batches_beyond_what_the_disk_serves_wait_unstarted_and_are_refused_in_time(tmp_path, monkeypatch):
+    monkeypatch.setattr(disk_reads, "WAITING_BATCHES_MAX", 1)
+    async with cold_node(tmp_path, ROWS) as node:
+        await hang(node, get(1, *SPREAD[:50]))
+        node.client.send(get(2, *SPREAD[50:100]))
+        node.client.send(get(3, *SPREAD[100:], deadline_ms=1000))
+        refusal = await node.client.reply()
+        assert (refusal.id, refusal.detail["behind"]) == (3, DISK_STAGE)
+        first, second = await resume(node), await node.client.reply()
+        assert first.values + second.values == [*map(ROWS.get, SPREAD[:100])]

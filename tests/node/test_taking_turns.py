@@ -3,6 +3,7 @@
 import asyncio
 
 from shardkv.limits import DEFAULT_LIMITS, KIB, MIB
+from shardkv.transport.stages import Stage
 from shardkv_node.engine.rows.columns import PUT
 from shardkv_node.engine.writes.write_request import WriteRequest
 from shardkv_node.reads.long_calls import LongCalls
@@ -113,10 +114,13 @@ async def test_a_stalled_queue_refuses_bulk_writes_first_but_not_soon(monkeypatc
 class Connection:
     closed = False
 
+    def is_open(self, request_id):
+        return True
+
 
 async def run_calls(calls):
     """Start (name, steps, options of `start`) on one connection. Returns the names in the order of the steps."""
-    steps, order, connection = LongCalls(lambda: 0, print), [], Connection()
+    steps, order, connection = LongCalls(lambda: 0, print, Stage("disk")), [], Connection()
 
     def call(name, count):
         for _ in range(count):

@@ -117,6 +117,7 @@ class ShardReporter:
     def attach(self, meter: Meter) -> None:
         """Use the meter of this node's server, for its latency and for samples of its requests."""
         self._latency = meter.latency
+        self._pressure = meter.pressure
         self._sample = RequestSample(meter)
 
     def measure(self) -> None:
@@ -231,6 +232,7 @@ class ShardReporter:
             history=self._reconciler.history,
             tablets=self._reconciler.idle_tablets(),
             latency=self._latency(),
+            pressure=self._pressure(),
             outdated=self._context.views.outdated,
             version=__version__,
             disk_full=self._refusal(),

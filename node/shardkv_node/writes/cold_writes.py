@@ -48,7 +48,8 @@ class ColdWrites:
         """Take over a frame that needs the disk or a long step, and return whether it did. It must be checked."""
         if self._disk.are_in_memory(self._lookups(frame)):
             return False
-        self._disk.start(self._fetch(incoming, frame))
+        if not self._disk.puts_off(incoming, frame, is_shared=is_shared(incoming[0], frame)):
+            self._disk.start(self._fetch(incoming, frame))
         return True
 
     async def _fetch(self, incoming: Incoming, frame: Write) -> None:

@@ -18,9 +18,11 @@ from shardkv_node.writes.lanes import Lane, Lanes
 from shardkv_node.writes.queued_write import QueuedWrite
 from shardkv_node.writes.write_queue import GROUP_BYTES, queued_size
 
-ROWS_MIN = 1024
+ROWS_MIN = 2048
 ROWS_MAX = 4 * GROUP_BYTES // ROW_BYTES
 """Bounds of the length of a queue."""
+GROUPS_PER_COMMIT = 4
+"""The slack of the event loop is that of a commit, which takes about as long as this many groups."""
 TIMED_FROM_S = 0.02
 """A quicker group is not measured while its queue may have the full length, since that would change nothing."""
 
@@ -63,6 +65,6 @@ class LaneStages:
         if seconds > TIMED_FROM_S or stage.latency_s > TIMED_FROM_S or stage.limit < ROWS_MAX:
             rows = sum(map(queued_size, items)) // ROW_BYTES
             is_one_frame = len(items) == 1 and not items[0].patience_of_rows
-            stage.note_finished(rows, seconds, self._tick.slack_s, is_one_request=is_one_frame)
+            stage.note_finished(rows, seconds, self._tick.slack_s / GROUPS_PER_COMMIT, is_one_request=is_one_frame)
         if stage.on_room is not None:
             stage.on_room()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from shardkv.metrics import Latency
+from shardkv.metrics import Latency, Pressure
 from shardkv.topology.documents import TopologyBound
 
 
@@ -167,6 +167,7 @@ class NodeReport(msgspec.Struct, frozen=True):
     version: str = "0.1.0"
     """Its version of shardkv. 0.1.0 does not send it."""
     latency: Latency | None = None
+    pressure: Pressure | None = None
     history: int | None = None
     """The rebuild counter in the topology that it has carried out. None: there is none yet, or it runs 0.2.0."""
     tablets: list[TabletReport] = []

@@ -20,7 +20,7 @@ from shardkv.control.status.machine_status import MachineSurvival
 from shardkv.control.status.open_snapshots import SnapshotStatus
 from shardkv.control.status.repairs import Repair
 from shardkv.control.status.zone_status import ZoneSurvival
-from shardkv.metrics import Latency
+from shardkv.metrics import Latency, Pressure
 from shardkv.topology.documents import (
     ChangeKind,
     ControllerSettings,
@@ -357,6 +357,8 @@ class Status(msgspec.Struct, frozen=True, omit_defaults=True):
     process runs 0.6.0 or earlier."""
     snapshots: list[SnapshotStatus] = []
     """The open snapshots, the oldest first."""
+    pressure: dict[str, Pressure] = {}
+    """The nodes and routers that are overloaded or short of memory."""
 
 
 Settings = ControllerSettings

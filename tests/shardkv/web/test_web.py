@@ -162,6 +162,23 @@ def test_the_alert_for_machines_ignores_a_reboot_and_keyspaces_with_one_copy(tmp
 
 
 @needs_prometheus
+def test_the_alerts_for_overload_and_memory_ignore_a_short_burst(tmp_path):
+    series = [
+        {"series": f'shardkv_{metric}{{process="{name}"}}', "values": values}
+        for metric in ("overloaded", "short_of_memory")
+        for name, values in (("lasting", "1x20"), ("burst", "0x14 1 0x5"))
+    ]
+    firing = {
+        "expr": 'count by (process) (ALERTS{alertstate="firing"})',
+        "eval_time": "16m",
+        "exp_samples": [{"labels": '{process="lasting"}', "value": 2}],
+    }
+    tests = [{"interval": "1m", "input_series": series, "promql_expr_test": [firing]}]
+    (tmp_path / "test.yml").write_text(json.dumps({"rule_files": [str(CONFIGS / "alerts.yml")], "tests": tests}))
+    subprocess.run(["promtool", "test", "rules", tmp_path / "test.yml"], check=True)
+
+
+@needs_prometheus
 def test_the_alerts_for_queues_fire(tmp_path):
     values = {
         'oldest_wait_seconds{queue="late"}': 601,

@@ -1,0 +1,31 @@
+"""Says which processes are overloaded or short of memory, and what would help."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from shardkv.metrics import DISK_STAGE, MEMORY_STAGE, Pressure
+from shardkv.units import counted
+
+_MORE_CAPACITY = {
+    "node": "Send less, give it more CPU time, or add nodes. If it is the only one, look for hot keys.",
+    "router": "Send less, give it more CPU time, or add routers.",
+}
+_REMEDIES = {
+    DISK_STAGE: "Give it more memory or a faster disk, or add nodes.",
+    MEMORY_STAGE: "Give it more memory, or send fewer large calls at once.",
+}
+
+
+def pressure_findings(role: str, name: str, pressure: Pressure | None) -> Iterator[tuple[str, str]]:
+    """Yield each problem of a process: a sentence that names it, and its details with the remedy."""
+    if pressure is None:
+        return
+    process = f"{role.capitalize()} {name}"
+    if pressure.refused:
+        stage = max(pressure.refused, key=pressure.refused.__getitem__)
+        requests = counted(sum(pressure.refused.values()), "request")
+        remedy = _REMEDIES.get(stage) or _MORE_CAPACITY.get(role, "")
+        yield f"{process} is overloaded.", f"It has just refused {requests}, mostly {stage}. {remedy}"
+    if pressure.memory_problem:
+        yield f"{process} is short of memory.", pressure.memory_problem

@@ -1,0 +1,90 @@
+"""The rules of stages and waiting lines, without time. tests/simulation/scenarios/overload.py has them in a cluster."""
+
+import pytest
+
+from shardkv.hybrid_clock import COUNTER_BITS
+from shardkv.transport.admission import Freshness
+from shardkv.transport.stages import QUEUEING_S, Stage, TimedStage
+from shardkv.transport.waiting_line import RANK_MS, WaitingLine, rank_of
+from shardkv.wire.frames import Read
+
+
+class Connection:
+    closed = False
+
+
+def add(line, connection, number, *, sent_s=0.0, timeout_s=5.0):
+    read = Read(number, round(sent_s * 1000) << COUNTER_BITS, 0, round(timeout_s * 1000), [b"k"])
+    line.add((connection, read, sent_s + timeout_s), 10, sent_s + timeout_s)
+    return read
+
+
+def drain(line, now=0.0, needed_s=0.0):
+    """Return the ids of the started requests, and of the refused ones."""
+    started, late = [], []
+    while found := line.pop(now, needed_s, late):
+        started.append(found[0][1].id)
+    return started, [request.id for _, request, _ in late]
+
+
+@pytest.fixture
+def line():
+    return WaitingLine(Stage("reads"), 0)
+
+
+def test_a_light_caller_passes_a_heavy_one_whose_requests_keep_their_order(line):
+    heavy = Connection()
+    for number in range(50):
+        add(line, heavy, number, sent_s=number / 50)
+    add(line, Connection(), 99)
+    assert drain(line) == ([0, 99, *range(1, 50)], [])
+
+
+def test_only_what_can_finish_is_started(line):
+    connection, closed = Connection(), Connection()
+    add(line, connection, 1, sent_s=0)  # past its deadline
+    add(line, connection, 2, sent_s=1.1)  # nearly
+    add(line, connection, 3, sent_s=3)
+    add(line, connection, 4, sent_s=6, timeout_s=0.1)  # has never had more time
+    add(line, closed, 5, sent_s=6)
+    closed.closed = True
+    assert drain(line, now=6, needed_s=0.5) == ([3, 4], [1, 2])
+
+
+@pytest.mark.parametrize(("now", "is_ranked"), [(4.9, True), (5.1, False)])
+def test_refusals_rank_the_requests_but_a_pause_of_the_process_does_not(line, now, is_ranked):
+    connection = Connection()
+    line.choose_order(now)
+    for number in range(10):
+        add(line, connection, number)
+    fresh = [add(line, connection, number, sent_s=number * RANK_MS / 1000) for number in range(50, 70)]
+    line.remove_late(now, 0.5, [])
+    assert drain(line, now)[0] == [read.id for read in (sorted(fresh, key=rank_of) if is_ranked else fresh)]
+    line.choose_order(now + 10)
+    assert not line.is_ranked
+
+
+def settled_limit(seconds_for, slack_s=0.0):
+    stage = TimedStage("writes", 10, 10_000, int)
+    for _ in range(50):
+        amount = stage.limit + 1  # the last request always exceeds it
+        stage.note_finished(amount, seconds_for(amount), slack_s)
+    return stage.limit
+
+
+def test_a_stage_takes_what_it_finishes_quickly():
+    assert settled_limit(lambda amount: amount / 1000) == pytest.approx(1000 * QUEUEING_S, rel=0.1)
+
+
+def test_a_slow_disk_is_no_load_but_a_lagging_loop_is():
+    assert settled_limit(lambda _: 1.0) == 10_000
+    assert settled_limit(lambda _: 1.0, slack_s=1.0) == 10
+
+
+def test_a_backlog_that_grows_slowly_is_no_change_of_the_clock():
+    fresh = Freshness(0)
+    for wall_ms in range(0, 10_001, 10):
+        fresh.held_at = now = wall_ms / 1000
+        late_ms = fresh.late_ms(1000 + wall_ms // 2, wall_ms, now)
+    assert late_ms == 5000
+    assert fresh.late_ms(6000 - 2000, wall_ms, now) == 5000, "the sender's clock was set back"
