@@ -4,8 +4,11 @@ import pytest
 
 from tests.simulation.scenarios import SCENARIOS
 
+DEFAULT = {"flood_of_reads_that_need_every_node", "burst_that_fits_into_its_timeouts_finishes"}
 
-@pytest.mark.long
-@pytest.mark.parametrize("name", SCENARIOS)
+
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=() if name in DEFAULT else pytest.mark.long) for name in SCENARIOS]
+)
 def test_scenario(simulator, name):
     simulator.assert_no_finding(1, "--scenario", name)

@@ -1,9 +1,10 @@
-"""The rules S8 to S10 and S12 of REPLICATION.md, clause by clause: (scenario, finding, edits), as in __init__.py."""
+"""The rules S8 to S10, S12 and S17 of REPLICATION.md: (scenario, finding, edits), as in __init__.py."""
 
 from shardkv.control.jobs import link_handovers
 from shardkv.control.state import links
 from shardkv_node.replication.core.link_watch import LinkWatch
 from shardkv_node.replication.core.primary import Primary
+from shardkv_node.replication.replication import Replication
 from shardkv_node.transactions.peers import Peers
 from shardkv_node.writes.committer import Committer
 from shardkv_node.writes.lanes import Lanes
@@ -31,6 +32,11 @@ LAG_REMOVALS = {
         EVEN,
         "removes replicas",
         (LinkWatch._judge_own_link, "len(reports) >= 2 and 2 * len(reports) > len(witnesses)", "bool(reports)"),
+    ),
+    "S17": (
+        "even_lack_of_cpu_time_removes_no_replica",
+        "removes replicas",
+        (Replication.run, ").slack_s", ").slack_s * 0"),
     ),
     "S12/handovers": ("link_breaks_one_way", BROKEN, _returns(link_handovers.giving_way, "set()")),
     "S12/no-peers": ("link_breaks_between_nodes_that_share_no_shard", BROKEN, _returns(Peers.unreachable, {})),

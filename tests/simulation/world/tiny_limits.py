@@ -38,10 +38,10 @@ CONSTANTS = {
     f"{ENGINE}.transfer.memtable_dump": {"SLICE_ROWS": 16, "SLICE_BYTES": 2000},
     f"{ENGINE}.write_admission": {"TOTAL_BYTES_MIN": 0},
     f"{ENGINE}.writes.history": {"CHANGE_ROW_BYTES": 200},
-    "shardkv_node.disk_reads": {"STEP_LOOKUPS": 4, "FEW_MISSES": 2, "ATTEMPTS_MAX": 3},
+    "shardkv_node.disk_reads": {"STEP_LOOKUPS": 4, "FEW_MISSES": 2, "ATTEMPTS_MAX": 3, "WAITING_BATCHES_MAX": 1},
     "shardkv_node.reads.cold_gets": {"KEPT_BYTES_MAX": 200},
-    "shardkv_node.reads.long_calls": {"STEP_ROWS": 10, "STEP_BYTES": 4000},
     "shardkv_node.replication.log.segments": {"SEGMENT_BATCHES": 500},
+    "shardkv_node.reads.long_calls": {"STEP_ROWS": 10, "STEP_BYTES": 4000, "READY_MAX": 2},
     "shardkv_node.replication.log.storage": {"GROUPS_PER_STEP": 2},
     "shardkv_node.replication.log.stream": {"GROUPS_PER_READ": 3},
     "shardkv_node.reads.row_reads": {"PAGE_STEPS_MAX": 2},
@@ -68,6 +68,7 @@ CONSTANTS = {
     **{f"shardkv.tables.{form}.client": {"FIRST_BATCH_ROWS": 2} for form in FORMS},
     **{f"shardkv.tables.{form}.steps": {"STEP_KEYS": 12} for form in FORMS},
     **{f"shardkv.tables.{form}.writes": {"COLUMN_RECORDS_MIN": 2} for form in FORMS},
+    "shardkv.transport.waiting_room": {"IDLE_ROWS": 16, "ALLOWANCE_MAX": 32},
     "shardkv.transport.open_requests": {"BULK_BYTES": 1000},
 }
 """By module: the small value of each."""
