@@ -50,7 +50,7 @@ CAUSES = {
 }
 """Where the time of a slow request can go, and how the command line and the page call it."""
 DISK_STAGE = "reads from the disk"
-MEMORY_STAGE = "large calls"
+MEMORY_STAGE = "memory"
 """The kinds of work in `Pressure.refused` that more CPU time would not help."""
 
 Span = tuple[float, float]

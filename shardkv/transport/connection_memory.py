@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from shardkv.errors import Overloaded
+from shardkv.metrics import MEMORY_STAGE
 from shardkv.transport.admission import overloaded
 from shardkv.transport.memory_budget import Allotment
 from shardkv.wire.frames import Request
@@ -17,7 +18,6 @@ if TYPE_CHECKING:
     from shardkv.transport.server import Server
     from shardkv.transport.server_connection import ServerConnection
 
-STAGE_NAME = "memory"
 RETRY_AFTER_S = 0.25
 NEEDED_SHARE = 1 / 5
 NEEDED_MAX_S = 2.0
@@ -95,7 +95,7 @@ class ConnectionMemory:
 
         def on_late() -> None:
             allotment.release()
-            self._server.room.refused[STAGE_NAME] += 1
+            self._server.meter.refused[MEMORY_STAGE] += 1
             refuse(self.refusal())
 
         if deadline is not None and allotment.timer is None:
@@ -107,7 +107,7 @@ class ConnectionMemory:
         me = self._server.me()
         message = f"{me.role.capitalize()} {me.name} has more large calls than fit into its memory."
         refusal = overloaded(message, retry_after_s=RETRY_AFTER_S)
-        refusal.detail["behind"] = STAGE_NAME
+        refusal.detail["behind"] = MEMORY_STAGE
         return refusal
 
     def empty_reply(self, request_id: int) -> None:

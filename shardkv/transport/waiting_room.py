@@ -86,13 +86,6 @@ class WaitingRoom:
         """Whether requests wait for CPU time."""
         return self._was_behind
 
-    def waiting(self) -> Counter[str]:
-        """Return the number of waiting requests, by the name of their stage."""
-        counts = Counter[str]()
-        for stage, line in self._lines.items():
-            counts[stage.name] += len(line)
-        return counts
-
     def admit(self, batch: list[Incoming], now: float) -> list[Incoming]:
         """Return the requests that start now, and keep the others."""
         if now - self._turned_at > CHECK_S:

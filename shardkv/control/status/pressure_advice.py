@@ -26,6 +26,7 @@ def pressure_findings(role: str, name: str, pressure: Pressure | None) -> Iterat
         stage = max(pressure.refused, key=pressure.refused.__getitem__)
         requests = counted(sum(pressure.refused.values()), "request")
         remedy = _REMEDIES.get(stage) or _MORE_CAPACITY.get(role, "")
-        yield f"{process} is overloaded.", f"It has just refused {requests}, mostly {stage}. {remedy}"
+        kind = "large ones" if stage == MEMORY_STAGE else stage
+        yield f"{process} is overloaded.", f"It has just refused {requests}, mostly {kind}. {remedy}"
     if pressure.memory_problem:
         yield f"{process} is short of memory.", pressure.memory_problem
