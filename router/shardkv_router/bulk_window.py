@@ -16,6 +16,8 @@ from shardkv.transport.turns import Turns
 WINDOW_DIVISOR = 4
 """The window is this fraction (1/4) of the limits of a connection. By default that is two full groups of the node, so
 it never waits for the router."""
+GROWTH_DIVISOR = 16
+"""A window that has shrunk grows by this fraction of each served frame. So about that share is sent twice."""
 SET_ASIDE_AFTER_S = 1.0
 """Time without an answer after which the frames in flight no longer count."""
 
@@ -27,7 +29,7 @@ class BulkWindow(Generic[T]):
 
     def __init__(self, limits: Limits) -> None:
         self.waiting = Turns[T]()
-        self._bytes_max = limits.bytes_in_flight_max // WINDOW_DIVISOR
+        self._bytes_max = self._full_bytes = limits.bytes_in_flight_max // WINDOW_DIVISOR
         self._frames_max = limits.requests_in_flight_max // WINDOW_DIVISOR
         self._sent: dict[object, int] = {}
         """The frames in flight, with their sizes."""
@@ -55,6 +57,10 @@ class BulkWindow(Generic[T]):
         self._sent[frame] = size
         self._sent_bytes += size
 
-    def on_ended(self, frame: object, now: float) -> None:
-        self._sent_bytes -= self._sent.pop(frame, 0)
+    def on_ended(self, frame: object, now: float, *, was_skipped: bool = False) -> None:
+        """`was_skipped`: the node had no memory for it, so the window shrinks by its size."""
+        size = self._sent.pop(frame, 0)
+        self._sent_bytes -= size
         self._progress_at = now
+        grown_bytes = self._bytes_max + (-size if was_skipped else size // GROWTH_DIVISOR)
+        self._bytes_max = min(max(grown_bytes, 0), self._full_bytes)

@@ -72,13 +72,17 @@ class FrameGate:
         if not allotment.on_turn:
             self._pool.wait(allotment, length, self._connection, partial(self._on_turn, frame))
         is_soon = allotment.has_turn or (not self.skipped and len(self._pool.waiting) <= PAUSED_MAX)
-        if self.paused is None and is_soon:
+        if self.paused is None and is_soon and self._is_client:  # behind the frame of a router are other callers
             self.paused = frame
             self._pause_timer = self._server.loop.call_later(PAUSE_S, self._on_paused)
         if self._pause_timer is not None:
             return None
         self._skip(frame)
         return False
+
+    @property
+    def _is_client(self) -> bool:
+        return self._connection.peer is not None and self._connection.peer.role == "client"
 
     def _frame_at(self, head: bytes) -> _WaitingFrame | None:
         """Return a frame with its allotment. None: it needs none, like all that goes first on a server."""
@@ -98,8 +102,7 @@ class FrameGate:
     def _invitation_for(self, mark: Hashable) -> Allotment | None:
         """A client may send a frame again on another connection, or on this one but joined with other rows."""
         expected = self._server.memory.expected_frames
-        peer = self._connection.peer
-        while mark not in expected and self._invited and peer is not None and peer.role == "client":
+        while mark not in expected and self._invited and self._is_client:
             oldest = next(iter(self._invited))
             del self._invited[oldest]
             mark = oldest.mark

@@ -237,9 +237,11 @@ class MemoryBudget:
         self.expected_frames: dict[Hashable, Allotment] = {}
         """The invitations for skipped frames, by what a frame keeps when it is sent again. See `FrameGate`."""
 
-    def resize(self, bytes_max: int, pool_bytes_max: int = UNLIMITED_BYTES) -> None:
+    def resize(self, bytes_max: int, pool_bytes_max: int = UNLIMITED_BYTES, *, request_copies: int = 1) -> None:
+        """`request_copies`: how many times its size a request takes while it is served."""
         self.bytes_max = bytes_max
-        self.requests.limit = self.replies.limit = min(bytes_max // POOL_DIVISOR, pool_bytes_max)
+        self.requests.limit = min(bytes_max // POOL_DIVISOR // request_copies, pool_bytes_max)
+        self.replies.limit = min(bytes_max // POOL_DIVISOR, pool_bytes_max)
 
     @property
     def used_bytes(self) -> int:

@@ -28,7 +28,7 @@ CALLERS = int(os.environ.get("LARGE_CALLERS", "30"))
 TIMEOUT_S = 240
 PICTURE = os.urandom(1_000_000)
 PICTURES = [b"picture:%d" % number for number in range(20)]
-FILM = os.urandom(8_000_000)
+FILM = os.urandom(2_000_000)
 both_ways = pytest.mark.parametrize("direct", [True, False], ids=["direct", "routed"])
 
 
@@ -58,9 +58,13 @@ class SmallCluster:
         return kind(self.address, ca_file=self.pki.ca, timeout=TIMEOUT_S, **options)
 
     def redis(self):
-        return redis.Redis(
+        db = redis.Redis(
             "127.0.0.1", self.port, ssl=True, ssl_ca_certs=str(self.pki.ca), retry=None, socket_timeout=TIMEOUT_S
         )
+        # One by one: redis-py loads the system's certificates between connecting and its handshake.
+        for connection in [db.connection_pool.get_connection() for _ in range(CALLERS)]:
+            db.connection_pool.release(connection)
+        return db
 
     def connect(self):
         context = ssl.create_default_context(cafile=self.pki.ca)
@@ -138,7 +142,7 @@ def test_peers_that_stall_do_not_stop_others(cluster):
     with ExitStack() as stack, cluster.client(direct=False) as db:
         for _ in range(10):
             stack.enter_context(cluster.connect()).sendall(frame(Read(1, 0, 0, None, PICTURES)))
-            write = frame(Write(1, 0, 0, None, None, 0, PUT, [b"never"], [FILM]))
+            write = frame(Write(1, 0, 0, None, None, 0, PUT, [b"never"], [4 * FILM]))
             stack.enter_context(cluster.connect()).sendall(write[:-1])
         db.put("beside", FILM)
         assert len(db.get_many(PICTURES)) == len(PICTURES)

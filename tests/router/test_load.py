@@ -18,6 +18,7 @@ from shardkv.transport.stages import Stage
 from shardkv.wire.frames import Read, Values, Write
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Op, Page, ScanRequest
+from shardkv_router.bulk_window import BulkWindow
 from shardkv_router.client_request import ClientRequest
 from shardkv_router.protocols.backend import ProtocolBackend
 from shardkv_router.protocols.cursors import Cursors
@@ -136,8 +137,7 @@ async def test_a_nodes_refusal_arrives_before_the_router_gives_up():
         assert type(await caller.error()) is Overloaded
 
 
-async def test_a_frame_that_a_node_has_skipped_is_sent_again(monkeypatch):
-    monkeypatch.setattr("shardkv.transport.frame_gate.PAUSE_S", 0)
+async def test_a_frame_that_a_node_has_skipped_is_sent_again():
     async with router_world(node := Node("node-1")) as world:
         node.server.memory.resize(256 * MIB, MIB)
         taken, large = fill(node.server.memory.requests), write(b"a")
@@ -148,6 +148,16 @@ async def test_a_frame_that_a_node_has_skipped_is_sent_again(monkeypatch):
         taken.release()
         assert not (await writer.answered()).problems
         assert [*map(type, node.asked)] == [Read, Write]
+
+
+def test_the_window_for_bulk_writes_shrinks_to_what_its_node_has_room_for():
+    window = BulkWindow(DEFAULT_LIMITS)
+    for number in range(100):
+        window.waiting.add("caller", MIB, number)
+    for frame in window.release(0):
+        window.on_sent(frame, MIB)
+        window.on_ended(frame, 0, was_skipped=frame >= 4)
+    assert len(window.release(0)) == 4
 
 
 async def test_only_light_callers_share_a_frame_and_its_turn():
