@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from shardkv.admin.admin_connection import AdminConnection
+from shardkv.client.core.endurance import Endurance
 from shardkv.errors import InvalidArgument
 from shardkv.write_batch import Text, pack_text
 
@@ -39,8 +40,10 @@ class BackupCalls:
         raise NotImplementedError
 
     def _backup_client(self, keyspace: str) -> Client[bytes]:
-        """Return a client that can move the largest keys and values of the cluster."""
-        return self._client(keyspace, self._for_backup(0, None).limits())
+        """Return a client that can move the largest keys and values of the cluster, and outlasts an overload."""
+        client = self._client(keyspace, self._for_backup(0, None).limits())
+        client._endurance = Endurance()
+        return client
 
     def create_backup(
         self,

@@ -15,10 +15,12 @@ from shardkv.backoff import backoff_s
 from shardkv.backup.results import OnProgress
 from shardkv.client.blocking.connection import BlockingConnection, reason_of
 from shardkv.client.core.outcome import ConnectionLost
+from shardkv.client.core.retries import overload_pause_s
 from shardkv.errors import (
     DeadlineExceeded,
     InvalidArgument,
     OutcomeUnknown,
+    Overloaded,
     RouterUnavailable,
     RoutingError,
     ShardKVError,
@@ -167,12 +169,19 @@ class Cluster:
         return NodeLink(name, connection, self.timeout_s)
 
     def retrying(self, attempt: Callable[[], T], on_failure: Callable[[ShardKVError], object]) -> T:
-        """Repeat `attempt` while the cluster is unavailable, for up to `timeout_s` after the first failure."""
+        """Repeat `attempt` while the cluster is unavailable, for up to `timeout_s` after the first failure.
+
+        An overload may last for any time.
+        """
         failures = 0
         end = 0.0
         while True:
             try:
                 return attempt()
+            except Overloaded as error:
+                end = 0.0
+                pause_s = overload_pause_s(error)
+                on_failure(error)
             except RETRIED as error:
                 end = end or time.monotonic() + self.timeout_s
                 pause_s = min(backoff_s(failures, initial_s=PAUSE_MIN_S, max_s=PAUSE_MAX_S), end - time.monotonic())

@@ -39,8 +39,9 @@ from shardkv.backup.location.objects import Outage, UploadInterrupted
 from shardkv.backup.location.repository import Location, Repository, describe, open_objects, unless_outage
 from shardkv.backup.results import Backup, Progress
 from shardkv.backup.transfer import Transfer
+from shardkv.client.core.retries import overload_pause_s
 from shardkv.control.commands.losses import losses_of
-from shardkv.errors import InvalidArgument, ShardKVError, StorageError, StoreLocked
+from shardkv.errors import InvalidArgument, Overloaded, ShardKVError, StorageError, StoreLocked
 from shardkv.names import check_name
 from shardkv.wire.backup import DUMP, BackupPiece, BackupRead, BackupShard, PinnedShard
 from shardkv.wire.messages import Op
@@ -201,7 +202,10 @@ class _BackupRun:
                 self._cuts_without_progress = 0  # each shard of a bad disk may need a cut
                 followers.damaged.add((damage.node, damage.shard))
                 continue
-            if self._cuts_without_progress >= CUTS_WITHOUT_PROGRESS_MAX:
+            if isinstance(error, Overloaded):
+                self._cuts_without_progress = 0
+                time.sleep(overload_pause_s(error))
+            elif self._cuts_without_progress >= CUTS_WITHOUT_PROGRESS_MAX:
                 raise error
             self._report(error)
 

@@ -16,6 +16,7 @@ from shardkv.client.aio.transport import AsyncTransport
 from shardkv.client.core import requests
 from shardkv.client.core.calls import CallState, ClientCall, WriteCall, raise_failure
 from shardkv.client.core.connecting import closed_error
+from shardkv.client.core.endurance import Endurance
 from shardkv.client.core.inner_calls import check_inner_calls
 from shardkv.client.core.retries import Attempts, SessionPool
 from shardkv.client.core.scan import ScanPlan
@@ -37,6 +38,8 @@ class AsyncRunner:
         """Equal for clients that are known to share their keys."""
         self._timeout_s = to_timeout_s(timeout, DEFAULT_TIMEOUT_S)
         self._sessions = SessionPool() if retry_writes else None
+        self._endurance: Endurance | None = None
+        """Set by a task whose calls must outlast an overload."""
         self._closed = False
 
     async def close(self) -> None:
@@ -110,7 +113,7 @@ class AsyncRunner:
         self, calls: Sequence[ClientCall], timeout_s: float, deadline: float, exchange: Exchange | None
     ) -> None:
         """Implement `_run`, one window of calls at a time. `exchange`: for the first one; None: it was already sent."""
-        attempts = Attempts(calls, self._sessions, timeout_s, deadline)
+        attempts = Attempts(calls, self._sessions, timeout_s, deadline, self._endurance)
         try:
             while now := attempts.window():
                 if exchange is not None:

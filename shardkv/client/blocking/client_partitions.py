@@ -23,7 +23,7 @@ from shardkv.client.core.partitions import (
     within,
 )
 from shardkv.client.core.scan import ScanPlan, pairs_of
-from shardkv.errors import InvalidArgument, ShardKVError, SnapshotLost, TryAgain
+from shardkv.errors import InvalidArgument, Overloaded, ShardKVError, SnapshotLost, TryAgain
 from shardkv.units import to_timeout_s
 from shardkv.wire.checks import to_bounds
 from shardkv.wire.messages import Page, ScanRequest
@@ -69,7 +69,7 @@ class ClientPartitions(ClientBase[Out, Value, In]):
         """Iterate over (key, value) of a partition, in key order, with the login and the codec of this client.
 
         The rows come directly from the nodes, where possible. `timeout`: how long each page waits for an unavailable
-        shard. Default: two minutes.
+        shard. Default: two minutes, and for as long as the cluster is overloaded.
         """
         rows_of = pairs_of(self._decode, self._decode_value)
         pages = self._partition_pages(partition, scan_of(partition), timeout)
@@ -95,6 +95,8 @@ class ClientPartitions(ClientBase[Out, Value, In]):
             try:
                 self._run_one(call, timeout_s)
             except ShardKVError as error:
+                if isinstance(error, Overloaded) and timeout is None and give_up_at is not None:
+                    give_up_at = time.monotonic() + patience_s
                 if not is_outage(error) or time.monotonic() >= (give_up_at or started_at + patience_s):
                     raise
                 if give_up_at is None:

@@ -10,6 +10,7 @@ from shardkv.client.blocking.transport import BlockingTransport
 from shardkv.client.core import requests
 from shardkv.client.core.calls import CallState, ClientCall, WriteCall, raise_failure
 from shardkv.client.core.connecting import closed_error
+from shardkv.client.core.endurance import Endurance
 from shardkv.client.core.inner_calls import check_inner_calls
 from shardkv.client.core.retries import Attempts, SessionPool
 from shardkv.client.core.scan import ScanPlan
@@ -31,6 +32,8 @@ class BlockingRunner:
         """Equal for clients that are known to share their keys."""
         self._timeout_s = to_timeout_s(timeout, DEFAULT_TIMEOUT_S)
         self._sessions = SessionPool() if retry_writes else None
+        self._endurance: Endurance | None = None
+        """Set by a task whose calls must outlast an overload."""
         self._closed = False
 
     def close(self) -> None:
@@ -102,7 +105,7 @@ class BlockingRunner:
 
     def _drive(self, calls: Sequence[ClientCall], timeout_s: float, deadline: float, exchange: Exchange | None) -> None:
         """Implement `_run`, one window of calls at a time. `exchange`: for the first one; None: it was already sent."""
-        attempts = Attempts(calls, self._sessions, timeout_s, deadline)
+        attempts = Attempts(calls, self._sessions, timeout_s, deadline, self._endurance)
         try:
             while now := attempts.window():
                 if exchange is not None:

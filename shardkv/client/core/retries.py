@@ -22,6 +22,7 @@ from math import inf
 
 from shardkv.backoff import backoff_s
 from shardkv.client.core.calls import CallState, ClientCall, Session, WriteCall, worst
+from shardkv.client.core.endurance import Endurance
 from shardkv.errors import Overloaded, ShardKVError, is_behind
 from shardkv.platform.forks import SAME_PROCESS, call_on_fork, notice_fork
 from shardkv.wire.frames import SESSION_ID_BYTES
@@ -170,6 +171,11 @@ def retry_after_s(errors: Iterable[ShardKVError | None]) -> float:
     return max((ms for ms in requested_ms if isinstance(ms, int)), default=0) / 1000
 
 
+def overload_pause_s(*refusals: ShardKVError) -> float:
+    """Return the pause of a caller that has no deadline, with jitter."""
+    return (retry_after_s(refusals) or PAUSE_MAX_S) * (1 + random.random() / 2)
+
+
 WINDOW = 4
 """Maximum number of concurrent requests of one operation on many keys."""
 
@@ -178,12 +184,18 @@ class Attempts:
     """Decides which calls to send next, and after which pause, until all are done or the deadline has passed."""
 
     def __init__(
-        self, calls: Sequence[ClientCall], sessions: SessionPool | None, timeout_s: float, deadline: float
+        self,
+        calls: Sequence[ClientCall],
+        sessions: SessionPool | None,
+        timeout_s: float,
+        deadline: float,
+        endurance: Endurance | None = None,
     ) -> None:
         self.deadline = deadline
         """Every answer extends it: it detects a lack of progress, and does not limit the whole operation."""
         self._timeout_s = timeout_s
         self._sessions = sessions
+        self._endurance = endurance
         self._waiting = calls
         self._window_size = WINDOW
         self._failures = 0
@@ -203,6 +215,7 @@ class Attempts:
         rest, self._waiting = self._waiting[len(window) :], ()
         if not rest and len(window) == 1 and window[0].state is CallState.DONE:
             return 0.0  # fast path: most operations end here
+        endures = self._endurance is not None and self._endurance.revive(window, now, self._timeout_s)
         if self._sessions is not None:
             self._sessions.take_back(call for call in window if call.state is not CallState.WAITING)
         if any(call.state is CallState.FAILED for call in window):
@@ -213,7 +226,11 @@ class Attempts:
         errors = [call.error for call in window if call.error is not None]
         left_s = self.deadline - now
         pause = 0.0 if left_s > 0 else None
-        if errors:
+        if endures:
+            pause = overload_pause_s(*errors)
+            self.deadline = now + pause + self._timeout_s
+            self._send_by = inf
+        elif errors:
             pause = self._pause_after(errors, left_s)
         self._waiting = waiting
         if pause is None:

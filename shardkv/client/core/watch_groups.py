@@ -48,7 +48,8 @@ class WatchGroup:
     def pause(self, now: float, at_least_s: float = 0.0) -> None:
         pause_s = backoff_s(self.failures, initial_s=PAUSE_INITIAL_S, max_s=PAUSE_MAX_S)
         self.failures += 1
-        self.due_at = now + max(pause_s, at_least_s) * random.uniform(0.5, 1.0)
+        jitter = random.uniform(0.5, 1.0)
+        self.due_at = now + max(pause_s * jitter, at_least_s * (0.5 + jitter))
 
     def move_past(self, pages: list[WatchPage]) -> None:
         """Replace the parts with those that follow these pages. Raises RemoteProtocolError."""

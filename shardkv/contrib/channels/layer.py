@@ -173,7 +173,7 @@ class ShardKVChannelLayer(BaseChannelLayer):
             elif station.is_listening:
                 await station.mailboxes.wait(channel, lambda: station.is_listening)
             else:
-                await station.run(station.listen())
+                await station.run(station.listen_or_pause())
         return decode_message(data)
 
     # Groups

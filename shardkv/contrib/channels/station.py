@@ -23,11 +23,13 @@ from weakref import WeakValueDictionary
 
 from shardkv.client.aio.client import AsyncClient
 from shardkv.client.blocking.green_slots import threads_are_green
+from shardkv.client.core.retries import overload_pause_s
 from shardkv.contrib.channels.format import LayerKeys, decode_envelope, encode_envelope, process_of
 from shardkv.contrib.channels.mailboxes import ChannelMailboxes
 from shardkv.errors import (
     CursorExpired,
     MessagesMissed,
+    Overloaded,
     ShardKVError,
     UnsupportedFormat,
 )
@@ -172,6 +174,14 @@ class ChannelStation:
         async with self._subscribing:
             if not self.is_listening:
                 await self._subscribe()
+
+    async def listen_or_pause(self) -> None:
+        """Like `listen`, for a receiver that calls it again. An error would end its consumer."""
+        try:
+            await self.listen()
+        except Overloaded as error:
+            log.warning("channel_not_subscribed reason=%r", error.message)
+            await asyncio.sleep(overload_pause_s(error))
 
     async def _subscribe(self) -> None:
         subscription = await self._db.subscribe(self._keys.topic_of(self.process), keep=self._keep_s)

@@ -5,11 +5,13 @@ from __future__ import annotations
 import pytest
 
 from shardkv.client.core.calls import WriteCall, complete
+from shardkv.client.core.endurance import Endurance
 from shardkv.client.core.outcome import ConnectionLost, Outcome
 from shardkv.client.core.retries import PAUSE_INITIAL_S, PAUSE_MAX_S, Attempts, SessionPool, pause_s, retry_after_s
-from shardkv.errors import Draining, OutcomeUnknown, Overloaded
+from shardkv.client.core.watch_groups import WatchGroup
+from shardkv.errors import DeadlineExceeded, Draining, OutcomeUnknown, Overloaded
 from shardkv.wire.checks import PUT
-from shardkv.wire.frames import Write
+from shardkv.wire.frames import Write, Written
 
 
 def test_pauses_grow_up_to_the_most_and_differ() -> None:
@@ -55,10 +57,12 @@ def full_for(milliseconds: int) -> Overloaded:
     return Overloaded("Full.", detail={"retry_after_ms": milliseconds})
 
 
-def run_write(*outcomes: Outcome, answer_s: float = 0.001, oversleep_s: float = 0.0) -> tuple[list[float], type]:
+def run_write(
+    *outcomes: Outcome, answer_s: float = 0.001, oversleep_s: float = 0.0, endurance: Endurance | None = None
+) -> tuple[list[float], type]:
     """Return when a write with a timeout of 5 s is sent, and the class of its error. The last outcome repeats."""
     call = WriteCall(Write(0, 0, 0, None, b"", 0, PUT, [b"k"], [b"v"]))
-    attempts = Attempts([call], SessionPool(), 5.0, 5.0)
+    attempts = Attempts([call], SessionPool(), 5.0, 5.0, endurance)
     now = 0.0
     sent_at: list[float] = []
     while window := attempts.window():
@@ -98,3 +102,17 @@ def test_nothing_is_sent_after_a_pause_that_ends_too_late() -> None:
 
 def test_refusals_do_not_hide_that_an_earlier_copy_may_have_been_applied() -> None:
     assert run_write(ConnectionLost("Cut.", sent=True), BEHIND)[1] is OutcomeUnknown
+
+
+def test_a_long_task_outlasts_an_overload_with_its_late_answers_but_no_other_outage() -> None:
+    silence = ConnectionLost("No answer.", sent=True, timed_out=True)
+    overload = [BEHIND, silence, DeadlineExceeded("Late.")] * 300
+    assert run_write(*overload, Written(0, 0), answer_s=5, endurance=Endurance())[1] is type(None)
+    assert run_write(BEHIND, silence, answer_s=5, endurance=Endurance())[1] is OutcomeUnknown
+    assert run_write(BEHIND, Draining("Away."), endurance=Endurance())[1] is Draining
+
+
+def test_a_watch_keeps_the_pause_too() -> None:
+    group = WatchGroup([])
+    group.pause(0, at_least_s=4)
+    assert 4 <= group.due_at <= 6

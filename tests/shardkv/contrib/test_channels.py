@@ -12,7 +12,7 @@ from channels.exceptions import ChannelFull, MessageTooLarge
 from django.core.exceptions import ImproperlyConfigured
 from django.utils.safestring import mark_safe
 
-from shardkv import AsyncClient, Client, ClientClosed, Limits
+from shardkv import AsyncClient, Client, ClientClosed, Limits, Overloaded
 from shardkv.contrib.channels import ShardKVChannelLayer, mailboxes, station
 from shardkv.contrib.channels.mailboxes import ChannelMailboxes
 from tests.shardkv.contrib.blocked_writes import fail_once
@@ -274,6 +274,17 @@ async def test_a_receiver_waits_until_writes_resume(new_layer, monkeypatch):
     monkeypatch.setattr(station, "RETRY_PAUSE_S", 0)
     failure = fail_once(monkeypatch, AsyncClient, "pop")
     assert await layer.receive("work") == {"type": "job"}
+    assert failure
+
+
+async def test_a_receiver_subscribes_again_after_an_overload(new_layer, monkeypatch):
+    layer = new_layer()
+    channel = f"specific.{layer._station.process}!1"
+    failure = fail_once(monkeypatch, AsyncClient, "subscribe", Overloaded("Busy.", detail={"retry_after_ms": 1}))
+    receiving = asyncio.create_task(layer.receive(channel))
+    await async_until(lambda: layer._station.is_listening or receiving.done())
+    await layer.send(channel, {"type": "job"})
+    assert await receiving == {"type": "job"}
     assert failure
 
 
