@@ -58,6 +58,11 @@ SOCKET_TIMEOUT_S = 1.0
 """Time allowed for the handshake on a Unix socket, after the one over TCP succeeded."""
 TIMEOUT_SHARE = 0.01
 """The socket timeout is updated only if it is off by more than this share: each update costs a system call."""
+KERNEL_WAIT_S = 0.01
+"""Maximum timeout of a send or receive in the kernel. It starts again whenever the process gets a signal, or is stopped
+and continued. So `poll`, which keeps its deadline, does the rest of a longer wait."""
+POLL_S_MAX = 24 * 3600
+"""`poll` takes milliseconds in 31 bits, and timeouts may be longer."""
 TIMERS_CHECK_INTERVAL_S = 1.0
 """How often to check whether the process has interval timers, whose signals interrupt system calls."""
 JOINED_BYTES_MAX = 64 * KIB
@@ -275,7 +280,7 @@ class BlockingConnection:
             if failure is not None and not isinstance(failure, BlockingIOError | TimeoutError):
                 raise failure
             if failure is not None and sent == len(frame):
-                self._on_silence(deadline, sending=False)
+                self._on_socket_timeout(deadline, sending=False)
             while sent < len(frame):
                 sent += self._send(frame[sent:], deadline)
             while not outcomes:
@@ -393,13 +398,23 @@ class BlockingConnection:
         """Send data and return how many bytes the kernel took: 0 after a timeout. Raises the errors of
         `_on_silence`."""
         self._set_timeout(self._wait_s(deadline))
-        if not self._polls or system.wait_ready([self._sock.fileno()], self._timeout_s, writing=True):
-            with suppress(BlockingIOError, TimeoutError):
-                sent = (self._tls or self._sock).send(data)
-                self._pinged = False
-                return sent
-        self._on_silence(deadline, sending=True)
-        return 0
+        if self._polls and not system.wait_ready([self._sock.fileno()], self._timeout_s, writing=True):
+            self._on_silence(deadline, sending=True)
+            return 0
+        try:
+            sent = (self._tls or self._sock).send(data)
+        except (BlockingIOError, TimeoutError):
+            self._on_socket_timeout(deadline, sending=True)
+            return 0
+        self._pinged = False
+        return sent
+
+    def _on_socket_timeout(self, deadline: float, *, sending: bool) -> None:
+        """Finish a wait that the kernel has ended after KERNEL_WAIT_S. Raises the errors of `_on_silence`."""
+        wait_s = min(self._wait_s(deadline), POLL_S_MAX)
+        if self._kernel_timeouts and system.wait_ready([self._sock.fileno()], wait_s, writing=sending):
+            return
+        self._on_silence(deadline, sending=sending)
 
     def _wait_s(self, deadline: float) -> float:
         """Return how long to wait for the peer now: until the deadline, or until it must be pinged."""
@@ -438,7 +453,7 @@ class BlockingConnection:
         self._steady_until = 0.0
         self._timeout_s = remaining_s * (1 + TIMEOUT_SHARE / 2)
         if self._kernel_timeouts:
-            system.set_kernel_timeouts(self._sock, self._timeout_s)
+            system.set_kernel_timeouts(self._sock, min(self._timeout_s, KERNEL_WAIT_S))
         else:
             self._sock.settimeout(self._timeout_s)
 
@@ -458,7 +473,7 @@ class BlockingConnection:
             if count is None:
                 count = (tls or self._sock).recv_into(self._inbox.room())
         except (BlockingIOError, TimeoutError):
-            self._on_silence(deadline, sending=False)
+            self._on_socket_timeout(deadline, sending=False)
             return
         if not count and tls is None:
             raise ConnectionResetError("it was closed")

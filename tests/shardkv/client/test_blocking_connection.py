@@ -144,3 +144,28 @@ def test_all_addresses_of_a_host_together_have_until_the_deadline(monkeypatch: p
                 deadline=began + 0.6,
             )
         assert 0.5 < time.monotonic() - began < 30, "not 0.6 s for each of them"
+
+
+def test_the_deadline_holds_while_something_else_keeps_interrupting_the_wait() -> None:
+    """SIGSTOP and SIGCONT do that too: either way, Python repeats the system call with its whole timeout."""
+
+    def interrupt() -> None:
+        while not ended.wait(0.03) and time.monotonic() < started_at + 10:
+            signal.pthread_kill(waiter, signal.SIGUSR1)
+
+    ended = threading.Event()
+    waiter = threading.get_ident()
+    started_at = time.monotonic()
+    before = signal.signal(signal.SIGUSR1, lambda *_: None)
+    thread = threading.Thread(target=interrupt)
+    thread.start()
+    ours, theirs = socket.socketpair()
+    try:
+        with ours, theirs:
+            (lost,) = ask(BlockingConnection(ours, "node", DEFAULT_LIMITS), [raw(b"k")], 0.2)
+    finally:
+        ended.set()
+        thread.join()
+        signal.signal(signal.SIGUSR1, before)
+    assert isinstance(lost, ConnectionLost) and lost.timed_out
+    assert time.monotonic() < started_at + 10

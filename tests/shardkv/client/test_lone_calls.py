@@ -113,7 +113,9 @@ def converse(seed, method):
     with ours, theirs:
         connection = BlockingConnection(ours, "node", DEFAULT_LIMITS)
         connection.replaceable, connection._next_id = True, 5
-        connection._sock = SimpleNamespace(send=send, recv_into=recv_into, setsockopt=lambda *_: None)
+        connection._sock = SimpleNamespace(
+            send=send, recv_into=recv_into, setsockopt=lambda *_: None, fileno=ours.fileno
+        )
         failures, sizes, unread[:] = [None], [999], reply(5)
         connection.request_small(Read(0, 0, 0, None, [b"first"]), time.monotonic() + 60)
         failures, sizes = [None] * 6 + [BlockingIOError(), ConnectionResetError("reset")], [999, 999, 9]
@@ -124,6 +126,7 @@ def converse(seed, method):
 
 def test_a_small_request_ends_as_any_other_whatever_its_socket_does(monkeypatch):
     monkeypatch.setattr("shardkv.platform.system.has_interval_timers", lambda: False)
+    monkeypatch.setattr("shardkv.platform.system.wait_ready", lambda *_, **__: False)
     results = [converse(seed, "request_small") for seed in range(400)]
     assert results == [converse(seed, "request") for seed in range(400)]
     assert {type(outcome) for outcome, *_ in results} == {Values, ConnectionLost}
