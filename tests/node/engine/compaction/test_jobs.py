@@ -19,7 +19,7 @@ from shardkv_node.engine.log.entries import RowsEntry
 from shardkv_node.engine.log.writer import LogWriter
 from shardkv_node.engine.memtable.cells import cell_version
 from shardkv_node.engine.rows.columns import DELETE, PUT, collapse
-from shardkv_node.engine.tables import merger
+from shardkv_node.engine.tables import block, merger
 from shardkv_node.engine.tables.lookup import TableLookup
 from shardkv_node.engine.tables.meta import JobResult, TableMeta
 from tests.cases import examples
@@ -265,3 +265,13 @@ def test_several_passes_write_the_same_rows_as_one_and_leave_no_other_file(monke
         assert vfs.list(TABLES) == sorted(meta.file_name for metas in tables.values() for meta in metas)
         assert all(vfs.exists(table.path) for (table,) in job.runs)
     assert found[0] and found == [found[0]] * 3
+
+
+@pytest.mark.parametrize("codec", [block.CODEC_NONE, block.CODEC_LZ4, block.CODEC_ZSTD])
+@pytest.mark.parametrize("zeros", [0, 100_000])
+def test_a_huge_block_is_stored_like_any_other_with_fewer_copies(monkeypatch, codec: int, zeros: int) -> None:
+    raw = random.Random(1).randbytes(block.HUGE_BYTES) + bytes(zeros)
+    sealed, peak_bytes = allocated_peak(lambda: block.Compressor(codec).seal_listed(raw, 1 << 33 | 7))
+    assert zeros or peak_bytes < 1.5 * len(raw)
+    monkeypatch.setattr(block, "HUGE_BYTES", 1 << 30)
+    assert sealed == block.Compressor(codec).seal_listed(raw, 1 << 33 | 7)
