@@ -38,11 +38,11 @@ def no_reviews(monkeypatch):
 
 
 @asynccontextmanager
-async def routing(node):
+async def routing(node, **options):
     me = partial(Identity, "router", "router-1")
     async with router_world(node, shards=1) as world:
         service = RouterService(world.forwarder, world.scanner, world.snapshots, DEFAULT_LIMITS, dict)
-        backend = ProtocolBackend(RouterSection(), None, Cursors(me))
+        backend = ProtocolBackend(RouterSection(**options), None, Cursors(me))
         service.update(world.topology)
         backend.update(world.topology)
         server = Server(service, me=me)
@@ -127,6 +127,19 @@ async def test_a_client_that_does_not_retry_waits_for_a_node_that_is_behind(comm
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(command)
         assert (await reader.readline()).startswith(expected)
+
+
+@pytest.mark.long
+async def test_a_command_that_a_busy_node_starts_late_gets_its_whole_timeout():
+    async with routing(node := Node("node-1", hold), command_timeout_ms=2000) as (_, port):
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+        writer.write(resp(b"SET", b"a", b"1"))
+        await async_until(lambda: node.asked)
+        node.connection.fail(node.asked[0].id, Overloaded("Behind.", detail={"behind": "writes"}))
+        await asyncio.sleep(2.1)
+        node.answers = reply_ok
+        node.answer_held()
+        assert await reader.readline() == b"+OK\r\n"
 
 
 @pytest.mark.long
