@@ -122,7 +122,7 @@ def operation_of(call: Call) -> OperationKind:
 
 def routes_of(request: Request) -> list[int]:
     """Return the shards of a request to a node, with their epochs. Raises InvalidArgument."""
-    if type(request) is Call:
+    if isinstance(request, Call):
         return operation_of(request).routes(request)
     return request.routes or []
 
