@@ -180,7 +180,7 @@ class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
     history_bytes: BytesOrNone = 1024 * MIB
     """Maximum size of the changes that the node keeps for watches, in all of its replicas. 0 refuses watches."""
     memory_bytes: BytesOrNone = 0
-    """Memory within which memtables and cache may grow. 0: the node's share of its machine and control group."""
+    """Memory that memtables, cache and buffers follow. 0: the node's share of its machine and control group."""
 
 
 class RouterSection(msgspec.Struct, frozen=True, kw_only=True):
