@@ -69,6 +69,8 @@ class WaitingRoom:
         self._turned_at = self._scheduled_at = self._loop.time()
         self._was_behind = False
         """Whether the last turn had more requests than its allowance."""
+        self.unchecked_rows = 0
+        """A server with room to spare may start this many rows without `admit`."""
         self._is_turn_scheduled = False
         self._is_check_scheduled = False
         self._refused = refused
@@ -118,6 +120,7 @@ class WaitingRoom:
         elif deadline is not None and connection.peer is not None and connection.peer.role == "router":
             deadline -= min(ROUTER_MARGIN_S, (request.deadline_ms or 0) / 1000 * ROUTER_MARGIN_SHARE)
         if not line.by_caller:
+            self.unchecked_rows = 0
             line.choose_order(self._loop.time())
             line.stage.on_room = self._schedule_turn
             self._schedule_turn()
@@ -150,6 +153,8 @@ class WaitingRoom:
                 stage.note_room()  # after `start`, so that the tasks of this batch count in the next turn
             else:
                 stage.on_room = None
+        if not is_waiting and all(map(_has_room_to_spare, self._lines.values())):
+            self.unchecked_rows = IDLE_ROWS // 2
         if is_waiting and not self._is_check_scheduled:
             self._is_check_scheduled = True
             self._loop.call_later(CHECK_S, self._check)
@@ -205,6 +210,10 @@ class WaitingRoom:
         self._refused[stage] += len(late)
         for connection, request, _ in late:
             connection.fail(request.id, refusal)
+
+
+def _has_room_to_spare(line: WaitingLine) -> bool:
+    return line.rows_left >= IDLE_ROWS and 2 * line.credit >= line.stage.limit
 
 
 def _turn_s_of(stage: Stage) -> float:

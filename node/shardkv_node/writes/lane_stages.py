@@ -39,8 +39,7 @@ class LaneStages:
         self._slowed: TimedStage = new_stage(lambda: self._rows_in(self._slowed))
 
     def _stage_of(self, lane: Lane) -> TimedStage | None:
-        if lane.key is None:
-            return self.main
+        """Return the stage of a side lane."""
         if isinstance(lane.key, str):
             return self._slowed if lane.key == SLOWED else None
         return self._lagging
@@ -58,7 +57,7 @@ class LaneStages:
 
     def note_finished(self, lane: Lane, items: Sequence[QueuedWrite]) -> None:
         """Measure the group or the wait that a lane has just ended for these writes."""
-        stage = self._stage_of(lane)
+        stage = self.main if lane.key is None else self._stage_of(lane)
         if stage is None or not items:
             return
         seconds = monotonic() - lane.started_at
