@@ -58,13 +58,9 @@ class SmallCluster:
         return kind(self.address, ca_file=self.pki.ca, timeout=TIMEOUT_S, **options)
 
     def redis(self):
-        db = redis.Redis(
+        return redis.Redis(
             "127.0.0.1", self.port, ssl=True, ssl_ca_certs=str(self.pki.ca), retry=None, socket_timeout=TIMEOUT_S
         )
-        # One by one: redis-py loads the system's certificates between connecting and its handshake.
-        for connection in [db.connection_pool.get_connection() for _ in range(CALLERS)]:
-            db.connection_pool.release(connection)
-        return db
 
     def connect(self):
         context = ssl.create_default_context(cafile=self.pki.ca)
@@ -88,7 +84,9 @@ def small_cluster(tmp_path_factory):
 
 
 @pytest.fixture
-def cluster(small_cluster):
+def cluster(small_cluster, monkeypatch):
+    # redis-py would load all certificates of the system for each connection.
+    monkeypatch.setenv("SSL_CERT_FILE", str(small_cluster.pki.ca))
     for group in small_cluster.groups.values():
         group.peak_bytes = 0
     yield small_cluster
