@@ -193,3 +193,26 @@ async def test_frames_that_wait_on_a_node_are_not_part_of_every_check():
         for _ in range(10):
             world.forwarder._check()
         assert len(checked) == 1
+
+
+async def test_a_command_that_has_timed_out_is_not_sent_again(monkeypatch):
+    monkeypatch.setattr("shardkv_router.forwarding.PAUSE_INITIAL_S", 0)
+    held = []
+
+    def hold_first(node, connection, request):
+        if held:
+            reply_ok(node, connection, request)
+        held.append(partial(connection.fail, request.id))
+
+    async with routing(node := Node("node-1", hold_first)) as (server, port):
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+        writer.write(line(command="put", key="a", value="old"))
+        await async_until(lambda: held)
+        (connection,) = server.connections
+        connection.sweep(server.loop.time() + 6)  # after a pause, the sweep can come before the forwarder's check
+        assert b"error" in await reader.readline()
+        held[0](Overloaded("Behind.", detail={"behind": "writes"}))
+        for _ in range(3):
+            writer.write(line(command="put", key="a", value="new"))
+            assert b"ok" in await reader.readline()
+        assert [b"old" in each.values[0] for each in node.asked] == [True, False, False, False]
