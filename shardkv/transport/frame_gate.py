@@ -16,9 +16,10 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from shardkv.errors import Overloaded
+from shardkv.limits import MIB
 from shardkv.transport.admission import overloaded
 from shardkv.transport.memory_budget import Allotment
-from shardkv.wire.frames import Call, head_fields
+from shardkv.wire.frames import Call, Read, head_fields
 from shardkv.wire.messages import NOTHING
 from shardkv.wire.operations import work_of
 
@@ -34,7 +35,10 @@ MARK_BYTES = 64
 """Of a frame after its deadline: the write id and the first key. They are the same when it is sent again."""
 EXPECTED_S = 5.0
 """How long the place of an invited frame is remembered."""
+FREE_READ_BYTES = MIB
+"""Up to this size, only `Admission` limits a read. In the pool, it would wait behind the writes for a stalled shard."""
 _CALL_TAG = Call.__struct_config__.tag
+_READ_TAG = Read.__struct_config__.tag
 
 
 @dataclass(slots=True, eq=False)
@@ -59,7 +63,7 @@ class FrameGate:
         self._invited: dict[_WaitingFrame, None] = {}
 
     def __call__(self, head: bytes, length: int) -> bool | None:
-        frame = self.paused or self._frame_at(head)
+        frame = self.paused or self._frame_at(head, length)
         if frame is None:
             return True
         allotment, memory = frame.allotment, self._connection.memory
@@ -84,13 +88,15 @@ class FrameGate:
     def _is_client(self) -> bool:
         return self._connection.peer is not None and self._connection.peer.role == "client"
 
-    def _frame_at(self, head: bytes) -> _WaitingFrame | None:
+    def _frame_at(self, head: bytes, length: int) -> _WaitingFrame | None:
         """Return a frame with its allotment. None: it needs none, like all that goes first on a server."""
         connection = self._connection
         fields, rest = head_fields(head, 5)
         if len(fields) < 5 or connection.has_priority or connection.peer is None or connection.peer.ordered:
             return None
         tag, request_id, _, _, deadline_ms = fields
+        if tag == _READ_TAG and length <= FREE_READ_BYTES:
+            return None
         if tag == _CALL_TAG and work_of(Call(0, 0, 0, None, head_fields(head, 6)[0][-1] or 0, NOTHING)) is None:
             return None
         deadline = None if deadline_ms is None else self._server.loop.time() + deadline_ms / 1000

@@ -173,3 +173,11 @@ async def test_requests_in_the_waiting_room_leave_their_slots(monkeypatch):
         server.room.set_stage("reads", Stage("reads", 0))
         client.send(*(read(number, b"1") for number in range(1, 30)), call(Op.PING, request_id=99))
         assert (await client.answer()).id == 99
+
+
+async def test_a_read_of_many_keys_does_not_wait_behind_writes():
+    async with serving(2) as (server, writer, reader):
+        writer.send(put(b"a"))
+        await async_until(lambda: server.service.writes)
+        reader.send(Read(1, 0, 0, 2000, [b"1".zfill(60)] * 1000))
+        assert isinstance(await reader.reply(), Values)
