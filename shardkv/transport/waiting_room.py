@@ -37,7 +37,9 @@ ALLOWANCE_MIN = 32
 """The least one under load, since turns can also be long for other reasons."""
 ALLOWANCE_MAX = 65_536
 CHECK_S = 0.1
-"""Interval at which waiting requests are checked for their deadlines."""
+CHECK_MIN_S = 0.01
+CHECKS_PER_TIMEOUT = 5
+"""Interval at which waiting requests are checked for their deadlines. It is shorter if their timeouts are."""
 NEEDED_TURNS = 10
 NEEDED_LATENCIES = 2
 """A request starts only with time for this many turns and latencies of its stage, and for a few checks."""
@@ -157,7 +159,7 @@ class WaitingRoom:
             self.unchecked_rows = IDLE_ROWS // 2
         if is_waiting and not self._is_check_scheduled:
             self._is_check_scheduled = True
-            self._loop.call_later(CHECK_S, self._check)
+            self._schedule_check()
 
     def _renew_allowance(self, now: float) -> None:
         """Raise an allowance that was used up in a short turn, and lower it after a long one."""
@@ -188,6 +190,11 @@ class WaitingRoom:
             needed_s /= 2
         return min(needed_s, NEEDED_SHARE_MAX * line.usual_s)
 
+    def _schedule_check(self) -> None:
+        timeouts_s = [line.usual_s for line in self._lines.values() if line.by_caller and line.usual_s]
+        interval_s = min(timeouts_s, default=inf) / CHECKS_PER_TIMEOUT
+        self._loop.call_later(min(CHECK_S, max(CHECK_MIN_S, interval_s)), self._check)
+
     def _check(self) -> None:
         """Refuse the requests that can no longer finish in time."""
         now = self._loop.time()
@@ -199,7 +206,7 @@ class WaitingRoom:
                 self._refuse(line, late)
         self._is_check_scheduled = bool(lines)
         if lines:
-            self._loop.call_later(CHECK_S, self._check)
+            self._schedule_check()
             self._schedule_turn()  # a stage need not report each way in which it gets room
 
     def _refuse(self, line: WaitingLine, late: list[Incoming]) -> None:
