@@ -57,7 +57,7 @@ class InputFile:
     """Whether it was found in a folder that has no manifest of an export."""
 
     @contextmanager
-    def open(self, *, may_change: bool = False) -> Iterator[BinaryIO]:
+    def open(self, *, may_change: bool = False, reads_all: bool = False) -> Iterator[BinaryIO]:
         """Raises InvalidArgument, also if the file is not the one that was listed, before or after the block."""
         if self.path == "-":
             yield sys.stdin.buffer
@@ -66,9 +66,9 @@ class InputFile:
             if not may_change:
                 self._check_unchanged()
             if self.path.startswith(S3):
-                from shardkv.importing.arrow.inputs import open_object
+                from shardkv.importing.arrow.objects import open_object
 
-                file = open_object(self.path)
+                file = open_object(self.path, reads_all=reads_all)
             else:
                 file = open(self.path, "rb")  # noqa: SIM115
         with file:
@@ -81,7 +81,7 @@ class InputFile:
         if self.modified_ns is None:
             return
         if self.path.startswith(S3):
-            from shardkv.importing.arrow.inputs import is_same_object
+            from shardkv.importing.arrow.objects import is_same_object
 
             is_same = is_same_object(self.path, self.size, self.modified_ns)
         else:
@@ -141,14 +141,14 @@ class TextPart(InputPart):
 
     def resume_at(self, offset: int, digest: str, rules: RowRules) -> bool:
         """Skip the text before the `position` of an earlier batch. Returns False if that text has changed."""
-        with self.file.open(may_change=True) as stream:
+        with self.file.open(may_change=True, reads_all=True) as stream:
             lines = Lines(stream, self.name, rules.options.encoding)
             is_same = lines.skip(offset) and lines.digest() == digest
         self._offset = offset if is_same else 0
         return is_same
 
     def batches(self, rules: RowRules, note: Note) -> Batches:
-        with self.file.open(may_change=self._is_alone) as stream:
+        with self.file.open(may_change=self._is_alone, reads_all=True) as stream:
             reader: ImportReader | RecordFile
             if rules.table is None:
                 reader = ImportReader(stream, self.name, rules.options, self.file.columns, rules.limits)

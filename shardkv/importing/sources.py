@@ -162,8 +162,11 @@ def _files_of(place: str, meter: ImportMeter, marks: _FolderMarks) -> list[Input
         return [InputFile("standard input", place)]
     try:
         if "://" in place and not os.path.exists(place):
-            from shardkv.importing.arrow.inputs import list_objects
+            from shardkv.importing.arrow.objects import list_objects
+            from shardkv.importing.arrow.s3 import setting_warnings
 
+            for warning in setting_warnings():
+                meter.note(warning)
             root = place.rstrip("/")
             entries = list_objects(place)
         else:

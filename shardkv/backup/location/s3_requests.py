@@ -20,7 +20,7 @@ from obstore.store import S3Store
 from shardkv.backoff import backoff_s
 from shardkv.backup.location.format import MissingObject
 from shardkv.backup.location.objects import Outage
-from shardkv.backup.location.s3_settings import SET_KEYS, read_settings
+from shardkv.backup.location.s3_settings import HINT, SET_KEYS, hint_for, read_settings
 from shardkv.backup.results import OnProgress, Progress
 from shardkv.errors import DiskFull, InvalidArgument, StorageError
 
@@ -32,16 +32,7 @@ SILENCE_S = 30.0
 NEVER = timedelta(days=30)
 REASON_CHARS_MAX = 300
 
-HINT = "Check the bucket, and AWS_ENDPOINT_URL, AWS_REGION, AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY."
 NETWORK_HINT = "Check the network, the server and AWS_ENDPOINT_URL. A new run reuses the files that have arrived."
-HINTS = {
-    "InvalidObjectState": "Restore the object from its archive tier, and remove the lifecycle rule that archives it.",
-    "Object Lock": "For a bucket with Object Lock, set AWS_CHECKSUM_ALGORITHM=sha256.",
-    "NoSuchBucket": "Create the bucket, or check its name and AWS_ENDPOINT_URL.",
-    "RequestTimeTooSkewed": "Set the clock of this machine.",
-    "ExpiredToken": "Renew AWS_SESSION_TOKEN.",
-    "redirect": "Set AWS_REGION to the region of the bucket.",
-}
 
 T = TypeVar("T")
 
@@ -167,7 +158,7 @@ class Requests:
             hint = "Free some space on the server, for example with `shardkv backup prune LOCATION --keep N`."
             return DiskFull(message, hint=hint)
         other = HINT if status in (0, 400, 401, 403, 404) else "The server refused the request. See its log."
-        return StorageError(message, hint=next((hint for sign, hint in HINTS.items() if sign in text), other))
+        return StorageError(message, hint=hint_for(text, other))
 
 
 def _is_from_obstore(error: BaseException) -> bool:

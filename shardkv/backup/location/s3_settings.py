@@ -31,6 +31,15 @@ CLIENT_OPTIONS = """allow_http allow_invalid_certificates connect_timeout defaul
     randomize_addresses read_timeout timeout user_agent""".split()  # noqa: SIM905
 """obstore drops the variables of these as soon as one option is passed."""
 SET_KEYS = "Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY."
+HINT = "Check the bucket, and AWS_ENDPOINT_URL, AWS_REGION, AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY."
+HINTS = {
+    "InvalidObjectState": "Restore the object from its archive tier, and remove the lifecycle rule that archives it.",
+    "Object Lock": "For a bucket with Object Lock, set AWS_CHECKSUM_ALGORITHM=sha256.",
+    "NoSuchBucket": "Create the bucket, or check its name and AWS_ENDPOINT_URL.",
+    "RequestTimeTooSkewed": "Set the clock of this machine.",
+    "ExpiredToken": "Renew AWS_SESSION_TOKEN.",
+    "redirect": "Set AWS_REGION to the region of the bucket.",
+}
 
 
 @dataclass(frozen=True)
@@ -68,6 +77,12 @@ def read_settings(variables: Mapping[str, str]) -> S3Settings:
         options["root_certificate"] = _certificates(path)
     config = {"endpoint": endpoint, "metadata_endpoint": "" if has_keys else _url(variables, METADATA).rstrip("/")}
     return S3Settings({key: value for key, value in config.items() if value}, options, has_keys)
+
+
+def hint_for(error: str, default: str) -> str:
+    """Return the advice for the text of an error. Arrow writes NO_SUCH_BUCKET for NoSuchBucket."""
+    text = error.replace("_", "").lower()
+    return next((hint for sign, hint in HINTS.items() if sign in error or f"aws error {sign.lower()}" in text), default)
 
 
 def _is_true(variables: Mapping[str, str], name: str) -> bool:

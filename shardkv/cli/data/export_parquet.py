@@ -42,7 +42,8 @@ def parse_schema(text: str) -> pa.Schema:
     try:
         if text.endswith(".parquet"):
             system, path = locate(text)
-            return pq.read_schema(path, filesystem=system).remove_metadata()
+            with system.open_input_file(path) as file:
+                return pq.read_schema(file).remove_metadata()
         while position < len(text):
             if (column := COLUMN.match(text, position)) is None:
                 raise ValueError(f"{text[position:][:40]!r} does not start with NAME:TYPE")

@@ -5,6 +5,8 @@
     stored_values  from columns to JSON
     manifest       the format of an export's folder
     folders        a folder on a disk or in S3
+    objects        the inputs in S3, which remote_file reads in few requests
+    s3             chooses between Arrow's own client and obstore_system
 
 Exports (contrib/arrow) share the folders and the manifest.
 """

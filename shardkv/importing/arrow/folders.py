@@ -6,21 +6,17 @@ import os
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
 from pyarrow import fs
 
-from shardkv.backup.location.s3_settings import REGIONS, read_settings
 from shardkv.errors import InvalidArgument
+from shardkv.importing.arrow.s3 import s3_error, system_for
 from shardkv.platform.data_directory import sync_directory
 from shardkv.platform.system import sync_file
 
 S3 = "s3://"
-S3_ATTEMPTS = 8
-S3_TIMEOUT_S = 60
-"""For a transfer that makes no progress. Arrow's default of 3 s is too short for a busy server."""
 STAGED = re.compile(r"\..+\.[0-9a-f]{16}\.tmp")
 """The name of a file while it is written. Readers of Parquet skip names that start with a dot."""
 
@@ -38,31 +34,7 @@ def locate(place: str | os.PathLike[str]) -> tuple[fs.FileSystem, str]:
     path = text.removeprefix(S3).rstrip("/")
     if not re.fullmatch(r"[\w.-]+(/[^/]+)*", path):
         raise InvalidArgument("A place in S3 has the form s3://BUCKET/PREFIX, without keys or empty parts.")
-    variables = frozenset(item for item in os.environ.items() if item[0].startswith("AWS_"))
-    return _s3(variables, os.getpid()), path
-
-
-@lru_cache(maxsize=4)
-def _s3(environment: frozenset[tuple[str, str]], pid: int) -> fs.FileSystem:
-    """`pid` keeps a forked process from using the connections of its parent."""
-    variables = dict(environment)
-    settings = read_settings(variables)
-    options: dict[str, Any] = {}
-    if settings.has_keys:
-        options["access_key"] = variables["AWS_ACCESS_KEY_ID"]
-        options["secret_key"] = variables["AWS_SECRET_ACCESS_KEY"]
-        options["session_token"] = variables.get("AWS_SESSION_TOKEN") or variables.get("AWS_TOKEN")
-    elif variables.get("AWS_SKIP_SIGNATURE", "").lower() in ("true", "1", "yes", "on", "y"):
-        options["anonymous"] = True
-    return fs.S3FileSystem(
-        region=next(filter(None, map(variables.get, REGIONS)), "us-east-1"),
-        endpoint_override=settings.config.get("endpoint"),
-        proxy_options=variables.get("AWS_PROXY_URL"),
-        tls_ca_file_path=variables.get("AWS_CA_BUNDLE") or None,
-        request_timeout=S3_TIMEOUT_S,
-        retry_strategy=fs.AwsStandardS3RetryStrategy(S3_ATTEMPTS),
-        **options,
-    )
+    return system_for(path.partition("/")[0]), path
 
 
 class Folder:
@@ -87,6 +59,8 @@ class Folder:
         try:
             yield
         except OSError as error:
+            if not self.is_local:
+                raise s3_error(error, f"{action} {self}") from error
             reason = os.strerror(error.errno) if error.errno else str(error).rstrip(".")
             raise InvalidArgument(f"Cannot {action} {self}: {reason}.") from error
 
@@ -115,6 +89,10 @@ class Folder:
 
         S3 needs the other name too: Arrow completes an upload whenever its stream is closed, also after an error.
         """
+        if not isinstance(self.system, fs.FileSystem):  # obstore completes only the upload of a block that succeeds
+            with self.system.uploading(self.path_of(name)) as file:
+                yield file
+            return
         staged = self.path_of(f".{name}.{os.urandom(8).hex()}.tmp")
         with self.attempt_to(f"write {name} in"):
             try:

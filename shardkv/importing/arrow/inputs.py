@@ -6,14 +6,13 @@ import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any, BinaryIO, cast
+from typing import Any, BinaryIO
 
 import pyarrow as pa
 import pyarrow.parquet as pq
-from pyarrow import fs
 
 from shardkv.errors import InvalidArgument
-from shardkv.importing.arrow.folders import Folder, locate
+from shardkv.importing.arrow.folders import Folder
 from shardkv.importing.arrow.manifest import MANIFEST, is_exported, read_manifest
 from shardkv.importing.arrow.stored_rows import ArrowRows
 from shardkv.importing.lines import BadRow
@@ -29,30 +28,6 @@ BUFFERS_BYTES = 32 * MIB
 STEP_ROWS = 128
 """Rows in one read. Nothing shows their size in advance. Shorter reads cost more, and most pages have more rows."""
 _UNREADABLE = (pa.ArrowException, OSError, UnicodeError)
-
-
-# S3
-
-
-def open_object(url: str) -> BinaryIO:
-    system, path = locate(url)
-    return cast(BinaryIO, system.open_input_file(path))
-
-
-def is_same_object(url: str, size: int, modified_ns: int) -> bool:
-    system, path = locate(url)
-    found = system.get_file_info(path)
-    # A listing may have milliseconds, but the headers of an object have only seconds.
-    return found.size == size and abs((found.mtime_ns or 0) - modified_ns) < 10**9
-
-
-def list_objects(url: str) -> list[tuple[str, int, int]]:
-    """Return the path below the prefix, size and time of each object. The path is empty if `url` names an object."""
-    system, path = locate(url)
-    found = [system.get_file_info(path)]
-    if not found[0].is_file or not found[0].size:  # some programs mark a prefix with an empty object
-        found = system.get_file_info(fs.FileSelector(path, recursive=True, allow_not_found=True))
-    return [(each.path[len(path) + 1 :], each.size, each.mtime_ns or 0) for each in found if each.is_file]
 
 
 # Parquet

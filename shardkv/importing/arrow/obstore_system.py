@@ -1,0 +1,96 @@
+"""`ObstoreSystem`: a bucket through the requests of backups, with the few methods that we call on Arrow's."""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from datetime import timedelta
+from functools import partial
+from typing import Any, TypeVar
+
+import obstore
+import pyarrow as pa
+from pyarrow import fs
+
+from shardkv.backup.location.format import MissingObject
+from shardkv.backup.location.s3 import PART_BYTES
+from shardkv.backup.location.s3_requests import Requests
+from shardkv.errors import InvalidArgument, StorageError
+from shardkv.importing.arrow.remote_file import RemoteFile
+
+T = TypeVar("T")
+
+UPLOAD_TIMEOUT = timedelta(minutes=10)
+"""For one part of an upload, which allows a link of 20 KB/s."""
+
+
+class ObstoreSystem:
+    """Paths start with the bucket. Its methods raise FileNotFoundError and InvalidArgument."""
+
+    def __init__(self, bucket: str) -> None:
+        self._bucket = bucket
+        self._requests = Requests(bucket, "", lambda progress: None)
+        self._store = self._requests.open_store({}, disable_bulk_delete=True)
+        self._upload_store = self._requests.open_store({"timeout": UPLOAD_TIMEOUT}, retries=True)
+
+    def _call(self, action: str, path: str, call: Callable[[str], T]) -> T:
+        name = path.partition("/")[2]
+        send = self._requests.once if action == "write" else self._requests.retrying  # an upload retries its parts
+        try:
+            return send(action, name, partial(call, name))
+        except MissingObject as error:
+            raise FileNotFoundError(error.message) from None
+        except StorageError as error:
+            raise InvalidArgument(error.message, hint=error.hint) from error
+
+    def _info(self, found: Any) -> fs.FileInfo:
+        path = f"{self._bucket}/{found['path']}"
+        return fs.FileInfo(path, fs.FileType.File, size=found["size"], mtime=found["last_modified"])
+
+    def get_file_info(self, wanted: str | fs.FileSelector) -> Any:
+        if wanted == self._bucket:
+            return fs.FileInfo(wanted, fs.FileType.Directory)
+        if not isinstance(wanted, str):
+            found = self._call("list", wanted.base_dir, partial(self._list, recursive=wanted.recursive))
+            return [each for each in found if each.path != wanted.base_dir]  # without the marker of the prefix
+        try:
+            return self._info(self._call("read", wanted, self._store.head))
+        except FileNotFoundError:
+            return fs.FileInfo(wanted, fs.FileType.NotFound)
+
+    def _list(self, prefix: str, *, recursive: bool) -> list[fs.FileInfo]:
+        if recursive:
+            return [self._info(each) for page in self._store.list(prefix, chunk_size=1000) for each in page]
+        found = self._store.list_with_delimiter(prefix)
+        folders = [fs.FileInfo(f"{self._bucket}/{name}", fs.FileType.Directory) for name in found["common_prefixes"]]
+        return [*map(self._info, found["objects"]), *folders]
+
+    def open_input_file(self, path: str) -> pa.NativeFile:
+        def read_at(count: int, start: int) -> bytes:
+            return bytes(self._call("read", path, partial(self._requests.store.get_range, start=start, length=count)))
+
+        return pa.PythonFile(RemoteFile(read_at, self._call("read", path, self._store.head)["size"]), "r")
+
+    def delete_file(self, path: str) -> None:
+        self._call("delete", path, self._store.delete)
+
+    @contextmanager
+    def uploading(self, path: str) -> Iterator[pa.NativeFile]:
+        open_writer = partial(obstore.open_writer, self._upload_store, buffer_size=PART_BYTES, max_concurrency=2)
+        writer = self._call("write", path, open_writer)
+        yield pa.PythonFile(_UploadSink(lambda data: self._call("write", path, lambda _: writer.write(data))), "w")
+        self._call("write", path, lambda _: writer.close())  # not after an error: this is what creates the object
+
+
+class _UploadSink(io.RawIOBase):
+    def __init__(self, send: Callable[[bytes], object]) -> None:
+        self._send = send
+        self._has_failed = False
+
+    def write(self, data: Any) -> int:
+        if not self._has_failed:  # Arrow adds its footer even after an error, and a second error would hide the cause
+            self._has_failed = True
+            self._send(bytes(data))
+            self._has_failed = False
+        return len(data)
