@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from shardkv.importing.column_choice import ColumnChoice
 from shardkv.importing.rows import (
     EXPIRY_DIGITS_MAX,
     NUMBER_CHARACTERS_MAX,
@@ -87,8 +88,10 @@ class RowColumns(NamedTuple):
     expiries: list[int]
 
 
-def stored_rows(block: RecordBlock) -> RowColumns:
+def stored_rows(choice: ColumnChoice, block: RecordBlock) -> RowColumns:
     """Do what `stored_row` does, for all records."""
+    if choice:
+        raise ValueError("only some columns count")
     spelled = {folded(name): name for name in block.names}
     if len(spelled) < len(block.names) or not spelled.keys() <= STORED_NAMES:
         raise ValueError("other columns")
@@ -118,7 +121,7 @@ def _expiries(block: RecordBlock, spelled: dict[str, str]) -> list[int]:
     return [expiry_of(columns.get(name)) for columns in block.exact]
 
 
-def templated_rows(template: KeyTemplate, block: RecordBlock) -> RowColumns:
+def templated_rows(template: KeyTemplate, choice: ColumnChoice, block: RecordBlock) -> RowColumns:
     """Do what `KeyTemplate.row` does, for all records."""
     count = len(block.records)
     parts: list[Iterable[str]] = []
@@ -130,7 +133,9 @@ def templated_rows(template: KeyTemplate, block: RecordBlock) -> RowColumns:
                 raise ValueError("a number needs a warning")
             parts.append(texts)
     keys = list(map(str.encode, map("".join, zip(*parts, strict=True))))
-    if block.texts is None:
+    if choice:
+        values = [msgspec.json.format(msgspec.json.encode(choice.apply(each)), indent=-1) for each in block.exact]
+    elif block.texts is None:
         values = list(map(msgspec.json.encode, block.records))
     else:
         values = [msgspec.json.format(text, indent=-1) for text in block.texts]

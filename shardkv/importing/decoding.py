@@ -35,10 +35,21 @@ _FROM_REDIS = (
     "Import from a running Redis: `shardkv import redis://HOST:PORT/DB`. If none has this data, start one on a copy "
     "of its folder: `redis-server --port 6380 --dir FOLDER {}`."
 )
+ARROW = rb"ARROW1\0\0|\xff\xff\xff\xff"
+"""A file, which is also Feather of version 2, or a stream."""
+_AS_A_FILE = "Name the file itself, without a pipe, gzip or --format."
+_CONVERT = "Convert it to Parquet or CSV."
 NOT_TEXT = {
     rb"PK\x03\x04": ("a workbook or another zip archive", "Save the sheet as CSV, or unpack the archive."),
     rb"\xd0\xcf\x11\xe0": ("an Excel workbook", "Save the sheet as CSV."),
-    rb"PAR1\x15": ("Parquet", "Run `shardkv import FILE` on the file itself, without a pipe, gzip or --format."),
+    rb"PAR1\x15": ("Parquet", _AS_A_FILE),
+    ARROW: ("in the format of Arrow", _AS_A_FILE),
+    rb"(?s)PARE.{0,3}\0": ("encrypted Parquet", "Write it again without encryption."),
+    rb"FEA1\0": ("Feather of version 1", _CONVERT),
+    rb"(?s)ORC.{0,16}[\0-\x08]": ("ORC", _CONVERT),
+    rb"Obj\x01": ("Avro", _CONVERT),
+    rb"SQLite format 3\0": ("a database of SQLite", _CONVERT),
+    rb"\x04\x22\x4d\x18": ("compressed with LZ4", "Run `lz4cat FILE | shardkv import -`."),
     rb"\xfd7zXZ\x00": ("compressed with xz", "Run `xzcat FILE | shardkv import -`."),
     rb"BZh[1-9]1AY&SY": ("compressed with bzip2", "Run `bzcat FILE | shardkv import -`."),
     rb"(?:#TS:\d+\r\n)?\*\d+\r\n\$\d+\r\n|file \S+ seq \d+ type [bhi]\b|(?s:REDIS.*aof-\w+\xc0\x01)": (

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TypeVar
 
+from shardkv.importing.key_notations import KeyNotations, Notations, add_notations
 from shardkv.importing.parts import InputPart, RowRules
 from shardkv.importing.reader import ImportBatch
 from shardkv.importing.tasks import ImportMeter, Note, TaskMap, run_tasks
@@ -25,6 +26,7 @@ Destination = Callable[[InputPart, Iterator[ImportBatch], Note], R]
 class _PartReport:
     rows: int = 0
     notes: list[str] = field(default_factory=list)
+    notations: Notations = field(default_factory=dict)
 
 
 def run_parts(
@@ -32,10 +34,11 @@ def run_parts(
 ) -> Iterator[tuple[InputPart, R]]:
     """Yield each part that is finished, with its receipt."""
     task = partial(_run_part, rules, destination, meter if task_map is None else None)
+    notations = KeyNotations()
     for number, (receipt, report) in run_tasks(task_map, task, parts):
         part = parts[number]
         yield part, receipt
-        meter.advance(part.size, report.rows, report.notes)
+        meter.advance(part.size, report.rows, report.notes + notations.warnings(part.name, report.notations))
 
 
 def _run_part(
@@ -50,6 +53,7 @@ def _run_part(
             if batch.bad is not None:
                 raise batch.bad
             report.rows += len(batch.keys)
+            add_notations(report.notations, batch.key_samples)
             if meter is not None:
                 meter.within_task(batch.done, report.rows)
 

@@ -18,7 +18,7 @@ from xxhash import xxh3_128_hexdigest
 
 from shardkv.errors import InvalidArgument
 from shardkv.importing.lines import BadRow, Lines
-from shardkv.importing.reader import ImportBatch, ImportReader, ReadOptions
+from shardkv.importing.reader import ImportBatch, ImportReader, ReadOptions, format_of_name
 from shardkv.importing.rows import FolderColumns
 from shardkv.importing.tasks import Note
 from shardkv.limits import Limits
@@ -55,6 +55,7 @@ class InputFile:
     columns: FolderColumns = field(default_factory=dict)
     lacks_manifest: bool = False
     """Whether it was found in a folder that has no manifest of an export."""
+    is_below_folder: bool = False
 
     @contextmanager
     def open(self, *, may_change: bool = False, reads_all: bool = False) -> Iterator[BinaryIO]:
@@ -102,6 +103,8 @@ class InputFile:
 class InputPart(ABC):
     """Not a dataclass, which Dask would take apart. `identity`: all that decides its rows. `size`: its stored bytes."""
 
+    format = ""
+    """That of its file, as messages show it."""
     unit: ClassVar[str] = "row"
     """What the numbers in `ImportBatch.lines` count."""
     has_exact_expiries: ClassVar[bool] = True
@@ -136,6 +139,7 @@ class TextPart(InputPart):
         self.file = file
         self._is_alone = is_alone
         self._offset = 0
+        self.format = (format_of_name(file.name) or "").removesuffix("l").upper() or "text"
         if is_alone:
             self.label = self.unit
 
@@ -147,13 +151,14 @@ class TextPart(InputPart):
         self._offset = offset if is_same else 0
         return is_same
 
+    def reader_of(self, stream: BinaryIO, rules: RowRules) -> ImportReader | RecordFile:
+        if rules.table is not None:
+            return rules.table.read(stream, self.name, rules.options, self.file.columns)
+        return ImportReader(stream, self.name, rules.options, self.file.columns, rules.limits)
+
     def batches(self, rules: RowRules, note: Note) -> Batches:
         with self.file.open(may_change=self._is_alone, reads_all=True) as stream:
-            reader: ImportReader | RecordFile
-            if rules.table is None:
-                reader = ImportReader(stream, self.name, rules.options, self.file.columns, rules.limits)
-            else:
-                reader = rules.table.read(stream, self.name, rules.options, self.file.columns)
+            reader = self.reader_of(stream, rules)
             if reader.detected:
                 note(f"Detected {reader.detected}.")
             reader.lines.skip(self._offset)

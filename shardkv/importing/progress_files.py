@@ -193,7 +193,7 @@ class ImportCheckpoint(ProgressFile):
             return 0
         except (OSError, ValueError, KeyError, TypeError):
             raise InvalidArgument(f"Cannot read {path}.", hint="Delete it, and import without --resume.") from None
-        if contents.get("options") != self._options:
+        if contents.get("options") != json.loads(json.dumps(self._options)):
             problem = f"The unfinished import of {part.name} was started with {_options_text(contents.get('options'))}."
             raise InvalidArgument(problem, hint=OPTIONS_HINT)
         if not part.resume_at(offset, digest, rules):

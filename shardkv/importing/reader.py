@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import accumulate
@@ -11,10 +11,14 @@ from operator import add
 from pathlib import PurePath
 from typing import Any, BinaryIO
 
+import msgspec
+
 from shardkv.errors import InvalidArgument
-from shardkv.importing.blocks import BLOCK_BYTES, RecordBlock, stored_rows, templated_rows
+from shardkv.importing.blocks import BLOCK_BYTES, RecordBlock, decode_columns, stored_rows, templated_rows
+from shardkv.importing.column_choice import ColumnChoice
 from shardkv.importing.header import DELIMITERS, HeaderPlace, find_header
 from shardkv.importing.json_records import array_block, array_records, line_block, line_records
+from shardkv.importing.key_notations import SAMPLE_ROWS
 from shardkv.importing.lines import BadRow, Lines
 from shardkv.importing.rows import (
     Columns,
@@ -23,6 +27,7 @@ from shardkv.importing.rows import (
     KeyTemplate,
     check_sizes,
     folded,
+    format_column,
     stored_row,
     with_columns,
 )
@@ -30,7 +35,7 @@ from shardkv.importing.table import DelimitedFile
 from shardkv.limits import DEFAULT_LIMITS, Limits
 from shardkv.units import seconds_to_ms
 
-FORMATS = ("jsonl", "csv", "tsv", "parquet")
+FORMATS = ("jsonl", "csv", "tsv", "parquet", "arrow")
 TEXT_OPTIONS = ("delimiter", "encoding", "quotes", "header_line", "skip_spaces", "keep_headers")
 SUFFIXES = {".csv": "csv", ".tsv": "tsv", ".jsonl": "jsonl", ".ndjson": "jsonl", ".json": "jsonl"}
 
@@ -50,8 +55,15 @@ class ReadOptions:
     keep_headers: bool = False
     ttl: float | None = None
     """Seconds, for rows without an expiry of their own."""
+    columns: Sequence[str] = ()
+    ignore: Sequence[str] = ()
+    include: Sequence[str] = ()
+    exclude: Sequence[str] = ()
 
     def __post_init__(self) -> None:
+        for name in ("columns", "ignore", "include", "exclude"):
+            given = getattr(self, name)
+            object.__setattr__(self, name, (given,) if isinstance(given, str) else tuple(given or ()))
         if self.format not in (None, *FORMATS):
             raise InvalidArgument(f"Unknown format {self.format!r}.", hint=f"Use one of {', '.join(FORMATS)}.")
         if self.ttl is not None:  # it may be a timedelta, or infinite
@@ -79,6 +91,8 @@ class ColumnReader:
         whole: bool,
         hint: str | None = None,
     ) -> None:
+        if options.format in ("parquet", "arrow"):
+            raise InvalidArgument(f"Cannot read {options.format.title()} from {name}.", hint="Import a regular file.")
         self.lines = lines = Lines(file, name, options.encoding)
         self.records: Iterable[tuple[Columns, str]]
         self.parse_block: Callable[[int], RecordBlock]
@@ -125,6 +139,8 @@ class ImportBatch:
     """The share of its part's size that has been read."""
     position: Any = None
     """Where its part can resume once it is stored. None: only at an earlier place."""
+    key_samples: list[tuple[str, str]] = field(default_factory=list, compare=False)
+    """For key_notations.py."""
 
     def append(self, row: ImportRow, line: int) -> None:
         """Add one row."""
@@ -150,18 +166,18 @@ class ImportReader(ColumnReader):
         limits: Limits = DEFAULT_LIMITS,
     ) -> None:
         """`added`: more columns for rows that are stored whole."""
-        if options.format == "parquet":
-            raise InvalidArgument(f"Cannot read Parquet from {name}.", hint="Import a regular file.")
         self._added = added if added and options.key is not None else {}
         self._limits = limits
         self._warnings: list[str] = []
         self._template = template = None if options.key is None else KeyTemplate(options.key)
         self._to_row = stored_row if template is None else template.row
-        self._to_rows = stored_rows if template is None else partial(templated_rows, template)
+        self._choice = choice = ColumnChoice(options.columns, options.ignore)
+        self._last_columns: Columns = {}
+        self._to_rows = partial(stored_rows, choice) if template is None else partial(templated_rows, template, choice)
         needed = ["key", "value"] if template is None else template.names
         needed = [each for each in needed if folded(each) not in map(folded, self._added)]
         self._prefix = options.prefix.encode(errors="surrogateescape")
-        super().__init__(file, name, options, needed, whole=options.key is not None)
+        super().__init__(file, name, options, needed, whole=options.key is not None or bool(choice))
 
     def __iter__(self) -> Iterator[ImportRow]:
         for columns, text in self.records:
@@ -169,6 +185,10 @@ class ImportReader(ColumnReader):
                 text = with_columns(text.encode(), columns, self._added).decode()
                 columns = {name: value or "" for name, value in self._added.items()} | columns
             try:
+                if self._choice and self._template is None:
+                    columns = self._choice.apply(columns)
+                elif self._choice:  # the key may still use the others
+                    text = msgspec.json.encode(self._choice.apply(decode_columns(text))).decode()
                 row = self._to_row(columns, text)
                 if self._prefix:
                     row = row._replace(key=self._prefix + row.key)
@@ -177,10 +197,16 @@ class ImportReader(ColumnReader):
                 raise self.lines.bad(str(error)) from None
             if self._template is not None and self._template.padded:
                 self._warnings += self._template.order_warnings(columns, self.lines.number)
+            self._last_columns = columns
             yield row
 
+    def _key_samples(self, row: ImportRow) -> list[tuple[str, str]]:
+        if self._template is None:
+            return [("key", row.key[len(self._prefix) :].decode(errors="replace"))]
+        return [(name, format_column(name, self._last_columns, spec)) for _, name, spec in self._template.parts if name]
+
     def notes(self) -> list[str]:
-        return super().notes() + self._warnings
+        return super().notes() + self._warnings + self._choice.warnings()
 
     def batches(self, rows_max: int, bytes_min: int) -> Iterator[ImportBatch]:
         """Iterate over the same rows, much faster. After each batch but the last, `lines` is at the end of its rows.
@@ -202,6 +228,8 @@ class ImportReader(ColumnReader):
                     if (row := next(single_rows, None)) is None:
                         break
                     batch.append(row, lines.number)
+                    if len(batch.key_samples) < SAMPLE_ROWS:
+                        batch.key_samples += self._key_samples(row)
                 if len(batch.keys) == rows_max or batch.size >= bytes_min:
                     yield batch
                     batch = ImportBatch()

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import repeat
 from typing import Any, BinaryIO
@@ -17,6 +18,7 @@ from msgspec.structs import replace
 from shardkv.errors import InvalidArgument
 from shardkv.importing.blocks import BLOCK_BYTES, RecordBlock
 from shardkv.importing.cells import KINDS, check_json, json_of, loses_digits, plain_column, unmarked
+from shardkv.importing.column_choice import ColumnChoice
 from shardkv.importing.lines import BadRow
 from shardkv.importing.parts import InputPart
 from shardkv.importing.reader import ColumnReader, ImportBatch, ReadOptions
@@ -58,7 +60,6 @@ class CellOptions:
     """The options of `shardkv table import` that turn cells into fields."""
 
     types: Mapping[str, str]
-    ignored: Collection[str]
     decimal_comma: bool
     quoted_empty: bool
     spreadsheet: bool
@@ -102,7 +103,8 @@ class _RecordBuilder(ABC):
         ]
         """The indexed fields whose values may be wrong although they have the kind of their field."""
         self._has_history = bool(history.types)
-        self._ignored = {*map(folded, cells.ignored)}
+        self._ignored = {*map(folded, options.ignore)}
+        self._chosen = {*map(folded, options.columns)}
         self._field_names: dict[str, str | None] = {}
         """By column. None: it is ignored."""
         self._empty_lines: dict[bool, int] = {}
@@ -158,7 +160,7 @@ class _RecordBuilder(ABC):
         return unmarked(cell) if self._cells.spreadsheet else cell
 
     def _field_for(self, column: str, *, is_text: bool) -> str | None:
-        if folded(column) in self._ignored:
+        if folded(column) in self._ignored or (self._chosen and folded(column) not in self._chosen):
             return None
         if column in self._fields:
             return column
@@ -252,6 +254,7 @@ class RecordFile(_RecordBuilder):
         self.reader = ColumnReader(file, name, options, needed, whole=True, hint=NO_KEY_HINT)
         self.lines = self.reader.lines
         self.detected = self.reader.detected
+        self._choice = ColumnChoice(options.columns, ())
         self._added = {column: text or "" for column, text in added.items()}
         self._delimited = self.reader.records if isinstance(self.reader.records, DelimitedFile) else None
         if self._delimited is None and (cells.quoted_empty or cells.spreadsheet):
@@ -266,7 +269,10 @@ class RecordFile(_RecordBuilder):
 
     def notes(self) -> list[str]:
         """Describe what was skipped or interpreted so far."""
-        notes = [*self.reader.notes(), *self._warnings.values()]
+        if self._field_names:
+            with suppress(ValueError):  # rows may spell a name differently
+                self._choice.kept(tuple(self._field_names))
+        notes = [*self.reader.notes(), *self._warnings.values(), *self._choice.warnings()]
         if len(self._empty_lines) < 2 or self._cells.quoted_empty:
             return notes
         return [

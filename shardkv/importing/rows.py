@@ -216,7 +216,7 @@ def format_column(name: str, columns: Columns, spec: str) -> str:
     """Return the text that a column adds to the key. Raises ValueError with the reason."""
     field = look_up(columns, name)
     if field is None and "." in name:
-        field = _nested(columns, name.split("."))
+        field = nested_field(columns, name.split("."))
     if field is None:
         raise ValueError(f"it has no column {quoted(name)}, which its key needs, only {listed(columns)}")
     text = _scalar_text(field)
@@ -231,7 +231,7 @@ def format_column(name: str, columns: Columns, spec: str) -> str:
     return format(int(text) if is_integer else Decimal(text), spec)
 
 
-def _nested(columns: Columns, path: list[str]) -> Any:
+def nested_field(columns: Columns, path: list[str]) -> Any:
     """Return a field of nested JSON objects, or None."""
     for name in path[:-1]:
         field = look_up(columns, name)

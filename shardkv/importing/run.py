@@ -42,6 +42,8 @@ class ImportResult(msgspec.Struct, frozen=True, kw_only=True):
     """Rows that the check for repeated keys has left out."""
     notes: list[str]
     """Warnings, and what was skipped."""
+    deleted_rows_may_return: bool = False
+    """Whether the input is inside a table of Iceberg, Delta Lake or Hudi."""
 
 
 def import_files(
@@ -57,7 +59,8 @@ def import_files(
 ) -> ImportResult:
     """Store the rows of files, folders and `s3://` URLs, like `shardkv import`. The client's codec is not used.
 
-    `options`: `key`, `prefix`, `ttl`, and the command's options for text, such as `encoding`. `map`: that of an
+    `options`: `key`, `prefix`, `ttl`, the lists `columns`, `ignore`, `include` and `exclude`, and the command's
+    options for text, such as `encoding`. `map`: that of an
     executor or a Dask client, whose workers log in by SHARDKV_USER and SHARDKV_PASSWORD. `resume`: skip what
     `progress_file` lists as stored.
 
@@ -129,6 +132,7 @@ def store_input(
         repeated=repeats.count,
         unchecked=repeats.unchecked,
         notes=meter.notes,
+        deleted_rows_may_return=found.is_in_table,
     )
 
 

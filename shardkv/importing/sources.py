@@ -8,16 +8,23 @@ from __future__ import annotations
 
 import os
 import posixpath
+import re
 import stat
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
 from functools import partial
 from pathlib import PurePosixPath
 from typing import Any, BinaryIO
 from urllib.parse import unquote
 
 from shardkv.errors import InvalidArgument
-from shardkv.importing.parts import S3, InputFile, InputPart, RowRules, TextPart
+from shardkv.importing.decoding import ARROW
+from shardkv.importing.lake_tables import refuse_tables_below, warnings_of_tables_above
+from shardkv.importing.lines import BadRow, Lines
+from shardkv.importing.parts import BATCH_BYTES, BATCH_ROWS, S3, InputFile, InputPart, RowRules, TextPart
 from shardkv.importing.reader import TEXT_OPTIONS, ReadOptions
 from shardkv.importing.rows import FolderColumns, KeyTemplate, listed
 from shardkv.importing.tasks import ImportMeter, TaskMap, run_tasks
@@ -26,11 +33,15 @@ from shardkv.units import counted
 BUILD_SUFFIX = ".shardkv-load"
 PROGRESS_SUFFIX = ".shardkv-progress"
 SKIPPED_SUFFIXES = ("_$folder$", ".crc", BUILD_SUFFIX, PROGRESS_SUFFIX)
-NEVER_EMPTY = (".parquet", ".gz", ".zst", ".zstd")
+NEVER_EMPTY = (".parquet", ".parq", ".pq", ".arrow", ".feather", ".gz", ".gzip", ".zst", ".zstd", ".bz2", ".xz")
 """Such a file has bytes even if it has no rows."""
+BINARY_FORMATS = ("parquet", "arrow")
 HIVE_NULL = "__HIVE_DEFAULT_PARTITION__"
-TABLE_LOGS = {"_delta_log": "Delta Lake", ".hoodie": "Hudi"}
-"""The folders of these formats keep the files of deleted and replaced rows."""
+PROSE = re.compile(r"(?i)(readme|licen[cs]e|notice|changelog|citation)(\.txt)?|.*\.(md|rst|html|pdf|cff|ya?ml)")
+DESCRIPTION = re.compile(
+    r"(?i)(.*manifest|(.*[-_.])?(metadata|schema)|dataset_(infos?|dict)|state|datapackage|description)(\.json|\.txt)?"
+)
+"""Below a folder, files with such names are skipped unless they hold rows."""
 EXPORT_MARKS = ("_manifest.json", "export-is-incomplete.parquet")
 """See importing/arrow/manifest.py, which needs pyarrow."""
 
@@ -47,6 +58,8 @@ class ImportInput:
     """Whether it is one export, read by its own keys."""
     unfinished: Sequence[str] = ()
     """The working folders of jobs that may still be writing the input, or have failed."""
+    is_in_table: bool = False
+    """See lake_tables.py."""
 
 
 @dataclass
@@ -55,6 +68,7 @@ class _FolderMarks:
 
     exports: list[str] = field(default_factory=list)
     unfinished: set[str] = field(default_factory=set)
+    has_folder: bool = False
 
 
 def open_source(
@@ -71,6 +85,7 @@ def open_source(
     else:
         from shardkv.importing.arrow.inputs import frame_parts
 
+        _refuse_patterns(options)
         found = ImportInput(*frame_parts(source, task_map))
     if resume and not found.can_resume:
         raise InvalidArgument("Cannot resume from a pipe or a DataFrame.", hint="Import files, or omit --resume.")
@@ -83,25 +98,38 @@ def open_source(
 def is_lone_text(places: Sequence[str], options: ReadOptions) -> bool:
     """Return whether the arguments of a command name just one local text file or pipe."""
     place = places[0]
+    if options.include or options.exclude:  # `open_source` refuses them for a file
+        return False
     if len(places) > 1 or place.startswith(S3) or (place != "-" and os.path.isdir(place)):
         return False
     if not is_regular(place):
         return True
     with InputFile(place, place).open() as stream:
-        return not is_parquet(stream, options)
+        return (options.format or binary_format(stream)) not in BINARY_FORMATS
 
 
 def open_lone_text(place: str, meter: ImportMeter, *, resume: bool) -> ImportInput:
     """Requires: `is_lone_text`. Raises InvalidArgument."""
-    [file] = _files_of(place, meter, _FolderMarks())
+    [file] = _files_of(place, ReadOptions(), meter, _FolderMarks())
     if resume and file.modified_ns is None:
         raise InvalidArgument(f"Cannot resume from {file.name}.", hint="Import a regular file, or omit --resume.")
-    return ImportInput([TextPart(file, is_alone=True)], None, can_resume=file.modified_ns is not None)
+    part = TextPart(file, is_alone=True)
+    return ImportInput([part], None, file.modified_ns is not None, is_in_table=_warn_of_tables([place], meter))
+
+
+def _warn_of_tables(places: list[str], meter: ImportMeter) -> bool:
+    warnings = warnings_of_tables_above(places)
+    for warning in warnings:
+        meter.note(warning)
+    return bool(warnings)
 
 
 def _open_files(places: list[str], rules: RowRules, task_map: TaskMap | None, meter: ImportMeter) -> ImportInput:
     marks = _FolderMarks()
-    files = [file for place in places for file in _files_of(place, meter, marks)]
+    files = [file for place in places for file in _files_of(place, rules.options, meter, marks)]
+    if not marks.has_folder:
+        _refuse_patterns(rules.options)
+    is_in_table = _warn_of_tables(places, meter)
     unfinished = sorted(marks.unfinished)
     if unfinished:
         meter.note(f"Warning: {unfinished[0]} exists. The job that writes these files may not have finished.")
@@ -119,44 +147,105 @@ def _open_files(places: list[str], rules: RowRules, task_map: TaskMap | None, me
     if by_own_keys and any(file.columns for file in files):
         meter.note("The columns in the names of folders are not stored. They need --key.")
 
-    meter.start("checking", sum(file.size for file in files))
-    divided = {}
-    for number, own in run_tasks(task_map, partial(_parts_of, rules), files):
-        divided[number] = own
-        meter.advance(files[number].size)
-    parts = [part for number in sorted(divided) for part in divided[number]]
+    parts = _divide(files, rules, task_map, meter)
     if task_map is not None and len(parts) == 1 and isinstance(parts[0], TextPart):
         meter.note("One worker reads the whole of a text file. To use more, split it into several files.")
     is_one_export = len(places) == len(marks.exports) == 1 and not any(file.lacks_manifest for file in files)
-    return ImportInput(parts, task_map, not pipes, is_one_export and by_own_keys, unfinished)
+    return ImportInput(parts, task_map, not pipes, is_one_export and by_own_keys, unfinished, is_in_table)
 
 
-def _parts_of(rules: RowRules, file: InputFile) -> list[InputPart]:
+def _refuse_patterns(options: ReadOptions) -> None:
+    if options.include or options.exclude:
+        raise InvalidArgument("--include and --exclude apply only below a folder.", hint="Name one, or omit them.")
+
+
+def _divide(files: list[InputFile], rules: RowRules, task_map: TaskMap | None, meter: ImportMeter) -> list[InputPart]:
+    meter.start("checking", sum(file.size for file in files))
+    divided = {}
+    for number, own in run_tasks(task_map, partial(_parts_unless_document, rules), files):
+        divided[number] = own
+        meter.advance(files[number].size)
+    if documents := [file.name for number, file in enumerate(files) if divided[number] is None]:
+        if len(documents) == len(files):
+            raise InvalidArgument(f"There are no files to import, only {_some(documents)}.")
+        meter.note(f"Skipped {counted(len(documents), 'description')} of the data: {_some(documents)}.")
+    by_format = defaultdict[str, list[str]](list)
+    for number, file in enumerate(files):
+        if file.is_below_folder and (own := divided[number]):
+            by_format[own[0].format].append(file.name)
+    if len(by_format) > 1:
+        formats = "; ".join(f"{form} in {_some(names)}" for form, names in by_format.items())
+        meter.note(f"Warning: the files differ in format: {formats}. To choose, pass --include or --exclude.")
+    return [part for number in sorted(divided) for part in divided[number] or ()]
+
+
+def _some(names: list[str]) -> str:
+    return ", ".join(names[:3]) + f" and {len(names) - 3:,} more" * (len(names) > 3)
+
+
+def _parts_unless_document(rules: RowRules, file: InputFile) -> list[InputPart] | None:
+    form = None
     if file.modified_ns is not None:
         with file.open(may_change=True) as stream:
-            if is_parquet(stream, rules.options):
-                from shardkv.importing.arrow.inputs import parquet_parts
+            form = binary_format(stream)
+            if form and rules.options.format in (None, form):
+                from shardkv.importing.arrow.inputs import arrow_parts, parquet_parts
 
-                return parquet_parts(file, stream, rules)
+                return (parquet_parts if form == "parquet" else arrow_parts)(file, stream, rules)
+    if form is None and file.is_below_folder and _is_document(file, rules):
+        return None
+    if rules.options.format in BINARY_FORMATS and file.modified_ns is not None:
+        with file.open() as stream:
+            start = Lines(stream, file.name).ahead  # it names the binary formats
+        found = "damaged, or of another format" if b"\0" in start else "text"
+        hint = "Omit --format. To skip files in a folder, pass --include or --exclude."
+        raise InvalidArgument(f"{file.name} is {found}, but --format is {rules.options.format}.", hint=hint)
     return [TextPart(file)]
 
 
-def is_parquet(file: BinaryIO, options: ReadOptions) -> bool:
-    """Recognize Parquet, even if it is cut off. Its mark alone is not enough: a CSV file may have a column PAR1."""
-    if options.format is not None:
-        return options.format == "parquet"
-    try:
-        head = file.read(12)
-        if len(head) < 12 or not head.startswith(b"PAR1"):
-            return False
-        file.seek(-5, os.SEEK_END)
-        # The first field of a page's header, or the highest byte of the footer's length
-        return head[4] == 0x15 or file.read(5) == b"\0PAR1"
-    except OSError:  # the reader of text reports it
+def _is_document(file: InputFile, rules: RowRules) -> bool:
+    """The name alone is not enough: metadata.json may well be data. Prose may start with an example of some."""
+    name = posixpath.basename(file.name)
+    if not (PROSE.fullmatch(name) or DESCRIPTION.fullmatch(name)):
         return False
+    if rules.options.format in BINARY_FORMATS:
+        return True
+    with suppress(BadRow), file.open() as stream:
+        batches = (
+            TextPart(file).reader_of(stream, rules).batches(BATCH_ROWS if PROSE.fullmatch(name) else 1, BATCH_BYTES)
+        )
+        return next(batches).bad is not None
+    return True
 
 
-def _files_of(place: str, meter: ImportMeter, marks: _FolderMarks) -> list[InputFile]:
+def binary_format(file: BinaryIO) -> str | None:
+    """Recognize Parquet or Arrow, even if cut off. A mark alone is not enough: a CSV file may have a column PAR1."""
+    with suppress(OSError):  # the reader of text reports it
+        head = file.read(12)
+        if re.match(ARROW, head):
+            return "arrow"
+        if len(head) == 12 and head.startswith(b"PAR1"):
+            file.seek(-5, os.SEEK_END)
+            # The first field of a page's header, or the highest byte of the footer's length
+            if head[4] == 0x15 or file.read(5) == b"\0PAR1":
+                return "parquet"
+    return None
+
+
+def _refuse_if_never_empty(name: str) -> None:
+    if name.lower().endswith(NEVER_EMPTY):
+        problem = f"{name} is empty, so it is damaged or still being written."
+        raise InvalidArgument(problem, hint="Copy or create the file again, or delete it.")
+
+
+def _is_chosen(path: str, options: ReadOptions) -> bool:
+    def matches(pattern: str) -> bool:
+        return fnmatchcase(path, pattern) or fnmatchcase(posixpath.basename(path), pattern)
+
+    return any(map(matches, options.include or ["*"])) and not any(map(matches, options.exclude))
+
+
+def _files_of(place: str, options: ReadOptions, meter: ImportMeter, marks: _FolderMarks) -> list[InputFile]:
     """Return the files of one argument, and add to `marks` what its folders have."""
     if place == "-":
         return [InputFile("standard input", place)]
@@ -179,8 +268,14 @@ def _files_of(place: str, meter: ImportMeter, marks: _FolderMarks) -> list[Input
             else:
                 return [InputFile(place, root)]
         if entries and not entries[0][0]:
+            if not entries[0][1]:
+                _refuse_if_never_empty(place)
+                if place.startswith(S3):  # the marker of a prefix
+                    raise InvalidArgument(f"{place} has no files to import.")
             return [InputFile(place, root, *entries[0][1:])]
-        return _files_below(place, root, sorted(entries), meter, marks)
+        marks.has_folder = True
+        refuse_tables_below(place, [path for path, _, _ in entries])
+        return _files_below(place, root, sorted(entries), options, meter, marks)
     except OSError as error:
         raise InvalidArgument(f"Cannot read {error.filename or place}: {error.strerror or error}.") from None
 
@@ -210,18 +305,16 @@ def _is_skipped(name: str, *, is_folder: bool) -> bool:
 
 
 def _files_below(
-    place: str, root: str, entries: list[Listed], meter: ImportMeter, marks: _FolderMarks
+    place: str, root: str, entries: list[Listed], options: ReadOptions, meter: ImportMeter, marks: _FolderMarks
 ) -> list[InputFile]:
     kept: list[Listed] = []
     skipped: list[str] = []
     exported: set[str] = set()
+    unchosen = 0
     # In S3, an empty object can mark a prefix of the same name.
     prefixes = {str(above) for path, _, _ in entries for above in PurePosixPath(path).parents}
     for path, size, modified_ns in entries:
         *folders, name = steps = path.split("/")
-        if logs := TABLE_LOGS.keys() & steps:
-            problem = f"{place} holds a table of {TABLE_LOGS[min(logs)]}, whose files also have its deleted rows."
-            raise InvalidArgument(problem, hint="Write its current rows to a folder of plain Parquet files.")
         for depth, step in enumerate(steps, 1):
             if step == "_temporary" or step.startswith(".spark-staging-"):
                 marks.unfinished.add(posixpath.join(place, *steps[:depth]))
@@ -231,19 +324,32 @@ def _files_below(
             exported.update("/".join([*folders, each]) for each in names)
         elif not is_visible or _is_skipped(name, is_folder=False):
             skipped.append(path)
+        elif not _is_chosen(path, options):
+            unchosen += 1
         elif size:
             kept.append((path, size, modified_ns))
-        elif name.endswith(NEVER_EMPTY) and path not in prefixes:
-            problem = f"{posixpath.join(place, path)} is empty, so it is damaged or still being written."
-            raise InvalidArgument(problem, hint="Copy or create the file again, or delete it.")
         else:
+            if path not in prefixes:
+                _refuse_if_never_empty(posixpath.join(place, path))
             skipped.append(path)
     if skipped:
         meter.note(f"Skipped {counted(len(skipped), 'marker or hidden or empty file')} in {place}: {listed(skipped)}.")
-    if not kept and not marks.exports:
+    if options.include or options.exclude:
+        meter.note(
+            f"--include and --exclude leave {len(kept):,} of {counted(len(kept) + unchosen, 'file')} in {place}."
+        )
+    if not kept and (unchosen or not marks.exports):
         raise InvalidArgument(f"{place} has no files to import.")
     return [
-        InputFile(posixpath.join(place, path), f"{root}/{path}", size, ns, _columns_in(path), path not in exported)
+        InputFile(
+            posixpath.join(place, path),
+            f"{root}/{path}",
+            size,
+            ns,
+            _columns_in(path),
+            path not in exported,
+            is_below_folder=True,
+        )
         for path, size, ns in kept
     ]
 

@@ -59,6 +59,8 @@ class BulkLoaded(msgspec.Struct, frozen=True, kw_only=True):
     """The size of one copy of the tables."""
     notes: list[str]
     """Warnings, and what was skipped."""
+    deleted_rows_may_return: bool = False
+    """Whether the input is inside a table of Iceberg, Delta Lake or Hudi."""
 
 
 @dataclass(frozen=True)
@@ -136,7 +138,7 @@ def bulk_load(
         restored = admin.restore_backup(
             build.directory, build.backup_id, replace=replace, replicas=replicas, on_progress=report
         )
-    return _conclude(build, built, expired, restored, meter)
+    return _conclude(build, found, built, expired, restored, meter)
 
 
 def _new_build(build_dir: str | os.PathLike[str], wanted: _Destination, rules: RowRules, memory_bytes: int) -> Build:
@@ -172,7 +174,7 @@ def _check_rows(build: Build, built: list[ShardReceipt], ttl: float | None, mete
 
 
 def _conclude(
-    build: Build, built: list[ShardReceipt], expired: int, restored: Restored, meter: ImportMeter
+    build: Build, found: ImportInput, built: list[ShardReceipt], expired: int, restored: Restored, meter: ImportMeter
 ) -> BulkLoaded:
     """Delete a build that is in place, and return the result."""
     for remedy in restored.remedies:
@@ -190,6 +192,7 @@ def _conclude(
         replicas=restored.keyspaces[0].replicas,
         bytes=restored.keyspaces[0].bytes,
         notes=meter.notes,
+        deleted_rows_may_return=found.is_in_table,
     )
 
 

@@ -3,6 +3,7 @@
     inputs         Parquet files, Arrow's own files and DataFrames as parts
     stored_rows    from batches to keys and values
     stored_values  from columns to JSON
+    raw_types      warns of types that are stored as their encoding
     manifest       the format of an export's folder
     folders        a folder on a disk or in S3
     objects        the inputs in S3, which remote_file reads in few requests

@@ -1,4 +1,4 @@
-"""The inputs of an import that need pyarrow: Parquet files, objects in S3, and DataFrames."""
+"""The inputs of an import that need pyarrow: Parquet files, Arrow's own files, and DataFrames."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ import pyarrow.parquet as pq
 from shardkv.errors import InvalidArgument
 from shardkv.importing.arrow.folders import Folder
 from shardkv.importing.arrow.manifest import MANIFEST, is_exported, read_manifest
+from shardkv.importing.arrow.raw_types import raw_warnings
 from shardkv.importing.arrow.stored_rows import ArrowRows
 from shardkv.importing.lines import BadRow
 from shardkv.importing.parts import BATCH_BYTES, Batches, InputFile, InputPart, RowRules
@@ -27,6 +28,7 @@ BUFFERS_BYTES = 32 * MIB
 """For all columns together. Without buffers, Arrow reads a whole row group, which may have gigabytes."""
 STEP_ROWS = 128
 """Rows in one read. Nothing shows their size in advance. Shorter reads cost more, and most pages have more rows."""
+END_OF_STREAM = b"\xff\xff\xff\xff\0\0\0\0"
 _UNREADABLE = (pa.ArrowException, OSError, UnicodeError)
 
 
@@ -43,7 +45,7 @@ def parquet_parts(file: InputFile, stream: BinaryIO, rules: RowRules) -> list[In
     """Check the columns of a file, and divide it at its row groups. Raises InvalidArgument."""
     with _reading(lambda: file.name):
         parquet = _open_parquet(stream)
-        schema, _ = _schema_and_index(parquet)
+        schema, _ = _schema_and_index(parquet.schema_arrow, lambda: parquet.metadata.num_rows)
         groups = [parquet.metadata.row_group(number) for number in range(parquet.num_row_groups)]
         total = sum(group.num_rows for group in groups)
         if total != parquet.metadata.num_rows:
@@ -67,12 +69,25 @@ def parquet_parts(file: InputFile, stream: BinaryIO, rules: RowRules) -> list[In
     return parts
 
 
+def _buffer_bytes(metadata: pq.FileMetaData) -> int:
+    return int(min(4 * MIB, max(16 * KIB, BUFFERS_BYTES // max(1, metadata.num_columns))))
+
+
+def _small_chunks(metadata: pq.FileMetaData, groups: range, leaves: list[int]) -> Iterator[range]:
+    """Yield the places of the column chunks that Arrow takes with one read. It alternates between the larger ones."""
+    for group in map(metadata.row_group, groups):
+        for chunk in map(group.column, leaves):
+            if chunk.total_compressed_size <= _buffer_bytes(metadata):
+                start = chunk.dictionary_page_offset or chunk.data_page_offset
+                yield range(start, start + chunk.total_compressed_size)
+
+
 def _open_parquet(stream: BinaryIO) -> pq.ParquetFile:
     metadata = pq.read_metadata(stream)
     return pq.ParquetFile(
         stream,
         metadata=metadata,
-        buffer_size=min(4 * MIB, max(16 * KIB, BUFFERS_BYTES // max(1, metadata.num_columns))),
+        buffer_size=_buffer_bytes(metadata),
         pre_buffer=False,
         page_checksum_verification=True,
         # In nanoseconds, the common 9999-12-31 would silently overflow.
@@ -80,29 +95,34 @@ def _open_parquet(stream: BinaryIO) -> pq.ParquetFile:
     )
 
 
-def _schema_and_index(parquet: pq.ParquetFile) -> tuple[pa.Schema, range | None]:
+def _schema_and_index(schema: pa.Schema, count_rows: Callable[[], int]) -> tuple[pa.Schema, range | None]:
     """pandas keeps an index such as 1, 2, 3 only in the footer. If it has a name, it becomes the last column."""
-    schema = parquet.schema_arrow
     with suppress(ValueError, TypeError, KeyError, OverflowError):  # there is no such index
         [index] = schema.pandas_metadata["index_columns"]
         numbers = range(index["start"], index["stop"], index["step"])
-        if index["name"] not in (None, *schema.names) and len(numbers) == parquet.metadata.num_rows:
+        if index["name"] not in (None, *schema.names) and len(numbers) == count_rows():
             return schema.append(pa.field(index["name"], pa.int64())), numbers
     return schema, None
 
 
 @contextmanager
-def _reading(place: Callable[[], str]) -> Iterator[None]:
+def _reading(place: Callable[[], str], form: str = "Parquet") -> Iterator[None]:
     try:
         yield
     except _UNREADABLE as error:
         reason = " ".join(str(error).split()).rstrip(".")
-        problem = f"{place()}: the Parquet file is damaged or unreadable ({reason})."
+        if "decrypt" in reason.lower():
+            raise BadRow(
+                f"{place()}: the file is encrypted Parquet.", hint="Write it again without encryption."
+            ) from None
+        problem = f"{place()}: the {form} file is damaged or unreadable ({reason})."
         raise BadRow(problem, hint="Copy or create the file again.") from None
 
 
 class ParquetPart(InputPart):
     """Consecutive row groups of a file. `rows`: their numbers in the file, from 1."""
+
+    format = "Parquet"
 
     def __init__(self, file: InputFile, groups: range, rows: range, size: int) -> None:
         super().__init__(file.name, size, (file.path, file.size, file.modified_ns, file.columns, groups))
@@ -116,15 +136,17 @@ class ParquetPart(InputPart):
             parquet = _open_parquet(stream)
             if any(column.physical_type == "INT96" for column in parquet.schema):
                 note("Times of the legacy type INT96 are read in microseconds, as Spark writes them.")
-            schema, index = _schema_and_index(parquet)
+            schema, index = _schema_and_index(parquet.schema_arrow, lambda: parquet.metadata.num_rows)
             rows = ArrowRows(self, schema, rules, self._file.columns, next_row)
+            for warning in raw_warnings(schema, rows.needed, parquet):
+                note(warning)
+            needed = set(rows.needed)
+            leaves = [at for at, path in enumerate(parquet.reader.column_paths) if path[0] in needed]
+            if expect := getattr(stream, "expect", None):  # a RemoteFile
+                expect(_small_chunks(parquet.metadata, self._groups, leaves))
             for group in self._groups:
-                for stored in _read_group(parquet, group, rows):
-                    records = stored
-                    if index is not None:
-                        numbers = index[next_row - 1 :][: len(stored)]
-                        records = stored.append_column(schema.names[-1], pa.array(numbers, pa.int64()))
-                    for batch in rows.batches(records):
+                for records in _read_group(parquet, group, leaves, rows):
+                    for batch in rows.batches(_with_index(records, schema, index, next_row)):
                         next_row = rows.next_row
                         batch.done = self.size * (next_row - self._rows.start) // len(self._rows)
                         yield batch
@@ -133,14 +155,24 @@ class ParquetPart(InputPart):
         rows.report(note)
 
 
-def _read_group(parquet: pq.ParquetFile, group: int, rows: ArrowRows) -> Iterator[pa.RecordBatch]:
+def _with_index(records: pa.RecordBatch, schema: pa.Schema, index: range | None, first_row: int) -> pa.RecordBatch:
+    if index is None:
+        return records
+    return records.append_column(schema.names[-1], pa.array(index[first_row - 1 :][: len(records)], pa.int64()))
+
+
+def _read_group(parquet: pq.ParquetFile, group: int, leaves: list[int], rows: ArrowRows) -> Iterator[pa.RecordBatch]:
     """Yield batches of the length that `rows` asks for, or shorter ones if another step would exceed BATCH_BYTES."""
     sizes = parquet.metadata.row_group(group)
     rows_max = max(1, BATCH_BYTES * sizes.num_rows // max(1, sizes.total_byte_size))
-    dictionaries = [at for at, kind in enumerate(parquet.schema_arrow.types) if pa.types.is_dictionary(kind)]
+    dictionaries = [
+        each.name for each in parquet.schema_arrow if pa.types.is_dictionary(each.type) and each.name in rows.needed
+    ]
     steps = []
     count = size = 0
-    for step in parquet.iter_batches(min(STEP_ROWS, rows_max, rows.batch_rows), [group], use_threads=False):
+    for step in parquet.reader.iter_batches(
+        min(STEP_ROWS, rows_max, rows.batch_rows), [group], leaves, use_threads=False
+    ):
         steps.append(step)
         count += len(step)
         step_bytes = step.get_total_buffer_size()
@@ -150,10 +182,70 @@ def _read_group(parquet: pq.ParquetFile, group: int, rows: ArrowRows) -> Iterato
             steps.clear()
             count = size = 0
         # Arrow copies a whole dictionary for each step. Longer steps keep that to a KiB for each row.
-        copied = sum(step.column(at).get_total_buffer_size() for at in dictionaries)
+        copied = sum(step.column(name).get_total_buffer_size() for name in dictionaries)
         parquet.reader.set_batch_size(min(max(STEP_ROWS, copied // KIB), rows_max, rows.batch_rows - count))
     if steps:
         yield pa.concat_batches(steps)
+
+
+# Arrow's own files
+
+
+def arrow_parts(file: InputFile, stream: BinaryIO, rules: RowRules) -> list[InputPart]:
+    """Check the columns of a file or a stream. Raises InvalidArgument."""
+    part = ArrowPart(file)
+    with _reading(lambda: file.name, part.format):
+        ArrowRows(part, _arrow_schema_and_index(stream)[0], rules, file.columns)
+    return [part]
+
+
+def _open_arrow(stream: BinaryIO) -> tuple[pa.Schema, Iterator[pa.RecordBatch]]:
+    stream.seek(0)
+    is_file = stream.read(6) == b"ARROW1"
+    stream.seek(0)
+    options = pa.ipc.IpcReadOptions(use_threads=False)
+    if is_file:
+        reader = pa.ipc.open_file(stream, options=options)
+        return reader.schema, map(reader.get_batch, range(reader.num_record_batches))
+    reader = pa.ipc.open_stream(stream, options=options)
+    return reader.schema, iter(reader)
+
+
+def _arrow_schema_and_index(stream: BinaryIO) -> tuple[pa.Schema, range | None]:
+    schema, batches = _open_arrow(stream)
+    return _schema_and_index(schema, lambda: sum(map(len, batches)))
+
+
+class ArrowPart(InputPart):
+    """A whole file. It holds one of the file's batches in memory."""
+
+    format = "Arrow"
+
+    def __init__(self, file: InputFile) -> None:
+        super().__init__(file.name, file.size, (file.path, file.size, file.modified_ns, file.columns))
+        self._file = file
+
+    def batches(self, rules: RowRules, note: Note) -> Batches:
+        with self._file.open() as stream, _reading(lambda: self.name, self.format):
+            stream.seek(-len(END_OF_STREAM), os.SEEK_END)
+            is_file = (end := stream.read()).endswith(b"ARROW1")
+            if not is_file and end != END_OF_STREAM:
+                note(f"Warning: {self.name} lacks the end of an Arrow stream. Check that the file is complete.")
+            schema, index = _arrow_schema_and_index(stream)
+            rows = ArrowRows(self, schema, rules, self._file.columns)
+            for warning in raw_warnings(schema, rows.needed):
+                note(warning)
+            _, stored = _open_arrow(stream)
+            if expect := getattr(stream, "expect", None):  # a RemoteFile
+                expect()
+            for records in stored:
+                records.validate(full=True)  # Arrow trusts the offsets in a file
+                for batch in rows.batches(_with_index(records, schema, index, rows.next_row)):
+                    batch.done = stream.tell()
+                    yield batch
+            if not is_file and stream.read(1):
+                raise OSError("more data follows the end of its stream")
+        rows.report(note)
 
 
 # DataFrames
@@ -177,6 +269,8 @@ class FramePart(InputPart):
         # pandas adds an unnamed index as a column as soon as rows were filtered out.
         kept = [at for at, name in enumerate(stream.schema.names) if not name.startswith("__index_level_")]
         rows = ArrowRows(self, pa.schema(map(stream.schema.field, kept)), rules, {})
+        for warning in raw_warnings(stream.schema, rows.needed):
+            note(warning)
         for records in stream:
             yield from rows.batches(records.select(kept))
         rows.report(note)

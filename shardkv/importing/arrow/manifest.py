@@ -25,6 +25,8 @@ FORMAT = 1
 FORMAT_KEY = b"shardkv.export"
 MOVING_KINDS_KEY = b"shardkv.moving"
 """In the footer of a part: its `ExportedFile.moving`, separated by spaces, for a resumed export."""
+DOUBTS_KEY = b"shardkv.doubts"
+"""Likewise: its `empty` and `rounded`, as two arrays in one of JSON."""
 MANIFEST = "_manifest.json"
 PLAN = "export-is-incomplete.parquet"
 
@@ -41,6 +43,9 @@ class ExportedFile(msgspec.Struct, frozen=True, omit_defaults=True):
     bytes: int
     moving: tuple[str, ...] = ()
     """The kinds of moving keys that were read without a snapshot. See importing/moving_keys.py."""
+    empty: tuple[str, ...] = ()
+    rounded: tuple[str, ...] = ()
+    """The columns that none of its rows has, and those that have lost digits."""
 
 
 class ExportManifest(msgspec.Struct, frozen=True):

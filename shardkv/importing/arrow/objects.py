@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import BinaryIO, cast
@@ -12,10 +13,11 @@ from shardkv.importing.arrow.folders import locate
 from shardkv.importing.arrow.remote_file import RemoteFile
 from shardkv.importing.arrow.s3 import s3_error
 
+_REFUSAL = re.compile(rb"(?:<\?xml[^>]*>)?\s*<Error>\s*<Code>(\w+)</Code>\s*(?:<Message>([^<\0]{0,300}))?")
+
 
 @contextmanager
 def _reading(url: str) -> Iterator[None]:
-    """The readers would take an OSError for damage."""
     try:
         yield
     except OSError as error:
@@ -24,8 +26,16 @@ def _reading(url: str) -> Iterator[None]:
 
 def open_object(url: str, *, reads_all: bool) -> BinaryIO:
     def read_at(count: int, start: int) -> bytes:
-        with _reading(url):
-            return cast(bytes, source.read_at(count, start))
+        buffer = bytearray(count)
+        try:
+            source.seek(start)
+            del buffer[source.readinto(buffer) :]
+        except OSError as error:
+            # Arrow receives the body of a refusal into the buffer, and often omits it from its error.
+            found = _REFUSAL.match(buffer)
+            answer = b": ".join(filter(None, found.groups())).decode(errors="replace") if found else ""
+            raise s3_error(error, f"read {url}", answer) from error
+        return bytes(buffer)
 
     system, path = locate(url)
     with _reading(url):

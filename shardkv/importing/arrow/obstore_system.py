@@ -88,6 +88,9 @@ class _UploadSink(io.RawIOBase):
         self._send = send
         self._has_failed = False
 
+    def writable(self) -> bool:
+        return True
+
     def write(self, data: Any) -> int:
         if not self._has_failed:  # Arrow adds its footer even after an error, and a second error would hide the cause
             self._has_failed = True

@@ -40,6 +40,9 @@ class RemoteFile(io.RawIOBase):
             else:
                 spans.append(piece)
 
+    def readable(self) -> bool:
+        return True
+
     def read(self, size: int = -1) -> bytes:
         start = self._position
         stop = self._size if size < 0 else min(start + size, self._size)

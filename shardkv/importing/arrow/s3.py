@@ -94,9 +94,9 @@ def _s3(environment: frozenset[tuple[str, str]], pid: int) -> fs.FileSystem:
     )
 
 
-def s3_error(error: OSError, attempt: str) -> InvalidArgument:
-    """`attempt`: such as "read s3://lake/a"."""
+def s3_error(error: OSError, attempt: str, answer: str = "") -> InvalidArgument:
+    """`attempt`: such as "read s3://lake/a". `answer`: the code and message from S3, if the caller has them."""
     text = os.strerror(error.errno) if error.errno else " ".join(str(error).split()).rstrip(".")
-    reason = text[max(0, text.find("AWS Error")) :].replace("Unable to parse ExceptionName: ", "")
+    reason = answer or text[max(0, text.find("AWS Error")) :].replace("Unable to parse ExceptionName: ", "")
     other = "Check the network, the server and AWS_ENDPOINT_URL." if _PASSING.search(text) else HINT
-    return InvalidArgument(f"Cannot {attempt}: {reason}.", hint=hint_for(text, other))
+    return InvalidArgument(f"Cannot {attempt}: {reason.rstrip('.:')}.", hint=hint_for(reason, other))

@@ -19,6 +19,8 @@ import pyarrow as pa
 
 from shardkv.importing.arrow.manifest import AS_JSON, EXPIRY, KEY, VALUE, is_exported
 from shardkv.importing.arrow.stored_values import expanded_bytes, to_objects, to_records
+from shardkv.importing.column_choice import ColumnChoice
+from shardkv.importing.key_notations import SAMPLE_ROWS
 from shardkv.importing.parts import BATCH_BYTES, BATCH_ROWS, InputPart, RowRules
 from shardkv.importing.reader import ImportBatch
 from shardkv.importing.records import TypedRecords
@@ -60,24 +62,33 @@ class ArrowRows:
             raise part.bad(
                 first_row, f"two columns have the name {quoted(first_duplicate(schema.names))}", "Rename one."
             )
-        for field in schema:
-            try:
-                to_objects(pa.nulls(0, field.type))
-            except (TypeError, NotImplementedError) as error:
-                hint = "Cast the column to a string or a number, or leave it out."
-                raise part.bad(first_row, f"its column {quoted(field.name)} {error}", hint) from None
+        self._choice = ColumnChoice(rules.options.columns, rules.options.ignore)
+        try:
+            self._stored = self._choice.kept((*schema.names, *self._added))
+        except ValueError as error:
+            raise part.bad(first_row, str(error), "Correct --columns or --ignore.") from None
+        self._paths: dict[str, list[str]] = {}
         self._records = None
         try:
             if rules.table is not None:
                 as_json = {field.name for field in schema if _holds_json(field)}
                 self._records = TypedRecords(rules.table, rules.options, part, as_json)
             elif self._template is None:
-                self._roles = _roles_in(schema)
+                self._roles = _roles_in(schema, [name for name in self._stored if name not in self._added])
             else:
                 fields = [*schema, *(pa.field(name, pa.string()) for name in self._added)]
                 self._paths = {name: _path_to(name, fields) for name in self._template.names}
         except ValueError as error:
             raise part.bad(first_row, str(error), "Name the key's columns with --key.") from None
+        used = {*self._stored, *(path[0] for path in self._paths.values())}
+        self.needed = [name for name in schema.names if name in used]
+        """The columns that `batches` reads."""
+        for field in map(schema.field, self.needed):
+            try:
+                to_objects(pa.nulls(0, field.type))
+            except (TypeError, NotImplementedError) as error:
+                hint = f"Cast the column to a string or a number, or leave it out: --ignore {quoted(field.name)}."
+                raise part.bad(first_row, f"its column {quoted(field.name)} {error}", hint) from None
 
     def batches(self, records: pa.RecordBatch) -> Iterator[ImportBatch]:
         """Convert the next records of the part."""
@@ -100,20 +111,23 @@ class ArrowRows:
 
     def report(self, note: Note) -> None:
         """Pass on the warnings about the rows."""
-        for warning in self.warnings + (self._records.notes() if self._records else []):
+        for warning in self.warnings + self._choice.warnings() + (self._records.notes() if self._records else []):
             note(f"{self._part.name}: {warning}")
 
     def _convert(self, records: pa.RecordBatch) -> ImportBatch:
         count = len(records)
-        columns = {name: _objects(name, records.column(name)) for name in records.schema.names}
+        columns = {name: _objects(name, records.column(name)) for name in self.needed}
         if self._records is not None:
             columns |= {name: [text] * count for name, text in self._added.items()}
             return self._records.batch(columns, range(self.next_row, self.next_row + count))
         expiries = [0] * count
         values = None
+        samples: list[tuple[str, str]] = []
         if self._template is None:
             key, value, expiry = self._roles
             keys = _as_bytes(key, columns.pop(key), is_key=True)
+            if key != KEY:
+                samples += [("key", each.decode(errors="replace")) for each in keys[:SAMPLE_ROWS]]
             if expiry in columns:
                 expiries = _expiries(columns.pop(expiry))
             if value in columns:
@@ -121,7 +135,8 @@ class ArrowRows:
             columns.pop("_version", None)
         else:
             columns |= {name: [text] * count for name, text in self._added.items()}
-            keys = self._keys(self._template, records, columns)
+            keys = self._keys(self._template, records, columns, samples)
+            columns = {name: columns[name] for name in self._stored}
         if values is None:
             values = list(map(_encode, to_records(list(columns), list(columns.values()), count)))
         if self._prefix:
@@ -131,9 +146,24 @@ class ArrowRows:
         check_sizes(min(key_sizes), 0, self._limits)
         check_sizes(max(key_sizes), max(value_sizes), self._limits)
         numbers = list(range(self.next_row, self.next_row + count))
-        return ImportBatch(keys, values, expiries, numbers, sum(key_sizes) + sum(value_sizes))
+        return ImportBatch(keys, values, expiries, numbers, sum(key_sizes) + sum(value_sizes), key_samples=samples)
 
-    def _keys(self, template: KeyTemplate, records: pa.RecordBatch, columns: dict[str, list[Any]]) -> list[bytes]:
+    def _check_digits(self, name: str, fields: list[Any]) -> None:
+        if type(fields[0]) is float and any(type(each) is float and abs(each) >= 2**53 for each in fields):
+            warning = (
+                f"Warning: the column {quoted(name)} has floats from 2^53, so its ids may have lost digits. "
+                "Write it as integers or strings."
+            )
+            if warning not in self.warnings:
+                self.warnings.append(warning)
+
+    def _keys(
+        self,
+        template: KeyTemplate,
+        records: pa.RecordBatch,
+        columns: dict[str, list[Any]],
+        samples: list[tuple[str, str]],
+    ) -> list[bytes]:
         pieces: list[Iterable[str]] = []
         for literal, name, spec in template.parts:
             pieces.append(repeat(literal, len(records)))
@@ -147,6 +177,8 @@ class ArrowRows:
                     column = column.flatten()[column.type.get_field_index(step)]
                 fields = to_objects(column)
             texts = _formatted(name, fields, spec)
+            samples += zip(repeat(name), texts[:SAMPLE_ROWS])
+            self._check_digits(name, fields)
             if (padded := template.padded.get((name, spec))) and padded.problem(texts):
                 at = next(at for at, text in enumerate(texts) if padded.problem([text]))
                 self.warnings += template.order_warning(name, spec, texts[at], f"Row {self.next_row + at}")
@@ -167,9 +199,8 @@ def _objects(name: str, column: pa.Array) -> list[Any]:
         raise ValueError(f"its column {quoted(name)} cannot be stored ({error})") from None
 
 
-def _roles_in(schema: pa.Schema) -> tuple[str, str, str]:
+def _roles_in(schema: pa.Schema, names: list[str]) -> tuple[str, str, str]:
     """Return the names for the key, the value and the expiry. Only the first is sure to be in the schema."""
-    names = schema.names
     if KEY in names:
         others = [name for name in names if name not in (KEY, VALUE, EXPIRY, "_version")]
         if VALUE in names and others and not is_exported(schema):  # in an export, they are fields of the value

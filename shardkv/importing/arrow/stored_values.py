@@ -21,6 +21,7 @@ from shardkv.importing.rows import first_duplicate, quoted
 
 FIRST_S, END_S = -62_135_596_800, 253_402_300_800
 """The starts of the years 1 and 10000. Times outside them have no ISO text of fixed width."""
+DAY_NS = 86_400 * 10**9
 PER_SECOND = {"s": 1, "ms": 10**3, "us": 10**6, "ns": 10**9}
 TO_NANOSECONDS = {"s": ".000000000", "ms": "000000", "us": "000", "ns": ""}
 """Files with different units must give the same time the same key."""
@@ -40,6 +41,14 @@ def to_objects(column: pa.Array) -> list[Any]:
         objects = _floats(column.cast(pa.float64()))
     elif types.is_timestamp(kind) or types.is_date(kind):
         objects = _times(column).to_pylist()
+    elif types.is_time(kind):
+        column.validate(full=True)  # the cast would write a remark for a time outside the day
+        objects = column.cast(pa.time64("ns")).cast(pa.string()).to_pylist()
+    elif types.is_duration(kind):
+        tick_ns = 10**9 // PER_SECOND[kind.unit]
+        objects = [None if each is None else _duration(each * tick_ns) for each in column.cast(pa.int64()).to_pylist()]
+    elif kind == pa.month_day_nano_interval():  # the durations of DuckDB
+        objects = [None if each is None else _interval(*each) for each in column.to_pylist()]
     elif types.is_decimal(kind):
         objects = [None if each is None else format(each, "f") for each in column.to_pylist()]
     elif types.is_dictionary(kind):
@@ -127,6 +136,21 @@ def _times(column: pa.Array) -> pa.Array:
         return column.cast(pa.string())
     texts = pc.binary_replace_slice(in_utc.cast(pa.string()), 10, 11, "T")
     return pc.binary_join_element_wise(texts, TO_NANOSECONDS[unit] + ("Z" if kind.tz else ""), "")
+
+
+def _duration(nanoseconds: int) -> str:
+    """Return the ISO text that a table stores for a timedelta."""
+    days, rest = divmod(abs(nanoseconds), DAY_NS)
+    seconds = f"{rest // 10**9}.{rest % 10**9:09}".rstrip("0").rstrip(".")
+    return (
+        ("-P" if nanoseconds < 0 else "P") + (f"{days}D" if days or not rest else "") + (f"T{seconds}S" if rest else "")
+    )
+
+
+def _interval(months: int, days: int, nanoseconds: int) -> str:
+    if months:
+        raise ValueError("an interval of months has no fixed length; cast it to a string")
+    return _duration(days * DAY_NS + nanoseconds)
 
 
 def _dictionary_values(column: pa.Array) -> list[Any]:

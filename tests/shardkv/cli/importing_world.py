@@ -25,12 +25,13 @@ class Importer:
     def __init__(self, cluster, db, capsys):
         self.cluster = cluster
         self.db = db
+        self.command = ["import"]
         self.messages = ""
         self._capsys = capsys
 
     def _run(self, *words):
         where = ["--router", self.cluster.address, "--keyspace", self.db.keyspace]
-        code = main([*where, "import", "--json", "--timeout", "60", *map(str, words)])
+        code = main([*where, *self.command, "--json", "--timeout", "60", *map(str, words)])
         out, self.messages = self._capsys.readouterr()
         return code, out
 

@@ -41,6 +41,11 @@ TYPES = [
     (pa.timestamp("s"), datetime(9999, 12, 31), "9999-12-31T00:00:00.000000000"),
     (pa.timestamp("us", "+02:00"), -1, "1969-12-31T23:59:59.999999000Z"),
     (pa.timestamp("ns", "UTC"), 1, "1970-01-01T00:00:00.000000001Z"),
+    (pa.time32("ms"), 34_200_001, "09:30:00.001000000"),
+    (pa.time64("ns"), 1, "00:00:00.000000001"),
+    (pa.duration("s"), 5400, "PT5400S"),
+    (pa.duration("ms"), 0, "P0D"),
+    (pa.duration("ns"), -86_400_000_000_010, "-P1DT0.00000001S"),
     (pa.dictionary(pa.int32(), pa.string()), "a", "a"),
     (pa.list_(pa.int8(), 2), [1, 2], [1, 2]),
     (pa.map_(pa.int8(), pa.float64()), [(1, math.inf)], [[1, "Infinity"]]),
@@ -89,7 +94,8 @@ def test_uuids_and_the_legacy_times_of_spark(tmp_path):
     [
         (pa.array([0] * 99 + [-(10**12)], pa.timestamp("s")), "row 100: .* years 1 to 9999"),
         (pa.array([b"a", b"\xff"]).view(pa.string()), "row 2: .* not UTF-8"),
-        (pa.array([1], pa.time32("s")), "row 1: .* type time32"),
+        (pa.array([1, 90_000], pa.time32("s")), "row 2: .* range"),
+        (pa.array([(0, 1, 0), (1, 0, 0)], pa.month_day_nano_interval()), "row 2: .* months"),
     ],
 )
 def test_a_value_without_a_stored_form_is_named(column, expected):

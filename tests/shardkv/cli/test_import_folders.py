@@ -116,7 +116,10 @@ def test_refusals_before_the_first_row(importer):
     os.mkdir("empty")
     write("delta/_delta_log/0.json", "{}")
     for words, expected in [
-        ([write("a", {"id": [1], "t": pa.array([[1]], pa.list_(pa.duration("s")))})], 'a, row 1: its column "t" has'),
+        (
+            [write("a", {"id": [1], "t": pa.array([[1]], pa.fixed_shape_tensor(pa.int8(), [1]))})],
+            'a, row 1: its column "t" has',
+        ),
         ([write("b", {"name": [1]})], 'b, row 1: it has no column "id"'),
         ([write("c", Path(good).read_bytes()[:-9])], "c: the Parquet file is damaged"),
         (["empty"], "no files"),

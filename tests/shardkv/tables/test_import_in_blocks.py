@@ -40,7 +40,7 @@ def read(options):
 
     def read(text, flag=""):
         flags = {name: name == flag for name in ("decimal_comma", "quoted_empty", "spreadsheet")}
-        cells = CellOptions(types={}, ignored=(), **flags)
+        cells = CellOptions(types={}, **flags)
         records = RecordRules(table.name, table.definition, cells).read(
             io.BytesIO(text.encode()), "a", ReadOptions(), {}
         )

@@ -52,6 +52,19 @@ reading_options = combined(
 )
 """How to read a file of columns. `ReadOptions` takes their values."""
 
+choosing_options = combined(
+    click.option(
+        "--columns",
+        metavar="A,B,...",
+        multiple=True,
+        callback=lambda ctx, param, texts: tuple(name for text in texts for name in text.split(",")),
+        help="Store only these columns.",
+    ),
+    click.option("--ignore", metavar="COLUMN", multiple=True, help="Skip this column. Repeatable."),
+    click.option("--include", metavar="GLOB", multiple=True, help="In a folder, read only such files. Repeatable."),
+    click.option("--exclude", metavar="GLOB", multiple=True, help="In a folder, skip such files. Repeatable."),
+)
+
 check_all_option = click.option(
     "--check-all-keys", is_flag=True, help="Check all rows for repeated keys, however much of TMPDIR that takes."
 )
@@ -114,6 +127,7 @@ class FileOrUrl(click.Path):
 @worker_options
 @click.option("--resume", is_flag=True, help="Continue an import that has stopped.")
 @click.option("--format", type=click.Choice(FORMATS), help="File format.  [default: detected]")
+@choosing_options
 @reading_options
 @check_all_option
 @click.option("--allow-partial", is_flag=True, help="Succeed even if a Redis may have shown only a part of its keys.")
@@ -125,7 +139,7 @@ def import_command(
 ) -> None:
     """Import files, folders, s3:// URLs or a Redis, one key per row. Pass `-` to read standard input.
 
-    A file holds Parquet, JSON, CSV or TSV; text may be compressed with gzip or zstd. With --key, the value is the whole
+    A file holds Parquet, Arrow, JSON, CSV or TSV; text may be gzip or zstd. With --key, the value is the whole
     row as JSON. Otherwise, a row has the columns "key" and "value", or those that `export` writes.
     docs/command-line.md has the rules. For --bulk, see docs/large-data.md.
 
@@ -149,6 +163,8 @@ def import_command(
     `--key id` also finds a column called `ID`, or one with spaces around its name; the stored row keeps the file's
     spelling. `{a.b}` is the column `a.b` if there is one, and otherwise the field `b` of the object or struct `a`.
 
+    --columns and --ignore choose among the columns of the top level. The key can also use those that are not stored.
+
     # Text files
 
     JSON can be one object per line, or an array of objects. The delimiter can be a comma, semicolon, tab, vertical bar,
@@ -165,8 +181,14 @@ def import_command(
     # Folders
 
     Files are read in the order of their paths. Below the folder or prefix that you name, the import skips empty files,
-    names that start with `_` or `.`, and names that end in `.crc` or `_$folder$`. It refuses an incomplete export, an
-    empty `.parquet`, `.gz` or `.zst` file, and tables of Delta Lake and Hudi, whose files also hold deleted rows.
+    names that start with `_` or `.`, and names that end in `.crc` or `_$folder$`. It also skips a README, a license or
+    a description such as `manifest` or `dataset_info.json`, unless that holds rows. It warns of mixed formats, and
+    refuses an incomplete export. An empty file whose name promises Parquet, Arrow or compression is refused anywhere.
+
+    --include and --exclude match a file's name, or its path below the folder, as in `'*.parquet'` or `'day=03/*'`.
+
+    The files of Iceberg, Delta Lake and Hudi also hold deleted rows, so the folder of such a table is refused. Files
+    and folders inside it are imported with a warning, and `--json` then has the field `deleted_rows_may_return`.
 
     With --key, a folder below it such as `day=2026-03-01/` adds a string column, unless the file has that column.
 

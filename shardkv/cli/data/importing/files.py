@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 Workers = AbstractContextManager[Map | None]
 
-OPTIONAL_FIELDS = ("expired", "repeated", "unchecked")
+OPTIONAL_FIELDS = ("expired", "repeated", "unchecked", "deleted_rows_may_return")
 BULK_TIMEOUT_S = 30.0
 """The default of `backup restore`, which does the cluster's part."""
 

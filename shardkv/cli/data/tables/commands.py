@@ -12,7 +12,7 @@ import click
 import msgspec
 
 from shardkv.cli.data.export import compressed, has_content, is_stdout, is_stream, open_output
-from shardkv.cli.data.importing.command import FileOrUrl, check_all_option, reading_options
+from shardkv.cli.data.importing.command import FileOrUrl, check_all_option, choosing_options, reading_options
 from shardkv.cli.data.importing.files import show_counts, shown, store_files
 from shardkv.cli.data.outages import despite_overload, patient_scan, patient_snapshot, patiently
 from shardkv.cli.data.tables.catalog import named_migrations, stored_table, table_names
@@ -279,7 +279,7 @@ def _kinds(ctx: click.Context, param: click.Parameter, given: tuple[str, ...]) -
     callback=_kinds,
     help=f"The kind of a field: {', '.join(KINDS)}. Add `?` if it may be null. Repeatable.",
 )
-@click.option("--ignore", "ignored", metavar="COLUMN", multiple=True, help="Skip this column. Repeatable.")
+@choosing_options
 @click.option("--decimal-comma", is_flag=True, help="Read 1,5 in a cell as one and a half.")
 @click.option("--quoted-empty", is_flag=True, help='Read "" as an empty text instead of null, as PostgreSQL does.')
 @click.option("--spreadsheet", is_flag=True, help="Remove the apostrophes that `export --spreadsheet` has added.")
@@ -294,7 +294,6 @@ def import_records(
     files: tuple[str, ...],
     *,
     types: dict[str, str],
-    ignored: tuple[str, ...],
     decimal_comma: bool,
     quoted_empty: bool,
     spreadsheet: bool,
@@ -323,9 +322,7 @@ def import_records(
         raise click.UsageError("A Redis has no records for a table. Name files, folders or s3:// URLs.")
     if "-" in files and in_shell():
         raise InvalidArgument("The shell reads standard input itself.", hint="Import a file.")
-    cells = CellOptions(
-        types=types, ignored=ignored, decimal_comma=decimal_comma, quoted_empty=quoted_empty, spreadsheet=spreadsheet
-    )
+    cells = CellOptions(types=types, decimal_comma=decimal_comma, quoted_empty=quoted_empty, spreadsheet=spreadsheet)
     with target.client() as db:
         stored = despite_overload(lambda: stored_table(db, name))
         announce(target, f"Importing {shown(files)} into the table {name} of")
