@@ -54,7 +54,9 @@ DESCRIPTORS = ("/dev/stdout", "/dev/stderr", "/dev/fd/", "/proc/self/fd/")
 @click.option("--format", "form", type=click.Choice(["jsonl", "parquet"]), help="File format.  [default: jsonl]")
 @worker_options
 @click.option("--resume", is_flag=True, help="Parquet: continue an interrupted export.")
-@click.option("--schema", metavar="NAME:TYPE,...", help="Parquet: write these fields of JSON values as columns.")
+@click.option("--schema", metavar="NAME:TYPE,...", help="Parquet: write these JSON fields as columns; or `infer`.")
+@click.option("--types", metavar="NAME:TYPE,...", help="Parquet: change or add columns of --table or --schema.")
+@click.option("--sample", type=click.IntRange(1), metavar="ROWS", help="With --schema infer.  [default: 10000]")
 @click.option("--table", metavar="NAME", help="Parquet: write the records of this table as columns.")
 @click.option("--null", multiple=True, metavar="TEXT", help="Parquet: read this text as a missing number or time.")
 @click.option("--file-size", type=size, help="Parquet: keys and values in each file.  [default: 128M]")
@@ -82,9 +84,9 @@ def export(
 
     docs/large-data.md describes the folder, its columns and --resume.
 
-    --schema takes the types string, binary, bool, int, float, date, timestamp (microseconds in UTC) and
+    --schema takes the types string, binary, bool, int, float, date, timestamp (microseconds in UTC), time, duration and
     decimal(DIGITS,SCALE), and Arrow's names such as `int16` or `timestamp[ns]`. For other types, pass a file whose name
-    ends in `.parquet`, and which has the wanted schema.
+    ends in `.parquet`, and which has the wanted schema. `--schema infer` takes it from a sample, and prints it.
 
     # Outages
 

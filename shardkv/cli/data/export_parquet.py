@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import warnings
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -21,6 +22,8 @@ from shardkv.client.blocking.snapshot import Snapshot
 from shardkv.client.core.partitions import KeyPartition, is_outage
 from shardkv.contrib.arrow.dataset import Dataset
 from shardkv.contrib.arrow.exporting import ExportPlan, ExportProgress, read_plan, require_empty
+from shardkv.contrib.arrow.inference import INFER
+from shardkv.contrib.arrow.schemas import DECIMAL, type_named
 from shardkv.errors import InvalidArgument, SnapshotLost, TryAgain
 from shardkv.importing.arrow.folders import Folder, locate
 from shardkv.importing.arrow.manifest import ExportManifest
@@ -31,12 +34,10 @@ from shardkv.wire.checks import to_bounds
 FILE_BYTES = 128 * MIB
 KEEP_S = 3600
 """For how long an interrupted export can continue with its snapshot."""
-COLUMN = re.compile(r"\s*([^:,]+?)\s*:\s*(?:decimal\((\d{1,2}), ?(\d{1,2})\)|([\w\[\]]+))\s*(?:,|$)")
-TYPES = {"int": pa.int64(), "float": pa.float64(), "date": pa.date32(), "timestamp": pa.timestamp("us", "UTC")}
-"""Besides Arrow's own names."""
+COLUMN = re.compile(rf"\s*(?P<name>[^:,]+?)\s*:\s*(?P<type>{DECIMAL}|[\w\[\]]+)\s*(?:,|$)")
 
 
-def parse_schema(text: str) -> pa.Schema:
+def parse_schema(text: str, option: str = "--schema") -> pa.Schema:
     """Read "NAME:TYPE,...", or the schema of a Parquet file. Raises InvalidArgument."""
     fields, position = [], 0
     try:
@@ -47,16 +48,12 @@ def parse_schema(text: str) -> pa.Schema:
         while position < len(text):
             if (column := COLUMN.match(text, position)) is None:
                 raise ValueError(f"{text[position:][:40]!r} does not start with NAME:TYPE")
-            name, digits, scale, kind = column.groups()
-            if kind is None:
-                fields.append((name, pa.decimal128(int(digits), int(scale))))
-            else:
-                fields.append((name, TYPES[kind] if kind in TYPES else pa.type_for_alias(kind)))
+            fields.append((column["name"], type_named(column["type"])))
             position = column.end()
         return pa.schema(fields)
     except (OSError, ValueError) as error:
         raise InvalidArgument(
-            f"Cannot read --schema: {str(error).rstrip('.')}.",
+            f"Cannot read {option}: {str(error).rstrip('.')}.",
             hint="Name a Parquet file, or write for example _key:string,count:int,at:timestamp,price:decimal(9,2).",
         ) from None
 
@@ -68,6 +65,8 @@ class ParquetOptions(NamedTuple):
     jobs: int | None
     dask: str | None
     schema: str | None
+    types: str | None
+    sample: int | None
     table: str | None
     null: tuple[str, ...]
     file_size: int | None
@@ -84,7 +83,10 @@ class ParquetCommand:
         self._folder = Folder(place)
         self._prefix = prefix if options.table is None else os.fsencode(f"{options.table}:")
         self._options = options
-        self._schema = None if options.schema is None else parse_schema(options.schema)
+        self._schema = (
+            options.schema if options.schema is None or options.schema == INFER else parse_schema(options.schema)
+        )
+        self._types = None if options.types is None else parse_schema(options.types, "--types")
         if not options.resume:
             require_empty(self._folder)
         self._earlier = read_plan(self._folder) if options.resume else None
@@ -92,7 +94,9 @@ class ParquetCommand:
 
     def run(self, *, snapshot: bool) -> ExportManifest:
         try:
-            return self._write_one_moment() if snapshot else self._write(self._db)
+            with warnings.catch_warnings(action="always", category=UserWarning):
+                warnings.showwarning = _show_warning
+                return self._write_one_moment() if snapshot else self._write(self._db)
         except SnapshotLost as error:
             error.hint = "Repeat the command with --resume, which starts over if the snapshot has ended."
             raise
@@ -150,7 +154,11 @@ class ParquetCommand:
         # The columns must be of the same moment as the rows, or a new field would be left out.
         table = None if name is None else patiently(lambda: stored_table(source, name))
         partitions = planned or patiently(lambda: source.partitions(prefix=self._prefix, size=self._file_size))
-        dataset = Dataset(partitions, self._schema, table=table, nulls=options.null)
+        dataset = Dataset(
+            partitions, self._schema, table=table, nulls=options.null, types=self._types, sample=options.sample
+        )
+        if options.schema == INFER:
+            echo(f"Inferred the columns {', '.join(f'{each.name}:{each.type}' for each in dataset.schema)}.", err=True)
         export = dataset._export(self._folder, self._file_size)
         with task_map(self._target, options.jobs, options.dask) as map_tasks, ByteProgress("Exporting") as bar:
 
@@ -158,6 +166,10 @@ class ParquetCommand:
                 bar.show_bytes(state.bytes_done, state.bytes_total, note=counted(state.rows, "row"))
 
             return export.run(map_tasks or map, resume=options.resume, progress=show)
+
+
+def _show_warning(message: Warning | str, *place: object, **more: object) -> None:
+    echo(f"Warning: {message}", err=True)
 
 
 def _file_size(given: int | None, earlier: ExportPlan | None) -> int:

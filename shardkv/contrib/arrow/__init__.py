@@ -2,6 +2,12 @@
 
     dataset        `Dataset`: partitions with a schema
     reading        from stored values to columns
+    field_names    finds the field of a column, as --key does
+    texts          the usual texts of numbers, booleans and times
+    doubts         warns of columns that have stayed empty, or have lost digits
+    schemas        the names of types
+    inference      the schema of a sample
+    streams        ends open streams before the program exits
     table_columns  the schema of a table
     exporting      writes a dataset as Parquet, and resumes that
     writing        `write_arrow`, which is an import (shardkv/importing)

@@ -3,18 +3,26 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
+import msgspec
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from shardkv.client.blocking.snapshot import Snapshot
 from shardkv.client.core.partitions import KeyPartition
+from shardkv.contrib.arrow.doubts import warn, warn_of_columns
 from shardkv.contrib.arrow.exporting import ExportProgress, ParquetExport, TaskMap
-from shardkv.contrib.arrow.reading import PageConverter
-from shardkv.contrib.arrow.table_columns import TableRows, columns_of
-from shardkv.errors import InvalidArgument
+from shardkv.contrib.arrow.field_names import FieldNames, WholeSchema
+from shardkv.contrib.arrow.inference import INFER, SAMPLE_ROWS, infer_schema, sample_of
+from shardkv.contrib.arrow.reading import ROW_COLUMNS, PageConverter
+from shardkv.contrib.arrow.schemas import to_schema
+from shardkv.contrib.arrow.streams import BatchStream
+from shardkv.contrib.arrow.table_columns import TableRows, columns_of, decimal_columns
+from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.importing.arrow.folders import Folder
 from shardkv.importing.arrow.manifest import EXACT, KEY
 from shardkv.layers.views import copy_with
@@ -28,39 +36,59 @@ class Dataset:
         events = Dataset(db.partitions(prefix="event:"), {"kind": "string", "cents": "int64"})
         duckdb.sql("select kind, sum(cents) from events group by kind")
 
+    `partitions`: a list of them, or a snapshot for all of its own.
     `schema`: anything that `pyarrow.schema` takes. Its columns are fields of the JSON values, except `_key`, `_value`,
     `_expires_at_ms` and `_version`. Default: the first three of these, with the bytes as they are stored.
+    "infer" takes `_key` and the fields of `sample` rows, by default 10,000. `print(dataset.schema)` shows the result.
+    `types`: a schema whose columns replace those with the same names, or are added.
     `table`: read only the records of this `Table`, whose fields are then the default schema.
     `nulls`: texts that mean null in a column of numbers, booleans or times, such as the "" and "NA" of a CSV file.
 
     Each use reads the rows again. One that does not fit the schema raises InvalidArgument, which names its key.
     """
 
+    _whole = WholeSchema()  # for the pickles of 0.7.0
+    _is_one_task = False
+    _sure: Collection[str] = ()
+    """The columns whose names cannot be misspelled."""
+
     def __init__(
         self,
-        partitions: Iterable[KeyPartition],
+        partitions: Iterable[KeyPartition] | Snapshot[Any],
         schema: Any = None,
         *,
         table: Table[Any] | None = None,
         nulls: Iterable[str] = (),
+        types: Any = None,
+        sample: int | None = None,
     ) -> None:
+        if isinstance(partitions, Snapshot):
+            partitions = partitions.partitions()
         self.partitions = [partitions] if isinstance(partitions, KeyPartition) else list(partitions)
         if not all(isinstance(each, KeyPartition) for each in self.partitions):
             raise InvalidArgument("A dataset takes the result of db.partitions() or snapshot.partitions().")
         if isinstance(schema, Table) and table is None:
             schema, table = None, schema
-        if schema is None:
-            schema = EXACT if table is None else columns_of(table)
-        try:
-            self.schema = pa.schema(schema)
-        except (TypeError, ValueError) as error:
-            raise InvalidArgument(
-                f"This is not a schema of Arrow: {error}.",
-                hint='Use names such as "int64" and "timestamp[us]", or types such as pyarrow.decimal128(9, 2).',
-            ) from None
+        replaced = to_schema(types or {})
+        infers = isinstance(schema, str) and schema == INFER
+        if infers and table is not None:
+            raise InvalidArgument("A table has a schema of its own.", hint='Omit "infer".')
+        if sample is not None and not (infers and isinstance(sample, int) and sample > 0):
+            raise InvalidArgument('`sample` needs the schema "infer", and a number of rows above 0.')
+        if infers:
+            schema = infer_schema(sample_of(self.partitions, sample or SAMPLE_ROWS), replaced.names)
+        elif schema is None:
+            schema = EXACT if table is None else _table_schema(table, replaced.names)
+        self.schema = to_schema(schema)
+        for field in replaced:
+            at = self.schema.get_field_index(field.name)
+            self.schema = self.schema.append(field) if at < 0 else self.schema.set(at, field)
+        names = frozenset(self.schema.names)
+        self._whole = WholeSchema(names, names.difference(replaced.names) if infers else frozenset())
         if not self.schema.names:
             raise InvalidArgument("The schema has no column.", hint="Pass a schema with the columns to read.")
         self._table = None if table is None else TableRows.of(table)
+        self._sure = self._whole.inferred if table is None else columns_of(table).names
         self._nulls = (nulls,) if isinstance(nulls, str) else tuple(map(str, nulls))
         self._reader()  # checks the types here, and not in a worker
 
@@ -68,7 +96,7 @@ class Dataset:
         return f"<Dataset of {len(self.partitions)} partitions: {', '.join(self.schema.names)}>"
 
     def _reader(self) -> PageConverter:
-        return PageConverter(self.schema, self._nulls, self._table)
+        return PageConverter(self.schema, self._nulls, self._table, self._whole)
 
     def select(self, names: Iterable[str]) -> Dataset:
         """Return a dataset with only these columns. Other fields are then not converted."""
@@ -82,12 +110,15 @@ class Dataset:
         reader = self._reader()
         for partition in self.partitions:
             yield from reader.batches(partition)
+        warn_of_columns(() if self._is_one_task else reader.doubts.empty, reader.doubts.rounded)
 
     def __arrow_c_schema__(self) -> object:
         return self.schema.__arrow_c_schema__()
 
     def __arrow_c_stream__(self, requested_schema: object = None) -> object:
-        return pa.RecordBatchReader.from_batches(self.schema, self.batches()).__arrow_c_stream__(requested_schema)
+        return pa.RecordBatchReader.from_batches(self.schema, BatchStream(self.batches())).__arrow_c_stream__(
+            requested_schema
+        )
 
     def to_arrow(self) -> pa.Table:
         """Read all rows into memory."""
@@ -108,11 +139,27 @@ class Dataset:
         require_extras(["dask"])
         from dask import dataframe
 
+        self._warn_of_unsampled()
         empty = copy_with(self, partitions=[])
-        parts = [copy_with(self, partitions=[each]) for each in self.partitions]
+        parts = [copy_with(self, partitions=[each], _is_one_task=True) for each in self.partitions]
         # Dask reuses the results of equal tasks, which would be the rows of an earlier read.
         read = partial(_frame, read_id=os.urandom(8))
-        return dataframe.from_map(read, parts or [empty], meta=empty.to_pandas(), enforce_metadata=False)
+        return dataframe.from_map(read, parts or [empty], meta=_frame(empty), enforce_metadata=False)
+
+    def _warn_of_unsampled(self) -> None:
+        """No task of Dask sees all rows, and the warnings of a worker go only to its log."""
+        columns = [name for name in self.schema.names if name not in ROW_COLUMNS and name not in self._sure]
+        names = FieldNames(columns, self._whole)
+        sample = {}
+        with suppress(ShardKVError):  # the tasks report it
+            sample = sample_of(self.partitions, SAMPLE_ROWS) if columns else {}
+        for value in sample.values():
+            with suppress(ValueError, RecursionError, msgspec.DecodeError):
+                names.respelled(value)
+            if len(names.present) == len(columns):
+                return
+        if sample:
+            warn_of_columns(set(columns) - names.present, rows="sampled row")
 
     def to_parquet(
         self,
@@ -131,7 +178,17 @@ class Dataset:
         return self._export(Folder(folder)).run(map, resume=resume, progress=progress).rows
 
     def _export(self, folder: Folder, file_size: int | None = None) -> ParquetExport:
-        return ParquetExport(folder, self.partitions, (self.schema, self._nulls, self._table), file_size)
+        return ParquetExport(folder, self.partitions, (self.schema, self._nulls, self._table, self._whole), file_size)
+
+
+def _table_schema(table: Table[Any], replaced: list[str]) -> pa.Schema:
+    for name in decimal_columns(table):
+        if name not in replaced:
+            warn(
+                f"The column {name!r} has decimals as text, which does not sort or add as numbers do. Name its type, "
+                f"as in --types '{name}:decimal(18,2)' (in Python: types={{{name!r}: 'decimal(18,2)'}})."
+            )
+    return columns_of(table)
 
 
 def _with_nan_as_null(column: pa.ChunkedArray) -> pa.ChunkedArray:
@@ -144,7 +201,16 @@ def _with_nan_as_null(column: pa.ChunkedArray) -> pa.ChunkedArray:
 
 def _frame(data: Dataset, columns: Sequence[str] | None = None, read_id: bytes = b"") -> Any:
     """Dask passes the columns that it needs. To count rows, it needs none."""
-    if columns is None:
-        return data.to_pandas()
-    data = data.select(columns) if columns else copy_with(data, schema=pa.schema([EXACT.field(KEY)]))
-    return data.to_pandas()[columns]
+    import pandas
+
+    if columns is not None:
+        data = data.select(columns) if columns else copy_with(data, schema=pa.schema([EXACT.field(KEY)]))
+    frame = data.to_pandas()
+    # pandas hashes these types differently once they have a null, so Dask would send equal keys to different places.
+    for field in data.schema:
+        kind = field.type.value_type if pa.types.is_dictionary(field.type) else field.type
+        if pa.types.is_boolean(kind):
+            frame[field.name] = pandas.BooleanDtype().__from_arrow__(pa.array(frame[field.name]).cast(kind))
+        elif pa.types.is_integer(kind) and kind != field.type:
+            frame[field.name] = pandas.arrays.ArrowExtensionArray(pa.array(frame[field.name]).cast(kind))
+    return frame if columns is None else frame[columns]

@@ -23,11 +23,14 @@ import pyarrow.parquet as pq
 
 from shardkv.client.core.locator import Locator
 from shardkv.client.core.partitions import KeyPartition, SharedSnapshot
+from shardkv.contrib.arrow.doubts import warn, warn_of_columns
+from shardkv.contrib.arrow.field_names import WholeSchema
 from shardkv.contrib.arrow.reading import PageConverter
 from shardkv.contrib.arrow.table_columns import TableRows
 from shardkv.errors import InvalidArgument
 from shardkv.importing.arrow.folders import STAGED, Folder
 from shardkv.importing.arrow.manifest import (
+    DOUBTS_KEY,
     EXACT,
     EXPIRY,
     FORMAT,
@@ -41,6 +44,7 @@ from shardkv.importing.arrow.manifest import (
     check_format,
     read_manifest,
 )
+from shardkv.importing.arrow.s3 import setting_warnings
 from shardkv.limits import MIB
 from shardkv.wire.partitions import RangePart
 
@@ -51,7 +55,7 @@ PLAN_HEAD_BYTES = 64
 """The start of a plan, which has its id."""
 
 TaskMap = Callable[[Callable[[Any], Any], list[Any]], Iterable[Any]]
-ReaderArguments = tuple[pa.Schema, tuple[str, ...], TableRows | None]
+ReaderArguments = tuple[pa.Schema, tuple[str, ...], TableRows | None, WholeSchema]
 
 log = logging.getLogger("shardkv.export")
 
@@ -110,7 +114,7 @@ class ParquetExport:
         self._folder = folder
         self._columns = columns
         self._locator = first._locator
-        schema, nulls, table = columns
+        schema, nulls, table, _ = columns
         fields = [(field.name, str(field.type), field.nullable) for field in schema]
         source = first._locator.keyspace, bool(first._snapshot), _coverage(parts), table and table.key_pattern.pattern
         selection = hashlib.sha256(msgspec.json.encode([source, fields, sorted(nulls)])).hexdigest()
@@ -119,6 +123,8 @@ class ParquetExport:
         )
 
     def run(self, map: TaskMap, *, resume: bool, progress: Callable[[ExportProgress], object] | None) -> ExportManifest:
+        for warning in [] if self._folder.is_local else setting_warnings():
+            warn(warning.removeprefix("Warning: "))
         stored = (read_plan(self._folder) or read_manifest(self._folder)) if resume else None
         if stored is None:
             require_empty(self._folder)
@@ -186,6 +192,8 @@ class ParquetExport:
             out.write(msgspec.json.format(msgspec.json.encode(manifest)) + b"\n")
         self._folder.delete(PLAN)
         self._folder.sync()
+        if empty := [set(file.empty) for file in files if file.rows]:
+            warn_of_columns(set.intersection(*empty), {name for file in files for name in file.rounded})
         return manifest
 
 
@@ -244,16 +252,23 @@ def _write_part(
                 writer.write_table(pa.Table.from_batches(group))
             if moving := tuple(sorted(converter.moving)):
                 writer.add_key_value_metadata({MOVING_KINDS_KEY: " ".join(moving)})
+            doubts = tuple(sorted(converter.doubts.empty)), tuple(sorted(converter.doubts.rounded))
+            if any(doubts):
+                writer.add_key_value_metadata({DOUBTS_KEY: msgspec.json.encode(doubts)})
         size = out.tell()
         _require_plan(folder, plan_id)  # a task that was given up must not change a finished export
-    return ExportedFile(name, rows, size, moving)
+    return ExportedFile(name, rows, size, moving, *doubts)
 
 
 def _finished(folder: Folder, name: str) -> ExportedFile | None:
-    with suppress(OSError, pa.ArrowInvalid), folder.system.open_input_file(folder.path_of(name)) as file:
+    with (
+        suppress(OSError, pa.ArrowInvalid, msgspec.DecodeError),
+        folder.system.open_input_file(folder.path_of(name)) as file,
+    ):
         footer = pq.read_metadata(file)
         moving = (footer.metadata or {}).get(MOVING_KINDS_KEY, b"").decode(errors="replace").split()
-        return ExportedFile(name, footer.num_rows, file.size(), tuple(moving))
+        empty, rounded = msgspec.json.decode((footer.metadata or {}).get(DOUBTS_KEY, b"[[],[]]"))
+        return ExportedFile(name, footer.num_rows, file.size(), tuple(moving), tuple(empty), tuple(rounded))
     return None
 
 

@@ -1,13 +1,15 @@
 """`PageConverter`: turns the pages of a partition into Arrow batches. docs/large-data.md has the table of types.
 
 Invariants: a value that does not fit raises an error with its key, and never becomes null. Python code runs for each
-row only to find that key, for UUIDs, and for the records of a table.
+row only to find that key, for UUIDs, times of day and durations, for other spellings, and for the records of a table.
 """
 
 from __future__ import annotations
 
+import re
 import time
 import typing
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from decimal import Decimal
@@ -24,9 +26,13 @@ from pyarrow import types
 
 from shardkv.client.blocking.locating import client_at
 from shardkv.client.core.partitions import KeyPartition, masked, scan_of, ttl_origin_ms
+from shardkv.contrib.arrow.doubts import ColumnDoubts
+from shardkv.contrib.arrow.field_names import FieldNames, WholeSchema
 from shardkv.contrib.arrow.table_columns import TableRows
+from shardkv.contrib.arrow.texts import duration_ticks, in_json_notation, time_ticks
 from shardkv.errors import InvalidArgument, InvalidRecord
 from shardkv.importing.arrow.manifest import AS_JSON, EXPIRY, KEY, VALUE
+from shardkv.importing.blocks import decode_columns
 from shardkv.importing.moving_keys import moving_kinds
 from shardkv.wire.messages import Page
 
@@ -35,11 +41,16 @@ _BYTES = (pa.binary(), pa.large_binary(), pa.string(), pa.large_string())
 _STRINGS = (pa.string(), pa.large_string(), pa.string_view())
 ROW_COLUMNS = {KEY: _BYTES, VALUE: _BYTES, EXPIRY: (pa.int64(),), VERSION: (pa.int64(), pa.uint64())}
 """The columns that are no field of the value, and the types that they can have."""
+UNFIT_HINT = "Change the schema, or the row. If a text stands for null, pass it to --null (in Python: `nulls`)."
+INFERRED_HINT = "Name the column's type with --types (in Python: `types`), or take a larger --sample."
 
 _UNFIT = (ValueError, TypeError, ArithmeticError, RecursionError, msgspec.DecodeError, InvalidRecord)
-_NEVER_LAX = (msgspec.Raw, Any, str | None)
-"""The annotations that a lax decoder reads as a strict one does."""
+_SCALARS = (int, float, bool, Decimal)
+NEEDS_ESCAPE = re.compile(r'["\\\x00-\x1f]')
+"""A struct of msgspec allows no such name."""
+OTHER_NAMES_MAX = 2_000
 _TO_UTC = (
+    (r"(\d) (?:UTC|Z|([+-][\d:]+))$", r"\1\2"),
     (r"^(\d{4}-\d\d-\d\d)$", r"\1T00:00:00"),
     (r"^(.{11}[\d:.]+)$", r"\1Z"),
     (r"(?:\.0+|(\.\d*[1-9])0+)([Z+-])", r"\1\2"),
@@ -50,7 +61,10 @@ _TO_UTC = (
 class PageConverter:
     """Raises InvalidArgument for a schema that it cannot read."""
 
-    def __init__(self, schema: pa.Schema, nulls: tuple[str, ...], table: TableRows | None) -> None:
+    def __init__(
+        self, schema: pa.Schema, nulls: tuple[str, ...], table: TableRows | None, whole: WholeSchema | None = None
+    ) -> None:
+        whole = whole or WholeSchema()
         self._schema = schema
         self._nulls = dict.fromkeys(nulls)
         self._table = table
@@ -62,16 +76,34 @@ class PageConverter:
             if field.type not in (allowed := ROW_COLUMNS.get(field.name, [field.type])):
                 raise InvalidArgument(f"The column {field.name} must have the type {' or '.join(map(str, allowed))}.")
             self._stored[field.name] = _stored(field.type, field.name)
-        row_type, self._getters = _row_type({field.name: self._annotation(field) for field in self._fields})
-        # The hook keeps all digits of a number.
-        self._decode = msgspec.json.Decoder(row_type, float_hook=str).decode
+        self._loose = {field.name: Any for field in self._fields if self._stored[field.name][1] in _SCALARS}
+        self._annotations = {field.name: self._annotation(field) for field in self._fields}
+        row_type, self._getters = _row_type(self._annotations | self._loose)
+        self._names = FieldNames([field.name for field in self._fields], whole)
+        self._other_names: dict[str, Any] = {}
+        self._decoders = self._new_decoders(is_closed=False)
+        self._closed_decoders: list[Callable[[bytes], Any]] = []
+        self._check_inferred = _inferred_check(schema, whole)
+        self.doubts = ColumnDoubts(self._fields)
         self._decode_laxly = msgspec.json.Decoder(row_type, strict=False, float_hook=str).decode
-        self._lax_fields = [field for field in self._fields if self._annotation(field) not in _NEVER_LAX]
+        self._lax_fields = [field for field in self._fields if types.is_nested(self._stored[field.name][0])]
         untyped, self._untyped_getters = _row_type({field.name: Any for field in self._lax_fields})
         self._decode_untyped = msgspec.json.Decoder(untyped, float_hook=str).decode
         self._as_read = table.reading() if table else None
         self.moving = set[str]()
         """The kinds of moving keys that it has read outside a snapshot."""
+
+    def _new_decoders(self, *, is_closed: bool) -> list[Callable[[bytes], Any]]:
+        """Return a decoder for JSON's own types, and one that leaves numbers and booleans as they are.
+
+        `is_closed`: they fail at a name that is new. That finds other spellings without a second pass.
+        """
+        others = self._other_names if is_closed else {}
+        row_types = [
+            _row_type(self._annotations | loose | others, is_closed=is_closed)[0] for loose in ({}, self._loose)
+        ]
+        # The hook keeps all digits of a number.
+        return [msgspec.json.Decoder(each, float_hook=str).decode for each in row_types]
 
     def _annotation(self, field: pa.Field) -> Any:
         if field.metadata == AS_JSON:
@@ -79,7 +111,7 @@ class PageConverter:
         return Any if self._has_null_texts(field) else self._stored[field.name][1] | None
 
     def _has_null_texts(self, field: pa.Field) -> bool:
-        is_no_text = self._stored[field.name][1] in (int, float, bool, Decimal) or types.is_temporal(field.type)
+        is_no_text = self._stored[field.name][1] in _SCALARS or types.is_temporal(field.type)
         return bool(self._nulls) and is_no_text
 
     def batches(self, partition: KeyPartition) -> Iterator[pa.RecordBatch]:
@@ -107,7 +139,7 @@ class PageConverter:
                 raise InvalidArgument(
                     f"The row with the key {page.keys[0][:200]!r} does not fit the schema: {reason.rstrip('.')}.",
                     detail={"key": page.keys[0]},
-                    hint="Change the schema, or the row.",
+                    hint=INFERRED_HINT if self._check_inferred else UNFIT_HINT,
                 ) from None
             half = len(page.keys) // 2
             if half:  # one of these names the key
@@ -117,7 +149,35 @@ class PageConverter:
 
     def _convert(self, page: Page, origin_ms: int) -> pa.RecordBatch:
         values = (page.values or []) if self._fields else []
-        rows = self._rows([*map(self._as_read, values)] if self._as_read else values)
+        if self._as_read:
+            values = [*map(self._as_read, values)]
+        if self._check_inferred:
+            self._check_inferred(values)
+        batch = None
+        if not self._names.must_respell:
+            batch = self._batch(page, origin_ms, values)
+            if not self._closed_decoders and any(batch[field.name].null_count for field in self._fields):
+                self._learn_names(values)
+        if batch is None or self._names.must_respell:
+            values = [*map(self._names.respelled, values)]
+            batch = self._batch(page, origin_ms, values)
+        for field in self._schema:
+            if not field.nullable and batch[field.name].null_count:
+                raise ValueError(f"column {field.name!r}: it is missing or null")
+        self.doubts.check(batch, values, self._names.present)
+        return batch
+
+    def _learn_names(self, values: list[bytes]) -> None:
+        """A null may stand for a field with another spelling."""
+        seen = self._names.learn(values)
+        if len(self._other_names) <= OTHER_NAMES_MAX:
+            self._other_names |= {name: msgspec.Raw for name in seen if name not in self._annotations}
+        names = [*self._annotations, *self._other_names]
+        if len(names) <= OTHER_NAMES_MAX and not NEEDS_ESCAPE.search("".join(names)):
+            self._closed_decoders = self._new_decoders(is_closed=True)
+
+    def _batch(self, page: Page, origin_ms: int, values: list[bytes]) -> pa.RecordBatch:
+        rows, is_loose = self._rows(values)
         plain = {KEY: page.keys, VALUE: page.values, VERSION: page.versions}
         columns = []
         for field in self._schema:
@@ -128,36 +188,77 @@ class PageConverter:
                 elif field.name in plain:
                     column = pa.array(plain[field.name], field.type)
                 else:
-                    column = self._column(field, [*map(self._getters[field.name], rows)])
-                if column.null_count and not field.nullable:
-                    raise ValueError("it is missing or null")
+                    column = self._column(field, [*map(self._getters[field.name], rows)], is_loose=is_loose)
             except _UNFIT as error:
                 raise ValueError(f"column {field.name!r}: {error}") from None
             columns.append(column)
         return pa.record_batch(columns, schema=self._schema)
 
-    def _rows(self, values: list[bytes]) -> list[Any]:
-        with suppress(msgspec.ValidationError):
-            return [*map(self._decode, values)]
-        rows = [*map(self._decode_laxly, values)]  # an import of CSV stores numbers as texts
+    def _rows(self, values: list[bytes]) -> tuple[list[Any], bool]:
+        """Return the rows, and whether their numbers and booleans are still unconverted."""
+        for decoders in (self._closed_decoders, self._decoders):
+            for is_loose, decode in enumerate(decoders):  # an import of CSV stores numbers as texts
+                with suppress(msgspec.ValidationError):
+                    return [*map(decode, values)], bool(is_loose)
+            self._closed_decoders = []
+        rows = [*map(self._decode_laxly, values)]  # for such texts inside lists and structs
         untyped = [*map(self._decode_untyped, values)]
         for field in self._lax_fields:
             try:
                 _check_exact(map(self._untyped_getters[field.name], untyped), self._stored[field.name][0])
             except _UNFIT as error:
                 raise ValueError(f"column {field.name!r}: {error}") from None
-        return rows
+        return rows, True
 
-    def _column(self, field: pa.Field, cells: list[Any]) -> pa.Array:
+    def _column(self, field: pa.Field, cells: list[Any], *, is_loose: bool) -> pa.Array:
         stored, python = self._stored[field.name]
         if field.metadata == AS_JSON:
             texts = pa.array([*map(msgspec.json.encode, cells)], field.type)
             return pc.if_else(pc.equal(texts, "null"), None, texts)
         if self._has_null_texts(field):
-            untyped = [*map(self._nulls.get, cells, cells)]
-            cells = msgspec.convert(untyped, _LIST[python | None], strict=False)
-            _check_exact(untyped, stored)
-        return _cast(pa.array(cells, stored), field.type)
+            cells = _converted([*map(self._nulls.get, cells, cells)], stored, python)
+        elif is_loose and field.name in self._loose:
+            cells = _converted(cells, stored, python)
+        return from_stored(pa.array(cells, stored), field.type)
+
+
+def _converted(untyped: list[Any], stored: pa.DataType, python: Any) -> list[Any]:
+    convert: Callable[..., list[Any]] = partial(msgspec.convert, type=_LIST[python | None])
+    with suppress(msgspec.ValidationError):
+        return convert(untyped)
+    try:
+        cells = convert(untyped, strict=False)
+    except msgspec.ValidationError:
+        if not {list, dict}.isdisjoint(map(type, untyped)):
+            raise
+        untyped = in_json_notation(untyped, python)
+        cells = convert(untyped, strict=False)
+    _check_exact(untyped, stored)
+    return cells
+
+
+def _inferred_check(schema: pa.Schema, whole: WholeSchema) -> Callable[[list[bytes]], None] | None:
+    """Return a function that refuses what the sample has not shown: other fields, and texts for numbers."""
+    if not whole.inferred:
+        return None
+    row_type, _ = _row_type({field.name: _as_sampled(field.type) for field in schema if field.name in whole.inferred})
+    decode = msgspec.json.Decoder(row_type).decode
+
+    def check(values: list[bytes]) -> None:
+        deque(map(decode, values), 0)
+        if len(schema) == len(whole.names):  # after `select`, the caller wants no others
+            for name in set[str]().union(*map(decode_columns, values)).difference(whole.names, ROW_COLUMNS):
+                raise ValueError(f"the sample lacked its field {name!r}")
+
+    return check
+
+
+def _as_sampled(kind: pa.DataType) -> Any:
+    if types.is_struct(kind):
+        return _row_type({field.name: _as_sampled(field.type) for field in kind}, is_closed=True)[0] | None
+    if _is_list(kind):
+        return _LIST[_as_sampled(kind.value_type)] | None
+    return {pa.int64(): int | None, pa.bool_(): bool | None}.get(kind, msgspec.Raw)
 
 
 def _check_exact(untyped: Iterable[Any], stored: pa.DataType) -> None:
@@ -190,12 +291,12 @@ _TUPLE: Any = tuple
 _TYPED_DICT: Any = vars(typing)["TypedDict"]
 
 
-def _row_type(annotations: dict[str, Any]) -> tuple[Any, dict[str, Callable[[Any], Any]]]:
+def _row_type(annotations: dict[str, Any], *, is_closed: bool = False) -> tuple[Any, dict[str, Callable[[Any], Any]]]:
     """Return the type as which to decode a value, and a getter for each field."""
     names = {f"field{number}": name for number, name in enumerate(annotations)}
     fields = [(attribute, annotations[name], None) for attribute, name in names.items()]
     try:
-        struct = msgspec.defstruct("Row", fields, rename=names, gc=False)
+        struct = msgspec.defstruct("Row", fields, rename=names, gc=False, forbid_unknown_fields=is_closed)
     except ValueError:  # a struct is faster, but allows no quote or backslash in a name
         return _TYPED_DICT("Row", annotations, total=False), {name: methodcaller("get", name) for name in annotations}
     return struct, {name: attrgetter(attribute) for attribute, name in names.items()}
@@ -238,34 +339,49 @@ def _stored(kind: pa.DataType, column: str) -> tuple[pa.DataType, Any]:
         return kind, str
     if kind == pa.uuid():
         return pa.string(), str
-    if types.is_timestamp(kind) or types.is_date(kind):
+    if types.is_timestamp(kind) or types.is_date(kind) or types.is_time(kind) or types.is_duration(kind):
         return pa.string(), str
     raise InvalidArgument(f"The column {column!r} has the type {kind}, which is not supported.", hint="Use a string.")
 
 
-def _cast(array: pa.Array, kind: pa.DataType) -> pa.Array:
+def from_stored(array: pa.Array, kind: pa.DataType) -> pa.Array:
     """Convert a new array from its stored type, at every depth."""
     if array.type == kind:
         return array
     if types.is_timestamp(kind):
         array = _to_times(array, kind)
+    elif types.is_date(kind):
+        with suppress(pa.ArrowInvalid):
+            array[:16].cast(kind)  # Arrow would build an error for every text
+            return array.cast(kind)
+        array = pc.replace_substring_regex(array, r"[T ]00:00:00(\.0+)?$", "")  # as pandas and Oracle write a date
+    elif types.is_time(kind) or types.is_duration(kind):
+        ticks_of = time_ticks if types.is_time(kind) else duration_ticks
+        distinct = array.dictionary_encode()
+        ticks = [ticks_of(text, kind.unit) for text in distinct.dictionary.to_pylist()]
+        return pa.array(ticks, kind).take(distinct.indices)
     elif _is_binary(kind):
-        return pa.array(msgspec.convert(array.to_pylist(), list[bytes | None]), kind)
+        texts = array.to_pylist()
+        if pc.any(pc.starts_with(array, "\\x")).as_py():  # PostgreSQL's hex
+            texts = [bytes.fromhex(text[2:]) if text and text.startswith("\\x") else text for text in texts]
+        return pa.array(msgspec.convert(texts, list[bytes | None]), kind)
     elif kind == pa.uuid():
         return pa.array([None if text is None else UUID(text).bytes for text in array.to_pylist()], kind)
     elif types.is_dictionary(kind):
-        array = _cast(array, kind.value_type).dictionary_encode()
+        array = from_stored(array, kind.value_type).dictionary_encode()
     elif types.is_struct(kind):
-        children = [_cast(child, field.type) for child, field in zip(array.flatten(), kind, strict=True)]
+        children = [from_stored(child, field.type) for child, field in zip(array.flatten(), kind, strict=True)]
         for child, field in zip(children, kind, strict=True):
             if not field.nullable and child.null_count > array.null_count:
                 raise ValueError(f"its field {field.name!r} is missing or null")
         return pa.StructArray.from_arrays(children, fields=list(kind), mask=array.is_null())
     elif types.is_map(kind):
-        keys, items = _cast(array.keys, kind.key_type), _cast(array.items, kind.item_type)
+        keys, items = from_stored(array.keys, kind.key_type), from_stored(array.items, kind.item_type)
         array = pa.MapArray.from_arrays(array.offsets, keys, items, mask=array.is_null())
     elif _is_list(kind):
-        array = pa.ListArray.from_arrays(array.offsets, _cast(array.values, kind.value_type), mask=array.is_null())
+        array = pa.ListArray.from_arrays(
+            array.offsets, from_stored(array.values, kind.value_type), mask=array.is_null()
+        )
     elif types.is_floating(kind) and not pc.is_inf(array.cast(kind).cast(array.type)).equals(pc.is_inf(array)):
         raise ValueError(f"the number is too large for {kind}")
     return array.cast(kind)

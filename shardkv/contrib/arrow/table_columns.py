@@ -49,37 +49,45 @@ class TableRows(NamedTuple):
         return lambda data: codec._encode(codec._with_defaults(codec.decode(data)))
 
 
-def columns_of(table: Table[Any]) -> pa.Schema:
+def decimal_columns(table: Table[Any]) -> list[str]:
+    """Return the columns that have decimals as strings, at any depth."""
+    marked = columns_of(table, _TYPE_OF_KIND | {"decimal": pa.null()})
+    return [field.name for field, other in zip(columns_of(table), marked, strict=True) if field != other]
+
+
+def columns_of(table: Table[Any], by_kind: dict[str, pa.DataType] = _TYPE_OF_KIND) -> pa.Schema:
     """Return a column for each field. One that Arrow has no type for, such as a union, has its JSON."""
     if isinstance(table, UntypedTable):
         known = table.definition.history.fields
-        kinds = {name: _TYPE_OF_KIND.get(field.kind) for name, field in known.items() if field.kind}
+        kinds = {name: by_kind.get(field.kind) for name, field in known.items() if field.kind}
     else:
-        nested = _field_types(table.record_type, ())
+        nested = _field_types(table.record_type, (), by_kind)
         fields = schema_of(table).codec.fields.values()
-        kinds = {field.json_name: nested.get(field.json_name) or _TYPE_OF_KIND.get(field.kind) for field in fields}
+        kinds = {field.json_name: nested.get(field.json_name) or by_kind.get(field.kind) for field in fields}
     return pa.schema(
         pa.field(name, pa.string(), metadata=AS_JSON) if kind is None else pa.field(name, kind)
         for name, kind in kinds.items()
     )
 
 
-def _field_types(kind: type, outer: tuple[type, ...]) -> dict[str, pa.DataType | None]:
-    return {field.json_name: _type_of(field.annotation, (*outer, kind)) for field in declared_fields(kind) or ()}
+def _field_types(kind: type, outer: tuple[type, ...], by_kind: dict[str, pa.DataType]) -> dict[str, pa.DataType | None]:
+    return {
+        field.json_name: _type_of(field.annotation, (*outer, kind), by_kind) for field in declared_fields(kind) or ()
+    }
 
 
-def _type_of(annotation: Any, outer: tuple[type, ...]) -> pa.DataType | None:
+def _type_of(annotation: Any, outer: tuple[type, ...], by_kind: dict[str, pa.DataType]) -> pa.DataType | None:
     """`outer`: the classes that contain it."""
     options = [option for option in options_of(annotation) if option is not type(None)]
     if len(options) != 1 or (kind := options[0]) in outer:
         return None
     if typing.get_origin(kind) in (list, set, frozenset) and typing.get_args(kind):
-        item = _type_of(typing.get_args(kind)[0], outer)
+        item = _type_of(typing.get_args(kind)[0], outer, by_kind)
         return None if item is None else pa.list_(item)
     if not isinstance(kind, type):
         return None
     if kind is bytes and not hasattr(outer[0], "model_validate_json"):  # pydantic stores text, and not base64
         return pa.binary()
-    if fields := _field_types(kind, outer):
+    if fields := _field_types(kind, outer, by_kind):
         return None if any(each is None for each in fields.values()) else pa.struct(fields)
-    return _TYPE_OF_KIND.get(RecordField("", kind, is_optional=False, default=None).kind)
+    return by_kind.get(RecordField("", kind, is_optional=False, default=None).kind)

@@ -7,7 +7,7 @@ import subprocess
 import sys
 import time
 from dataclasses import dataclass, field
-from datetime import UTC, date, datetime
+from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from pathlib import Path
 from unittest import mock
@@ -47,8 +47,27 @@ FITS = [
     (pa.struct({"a": pa.date32(), "b": pa.int8()}), '{"a": "2026-03-01", "c": 1}', {"a": NOON.date(), "b": None}),
     (pa.map_(pa.int8(), pa.date32()), '[[1, "2026-03-01"]]', [(1, NOON.date())]),
     (pa.dictionary(pa.int16(), pa.string()), '"x"', "x"),
+    (pa.int8(), '"03"', 3),
+    (pa.int64(), '" +9007199254740993"', 2**53 + 1),
+    (pa.float64(), '"-.5"', -0.5),
+    (pa.bool_(), '"f"', False),
+    (pa.bool_(), '"YES"', True),
+    (pa.binary(), r'"\\x00ff"', b"\0\xff"),
+    (pa.date32(), '"2026-03-01 00:00:00"', NOON.date()),
+    *((ZONED, f'"2026-03-01 {rest}"', NOON) for rest in ("13:00:00+01", "12:00:00 UTC", "04:00:00.000 -0800")),
+    (pa.time32("s"), '"12:00"', NOON.time()),
+    *(
+        (pa.duration("s"), f'"{text}"', timedelta(hours=-1.5))
+        for text in ("-PT1H30M", "-01:30:00", "-1 days +22:30:00", "-1 day, 22:30:00")
+    ),
 ]
 MISFITS = [
+    (pa.float64(), '"1,5"'),
+    (pa.int64(), '"01.5"'),
+    (pa.int64(), "true"),
+    (pa.date32(), '"2026-03-01 12:00:00"'),
+    *((pa.time32("s"), text) for text in ('"24:00:00"', '"12:00:00.5"', '"12:00:00+01"')),
+    *((pa.duration("s"), text) for text in ('"P1M"', '"1:30"', '" "', '"PT"')),
     (pa.int8(), "300"),
     (pa.int64(), "1.5"),
     (pa.int64(), '"NA"'),
@@ -119,7 +138,9 @@ def test_null_texts_nan_and_odd_names():
     assert read(pa.int64(), ["1", None], name='a\\"b') == [1, None]
 
 
-@pytest.mark.parametrize("schema", [{"x": pa.time32("s")}, {"_key": "int8"}, [("x", "int8")] * 2, {}, 5, {"x": "what"}])
+@pytest.mark.parametrize(
+    "schema", [{"x": pa.month_day_nano_interval()}, {"_key": "int8"}, [("x", "int8")] * 2, {}, 5, {"x": "what"}]
+)
 def test_a_bad_schema_is_refused_at_once(schema):
     with pytest.raises(InvalidArgument):
         Dataset([], schema)
@@ -152,7 +173,8 @@ def test_a_table_gives_the_schema_and_its_defaults(db):
     db.table(Table("orders", OldOrder, key="id")).put(OldOrder(1))
     db.table(orders).put(Order(2, NOON, lines=[Line("tea", NOON.date())], extra={"a": 1}, seal=b"\xff"))
     db.put("orders:of another program", "x")
-    old, new = Dataset(db.partitions(), table=orders).to_arrow().sort_by("id").to_pylist()
+    with pytest.warns(UserWarning, match="'price' has decimals as text"):
+        old, new = Dataset(db.partitions(), table=orders).to_arrow().sort_by("id").to_pylist()
     assert old == {"id": 1, "at": None, "weight": 0.5, "price": "1.50", "lines": [], "extra": None, "seal": b""}
     lines = [{"item": "tea", "due": NOON.date()}]
     assert new == old | {"id": 2, "at": NOON, "lines": lines, "extra": '{"a":1}', "seal": b"\xff"}
