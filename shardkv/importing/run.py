@@ -20,7 +20,7 @@ from shardkv.importing.progress_files import RESUME_HINT, FinishedParts, Progres
 from shardkv.importing.reader import ImportBatch, ReadOptions
 from shardkv.importing.repeated_keys import ADVICE, KeyLog, RepeatedKeys, Repeats
 from shardkv.importing.sources import ImportInput, open_source
-from shardkv.importing.storing import TableWriter, store_columns, with_progress
+from shardkv.importing.storing import RecordLoader, store_columns, with_progress
 from shardkv.importing.tasks import ImportMeter, ImportProgress, Note, TaskMap
 from shardkv.units import counted
 
@@ -162,7 +162,7 @@ class _PartWriter:
         caller = self.caller
         db = caller.db if caller else client_at(self.locator)
         table = self.rules.table
-        store = TableWriter(db, table.table(), warn).store if table else partial(self._put, db, part, warn)
+        store = RecordLoader(db, table.table(), warn).store if table else partial(self._put, db, part, warn)
         # Half of the space is divided evenly, because files differ in how well they are compressed.
         space = self.space_bytes * (1 / self.parts + (part.size + 1) / (self.size + self.parts)) / 2
         log = caller.keys.local_log(space, part.label) if caller else KeyLog(space)

@@ -66,7 +66,7 @@ def store_columns(
             patience.pause_or_raise(error)
 
 
-class TableWriter:
+class RecordLoader:
     """Puts the batches of one part into a table, with their index entries."""
 
     def __init__(self, db: Client[Any], table: UntypedTable, warn: Note) -> None:

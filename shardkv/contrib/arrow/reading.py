@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from decimal import Decimal
-from functools import partial
+from functools import partial, reduce
 from itertools import chain
 from operator import attrgetter, is_not, itemgetter, methodcaller
 from typing import Any
@@ -83,6 +83,8 @@ class PageConverter:
         self._other_names: dict[str, Any] = {}
         self._decoders = self._new_decoders(is_closed=False)
         self._closed_decoders: list[Callable[[bytes], Any]] = []
+        self._decodes_closed = False
+        """If most rows have a null, one closed pass is cheaper than a second look at those rows."""
         self._check_inferred = _inferred_check(schema, whole)
         self.doubts = ColumnDoubts(self._fields)
         self._decode_laxly = msgspec.json.Decoder(row_type, strict=False, float_hook=str).decode
@@ -96,7 +98,7 @@ class PageConverter:
     def _new_decoders(self, *, is_closed: bool) -> list[Callable[[bytes], Any]]:
         """Return a decoder for JSON's own types, and one that leaves numbers and booleans as they are.
 
-        `is_closed`: they fail at a name that is new. That finds other spellings without a second pass.
+        `is_closed`: they fail at a name that is new.
         """
         others = self._other_names if is_closed else {}
         row_types = [
@@ -156,8 +158,8 @@ class PageConverter:
         batch = None
         if not self._names.must_respell:
             batch = self._batch(page, origin_ms, values)
-            if not self._closed_decoders and any(batch[field.name].null_count for field in self._fields):
-                self._learn_names(values)
+            if not self._decodes_closed:
+                self._check_names(batch, values)
         if batch is None or self._names.must_respell:
             values = [*map(self._names.respelled, values)]
             batch = self._batch(page, origin_ms, values)
@@ -167,8 +169,19 @@ class PageConverter:
         self.doubts.check(batch, values, self._names.present)
         return batch
 
-    def _learn_names(self, values: list[bytes]) -> None:
+    def _check_names(self, batch: pa.RecordBatch, values: list[bytes]) -> None:
         """A null may stand for a field with another spelling."""
+        masks = [batch[field.name].is_null() for field in self._fields if batch[field.name].null_count]
+        if masks:
+            with_nulls = [*map(values.__getitem__, pc.indices_nonzero(reduce(pc.or_, masks)).to_pylist())]
+            self._learn_names(with_nulls)
+            self._decodes_closed = bool(self._closed_decoders) and 2 * len(with_nulls) > len(values)
+
+    def _learn_names(self, values: list[bytes]) -> None:
+        if self._closed_decoders:
+            with suppress(msgspec.ValidationError):
+                deque(map(self._closed_decoders[-1], values), 0)
+                return
         seen = self._names.learn(values)
         if len(self._other_names) <= OTHER_NAMES_MAX:
             self._other_names |= {name: msgspec.Raw for name in seen if name not in self._annotations}
@@ -196,11 +209,11 @@ class PageConverter:
 
     def _rows(self, values: list[bytes]) -> tuple[list[Any], bool]:
         """Return the rows, and whether their numbers and booleans are still unconverted."""
-        for decoders in (self._closed_decoders, self._decoders):
+        for decoders in (self._closed_decoders if self._decodes_closed else [], self._decoders):
             for is_loose, decode in enumerate(decoders):  # an import of CSV stores numbers as texts
                 with suppress(msgspec.ValidationError):
                     return [*map(decode, values)], bool(is_loose)
-            self._closed_decoders = []
+            self._decodes_closed = False
         rows = [*map(self._decode_laxly, values)]  # for such texts inside lists and structs
         untyped = [*map(self._decode_untyped, values)]
         for field in self._lax_fields:
