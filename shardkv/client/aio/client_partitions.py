@@ -24,6 +24,7 @@ from shardkv.client.core.partitions import (
     waiting_text,
     within,
 )
+from shardkv.client.core.retries import retry_after_s
 from shardkv.client.core.scan import ScanPlan, pairs_of
 from shardkv.errors import InvalidArgument, Overloaded, ShardKVError, SnapshotLost, TryAgain
 from shardkv.units import to_timeout_s
@@ -109,7 +110,7 @@ class AsyncClientPartitions(AsyncClientBase[Out, Value, In]):
                 if give_up_at is None:
                     give_up_at = started_at + patience_s
                     log.warning("%s", waiting_text(error, patience_s))
-                await asyncio.sleep(RETRY_PAUSE_S)
+                await asyncio.sleep(max(RETRY_PAUSE_S, retry_after_s([error])))
                 continue
             give_up_at = None
             plan.take(call.result)

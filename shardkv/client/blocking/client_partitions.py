@@ -22,6 +22,7 @@ from shardkv.client.core.partitions import (
     waiting_text,
     within,
 )
+from shardkv.client.core.retries import retry_after_s
 from shardkv.client.core.scan import ScanPlan, pairs_of
 from shardkv.errors import InvalidArgument, Overloaded, ShardKVError, SnapshotLost, TryAgain
 from shardkv.units import to_timeout_s
@@ -102,7 +103,7 @@ class ClientPartitions(ClientBase[Out, Value, In]):
                 if give_up_at is None:
                     give_up_at = started_at + patience_s
                     log.warning("%s", waiting_text(error, patience_s))
-                time.sleep(RETRY_PAUSE_S)
+                time.sleep(max(RETRY_PAUSE_S, retry_after_s([error])))
                 continue
             give_up_at = None
             plan.take(call.result)
