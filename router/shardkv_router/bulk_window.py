@@ -35,6 +35,10 @@ class BulkWindow(Generic[T]):
         """The frames in flight, with their sizes."""
         self._sent_bytes = 0
         self._progress_at = 0.0
+        self.answered_at = 0.0
+        """When the node last answered one of the frames."""
+        self.silent_checks = 0
+        """Number of checks since it answered a frame or a ping. A pause of this process adds none."""
 
     @property
     def is_idle(self) -> bool:
@@ -52,6 +56,9 @@ class BulkWindow(Generic[T]):
                 break
             released.append(self.waiting.pop())
         return released
+
+    def on_heard(self, _reply: object) -> None:
+        self.silent_checks = 0
 
     def on_sent(self, frame: object, size: int) -> None:
         self._sent[frame] = size

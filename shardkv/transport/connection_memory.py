@@ -22,8 +22,10 @@ RETRY_AFTER_S = 0.25
 NEEDED_SHARE = 1 / 5
 NEEDED_MAX_S = 2.0
 """A call stops waiting with this share of its time left, but at most this much. Large data takes a while to move."""
+SLOW_REVIEWS = 3
+"""Slow reviews before a peer is evicted. A few lost packets take less time."""
 PATIENT_REVIEWS = 6
-"""Slow reviews before the eviction of a peer that cannot simply retry: a router, or a Redis or JSON client."""
+"""The same for a peer that cannot simply retry: a router, or a Redis or JSON client."""
 
 
 class ConnectionMemory:
@@ -148,14 +150,18 @@ class ConnectionMemory:
             del self.reply_pool.unread[self]
 
     def moved_bytes(self, allotment: Allotment) -> int | None:
-        if allotment is self._unread:
-            return self._connection.read_bytes
-        return self._connection.arrived_bytes if allotment is self.arriving else None
+        """Both directions count, since many peers do not read while they send, nor send while they read."""
+        if allotment is not self._unread and allotment is not self.arriving:
+            return None
+        arrived_bytes = self._connection.arrived_bytes
+        if allotment is self.arriving and arrived_bytes is None:
+            return None
+        return self._connection.read_bytes + (arrived_bytes or 0)
 
-    def evict(self, slow_reviews: int) -> bool:
+    def evict(self, slow_reviews: float) -> bool:
         connection = self._connection
         retries = connection.peer_retries and connection.peer is not None and connection.peer.role == "client"
-        if not retries and slow_reviews < PATIENT_REVIEWS:
+        if slow_reviews < (SLOW_REVIEWS if retries else PATIENT_REVIEWS):
             return False
         connection.abort("slow_peer_closed_for_memory")
         return True

@@ -92,7 +92,7 @@ class FrameGate:
         """Return a frame with its allotment. None: it needs none, like all that goes first on a server."""
         connection = self._connection
         fields, rest = head_fields(head, 5)
-        if len(fields) < 5 or connection.has_priority or connection.peer is None or connection.peer.ordered:
+        if len(fields) < 5 or connection.has_priority or connection.peer is None or not connection.peer.may_be_put_off:
             return None
         tag, request_id, _, _, deadline_ms = fields
         if tag == _READ_TAG and length <= FREE_READ_BYTES:

@@ -7,7 +7,8 @@ A pool gives room of any size while it is below its limit, so the largest call c
 turns, and hold nothing meanwhile. When its turn comes, a call is *invited* to ask again.
 
 Memory that does not move must not block a pool. The oldest such allotments are *set aside*, and no longer count.
-Further slow peers are disconnected, but only while they keep others waiting.
+Beyond that, peers that have all but stopped are disconnected while they keep others waiting, and writes that would wait
+for a stalled shard are refused.
 
 Invariant: a pool gives no room beyond its limit plus one call, and sets aside at most its limit, or one call.
 """
@@ -30,8 +31,12 @@ POLL_S = 0.01
 """Interval at which unread replies are measured while calls wait. No event reports that a peer has read them."""
 POLLS_PER_REVIEW = 50
 """It counts polls instead of time, since a pause of this process is not the fault of a peer."""
-SLOW_DIVISOR = 32
-"""An allotment is slow if less than this fraction of it moved between two reviews: it would take over 16 s."""
+SLOW_DIVISOR = 4
+"""An allotment is slow if less than this fraction of it moved between two reviews: it would take over 2 s."""
+STEADY_BYTES = 16 * 1024
+"""A peer that moves this much for each review is never disconnected."""
+SAVED_REVIEWS_MAX = 10
+"""What it moves beyond that counts for this many later reviews, since TCP advances in bursts."""
 
 
 class AllotmentOwner(Protocol):
@@ -43,7 +48,7 @@ class AllotmentOwner(Protocol):
     def moved_bytes(self, allotment: Allotment) -> int | None:
         """Return a number that grows as its peer sends or reads this memory. None: it does not depend on the peer."""
 
-    def evict(self, slow_reviews: int) -> bool:
+    def evict(self, slow_reviews: float) -> bool:
         """Disconnect its peer, if it has been slow for too long. Returns whether it did."""
 
 
@@ -65,7 +70,8 @@ class Allotment:
         self.is_aside = False
         self.moved_bytes: int | None = None
         """As of the last review."""
-        self.slow_reviews = 0
+        self.slow_reviews = 0.0
+        """By how many reviews its peer lags behind one that moves STEADY_BYTES."""
 
     def take(self, size: int) -> bool:
         """Grow to at least `size`, if there is room. Returns whether it has that size now."""
@@ -94,7 +100,9 @@ class MemoryPool:
         self.is_short = False
         """Whether a new call may find no room."""
         self.waits = 0
-        """Number of waits so far."""
+        """Number of waits so far that more memory would have shortened."""
+        self.is_capped = False
+        """Whether an option sets its limit, and not the size of the memory."""
         self.waiting: dict[Allotment, int] = {}
         """Each with the size that it needs."""
         self.unread: dict[AllotmentOwner, None] = {}
@@ -140,7 +148,7 @@ class MemoryPool:
                 self._turns.add(caller, size, allotment)
             allotment.release()
             self.waiting[allotment] = size
-            self.waits += 1
+            self.waits += not self.is_capped
         allotment.on_turn.append(on_turn)
         self._update()
 
@@ -207,10 +215,12 @@ class MemoryPool:
         for allotment in self._holders:
             before, now = allotment.moved_bytes, allotment.owner.moved_bytes(allotment)
             allotment.moved_bytes = now or 0
-            if before is None or abs((now or 0) - before) * SLOW_DIVISOR >= allotment.size:
-                allotment.slow_reviews = 0
-            elif not allotment.is_aside and not self._set_aside(allotment) and now is not None:
-                allotment.slow_reviews += 1
+            if before is None:
+                continue
+            moved = abs((now or 0) - before)
+            if now is not None:
+                allotment.slow_reviews = max(allotment.slow_reviews + 1 - moved / STEADY_BYTES, -SAVED_REVIEWS_MAX)
+            if moved * SLOW_DIVISOR < allotment.size and not self._set_aside(allotment) and now is not None:
                 blocking.append(allotment)
         blocking_bytes = sum(each.size for each in blocking)
         for allotment in reversed(blocking):
@@ -220,8 +230,15 @@ class MemoryPool:
                 blocking_bytes -= size
         self._update()
 
+    def may_stall(self, allotment: Allotment) -> bool:
+        """Set an allotment aside that will not move for a while. False: it does not fit, and would be in the way."""
+        if not allotment.size or self._set_aside(allotment):
+            self._update()
+            return True
+        return 2 * (self.used_bytes - self._aside_bytes) <= self.limit
+
     def _set_aside(self, allotment: Allotment) -> bool:
-        if not self._aside_bytes or self._aside_bytes + allotment.size <= self.limit:
+        if not allotment.is_aside and (not self._aside_bytes or self._aside_bytes + allotment.size <= self.limit):
             allotment.is_aside = True
             self._aside_bytes += allotment.size
         return allotment.is_aside
@@ -242,6 +259,8 @@ class MemoryBudget:
         self.bytes_max = bytes_max
         self.requests.limit = min(bytes_max // POOL_DIVISOR // request_copies, pool_bytes_max)
         self.replies.limit = min(bytes_max // POOL_DIVISOR, pool_bytes_max)
+        for pool in (self.requests, self.replies):
+            pool.is_capped = pool.limit == pool_bytes_max
 
     @property
     def used_bytes(self) -> int:
@@ -254,5 +273,5 @@ class MemoryBudget:
 
     @property
     def waits(self) -> int:
-        """How often a call has had to wait for memory."""
+        """How often a call has had to wait because the process has too little memory."""
         return self.requests.waits + self.replies.waits

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import sys
+from contextlib import suppress
 
 from shardkv.wire.frames import HEADER_BYTES
 
@@ -36,6 +37,21 @@ def set_socket_options(transport: asyncio.BaseTransport, *, dead_peer_ms: int = 
     for name, value in (("TCP_USER_TIMEOUT", dead_peer_ms), ("TCP_KEEPIDLE", 5), ("TCP_KEEPINTVL", 2)):
         if hasattr(socket, name):
             sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+
+
+def undelivered_bytes(transport: asyncio.BaseTransport) -> int:
+    """Return how much the kernel still holds for the peer; 0 if that is unknown.
+
+    It buffers megabytes, so on a slow link the transport alone shows no progress for seconds.
+    """
+    sock = transport.get_extra_info("socket")
+    if sys.platform == "linux" and sock is not None:
+        from fcntl import ioctl
+        from termios import TIOCOUTQ
+
+        with suppress(OSError, ValueError):  # it is closed
+            return int.from_bytes(ioctl(sock.fileno(), TIOCOUTQ, bytes(4)), sys.byteorder)
+    return 0
 
 
 class LingeringClose(asyncio.Protocol):

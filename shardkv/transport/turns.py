@@ -8,7 +8,7 @@ Invariants: the items of one caller keep their order; no item is passed forever.
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterator
+from collections.abc import Callable, Hashable, Iterator
 from heapq import heappop, heappush
 from typing import Generic, TypeVar
 
@@ -54,3 +54,12 @@ class Turns(Generic[T]):
 
     def pop_all(self) -> list[T]:
         return [self.pop() for _ in range(len(self._heap))]
+
+    def pop_if(self, is_chosen: Callable[[T], bool]) -> list[T]:
+        """Take some items out, in no particular order. The others keep their turns."""
+        chosen = {number: item for _, number, _, _, item in self._heap if is_chosen(item)}
+        if chosen:
+            self._heap = sorted(entry for entry in self._heap if entry[1] not in chosen)  # a sorted list is a heap
+            self.callers.clear()
+            self.callers.update((caller, finish) for finish, _, caller, _, _ in self._heap)
+        return [*chosen.values()]

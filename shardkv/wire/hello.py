@@ -85,6 +85,7 @@ class Identity:
         fields.setdefault("features", 0 if self.role == "client" else FEATURES)
         fields.setdefault("has_other_routers", self.has_other_routers)
         fields.setdefault("is_hurried", self.is_hurried)
+        fields.setdefault("resends", self.role == "router")
         return Hello(MAGIC, PROTOCOL_VERSION, self.role, self.name, self.cluster_id, self.incarnation, **fields)
 
 

@@ -9,12 +9,13 @@ from itertools import count
 import pytest
 
 from shardkv.errors import Overloaded
-from shardkv.limits import DEFAULT_LIMITS, MIB
+from shardkv.limits import DEFAULT_LIMITS, MIB, Limits
 from shardkv.server.config import RouterSection
 from shardkv.transport import memory_budget
 from shardkv.transport.memory_budget import Allotment
 from shardkv.transport.server import Server
 from shardkv.transport.stages import Stage
+from shardkv.wire.checks import PUT
 from shardkv.wire.frames import Read, Values, Write
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Op, Page, ScanRequest
@@ -30,6 +31,8 @@ from tests.worlds.echo_server import Raw, call
 from tests.worlds.waiting import async_until
 
 LARGE = b"v" * 300_000
+NARROW = Limits(bytes_in_flight_max=100_000)
+"""The window for bulk writes holds one."""
 
 
 @pytest.fixture(autouse=True)
@@ -38,9 +41,9 @@ def no_reviews(monkeypatch):
 
 
 @asynccontextmanager
-async def routing(node, **options):
+async def routing(*nodes, limits=DEFAULT_LIMITS, **options):
     me = partial(Identity, "router", "router-1")
-    async with router_world(node, shards=1) as world:
+    async with router_world(*nodes, shards=len(nodes), limits=limits) as world:
         service = RouterService(world.forwarder, world.scanner, world.snapshots, DEFAULT_LIMITS, dict)
         backend = ProtocolBackend(RouterSection(**options), None, Cursors(me))
         service.update(world.topology)
@@ -216,3 +219,110 @@ async def test_a_command_that_has_timed_out_is_not_sent_again(monkeypatch):
             writer.write(line(command="put", key="a", value="new"))
             assert b"ok" in await reader.readline()
         assert [b"old" in each.values[0] for each in node.asked] == [True, False, False, False]
+
+
+async def redis_clients(server, port, number):
+    """Return the reader, the writer and the router's connection of each."""
+    clients = []
+    for _ in range(number):
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+        writer.write(resp(b"PING"))
+        await reader.readline()
+        clients.append((reader, writer, max(server.connections, key=lambda each: each.number)))
+    return clients
+
+
+def freeze(node):
+    for connection in node.server.connections:
+        connection.data_received = lambda data: None
+
+
+@pytest.mark.parametrize("ending", ["left", "timed out"])
+async def test_a_combined_write_is_not_renewed_for_a_member_that_has_ended(ending):
+    async with routing(node := Node("node-1", hold)) as (server, port):
+        (reader, _, staying), (_, _, ended) = clients = await redis_clients(server, port, 2)
+        for key, connection in [(b"stays", staying), (b"ends", ended)]:
+            connection.is_queued = True  # so that both have their turn in one tick
+            connection.data_received(resp(b"SET", key, b"1") + resp(b"SET", key + b"2", b"1"))
+            server.ready.append(connection)
+        server.process_ready()
+        await async_until(lambda: node.asked)
+        assert len(node.asked[0].keys) == 2 * len(clients)
+        if ending == "left":
+            ended.eof_received()
+        else:
+            ended.sweep(server.loop.time() + 6)
+        (frame,) = server.service._forwarder.in_flight
+        combined = frame.row_slices[0][0]
+        for request in (combined, *combined._members):
+            request.deadline -= 6
+            request._received_at -= 6
+        node.answers = reply_ok
+        frame(Overloaded("Behind.", detail={"behind": "writes"}))
+        assert await reader.readline() == b"+OK\r\n"
+        assert [each.keys for each in node.asked[1:]] == [[b"stays", b"stays2"]]
+
+
+async def test_bulk_writes_for_a_frozen_node_end_after_one_timeout():
+    async with routing(node := Node("node-1"), limits=NARROW, command_timeout_ms=100) as (server, port):
+        clients = await redis_clients(server, port, 4)
+        freeze(node)
+        for _, _, connection in clients:
+            connection.data_received(resp(b"SET", b"a", bytes(50_000)))
+        while server.ready:
+            server.process_ready()
+        (window,) = server.service._forwarder._windows.values()
+        assert window.waiting
+        deadlines = {request: pytest.approx(request.deadline, abs=0.001) for (request, _), _ in window.waiting}
+        assert [(await reader.readline())[:1] for reader, _, _ in clients] == [b"-"] * 4
+        assert {request: request.deadline for request in deadlines} == deadlines
+
+
+@pytest.mark.parametrize("is_parked", [False, True])
+async def test_writes_for_a_frozen_node_leave_room_for_others(monkeypatch, is_parked):
+    monkeypatch.setattr("shardkv_router.forwarding.WINDOW_CHECKS", 1)
+    async with routing(frozen := Node("node-1"), Node("node-2"), limits=NARROW) as (server, port):
+        client = Raw(port)
+        await client.connect()
+        freeze(frozen)
+        forwarder = server.service._forwarder
+        forwarder.parked_bytes_max = 4 * MIB
+        forwarder.calls.links.peers["node-1"].writable = not is_parked
+        monkeypatch.setattr("shardkv.transport.frame_gate.PAUSE_S", 60)
+        for number, key in enumerate([b"a"] * 10 + [b"b"], 1):
+            client.send(Write(number, 0, 0, None, None, 0, PUT, [key], [LARGE]))
+        while (reply := await client.reply()).id != 11:
+            assert reply.problems[0].code == Overloaded.code
+        assert not reply.problems
+        client.writer.close()
+
+
+async def test_a_command_that_a_stalled_shard_has_no_room_for_is_sent_again(monkeypatch):
+    monkeypatch.setattr("shardkv_router.forwarding.PARKED_RETRY_S", 0)
+    async with routing(node := Node("node-1", hold)) as (_, port):
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+        writer.write(resp(b"SET", b"a", LARGE))
+        await async_until(lambda: node.asked)
+        node.answers = reply_ok
+        node.connection.fail(node.asked[0].id, Overloaded("No room.", detail={"stalled": True}))
+        assert await reader.readline() == b"+OK\r\n"
+
+
+@pytest.mark.parametrize(
+    "command", [resp(b"SET", b"a", LARGE), line(command="put", key="a", value=LARGE.decode())], ids=["redis", "json"]
+)
+async def test_long_commands_arrive_side_by_side_in_a_busy_pool(command):
+    async with routing(Node("node-1")) as (server, port):
+        server.memory.resize(32 * MIB)
+        taken = Allotment(server.memory.requests, None)
+        taken.take(4 * MIB)
+        clients = [await asyncio.open_connection("127.0.0.1", port) for _ in range(4)]
+        for _, writer in clients:
+            writer.write(command[:100_000])
+        await async_until(lambda: sum(bool(each.memory.arriving) for each in server.connections) == 4)
+        assert not server.memory.requests.is_short
+        for reader, writer in clients:
+            writer.write(command[100_000:])
+            assert b"ok" in (await reader.readline()).lower()
+        assert [each.arrived_bytes for each in server.connections] == [len(command)] * 4
+        taken.release()

@@ -13,7 +13,7 @@ _MORE_CAPACITY = {
 }
 _REMEDIES = {
     DISK_STAGE: "Give it more memory or a faster disk, or add nodes.",
-    MEMORY_STAGE: "Give it more memory, or send fewer large calls at once.",
+    MEMORY_STAGE: "Send fewer large calls at once.",  # if more memory would help, `memory_problem` says so
 }
 
 

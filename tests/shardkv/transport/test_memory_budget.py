@@ -1,10 +1,12 @@
 """Large frames and replies wait for room, and keep nothing else waiting."""
 
 import asyncio
+import socket
 from contextlib import asynccontextmanager
 from functools import partial
 
 import pytest
+from msgspec.structs import astuple
 
 from shardkv.limits import MIB, Limits
 from shardkv.transport import frame_gate, memory_budget
@@ -13,8 +15,9 @@ from shardkv.transport.server import Server
 from shardkv.transport.stages import Stage
 from shardkv.wire.checks import PUT
 from shardkv.wire.frames import LARGE_BYTES, FrameDecoder, Read, Values, Write, Written, encode, head_fields
+from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Op
-from tests.worlds.echo_server import SERVER, Raw, call, frame, read
+from tests.worlds.echo_server import HELLO, SERVER, Raw, call, frame, read
 from tests.worlds.waiting import async_until
 
 POOL_BYTES = MIB
@@ -127,7 +130,7 @@ async def test_a_large_reply_is_built_only_when_the_last_one_was_read():
         await async_until(lambda: server.service.built)
         other.send(read(1, b"100000"), read(2, b"10"))
         assert (await other.reply()).id == 2
-        assert (server.service.built, server.memory.waits) == (2, 1)
+        assert (server.service.built, server.memory.waiting) == (2, 1)
         await slow.reply()
         assert (await other.reply()).values == [bytes(100_000)]
 
@@ -181,3 +184,55 @@ async def test_a_read_of_many_keys_does_not_wait_behind_writes():
         await async_until(lambda: server.service.writes)
         reader.send(Read(1, 0, 0, 2000, [b"1".zfill(60)] * 1000))
         assert isinstance(await reader.reply(), Values)
+
+
+async def test_no_frame_of_a_router_that_does_not_resend_is_skipped():
+    async with serving(1) as (server, router):
+        router.writer.close()
+        hello_of_0_7 = astuple(Identity("router", "old").hello())[:18]
+        await router.connect(call(Op.HELLO, hello_of_0_7, request_id=0))
+        router.send(put(b"a"), put(b"b", request_id=2))
+        await async_until(lambda: len(server.service.writes) == 2 or server.memory.waiting)
+        assert not server.memory.waiting
+
+
+async def test_steady_slow_senders_stay_connected(monkeypatch):
+    monkeypatch.setattr(frame_gate, "PAUSE_S", 60)
+    async with serving(3) as (server, *peers):
+        pool = server.memory.requests
+        for peer in peers:
+            peer.writer.write(frame(put(b"a", 8 * MIB))[:1000])
+        await async_until(lambda: len(pool.waiting) == 2)
+        for _ in range(12):
+            for connection in server.connections:
+                if connection.memory.arriving:
+                    connection.data_received(bytes(125_000))
+            pool.review()
+            await asyncio.sleep(0)
+        assert (len(server.connections), len(pool.waiting)) == (3, 1)
+
+
+async def test_the_progress_of_a_reader_shows_before_the_kernel_takes_more():
+    async with serving(0) as (server,):
+        with socket.socket() as peer:
+            peer.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 16_384)
+            peer.connect(server.port_sockets()[0].getsockname())
+            peer.sendall(frame(HELLO, read(1, b"16000000")))
+            await async_until(lambda: server.service.built)
+            (connection,) = server.connections
+            before = connection.read_bytes
+            peer.setblocking(False)
+            received = 0
+            while received < 125_000:
+                received += len(await server.loop.sock_recv(peer, 10_000))
+            await async_until(lambda: connection.read_bytes - before > memory_budget.STEADY_BYTES, 3)
+
+
+@pytest.mark.parametrize(("budget_bytes", "is_short"), [(64 * MIB, True), (4096 * MIB, False)])
+async def test_waits_are_a_shortage_only_if_more_memory_would_help(budget_bytes, is_short):
+    server = Server(Holding(), me=lambda: SERVER)
+    server.limit_memory(budget_bytes)
+    pool = server.memory.requests
+    for caller in range(50):
+        pool.wait(Allotment(pool, None), MIB, caller, lambda: None)
+    assert (server.meter.pressure() is not None) == is_short

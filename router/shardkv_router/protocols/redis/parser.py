@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from contextlib import suppress
 
 from shardkv.errors import RemoteProtocolError
 from shardkv.limits import Limits
@@ -24,6 +25,8 @@ HEADER_BYTES_MAX = 32
 WINDOW_BYTES = 64 * 1024
 WORD_OVERHEAD_BYTES = 48
 """Memory of a word in addition to its bytes."""
+OPTION_WORDS_MAX = 4
+"""This many words after a long one are taken to be short, like the options of a SET."""
 
 LENGTH_HEADERS = [b"$%d" % length for length in range(2048)]
 _length_header = LENGTH_HEADERS.__getitem__
@@ -50,6 +53,15 @@ class Parser:
     def has_more(self) -> bool:
         """Whether any part of another command has arrived."""
         return bool(self.buffer or self._missing_words)
+
+    def missing_bytes(self) -> int | None:
+        """Return how much is still to come of the last long word of a command. None: no such word has started."""
+        if 0 < self._missing_words <= 1 + OPTION_WORDS_MAX:
+            with suppress(RemoteProtocolError):  # `take` reports it
+                if (header := self._header(0, "bulk")) is not None:
+                    length, start = header
+                    return max(1, start + length - len(self.buffer))
+        return None
 
     def drop_incomplete(self) -> None:
         """Free the words of a command that will never be complete."""
