@@ -1,5 +1,6 @@
 """What one node makes of a MOVE. The simulation removes its rules: see tests/simulation/removals/queues.py."""
 
+import asyncio
 import random
 
 import pytest
@@ -11,7 +12,8 @@ from shardkv.limits import DEFAULT_LIMITS, MIB
 from shardkv.wire.checks import check_write
 from shardkv.wire.frames import EXPIRES_AT, route_of
 from shardkv.wire.moves import Moved, RowMove
-from tests.node.world import error_of, found, put, serving, tag_in
+from tests.node.world import error_of, found, put, serving, tag_in, without_room_for_replies
+from tests.worlds.waiting import async_until
 
 
 def move(tag, *, deletes=None, session=None, again=False, **fields):
@@ -140,3 +142,13 @@ def test_a_damaged_move_is_refused_as_a_bad_request():
         except RequestError:
             refused += 1
     assert 1000 < refused < 2000
+
+
+async def test_large_rows_are_moved_only_when_there_is_room_for_them(tmp_path):
+    async with serving(tmp_path) as world:
+        tag, keys = await fill(world, 2, bytes(100_000))
+        with without_room_for_replies(world) as pool:
+            reply = asyncio.ensure_future(world.ask(move(tag)))
+            await async_until(lambda: pool.waiting or reply.done())
+            assert not reply.done()
+        assert outcome(await reply).keys == keys

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
@@ -15,6 +15,7 @@ from shardkv.errors import ShardKVError
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.topology.documents import NodeDocument, ShardDocument, encode_document
 from shardkv.transport.channel import Channel
+from shardkv.transport.memory_budget import MemoryPool
 from shardkv.wire.frames import WANT_VERSIONS, Call, RawAnswer, Read, Refused, Request, Values, Write, Written, route_of
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Kind, MetaPut, Op, raw
@@ -142,3 +143,12 @@ def tag_in(world: World, shard: int) -> bytes:
     """A tag that puts keys into this shard."""
     view = world.node._views.newest.keyspace("default")
     return next(tag for number in range(1000) if view.shard_for(tag := b"{%d}" % number).id == shard)
+
+
+@contextlib.contextmanager
+def without_room_for_replies(world: World) -> Iterator[MemoryPool]:
+    pool = world.node._server.memory.replies
+    pool.used_bytes += 1 << 60
+    pool.review()
+    yield pool
+    pool.used_bytes -= 1 << 60

@@ -14,7 +14,7 @@ from shardkv.limits import MIB, Limits
 from shardkv.topology.view import Topology
 from shardkv.transport.server_connection import Incoming
 from shardkv.wire.checks import check_keys
-from shardkv.wire.frames import Write, Written, encode, shard_of
+from shardkv.wire.frames import LARGE_BYTES, Write, Written, encode, shard_of
 from shardkv.wire.moves import Moved, RowMove, move_of
 from shardkv.wire.spans import next_prefix
 from shardkv_node.engine.rows.columns import DELETE, NO_EXPIRY, PUT, PUT_EXPIRING, pack_u64
@@ -30,6 +30,8 @@ from shardkv_node.writes.write_frames import to_reported_error
 
 MOVED_BYTES_MAX = 4 * MIB
 """Of the keys and values of one move, unless it has only one row. They must fit into its answer."""
+COPIES = 3
+"""Moved rows are in the answer, in the record of their group, and on their way to the followers."""
 
 _Scope = tuple[int, bytes]
 """A tablet, and the start of the range from which rows are moved."""
@@ -113,6 +115,8 @@ class Mover:
             limit = move.limit - len(moved.keys) + len(self._chosen.get(scope, ()))
             page = yield from self._ranges.page(route, start, move.stop, limit, deadline, has_rows=True)
             self._choose(choice, page, move.limit, self._chosen.get(scope, ()))
+            if choice.size > LARGE_BYTES and not incoming[0].reserve_reply(frame, deadline, COPIES * choice.size):
+                return
             start = None if moved.has_more else page.frontier
             if start is not None:
                 yield None

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections import OrderedDict
+from collections.abc import Callable
 from dataclasses import dataclass
 from math import inf
 
@@ -85,7 +86,9 @@ class LeasedClaims:
             await self._shards.confirm([period for period, _ in parts])
         return Claimed(tickets)
 
-    async def read(self, request: ClaimRequest, deadline: float | None) -> ClaimedRows:
+    async def read(
+        self, request: ClaimRequest, deadline: float | None, take_room: Callable[[int], bool]
+    ) -> ClaimedRows:
         """Return the rows of reservations, if they have been held ever since they got their tickets (T23)."""
         self._note_request(request.owner)
         leases = [self._held[ticket] for _, ticket in request.tickets if ticket in self._held]
@@ -95,7 +98,7 @@ class LeasedClaims:
             return ClaimedRows(is_held=False)
         for lease in leases:
             self._renew(lease, request.lease_ms)
-        read = ReservedRead(self._context, request.value_bytes)
+        read = ReservedRead(self._context, request.value_bytes, take_room)
         read.rows.first_id = self._shards.view_of(leases[0].period).first_id if leases else None
         await read.add([(period, part, reservations[period]) for period, part in parts], deadline)
         if not all(lease.claim.is_granted for lease in leases):

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
+from shardkv.wire.frames import LARGE_BYTES
 from shardkv.wire.transactions import ClaimedRows, Part, check_key_count
 from shardkv_node.ownership import ServingPeriod
 from shardkv_node.runtime.node_context import NodeContext
@@ -16,13 +17,19 @@ ReservedPart = tuple[ServingPeriod, Part, Claim]
 
 
 class ReservedRead:
-    """One read of reservations. `value_bytes`: the most bytes of values to return."""
+    """One read of reservations. `value_bytes`: the most bytes of values to return.
 
-    def __init__(self, context: NodeContext, value_bytes: int) -> None:
+    `take_room`: takes memory for values of this size. Without any, they are left out, and the caller reads them
+    itself. If this read waited instead, its reservations would run out.
+    """
+
+    def __init__(self, context: NodeContext, value_bytes: int, take_room: Callable[[int], bool]) -> None:
         self._context = context
         self._store = context.store
         self._claims = context.committer.claims
-        self._room = min(value_bytes, context.limits.values_bytes_max)
+        self._take_room = take_room
+        self._bytes = 0
+        self._bytes_max = min(value_bytes, context.limits.values_bytes_max)
         self.rows = ClaimedRows(is_held=True, keys=[], values=[], versions=[], ttls=[])
 
     async def add(self, parts: Sequence[ReservedPart], deadline: float | None) -> None:
@@ -59,8 +66,10 @@ class ReservedRead:
         value, version, expiry_ms = row
         if expiry_ms:
             reservation.keep_alive(key, row)
-        fits = len(value) <= self._room
-        self._room -= len(value) if fits else 0
+        size = self._bytes + len(value)
+        fits = size <= self._bytes_max and (size <= LARGE_BYTES or self._take_room(size))
+        if fits:
+            self._bytes = size
         self.rows.keys.append(key)
         self.rows.values.append(value if fits else None)
         self.rows.versions.append(version)
