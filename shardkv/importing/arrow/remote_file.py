@@ -33,7 +33,8 @@ class RemoteFile(io.RawIOBase):
             return
         if pieces is None:
             pieces = (range(at, min(at + SPAN_BYTES, self._size)) for at in range(0, self._size, SPAN_BYTES))
-        self._spans = spans = []
+        spans = self._spans
+        spans.clear()
         for piece in sorted(pieces, key=attrgetter("start")):
             if spans and piece.start - spans[-1].stop <= GAP_BYTES and piece.stop - spans[-1].start <= SPAN_BYTES:
                 spans[-1] = range(spans[-1].start, piece.stop)
