@@ -121,9 +121,9 @@ def first_drop_of_a_cluster():
     _drop(s, s.b + b"gone")
     s.expect_values({s.b + b"gone": None, s.b + b"gone1": None, s.b + b"kept": b"1"}, "The drop has left other rows")
     expect(node.me().required_features & DROPS, "A node admits earlier releases after a drop.")
-    run(0.5)
     tablet = node._store.tablets.find(node._ownership.period_at(s.route_of(s.b)).tablet)
-    expect(not any(table.meta.clipped for table in tablet.tables()), "A drop within a file frees no space.")
+    is_freed = run(1.5, lambda: not any(table.meta.clipped for table in tablet.tables()))
+    expect(is_freed, "A drop within a file frees no space.")
     return s.end()
 
 
