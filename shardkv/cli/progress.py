@@ -58,6 +58,7 @@ class ProgressBar:
         self._total = total
         self._visible = visible
         self._bar: Bar | None = None
+        self._started = time.monotonic()
 
     def _columns(self) -> list[Any]:
         """Return the columns between the label and the text."""
@@ -98,18 +99,14 @@ class ProgressBar:
 class RowProgress(ProgressBar):
     """A progress bar for rows. `total`: bytes to read; None if that is not known, to show only count and rate."""
 
-    _started = 0.0
-
     def _columns(self) -> list[Any]:
         from rich.progress import TimeElapsedColumn, TimeRemainingColumn
 
-        self._started = time.monotonic()
         return [TimeElapsedColumn()] if self._total is None else [*super()._columns(), "ETA", TimeRemainingColumn()]
 
-    def show(self, bytes_done: int, rows: int, *, rows_before: int = 0) -> None:
-        """Update the bar. `rows_before`: rows of an earlier run, which are not part of the rate."""
+    def show(self, bytes_done: int, rows: int) -> None:
         cancel_slow_message()
-        rate = (rows - rows_before) / max(time.monotonic() - self._started, 1e-3)
+        rate = rows / max(time.monotonic() - self._started, 1e-3)
         self.update(bytes_done, f"{rows:,} rows, {rate:,.0f}/s")
 
 

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, ExitStack
 from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Self
 
 import click
 import msgspec
@@ -48,10 +48,17 @@ class _ImportBar(ByteProgress):
 
 
 class RowsBar(RowProgress):
+    """It appears with the first rows. Until then, a user may be typing them, or a password for the pipe's command."""
+
+    def __enter__(self) -> Self:
+        return self
+
     def __call__(self, progress: ImportProgress) -> None:
         if progress.note:
             self.print(escaped(progress.note))
         elif progress.rows:
+            if self._bar is None:
+                super().__enter__()
             self.show(progress.done, progress.rows)
 
 
@@ -77,6 +84,8 @@ def store_files(
             if jobs not in (None, 1):
                 echo("One process reads the whole of a text file. To use more, split it into several files.", err=True)
             size = os.path.getsize(files[0]) if is_regular(files[0]) else None
+            if size is None:  # that message would blame the cluster for a slow pipe
+                cancel_slow_message()
             meter = ImportMeter(stack.enter_context(RowsBar("Importing", size)))
             found = open_lone_text(files[0], meter, resume=resume)
         else:
