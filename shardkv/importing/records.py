@@ -6,7 +6,7 @@ Invariant: a value is stored with the kind that the application reads, or the im
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import repeat
@@ -117,20 +117,25 @@ class _RecordBuilder(ABC):
     def notes(self) -> list[str]:
         return [*self._warnings.values()]
 
-    def _add(self, batch: ImportBatch, data: bytes) -> None:
+    def _add(self, batch: ImportBatch, documents: list[bytes], numbers: Sequence[int]) -> None:
+        ids: list[bytes] = []
         try:
-            record_id = self._schema.id_of(data)
-            self._check_indexed(data)
+            for data in documents:
+                record_id = self._schema.id_of(data)
+                if self._unchecked:
+                    self._check_indexed(data)
+                ids.append(record_id)
         except InvalidArgument as error:
+            self._number = numbers[len(ids)]
             raise self._bad(error.message.rstrip(".")) from None
-        batch.keys.append(self._schema.keys.prefix + record_id)
-        batch.values.append(data)
-        batch.lines.append(self._number)
-        batch.size += len(data)
+        batch.keys += map(self._schema.keys.prefix.__add__, ids)
+        batch.values += documents
+        batch.lines += numbers
+        batch.size += sum(map(len, documents))
 
     def _check_indexed(self, data: bytes) -> None:
         """Check that the indexes can hold a record. The put does too, but cannot name the line."""
-        document = parse_document(data) if self._unchecked else {}
+        document = parse_document(data)
         for field in self._unchecked:
             field.parts_in(document)
 
@@ -291,8 +296,8 @@ class RecordFile(_RecordBuilder):
         for columns, _ in self.reader.records:
             self._number = lines.number
             in_quotes = self._delimited.quoted_columns() if self._delimited and "" in columns.values() else ()
-            self._add(batch, self._document(self._added | columns, in_quotes))
-            may_have_block = lines.offset >= single_until and not self._added
+            self._add(batch, [self._document(self._added | columns, in_quotes)], [lines.number])
+            may_have_block = lines.offset >= single_until and not self._added and len(batch.keys) < rows_max
             if may_have_block and not self._add_block(batch, list(columns), rows_max - len(batch.keys)):
                 single_until = lines.offset + min(len(lines.ahead), BLOCK_BYTES)
             if len(batch.keys) == rows_max or batch.size >= bytes_min:
@@ -314,9 +319,7 @@ class RecordFile(_RecordBuilder):
             return False
         if documents:
             self.lines.take(block.ends[-1])
-        for data, line in zip(documents, block.lines, strict=True):
-            self._number = line
-            self._add(batch, data)
+            self._add(batch, documents, block.lines)
         return True
 
     def _block_documents(self, block: RecordBlock, columns: list[str]) -> list[bytes]:
@@ -374,7 +377,7 @@ class TypedRecords(_RecordBuilder):
         for at, number in enumerate(numbers):
             self._number = number
             row = {column: own[at] for column, own in cells.items() if own[at] is not None}
-            self._add(batch, self._document(row))
+            self._add(batch, [self._document(row)], [number])
         return batch
 
     def _cells_of(self, column: str, values: list[Any]) -> list[str | msgspec.Raw | None]:

@@ -83,7 +83,7 @@ class RecordLoader:
             some = slice(done, done + self._step)
             steps: list[TableProgress] = []
             try:
-                records = map(self._table.with_known_key, batch.keys[some], batch.values[some])
+                records = self._table.with_known_keys(batch.keys[some], batch.values[some])
                 done += self._load(records, progress=steps.append)
                 self._patience.reset()
             except ShardKVError as error:

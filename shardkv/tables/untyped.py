@@ -5,7 +5,7 @@ A record is the bytes of its JSON object. A put replaces all fields, and runs no
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from datetime import date, datetime
 from decimal import Decimal
@@ -40,10 +40,13 @@ class UntypedTable(Table[bytes]):
         self.definition = definition
         self._schema = _UntypedSchema(name, definition)
 
-    def with_known_key(self, key: bytes, record: bytes) -> bytes:
-        """Return `record`, and spare its put, if that comes next, from parsing it for this key again."""
-        cast(_UntypedSchema, self._schema)._last_id = record, key.removeprefix(self._schema.keys.prefix)
-        return record
+    def with_known_keys(self, keys: list[bytes], records: list[bytes]) -> Iterator[bytes]:
+        """Yield the records, and spare `load` from parsing each for its key again."""
+        schema = cast(_UntypedSchema, self._schema)
+        start = len(schema.keys.prefix)
+        for key, record in zip(keys, records, strict=True):
+            schema._last_id = record, key[start:]
+            yield record
 
 
 class _JsonCodec:
