@@ -76,7 +76,7 @@ class Dataset:
         if sample is not None and not (infers and isinstance(sample, int) and sample > 0):
             raise InvalidArgument('`sample` needs the schema "infer", and a number of rows above 0.')
         if infers:
-            schema = infer_schema(sample_of(self.partitions, sample or SAMPLE_ROWS), replaced.names)
+            schema = infer_schema(dict(sample_of(self.partitions, sample or SAMPLE_ROWS)), replaced.names)
         elif schema is None:
             schema = EXACT if table is None else _table_schema(table, replaced.names)
         self.schema = to_schema(schema)
@@ -150,16 +150,14 @@ class Dataset:
         """No task of Dask sees all rows, and the warnings of a worker go only to its log."""
         columns = [name for name in self.schema.names if name not in ROW_COLUMNS and name not in self._sure]
         names = FieldNames(columns, self._whole)
-        sample = {}
+        missing = set[str]()
         with suppress(ShardKVError):  # the tasks report it
-            sample = sample_of(self.partitions, SAMPLE_ROWS) if columns else {}
-        for value in sample.values():
-            with suppress(ValueError, RecursionError, msgspec.DecodeError):
-                names.respelled(value)
-            if len(names.present) == len(columns):
-                return
-        if sample:
-            warn_of_columns(set(columns) - names.present, rows="sampled row")
+            for _, value in sample_of(self.partitions, SAMPLE_ROWS) if columns else ():
+                with suppress(ValueError, RecursionError, msgspec.DecodeError):
+                    names.respelled(value)
+                if not (missing := set(columns) - names.present):
+                    break
+            warn_of_columns(missing, rows="sampled row")
 
     def to_parquet(
         self,

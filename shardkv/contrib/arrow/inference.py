@@ -9,6 +9,7 @@ import math
 import random
 import re
 from collections import defaultdict
+from collections.abc import Iterator
 from contextlib import suppress
 from itertools import chain
 from typing import Any
@@ -44,21 +45,19 @@ _TIMES = {
 }
 
 
-def sample_of(partitions: list[KeyPartition], rows: int) -> dict[bytes, bytes]:
-    """Return the first rows of some partitions. The same partitions give the same sample."""
-    found = {}
+def sample_of(partitions: list[KeyPartition], rows: int) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the first rows of some partitions. The same partitions give the same sample."""
     share = math.ceil(rows / min(PLACES, len(partitions) or 1))
     for partition in random.Random(0).sample(partitions, len(partitions)):
         stop_at = rows - share
         pages = client_at(partition._locator)._partition_pages(partition, scan_of(partition))
         for key, value in chain.from_iterable(zip(page.keys, page.values or (), strict=True) for page in pages):
-            found[key] = value
+            yield key, value
             rows -= 1 + len(value) // ROW_BYTES
             if rows <= stop_at:
                 break
         if rows <= 0:
             break
-    return found
 
 
 def infer_schema(sample: dict[bytes, bytes], given: list[str]) -> pa.Schema:

@@ -49,6 +49,8 @@ _SCALARS = (int, float, bool, Decimal)
 NEEDS_ESCAPE = re.compile(r'["\\\x00-\x1f]')
 """A struct of msgspec allows no such name."""
 OTHER_NAMES_MAX = 2_000
+FIRST_ROWS = 16
+"""They usually have all names, and listing those of a whole page would cost more than converting it."""
 _TO_UTC = (
     (r"(\d) (?:UTC|Z|([+-][\d:]+))$", r"\1\2"),
     (r"^(\d{4}-\d\d-\d\d)$", r"\1T00:00:00"),
@@ -81,10 +83,11 @@ class PageConverter:
         row_type, self._getters = _row_type(self._annotations | self._loose)
         self._names = FieldNames([field.name for field in self._fields], whole)
         self._other_names: dict[str, Any] = {}
-        self._decoders = self._new_decoders(is_closed=False)
+        self._decoders = self._new_decoders()
+        self._complete_decoders = self._new_decoders(is_complete=True)
         self._closed_decoders: list[Callable[[bytes], Any]] = []
-        self._decodes_closed = False
-        """If most rows have a null, one closed pass is cheaper than a second look at those rows."""
+        self._proving_decoders = self._complete_decoders
+        """Those to try first. Their success proves that no null stands for a field with another spelling."""
         self._check_inferred = _inferred_check(schema, whole)
         self.doubts = ColumnDoubts(self._fields)
         self._decode_laxly = msgspec.json.Decoder(row_type, strict=False, float_hook=str).decode
@@ -95,14 +98,15 @@ class PageConverter:
         self.moving = set[str]()
         """The kinds of moving keys that it has read outside a snapshot."""
 
-    def _new_decoders(self, *, is_closed: bool) -> list[Callable[[bytes], Any]]:
+    def _new_decoders(self, *, is_closed: bool = False, is_complete: bool = False) -> list[Callable[[bytes], Any]]:
         """Return a decoder for JSON's own types, and one that leaves numbers and booleans as they are.
 
-        `is_closed`: they fail at a name that is new.
+        `is_closed`: they fail at a name that is new. `is_complete`: they fail at a missing field.
         """
         others = self._other_names if is_closed else {}
         row_types = [
-            _row_type(self._annotations | loose | others, is_closed=is_closed)[0] for loose in ({}, self._loose)
+            _row_type(self._annotations | loose | others, is_closed=is_closed, is_complete=is_complete)[0]
+            for loose in ({}, self._loose)
         ]
         # The hook keeps all digits of a number.
         return [msgspec.json.Decoder(each, float_hook=str).decode for each in row_types]
@@ -158,8 +162,10 @@ class PageConverter:
         batch = None
         if not self._names.must_respell:
             batch = self._batch(page, origin_ms, values)
-            if not self._decodes_closed:
+            if not self._proving_decoders:
                 self._check_names(batch, values)
+            elif values and self._proving_decoders is self._complete_decoders:
+                self._names.present.update(self._annotations)
         if batch is None or self._names.must_respell:
             values = [*map(self._names.respelled, values)]
             batch = self._batch(page, origin_ms, values)
@@ -174,8 +180,12 @@ class PageConverter:
         masks = [batch[field.name].is_null() for field in self._fields if batch[field.name].null_count]
         if masks:
             with_nulls = [*map(values.__getitem__, pc.indices_nonzero(reduce(pc.or_, masks)).to_pylist())]
+            self._learn_names(with_nulls[:FIRST_ROWS])
             self._learn_names(with_nulls)
-            self._decodes_closed = bool(self._closed_decoders) and 2 * len(with_nulls) > len(values)
+            # A closed pass spares this second look, but builds an object for each other field of all rows.
+            others = len(self._other_names)
+            if 2 * len(with_nulls) * (len(self._fields) + others) > len(values) * others:
+                self._proving_decoders = self._closed_decoders
 
     def _learn_names(self, values: list[bytes]) -> None:
         if self._closed_decoders:
@@ -209,11 +219,11 @@ class PageConverter:
 
     def _rows(self, values: list[bytes]) -> tuple[list[Any], bool]:
         """Return the rows, and whether their numbers and booleans are still unconverted."""
-        for decoders in (self._closed_decoders if self._decodes_closed else [], self._decoders):
+        for decoders in (self._proving_decoders, self._decoders):
             for is_loose, decode in enumerate(decoders):  # an import of CSV stores numbers as texts
                 with suppress(msgspec.ValidationError):
                     return [*map(decode, values)], bool(is_loose)
-            self._decodes_closed = False
+            self._proving_decoders = []
         rows = [*map(self._decode_laxly, values)]  # for such texts inside lists and structs
         untyped = [*map(self._decode_untyped, values)]
         for field in self._lax_fields:
@@ -304,14 +314,18 @@ _TUPLE: Any = tuple
 _TYPED_DICT: Any = vars(typing)["TypedDict"]
 
 
-def _row_type(annotations: dict[str, Any], *, is_closed: bool = False) -> tuple[Any, dict[str, Callable[[Any], Any]]]:
+def _row_type(
+    annotations: dict[str, Any], *, is_closed: bool = False, is_complete: bool = False
+) -> tuple[Any, dict[str, Callable[[Any], Any]]]:
     """Return the type as which to decode a value, and a getter for each field."""
     names = {f"field{number}": name for number, name in enumerate(annotations)}
-    fields = [(attribute, annotations[name], None) for attribute, name in names.items()]
+    default = msgspec.NODEFAULT if is_complete else None
+    fields = [(attribute, annotations[name], default) for attribute, name in names.items()]
     try:
         struct = msgspec.defstruct("Row", fields, rename=names, gc=False, forbid_unknown_fields=is_closed)
     except ValueError:  # a struct is faster, but allows no quote or backslash in a name
-        return _TYPED_DICT("Row", annotations, total=False), {name: methodcaller("get", name) for name in annotations}
+        getters = [methodcaller("get", name) for name in annotations]
+        return _TYPED_DICT("Row", annotations, total=is_complete), dict(zip(annotations, getters, strict=True))
     return struct, {name: attrgetter(attribute) for attribute, name in names.items()}
 
 

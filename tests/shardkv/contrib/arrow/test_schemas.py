@@ -4,6 +4,7 @@ import json
 import subprocess
 import sys
 from datetime import UTC, date, datetime, time, timedelta
+from unittest import mock
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -104,3 +105,12 @@ def test_a_program_exits_while_arrow_reads_ahead():
         print(len(reader.read_next_batch()))
     """
     assert subprocess.check_output([sys.executable, "-c", program], timeout=60) == b"1\n"
+
+
+@pytest.mark.parametrize(("value", "second_looks"), [(b'{"n": null, "other": 1}', 0), (b"{}", 1)])
+def test_nulls_cost_no_second_look_at_each_page(value, second_looks):
+    converter = PageConverter(pa.schema({"n": "int64"}), (), None)
+    page = Page([b"k"] * 3, [b'{"n": 1}', b'{"n": 2}', value], None, None)
+    with mock.patch.object(converter, "_check_names", wraps=converter._check_names) as check:
+        assert [converter.batch_of(page, 0)[0].to_pylist() for _ in range(3)] == [[1, 2, None]] * 3
+    assert check.call_count == second_looks
