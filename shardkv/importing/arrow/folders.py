@@ -13,10 +13,10 @@ from pyarrow import fs
 
 from shardkv.errors import InvalidArgument
 from shardkv.importing.arrow.s3 import s3_error, system_for
+from shardkv.importing.parts import S3
 from shardkv.platform.data_directory import sync_directory
 from shardkv.platform.system import sync_file
 
-S3 = "s3://"
 STAGED = re.compile(r"\..+\.[0-9a-f]{16}\.tmp")
 """The name of a file while it is written. Readers of Parquet skip names that start with a dot."""
 

@@ -1,7 +1,7 @@
 """Chooses the library that talks to S3, and words its errors as backups do.
 
-Arrow needs no further extra, and also finds the credentials in ~/.aws. But it lacks some settings of backups, such as
-the key for encryption. If one of those is set, obstore takes over. If it cannot, a warning names the variables.
+Only Arrow finds the credentials in ~/.aws. But it lacks some settings of backups, such as the key for encryption. If
+one of those is set, obstore takes over. If it cannot, a warning names the variables.
 """
 
 from __future__ import annotations
@@ -23,6 +23,8 @@ from shardkv.platform.extras import install_command
 S3_ATTEMPTS = 8
 S3_TIMEOUT_S = 60
 """For a transfer that makes no progress. Arrow's default of 3 s is too short for a busy server."""
+ANY_BUCKET = "any--use1-az4--x-s3"
+"""For checking the settings. S3 Express accepts only names of this form."""
 OBSTORE_OPTIONS = """checksum_algorithm endpoint_url_sts imdsv1_fallback request_payer requester_pays s3_express
     server_side_encryption sse_bucket_key_enabled sse_customer_key_base64 sse_kms_key_id sts_endpoint unsigned_payload
     virtual_hosted_style_request""".split()  # noqa: SIM905
@@ -32,10 +34,13 @@ _PASSING = re.compile(r"NETWORK_CONNECTION|SLOW_DOWN|SERVICE_UNAVAILABLE|INTERNA
 
 def system_for(bucket: str) -> Any:
     """Return a file system of Arrow, or an `ObstoreSystem`. Raises InvalidArgument."""
-    variables = frozenset(item for item in os.environ.items() if item[0].startswith("AWS_"))
     if _beyond_arrow() and not _way_to_obstore():
-        return _obstore(bucket, variables, os.getpid())
-    return _s3(variables, os.getpid())
+        return _obstore(bucket, _variables(), os.getpid())
+    return _s3(_variables(), os.getpid())
+
+
+def _variables() -> frozenset[tuple[str, str]]:
+    return frozenset(item for item in os.environ.items() if item[0].startswith("AWS_"))
 
 
 def setting_warnings() -> list[str]:
@@ -54,13 +59,17 @@ def _beyond_arrow() -> list[str]:
 
 def _way_to_obstore() -> str:
     """Return what the user must do before obstore can take over; empty if nothing."""
-    if not find_spec("obstore"):
+    if not find_spec("obstore"):  # the extra `arrow` of 0.7.0 lacked it
         return f"To apply that, run `{install_command('s3')}`."
     if KEYS[0] not in os.environ:
         for path in ("~/.aws/credentials", os.environ.get("AWS_CONFIG_FILE", "~/.aws/config")):
             with suppress(OSError):
                 if _CREDENTIALS.search(Path(os.path.expanduser(path)).read_bytes()):
                     return f"That does not work with the credentials in {path}. {SET_KEYS}"
+    try:
+        _obstore(ANY_BUCKET, _variables(), os.getpid())  # it sends no request
+    except InvalidArgument as error:  # such as AWS_TIMEOUT=30, which is meant for another program
+        return f"Backups would refuse these settings. {error.hint}"
     return ""
 
 
