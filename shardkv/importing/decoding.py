@@ -46,8 +46,8 @@ NOT_TEXT = {
     ARROW: ("in the format of Arrow", _AS_A_FILE),
     rb"(?s)PARE.{0,3}\0": ("encrypted Parquet", "Write it again without encryption."),
     rb"FEA1\0": ("Feather of version 1", _CONVERT),
-    rb"(?s)ORC.{0,16}[\0-\x08]": ("ORC", _CONVERT),
-    rb"Obj\x01": ("Avro", _CONVERT),
+    rb"(?s)ORC.{0,16}[\0\x02-\x08]": ("ORC", _CONVERT),  # 1 is Hive's delimiter
+    rb"Obj\x01(?!\w)": ("Avro", _CONVERT),
     rb"SQLite format 3\0": ("a database of SQLite", _CONVERT),
     rb"\x04\x22\x4d\x18": ("compressed with LZ4", "Run `lz4cat FILE | shardkv import -`."),
     rb"\xfd7zXZ\x00": ("compressed with xz", "Run `xzcat FILE | shardkv import -`."),

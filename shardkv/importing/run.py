@@ -60,9 +60,8 @@ def import_files(
     """Store the rows of files, folders and `s3://` URLs, like `shardkv import`. The client's codec is not used.
 
     `options`: `key`, `prefix`, `ttl`, the lists `columns`, `ignore`, `include` and `exclude`, and the command's
-    options for text, such as `encoding`. `map`: that of an
-    executor or a Dask client, whose workers log in by SHARDKV_USER and SHARDKV_PASSWORD. `resume`: skip what
-    `progress_file` lists as stored.
+    options for text, such as `encoding`. `map`: that of an executor or a Dask client, whose workers log in by
+    SHARDKV_USER and SHARDKV_PASSWORD. `resume`: skip what `progress_file` lists as stored.
 
     Raises InvalidArgument, with the file and row, for what cannot be stored exactly. Rows stored until then stay.
     """

@@ -28,11 +28,12 @@ from shardkv.importing.parts import BATCH_BYTES, BATCH_ROWS, S3, InputFile, Inpu
 from shardkv.importing.reader import TEXT_OPTIONS, ReadOptions
 from shardkv.importing.rows import FolderColumns, KeyTemplate, listed
 from shardkv.importing.tasks import ImportMeter, TaskMap, run_tasks
+from shardkv.limits import MIB
 from shardkv.units import counted
 
 BUILD_SUFFIX = ".shardkv-load"
 PROGRESS_SUFFIX = ".shardkv-progress"
-SKIPPED_SUFFIXES = ("_$folder$", ".crc", BUILD_SUFFIX, PROGRESS_SUFFIX)
+SKIPPED_SUFFIXES = ("_$folder$", ".crc", BUILD_SUFFIX, PROGRESS_SUFFIX, f"{PROGRESS_SUFFIX}.tmp")
 NEVER_EMPTY = (".parquet", ".parq", ".pq", ".arrow", ".feather", ".gz", ".gzip", ".zst", ".zstd", ".bz2", ".xz")
 """Such a file has bytes even if it has no rows."""
 BINARY_FORMATS = ("parquet", "arrow")
@@ -42,6 +43,9 @@ DESCRIPTION = re.compile(
     r"(?i)(.*manifest|(.*[-_.])?(metadata|schema)|dataset_(infos?|dict)|state|datapackage|description)(\.json|\.txt)?"
 )
 """Below a folder, files with such names are skipped unless they hold rows."""
+DOCUMENT_BYTES_MAX = MIB
+SEVERAL_RECORDS = re.compile(rb"\s*\{.*\n\{")
+"""A larger description, or one in JSON lines, is data even if its first row is wrong."""
 EXPORT_MARKS = ("_manifest.json", "export-is-incomplete.parquet")
 """See importing/arrow/manifest.py, which needs pyarrow."""
 
@@ -210,11 +214,13 @@ def _is_document(file: InputFile, rules: RowRules) -> bool:
         return False
     if rules.options.format in BINARY_FORMATS:
         return True
+    if file.size > DOCUMENT_BYTES_MAX and not PROSE.fullmatch(name):
+        return False
     with suppress(BadRow), file.open() as stream:
-        batches = (
-            TextPart(file).reader_of(stream, rules).batches(BATCH_ROWS if PROSE.fullmatch(name) else 1, BATCH_BYTES)
-        )
-        return next(batches).bad is not None
+        reader = TextPart(file).reader_of(stream, rules)
+        if PROSE.fullmatch(name):
+            return next(reader.batches(BATCH_ROWS, BATCH_BYTES)).bad is not None
+        return not SEVERAL_RECORDS.match(reader.lines.ahead) and next(reader.batches(1, BATCH_BYTES)).bad is not None
     return True
 
 

@@ -207,6 +207,35 @@ def test_data_with_the_name_of_a_description_is_no_description(importer):
     assert importer("in", "--key", "id")["imported"] == 1
     write("in/metadata.json", '{"id": 1}\nbroken\n')
     assert "line 2" in importer.refused("in", "--key", "id")
+    write("in/a.json", '{"id": 2}\n')
+    for text in ('{"di": 1}\n{"id": 3}\n', json.dumps([{"di": 1}, {"id": 3, "text": "x" * 2**20}])):
+        write("in/metadata.json", text)
+        assert "metadata.json, line 1" in importer.refused("in", "--key", "id")
+
+
+@pytest.mark.parametrize("column", ["ORCID", "Obj"])
+def test_the_text_files_of_hive_are_no_binary_format(importer, column):
+    assert importer(write("a", f"{column}\x01id\nx\x011\n"), "--key", "id", "--delimiter", "\x01")["imported"] == 1
+
+
+@pytest.mark.parametrize("batch_rows", [1, 2])
+@pytest.mark.parametrize(
+    ("whole", "row", "between"),
+    [("id\n%s\n", "%s", "\n"), ("%s\n", '{"id": %s}', "\n"), ("[%s]", '{"id": %s}', ", ")],
+    ids=["csv", "lines", "array"],
+)
+def test_a_table_resumes_inside_a_text_file(importer, monkeypatch, whole, row, between, batch_rows):
+    def file_with(*ids):
+        return write("a", whole % between.join(row % id for id in ids))
+
+    monkeypatch.setattr(parts, "BATCH_ROWS", batch_rows)
+    sales = importer.db.table(Table("sales", Sale, key="id"))
+    sales.migrate()
+    importer.command = ["table", "import", "sales"]
+    assert "until then: 4 records" in importer.refused(file_with(1, 2, 3, 4, "true", 6))
+    sales.delete(4)
+    assert importer(file_with(1, 2, 3, 4, 5, 6), "--resume") == {"imported": 6, "repeated": 0}
+    assert [sale.id for sale in sales.scan()] == [1, 2, 3, 5, 6]
 
 
 def test_warnings_name_the_column(importer):
@@ -283,3 +312,13 @@ def test_an_export_to_s3_sends_the_key_for_encryption_or_warns(importer, s3, tmp
     assert not setting_warnings()
     del os.environ["AWS_ACCESS_KEY_ID"]
     assert "~/.aws/credentials" in setting_warnings()[0]
+
+
+@pytest.mark.parametrize("timeout", ["30s", "30"])
+def test_variables_of_s3_stop_no_import_that_has_worked(importer, s3, timeout):
+    os.environ["AWS_TIMEOUT"] = timeout
+    write("in/at=09%3A30 é/a[1].csv", "id\n1\n")
+    s3.load(Path("in"))
+    importer(LOCATION, "--key", "id")
+    assert importer.rows() == {"1": {"id": "1", "at": "09:30 é"}}
+    assert ("ignore AWS_TIMEOUT" in importer.messages) == (timeout == "30")
