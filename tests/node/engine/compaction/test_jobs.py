@@ -15,6 +15,7 @@ from shardkv.errors import Corruption, DiskFull, StorageError
 from shardkv_node.engine.compaction import flush
 from shardkv_node.engine.compaction.compaction import run
 from shardkv_node.engine.compaction.job import CompactionInput, CompactionJob, SegmentSpan
+from shardkv_node.engine.files.vfs import OsVfs
 from shardkv_node.engine.log.entries import RowsEntry
 from shardkv_node.engine.log.writer import LogWriter
 from shardkv_node.engine.memtable.cells import cell_version
@@ -275,3 +276,24 @@ def test_a_huge_block_is_stored_like_any_other_with_fewer_copies(monkeypatch, co
     assert zeros or peak_bytes < 1.5 * len(raw)
     monkeypatch.setattr(block, "HUGE_BYTES", 1 << 30)
     assert sealed == block.Compressor(codec).seal_listed(raw, 1 << 33 | 7)
+
+
+@pytest.mark.skipif(merger.compiled is None, reason="the merge in Python makes more copies")
+def test_a_flush_holds_two_copies_of_a_huge_value_and_a_compaction_four(tmp_path) -> None:
+    vfs, value, runs = OsVfs(), random.Random(1).randbytes(block.HUGE_BYTES), []
+    for number in range(1, 5):
+        log = LogWriter.create(vfs, f"{tmp_path}/{number}.wal", store_id=bytes(16), number=number)
+        log.append([RowsEntry(1, number, [b"%d" % number, b"%d+" % number], PUT, 0, [b"small", value])], 0)
+        log.close()
+        job = flush_job([SegmentSpan(log.path, log.offset)], {1: (0, 9)})
+        job = replace(job, output_directory=str(tmp_path), file_number=number, options=options())
+        result, peak_bytes = allocated_peak(lambda job=job: run(vfs, job))
+        assert peak_bytes < 2.9 * len(value)
+        runs.append([CompactionInput(f"{tmp_path}/{meta.file_name}", meta) for meta in result.tables[1]])
+    merge = replace(compaction_job(new_vfs(), [], drop_tombstones=True), runs=runs, memory_bytes=len(value))
+    merge = replace(merge, output_directory=str(tmp_path), file_number=10, options=job.options)
+    result, peak_bytes = allocated_peak(lambda: run(vfs, merge))
+    assert peak_bytes < 4.9 * len(value)
+    (meta,) = result.tables[1]
+    rows = dict(read_all(open_table(vfs, f"{tmp_path}/{meta.file_name}", meta, cache_bytes=None)))
+    assert [*rows.values()] == [b"small", value] * 4
