@@ -13,6 +13,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
+from io import BytesIO
 
 import google_crc32c
 import msgspec
@@ -27,6 +28,7 @@ from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Op, raw
 from shardkv_node.engine.log.format import PAYLOAD_BYTES_MAX
 from shardkv_node.replication.core.messages import Replicate, Replicated
+from shardkv_node.replication.log.records import head_before
 
 log = logging.getLogger(__name__)
 
@@ -35,9 +37,6 @@ PIECES_IN_FLIGHT = 4
 SILENCE_MS = 3_000
 RECONNECT_S = 0.1
 """Both are short, because a shard with too few replicas waits for the new connection."""
-
-_BIN32 = b"\xc6"
-"""The type of long bytes in msgpack."""
 
 _Done = Callable[[Replicated | None], None]
 
@@ -70,8 +69,7 @@ def encode_around_rows(request: Replicate) -> list[bytes]:
     hollow = msgspec.structs.replace(group, rows=b"")
     data = encode(msgspec.structs.replace(request, groups=[hollow]))
     end = len(encode([request.clock_ms, request.shards, [hollow]]))  # its first fields, which end with the rows
-    head = data[: end - len(encode(b""))] + _BIN32 + len(group.rows).to_bytes(4, "big")
-    return [head, group.rows, data[end:]]
+    return [head_before(group.rows, data[:end]), group.rows, data[end:]]
 
 
 def peer_name(connection: ServerConnection) -> str:
@@ -148,22 +146,22 @@ class Assembler:
     """Joins the pieces that arrive on each connection."""
 
     def __init__(self) -> None:
-        self._pieces: dict[ServerConnection, list[bytes]] = {}
+        self._pieces: dict[ServerConnection, tuple[int, BytesIO]] = {}
+        """Their number and data. The system gets one large buffer back when it is freed, but not many small ones."""
 
     def add(self, connection: ServerConnection, call: Call) -> Replicate | None:
         """Return the request that this piece completes, if any. Raises InvalidArgument."""
         piece = Piece.decode(call.payload)
         if piece.count == 1:
             return Replicate.decode(piece.verified())
-        earlier = self._pieces.pop(connection, []) if piece.index else []
-        if len(earlier) != piece.index or len(earlier) * len(piece.data) > PAYLOAD_BYTES_MAX:
-            raise InvalidArgument(f"Got piece {piece.index} of a request after {len(earlier)} others.")
-        earlier.append(piece.verified())
-        if len(earlier) == piece.count:
-            data = b"".join(earlier)
-            earlier.clear()  # before decoding makes a third copy
-            return Replicate.decode(data)
-        self._pieces[connection] = earlier
+        earlier = self._pieces.pop(connection, None)
+        count, data = earlier if earlier and piece.index else (0, BytesIO())
+        if count != piece.index or data.tell() > PAYLOAD_BYTES_MAX:
+            raise InvalidArgument(f"Got piece {piece.index} of a request after {count} others.")
+        data.write(piece.verified())
+        if count + 1 == piece.count:
+            return Replicate.decode(data.getvalue())
+        self._pieces[connection] = count + 1, data
         return None
 
     def forget(self, connection: ServerConnection) -> None:

@@ -33,6 +33,7 @@ from shardkv_node.replication.log.stream import StreamReader
 from tests.cases import long_only
 from tests.node.engine.crash_vfs import CrashVfs, keep_everything, keep_nothing, keep_some
 from tests.node.engine.store_driver import open_store
+from tests.worlds.memory import allocated_peak
 
 LOG = "/data/replication"
 GOLDEN = Path(__file__).parent / "golden"
@@ -229,3 +230,20 @@ def test_the_followers_share_the_rows_of_a_large_group():
     parts = encode_around_rows(request)
     assert b"".join(parts) == encode(request)
     assert parts[1] is group.rows
+
+
+def test_a_large_group_is_logged_without_a_copy_before_during_and_after_a_new_segment(tmp_path):
+    group = Group(5, 9, [Link(7, 2, ORIGIN, 3, 0)], random.randbytes(1 << 20))
+    segments = Segments(OsVfs(), str(tmp_path), bytes(16), InlineSyncer())
+    segments.start([Checkpoint([])])
+
+    def log():
+        waiting = []
+        segments.roll([Checkpoint([]), group], waiting.append)
+        segments.append(group)
+        waiting.pop()(None)
+        segments.append(group)
+
+    assert allocated_peak(log)[1] < len(group.rows) / 2
+    segments.close()
+    assert list(read_records(OsVfs(), str(tmp_path), 2, bytes(16))) == [Checkpoint([]), group, group, group]

@@ -143,10 +143,11 @@ class LogWriter:
         number: int,
         previous: tuple[int, int] = (NO_SEGMENT, 0),
         magic: bytes = LOG_MAGIC,
-        payloads: Iterable[bytes] = (),
+        payloads: Iterable[bytes | tuple[bytes, bytes]] = (),
         hlc: int = 0,
     ) -> LogWriter:
-        """Create the file at `path` with `payloads` as its first groups; durable on return."""
+        """Create the file at `path` with `payloads` as its first groups, each whole or in two parts; durable on
+        return."""
         tmp = tmp_path(path)
         if vfs.exists(tmp):
             vfs.remove(tmp)
@@ -155,7 +156,8 @@ class LogWriter:
             file.write(file_header(magic, store_id, number, previous))
             writer = cls(file, path, number, hlc)
             for payload in payloads:
-                writer.append_payload(payload, hlc)
+                start, rest = payload if isinstance(payload, tuple) else (payload, b"")
+                writer.append_payload(start, hlc, rest)
             if writer.needs_sync:
                 file.sync()
                 writer.note_synced(file.offset)
@@ -173,21 +175,25 @@ class LogWriter:
         """Write these entries as one group; returns the offset of its end."""
         return self.append_payload(_encode(entries), hlc)
 
-    def append_payload(self, payload: bytes, hlc: int) -> int:
-        """Write one group; returns the offset of its end."""
-        size = len(payload)
+    def append_payload(self, payload: bytes, hlc: int, rest: bytes = b"") -> int:
+        """Write one group; returns the offset of its end. `rest` continues the payload, and is not copied."""
+        size, checksum = len(payload), _crc(payload)
+        if rest:
+            size, checksum = size + len(rest), google_crc32c.extend(checksum, rest)
         if size > PAYLOAD_BYTES_MAX:
             raise InvalidArgument(
                 f"A group of {size} bytes exceeds the limit of {PAYLOAD_BYTES_MAX} bytes. Write less at once."
             )
         offset = self.offset
-        placed = _pack_placed(self.number, offset, GROUP_MAGIC, size, hlc, self.synced_offset, _crc(payload))
+        placed = _pack_placed(self.number, offset, GROUP_MAGIC, size, hlc, self.synced_offset, checksum)
         header = placed[_PLACE_BYTES:] + _crc(placed).to_bytes(4, "little")
         if size <= COPIED_BYTES_MAX:
             self._write(header + payload)
         else:
             self._write(header)
             self._write(payload)
+        if rest:
+            self._write(rest)
         self.hlc = hlc
         self.offset = end = offset + GROUP_BYTES + size
         if end > self._prepare_at:

@@ -40,6 +40,9 @@ from shardkv_node.engine.writes.history_rows import shifted_row
 
 MAGIC = b"shkvrp1\n"
 NO_ROWS = b"\x90"
+COPIED_ROWS_BYTES_MAX = 256 * 1024
+_BIN32 = b"\xc6"
+"""The type of long bytes in msgpack."""
 
 
 class Position(msgspec.Struct, array_like=True, frozen=True, order=True, gc=False):
@@ -122,6 +125,18 @@ Record = Group | Checkpoint | End
 RECORD_DECODER: msgspec.msgpack.Decoder[list[Record]] = msgspec.msgpack.Decoder(list[Record])
 encode = msgspec.msgpack.Encoder().encode
 decode_rows = msgspec.msgpack.Decoder(list[RowsEntry]).decode
+
+
+def payload_parts(record: Record) -> tuple[bytes, bytes]:
+    """Encode a payload with one record, in two parts. The second is the rows of a large group, or empty."""
+    if isinstance(record, Group) and len(record.rows) > COPIED_ROWS_BYTES_MAX:
+        return head_before(record.rows, encode([msgspec.structs.replace(record, rows=b"")])), record.rows
+    return encode([record]), b""
+
+
+def head_before(rows: bytes, hollow: bytes) -> bytes:
+    """Change msgpack that ends with empty rows, so that these rows can follow it instead."""
+    return hollow[: -len(encode(b""))] + _BIN32 + len(rows).to_bytes(4, "big")
 
 
 def tablets_of(links: Sequence[Link]) -> list[int]:

@@ -19,7 +19,7 @@ from shardkv_node.engine.files.vfs import Vfs
 from shardkv_node.engine.log.store_log import BLOCKING_SYNC_BYTES_MAX, RESERVE_BYTES
 from shardkv_node.engine.log.syncer import Done, Syncer
 from shardkv_node.engine.log.writer import LogWriter
-from shardkv_node.replication.log.records import MAGIC, Group, Record, encode
+from shardkv_node.replication.log.records import MAGIC, Group, Record, payload_parts
 from shardkv_node.replication.log.recovery import segment_numbers, segment_path
 
 SEGMENT_BYTES = 16 * MIB
@@ -67,7 +67,7 @@ class Segments:
         self._segment_bytes = segment_bytes
         self._full_at = 0
         self._marked = 0
-        self._unwritten: list[bytes] | None = None
+        self._unwritten: list[tuple[bytes, bytes]] | None = None
         """Records for the next segment, while it is being created."""
 
     @property
@@ -95,24 +95,24 @@ class Segments:
 
     def append(self, record: Record) -> int:
         """Write a record, and return its serial number."""
-        payload = encode([record])
+        payload, rest = payload_parts(record)
         if isinstance(record, Group):
             self._batches += len(record.links)
             if self._batches >= SEGMENT_BATCHES * self.memory_scale:
                 self._full_at = 0
         self.appended += 1
-        self.appended_bytes += len(payload)
+        self.appended_bytes += len(payload) + len(rest)
         if self._unwritten is None:
-            self._write(payload)
+            self._write(payload, rest)
         else:
-            self._unwritten.append(payload)
+            self._unwritten.append((payload, rest))
         return self.appended
 
-    def _write(self, payload: bytes) -> None:
+    def _write(self, payload: bytes, rest: bytes = b"") -> None:
         assert self.current is not None
         if self.failure is None:
             try:
-                self.current.append_payload(payload, 0)
+                self.current.append_payload(payload, 0, rest)
             except StorageError as error:
                 self._finish(self.synced, error)
 
@@ -166,7 +166,7 @@ class Segments:
         """Blocks on the disk."""
         if self.current is not None:
             self.current.trim()
-        path, payloads = segment_path(self.directory, number), (encode([record]) for record in records)
+        path, payloads = segment_path(self.directory, number), map(payload_parts, records)
         segment = LogWriter.create(
             self.vfs, path, store_id=self.store_id, number=number, magic=MAGIC, payloads=payloads
         )
@@ -181,8 +181,8 @@ class Segments:
                 self.current.close()
         self.current, self._full_at = segment, segment.offset + self._segment_bytes
         unwritten, self._unwritten = self._unwritten, None
-        for payload in unwritten or ():
-            self._write(payload)
+        for payload, rest in unwritten or ():
+            self._write(payload, rest)
 
     def expire(self, elapsed_s: float, bytes_max: int, age_s_max: float, held_bytes_max: int) -> list[str]:
         """Forget the oldest segments beyond these limits, and return their paths, for the caller to delete.
