@@ -8,7 +8,7 @@ DEADLINE_REMOVALS = {
     "deadline/in-flight": (
         "deadlines_pass_while_all_nodes_are_stopped",
         _LATE,
-        (Forwarder._check_frame, "request.answer_by <= now", "False"),
+        (Forwarder._check_frame, "request.is_late(now)", "False"),
     ),
     "deadline/parked": (
         "deadlines_pass_while_all_nodes_are_dead",
