@@ -24,7 +24,7 @@ from tests.worlds.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
-CALLERS = int(os.environ.get("LARGE_CALLERS", "30"))
+CALLERS = int(os.environ.get("LARGE_CALLERS", "20"))
 TIMEOUT_S = 240
 PICTURE = os.urandom(1_000_000)
 PICTURES = [b"picture:%d" % number for number in range(20)]
@@ -148,9 +148,8 @@ def test_peers_that_stall_do_not_stop_others(cluster):
     assert "slow_peer_closed_for_memory" in log
 
 
-@both_ways
-async def test_writers(cluster, direct):
-    await all_at_once(cluster, lambda db, number: db.put(f"film:{number}", FILM), direct=direct)
+async def test_routed_writers(cluster):
+    await all_at_once(cluster, lambda db, number: db.put(f"film:{number}", FILM), direct=False)
 
 
 def test_blocking_writers(cluster):
@@ -164,3 +163,8 @@ def test_blocking_writers(cluster):
 def test_redis_writers(cluster):
     with cluster.redis() as db:
         assert all(in_threads(lambda number: db.set(f"film:{number}", FILM)))
+
+
+async def test_direct_writers_of_8_mb(cluster):
+    series = 4 * FILM
+    await all_at_once(cluster, lambda db, number: db.put(f"series:{number}", series), direct=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import shutil
 import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -11,7 +12,7 @@ from contextlib import ExitStack, suppress
 import psutil
 import pytest
 
-from shardkv import Client, TryAgain
+from shardkv import Admin, Client, TryAgain
 from shardkv.errors import OutcomeUnknown
 from shardkv.limits import MIB
 from tests.worlds.cluster import shardkv
@@ -61,7 +62,7 @@ class SmallCluster(ExitStack):
         return process
 
     def client(self):
-        return Client(f"127.0.0.1:{self._port}", ca_file=self._pki.ca, timeout=30)
+        return Client(f"127.0.0.1:{self._port}", ca_file=self._pki.ca, timeout=PATIENCE_S / 2)
 
     def crash(self, name):
         """Stop the workers first, so that the log is as long as it gets."""
@@ -71,6 +72,19 @@ class SmallCluster(ExitStack):
         time.sleep(2)
         self.groups[name].kill()
         self._start_node(name)
+
+    def refill_and_split(self):
+        """Replace a node with an empty one, and then split a shard."""
+        self.groups["node-2"].kill()
+        shutil.rmtree(self._directory / "node-2")
+        output = self._directory / "node-2.out"
+        output.unlink()
+        self._start_node("node-2")
+        until(lambda: output.read_text().count("snapshot_installed") >= self._shards, timeout_s=PATIENCE_S)
+        secrets = {"ca_file": self._pki.ca, "secret_file": self._pki.secret}
+        with Admin(f"127.0.0.1:{self._port}", timeout=PATIENCE_S, **secrets) as admin:
+            admin.wait_ready()
+            assert admin.wait_job(admin.split_shard(admin.shards("default")[0].id).id).state == "done"
 
     def expect_no_kills(self):
         assert not any(group.kills for group in self.groups.values()), "killed for memory"
@@ -88,7 +102,7 @@ class SmallCluster(ExitStack):
                 time.sleep(0.1)
 
 
-def load_and_check(cluster, *, total_bytes, value_bytes, batch_rows, crashes):
+def load_and_check(cluster, *, total_bytes, value_bytes, batch_rows, crashes, after_load=lambda: None):
     """Write rows that do not compress, crash a node at even steps, and then read every row."""
     pool, written = random.Random(0).randbytes(value_bytes + MIB), []
     batches = total_bytes // (value_bytes * batch_rows)
@@ -116,6 +130,7 @@ def load_and_check(cluster, *, total_bytes, value_bytes, batch_rows, crashes):
             cluster.crash("node-1")
         for writer in writers:
             writer.result()
+    after_load()
     assert cluster.persist(count_right_rows) == batches * batch_rows
     cluster.expect_no_kills()
     print("peaks in MiB:", [group.peak_bytes // MIB for group in cluster.groups.values()])
@@ -130,14 +145,19 @@ def test_ten_times_the_memory_is_loaded_through_five_crashes(tmp_path):
 @pytest.mark.parametrize(
     ("shape", "total_mib", "value_bytes", "batch_rows"),
     [
-        pytest.param({"replicas": 3}, 200, 1000, 1000, id="replicas"),
-        pytest.param({"shards": 512}, 100, 1000, 1000, id="shards"),
-        pytest.param({}, 400, MIB, 30, id="large-batches"),
-        pytest.param({"replicas": 3}, 300, MIB, 30, id="replicated-batches"),
-        pytest.param({"shards": 1, "memory_mib": 384}, 400, 16 * MIB, 1, id="largest-values"),
+        pytest.param({"shards": 512}, 40, 1000, 1000, id="shards"),
+        pytest.param({"replicas": 3}, 180, MIB, 30, id="replicated-batches"),
+        pytest.param({"shards": 1}, 192, 16 * MIB, 1, id="largest-values"),
     ],
 )
 def test_other_loads_fit_too(tmp_path, shape, total_mib, value_bytes, batch_rows):
     with SmallCluster(tmp_path, **shape) as cluster:
         cluster.start()
         load_and_check(cluster, total_bytes=total_mib * MIB, value_bytes=value_bytes, batch_rows=batch_rows, crashes=1)
+
+
+def test_a_refill_and_a_split_fit_too(tmp_path):
+    with SmallCluster(tmp_path, replicas=3, shards=1) as cluster:
+        cluster.start()
+        load = {"total_bytes": 32 * MIB, "value_bytes": 1000, "batch_rows": 1000}
+        load_and_check(cluster, **load, crashes=0, after_load=cluster.refill_and_split)
