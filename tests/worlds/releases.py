@@ -34,6 +34,8 @@ SIXTH = "1dc77b90"
 """Version 0.5.0, the first whose tables keep the fields of later types."""
 SEVENTH = "8965beaf"
 """Version 0.6.0, the last with one node on each machine of `host up`."""
+EIGHTH = "223fe470"
+"""Version 0.7.0, the first with Parquet."""
 
 
 @dataclass(frozen=True)
