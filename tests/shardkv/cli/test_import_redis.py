@@ -71,7 +71,7 @@ def test_memory_does_not_grow_with_the_values(source):
     tracemalloc.start()
     try:
         with redis_source.RedisSource(parse_url(url), b"") as opened:
-            assert sum(len(row.value) for page in opened.pages() for rows in page for row in rows) == 100 * MIB
+            assert sum(len(value) for page in opened.pages() for rows in page for value in rows.values) == 100 * MIB
         assert tracemalloc.get_traced_memory()[1] < 16 * MIB
     finally:
         tracemalloc.stop()

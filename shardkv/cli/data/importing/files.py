@@ -48,7 +48,7 @@ class _ImportBar(ByteProgress):
 
 
 class RowsBar(RowProgress):
-    """It appears with the first rows. Until then, a user may be typing them, or a password for the pipe's command."""
+    """It appears with the first progress. Until then, a user may be typing rows, or a password for a pipe."""
 
     def __enter__(self) -> Self:
         return self
@@ -56,7 +56,7 @@ class RowsBar(RowProgress):
     def __call__(self, progress: ImportProgress) -> None:
         if progress.note:
             self.print(escaped(progress.note))
-        elif progress.rows:
+        elif progress.rows or progress.done:
             if self._bar is None:
                 super().__enter__()
             self.show(progress.done, progress.rows)
