@@ -43,6 +43,12 @@ class LateSyncer:
         self.asked.clear()
 
 
+def test_the_pace_of_compactions_never_makes_one_pause_outlast_a_usual_timeout() -> None:
+    pressure = Backpressure(Options(), lambda: 100.0)
+    pressure.note_group(8 * MIB, 8, paced_s=64)
+    assert pressure.delay_s(8) == 2
+
+
 def test_a_group_costs_more_the_further_compaction_is_behind() -> None:
     now = [100.0]
     pressure = Backpressure(Options(), lambda: now[0])
