@@ -244,9 +244,13 @@ def _refuse_if_never_empty(name: str) -> None:
         raise InvalidArgument(problem, hint="Copy or create the file again, or delete it.")
 
 
+def _matches(path: str, pattern: str) -> bool:
+    return fnmatchcase(path, pattern) or fnmatchcase(posixpath.basename(path), pattern)
+
+
 def _is_chosen(path: str, options: ReadOptions) -> bool:
     def matches(pattern: str) -> bool:
-        return fnmatchcase(path, pattern) or fnmatchcase(posixpath.basename(path), pattern)
+        return _matches(path, pattern)
 
     return any(map(matches, options.include or ["*"])) and not any(map(matches, options.exclude))
 
@@ -344,6 +348,9 @@ def _files_below(
         meter.note(
             f"--include and --exclude leave {len(kept):,} of {counted(len(kept) + unchosen, 'file')} in {place}."
         )
+    for pattern in (*options.include, *options.exclude):
+        if not any(_matches(path, pattern) for path, _, _ in entries):
+            meter.note(f"Warning: no file in {place} matches {pattern!r}. To match a folder's files, append `/*`.")
     if not kept and (unchosen or not marks.exports):
         raise InvalidArgument(f"{place} has no files to import.")
     return [

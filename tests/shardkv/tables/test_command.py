@@ -132,6 +132,16 @@ def test_an_export_warns_of_records_that_csv_would_change(db, items, command, re
     assert "an import of this file can change 1 record" in command("export", "items", "-", "--format", "csv").err
 
 
+def test_an_export_says_that_it_writes_no_parquet(items, command, tmp_path):
+    assert "export --format parquet" in command("export", "items", tmp_path / "items.parquet").err
+
+
+def test_an_import_names_a_pattern_that_matches_no_file(items, command, tmp_path):
+    (tmp_path / "in" / "old").mkdir(parents=True)
+    command("export", "items", tmp_path / "in" / "old" / "items.jsonl")
+    assert "matches 'old'" in command("import", "items", tmp_path / "in", "--exclude", "old").err
+
+
 def test_an_export_skips_a_damaged_record_and_says_so(db, items, command):
     db.put("items:east#a1#", "not JSON")
     done = command("export", "items", "-")

@@ -377,6 +377,9 @@ def export_records(
     form = given["format"] or format_of_name(file) or ("csv" if spreadsheet else "jsonl")
     if spreadsheet and form == "jsonl":
         raise click.UsageError("--spreadsheet writes CSV or TSV. Name the file accordingly, or pass --format csv.")
+    if file.lower().endswith(".parquet"):
+        way = "`shardkv export --format parquet --snapshot --table NAME FOLDER`"
+        echo(f"Warning: despite its name, {file} gets the format {form}. For Parquet, run {way}.", err=True)
     doubts = CsvDoubts()
     with target.client() as db, ExitStack() as stack:
         despite_overload(db.ping)
