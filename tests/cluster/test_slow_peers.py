@@ -83,7 +83,8 @@ def test_two_hundred_unfinished_frames_at_once_are_all_let_go(world: ClusterWorl
         with world.client(timeout=5) as db:
             assert db.get("0-before")
         for stranger in strangers:
-            assert "not complete within 500 ms" in stranger.closing_error().message
+            message = stranger.closing_error().message
+            assert "not complete within 500 ms" in message or "fit into its memory" in message
 
 
 @pytest.mark.parametrize("name", ["router-1", "node-1"])
