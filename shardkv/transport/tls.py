@@ -69,7 +69,7 @@ class Tls:
         self._is_member = bool(name)
         self._paths = (ca_file, cert_file, key_file)
         self._contents = tuple(map(_read, self._paths))
-        self._contexts = _load(self._paths, self._contents)
+        self._contexts = self._new_contexts(self._contents)
         self._checked_at = monotonic()
         self.problem = ""
         """Why the files were not loaded at the last check; empty if they are in use."""
@@ -81,7 +81,7 @@ class Tls:
             try:
                 contents = tuple(map(_read, self._paths))
                 if contents != self._contents:
-                    loaded = _load(self._paths, contents)
+                    loaded = self._new_contexts(contents)
                     self._check_replacement(loaded)
                     self._contexts, self._contents = loaded, contents
                     log.info("certificates_reloaded")
@@ -91,6 +91,12 @@ class Tls:
                     log.warning("certificates_not_reloaded reason=%r", error.message)
                 self.problem = error.message
         return self._contexts
+
+    def _new_contexts(self, contents: tuple[bytes, ...]) -> Contexts:
+        contexts = _load(self._paths, contents)
+        if self._is_member:  # only now: a context must not change while other threads connect with it
+            contexts.client.set_alpn_protocols([MEMBER_MARK.decode()])
+        return contexts
 
     def _check_replacement(self, new: Contexts) -> None:
         """Raise ConfigError if `new` fails the strictest test that the certificate in use passes.
@@ -132,11 +138,8 @@ class Tls:
         if self.mode == "accept" or is_socket(host):
             return None
         name = host if is_entry and not self._is_member else self.name or host
-        context = self.contexts().client
-        if self._is_member:
-            context.set_alpn_protocols([MEMBER_MARK.decode()])
         try:
-            return TlsStream(context, name)
+            return TlsStream(self.contexts().client, name)
         except ValueError:
             raise OSError(f"{name!r} is not a valid host name") from None
 
