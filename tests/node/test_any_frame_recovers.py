@@ -33,9 +33,13 @@ class Caller:
     is_bulk = False
     peer = SimpleNamespace(role="router")
     handshake = SimpleNamespace(rights=None)
+    memory = SimpleNamespace(frames={}, replies={})
 
     def __init__(self) -> None:
         self.answers: list[Any] = []
+
+    def reserve_reply(self, *_: object) -> bool:
+        return True
 
     def answer(self, reply: Any) -> None:
         self.answers.append(reply)

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 SUITES = {"transport": ["transport"], "client": [f"client/test_{name}.py" for name in ("aio", "sync", "both_clients")]}
-SELECTED = "not test_batches and not two_system_calls and not version_is_that"
+SELECTED = "not test_batches and not two_system_calls and not version_is_that and not before_the_kernel_takes"
 """The others replace the transport or the socket below a connection, or make none."""
 
 
