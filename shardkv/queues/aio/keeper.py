@@ -106,6 +106,9 @@ class AsyncJobKeeper:
             self.discard([job])
         for batch in batches:
             batch.on_renewed()
+        # A concurrent `extend` has set another length, and this write may have arrived after that one.
+        if overtaken := [job for job, lease_s in leases_s.items() if job._state == "held" and job._lease_s != lease_s]:
+            await self.renew(overtaken, ())
 
     async def try_renew(self, jobs: Sequence[AsyncQueueJob[Any]], batches: Sequence[AsyncJobBatch]) -> bool:
         """Like `renew`, but log an error and return false."""
