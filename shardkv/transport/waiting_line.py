@@ -50,7 +50,7 @@ class WaitingLine:
     def __init__(self, stage: Stage, rows_left: float) -> None:
         self.stage = stage
         self.credit = stage.limit
-        """What may start before the stage is asked again."""
+        """The stage's remaining capacity, until the next turn measures it again."""
         self.rows_left = rows_left
         """What may start in this turn of the event loop."""
         self.by_caller: dict[Hashable, list[_Entry]] = {}
