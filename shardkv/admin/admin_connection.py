@@ -11,6 +11,7 @@ import secrets
 import threading
 import time
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any, TypeVar
 
 import msgspec
@@ -159,6 +160,7 @@ class AdminConnection:
         """Open a connection to a node with the same identity, for the caller to close. Raises OSError."""
         where, node = parse_address(address), Identity("node", name)
         me = for_nodes(self._me, self._router_socket) if self._router_socket and not is_socket(where[0]) else self._me
+        me = replace(me, cluster_id=self._dialer.bond.cluster_id)  # the nodes of all clusters have the same names
         return BlockingConnection.open(
             where, me=me, keyspace=KEYSPACE, limits=DEFAULT_LIMITS, deadline=deadline, expected=node
         )
@@ -186,6 +188,8 @@ class AdminConnection:
         """Return a usable connection. Raises RouterUnavailable."""
         if self._closed:
             raise ClientClosed("This Admin was closed.")
+        if self._connection is not None and self._connection.hello.cluster_id in self._dialer.bond.left:
+            self._drop()
         if self._connection is None or not self._connection.quiet():
             self._drop()
             self._connection = self._dialer.connect(timeout_s, deadline)

@@ -84,8 +84,11 @@ def with_admin(command: Callable[Concatenate[Admin, P], R]) -> Callable[..., R]:
         from shardkv.admin import Admin
 
         address = ctx.meta[ADDRESS] = router_address(ctx, options.pop("router"), options.pop("data_dir"))
+        timeout_s = options.pop("timeout")
+        if ctx.get_parameter_source("timeout") is click.core.ParameterSource.DEFAULT:
+            timeout_s = address.option("timeout") or timeout_s
         with (
-            Admin(address, timeout=options.pop("timeout")) as admin,
+            Admin(address, timeout=timeout_s) as admin,
             message_when_slow(f"Waiting for the cluster at {address} ..."),
         ):
             return command(admin, *args, **options)

@@ -22,12 +22,12 @@ from shardkv.errors import LaunchError
 from shardkv.launcher.state import ClusterPaths
 from shardkv.names import NAME_BYTES_MAX
 from shardkv.platform.data_directory import close_to_others, make_directory
+from shardkv.platform.paths import SOCKET_FOLDER_PREFIX, socket_folder_name
 from shardkv.platform.system import first_ephemeral_port
 from shardkv.transport.address import listening_socket, remove_socket, resolvable
 
 SUFFIX = ".sock"
 _PROBE = "p" * NAME_BYTES_MAX
-_FALLBACK_PREFIX = "shardkv-"
 
 
 def socket_folder(layout: ClusterPaths, known: str = "") -> Path:
@@ -54,7 +54,7 @@ def _candidates(layout: ClusterPaths) -> Iterator[Path]:
     yield layout.run
     import tempfile  # rarely needed
 
-    name = _fallback_name(layout)
+    name = socket_folder_name(layout.directory)
     yield Path(tempfile.gettempdir(), name)
     yield Path("/tmp", name)
 
@@ -88,14 +88,7 @@ def remove_folder(layout: ClusterPaths, folder: str) -> None:
 def _is_fallback(folder: str, layout: ClusterPaths) -> bool:
     """Return whether `folder` is the one outside of the data directory that belongs to `layout`."""
     name = os.path.basename(folder)
-    return name.startswith(_FALLBACK_PREFIX) and name == _fallback_name(layout)
-
-
-def _fallback_name(layout: ClusterPaths) -> str:
-    """Return the name of the folder outside of the data directory. It is the same for every user, including root."""
-    from hashlib import blake2b  # loads OpenSSL, more than 1 MB
-
-    return f"{_FALLBACK_PREFIX}{blake2b(os.fsencode(layout.directory), digest_size=16).hexdigest()}"
+    return name.startswith(SOCKET_FOLDER_PREFIX) and name == socket_folder_name(layout.directory)
 
 
 def _problem(folder: Path) -> str:

@@ -6,6 +6,7 @@
     no_wait             reads that do not wait for the disk
     memory              a node's share of the memory of its machine and control groups
     forks, interpreter  notice a fork; start another Python process
+    this_machine        advice for a machine of `host up`
     extras, kernels     the optional packages and compiled modules
 
 Nothing here knows about keys or shards. Code that differs between systems belongs in system.py; the tests are in

@@ -28,3 +28,16 @@ def _holds_data(path: str) -> bool:
         return bool(os.listdir(path))
     except OSError:
         return os.path.exists(path)
+
+
+SOCKET_FOLDER_PREFIX = "shardkv-"
+
+
+def socket_folder_name(data_dir: os.PathLike[str]) -> str:
+    """Return the name of the temporary folder for the sockets that a resolved data directory cannot hold.
+
+    It is the same for every user, including root.
+    """
+    from hashlib import blake2b  # loads OpenSSL, more than 1 MB
+
+    return f"{SOCKET_FOLDER_PREFIX}{blake2b(os.fsencode(data_dir), digest_size=16).hexdigest()}"

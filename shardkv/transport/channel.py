@@ -16,6 +16,8 @@ import itertools
 import logging
 import random
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from functools import partial
 from math import inf
 from time import monotonic_ns
 from typing import Any, cast
@@ -72,8 +74,10 @@ from shardkv.wire.hello import (
     Carrier,
     Exchange,
     Identity,
+    OnHello,
     TlsError,
     authenticate,
+    check_hello,
     greet,
 )
 from shardkv.wire.messages import NOTHING, Hello, Op, raw
@@ -150,6 +154,8 @@ class Channel:
         self._changed = asyncio.Event()
         self._unverified: set[Address] = set()
         """Addresses whose TLS handshake failed since the last connection."""
+        self._answers: dict[Address, str | None] = dict.fromkeys(self.addresses)
+        """For a client's bond: the cluster that has answered at each address since the last connection."""
 
     @property
     def label(self) -> str:
@@ -191,6 +197,12 @@ class Channel:
         if reason is not None:
             self.last_problem = reason
             self._changed.set()
+
+    def reconnect(self, reason: str) -> None:
+        """Drop the connection, so that no further request uses it."""
+        if (wire := self._wire) is not None:
+            self.on_lost(wire, reason)
+            wire.abort()
 
     async def wait_connected(self, timeout_s: float) -> None:
         """Wait for a connection. Raises the last connection error if there is none within `timeout_s`.
@@ -278,7 +290,7 @@ class Channel:
 
         async def attempt(address: Address) -> None:
             with self._noting_failure(address):
-                wire, hello = await self._greet(address, ATTEMPT_TIMEOUT_S)
+                wire, hello = await self._greet_first(address)
                 if first.done():
                     wire.abort()
                 else:
@@ -329,6 +341,9 @@ class Channel:
                 wire, hello = await self._switch(wire, hello, SOCKET_TIMEOUT_S)
             async with asyncio.timeout(ATTEMPT_TIMEOUT_S):
                 self.remote = await wire.run(authenticate(self.me(), hello, wire.link), self.ids)
+            if (bond := self._bond()) is not None:
+                bond.enter(address, hello, self._answers)
+                self._answers = dict.fromkeys(self.addresses)
             on_failure.pop_all()
             self._unverified.clear()
             self.problems.clear()
@@ -352,20 +367,42 @@ class Channel:
             return
         self.problems[address] = self.last_problem
 
-    async def _greet(self, address: Address, timeout_s: float) -> tuple[_ChannelProtocol, Hello]:
+    def _bond(self) -> Any:
+        """Return the bond that chooses among the addresses, if they are those of a client's routers."""
+        return self.me().bond if self.expected is None else None
+
+    async def _greet_first(self, address: Address) -> tuple[_ChannelProtocol, Hello]:
+        has_answered = False
+
+        def check(hello: Hello) -> None:
+            nonlocal has_answered
+            has_answered = True
+            if (bond := self._bond()) is not None:
+                bond.check(address, hello, self._answers)
+
+        try:
+            return await self._greet(address, ATTEMPT_TIMEOUT_S, check)
+        except Exception:
+            if not has_answered:
+                self._answers[address] = None
+            raise
+
+    async def _greet(self, address: Address, timeout_s: float, check: OnHello) -> tuple[_ChannelProtocol, Hello]:
         wire, me = _ChannelProtocol(self), self.me()
         try:
             async with asyncio.timeout(timeout_s):
                 await dial(address, wire, me.tls and me.tls.connect(address[0], is_entry=self.expected is None))
-                return wire, await wire.run(greet(me, self.expected, wire.end), itertools.count())
+                return wire, await wire.run(greet(me, self.expected, wire.end, check), itertools.count())
         except BaseException:
             wire.abort()
             raise
 
     async def _switch(self, wire: _ChannelProtocol, hello: Hello, timeout_s: float) -> tuple[_ChannelProtocol, Hello]:
         """Continue on the Unix socket of the hello, if possible."""
+        # Outside the container of the process, the path may belong to another cluster.
+        check = partial(check_hello, replace(self.me(), cluster_id=hello.cluster_id))
         try:
-            switched = await self._greet((hello.socket or "", 0), timeout_s)
+            switched = await self._greet((hello.socket or "", 0), timeout_s, check)
         except (OSError, ShardKVError) as error:
             if hello.needs and isinstance(error, TimeoutError | ShardKVError):
                 raise  # a slow answer must be retried, not reported as a denial over TCP

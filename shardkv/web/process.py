@@ -65,7 +65,7 @@ class WebProcess:
                 f"Binding {bind} lets other machines read the page, which shows some keys.",
                 hint="Bind 127.0.0.1, pass a --config with TLS and users, or pass --insecure if you trust the network.",
             )
-        target = to_target([cluster] if cluster.startswith("unix:") else cluster)
+        target = to_target(cluster)
         self._addresses = [format_address(*address) for address in target.addresses]
         self._me = target.with_identity(name=WEB_PROCESS, secret=secret, tls=tls or target.me.tls, login=None).me
         self._any_host = insecure or is_protected

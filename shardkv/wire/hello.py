@@ -23,7 +23,7 @@ TLS it cannot be relayed either.
 from __future__ import annotations
 
 import os
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -38,6 +38,7 @@ ROLES = ("client", "router", "node", "meta", "launcher")
 WEB_PROCESS = "web"
 """The name of the web process, whose role is that of a client."""
 
+OnHello = Callable[[Hello], None]
 Exchange = Generator[tuple[Op, Hello | Login], msgspec.Raw, Hello]
 """A part of the client's handshake. It yields calls, is sent their answers, and returns the server's hello."""
 
@@ -79,6 +80,8 @@ class Identity:
     has_other_routers: bool = field(default=False, compare=False)
     is_hurried: bool = field(default=False, compare=False)
     """Both as in `Hello`."""
+    bond: Any = field(default=None, repr=False, compare=False)
+    """A client's `ClusterBond`, which the transports ask about each router."""
 
     def hello(self, **fields: Any) -> Hello:
         """Create a hello. `fields`: other fields of `Hello`."""
@@ -89,10 +92,12 @@ class Identity:
         return Hello(MAGIC, PROTOCOL_VERSION, self.role, self.name, self.cluster_id, self.incarnation, **fields)
 
 
-def greet(me: Identity, expected: Identity | None, end: str | None) -> Exchange:
-    """Exchange the first hellos. `end`: as in `Hello`. Raises the errors of `check_hello`."""
+def greet(me: Identity, expected: Identity | None, end: str | None, check: OnHello | None = None) -> Exchange:
+    """Exchange the first hellos. `end`: as in `Hello`. Raises the errors of `check_hello` and `check`."""
     peer = Hello.decode((yield Op.HELLO, me.hello(end=end)))
     check_hello(me, peer, expected=expected)
+    if check is not None:
+        check(peer)
     if me.tls is not None and expected is None and end is not None:
         me.tls.learn(peer)
     return peer

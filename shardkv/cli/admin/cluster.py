@@ -26,10 +26,12 @@ from shardkv.cli.options import (
     json_option,
     router_address,
     router_options,
+    selected_cluster,
     shape_options,
     show,
     size,
     wants_json,
+    without_password,
 )
 from shardkv.cli.progress import cancel_slow_message, message_when_slow
 from shardkv.server.server_command import config_option, durability_option, lua_option
@@ -279,20 +281,28 @@ def _status(ctx: click.Context, data_dir: str | None, config_file: str | None, r
     if router and data_dir:
         raise click.UsageError("--router and --data-dir both select a cluster; pass only one of them.")
     if router or (data_dir is None and config_file is None):
-        address = router_address(ctx, router, None)
-        if router is not None or not is_default_cluster(address):
-            return {"cluster": seen_by_router(address)}
+        address, _ = selected_cluster(ctx, router, None)
+        if router is not None or not is_default_cluster(without_password(address)):
+            return {"cluster": seen_by_router(_watched_routers(ctx, router, None))}
     from shardkv.launcher.running_cluster import cluster_status
     from shardkv.launcher.state import is_adopted
 
     layout = _layout(data_dir, config_file)[1]
     if is_adopted(layout.cluster_file):
-        return {"cluster": seen_by_router(router_address(ctx, None, str(layout.directory)))}
+        return {"cluster": seen_by_router(_watched_routers(ctx, None, str(layout.directory)))}
     report = cluster_status(layout)
     report["cluster"] = seen_by_meta(report["meta_address"]) if report["state"] != "stopped" else None
     if report["state"] == "serving" and not serves(report):
         report["state"] = "degraded"
     return report
+
+
+def _watched_routers(ctx: click.Context, router: str | None, data_dir: str | None) -> str:
+    """Select the cluster only once, so that --watch keeps to it."""
+    if "shardkv.watched" not in ctx.meta:
+        ctx.meta["shardkv.watched"] = router_address(ctx, router, data_dir)
+    routers: str = ctx.meta["shardkv.watched"]
+    return routers
 
 
 @cluster.command(short_help="Restart one process, or all of them one at a time.")

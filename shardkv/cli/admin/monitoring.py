@@ -63,6 +63,7 @@ def web(
     """
     import msgspec
 
+    from shardkv.client.core.target import to_target
     from shardkv.platform.data_directory import SECRET_VARIABLE, read_secret
     from shardkv.platform.extras import require_extras
     from shardkv.server.config import load_config
@@ -76,7 +77,10 @@ def web(
         config_file, {"cluster.web_port": port, "cluster.secret_file": secret_file, "cluster.secure": secure}
     )
     path = config.cluster.secret_file or os.environ.get(SECRET_VARIABLE)
-    address, secret = router_address(ctx, router, data_dir), read_secret(path) if path else None
+    if router and router.startswith("unix:"):
+        router = to_target([router])  # a comma is a part of the path
+    address = router_address(ctx, router, data_dir, stays=False)  # a server, which only shows what is there
+    secret = read_secret(path) if path else None
     process = WebProcess(address, bind, config, secret=secret, insecure=insecure, old_access=old_access)
     configure_logging("web", log_file=Path(log_file) if log_file else None, **msgspec.structs.asdict(config.logs))
     if not log_file:

@@ -11,6 +11,7 @@ import socket
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any, cast
 
@@ -44,7 +45,7 @@ from shardkv.wire.frames import (
     malformed,
     payload_of,
 )
-from shardkv.wire.hello import Carrier, Exchange, Identity, authenticate, greet
+from shardkv.wire.hello import Carrier, Exchange, Identity, OnHello, authenticate, greet
 from shardkv.wire.messages import NOTHING, Context, Hello, Op, raw
 
 if TYPE_CHECKING:
@@ -76,6 +77,8 @@ class BlockingConnection:
 
     address: Address
     """The address passed to `open`."""
+    hello: Hello
+    """That of the peer."""
 
     def __init__(self, sock: socket.socket, label: str, limits: Limits, tls: TlsSocket | None = None) -> None:
         self.label = label
@@ -126,7 +129,7 @@ class BlockingConnection:
         limits: Limits,
         deadline: float,
         expected: Identity | None = None,
-        on_hello: Callable[[], None] = lambda: None,
+        on_hello: OnHello | None = None,
         is_wanted: Callable[[], bool] = lambda: True,
     ) -> BlockingConnection:
         """Connect and complete the handshake before `deadline` (monotonic). Raises OSError, ShardKVError.
@@ -137,10 +140,10 @@ class BlockingConnection:
         """
         who = f"{expected.role} {expected.name}" if expected is not None else "router"
         label = f"{who} at {format_address(*address)}"
-        connection, hello = cls._greet(address, label, limits, me, expected, deadline, is_wanted)
+        connection, hello = cls._greet(address, label, limits, me, expected, deadline, is_wanted, on_hello)
         try:
-            on_hello()
             if hello.socket is not None:
+                me = replace(me, cluster_id=hello.cluster_id)  # outside its container, the path may be another's
                 # Without rights over TCP, a slow answer on the socket must be retried, not reported as a denial.
                 with suppress(OSError, OSError if hello.needs else ShardKVError):
                     over_tcp, socket_deadline = connection, min(deadline, time.monotonic() + SOCKET_TIMEOUT_S)
@@ -152,6 +155,7 @@ class BlockingConnection:
             connection.close()
             raise
         connection.address = address
+        connection.hello = hello
         connection.shares_port = hello.shares_port
         return connection
 
@@ -165,6 +169,7 @@ class BlockingConnection:
         expected: Identity | None,
         deadline: float,
         is_wanted: Callable[[], bool] = lambda: True,
+        on_hello: OnHello | None = None,
     ) -> tuple[BlockingConnection, Hello]:
         """Connect and exchange hellos. Returns the connection and the peer's hello. Raises OSError, ShardKVError."""
         stream = me.tls and me.tls.connect(address[0], is_entry=expected is None)
@@ -172,7 +177,7 @@ class BlockingConnection:
         try:
             connection = cls(sock, label, limits, tls)
             connection._next_id = 0
-            return connection, connection._run(greet(me, expected, end_of(sock.getsockname())), deadline)
+            return connection, connection._run(greet(me, expected, end_of(sock.getsockname()), on_hello), deadline)
         except BaseException:
             sock.close()
             raise

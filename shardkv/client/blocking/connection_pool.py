@@ -48,6 +48,7 @@ class Pool:
         self.size = size
         self.patient = dialer.patient
         self.me = dialer.me
+        self.left_clusters = dialer.bond.left
         self.keyspace = dialer.keyspace
         self.limits = dialer.limits
         self._closed = False
@@ -89,6 +90,8 @@ class Pool:
         with self._lock:
             if self._closed:
                 raise closed_error()
+            if self.left_clusters:
+                self._close_left()
             if not self._idle and not self._has_room():
                 return None
             held: BlockingConnection | _Reservation
@@ -116,6 +119,13 @@ class Pool:
         connection.counted = False
         return connection
 
+    def _close_left(self) -> None:
+        """Close the idle connections to clusters that the client has left. Requires the lock."""
+        left = [one for one in self._idle if one.hello.cluster_id in self.left_clusters]
+        self._idle = [one for one in self._idle if one not in left]
+        for connection in left:
+            connection.close()
+
     def _has_room(self) -> bool:
         """Return whether a connection is available, after closing a parked one if necessary. Requires the lock."""
         if self._idle or self._lent + len(self._parked) < self.size:
@@ -134,6 +144,8 @@ class Pool:
     def take_idle(self) -> BlockingConnection | None:
         """Take an idle connection, if there is one. Then `park` or `release` it."""
         with self._lock:
+            if self.left_clusters:
+                self._close_left()
             try:
                 return self._idle.pop()
             except IndexError:
@@ -142,6 +154,7 @@ class Pool:
     def take_unused(self, *, since: float) -> BlockingConnection | None:
         """Take an open connection that was last used before `since` (monotonic). Then `release` it."""
         with self._lock:
+            self._close_left()
             for connection in self._idle:
                 if connection.used_at < since and connection.quiet():
                     self._idle.remove(connection)

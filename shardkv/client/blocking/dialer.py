@@ -19,6 +19,7 @@ from typing import NamedTuple
 
 from shardkv.client.blocking import threads
 from shardkv.client.blocking.connection import BlockingConnection, reason_of
+from shardkv.client.core.cluster_bond import Answers, ClusterBond
 from shardkv.client.core.connecting import REFUSED_S, closed_error, no_router_error, nothing_runs, nothing_runs_error
 from shardkv.client.core.retries import CONNECT_NEEDS_S, pause_s
 from shardkv.errors import DeadlineExceeded, ShardKVError
@@ -26,6 +27,7 @@ from shardkv.limits import Limits
 from shardkv.transport.address import Address, format_address
 from shardkv.transport.overlap import ATTEMPT_TIMEOUT_S, HURRIED_S, overlap_after_s
 from shardkv.wire.hello import Identity, TlsError
+from shardkv.wire.messages import Hello
 
 log = logging.getLogger("shardkv.client.connection_pool")
 
@@ -42,7 +44,8 @@ class Dialer:
         self, addresses: Sequence[Address], *, me: Identity, keyspace: str, limits: Limits, patient: bool = False
     ) -> None:
         self.addresses = list(addresses)
-        self.me = replace(me, has_other_routers=len(self.addresses) > 1)
+        self.bond: ClusterBond = me.bond or ClusterBond()
+        self.me = replace(me, has_other_routers=len(self.addresses) > 1, bond=self.bond)
         self.keyspace = keyspace
         self.limits = limits
         self.patient = patient
@@ -102,6 +105,7 @@ class _Search:
         """The attempts that are past the hello. No further one starts beside them: a login costs the router time."""
         self._failures: dict[Address, _Ended] = {}
         """The last failure of each address."""
+        self._answers: Answers = dict.fromkeys(dialer.addresses)
 
     def run(self, timeout_s: float) -> BlockingConnection:
         """Try all addresses in rounds, with pauses between, until one answers or the deadline passes."""
@@ -144,9 +148,12 @@ class _Search:
 
     def _attempt(self, address: Address, deadline: float) -> None:
         dialer, is_greeted = self._dialer, False
+        has_answered = False
 
-        def on_hello() -> None:
-            nonlocal is_greeted
+        def on_hello(hello: Hello) -> None:
+            nonlocal is_greeted, has_answered
+            has_answered = True
+            dialer.bond.check(address, hello, self._answers)
             if self._is_over:
                 raise ConnectionAbortedError("another router was faster")
             is_greeted = True
@@ -164,14 +171,24 @@ class _Search:
                 on_hello=on_hello,
                 is_wanted=lambda: not self._is_over,
             )
+            self._enter(result)
         except (OSError, ShardKVError) as error:
             result = error
+        if not has_answered:
+            self._answers[address] = None
         if is_greeted:
             self._logins.remove(address)
         timed_out = isinstance(result, TimeoutError | DeadlineExceeded) or time.monotonic() >= deadline
         self._ended.put(_Ended(address, result, timed_out))
         if self._is_over:
             self.end()
+
+    def _enter(self, connection: BlockingConnection) -> None:
+        try:
+            self._dialer.bond.enter(connection.address, connection.hello, self._answers)
+        except BaseException:
+            connection.close()
+            raise
 
     def _wait(self, seconds: float, *, until_end_of: Address | None = None) -> BlockingConnection | None:
         """Return the first connection that an attempt opens. None: it is time for the next attempt."""

@@ -8,16 +8,18 @@ import time
 from functools import lru_cache
 
 from shardkv.client.blocking.client import Client
+from shardkv.client.core.cluster_bond import ClusterBond
+from shardkv.client.core.cluster_folder import ClusterFolder
 from shardkv.client.core.connecting import nothing_runs
 from shardkv.client.core.locator import Locator
-from shardkv.client.core.target import Target, split_urls, to_target
+from shardkv.client.core.target import ID_VARIABLE, Target, split_urls, to_target
 from shardkv.errors import InvalidArgument
 from shardkv.transport.address import Address, is_loopback, is_socket
 from shardkv.wire.messages import Login
 
 CLIENTS_MAX = 16
 PROBE_INTERVAL_S = 0.2
-VARIABLES = ("SHARDKV_USER", "SHARDKV_PASSWORD", "SHARDKV_CA_FILE")
+VARIABLES = ("SHARDKV_USER", "SHARDKV_PASSWORD", "SHARDKV_CA_FILE", ID_VARIABLE)
 
 _inherited: dict[str, object] = {}
 
@@ -31,13 +33,15 @@ def client_at(locator: Locator) -> Client[bytes]:
     """Return a client, which the caller must not close. After a pickle, it logs in by this process's variables."""
     me = locator.identity
     if me is None:
-        return _client(locator, tuple(map(os.environ.get, VARIABLES)))
-    return _client(locator, (me.secret, me.login and (me.login.user, me.login.password)))
+        return _client(locator, tuple(map(os.environ.get, VARIABLES)), locator.bond_fields)
+    # Two commands that have not connected yet may get different clusters.
+    cluster = me.bond if me.bond is not None and me.bond.stays and not me.bond.cluster_id else locator.bond_fields
+    return _client(locator, (me.secret, me.login and (me.login.user, me.login.password)), cluster)
 
 
 @lru_cache(CLIENTS_MAX)
-def _client(locator: Locator, credentials: object) -> Client[bytes]:
-    """`credentials` keeps the clients of different users apart."""
+def _client(locator: Locator, credentials: object, cluster: object) -> Client[bytes]:
+    """`credentials` and `cluster` keep the clients of different users and clusters apart."""
     _refuse_foreign_loopback(locator)
     return Client(
         _target(locator),
@@ -83,4 +87,15 @@ def _target(locator: Locator) -> Target:
         # Another machine may keep the file elsewhere, and then names it in its variable.
         ca_file = locator.ca_file if os.path.exists(locator.ca_file) else None
         target = to_target(f"shardkvs://{locator.addresses}", ca_file=ca_file)
-    return target.with_identity(**_inherited)
+    return target.with_identity(**_inherited, bond=_bond(locator, target.me.bond))
+
+
+def _bond(locator: Locator, own: ClusterBond) -> ClusterBond:
+    """`own`: the bond that this process's variables give."""
+    cluster_id, stays, data_dir = locator.bond_fields
+    if cluster_id is not None and (stays or data_dir is not None):
+        return ClusterBond(cluster_id, stays=True)  # the worker may not see the folder
+    if own.stays:
+        return own
+    folder = ClusterFolder(data_dir) if data_dir is not None and os.path.exists(data_dir) else None
+    return ClusterBond(cluster_id, stays=stays, folder=folder)

@@ -199,6 +199,8 @@ class Watch(WatchState, Generic[Key, Value]):
             if self._connection is None:
                 self._reconnect(until)
             if (connection := self._connection) is not None and not self._closed:
+                if connection.hello.cluster_id in self._transport.routers.left_clusters:
+                    raise RouterUnavailable("The client has continued in another cluster.")
                 if until is None:
                     self._send(connection)
                 else:

@@ -1,6 +1,8 @@
 """What both clients decide, without I/O. `aio` and `blocking` only move the bytes and wait.
 
     target, arguments            where a client connects; the checks of what users pass
+    url_options                  the arguments that a URL can have
+    cluster_bond, cluster_folder which cluster it accepts there
     requests                     turns an operation into calls, and their results into what users get
     calls, outcome               the state of one call, and what a reply or a lost connection means for it
     retries, connecting          when a call is sent again; deadlines, and the errors of a failed connect

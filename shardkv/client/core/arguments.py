@@ -59,12 +59,12 @@ def explaining_host_and_port(init: Init) -> Init:
 
 
 def to_addresses(addresses: str | Iterable[str] | None) -> list[Address]:
-    """Parse "HOST:PORT", several of these separated by commas, or a list of them. None: use `default_router`.
+    """Parse "HOST:PORT", several of these separated by commas, or a list of them. None: use `default_cluster`.
 
     Raises InvalidArgument.
     """
     if addresses is None:
-        addresses = default_router()
+        addresses = default_cluster()[0]
     try:
         texts = addresses.split(",") if isinstance(addresses, str) else list(addresses)
         found = [parse_address(text) for text in texts]
@@ -123,8 +123,8 @@ class _ProcessesFile(msgspec.Struct):
     bind: str
 
 
-def default_router() -> str:
-    """Return HOST:PORT of a router, or several separated by commas, for the clients, `Admin` and every command.
+def default_cluster() -> tuple[str, str | None]:
+    """Return the addresses for the clients, `Admin` and every command, and the folder that has them, if any.
 
     It is the environment variable SHARDKV_ROUTER, else the cluster stored in ./shardkv-data, else 127.0.0.1:7400. A
     stopped cluster in ./shardkv-data counts as well: failing to reach it is better than using the cluster of another
@@ -132,7 +132,11 @@ def default_router() -> str:
 
     Raises StorageError if ./shardkv-data cannot be read.
     """
-    return os.environ.get(VARIABLE) or address_in(DATA_DIR) or DEFAULT_ADDRESS
+    if addresses := os.environ.get(VARIABLE):
+        return addresses, None
+    if address := address_in(DATA_DIR):
+        return address, DATA_DIR
+    return DEFAULT_ADDRESS, None
 
 
 def address_in(data_dir: str | Path) -> str | None:

@@ -6,6 +6,7 @@ import errno
 from collections.abc import Sequence
 
 from shardkv.errors import ClientClosed, RouterUnavailable
+from shardkv.platform.this_machine import start_hint
 from shardkv.transport.address import Address, format_address, is_loopback
 
 CTX = 1
@@ -39,7 +40,7 @@ def no_router_error(reasons: dict[str, str], timeout_s: float) -> RouterUnavaila
     return RouterUnavailable(
         f"No router could be reached within {timeout_s:g} s ({address_texts}).",
         detail={"addresses": list(reasons)},
-        hint="Is the cluster running? `shardkv cluster up` starts one.",
+        hint=start_hint("Is the cluster running? `shardkv cluster up` starts one."),
     )
 
 
@@ -56,5 +57,5 @@ def nothing_runs_error(addresses: Sequence[Address]) -> RouterUnavailable:
     return RouterUnavailable(
         f"No shardkv router is running at {' or '.join(address_texts)}: connection refused.",
         detail={"addresses": address_texts},
-        hint="Start a cluster with `shardkv cluster up`, or pass the address of a running one.",
+        hint=start_hint("Start a cluster with `shardkv cluster up`, or pass the address of a running one."),
     )

@@ -1,6 +1,6 @@
 """`Target`: where a client connects and as whom, from its arguments, a URL and the environment, in that order.
 
-    shardkv[s]://[USER:PASSWORD@]HOST[:PORT][,HOST[:PORT]...][/KEYSPACE][?ca_file=PATH]
+    shardkv[s]://[USER:PASSWORD@]HOST[:PORT][,HOST[:PORT]...][/KEYSPACE][?OPTION=VALUE[&OPTION=VALUE...]]
 
 Invariant: no message repeats any part of an invalid URL, since a mistake can put the password anywhere in it.
 """
@@ -10,24 +10,41 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable
 from dataclasses import replace
-from typing import Any, Self
+from typing import Any, Self, cast
 
-from shardkv.client.core.arguments import default_router, to_addresses
+from shardkv.client.core.arguments import VARIABLE, default_cluster, to_addresses
+from shardkv.client.core.cluster_bond import ClusterBond
+from shardkv.client.core.cluster_folder import ClusterFolder
+from shardkv.client.core.url_options import URL_OPTIONS, parse_options
 from shardkv.errors import InvalidArgument
 from shardkv.platform.paths import expand_home
 from shardkv.transport.address import Address, format_address, is_socket, parse_address
+from shardkv.units import DEFAULT_TIMEOUT_S
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import NAME_LENGTH_MAX, PASSWORD_BYTES_MAX, Login
 
 DEFAULT_PORT = 7400
+ID_VARIABLE = "SHARDKV_CLUSTER_ID"
 FilePath = str | os.PathLike[str]
+UrlParts = dict[str, Any]
 
 
 class _Default(str):
     """The default of an argument, as against the same text passed by the caller."""
 
 
+class DefaultSeconds(float):
+    """The same for a time."""
+
+
+class _DefaultTrue(int):
+    def __repr__(self) -> str:
+        return "True"
+
+
 DEFAULT_KEYSPACE: str = _Default("default")
+DEFAULT_TIMEOUT: float = DefaultSeconds(DEFAULT_TIMEOUT_S)
+DEFAULT_TRUE = cast(bool, _DefaultTrue(1))
 
 
 class Target(str):
@@ -36,14 +53,24 @@ class Target(str):
     addresses: list[Address]
     me: Identity
     keyspace: str
+    options: UrlParts
 
-    def __new__(cls, addresses: list[Address], me: Identity, keyspace: str) -> Self:
+    def __new__(cls, addresses: list[Address], me: Identity, keyspace: str, options: UrlParts | None = None) -> Self:
         target = super().__new__(cls, ",".join(format_address(*address) for address in addresses))
         target.addresses, target.me, target.keyspace = addresses, me, keyspace
+        target.options = options or {}
         return target
 
     def with_identity(self, **fields: Any) -> Target:
-        return Target(self.addresses, replace(self.me, **fields), self.keyspace)
+        return Target(self.addresses, replace(self.me, **fields), self.keyspace, self.options)
+
+    def option(self, name: str, argument: Any = None) -> Any:
+        """Return an argument of a client, or the URL's option if the caller has not passed it."""
+        if argument is DEFAULT_TRUE:
+            return self.options.get(name, True)
+        if isinstance(argument, DefaultSeconds):
+            return self.options.get(name, float(argument))
+        return self.options.get(name) if argument is None else argument
 
 
 def to_target(
@@ -51,11 +78,19 @@ def to_target(
     user: str | None = None,
     password: str | None = None,
     ca_file: FilePath | None = None,
+    cluster_id: str | None = None,
+    *,
+    data_dir: str | None = None,
 ) -> Target:
-    """Combine the arguments of a client. Raises InvalidArgument, and ConfigError for an unusable `ca_file`."""
+    """Combine the arguments of a client. `data_dir`: the folder from which the caller has read the address.
+
+    Raises InvalidArgument, and ConfigError for an unusable `ca_file`.
+    """
     if isinstance(addresses, Target):
         return addresses
-    found, url = split_urls(default_router() if addresses is None else addresses)
+    if addresses is None:
+        addresses, data_dir = default_cluster()
+    found, url = split_urls(addresses)
     environment = {} if all(is_socket(host) for host, _ in found) else os.environ
     if user is None:
         user = url.get("user") or environment.get("SHARDKV_USER") or None
@@ -69,11 +104,26 @@ def to_target(
         from shardkv.transport.tls import Tls
 
         tls = Tls("" if ca_file is None else _to_path(ca_file))
-    me = Identity("client", "python", tls=tls, login=_to_login(user, password))
-    return Target(found, me, url.get("keyspace") or "default")
+    if cluster_id is None:
+        # The variable also applies to a socket if the environment has chosen that, too.
+        variables = os.environ if addresses == os.environ.get(VARIABLE) else environment
+        cluster_id = url.get("cluster_id") or variables.get(ID_VARIABLE) or None
+    folder = None if data_dir is None else ClusterFolder(data_dir)
+    bond = ClusterBond(_to_cluster_id(cluster_id), stays=cluster_id is not None, folder=folder)
+    me = Identity("client", "python", tls=tls, login=_to_login(user, password), bond=bond)
+    options = {name: url[name] for name in URL_OPTIONS if name in url}
+    return Target(found, me, url.get("keyspace") or "default", options)
 
 
-def split_urls(addresses: str | Iterable[str]) -> tuple[list[Address], dict[str, str]]:
+def timeout_in(addresses: str | Iterable[str] | None) -> float | None:
+    """Return the timeout of a URL, for a caller with a default of its own. The client reports an invalid URL."""
+    try:
+        return split_urls(os.environ.get(VARIABLE, "") if addresses is None else addresses)[1].get("timeout")
+    except InvalidArgument:
+        return None
+
+
+def split_urls(addresses: str | Iterable[str]) -> tuple[list[Address], UrlParts]:
     """Return the addresses, and the other parts of the URLs among them. Raises InvalidArgument."""
     if isinstance(addresses, str) and "://" in addresses:
         first, *others = addresses.split(",shardkv") if addresses.count("://") > 1 else [addresses]
@@ -87,7 +137,7 @@ def split_urls(addresses: str | Iterable[str]) -> tuple[list[Address], dict[str,
     return found, parsed[0][1]
 
 
-def _parse_url(url: str) -> tuple[list[str], dict[str, str]]:
+def _parse_url(url: str) -> tuple[list[str], UrlParts]:
     from urllib.parse import unquote
 
     scheme, _, rest = url.strip().partition("://")
@@ -95,16 +145,15 @@ def _parse_url(url: str) -> tuple[list[str], dict[str, str]]:
     rest, _, query = rest.partition("?")
     hosts, _, keyspace = rest.partition("/")
     user, _, password = credentials.partition(":")
-    option, _, ca_file = query.partition("=")
     texts = [host if ":" in host.rpartition("]")[2] else f"{host}:{DEFAULT_PORT}" for host in hosts.split(",")]
-    is_valid = scheme.lower() in ("shardkv", "shardkvs") and (not query or (option == "ca_file" and ca_file))
-    if not is_valid or not all(map(_is_address, texts)):
+    if scheme.lower() not in ("shardkv", "shardkvs") or not all(map(_is_address, texts)):
         raise InvalidArgument(
             "The URL is not an address of shardkv.",
             hint="Write HOST:PORT, or shardkvs://USER:PASSWORD@HOST:PORT/KEYSPACE?ca_file=PATH; without TLS, shardkv://.",
         )
-    parts = {"scheme": scheme.lower(), "user": user, "password": password, "keyspace": keyspace, "ca_file": ca_file}
-    return texts, {name: unquote(part, errors="surrogateescape") for name, part in parts.items()}
+    parts = {"scheme": scheme.lower(), "user": user, "password": password, "keyspace": keyspace}
+    unquoted = {name: unquote(part, errors="surrogateescape") for name, part in parts.items()}
+    return texts, unquoted | parse_options(query)
 
 
 def _is_address(text: str) -> bool:
@@ -113,6 +162,17 @@ def _is_address(text: str) -> bool:
     except InvalidArgument:
         return False
     return True
+
+
+def _to_cluster_id(cluster_id: str | None) -> str | None:
+    if cluster_id is None:
+        return None
+    if not isinstance(cluster_id, str) or not cluster_id.strip():
+        raise InvalidArgument(
+            f"cluster_id must be a string that is not empty, got {cluster_id!r:.60}.",
+            hint="`shardkv cluster status` prints the id.",
+        )
+    return cluster_id.strip().lower()
 
 
 def _to_path(ca_file: FilePath) -> str:

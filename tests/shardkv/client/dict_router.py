@@ -53,7 +53,8 @@ Outcome = tuple[int, int, int | None]
 class DictRouter:
     """`store` is what it holds. Faults are attributes that a test sets; use as a context manager."""
 
-    def __init__(self, *, limits: Limits = DEFAULT_LIMITS) -> None:
+    def __init__(self, *, limits: Limits = DEFAULT_LIMITS, cluster_id: str | None = None) -> None:
+        self.cluster_id = cluster_id
         self.store: dict[bytes, bytes] = {}
         self.ttls: dict[bytes, int] = {}
         """As they were written, in milliseconds: here no key expires."""
@@ -121,7 +122,7 @@ class DictRouter:
             self._loop.call_soon_threadsafe(connection.answer, answer)
 
     async def _listen(self) -> int:
-        self._server = Server(self, me=lambda: Identity("router", "dict"), limits=self._limits)
+        self._server = Server(self, me=lambda: Identity("router", "dict", self.cluster_id), limits=self._limits)
         return await self._server.listen("127.0.0.1", self.port)
 
     # Service

@@ -1,0 +1,64 @@
+"""`ClusterFolder`: recognizes the cluster of a data directory. Its port proves nothing: most projects use the default.
+
+It reads only what the clusters of all releases store, and does so for each connection, since a new cluster may have
+been created there.
+"""
+
+from __future__ import annotations
+
+import shlex
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from shardkv.errors import ClusterMismatch
+from shardkv.platform.paths import SOCKET_FOLDER_PREFIX, expand_home, socket_folder_name
+from shardkv.platform.this_machine import start_hint
+from shardkv.wire.messages import Hello
+
+
+class _NodeFile(msgspec.Struct):
+    """The field needed here from a node's `node.json`."""
+
+    cluster_id: str | None
+
+
+class ClusterFolder:
+    def __init__(self, data_dir: str) -> None:
+        self.path = Path(expand_home(data_dir)).resolve()
+
+    def check(self, address: str, hello: Hello) -> None:
+        """Raise ClusterMismatch if the router with this hello belongs to another folder's cluster."""
+        ids = self._cluster_ids()
+        has_other_id = hello.cluster_id not in ids if ids else not (self.path / "run").exists()
+        if has_other_id or self._runs_elsewhere(hello):
+            command = f"shardkv cluster up --data-dir {shlex.quote(str(self.path))}"
+            raise ClusterMismatch(
+                f"The cluster in {self.path} is stopped. Another one ({hello.cluster_id}) answers at {address}.",
+                hint=start_hint(f"Stop that one and run `{command}`, or add a free --port."),
+                detail={"found": hello.cluster_id},
+            )
+
+    def _cluster_ids(self) -> set[str]:
+        """Return the clusters that the nodes have joined. An adoption leaves no node here."""
+        ids = set()
+        for path in self.path.glob("*/node.json"):
+            with suppress(OSError, ValueError):  # one damaged node must not lock the clients out
+                if cluster_id := msgspec.json.decode(path.read_bytes(), type=_NodeFile).cluster_id:
+                    ids.add(cluster_id)
+        return ids
+
+    def _runs_elsewhere(self, hello: Hello) -> bool:
+        """Return whether the router's socket is that of another folder. A copy of this one has the same id."""
+        if hello.socket is None:
+            return False
+        sockets = Path(hello.socket).parent
+        try:
+            if sockets.samefile(self.path / "run"):
+                return False
+        except OSError:  # it runs in a container, which has other paths
+            return False
+        if sockets.name.startswith(SOCKET_FOLDER_PREFIX):
+            return sockets.name != socket_folder_name(self.path)
+        return sockets.name == "run"

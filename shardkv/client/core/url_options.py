@@ -1,0 +1,63 @@
+"""The options after the `?` of a URL. Those that change the types of results, such as `codec`, belong in the program.
+
+Invariant: no message repeats a part of the URL; see target.py.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import Any
+
+from shardkv.errors import InvalidArgument
+from shardkv.units import parse_seconds, to_timeout_s
+
+
+def _text(value: str) -> str:
+    if not value:
+        raise ValueError
+    return value
+
+
+def _timeout(value: str) -> float:
+    return to_timeout_s(parse_seconds(value), 0)
+
+
+def _flag(value: str) -> bool:
+    return {"true": True, "1": True, "false": False, "0": False}[value.lower()]
+
+
+def _count(value: str) -> int:
+    if int(value) < 1:
+        raise ValueError
+    return int(value)
+
+
+URL_OPTIONS: dict[str, tuple[Callable[[str], object], str]] = {
+    "ca_file": (_text, "a path"),
+    "cluster_id": (_text, "the id that `shardkv cluster status` prints"),
+    "timeout": (_timeout, "a time greater than 0, such as 2.5 or 1m"),
+    "direct": (_flag, "true or false"),
+    "retry_writes": (_flag, "true or false"),
+    "connections_max": (_count, "an integer greater than 0"),
+}
+"""The parser of each option, and what it accepts."""
+
+
+def parse_options(query: str) -> dict[str, Any]:
+    """Raises InvalidArgument."""
+    from urllib.parse import unquote
+
+    options: dict[str, Any] = {}
+    for pair in re.split(r"&(?=\w+=)", query) if query else ():  # any other & is a part of a path
+        name, _, value = pair.partition("=")
+        if name not in URL_OPTIONS:
+            raise InvalidArgument("The URL has an unknown option.", hint=f"Use {', '.join(URL_OPTIONS)}.")
+        if name in options:
+            raise InvalidArgument(f"The URL has the option {name} twice.")
+        parse, accepted = URL_OPTIONS[name]
+        try:
+            options[name] = parse(unquote(value, errors="surrogateescape"))
+        except (ValueError, KeyError, InvalidArgument):
+            raise InvalidArgument(f"The option {name} of the URL must be {accepted}.") from None
+    return options
