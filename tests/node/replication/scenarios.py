@@ -10,6 +10,7 @@ from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.topology.documents import SHARDS
 from shardkv_node.replication.core.state import Phase
 from tests.node.replication.sim import Simulation
+from tests.node.replication.sim_node import Node
 
 DAY_MS = 86_400_000
 
@@ -56,6 +57,23 @@ def deposed_primary_is_read(s):
     s.appoint(s.b, "BC")
     s.write(s.b)
     s.connect("ABC")
+    s.read(s.a)
+    assert not s.counts["reads"]
+
+
+def primary_and_a_follower_are_replaced_while_paused(s):
+    """The survivor goes on with a new node. So a majority of the old replicas never hears of its epoch (P7)."""
+    s.nodes["D"] = Node(s, "D")
+    s.connect("CDM", "AB")
+    s.a.paused_until = s.b.paused_until = s.now + 6
+    s.appoint(s.c)  # as a repair does
+    builder = MetaTxnBuilder(s.topology)
+    shard_changes.begin_move(builder, s.shard, "D", change="c1", leaving="A", job=1)
+    s.apply(builder.txn())
+    s.wait(5.5)
+    s.write(s.nodes[s.shard.node])
+    assert s.counts["writes"] == 2
+    s.wait(0.2)
     s.read(s.a)
     assert not s.counts["reads"]
 
