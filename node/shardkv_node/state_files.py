@@ -67,6 +67,8 @@ class NodeFile(msgspec.Struct, frozen=True, kw_only=True):
     """From format 3: the bits of `shardkv.wire.features` that the node has enabled."""
     replication_log: bool = False
     """From format 3: whether the node has a replication log. In format 2 it always has one."""
+    grants_leases: bool = False
+    """Whether a read lease that the node has granted may still be running. Versions up to 0.7.0 ignore it."""
 
     @property
     def has_replication_log(self) -> bool:
@@ -132,6 +134,9 @@ class NodeIdentity:
         if features & DROPS:
             number = FORMAT_WITH_DROPS
         self._store(msgspec.structs.replace(file, format=number, features=features))
+
+    def note_leases(self, *, grants: bool) -> None:
+        self._store(msgspec.structs.replace(self.file, grants_leases=grants))
 
     def note_repair(self) -> None:
         self._store(msgspec.structs.replace(self.file, repairs=self.file.repairs + 1))

@@ -164,8 +164,9 @@ class EngineSection:
     """Size at which the manifest is replaced by a new one, once it has also doubled. Keep the default."""
 
 
-READ_LEASE_MS_MAX = 100
-"""A longer lease would gain little, and delay failovers."""
+READ_LEASE_MS_MAX = 500
+"""The length of leases with the cluster setting `read_leases`: two heartbeats, so that these renew them. A longer lease
+would gain nothing, and delay failovers."""
 
 
 class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
@@ -176,7 +177,7 @@ class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
     replication_log_ms: Annotated[int, msgspec.Meta(ge=0)] = 3_600_000
     read_lease_ms: Annotated[int, msgspec.Meta(ge=0, le=READ_LEASE_MS_MAX)] = 0
     """For how long one round trip to the followers confirms further reads. 0: each read needs its own, and no guarantee
-    depends on the speed of clocks. See docs/replication.md."""
+    depends on the speed of clocks. Unless set, the cluster setting `read_leases` decides. See docs/replication.md."""
     history_bytes: BytesOrNone = 1024 * MIB
     """Maximum size of the changes that the node keeps for watches, in all of its replicas. 0 refuses watches."""
     memory_bytes: BytesOrNone = 0

@@ -17,11 +17,12 @@ from operator import itemgetter
 from typing import Any
 
 from shardkv.errors import ShardFenced
+from shardkv.hybrid_clock import COUNTER_BITS
 from shardkv.limits import MIB, Limits
 from shardkv.transport.loop import tick_of
 from shardkv.transport.server_connection import Incoming
 from shardkv.transport.stages import Stage
-from shardkv.wire.frames import LARGE_BYTES, Answer, Values, Written
+from shardkv.wire.frames import LARGE_BYTES, Answer, Request, Values, Written
 from shardkv_node.writes.committer import Committer
 
 _Held = tuple[Incoming, Answer | Values | Written, int, set[int]]
@@ -51,6 +52,9 @@ class ReadGate:
         self.is_full = False
         """Whether the held replies use so much memory that further reads must `wait_for_room`."""
         self._stage = Stage("reads", RESUMED_READS, lambda: RESUMED_READS * self.is_full)
+        self.leased_reads = 0
+        self.confirmed_reads = 0
+        """The numbers of replies for replicated shards that a lease has covered, and that needed a round trip."""
 
     def is_too_early(self, tablets: Collection[int]) -> bool:
         """Return whether what was just read from these tablets must be discarded, and read again later."""
@@ -74,7 +78,7 @@ class ReadGate:
         """Answer a read with what was just read from these tablets."""
         if self.is_too_early(tablets):
             self._after_group(partial(self._repeat, [incoming]), tablets)
-        elif self._is_leased(tablets):
+        elif self.is_leased(incoming[1], tablets):
             incoming[0].answer(reply)
         else:
             self._send(incoming, reply, sum(map(len, filter(None, reply.values))), tablets)
@@ -88,21 +92,25 @@ class ReadGate:
         early.
         """
         reply = Answer(incoming[1].id, 0, payload)
-        if by_lease and self._is_leased(tablets):
+        if by_lease and self.is_leased(incoming[1], tablets):
             incoming[0].answer(reply)
         else:
             self._send(incoming, reply, size, tablets)
 
     def answer_write(self, incoming: Incoming, reply: Written, tablets: Collection[int]) -> None:
         """Answer a write that has only read, and found nothing to change. Requires the same as `answer_call`."""
-        if self._is_leased(tablets):
+        if self.is_leased(incoming[1], tablets):
             incoming[0].answer(reply)
         else:
             self._send(incoming, reply, 0, tablets)
 
-    def _is_leased(self, tablets: Collection[int]) -> bool:
+    def is_leased(self, request: Request, tablets: Collection[int]) -> bool:
+        """Return whether leases confirm what was just read from these tablets. If so, the read counts as leased."""
         replicated = self._committer.replicated.intersection(tablets)
-        return bool(replicated) and self._committer.replicas.is_leased(replicated)
+        if not replicated or not self._committer.replicas.is_leased(replicated, request.clock >> COUNTER_BITS):
+            return False
+        self.leased_reads += 1
+        return True
 
     def _send(self, incoming: Incoming, reply: Answer | Values | Written, size: int, tablets: Collection[int]) -> None:
         replicated = self._committer.replicated.intersection(tablets)
@@ -121,6 +129,7 @@ class ReadGate:
 
     def _confirm(self) -> None:
         held, self._round = self._round, []
+        self.confirmed_reads += len(held)
         lanes = self._committer.lanes
         for replies in lanes.by_followers(held, _tablets_of) if lanes.lagging else (held,):
             tablets = set[int]().union(*map(_tablets_of, replies))
