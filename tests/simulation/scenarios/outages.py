@@ -10,6 +10,7 @@ from tests.simulation.workloads.damage import NAME, DamagedShard
 from tests.simulation.workloads.operations import attempt
 from tests.simulation.world import scheduler
 from tests.simulation.world.cluster import ROUTERS, Shape
+from tests.simulation.world.redis_connection import RedisConnection
 from tests.simulation.world.scheduler import peek, rng, run
 
 PAUSE_S_MAX = 6
@@ -205,3 +206,34 @@ def plain_calls_wait_beside_a_broken_link():
     expect(longest_s < 7, f"A plain call waits {longest_s:.1f} s beside a broken link.")
     s.faults.heal()
     return s.end()
+
+
+def one_redis_client_of_a_counter_needs_a_lost_shard():
+    """All shards are on one node, so the clients share commits. The lost one has the lowest keys."""
+    story = Story(Shape(nodes=1, replicas=1, partition="range", split_at=(b"b", b"m")))
+    story.clients.stop()
+    machine, loop = story.cluster.machines["node-1"], scheduler.Loop("redis")
+    command = rng.choice(["SET", "GETSET"])  # the commit meets the shard first, or the read
+    numbers, failed, waits_s = [], set(), []
+
+    async def count_up(own_key):
+        connection = RedisConnection(["router-1"])
+        for _ in range(12):
+            started_at = peek()
+            try:
+                numbers.append((await connection.multi([("INCR", "total"), (command, own_key, "")]))[0])
+            except errors.ShardKVError:
+                failed.add(own_key)
+                break
+            waits_s.append(peek() - started_at)
+        connection.close()
+
+    tasks = [loop.create_task(count_up(key)) for key in ("c", "d", "a", "n", "o")]
+    shard = story.cluster.topology.keyspaces["default"].shards[0]
+    machine.loop.call_soon(machine.process._ownership.lose, shard.id, "Its tablet is damaged.")
+    story.wait(lambda: all(task.done() for task in tasks), 60)
+    expect(failed == {"a"}, f"The clients of {sorted(failed)} have failed.")
+    expect(sorted(numbers) == [*range(1, 49)], "A Redis client has counted twice, or not at all.")
+    expect(max(waits_s) < 3, f"A client has waited {max(waits_s):.1f} s for the shard of another.")
+    story.faults.kill("node-1", 0.1)
+    return story

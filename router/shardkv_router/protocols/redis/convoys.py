@@ -6,7 +6,10 @@ arrival. An `Errand` sends the frames, so no member depends on the connection of
 A shared commit has only the last value of each key, so the nodes refuse it if a watch records one of them (W32 in
 WATCH.md). The members then take turns, with a commit each.
 
-Invariants: the members of a convoy have the same rights, and name keys in the same shards. If it fails without a write,
+A *mixed* convoy has members with different shards on the same nodes. It commits in the shard of their common key, and
+waits only briefly for any other. If that fails, the writers of this key are divided by their shards for a while.
+
+Invariants: the members of a convoy have the same rights, and name keys on the same nodes. If it fails without a write,
 and any of them may be the cause, each runs alone. A member holds nothing while it waits. If their nodes do not answer,
 its time in the queue counts toward its timeout.
 """
@@ -20,8 +23,9 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import groupby
+from math import inf
 from time import monotonic
-from typing import Any
+from typing import Any, NamedTuple
 
 from shardkv.errors import (
     AuthError,
@@ -35,7 +39,7 @@ from shardkv.errors import (
     UnavailableError,
 )
 from shardkv.transport.server import internal_error
-from shardkv.wire.frames import WANT_NO_VALUES, Read
+from shardkv.wire.frames import WANT_NO_VALUES, WANT_SOON, WANT_UNWATCHED, Read
 from shardkv_router.protocols.errand import Errand
 from shardkv_router.protocols.redis.database import CONTEXTS, Database
 from shardkv_router.protocols.redis.draft import Draft
@@ -51,6 +55,10 @@ MEMBERS_MAX = 64
 """Of one transaction. Their scripts must finish well within a reservation."""
 KEYS_MAX = 64
 """Work on more keys runs alone: it gains little, and together they might pass the limit of a transaction."""
+MIXED_PATIENCE_S = 1.0
+"""How long a mixed convoy waits for a read or a reservation."""
+UNMIXED_S = 30.0
+"""How long convoys then stay divided. While a shard is down, each new try delays the other members once more."""
 
 _ALONE = object()
 """The outcome of a member that must run by itself."""
@@ -83,6 +91,21 @@ class _Member:
     joined_at: float = 0.0
     met_outage: bool = False
     """Whether the group before it has failed because their nodes did not answer."""
+
+
+class _ConvoyName(NamedTuple):
+    """What the members of a convoy have in common."""
+
+    hottest: tuple[int, bytes]
+    """A database and a key."""
+    rights: Hashable
+    places: frozenset[str | int]
+    """Their nodes if it `is_mixed`, otherwise their shards."""
+    is_mixed: bool
+
+
+class _NoCommonHome(Exception):
+    """A mixed convoy writes nothing in the shard of its common key."""
 
 
 def commit(work: Work) -> Steps[Any]:
@@ -141,11 +164,9 @@ def _run(works: list[Work], attempt: RedisAttempt) -> Steps[tuple[Draft, list[An
     return draft, results
 
 
-def _join(work: Work, hottest: Hashable) -> _Member:
+def _join(work: Work, hottest: tuple[int, bytes]) -> _Member:
     db, member = work.db, _Member(work, joined_at=monotonic())
-    view = db.backend.topology.keyspaces.get(db.keyspace)
-    shards = view and frozenset(view.shard_for(key).id for key in {*work.reads, *work.writes} if key)
-    name = hottest, db.login.rights, shards
+    name = _name_of(work, hottest)
     if name in db.server.convoys:
         db.server.convoys[name].append(member)
     else:
@@ -154,12 +175,35 @@ def _join(work: Work, hottest: Hashable) -> _Member:
     return member
 
 
-def _start_next(db: Database, name: Hashable, turns: int = 0) -> None:
+def _name_of(work: Work, hottest: tuple[int, bytes]) -> _ConvoyName:
+    db = work.db
+    view = db.backend.topology.keyspaces.get(db.keyspace)
+    shards = [view.shard_for(key) for key in {*work.reads, *work.writes} if key] if view else []
+    is_mixed = hottest not in db.server.unmixed_keys and bool(_beside(db, hottest[1], work.writes))
+    places = frozenset(shard.node if is_mixed else shard.id for shard in shards)
+    return _ConvoyName(hottest, db.login.rights, places, is_mixed)
+
+
+def _beside(db: Database, common_key: bytes, keys: Collection[bytes]) -> set[bytes]:
+    """Return those of these keys that are in the shard of `common_key`."""
+    view = db.backend.topology.keyspaces.get(db.keyspace)
+    if view is None:
+        return set()
+    position = view.position(common_key)
+    return {key for key in keys if view.position(key) == position}
+
+
+def _unmix(db: Database, hottest: tuple[int, bytes]) -> None:
+    db.server.unmixed_keys.add(hottest)
+    asyncio.get_running_loop().call_later(UNMIXED_S, db.server.unmixed_keys.discard, hottest)
+
+
+def _start_next(db: Database, name: _ConvoyName, turns: int = 0) -> None:
     """`db`: that of the first waiting member. It runs no other command meanwhile, so its login stays."""
     Errand(db.login, db.backend, CONTEXTS).start(_serve(db, name, turns))
 
 
-def _serve(db: Database, name: Hashable, turns: int) -> Steps[bytes]:
+def _serve(db: Database, name: _ConvoyName, turns: int) -> Steps[bytes]:
     """Commit the work of the members that wait, and pass the convoy on to those that came in the meantime.
 
     `turns`: how many members commit one by one, because of a watch, before sharing is tried again.
@@ -170,31 +214,47 @@ def _serve(db: Database, name: Hashable, turns: int) -> Steps[bytes]:
     del waiting[: len(members)]
     turns = max(0, turns - 1)
     has_draft, rows = False, dict[bytes, Any]()
+    named = {key for member in members for key in (*member.work.reads, *member.work.writes)}
+    # Also with a single member, since those that wait behind it may not need its other shards.
+    is_hurried = name.is_mixed and _beside(db, name.hottest[1], named) != named
 
     def run_all(attempt: RedisAttempt) -> Steps[tuple[Draft, list[Any]]]:
         nonlocal has_draft, rows
         has_draft, rows = False, attempt.rows
-        if len(members) > 1:
-            attempt.shared_keys = {key for member in members for key in member.work.writes}
-        drafted = yield from _run([member.work for member in members], attempt)
+        draft, results = yield from _run([member.work for member in members], attempt)
+        attempt.shared_keys = named
+        attempt.shared_want = WANT_UNWATCHED if len(members) > 1 else 0
+        if is_hurried:
+            attempt.shared_keys = _beside(db, name.hottest[1], draft.changes)
+            attempt.shared_want |= WANT_SOON
+            if draft.changes and not attempt.shared_keys:
+                raise _NoCommonHome
         has_draft = True
-        return drafted
+        return draft, results
 
     try:
-        outcomes = yield from transact(db, run_all)
+        outcomes = yield from transact(db, run_all, MIXED_PATIENCE_S if is_hurried else inf)
         for member, outcome in zip(members, outcomes, strict=True):
             member.outcome = outcome
     except KeysWatched:
+        if is_hurried:  # the key may be that of a single member
+            _unmix(db, name.hottest)
         waiting[:0] = members
         members = []
         turns = MEMBERS_MAX
     except Exception as error:  # noqa: BLE001 - the members raise it
+        if is_hurried and isinstance(error, UnavailableError | DeadlineExceeded | StorageError | _NoCommonHome):
+            _unmix(db, name.hottest)
+        if is_hurried and isinstance(error, UnavailableError | DeadlineExceeded):  # each finds out if it is affected
+            waiting[:0] = members
+            members = []
         has_script = bool(rows) and any(member.work.has_script for member in members)
         shared = _shared_error(error, has_script=has_script, has_draft=has_draft)
         for member in members:
             member.error = shared
         is_outage = not has_script and isinstance(shared, UnavailableError | DeadlineExceeded | OutcomeUnknown)
-        if is_outage or isinstance(error, TryAgain):  # or each group would wait for the same shard, one after another
+        # Otherwise each group would wait for the same shard, one after another.
+        if is_outage or not members or isinstance(error, TryAgain):
             for member in waiting:
                 member.met_outage = is_outage
             members += waiting

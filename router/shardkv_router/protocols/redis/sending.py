@@ -30,8 +30,10 @@ def sent(db: Database, steps: backend.TransactionSteps[T], adjust: Callable[[Wri
         while True:
             if adjust is not None and isinstance(request, Write):
                 adjust(request)
+            # A write gets the whole timeout of a command, since its end leaves the outcome unknown.
+            deadline_ms = None if isinstance(request, Write) else max(1, round(1000 * timeout_s))
             try:
-                answer = yield from answer_to(db, request, max(1, round(1000 * timeout_s)))
+                answer = yield from answer_to(db, request, deadline_ms)
             except ShardKVError as error:
                 request, timeout_s = steps.throw(error)
             else:
