@@ -169,6 +169,22 @@ def sets(keys):
     return [(b"SET", key, b"1") for key in keys]
 
 
+def marked_sets(keys):
+    """After each row, a mark of the progress."""
+    return [command for key in keys for command in ((b"SET", key, b"1"), (b"SET", b"last-row", key))]
+
+
+def counted_blocks(s):
+    """Each connection counts one key, and writes another."""
+    keys = s.some(CONNECTIONS)
+    return [[(b"MULTI",), (b"INCR", b"total"), (b"SET", key, b"1"), (b"EXEC",)] for key in keys]
+
+
+def convoys_of_nodes(s):
+    """The first caller, and a convoy for each node: a read and a commit, and after a conflict both with a claim."""
+    return {"routed": 2 + 6 * s.nodes, "requests": inf, "syncs": 4 * (1 + 2 * s.nodes) * s.setup.replicas}
+
+
 def spread(commands):
     return [commands[first::CONNECTIONS] for first in range(CONNECTIONS)]
 
@@ -243,6 +259,23 @@ WRITES = {
         lambda s: s.redis(*spread(sets(s.some(320)))),
         lambda s: routed(CONNECTIONS, TURNS * s.nodes) + synced(s, TURNS * s.nodes) + Counter(records=TURNS * s.nodes),
     ),
+    "pipeline of SETs of one key": (
+        lambda s: s.redis([(b"SET", b"last-row", key) for key in s.some(50)]),
+        lambda s: routed(1, 1) + synced(s, 1),
+    ),
+    "pipeline of SETs with a mark": (
+        lambda s: s.redis(marked_sets(s.some(25))),
+        lambda s: routed(1, s.nodes) + synced(s, s.nodes),
+    ),
+    "pipelines of SETs with one mark": (
+        lambda s: s.redis(*map(marked_sets, spread(s.some(160)))),
+        lambda s: routed(CONNECTIONS, TURNS * s.nodes) + synced(s, TURNS * s.nodes) + Counter(records=TURNS * s.nodes),
+    ),
+    "MULTI with a mark": (
+        lambda s: s.redis([(b"MULTI",), *marked_sets(s.some(1) * 25), (b"EXEC",)]),
+        lambda s: routed(1, 0) + commit(s, 2),
+    ),
+    "MULTIs with one counter": (lambda s: s.redis(*counted_blocks(s)), convoys_of_nodes),
     "APPENDs to one key": (  # claim, read, commit and release for the first, and again for all others
         lambda s: s.redis(*spread([(b"APPEND", b"hot", b"+")] * CONNECTIONS)),
         lambda s: routed(8, 8) + synced(s, 2),

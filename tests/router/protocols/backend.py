@@ -14,7 +14,7 @@ from shardkv.wire.redis import RedisTotals
 
 def redis_server():
     return SimpleNamespace(
-        backend=SimpleNamespace(features=FeatureGate(), options=RouterSection(), renewals=0),
+        backend=SimpleNamespace(features=FeatureGate(), options=RouterSection(), renewals=0, records_each_value=True),
         connection_ids=iter([1]),
         totals=RedisTotals(),
         keys_in_use=Counter(),

@@ -869,3 +869,39 @@ def redis_clients_count_a_watched_key():
     expect(sorted(numbers) == [*range(1, 97)], "A Redis client has failed, or counted twice.")
     expect(not missed, f"The watch has missed {sorted(missed)}.")
     return story
+
+
+def redis_pipelines_repeat_a_watched_key():
+    """Their writes are combined, meet conditional ones, and are retried across a split and a restart."""
+    story, db = _story()
+    key, loop, acknowledged = rng.choice(KEYS), scheduler.Loop("redis"), []
+    is_over = False
+
+    async def set_values(caller):
+        connection, count = RedisConnection(), 0
+        while not is_over:
+            values = [b"%d:%06d" % (caller, count + number) for number in range(4)]
+            count += len(values)
+            commands = [("SET", each, value) for value in values for each in (key, rng.choice(KEYS) + b"+")]
+            replies = await connection.pipeline([*commands, ("INCR", key + b"#")])
+            acknowledged.extend(value for value, reply in zip(values, replies[::2], strict=False) if reply == "OK")
+            await asyncio.sleep(rng.choice([0, 0.2]))
+        connection.close()
+
+    with db.watch(key) as watch:
+        tasks = [loop.create_task(set_values(caller)) for caller in range(3)]
+        story.wait(lambda: len(acknowledged) > 20)
+        _split(story)
+        _restart(story)
+        is_over = True
+        story.wait(lambda: all(task.done() for task in tasks))
+        events = []
+        watch.catch_up()
+        while not watch.is_caught_up:
+            events += watch.poll(1)
+    seen = [event.value for event in events]
+    expect({*acknowledged} <= {*seen}, f"The watch has missed {len({*acknowledged} - {*seen})} values.")
+    by_caller = sorted(seen, key=lambda value: value[0])
+    expect(by_caller == sorted({*seen}), "The watch got a value twice, or out of order.")
+    expect((seen[-1], events[-1].version) == tuple(db.get(key, with_version=True)), "The last event is not the row.")
+    return story

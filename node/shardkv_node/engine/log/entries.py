@@ -47,7 +47,7 @@ class RowsEntry(msgspec.Struct, array_like=True, tag=ROWS, gc=False):
     """Rows in the order they were written. If a key occurs more than once, its last row wins.
 
     A column has one value per row, or a single value for all rows.
-    Invariant: all rows of a write have the same version, and the versions of a tablet never decrease.
+    Invariant: the versions of a tablet never decrease. All rows of a write have the same, unless it `has_row_versions`.
     """
 
     tablets: int | list[int]

@@ -9,7 +9,7 @@ Python runs once per tablet of a write, C once per key.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from itertools import chain, repeat
+from itertools import accumulate, chain, repeat
 
 from shardkv.errors import StorageError
 from shardkv_node.engine.log.entries import RowsEntry
@@ -42,13 +42,18 @@ def sequence_plain(
             if tablet is None or tablet.fenced:
                 return None
             recorded = recorded and tablet.records is not None
-        count = len(numbers) if sizes is None else len(sizes)
+        count = len(numbers) if sizes is None or writes.has_row_versions else len(sizes)
         versions = writes.versions = range(last + 1, last + 1 + count)
         last += count
         if count == 1:
             column: int | bytes = last
+        elif sizes is None:
+            column = pack_u64(versions)
+        elif writes.has_row_versions:
+            column = pack_u64(versions)
+            writes.versions = [versions[end - 1] for end in accumulate(sizes)]
         else:
-            column = pack_u64(versions if sizes is None else chain.from_iterable(map(repeat, versions, sizes)))
+            column = pack_u64(chain.from_iterable(map(repeat, versions, sizes)))
         one = numbers[0] if len(touched) == 1 else numbers
         found.append(RowsEntry(one, column, writes.keys, writes.kinds, writes.expiries, writes.values))
         if writes.sessions is not None:

@@ -1,7 +1,7 @@
 """Runs: consecutive GETs, or consecutive SETs without conditions, as one frame. Pure.
 
 A run of SETs also takes a GET of a key that it has just set, which returns that value once the write is acknowledged.
-It ends before a SET that gives one of its keys another value, because a watch gets only the last value of a write.
+A watch gets every value of a key that it sets several times (W33 in WATCH.md).
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import msgspec
 from shardkv.errors import ShardKVError
 from shardkv.units import TTL_MS_MAX, parse_number
 from shardkv.wire.checks import PUT
-from shardkv.wire.frames import Read, Refused, Rows, Values, Write
+from shardkv.wire.frames import WANT_EACH_VALUE, Read, Refused, Rows, Values, Write
 from shardkv_router.protocols.redis.parser import Words
 from shardkv_router.protocols.redis.replies import encode_values
 
@@ -54,10 +54,13 @@ class CommandRun(msgspec.Struct):
         return b"".join(replies)
 
 
-def run_of(first: Words, commands: Iterable[Words]) -> CommandRun | None:
-    """Return the run at the start of these commands, the first of which is `first`; None: there is none."""
+def run_of(first: Words, commands: Iterable[Words], *, may_repeat: bool = False) -> CommandRun | None:
+    """Return the run at the start of these commands, the first of which is `first`; None: there is none.
+
+    `may_repeat`: the nodes know WANT_EACH_VALUE. Otherwise it ends before a SET that gives a key another value.
+    """
     if first[0] not in GET:
-        return _run_of_sets(commands)
+        return _run_of_sets(commands, may_repeat=may_repeat)
     keys = []
     for words in commands:
         if len(words) != 2 or words[0] not in GET:
@@ -66,7 +69,7 @@ def run_of(first: Words, commands: Iterable[Words]) -> CommandRun | None:
     return CommandRun(Read(0, 0, 0, None, keys, apart=len(keys) > 1), len(keys)) if keys else None
 
 
-def _run_of_sets(commands: Iterable[Words]) -> CommandRun | None:
+def _run_of_sets(commands: Iterable[Words], *, may_repeat: bool) -> CommandRun | None:
     keys: list[bytes] = []
     values: list[bytes] = []
     ttls: dict[int, int] = {}
@@ -83,13 +86,15 @@ def _run_of_sets(commands: Iterable[Words]) -> CommandRun | None:
             continue
         else:
             break
-        if value_of.setdefault(words[1], values[-1]) != values[-1]:
+        if not may_repeat and value_of.setdefault(words[1], values[-1]) != values[-1]:
             del values[-1]
             break
         keys.append(words[1])
     if not keys:
         return None
     write = Write(0, 0, 0, None, None, 0, PUT, keys, values)
+    if may_repeat and len(keys) > 1:
+        write.want = WANT_EACH_VALUE
     if ttls:
         write.ttl_ms = [ttls.get(row, 0) for row in range(len(keys))]
     return CommandRun(write, len(keys) + len(gets), gets)

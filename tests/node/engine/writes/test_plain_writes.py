@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from contextlib import closing
 from dataclasses import replace
 
 import pytest
@@ -148,3 +149,18 @@ def test_a_write_that_is_judged_sees_the_puts_before_it_in_its_group() -> None:
     assert delete.existed == [True, False] and absent.error is not None
     assert [write.applied for write in (*told.alone, *late.alone)] == [True] * 4
     assert scan(store, tablet) == {b"a": b"2", b"b": b"1", b"c": b"2"}
+
+
+@pytest.mark.parametrize("is_apart", [False, True])
+def test_rows_can_have_versions_of_their_own(is_apart: bool) -> None:
+    with closing(open_store(CrashVfs(), ROOMY)) as store:
+        tablet = store.tablets.create(b"one")
+        asked = [(tablet, [b"a", b"b", b"a"], [b"1", b"2", b"3"]), (tablet, [b"c", b"c"], [b"4", b"5"])]
+        writes = plain_writes(asked, ids=[(bytes([session]) * 16, 1) for session in range(2)])
+        writes.has_row_versions = True
+        before = store.groups.last_version
+        group = through(store, writes.apart() if is_apart else [writes])
+        rows = [store.tablets.find(tablet).get_row(key)[:2] for key in (b"a", b"b", b"c")]
+        assert rows == [(b"3", before + 3), (b"2", before + 2), (b"5", before + 5)]
+        assert store.groups.last_version >= before + 5
+        assert group.made == 2
