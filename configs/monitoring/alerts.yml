@@ -222,6 +222,29 @@ groups:
           summary: "The changes of the last {{ $value | humanizeDuration }} are not stored."
           description: "Check that `backup follow` runs, and read its log. If it has ended permanently, run `shardkv backup unfollow`."
 
+      - alert: ShardkvStandbyBehind
+        expr: min by (job) (shardkv_standby_lag_seconds) > 60
+        labels: {severity: warning}
+        annotations:
+          summary: "The standby lacks the changes of the last {{ $value | humanizeDuration }}."
+          description: "Check that `standby run` runs here, and `backup follow` at its source, and read their logs."
+
+      - alert: ShardkvStandbyNotReady
+        expr: max by (job) (shardkv_role{role=~"standby|rehearsal"}) unless on (job) shardkv_standby_lag_seconds
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "The standby has no complete copy, or is still in a rehearsal."
+          description: "It cannot take over now. See `shardkv cluster status`."
+
+      - alert: ShardkvReadOnly
+        expr: max by (job, role) (shardkv_role{role=~"superseded|frozen"}) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The cluster is {{ $labels.role }}, and refuses all writes."
+          description: "Its standby was promoted, or a switch was interrupted. See `shardkv cluster status`."
+
       - alert: ShardkvCertificateExpiring
         expr: min by (job, process) (shardkv_certificate_expiry_timestamp_seconds) - time() < 30 * 86400
         labels: {severity: warning}

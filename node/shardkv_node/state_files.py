@@ -25,7 +25,7 @@ from shardkv.platform.data_directory import decode_state
 from shardkv.topology.documents import METAS, ROUTERS, encode_document
 from shardkv.topology.remedies import Step, refusal
 from shardkv.topology.view import Topology
-from shardkv.wire.features import DROPS, SIZES
+from shardkv.wire.features import DROPS, SIZES, STANDBY
 from shardkv_node.engine.files.vfs import OsVfs, Vfs, WritableFile
 
 IDENTITY_FILE, FENCES_FILE = "node.json", "fences.json"
@@ -40,6 +40,8 @@ FORMAT_WITH_SIZES = 4
 """The format of `node.json` while a keyspace has a maximum size. Version 0.4.0, which would ignore that, refuses it."""
 FORMAT_WITH_DROPS = 5
 """The format of `node.json` once a range was dropped. Version 0.6.0, whose watches would miss that, refuses it."""
+FORMAT_WITH_ROLE = 6
+"""The format of `node.json` once the cluster has a role. Version 0.7.0, which would take any write, refuses it."""
 STARTS_KEPT = 100
 """Ids of registered starts that a node remembers. A restored backup of the metadata store has an earlier one."""
 
@@ -77,7 +79,7 @@ class NodeFile(msgspec.Struct, frozen=True, kw_only=True):
 
 def needs_replication_log(vfs: Vfs, directory: str) -> bool:
     """Return whether a directory is that of a node with a replication log."""
-    file = _read(vfs, os.path.join(directory, IDENTITY_FILE), NodeFile, FORMAT_WITH_DROPS)
+    file = _read(vfs, os.path.join(directory, IDENTITY_FILE), NodeFile, FORMAT_WITH_ROLE)
     return file is not None and file.has_replication_log
 
 
@@ -97,7 +99,7 @@ class NodeIdentity:
         """Its contents."""
 
     def _load(self, name: str) -> NodeFile:
-        stored_file = _read(self._vfs, self._path, NodeFile, FORMAT_WITH_DROPS)
+        stored_file = _read(self._vfs, self._path, NodeFile, FORMAT_WITH_ROLE)
         if stored_file is None:
             return NodeFile(format=FORMAT, name=check_name(name, "node"), cluster_id=None, incarnation=0)
         if stored_file.name != name:
@@ -133,6 +135,8 @@ class NodeIdentity:
         number = FORMAT_WITH_SIZES if features & SIZES else FORMAT_WITH_FEATURES
         if features & DROPS:
             number = FORMAT_WITH_DROPS
+        if features & STANDBY:
+            number = FORMAT_WITH_ROLE
         self._store(msgspec.structs.replace(file, format=number, features=features))
 
     def note_leases(self, *, grants: bool) -> None:

@@ -28,7 +28,7 @@ from shardkv.control.status.machine_status import MachineStatus, MachineSurvival
 from shardkv.control.status.open_snapshots import SnapshotStatus
 from shardkv.control.status.recorded_range import RecordedRange
 from shardkv.control.status.repairs import Repair
-from shardkv.control.status.status import Compaction, Job, Keyspace, Node, Process, Settings, Shard, Status
+from shardkv.control.status.status import Compaction, Job, Keyspace, Node, Process, Settings, Shard, SiteStatus, Status
 from shardkv.control.status.zone_status import Zone, ZoneSurvival
 from shardkv.metrics import Latency, Pressure, SlowRequest, SlowRequests
 from shardkv.topology.documents import PlannedMove
@@ -64,6 +64,7 @@ __all__ = [
     "ReplicaStatus",
     "Settings",
     "Shard",
+    "SiteStatus",
     "SlowRequest",
     "SlowRequests",
     "SnapshotStatus",

@@ -30,9 +30,11 @@ from shardkv.control.commands.commands import (
     plan,
 )
 from shardkv.control.commands.losses import loss_advice
+from shardkv.control.commands.roles import DATA_COMMANDS, check_writer
 from shardkv.control.commands.users import describe_users
 from shardkv.control.recovery.recovery import plan_recovery
 from shardkv.control.state.cluster_state import ClusterState
+from shardkv.control.state.standby import summary_in, summary_request
 from shardkv.control.status.certificate_expiry import expiry_warnings, reload_warnings
 from shardkv.control.status.comparison import Compare, Comparison
 from shardkv.control.status.describe import (
@@ -44,6 +46,7 @@ from shardkv.control.status.describe import (
     with_advice,
 )
 from shardkv.control.status.pressure_advice import pressure_findings
+from shardkv.control.status.role_status import with_role
 from shardkv.control.status.status import Compaction, Process, ProcessRole, Status
 from shardkv.errors import InvalidArgument, MetadataUnavailable, ShardKVError, UnknownOperation
 from shardkv.metadata.access_states import AccessStates
@@ -54,8 +57,10 @@ from shardkv.metadata.own_pauses import STARVED_S, has_silent_peers, with_pauses
 from shardkv.metadata.report_poller import NodeReports
 from shardkv.metadata.store import steady_ms, wall_ms
 from shardkv.metrics import Pressure
-from shardkv.topology.documents import METAS, ROUTERS, USERS, NodeDocument
+from shardkv.topology.documents import METAS, READ_ONLY_KEY, ROUTERS, USERS, NodeDocument
 from shardkv.topology.remedies import Advice
+from shardkv.topology.role import StandbySummary
+from shardkv.topology.view import Topology
 from shardkv.transport.single_call import call_once
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import NOTHING, Compact, CompactReply, MetaCompare, MetaPut, MetaTxn, Op
@@ -75,6 +80,8 @@ ANSWER_TIMEOUT_S = 1.0
 """Timeout of a request to another process."""
 REMOVE_KEYSPACES = ("drop_keyspace", "restore_end")
 """A router that has yet to see such a command would refuse requests that are meant for the keyspace's successor."""
+
+_DATA_COMMANDS = {command: name for name, command in (ADMIN_COMMANDS | USER_COMMANDS).items() if name in DATA_COMMANDS}
 
 Handler = Callable[[dict[str, Any]], Awaitable[dict[str, Any]]]
 """Converts arguments to a reply. May raise any ShardKVError, which is returned to the client."""
@@ -109,6 +116,7 @@ class AdminHandlers:
             "user_documents": self._user_documents,
             "forget": partial(self._apply_once, self._forget),
             "backup_view": self._backup_view,
+            "standby_summary": self._standby_summary,
             "backup_done": partial(self._apply_once, partial(backup_done, self._view)),
             "follow_done": partial(self._apply_once, partial(follow_done, self._view)),
             "follow_ended": partial(self._apply_once, partial(follow_ended, self._view)),
@@ -152,7 +160,10 @@ class AdminHandlers:
             if stored is not None and stored.value is not None:
                 reply: dict[str, Any] = msgspec.msgpack.decode(stored.value)["answer"]
                 return reply
-            txn, reply = command(cluster, dict(arguments), wall_ms())
+            own = dict(arguments)
+            guards = [check_writer(cluster.topology, _DATA_COMMANDS[command], own)] if command in _DATA_COMMANDS else []
+            txn, reply = command(cluster, own, wall_ms())
+            txn = MetaTxn([*txn.compares, *guards], txn.puts)
             result = await self._service.apply(self._with_reply(txn, token, reply))
             if result.applied:
                 return reply
@@ -229,7 +240,7 @@ class AdminHandlers:
         """
         entries = await self._service.store.read("")
         documents: dict[str, Any] = {"revision": entries.revision}
-        for entry in entries.entries:
+        for entry in (each for each in entries.entries if each.key != READ_ONLY_KEY):
             prefix, slash, name = entry.key.partition("/")
             document = msgspec.msgpack.decode(entry.value or b"\x80")
             documents.setdefault(prefix if slash else "single", {})[name or prefix] = document
@@ -246,6 +257,22 @@ class AdminHandlers:
     async def _backup_view(self, arguments: dict[str, Any]) -> dict[str, Any]:
         await self._service.catch_up()
         return backup_view(self._view) | {"limits": self._service.limits}
+
+    async def _standby_summary(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        """Read it for a backup, which may lack the right to read keys."""
+        await self._service.catch_up()
+        topology = self._view.topology
+        unknown = StandbySummary(steps=-1, between=[*topology.keyspaces] if topology.role.is_standby else [])
+        return {"standby_summary": await self._summary(topology) or unknown}
+
+    async def _summary(self, topology: Topology) -> StandbySummary | None:
+        """None: the cluster is no standby, or the node with its positions does not answer."""
+        if topology.role.is_standby:
+            with suppress(ShardKVError):
+                shard, request = summary_request(topology)
+                node, address = Identity("node", shard.node), topology.nodes[shard.node].address
+                return summary_in(topology, await _call(node, address, Op.SCAN, request, self._me))
+        return None
 
     async def _jobs(self, arguments: dict[str, Any]) -> dict[str, Any]:
         """Return all jobs, oldest first, or only the job `id`. Raises InvalidArgument if it does not exist."""
@@ -301,11 +328,12 @@ class AdminHandlers:
             store_problem = error.message
         topology, metas, me = self._view.topology, registered_metas(self._view), self._me()
         pressures: dict[str, Pressure] = {}
-        last_reports, processes, certificates, refused = await asyncio.gather(
+        last_reports, processes, certificates, refused, summary = await asyncio.gather(
             self._reports.latest(topology, fresh=fresh),
             self._check_processes(pressures),
             self._access.certificates(),
             refused_scripts(topology, self._me, ANSWER_TIMEOUT_S),
+            self._summary(topology),
         )
         status = describe_status(
             ClusterState(topology, last_reports, steady_ms()),
@@ -335,6 +363,7 @@ class AdminHandlers:
             refused_scripts=refused,
             pressure=pressures,
         )
+        status = with_role(status, topology.role, summary, wall_ms())
         if last_backup(self._view) or last_followed(self._view):
             status = with_advice(status, loss_advice(topology))
         status = msgspec.structs.replace(status, followed=last_followed(self._view))

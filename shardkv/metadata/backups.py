@@ -20,6 +20,7 @@ from shardkv.topology.documents import (
     KEYSPACES,
     LAST_BACKUP_KEY,
     NODES,
+    ROLE_KEY,
     SHARDS,
     USERS,
     WANTED,
@@ -30,7 +31,7 @@ from shardkv.topology.documents import (
 )
 from shardkv.wire.messages import MetaCompare, MetaPut, MetaTxn
 
-_VIEWED = (CLUSTER_KEY, CONTROLLER_SETTINGS, KEYSPACES, NODES, SHARDS, USERS, WANTED)
+_VIEWED = (CLUSTER_KEY, CONTROLLER_SETTINGS, KEYSPACES, NODES, ROLE_KEY, SHARDS, USERS, WANTED)
 
 
 class _Document(msgspec.Struct, forbid_unknown_fields=True):

@@ -6,7 +6,7 @@ returns, and an epoch has one owner and never decreases. Only `meta rebuild` sta
 The news of a node that missed it is counted too, and may replace only shards in doubt.
 
 Jobs, settings and registrations are not compared: no data depends on them. The limits of keyspaces are, since an old
-one may evict.
+one may evict. So is the role, since an old one may allow writes.
 """
 
 from __future__ import annotations
@@ -34,6 +34,8 @@ def lost_change(known: Topology, offered: Topology) -> str:
         return "It lacks what a node has added since the last rebuild."
     if names := later_limits(known, offered):
         return f"It lacks a change of the maximum size of keyspace {names[0]}."
+    if offered.role.changes < known.role.changes:
+        return "It lacks a change of who may write to the cluster."
     has_news = history_of(offered) > history_of(known)
     for number in sorted(offered.shards.changed_since(known.shards)):
         if has_news and _may_be_news(known, offered, number):

@@ -245,6 +245,10 @@ def _add_cluster(out: _Families, snapshot: ClusterSample, status: Status) -> Non
     out.add("job_remaining_seconds", {}, left_s)
     for name, expires_s in status.certificates.items():
         out.add("certificate_expiry_timestamp_seconds", {"process": name}, expires_s)
+    if (site := status.site) is not None:
+        out.add("role", {"role": "rehearsal" if site.is_rehearsal else site.role}, 1)
+        if site.taken_ms:
+            out.add("standby_lag_seconds", {}, max(0, snapshot.at_ms - site.taken_ms) / 1000)
     if status.last_backup is not None:
         age_s = max(0, snapshot.at_ms - status.last_backup.taken_ms) / 1000
         out.add("last_backup_age_seconds", {}, age_s)

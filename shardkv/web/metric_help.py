@@ -111,6 +111,8 @@ CLUSTER = {
         "fire before that."
     ),
     "backup_follow_lag_seconds": "How far `backup follow` is behind, accurate to a minute; missing until it has run.",
+    "role": "1 for the `role`: writable, standby, frozen, superseded or rehearsal; missing if it was never read-only.",
+    "standby_lag_seconds": "Age of the data of a standby; missing until its first copy is complete.",
     "certificate_expiry_timestamp_seconds": "With TLS, the earliest expiry in the certificate chain of each `process`.",
 }
 

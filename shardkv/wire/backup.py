@@ -21,6 +21,8 @@ class BackupPin(Message):
     """For how long the node may hold its writes; see cut_hold.py."""
     on_followers: IntColumn = []
     """The shards that followers will pin. The node holds their writes too, and returns their positions."""
+    checks_moment: bool = False
+    """Whether the sender checks that a standby is at a whole moment. A standby refuses any other cut."""
 
 
 class BackupPinned(Message):

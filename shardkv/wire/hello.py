@@ -30,7 +30,7 @@ from typing import Any
 import msgspec
 
 from shardkv.errors import AuthError, ClusterMismatch, RemoteProtocolError, VersionMismatch
-from shardkv.wire.features import DROPS, FEATURES, SIZES
+from shardkv.wire.features import DROPS, FEATURES, SIZES, STANDBY
 from shardkv.wire.messages import MAGIC, PROTOCOL_VERSION, Hello, Login, Op
 
 CHALLENGE_BYTES = 16
@@ -160,6 +160,7 @@ def check_hello(me: Identity, peer: Hello, *, expected: Identity | None = None) 
     if lacks_features(peer, me.required_features):
         names = {SIZES: "a maximum size for keyspaces", DROPS: "drops of ranges", SIZES | DROPS: "drops of ranges"}
         lacked = names.get(me.required_features & ~peer.features, "transactions or watches")
+        lacked = "standbys" if me.required_features & ~peer.features & STANDBY else lacked
         raise VersionMismatch(
             f"The {peer.role} {peer.name!r} runs a version without {lacked}, which this cluster has enabled.",
             hint=f"Install the version of the {me.role} {me.name!r} on it.",

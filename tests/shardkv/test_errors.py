@@ -11,7 +11,13 @@ from shardkv.errors import BY_CODE, from_wire
 def test_try_again_catches_exactly_the_temporary_refusals():
     caught = {kind for kind in BY_CODE.values() if issubclass(kind, shardkv.TryAgain)}
     retriable = {kind for kind in BY_CODE.values() if kind.retriable}
-    assert caught == retriable | {shardkv.TryAgain, shardkv.DeadlineExceeded, shardkv.LockHeld, shardkv.KeyspaceFull}
+    assert caught == retriable | {
+        shardkv.TryAgain,
+        shardkv.DeadlineExceeded,
+        shardkv.LockHeld,
+        shardkv.KeyspaceFull,
+        shardkv.ReadOnly,
+    }
 
 
 @pytest.mark.parametrize(("code", "base"), [("lock_held", "ConditionFailed"), ("disk_full", "StorageError")])

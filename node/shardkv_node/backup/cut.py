@@ -120,7 +120,9 @@ class CutPins(Pins):
         super().__init__(context)
         self._replicas = replicas
         self._request = request
-        self._held = HeldCut(context, request.routes, b"", None, hold_ms=request.hold_ms)
+        self._held = HeldCut(
+            context, request.routes, b"", None, hold_ms=request.hold_ms, checks_moment=request.checks_moment
+        )
 
     async def pin(self) -> BackupPinned:
         """Hold writes, and pin the shards."""

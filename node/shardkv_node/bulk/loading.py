@@ -204,6 +204,8 @@ def _destination(
     split_at: list[bytes],
     replicas: int | None,
 ) -> _Destination:
+    if not topology.role.is_writable:  # before the build, which may take hours
+        raise topology.role.refusal()
     if partition not in (None, "hash", "range"):
         raise InvalidArgument(f'The partition must be "hash" or "range", got {partition!r}.')
     if split_at and (partition == "hash" or shards is not None):

@@ -163,6 +163,8 @@ class ManyScans:
     def handle(self, connection: ServerConnection, call: Call, deadline: float | None) -> None:
         request = ScanMany.decode(call.payload)
         request.check(self._limits)
+        if request.for_transaction:
+            self._topology().role.check_transactions()
         shards = checked_shards(request)
         self._ownership.tablets_of(request.shards)
         if connection.postpone(call, deadline):

@@ -214,6 +214,7 @@ class Reconciler:
         await self._stop_tasks_except(joined)
         changes_tablets = any(isinstance(step, Create | Adopt | Salvage | Drop | Unfence) for step in steps)
         must_save = changes_tablets or ends_eviction(self._carried_out or topology, topology)  # Z3 of ../sizes/
+        must_save |= (self._carried_out or Topology()).role != topology.role  # a rebuild must find it
         if must_save or self._joins_rewrite(joined.values()) or self._has_new_replicas(diff):
             await self._save()
         elif self._has_new_epochs(diff):

@@ -331,7 +331,8 @@ class KeyspaceSize:
         uses, admission = self.add_up(), self.admission
         self._heard = {use.shard: self._heard[use.shard] for use in uses if use.shard in self._heard}
         limit = admission.limit
-        if limit.evicts and admission.total - self._owed_bytes > limit.max_bytes:
+        may_evict = limit.evicts and not self._tools.context.committer.read_only
+        if may_evict and admission.total - self._owed_bytes > limit.max_bytes:
             self._order_evictions(uses)
         if self._loop.time() >= self._unsure_until or not any(use.is_counting for use in uses):
             admission.is_unsure = False

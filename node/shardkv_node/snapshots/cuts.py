@@ -52,7 +52,13 @@ class HeldCut:
         budget: HoldBudget | None = None,
         *,
         hold_ms: int = 0,
+        checks_moment: bool = False,
     ) -> None:
+        if context.views.newest.role.is_standby and not checks_moment:  # Y4
+            raise ShardUnavailable(
+                "This cluster is a standby, but the router or command that takes this cut does not know that.",
+                hint="If that lasts, upgrade the command.",
+            )
         self._context = context
         self._periods = [context.ownership.period_at(route) for route in routes]
         self._range = start, stop

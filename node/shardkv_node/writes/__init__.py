@@ -8,6 +8,7 @@
     committer     forms a group, and has it logged, replicated and applied
     claims        makes writes wait for the transactions that hold their keys
     sizes         what the committer asks of the keyspaces with a maximum size
+    read_only     refuses the writes to a standby, except those of its applier
     lanes         the groups in flight: one, and more only for writes that need a slow follower
     lane_stages   how many writes each lane takes from the server's waiting room
 

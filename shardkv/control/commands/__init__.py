@@ -4,6 +4,7 @@
     cluster_replicas, users  the number of replicas of the whole cluster; users and their rights
     host_removal             the removal of all nodes of a machine
     sizes                    the maximum size of a keyspace
+    roles                    who may write: programs, the applier of a standby, or no client
     restore, losses          the transactions of a restore; the record of accepted losses
 
 Invariant: a command only returns its transaction. shardkv/metadata/admin_handlers.py applies it, at most once however

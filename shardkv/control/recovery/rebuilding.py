@@ -27,6 +27,7 @@ from shardkv.topology.documents import (
     JOB_ID_COUNTER,
     JOBS,
     KEYSPACES,
+    ROLE_KEY,
     SHARD_ID_COUNTER,
     SHARD_IDS_KEY,
     SHARDS,
@@ -133,7 +134,8 @@ def news(current: Topology, saved: Topology, refuted: Collection[int] = ()) -> I
         unknown = [each for each in group.theirs if each.id not in current.shards and not has_ended(current, each.id)]
         obsolete += [shard.id for shard in unknown if shard.dropped or _has_ended(shard.keyspace, current, saved)]
         parts.append(_passed_over(group, unknown, current, saved) if is_newer or unknown else {})
-    return filter(None, [_counters(current, saved, obsolete), *_limits(current, saved), *parts])
+    role: Documents = {ROLE_KEY: saved.role} if saved.role.changes > current.role.changes else {}
+    return filter(None, [_counters(current, saved, obsolete), role, *_limits(current, saved), *parts])
 
 
 def _limits(current: Topology, saved: Topology) -> Iterator[Documents]:

@@ -13,9 +13,9 @@ from shardkv.errors import InvalidArgument, UnavailableError
 from shardkv.topology.documents import DROP_COUNTER
 from shardkv.topology.remedies import refusal
 from shardkv.topology.view import Topology
-from shardkv.wire.features import DROPS, TRANSACTIONS, WATCH
+from shardkv.wire.features import DROPS, STANDBY, TRANSACTIONS, WATCH
 
-GATED = {TRANSACTIONS: "transactions and snapshots", WATCH: "watches", DROPS: "drops of ranges"}
+GATED = {TRANSACTIONS: "transactions and snapshots", WATCH: "watches", DROPS: "drops of ranges", STANDBY: "standbys"}
 
 
 class FeatureGate:
@@ -31,6 +31,7 @@ class FeatureGate:
         self._topology = topology
         # D8: earlier releases may join a cluster until its first drop.
         wanted = [feature for feature in GATED if feature != DROPS or DROP_COUNTER in topology.counters]
+        wanted = [feature for feature in wanted if feature != STANDBY or topology.role.changes]
         new = sum(
             feature
             for feature in wanted

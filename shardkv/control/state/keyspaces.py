@@ -52,6 +52,7 @@ def create_keyspace(
     running: Collection[str] | None = None,
     sites: Mapping[str, NodeSite] | None = None,
     limit: SizeLimit | None = None,
+    restored_from: str = "",
 ) -> MetaTxn:
     """Return the first transaction of a new keyspace; `place_piece` returns the others.
 
@@ -73,7 +74,7 @@ def create_keyspace(
         replicas = topology.cluster.replicas if topology.cluster is not None else 1
     check_replicas(topology, replicas, len(active_nodes(topology)))
     nodes = active_nodes(topology) if running is None else running_first(active_nodes(topology), running, replicas)
-    return _first_piece(topology, name, partition, shards, split_at, replicas, nodes, sites, limit)
+    return _first_piece(topology, name, partition, shards, split_at, replicas, nodes, sites, limit, restored_from)
 
 
 def active_nodes(topology: Topology) -> list[str]:
@@ -111,6 +112,7 @@ def _first_piece(
     nodes: list[str],
     sites: Mapping[str, NodeSite] | None,
     limit: SizeLimit | None = None,
+    restored_from: str = "",
 ) -> MetaTxn:
     """Reserve shard ids, and place the first shards."""
     split_keys = sorted(set(split_at) - {b""})
@@ -127,6 +129,7 @@ def _first_piece(
         replicas=replicas,
         first_id=placing.first_id,
         limit=limit,
+        restored_from=restored_from,
         size_changes=int(limit is not None),
     )
     builder.put(f"{KEYSPACES}{name}", keyspace)

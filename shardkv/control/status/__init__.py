@@ -10,6 +10,7 @@
                                 one subject of advice each
     machine_names, machine_status
                                 the machine of each process, and whether its loss is survived
+    role_status                 whether the cluster is read-only, and how far a standby is behind
     open_snapshots              the snapshots of clients, and the disk space that they keep
     keyspace_sizes              the fields and the advice for keyspaces with a maximum size
     comparison, recorded_range, hot_keys

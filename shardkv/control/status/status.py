@@ -35,6 +35,7 @@ from shardkv.topology.documents import (
     WhenFull,
 )
 from shardkv.topology.remedies import Advice, Step
+from shardkv.topology.role import RoleState
 
 ProcessRole = Literal["meta", "router", "etcd"]
 NodeState = Literal["serving", "not answering", "not joined", "removed"]
@@ -303,6 +304,24 @@ class Process(msgspec.Struct, frozen=True, omit_defaults=True):
     """For a router or metadata process: the machine that its variable SHARDKV_MACHINE names, if any."""
 
 
+class SiteStatus(msgspec.Struct, frozen=True):
+    """The role of a cluster that is or has been read-only."""
+
+    role: RoleState
+    """writable, standby, frozen (about to become a standby) or superseded (its standby was promoted)."""
+    peer: str
+    """The id of the cluster that takes the writes instead. Empty if this one does."""
+    location: str
+    """The location that a standby reads."""
+    is_rehearsal: bool
+    """Whether it was promoted only as a rehearsal."""
+    taken_ms: int | None
+    """The source's time up to which a standby has all keyspaces. 0: its first copy is not complete. None: it is no
+    standby, or its position cannot be read."""
+    copying: list[str]
+    """The keyspaces that a standby is copying from a backup."""
+
+
 class Status(msgspec.Struct, frozen=True, omit_defaults=True):
     """The status of the whole cluster."""
 
@@ -359,6 +378,8 @@ class Status(msgspec.Struct, frozen=True, omit_defaults=True):
     """The open snapshots, the oldest first."""
     pressure: dict[str, Pressure] = {}
     """The nodes and routers that are overloaded or short of memory."""
+    site: SiteStatus | None = None
+    """Whether it is a standby, and how far behind. None if it has never been read-only."""
 
 
 Settings = ControllerSettings

@@ -14,7 +14,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from shardkv.errors import AuthError, DiskFull, KeyspaceFull, ShardKVError
+from shardkv.errors import AuthError, DiskFull, KeyspaceFull, ReadOnly, ShardKVError
 from shardkv.layers.aio import AsyncRawReader, AsyncRawStore
 from shardkv.tables.aio.definitions import DefinitionCopy, new_reading, read_copy, replace_readings
 from shardkv.tables.aio.notes import compare_noted, note_misreads
@@ -76,7 +76,7 @@ async def require_agreement(
             await _record_agreement(store, table, name, index, mark, on_step)
             return False
         had_notes = await compare_noted(store, table, name, index, reading, known)
-    except (AuthError, KeyspaceFull, DiskFull) as error:
+    except (AuthError, KeyspaceFull, DiskFull, ReadOnly) as error:
         notes = "" if reading is None else reading.notes
         if notes not in known.unrecorded:
             with suppress(AuthError):

@@ -8,7 +8,7 @@ from __future__ import annotations
 import time
 from contextlib import suppress
 
-from shardkv.errors import AuthError, ConditionFailed, KeyspaceFull, ShardKVError
+from shardkv.errors import AuthError, ConditionFailed, KeyspaceFull, ReadOnly, ShardKVError
 from shardkv.layers.aio import AsyncRawStore
 
 LEASE_S = 10.0
@@ -36,7 +36,7 @@ class AsyncTableLease:
             return False
         except AuthError:  # it can still check an index that is ready
             pass
-        except KeyspaceFull:  # the same, but a new index would stay unfinished
+        except (KeyspaceFull, ReadOnly):  # the same, but a new index would stay unfinished
             if not is_stored:
                 raise
         return True

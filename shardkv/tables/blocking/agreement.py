@@ -8,7 +8,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from shardkv.errors import AuthError, DiskFull, KeyspaceFull, ShardKVError
+from shardkv.errors import AuthError, DiskFull, KeyspaceFull, ReadOnly, ShardKVError
 from shardkv.layers.blocking import RawReader, RawStore
 from shardkv.tables.blocking.definitions import DefinitionCopy, new_reading, read_copy, replace_readings
 from shardkv.tables.blocking.notes import compare_noted, note_misreads
@@ -70,7 +70,7 @@ def require_agreement(
             _record_agreement(store, table, name, index, mark, on_step)
             return False
         had_notes = compare_noted(store, table, name, index, reading, known)
-    except (AuthError, KeyspaceFull, DiskFull) as error:
+    except (AuthError, KeyspaceFull, DiskFull, ReadOnly) as error:
         notes = "" if reading is None else reading.notes
         if notes not in known.unrecorded:
             with suppress(AuthError):

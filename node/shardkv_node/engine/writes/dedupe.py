@@ -321,9 +321,9 @@ def _merge_records(one: DedupeRecord, other: DedupeRecord) -> DedupeRecord:
     if one.covers is not None or other.covers is not None:
         return _unknown_outcome(one)
     refusal = one.refusal or other.refusal
-    if refusal and refusal[0] == _KEYSPACE_FULL and (one.version or other.version):
+    if refusal and refusal[0] in (_KEYSPACE_FULL, "read_only") and (one.version or other.version):
         # Each part of a plain batch has its own result, but a record holds only one.
-        message = "A part of the write was applied, and the keyspace had no room for another part."
+        message = "A part of the write was applied, and the keyspace was full or read-only for another part."
         refusal = (OutcomeUnknown.code, message, {}, "Read the keys before writing them again.")
     version = 0 if refusal else max(one.version, other.version)
     known, hashes = set(one.hashes()), other.hashes()

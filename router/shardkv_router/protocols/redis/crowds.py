@@ -14,7 +14,7 @@ from collections.abc import Iterable, Sequence
 from types import SimpleNamespace
 from typing import Any, cast
 
-from shardkv.errors import AuthError, KeyspaceFull, RequestError, ShardKVError, is_behind
+from shardkv.errors import AuthError, KeyspaceFull, ReadOnly, RequestError, ShardKVError, is_behind
 from shardkv.security.access import Rights
 from shardkv.transport.admission import ConnectionLoad
 from shardkv.transport.server import Server
@@ -217,7 +217,7 @@ class RedisConnection(TextConnection):
         self._crowd = None
         must_wait = is_behind(error) and not self.may_have_left
         if not must_wait and not isinstance(
-            error, RequestError | AuthError | KeyspaceFull
+            error, RequestError | AuthError | KeyspaceFull | ReadOnly
         ):  # its time is up, or it may be applied
             self._redis.totals.commands += 1
             self.leave_with(self._session.encode_error(error))

@@ -1,0 +1,141 @@
+"""The commands that change who may write to a cluster. shardkv/standby/STANDBY.md has the rules.
+
+Invariant: a role replaces only the one that its sender has seen.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from msgspec.structs import replace
+
+from shardkv.control.commands.restore import SCRATCH, stagings
+from shardkv.control.planning.placement import outdated_processes, upgrade_hint
+from shardkv.control.recovery.terms import grant_term, safe_term
+from shardkv.control.shards.meta_txn import MetaTxnBuilder
+from shardkv.control.state import keyspaces
+from shardkv.control.state.cluster_state import ClusterState
+from shardkv.errors import ConditionFailed, InvalidArgument, ShardUnavailable
+from shardkv.names import check_name
+from shardkv.topology.documents import KEYSPACES, READ_ONLY_KEY, ROLE_KEY, USERS
+from shardkv.topology.remedies import Step, refusal
+from shardkv.topology.role import RoleDocument
+from shardkv.topology.users import UserDocument
+from shardkv.topology.view import Topology
+from shardkv.wire.features import STANDBY
+from shardkv.wire.messages import MetaCompare, MetaPut, MetaTxn
+
+DATA_COMMANDS = frozenset(
+    ("create_keyspace", "drop_keyspace", "drop_range", "set_size", "restore_begin", "restore_swap", "copy_user")
+)
+"""In a read-only cluster, these need the argument `writer`."""
+LOCATIONS_KEPT = 4
+
+
+def check_writer(topology: Topology, command: str, arguments: dict[str, Any]) -> MetaCompare:
+    """Take `writer` from the arguments, and raise ReadOnly unless it may change data (Y2).
+
+    Returns the comparison that keeps that true until the command is applied.
+    """
+    role, writer = topology.role, arguments.pop("writer", b"")
+    if writer and writer != role.writer:
+        raise role_changed()
+    frees_staging = command == "drop_keyspace" and any(
+        each.name == arguments.get("name") for each, _ in stagings(topology)
+    )
+    if not (role.is_writable or writer or frees_staging):
+        raise role.refusal()
+    return MetaCompare(ROLE_KEY, topology.revision_of(ROLE_KEY))
+
+
+def role_changed() -> ConditionFailed:
+    return ConditionFailed(
+        "Another command has changed who may write to this cluster.", hint="See `shardkv cluster status`."
+    )
+
+
+def set_role(cluster: ClusterState, *, role: RoleDocument) -> tuple[MetaTxn, dict[str, Any]]:
+    """Store a changed copy of the current role. The keyspace that it names is created or dropped with it."""
+    cluster.require_current()
+    topology = cluster.topology
+    before = topology.role
+    if role.changes != before.changes:
+        raise role_changed()
+    builder = MetaTxnBuilder(topology)
+    if role.term_min != before.term_min:  # Y5
+        role = replace(role, term_min=max(role.term_min, safe_term(cluster)))
+        grant_term(builder, role.term_min)
+    role = replace(role, changes=role.changes + 1, followed_into=before.followed_into if role.is_standby else [])
+    if before.keyspace != role.keyspace and before.keyspace in topology.keyspaces:
+        builder.put(
+            f"{KEYSPACES}{before.keyspace}", replace(topology.keyspace_documents[before.keyspace], dropped=True)
+        )
+    txn = _storing(builder, role)
+    if role.keyspace and role.keyspace not in topology.keyspace_documents:
+        created = _positions_keyspace(cluster, role.keyspace)
+        txn = MetaTxn([*txn.compares, *created.compares], [*txn.puts, *created.puts])
+    return txn, {"role": role}
+
+
+def _positions_keyspace(cluster: ClusterState, name: str) -> MetaTxn:
+    """It has as many replicas as any other keyspace, and backups omit it."""
+    topology = cluster.topology
+    assert topology.cluster is not None
+    replicas = max([topology.cluster.replicas, *(each.replicas for each in topology.keyspace_documents.values())])
+    return keyspaces.create_keyspace(
+        topology,
+        name,
+        shards=1,
+        replicas=replicas,
+        running=cluster.available_nodes(),
+        sites=cluster.sites,
+        restored_from=f"standby{SCRATCH}",
+    )
+
+
+def _storing(builder: MetaTxnBuilder, role: RoleDocument) -> MetaTxn:
+    if names := outdated_processes(builder.topology, STANDBY):
+        problem = f"These processes run a version without standbys: {', '.join(names)}."
+        raise refusal(InvalidArgument, problem, upgrade_hint(builder.topology, STANDBY), detail={"processes": names})
+    builder.put(ROLE_KEY, role)
+    txn = builder.txn()
+    return MetaTxn(txn.compares, [*txn.puts, MetaPut(READ_ONLY_KEY, None if role.is_writable else b"\x80")])
+
+
+def confirm_role(cluster: ClusterState) -> tuple[MetaTxn, dict[str, Any]]:
+    """Raise ShardUnavailable until the role is known to every node that serves a shard, or could take one over."""
+    topology = cluster.topology
+    in_sync = {node for shard in topology.shards.values() if not shard.dropped for node in shard.isr}
+    unreported = cluster.unreported(topology.revision_of(ROLE_KEY))
+    if behind := sorted(unreported & in_sync):
+        problem = f"Not all nodes know yet who may write: {', '.join(behind)}."
+        raise refusal(ShardUnavailable, problem, (Step("start", behind), ", or ", Step("connect", behind), "."))
+    return MetaTxn([], []), {}
+
+
+def supersede(topology: Topology, *, successor: str, changes: int) -> MetaTxn:
+    """Make the cluster read-only, because its standby was promoted (Y7). `changes`: of the role that was judged."""
+    role = topology.role
+    if changes != role.changes or role.is_standby:
+        raise role_changed()
+    after = replace(role, state="superseded", peer=successor, writer=b"", is_switching=False, changes=changes + 1)
+    return _storing(MetaTxnBuilder(topology), after)
+
+
+def note_location(topology: Topology, *, location: str) -> MetaTxn:
+    """Record where a standby is being followed, so that a switch finds its way back."""
+    role, builder = topology.role, MetaTxnBuilder(topology)
+    if role.is_standby and location not in role.followed_into:
+        builder.put(ROLE_KEY, replace(role, followed_into=[*role.followed_into, location][-LOCATIONS_KEPT:]))
+    return builder.txn()
+
+
+def copy_user(topology: Topology, *, name: str, user: UserDocument | None) -> MetaTxn:
+    """Make a user what it is in the source of this standby. None: it was removed there."""
+    builder = MetaTxnBuilder(topology)
+    key = f"{USERS}{check_name(name, 'user')}"
+    if user is None:
+        builder.delete(key)
+    else:
+        builder.put(key, replace(user, name=name))
+    return builder.txn()
