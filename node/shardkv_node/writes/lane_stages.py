@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 from time import monotonic
 
-from shardkv.transport.loop import tick_of
+from shardkv.transport.loop import USUAL_LAG_S, tick_of
 from shardkv.transport.stages import ROW_BYTES, TimedStage
 from shardkv_node.engine.write_admission import SLOWED
 from shardkv_node.writes.lanes import Lane, Lanes
@@ -21,8 +21,8 @@ from shardkv_node.writes.write_queue import GROUP_BYTES, queued_size
 ROWS_MIN = 2048
 ROWS_MAX = 4 * GROUP_BYTES // ROW_BYTES
 """Bounds of the length of a queue."""
-GROUPS_PER_COMMIT = 4
-"""The slack of the event loop is that of a commit, which takes about as long as this many groups."""
+TURNS_PER_GROUP = 12
+"""A replicated group takes up to about this many turns of the event loop, and a lag delays each."""
 TIMED_FROM_S = 0.02
 """A quicker group is not measured while its queue may have the full length, since that would change nothing."""
 
@@ -64,6 +64,7 @@ class LaneStages:
         if seconds > TIMED_FROM_S or stage.latency_s > TIMED_FROM_S or stage.limit < ROWS_MAX:
             rows = sum(map(queued_size, items)) // ROW_BYTES
             is_one_frame = len(items) == 1 and not items[0].patience_of_rows
-            stage.note_finished(rows, seconds, self._tick.slack_s / GROUPS_PER_COMMIT, is_one_request=is_one_frame)
+            lost_s = TURNS_PER_GROUP * max(0.0, self._tick.lag_s - USUAL_LAG_S)
+            stage.note_finished(rows, seconds, lost_s, is_one_request=is_one_frame)
         if stage.on_room is not None:
             stage.on_room()
