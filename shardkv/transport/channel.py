@@ -108,6 +108,11 @@ _FINAL_PROBLEMS = (AuthError, ClientClosed, ClusterMismatch, VersionMismatch)
 _Greeted = tuple[Address, "_ChannelProtocol", Hello]
 
 
+def sender_clock() -> int:
+    """Return the clock that a request would get if it were sent now."""
+    return (monotonic_ns() + EPOCH_NS) // 1_000_000 << COUNTER_BITS
+
+
 class Channel:
     """A connection to one process, which may have several addresses.
 

@@ -170,6 +170,9 @@ class WaitingRoom:
             used = allowed - max(0, min((line.rows_left for line in lines), default=allowed))
             fitting = used * 2 * turn_s / (turn_s + elapsed_s)
             rows = fitting if elapsed_s > turn_s else max(allowed, fitting)
+            if turn_s == STAGED_TURN_S and not used:
+                # Nothing has started, so the turn was long for another reason. Smaller groups would only cost more.
+                rows = max(rows, min(allowed, IDLE_ROWS))
             self._allowances[turn_s] = min(max(rows, ALLOWANCE_MIN if is_busy else IDLE_ROWS), ALLOWANCE_MAX)
 
     def _take(self, line: WaitingLine, now: float, batch: list[Incoming]) -> None:
@@ -214,6 +217,8 @@ class WaitingRoom:
         message = f"{self._name()} has more {stage} than it can finish in time, so it did not start this request."
         refusal = overloaded(message, retry_after_s=RETRY_AFTER_S)
         refusal.detail["behind"] = stage
+        if line.is_ranked and line in self._by_work.values():  # the other lines concern only some shards or rows
+            refusal.detail["lasting"] = True
         self._refused[stage] += len(late)
         for connection, request, _ in late:
             connection.fail(request.id, refusal)

@@ -85,6 +85,28 @@ def flood_of_reads_through_a_router():
     return _flood_of_reads(direct=False)
 
 
+def client_spares_an_overloaded_node_and_no_other():
+    s = Stage()
+    restore = _let_requests_take_time()
+    peak = 1 / REQUEST_S
+
+    def read(db, number):
+        prefix = s.a if number % 50 else s.b
+        return db.get_many([prefix + b"%d" % key for key in range(20)])
+
+    def refusals_of_nodes():
+        return sum(each.refused["reads"] for each in s.admin.status().pressure.values())
+
+    outcomes, flood = _offer(read, 6 * peak, 10)
+    s.story.wait(flood.done, 15)
+    counts = Counter(outcomes.values())
+    expect(counts[None] > 0.6 * 10 * peak, f"A client keeps back too much: {counts}")
+    expect(refusals_of_nodes() < counts[Overloaded] / 2, f"A node must refuse {refusals_of_nodes()} itself: {counts}")
+    expect(not any(outcomes[number] for number in outcomes if not number % 50), "Calls for another node are refused.")
+    restore()
+    return s.end()
+
+
 def refused_writes_and_commits_have_no_effect():
     s = Stage(3)
     restore = _let_requests_take_time()
