@@ -250,4 +250,4 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The TLS certificate of {{ $labels.process }}, or a CA in its chain, expires within 30 days."
-          description: "Replace the files; see docs/security.md. `shardkv cluster status` says if they were refused."
+          description: "After `host up`, run `shardkv host renew-certificates --join cluster.join` on each machine. After `cluster up --secure`, run `shardkv cluster renew-certificate`. Otherwise replace the files; see docs/security.md."

@@ -59,7 +59,7 @@ def run(*, meta: str, reuse_port: bool, own_port: int | None, lua: bool | None, 
             require_extras(["lua"])
         if given["old_access"]:
             settings["old_access"] = msgspec.json.decode(given["old_access"], type=OldAccess)
-            settings["old_owner"] = OwnerFile(settings["secret"], config.tls.ca_file, config.tls.name)
+            settings["old_owner"] = OwnerFile(settings["secret"].current()[-1], config.tls.ca_file, config.tls.name)
         shares = share_open_files(config.limits)
         router_settings = RouterSettings(
             **settings,

@@ -16,6 +16,7 @@
     upkeep.py        `host restart`, `upgrade` and `remove`
     old_cluster.py   what `--adopt` keeps of a cluster of `cluster up`
     adoption.py      the stages of `--adopt`
+    renewal.py       `host secret` and `renew-certificates`
     helm_hooks.py    the upgrade jobs of the Helm chart
 
 The *founders* are the machines with etcd and a metadata process. Every machine has nodes and routers.

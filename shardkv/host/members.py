@@ -28,6 +28,8 @@ TIMEOUT_S = 5.0
 CHANGE_TIMEOUT_S = 40.0
 """etcd refuses a change of its members until they have been connected for some seconds."""
 RETRY_S = 0.5
+_EXPIRED = 10
+"""X509_V_ERR_CERT_HAS_EXPIRED of OpenSSL."""
 _FAILURES = (OSError, http.client.HTTPException, msgspec.MsgspecError)
 
 
@@ -106,6 +108,11 @@ class Members:
             body, date = self._request(address, ETCD_PEER_PORT, "/members")
             members = msgspec.json.decode(body, type=list[Member])
         except ssl.SSLCertVerificationError as error:
+            if error.verify_code == _EXPIRED:
+                raise InvalidArgument(
+                    f"The certificate of etcd on {address} has expired, unless the clock of this machine is wrong.",
+                    hint="Run `shardkv host renew-certificates --join cluster.join` on each machine.",
+                ) from None
             raise InvalidArgument(
                 f"{address} runs an etcd whose certificate is not valid for this cluster: {error.verify_message}.",
                 hint="If it is already set up, pass its cluster's join file with --join. Otherwise, check the clocks.",

@@ -101,6 +101,25 @@ def ensure_certificates(directory: Path, config: Config) -> None:
         ) from error
 
 
+def renew_certificate(directory: Path) -> Path:
+    """Issue the certificate again, and return its path. Raises ShardKVError."""
+    from shardkv.security.certificates import KeyPair, renewed
+
+    ca_file, cert_file, key_file = (directory / name for name in SECURE_FILES)
+    hint = "Pass the directory of `cluster up --secure` with --data-dir. Replace a certificate of your own yourself."
+    try:
+        if key_file.stat().st_uid != os.geteuid():  # the cluster could not read the new key
+            raise LaunchError(f"{key_file} belongs to another user.", hint="Run the command as that user.")
+        issued = renewed(KeyPair.read(ca_file, ca_file.with_suffix(".key")), cert_file.read_text("ascii", "replace"))
+        if issued is None:
+            raise LaunchError(f"{cert_file} is not from the CA in {ca_file}.", hint=hint)
+        cert_file.unlink()  # a crash must not leave it beside the new key
+        issued.write(cert_file, key_file)
+    except OSError as error:
+        raise LaunchError(f"Cannot renew the certificate: {error.filename}: {error.strerror}.", hint=hint) from error
+    return cert_file
+
+
 def certificate_names(config: Config) -> list[str]:
     """Return the names and addresses by which clients may reach the routers."""
     bind, advertise = config.cluster.bind, config.cluster.advertise

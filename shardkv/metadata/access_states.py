@@ -1,4 +1,4 @@
-"""Asks the processes of a cluster whether a change of users has reached them, and when their certificates expire."""
+"""Asks the processes of a cluster whether a change of users has reached them, and about their credentials."""
 
 from __future__ import annotations
 
@@ -6,9 +6,11 @@ import asyncio
 from collections.abc import Callable
 from time import monotonic
 
+from shardkv.control.status.secret_change import with_old_secret
 from shardkv.errors import ShardKVError
 from shardkv.metadata.meta_addresses import registered_metas
-from shardkv.metadata.store import StoreView
+from shardkv.metadata.store import StoreSpec, StoreView
+from shardkv.platform.secret_file import SecretFile
 from shardkv.transport.single_call import call_once
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import AccessState, Op
@@ -20,12 +22,20 @@ CERTIFICATES_CACHE_S = 5.0
 class AccessStates:
     """Processes that do not answer in time are skipped."""
 
-    def __init__(self, view: StoreView, me: Callable[[], Identity]) -> None:
+    def __init__(self, view: StoreView, me: Callable[[], Identity], etcd: StoreSpec | None = None) -> None:
+        """`etcd`: the store, if it has TLS."""
+        self._etcd = etcd
+        self._member_expiries: dict[str, int] = {}
         self._view = view
         self._me = me
+        self._states: dict[str, AccessState] = {}
+        """The last answer of each process."""
         self._expiries: dict[str, int] = {}
         self.certificate_problems: dict[str, str] = {}
         """Why processes have not loaded their changed TLS files, as of the last `certificates`."""
+        self.secret_ids: dict[str, list[str]] = {}
+        self.secret_problems: dict[str, str] = {}
+        """As of the same call."""
         self._fresh_until = 0.0
 
     async def wait_for_users(self) -> None:
@@ -34,22 +44,43 @@ class AccessStates:
 
     async def certificates(self) -> dict[str, int]:
         """Return the Unix time at which the certificate of each process expires. A silent one keeps its last answer."""
-        if self._me().tls is not None and monotonic() >= self._fresh_until:
+        if monotonic() >= self._fresh_until and self._has_questions():
             metas = {Identity("meta", name): address for name, address in registered_metas(self._view).items()}
             processes = self._routers_and_nodes() | metas
-            states = await self._ask_all(processes, 0)
-            self._expiries = {
-                process.name: expiry
-                for process, state in zip(processes, states, strict=True)
-                if (expiry := state.certificate_expires_s if state else self._expiries.get(process.name)) is not None
-            }
-            self.certificate_problems = {
-                process.name: problem
-                for process, state in zip(processes, states, strict=True)
-                if (problem := state.certificate_problem if state else self.certificate_problems.get(process.name))
-            }
+            states, _ = await asyncio.gather(self._ask_all(processes, 0), self._ask_members())
+            self._take({process.name: state for process, state in zip(processes, states, strict=True)})
             self._fresh_until = monotonic() + CERTIFICATES_CACHE_S
-        return self._expiries
+        return self._expiries | self._member_expiries
+
+    def _has_questions(self) -> bool:
+        """Without certificates, processes are asked only during a change of the secret."""
+        me = self._me()
+        if me.tls is not None or self._etcd is not None or len(me.secrets()) > 1:
+            return True
+        has_problem = isinstance(me.secret, SecretFile) and me.secret.problem
+        return bool(has_problem or self.secret_problems or with_old_secret(self.secret_ids))
+
+    def _take(self, answers: dict[str, AccessState | None]) -> None:
+        ids = {name: state.secret_ids if state else [] for name, state in answers.items()}
+        self.secret_ids = {name: own for name, own in ids.items() if own is not None}
+        self._states = {name: last for name, state in answers.items() if (last := state or self._states.get(name))}
+        self._expiries, self.certificate_problems, self.secret_problems = {}, {}, {}
+        for name, state in self._states.items():
+            if state.certificate_expires_s is not None:
+                self._expiries[name] = state.certificate_expires_s
+            if state.etcd_certificate_expires_s is not None:
+                self._expiries[f"{name} for etcd"] = state.etcd_certificate_expires_s
+            if state.certificate_problem:
+                self.certificate_problems[name] = state.certificate_problem
+            if state.secret_problem:
+                self.secret_problems[name] = state.secret_problem
+
+    async def _ask_members(self) -> None:
+        """A silent member is left out: it may have been replaced."""
+        if self._etcd is not None and self._etcd.tls_files is not None:
+            from shardkv.metadata.etcd_certificates import member_expiries  # it loads OpenSSL
+
+            self._member_expiries = await member_expiries(self._etcd.endpoints, self._etcd.tls_files)
 
     def _routers_and_nodes(self) -> dict[Identity, str]:
         topology = self._view.topology

@@ -35,7 +35,7 @@ from shardkv.control.commands.users import describe_users
 from shardkv.control.recovery.recovery import plan_recovery
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.state.standby import summary_in, summary_request
-from shardkv.control.status.certificate_expiry import expiry_warnings, reload_warnings
+from shardkv.control.status.certificate_expiry import expiry_warnings, reload_warnings, renewal_of
 from shardkv.control.status.comparison import Compare, Comparison
 from shardkv.control.status.describe import (
     describe_job,
@@ -47,6 +47,7 @@ from shardkv.control.status.describe import (
 )
 from shardkv.control.status.pressure_advice import pressure_findings
 from shardkv.control.status.role_status import with_role
+from shardkv.control.status.secret_change import secret_warnings
 from shardkv.control.status.status import Compaction, Process, ProcessRole, Status
 from shardkv.errors import InvalidArgument, MetadataUnavailable, ShardKVError, UnknownOperation
 from shardkv.metadata.access_states import AccessStates
@@ -95,7 +96,7 @@ class AdminHandlers:
         self._view = service.view
         self._me = service.me
         self._reports = NodeReports(me=service.me)
-        self._access = AccessStates(service.view, service.me)
+        self._access = AccessStates(service.view, service.me, service.secure_etcd)
 
         self._commands: dict[str, Handler] = {
             "topology": self._topology,
@@ -345,9 +346,11 @@ class AdminHandlers:
             if node.state == "serving" and (report := last_reports[node.name].report) and report.pressure:
                 pressures[node.name] = report.pressure
         problems = self._access.certificate_problems
+        by_host_up = any(meta.by_host_up for meta in topology.metas.values())
         warnings = [
             *reload_warnings(problems),
-            *expiry_warnings(certificates, wall_ms() / 1000),
+            *expiry_warnings(certificates, wall_ms() / 1000, renewal_of(topology)),
+            *secret_warnings(self._access.secret_ids, self._access.secret_problems, by_host_up=by_host_up),
             *script_warnings(refused),
             *(
                 " ".join(finding)
@@ -360,6 +363,7 @@ class AdminHandlers:
             status,
             certificates=certificates,
             certificate_problems=problems,
+            secret_ids=self._access.secret_ids,
             refused_scripts=refused,
             pressure=pressures,
         )

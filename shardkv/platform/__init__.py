@@ -3,6 +3,7 @@
     system              the calls that differ between Linux, macOS and Windows
     paths, data_directory, git_ignore, disk_room
                         directories, their locks and small files, and full disks
+    secret_file         follows the file with the cluster's secret
     no_wait             reads that do not wait for the disk
     memory              a node's share of the memory of its machine and control groups
     forks, interpreter  notice a fork; start another Python process

@@ -305,11 +305,17 @@ def decode_state(
 SECRET_VARIABLE = "SHARDKV_SECRET_FILE"
 """Environment variable with the path of the file, for commands and `Admin`."""
 SECRET_BYTES = 32
-_SECRET = re.compile(rf"[0-9a-fA-F]{{{2 * SECRET_BYTES}}}\s*", re.ASCII)
+_SECRET = f"[0-9a-fA-F]{{{2 * SECRET_BYTES}}}"
+_SECRETS = re.compile(rf"{_SECRET}(\s+{_SECRET})?\s*", re.ASCII)
 
 
 def read_secret(path: str | Path) -> bytes:
-    """Read the secret from a file. Raises AuthError, also if other users can read it.
+    """Return the first secret of a file. Raises AuthError."""
+    return read_secrets(path)[0]
+
+
+def read_secrets(path: str | Path) -> tuple[bytes, ...]:
+    """Read the secret; during a change, the old and the new one. Raises AuthError, also if other users can read them.
 
     Root may let a group read its file, as Kubernetes does with `fsGroup`.
     """
@@ -324,12 +330,12 @@ def read_secret(path: str | Path) -> bytes:
         raise AuthError(f"The secret {path} cannot be read: {error.strerror}.") from error
     if system.is_open_to_others(status.st_mode & ~0o040 if status.st_uid == 0 else status.st_mode):
         raise AuthError(f"Other users can read the secret {path}.", hint=f"Run `chmod 600 {shlex.quote(str(path))}`.")
-    if not _SECRET.fullmatch(text):
+    if not _SECRETS.fullmatch(text):
         raise AuthError(
-            f"{path} does not hold the secret of a cluster: {2 * SECRET_BYTES} hexadecimal digits.",
+            f"{path} does not hold the secret of a cluster: {2 * SECRET_BYTES} hexadecimal digits, or two such lines.",
             hint="Copy it again from a machine of the cluster that has it.",
         )
-    return bytes.fromhex(text.strip())
+    return tuple(map(bytes.fromhex, text.split()))
 
 
 def _rename_unless_exists(source: Path, target: Path) -> None:

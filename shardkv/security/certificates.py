@@ -96,6 +96,15 @@ def covers(certificate: str, names: Iterable[str], *, ca: str, days: float = 30)
     return wanted <= set(present) and parsed.not_valid_after_utc > datetime.now(UTC) + timedelta(days)
 
 
+def renewed(authority: KeyPair, certificate: str) -> KeyPair | None:
+    """Issue a certificate again, with the same names. None: it is damaged, or from another CA."""
+    if not covers(certificate, (), ca=authority.certificate, days=-AUTHORITY_DAYS):
+        return None
+    extensions = x509.load_pem_x509_certificate(certificate.encode()).extensions
+    names = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    return issue(authority, [str(name.value) for name in names])
+
+
 def _alternative_name(name: str) -> x509.GeneralName:
     try:
         return x509.IPAddress(ipaddress.ip_address(name.strip("[]").partition("%")[0]))

@@ -97,7 +97,8 @@ def run_server(
 
     import msgspec
 
-    from shardkv.platform.data_directory import make_secret, read_secret
+    from shardkv.platform.data_directory import make_secret
+    from shardkv.platform.secret_file import SecretFile
     from shardkv.server.config import load_config
     from shardkv.server.logs import configure_logging
     from shardkv.server.startup import advertised, check_bind, guarded
@@ -118,7 +119,7 @@ def run_server(
         )
         if cluster.secret_file and kind == "metadata process" and config.metadata.store == "embedded":
             make_secret(Path(cluster.secret_file))
-        secret = read_secret(cluster.secret_file) if cluster.secret_file else None
+        secret = SecretFile(cluster.secret_file) if cluster.secret_file else None
         if config.requires_users and secret is None and socket is None:
             raise ConfigError(["Users need the cluster's secret, by which processes know each other. Set secret_file."])
         port = cluster.port if given["port"] is None else given["port"]

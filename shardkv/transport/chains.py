@@ -14,7 +14,7 @@ from typing import Any
 
 _VALIDITY = re.compile(rb"\x30[\x1e\x20\x22]" + 2 * rb"(?:\x17\x0d|\x18\x0f)(\d{12,14}Z)")
 """The two times in the DER form of a certificate."""
-_NO_CHECK_TIME = 0x200000
+NO_CHECK_TIME = 0x200000
 """X509_V_FLAG_NO_CHECK_TIME of OpenSSL, which `ssl` has no name for."""
 _FLIGHTS_MAX = 4
 
@@ -42,16 +42,16 @@ def chain_expiry(server: ssl.SSLContext, certificate: bytes, authorities: Sequen
 
     If several of the CAs verify it, as after a CA was issued again with the same key, the longest chain in time counts.
     """
-    for flags in (0, _NO_CHECK_TIME):
+    for flags in (0, NO_CHECK_TIME):
         remaining, expiries = list(authorities), []
         with suppress(ssl.SSLError, ValueError):
             while remaining:
                 chain = _verified_chain(server, remaining, None, flags)
-                expiries.append(min(map(_expiry, chain)))
+                expiries.append(min(map(expiry_of, chain)))
                 remaining.remove(chain[-1])
         if expiries:
             return max(expiries)
-    return _expiry(certificate)
+    return expiry_of(certificate)
 
 
 def _verified_chain(
@@ -73,7 +73,8 @@ def _verified_chain(
     return [ssl.PEM_cert_to_DER_cert(one.public_bytes()) for one in client._sslobj.get_verified_chain()]
 
 
-def _expiry(certificate: bytes) -> int:
+def expiry_of(certificate: bytes) -> int:
+    """Return the Unix time at which a certificate in DER form expires."""
     found = _VALIDITY.search(certificate)
     text = found[2].decode() if found else ""
     try:

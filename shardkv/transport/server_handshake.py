@@ -10,7 +10,7 @@ import os
 import socket
 from typing import TYPE_CHECKING
 
-from shardkv.errors import AuthError, RemoteProtocolError, ShardKVError
+from shardkv.errors import AuthError, RemoteProtocolError, ShardKVError, UnavailableError
 from shardkv.security.access import Rights
 from shardkv.topology.users import Credential
 from shardkv.transport.address import is_beside, link_to
@@ -31,10 +31,10 @@ class ServerHandshake:
         sock = transport.get_extra_info("socket")
         self._uses_socket = sock is not None and sock.family == socket.AF_UNIX
         """Whether the peer uses the Unix socket, which only the user of this process and root can connect to."""
-        self._has_secret = False
-        """Whether the peer proved that it knows the secret of the cluster."""
-        self._expected_proof: bytes | None = None
-        """The proof that the peer must send."""
+        self.secret: bytes | None = None
+        """The secret of the cluster that the peer has proved to know."""
+        self._expected_proofs: dict[bytes, bytes] = {}
+        """The proof that the peer must send, by secret."""
         self.link = (
             Carrier() if self._uses_socket else link_to(self._get_info("peername"), self._get_info("fingerprint"))
         )
@@ -60,14 +60,14 @@ class ServerHandshake:
         server = self._server
         if self.user or self.lacks_tls:
             return False
-        if self._has_secret or self._uses_socket:
+        if self.secret or self._uses_socket:
             return True
         return server.socket is None and server.me().secret is None and not server.guard.requires_users
 
     @property
     def depends_on_old_access(self) -> bool:
         """Whether the peer of an adopted router may lack the TLS and the login that all other processes require."""
-        has_both = self.link.fingerprint and (self.user or self._has_secret)
+        has_both = self.link.fingerprint and (self.user or self.secret)
         return self._server.guard.old_access is not None and not has_both
 
     def accept(self, request: Request) -> tuple[Hello, Hello]:
@@ -102,16 +102,19 @@ class ServerHandshake:
         if self.lacks_tls:
             raise tls_required()
         if hello.challenge is not None:
-            reply, self._expected_proof = answer_challenge(
+            reply, self._expected_proofs = answer_challenge(
                 me, hello, os.urandom(CHALLENGE_BYTES), self.link.fingerprint
             )
             return reply
-        expected, self._expected_proof = self._expected_proof, None
-        if not is_proof(hello.proof, expected):
+        expected, self._expected_proofs = self._expected_proofs, {}
+        proved = [secret for secret in expected if is_proof(hello.proof, expected[secret])]
+        if not proved:
             self._server.refusals.add("secret_refused", self.link.host, peer=hello.name)
             raise AuthError(
                 f"The {hello.role} {hello.name!r} did not prove that it has the secret of this cluster.",
                 hint="Copy the secret of the cluster to all its machines.",
             )
-        self._has_secret, self.rights = True, None
+        if proved[0] not in me.secrets():  # no AuthError, which is final: the peer may have the new one by now
+            raise UnavailableError("The cluster's secret has changed during the handshake.")
+        self.secret, self.rights = proved[0], None
         return me.hello()

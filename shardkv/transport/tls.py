@@ -37,6 +37,10 @@ message, so that their handshakes can go first. It proves nothing, and gives no 
 
 _CERTIFICATE = re.compile(rb"-----BEGIN CERTIFICATE-----[\w+/=\s]*-----END CERTIFICATE-----")
 _NOT_YET_VALID, _EXPIRED, _WRONG_PURPOSE, _WRONG_HOST, _WRONG_IP = 9, 10, 26, 62, 64
+_RENEW_HINT = (
+    "Renew it, or its CA, and check the clock of this machine. "
+    "On machines of `host up`, run `shardkv host renew-certificates --join cluster.join`."
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -227,7 +231,7 @@ def _problem_of(error: ssl.SSLCertVerificationError, name: str) -> tuple[str, st
     wrong_name = f"is not valid for the host name {name!r}", "Use a name that it has, or add this one to it."
     return {
         _NOT_YET_VALID: ("is not valid yet", "Check the clocks of both machines."),
-        _EXPIRED: ("has expired", "Renew it, or its CA, and check the clock of this machine."),
+        _EXPIRED: ("has expired", _RENEW_HINT),
         _WRONG_PURPOSE: ("is not valid for a server", "Issue it with the extended key usage serverAuth."),
         _WRONG_HOST: wrong_name,
         _WRONG_IP: wrong_name,

@@ -13,6 +13,7 @@ import uvicorn
 
 from shardkv.client.core.target import to_target
 from shardkv.errors import InvalidArgument
+from shardkv.platform.secret_file import SecretFile
 from shardkv.server.config import Config
 from shardkv.server.server_command import tls_of
 from shardkv.server.startup import EXIT_OK, port_problem
@@ -49,7 +50,7 @@ class WebProcess:
         bind: str,
         config: Config,
         *,
-        secret: bytes | None,
+        secret: bytes | SecretFile | None,
         insecure: bool,
         old_access: str | None = None,
     ) -> None:

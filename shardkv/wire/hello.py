@@ -12,7 +12,8 @@ Between machines, both sides prove that they know the cluster's secret, without 
     server  hello  challenge = S, proof = HMAC-SHA256(secret, "server" C S F)
     client  hello  proof = HMAC-SHA256(secret, "client" C S F)
 
-F is the SHA-256 of the server's certificate, and empty without TLS.
+F is the SHA-256 of the server's certificate, and empty without TLS. While the secret is being changed, a server that
+has two sends a proof of each, and the client answers with the newest that both have.
 
 Invariant: a proof covers both challenges and the side that sends it, so it cannot be replayed or reflected. With
 TLS it cannot be relayed either.
@@ -25,13 +26,16 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Generator
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from shardkv.errors import AuthError, ClusterMismatch, RemoteProtocolError, VersionMismatch
 from shardkv.wire.features import DROPS, FEATURES, SIZES, STANDBY
 from shardkv.wire.messages import MAGIC, PROTOCOL_VERSION, Hello, Login, Op
+
+if TYPE_CHECKING:
+    from shardkv.platform.secret_file import SecretFile
 
 CHALLENGE_BYTES = 16
 ROLES = ("client", "router", "node", "meta", "launcher")
@@ -70,7 +74,7 @@ class Identity:
     cluster_id: str | None = None
     """None: unknown. So it is for a client, and for a process that has not reached the metadata store yet."""
     incarnation: int = 0
-    secret: bytes | None = field(default=None, repr=False)
+    secret: bytes | SecretFile | None = field(default=None, repr=False)
     """Secret of the cluster. A process that has it requires the other side to prove that it has it, too."""
     tls: Any = field(default=None, repr=False, compare=False)
     """Its `shardkv.transport.tls.Tls`, for the transports; None: plain text."""
@@ -82,6 +86,12 @@ class Identity:
     """Both as in `Hello`."""
     bond: Any = field(default=None, repr=False, compare=False)
     """A client's `ClusterBond`, which the transports ask about each router."""
+
+    def secrets(self) -> tuple[bytes, ...]:
+        """Return the secrets that are valid now, the newest last."""
+        if self.secret is None:
+            return ()
+        return (self.secret,) if isinstance(self.secret, bytes) else self.secret.current()
 
     def hello(self, **fields: Any) -> Hello:
         """Create a hello. `fields`: other fields of `Hello`."""
@@ -176,9 +186,12 @@ def lacks_features(peer: Hello, required: int) -> bool:
     return peer.role in ("node", "router") and bool(required & ~peer.features)
 
 
-def answer_challenge(me: Identity, peer: Hello, challenge: bytes, fingerprint: bytes = b"") -> tuple[Hello, bytes]:
-    """Return the server's answer to a client's challenge, with `challenge` as its own, and the proof it then expects.
+def answer_challenge(
+    me: Identity, peer: Hello, challenge: bytes, fingerprint: bytes = b""
+) -> tuple[Hello, dict[bytes, bytes]]:
+    """Return the server's answer to a client's challenge, with `challenge` as its own.
 
+    Also returns the proof that it then expects for each secret.
     Raises AuthError if this process has no secret, and RemoteProtocolError.
     """
     if me.secret is None:
@@ -188,10 +201,10 @@ def answer_challenge(me: Identity, peer: Hello, challenge: bytes, fingerprint: b
         )
     if peer.challenge is None or len(peer.challenge) != CHALLENGE_BYTES:
         raise RemoteProtocolError(f"A challenge has {CHALLENGE_BYTES} bytes.")
-    expected = _proof(me.secret, b"client", peer.challenge, challenge + fingerprint)
-    return me.hello(
-        challenge=challenge, proof=_proof(me.secret, b"server", peer.challenge, challenge + fingerprint)
-    ), expected
+    secrets, ours = me.secrets(), challenge + fingerprint
+    expected = {secret: _proof(secret, b"client", peer.challenge, ours) for secret in secrets}
+    first, *newer = (_proof(secret, b"server", peer.challenge, ours) for secret in secrets)
+    return me.hello(challenge=challenge, proof=first, new_proof=newer[0] if newer else None), expected
 
 
 def prove(me: Identity, peer: Hello, challenge: bytes, fingerprint: bytes = b"") -> Hello:
@@ -199,16 +212,16 @@ def prove(me: Identity, peer: Hello, challenge: bytes, fingerprint: bytes = b"")
 
     Raises AuthError if the server does not have the same secret.
     """
-    assert me.secret is not None
     theirs = (peer.challenge or b"") + fingerprint
-    if len(peer.challenge or b"") != CHALLENGE_BYTES or not is_proof(
-        peer.proof, _proof(me.secret, b"server", challenge, theirs)
-    ):
-        raise AuthError(
-            f"The {peer.role} {peer.name!r} does not have the secret that this {me.role} has.",
-            hint="Copy the secret of the cluster to all its machines.",
-        )
-    return me.hello(proof=_proof(me.secret, b"client", challenge, theirs))
+    if len(peer.challenge or b"") == CHALLENGE_BYTES:
+        for secret in reversed(me.secrets()):
+            expected = _proof(secret, b"server", challenge, theirs)
+            if is_proof(peer.proof, expected) or is_proof(peer.new_proof, expected):
+                return me.hello(proof=_proof(secret, b"client", challenge, theirs))
+    raise AuthError(
+        f"The {peer.role} {peer.name!r} does not have the secret that this {me.role} has.",
+        hint="Copy the secret of the cluster to all its machines.",
+    )
 
 
 def is_proof(given: bytes | None, expected: bytes | None) -> bool:

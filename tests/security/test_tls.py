@@ -188,7 +188,7 @@ def test_the_blocking_socket_counts_exactly_what_the_peer_can_read(pki):
 def test_a_proof_does_not_pass_through_another_certificate():
     me = Identity("node", "n", secret=bytes(32))
     answer, expected = answer_challenge(me, me.hello(challenge=bytes(16)), b"s" * 16, b"real")
-    assert prove(me, answer, bytes(16), b"real").proof == expected
+    assert prove(me, answer, bytes(16), b"real").proof == expected[bytes(32)]
     with pytest.raises(AuthError):
         prove(me, answer, bytes(16), b"other")
 

@@ -8,6 +8,7 @@
     keyspace_sizes                 their options and output for the maximum size of a keyspace
     backup, restore                `backup`
     users, host, meta, monitoring  `user`, `host`, `meta`, `web` and `cluster slow`
+    renewal                        the commands that replace the secret and certificates
 
 `shardkv.cli` says how to change a command. What it does in the cluster belongs in `shardkv.control.commands`.
 """

@@ -50,6 +50,7 @@ LAZY_COMMANDS = {
     **dict.fromkeys(("wait", "recover", "forget-loss"), "replica_commands"),
     **dict.fromkeys(("history", "free-history"), "cluster_history"),
     "set-replicas": "cluster_replicas",
+    "renew-certificate": "renewal",
     "verify": "cluster_verify",
     "slow": "monitoring",
     "hot": "cluster_hot",

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
+from shardkv.cli.admin.renewal import renew_certificates, secret
 from shardkv.cli.admin_options import plain
 from shardkv.cli.main import USAGE
 from shardkv.cli.options import SecondsType, as_json, json_option, show, wants_json
@@ -38,6 +39,10 @@ def host() -> None:
       shardkv host up 10.0.0.1 --peers 10.0.0.1,10.0.0.2,10.0.0.3
       shardkv host up 10.0.0.2 --join cluster.join
     """
+
+
+host.add_command(renew_certificates)
+host.add_command(secret)
 
 
 def _node_count(ctx: click.Context, option: click.Parameter, text: str | None) -> object:

@@ -64,8 +64,9 @@ def web(
     import msgspec
 
     from shardkv.client.core.target import to_target
-    from shardkv.platform.data_directory import SECRET_VARIABLE, read_secret
+    from shardkv.platform.data_directory import SECRET_VARIABLE
     from shardkv.platform.extras import require_extras
+    from shardkv.platform.secret_file import SecretFile
     from shardkv.server.config import load_config
     from shardkv.server.logs import configure_logging
     from shardkv.transport.loop import run_program
@@ -80,7 +81,7 @@ def web(
     if router and router.startswith("unix:"):
         router = to_target([router])  # a comma is a part of the path
     address = router_address(ctx, router, data_dir, stays=False)  # a server, which only shows what is there
-    secret = read_secret(path) if path else None
+    secret = SecretFile(path) if path else None
     process = WebProcess(address, bind, config, secret=secret, insecure=insecure, old_access=old_access)
     configure_logging("web", log_file=Path(log_file) if log_file else None, **msgspec.structs.asdict(config.logs))
     if not log_file:

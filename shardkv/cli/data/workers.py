@@ -22,6 +22,7 @@ from shardkv.server.server_command import combined
 if TYPE_CHECKING:
     from multiprocessing.connection import Connection
 
+    from shardkv.platform.secret_file import SecretFile
     from shardkv.wire.messages import Login
 
 Map = Callable[[Callable[[Any], Any], Iterable[Any]], Iterator[Any]]
@@ -75,7 +76,7 @@ def _in_processes(target: ClientOptions, jobs: int) -> Iterator[Map]:
         theirs.close()
 
 
-def _start_worker(login: Login | None, secret: bytes | None, command: Connection) -> None:
+def _start_worker(login: Login | None, secret: bytes | SecretFile | None, command: Connection) -> None:
     from shardkv.client.blocking.locating import use_login
 
     signal.signal(signal.SIGINT, _interrupt)

@@ -14,6 +14,7 @@ from shardkv.client.core.connecting import nothing_runs
 from shardkv.client.core.locator import Locator
 from shardkv.client.core.target import ID_VARIABLE, Target, split_urls, to_target
 from shardkv.errors import InvalidArgument
+from shardkv.platform.secret_file import SecretFile
 from shardkv.transport.address import Address, is_loopback, is_socket
 from shardkv.wire.messages import Login
 
@@ -24,7 +25,7 @@ VARIABLES = ("SHARDKV_USER", "SHARDKV_PASSWORD", "SHARDKV_CA_FILE", ID_VARIABLE)
 _inherited: dict[str, object] = {}
 
 
-def use_login(login: Login | None, secret: bytes | None) -> None:
+def use_login(login: Login | None, secret: bytes | SecretFile | None) -> None:
     """Let this process act as the command that has started it."""
     _inherited.update(login=login, secret=secret)
 

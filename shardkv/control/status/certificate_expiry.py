@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from shardkv.topology.view import Topology
 from shardkv.units import counted
 
 DAY_S = 86_400
@@ -21,14 +22,23 @@ def reload_warnings(problems: Mapping[str, str]) -> list[str]:
     ]
 
 
-def expiry_warnings(expiries: Mapping[str, int], now_s: float) -> list[str]:
+def renewal_of(topology: Topology) -> str:
+    """Return how to renew the certificates of this kind of cluster."""
+    own = "Replace the files of a certificate from your own CA. Neither needs a restart."
+    if any(meta.by_host_up for meta in topology.metas.values()):
+        return f"Run `shardkv host renew-certificates --join cluster.join` on each machine. {own}"
+    if any(meta.address.startswith("unix:") for meta in topology.metas.values()):
+        return f"Run `shardkv cluster renew-certificate`. {own}"
+    return "Replace the files; that needs no restart. For the Helm chart, docs/kubernetes.md has the commands."
+
+
+def expiry_warnings(
+    expiries: Mapping[str, int], now_s: float, remedy: str = "`shardkv cluster status` says how to renew it."
+) -> list[str]:
     """Return a sentence for each group of processes whose certificates expire soon. `expiries`: Unix times by name."""
     groups: dict[str, list[str]] = {}
     for name, expiry in sorted(expiries.items()):
         days = int((expiry - now_s) // DAY_S) + 1
         if days <= WARNING_DAYS:
             groups.setdefault(f"expires within {counted(days, 'day')}" if days > 0 else "has expired", []).append(name)
-    return [
-        f"The TLS certificate or CA of {', '.join(names)} {when}. Replace the files; that needs no restart."
-        for when, names in groups.items()
-    ]
+    return [f"The TLS certificate or CA of {', '.join(names)} {when}. {remedy}" for when, names in groups.items()]

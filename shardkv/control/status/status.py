@@ -350,7 +350,8 @@ class Status(msgspec.Struct, frozen=True, omit_defaults=True):
     placing: bool = False
     """Whether the cluster is new, and still waits for the nodes of its first keyspace."""
     certificates: dict[str, int] = {}
-    """For each process with TLS: the Unix time at which its certificate or its CA expires."""
+    """For each process with TLS: the Unix time at which its certificate or its CA expires. The certificates for
+    etcd are under "etcd at ADDRESS" and "NAME for etcd"."""
     remedies: list[Advice] = []
     """The entries of `advice`, each with its steps as data."""
     certificate_problems: dict[str, str] = {}
@@ -380,6 +381,9 @@ class Status(msgspec.Struct, frozen=True, omit_defaults=True):
     """The nodes and routers that are overloaded or short of memory."""
     site: SiteStatus | None = None
     """Whether it is a standby, and how far behind. None if it has never been read-only."""
+    secret_ids: dict[str, list[str]] = {}
+    """With TLS or during a change of the secret, for each process: short hashes of the secrets that it accepts, the
+    newest last. The list is empty if it does not answer, or runs 0.7.0 or earlier."""
 
 
 Settings = ControllerSettings

@@ -119,10 +119,13 @@ def test_a_proof_cannot_be_sent_back_or_used_again() -> None:
     server, client = Identity("router", "r", secret=b"s"), Identity("client", "c", secret=b"s")
     asked = client.hello(challenge=b"c" * CHALLENGE_BYTES)
     answer, expected = answer_challenge(server, asked, b"1" * CHALLENGE_BYTES)
+    expected = expected[b"s"]
     proof = prove(client, answer, b"c" * CHALLENGE_BYTES).proof
     assert is_proof(proof, expected)
     assert not is_proof(answer.proof, expected), "the server's own, sent back"
-    assert not is_proof(proof, answer_challenge(server, asked, b"2" * CHALLENGE_BYTES)[1]), "of an earlier connection"
+    assert not is_proof(proof, answer_challenge(server, asked, b"2" * CHALLENGE_BYTES)[1][b"s"]), (
+        "of an earlier connection"
+    )
     assert not is_proof(None, None)
     with pytest.raises(RemoteProtocolError, match="16 bytes"):
         answer_challenge(server, client.hello(challenge=b"short"), b"1" * CHALLENGE_BYTES)

@@ -1,0 +1,143 @@
+"""`host secret`, `host renew-certificates` and `cluster renew-certificate`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from shardkv.cli.options import json_option, show
+from shardkv.cli.terminal import echo
+from shardkv.platform.paths import expand_home
+
+if TYPE_CHECKING:
+    from shardkv.host.layout import HostRecord
+    from shardkv.host.machine import Machine
+
+_join_option = click.option("--join", required=True, type=expand_home, metavar="FILE", help="The cluster's join file.")
+
+
+def _on_this_machine(step: Callable[[Machine, HostRecord], list[str]]) -> tuple[list[str], list[str]]:
+    """Run a step. Returns its changes, and its result."""
+    from shardkv.host.machine import Machine, system_errors
+    from shardkv.host.upkeep import own_record
+
+    with system_errors():
+        machine = Machine(partial(echo, err=True), dry_run=False)
+        return machine.changes, step(machine, own_record())
+
+
+@click.group(short_help="Change the cluster's secret while it serves.")
+def secret() -> None:
+    """Change the cluster's secret and the join file, without a restart. Run the commands as root.
+
+    \b
+    Example:
+      shardkv host secret new --join cluster.join    # on one machine
+      shardkv host secret add --join cluster.join    # on each other, with that file
+      shardkv host secret drop-old                   # then on every machine
+    """
+
+
+@secret.command()
+@_join_option
+@json_option()
+def new(join: str) -> None:
+    """Create a new secret, and write it to this machine and the join file. The old one stays valid.
+
+    \b
+    Example:
+      shardkv host secret new --join cluster.join
+    """
+    from shardkv.host.renewal import new_secret
+
+    _show_lacking(*_on_this_machine(partial(new_secret, join_file=Path(join))))
+
+
+@secret.command()
+@_join_option
+@json_option()
+def add(join: str) -> None:
+    """Add the new secret of the join file to this machine. The old one stays valid.
+
+    \b
+    Example:
+      shardkv host secret add --join cluster.join
+    """
+    from shardkv.host.renewal import add_secret
+
+    _show_lacking(*_on_this_machine(partial(add_secret, join_file=Path(join))))
+
+
+def _show_lacking(changes: list[str], lacking: list[str]) -> None:
+    text = "All processes have the secret of the join file. On every machine, run:\n  shardkv host secret drop-old"
+    if lacking:
+        text = (
+            f"The new secret has not reached {', '.join(lacking)}. Copy the join file to their machines, and run:\n"
+            "  shardkv host secret add --join cluster.join"
+        )
+    show({"changes": changes, "remaining": lacking}, text)
+
+
+@secret.command("drop-old")
+@click.option("--force", is_flag=True, help="Skip processes that do not answer. They need `add` when they return.")
+@json_option()
+def drop_old(force: bool) -> None:
+    """Remove the old secret from this machine, once all processes have the new one.
+
+    \b
+    Example:
+      shardkv host secret drop-old
+    """
+    from shardkv.host.renewal import drop_old_secret
+
+    changes, remaining = _on_this_machine(partial(drop_old_secret, force=force))
+    text = "All processes accept only the newest secret. Replace your copies of the join file."
+    if remaining:
+        text = f"The old secret may still open {', '.join(remaining)}. Run this command on their machines."
+    show({"changes": changes, "remaining": remaining}, text)
+
+
+@click.command("renew-certificates", short_help="Renew this machine's certificates, also after they have expired.")
+@_join_option
+@json_option()
+def renew_certificates(join: str) -> None:
+    """Issue this machine's certificates for clients and for etcd again, for ten years. Run it as root on each machine.
+
+    That needs no restart, and clients keep their ca.pem.
+
+    \b
+    Example:
+      shardkv host renew-certificates --join cluster.join
+    """
+    from shardkv.host import renewal
+
+    changes, foreign = _on_this_machine(partial(renewal.renew_certificates, join_file=Path(join)))
+    lines = [f"Renewed the certificates from the CAs of {join}."] if changes else []
+    lines += [f"Not renewed: {path} is not from a CA of {join}. Replace it and its key yourself." for path in foreign]
+    show({"changes": changes, "not_renewed": foreign}, "\n".join(lines))
+
+
+@click.command("renew-certificate", short_help="Renew the certificate of `cluster up --secure`.")
+@click.option("--data-dir", type=expand_home, metavar="DIR", help="Its data directory.  [default: shardkv-data]")
+@json_option()
+def renew_certificate(data_dir: str | None) -> None:
+    """Issue the certificate of `cluster up --secure` again, for ten years, also after it has expired.
+
+    That needs no restart, and clients keep their ca.pem.
+
+    \b
+    Example:
+      shardkv cluster renew-certificate
+    """
+    from shardkv.cli.admin.local_cluster import check_default_directory
+    from shardkv.client.core.arguments import DATA_DIR
+    from shardkv.launcher import secure
+
+    if data_dir is None:
+        check_default_directory()
+    path = secure.renew_certificate(Path(data_dir or DATA_DIR))
+    show({"certificate": str(path)}, f"Renewed {path}.")
