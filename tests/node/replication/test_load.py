@@ -1,7 +1,7 @@
 """Replication at its limits: many shards, long backlogs, many unanswered requests, a slow engine and a full disk."""
 
 import asyncio
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 from msgspec.structs import replace
@@ -100,6 +100,21 @@ def test_a_new_primary_that_works_off_a_backlog_does_not_count_as_hung(monkeypat
     world.appoint(world.b, wait_s=9)
     assert (world.shard.node, world.shard.epoch) == ("B", 2)
     assert world.b.served
+
+
+def test_a_follower_applies_small_groups_together_once_there_are_enough_or_with_a_heartbeat():
+    world = Scenario()
+    world.wait(1)
+    chain, shipping = world.b.state.replicas[1].chain, world.a.core.primary.shipping
+    world.b.disk.apply = apply = Mock(wraps=world.b.disk.apply)
+    with patch.object(shipping, "heartbeat"):
+        for _ in range(100):
+            world.write(world.a)
+            world.read(world.a)
+    assert 0 < apply.call_count <= 2
+    assert 1 < len(chain.pending) < storage.JOINED_BYTES_MAX / storage.GROUP_OVERHEAD_BYTES
+    world.wait(0.5)
+    assert not chain.pending
 
 
 def test_a_learner_that_withholds_its_answers_still_gets_heartbeats():

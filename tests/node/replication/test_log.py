@@ -247,3 +247,21 @@ def test_a_large_group_is_logged_without_a_copy_before_during_and_after_a_new_se
     assert allocated_peak(log)[1] < len(group.rows) / 2
     segments.close()
     assert list(read_records(OsVfs(), str(tmp_path), 2, bytes(16))) == [Checkpoint([]), group, group, group]
+
+
+def test_groups_share_an_append_to_the_engine_only_as_far_as_they_are_synced():
+    vfs = CrashVfs()
+    replica = Replica(vfs)
+    replica.follow({}, 1)
+    chain = next(iter(replica.storage.chains.values()))
+    versions = [make_version(term, 1) for term in (5, 6, 7)]
+    for version in versions:
+        replica.settle()  # so the last one is not synced
+        rows = [RowsEntry([11, 21], version, [b"%d" % version] * 2, PUT, 0, [b"committed"] * 2)]
+        replica.storage.append(Group(0, version, [Link(1, 1, chain.end, 11, 21)], encode(rows)), [chain])
+    replica.storage.commit(chain, versions[-1])
+    replica.storage.apply()
+    assert replica.versions_in(chain.tablet) == versions[:2]
+    recovered = Replica(vfs.crash(keep_everything))
+    assert recovered.versions_in(chain.tablet) == versions[:2]
+    assert recovered.storage.chains[chain.tablet].applied.version == versions[1]

@@ -6,6 +6,7 @@ import pytest
 
 from shardkv.control.shards import replicas
 from shardkv.topology.documents import SHARDS
+from shardkv_node.replication.core.state import HEARTBEAT_S
 from shardkv_node.replication.log import storage
 from tests.cases import long_only, seeds
 from tests.node.replication.mutants import MUTANTS, mutate
@@ -80,6 +81,7 @@ def test_a_follower_whose_engine_is_far_behind_delays_its_answers(monkeypatch):
     world.b.disk.stalled_until = world.now + 1
     world.write(world.a)
     assert world.counts["writes"] == 2, "uncommitted data does not count"
+    world.wait(HEARTBEAT_S)  # which commits it
     world.write(world.a)
     assert world.counts["writes"] == 2
     world.wait(1)

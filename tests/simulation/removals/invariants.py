@@ -27,7 +27,7 @@ _BUGS = {
         (Committer._end_group, "if self._queue.length", "if False"),
     ),
     "lanes": (WAITS, "tablet", (Lanes.close, "if each is not lane", "if True")),
-    "log": (_WRITES, "an empty backlog", (Storage._apply_group, " + GROUP_OVERHEAD_BYTES", "")),
+    "log": (_WRITES, "an empty backlog", (Storage._take_groups, " + GROUP_OVERHEAD_BYTES", "")),
     "primary": (_WRITES, "node-", (Primary._is_replicated, "in leader.required", "in leader.required[1:]")),
     "claims": (HOT, "two claims hold", (ClaimQueue._decide, "if must_wait:", "if False:")),
     "waiters": (LOCKED, "a WRITE waits", (ClaimTable.note_change, "self._changed[tablet] = None", "pass")),

@@ -40,6 +40,6 @@ MOVE_REMOVALS = {
     "whole-data/records-in-the-log": (
         _RETRIED,
         "in the log was applied twice",
-        (Storage._local_numbers, " if link.hidden_tablet}", " if False}"),
+        (Storage._local_numbers, "if link.hidden_tablet:", "if False:"),
     ),
 }
