@@ -1,6 +1,7 @@
 """The node program: serves its shards from a single storage engine. JOURNEYS.md follows a put through it.
 
     __main__, process, readiness   start, register, serve and drain
+    clock_check                    holds the start back while the clock is far ahead
     service                        passes each request to one of the next packages
     ownership                      the shards that the node serves now
     reads, writes                  the way of a read, and of a write

@@ -68,6 +68,7 @@ class ReportPoller:
         self._on_report = on_report
         self._polled: dict[str, tuple[tuple[str, int], asyncio.Task[None]]] = {}
         """By node: its address and incarnation, and the task that polls it."""
+        self._channels: dict[str, Channel] = {}
         self._interval_s = 1.0
         self._shortened_at = 0.0
         """When the interval last got shorter."""
@@ -91,13 +92,18 @@ class ReportPoller:
             self._changed = asyncio.Event()
         for name, (start, task) in list(self._polled.items()):
             if name not in nodes or (nodes[name].address, nodes[name].incarnation) != start:
-                del self._polled[name]
+                del self._polled[name], self._channels[name]
                 task.cancel()
         for name, node in nodes.items():
             if name not in self._polled:
-                peer = Channel([node.address], me=self._me, expected=Identity("node", name))
+                self._channels[name] = peer = Channel([node.address], me=self._me, expected=Identity("node", name))
                 task = asyncio.get_running_loop().create_task(self._poll_node(name, peer))
                 self._polled[name] = (node.address, node.incarnation), task
+
+    def waits_for_clock(self, name: str) -> bool:
+        """Return whether a node has said that its clock holds back its start."""
+        peer = self._channels.get(name)
+        return peer is not None and not peer.connected and "clock_ahead" in peer.last_problem.detail
 
     def hurry(self) -> None:
         """End the current pause of every node."""
@@ -183,7 +189,8 @@ class NodeReports:
                     await self._arrived.wait()
             except TimeoutError:
                 break
-        self._last_reports |= dict.fromkeys(missing, LastReport(None, steady_ms()))
+        for name in missing:
+            self._last_reports[name] = LastReport(None, steady_ms(), waits_for_clock=self._poller.waits_for_clock(name))
         self._silent_incarnations |= {name: topology.nodes[name].incarnation for name in missing}
         return {name: self._last_reports[name] for name in topology.members}
 

@@ -30,7 +30,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from shardkv.errors import AuthError, ClusterMismatch, RemoteProtocolError, VersionMismatch
+from shardkv.errors import AuthError, ClusterMismatch, RemoteProtocolError, UnavailableError, VersionMismatch
 from shardkv.wire.features import DROPS, FEATURES, SIZES, STANDBY
 from shardkv.wire.messages import MAGIC, PROTOCOL_VERSION, Hello, Login, Op
 
@@ -41,6 +41,8 @@ CHALLENGE_BYTES = 16
 ROLES = ("client", "router", "node", "meta", "launcher")
 WEB_PROCESS = "web"
 """The name of the web process, whose role is that of a client."""
+WAITS_FOR_CLOCK = ", which waits for its clock"
+"""Follows the name of a node that has not started for that reason. Not a field, which older peers would ignore."""
 
 OnHello = Callable[[Hello], None]
 Exchange = Generator[tuple[Op, Hello | Login], msgspec.Raw, Hello]
@@ -175,6 +177,8 @@ def check_hello(me: Identity, peer: Hello, *, expected: Identity | None = None) 
             f"The {peer.role} {peer.name!r} runs a version without {lacked}, which this cluster has enabled.",
             hint=f"Install the version of the {me.role} {me.name!r} on it.",
         )
+    if expected is not None and peer.name == expected.name + WAITS_FOR_CLOCK:
+        raise UnavailableError(f"Node {expected.name} waits, because its clock is ahead.", detail={"clock_ahead": True})
     if expected is not None and (expected.role != peer.role or (expected.name and expected.name != peer.name)):
         raise RemoteProtocolError(
             f"Expected the {expected.role} {expected.name!r} at this address and met the {peer.role} {peer.name!r}."

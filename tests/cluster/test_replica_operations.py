@@ -6,6 +6,7 @@ import sys
 from contextlib import closing
 from pathlib import Path
 
+import psutil
 import pytest
 
 from shardkv import Admin, DeadlineExceeded, InvalidArgument, ShardUnavailable
@@ -221,4 +222,23 @@ def test_a_clock_that_is_ahead_counts_once_it_is_accepted(tmp_path, monkeypatch)
         world.run("cluster", "recover", "--accept-clock", "node-3", "--yes")
         admin.wait_ready()
         assert db.get("session") is None
+        until(lambda: not admin.status().advice)
+
+
+@pytest.mark.long
+def test_a_node_that_starts_with_its_clock_ahead_waits_and_keeps_its_data(tmp_path, monkeypatch):
+    (tmp_path / "sitecustomize.py").write_text(CLOCK_AHEAD)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    with filled(tmp_path) as (world, admin), world.client(timeout=30) as db:
+        db.put("session", "open", ttl=1800)
+        node = psutil.Process(world.pid("node-3"))
+        node.suspend()
+        until(lambda: node.status() == psutil.STATUS_STOPPED)
+        (tmp_path / "ahead").touch()
+        node.kill()
+        until(lambda: "The start of node-3 waits" in " ".join(admin.status().advice))
+        db.put_many(ROWS)
+        (tmp_path / "ahead").unlink()
+        admin.wait_ready()
+        assert db.get("session") == b"open"
         until(lambda: not admin.status().advice)

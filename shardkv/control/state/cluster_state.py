@@ -32,6 +32,8 @@ class LastReport:
     at_ms: int
     earlier_shards: dict[int, ShardReport] = field(default_factory=dict)
     """Shards of earlier reports, for those that this report says nothing about."""
+    waits_for_clock: bool = False
+    """Whether the node does not start because its clock is ahead."""
 
     @cached_property
     def shards(self) -> dict[int, ShardReport]:

@@ -29,6 +29,7 @@ def absent_machines(cluster: ClusterState, nodes: Sequence[Node], processes: Seq
     """Leave out those whose nodes need advice of their own: their peers reach them, or their shards are in doubt."""
     special = {*witnesses(cluster)}
     special.update(name for shard in cluster.topology.shards.in_doubt.values() for name in shard.holders)
+    special.update(name for name, last in cluster.last_reports.items() if last.waits_for_clock)
     silent = processes_by_machine(nodes, [each for each in processes if each.state == "not answering"])
     return [
         AbsentMachine(name, found, silent.get(name, []))

@@ -40,12 +40,15 @@ def advise(
 ) -> list[Advice]:
     machines = absent_machines(cluster, nodes, processes)
     covered = [each for machine in machines for each in (*machine.nodes, *machine.processes)]
+    held_back = sorted(name for name, last in cluster.last_reports.items() if last.waits_for_clock)
+    covered += [node for node in nodes if node.name in held_back]
     return [
         *_store_advice(store_problem, processes),
         *map(Advice, sorted({process.alarm for process in processes if process.alarm})),
         *_outdated_advice(nodes),
         *(_process_advice(cluster, process) for process in processes if process.problem and process not in covered),
         *_placement_advice(cluster),
+        *_held_back_advice(held_back),
         *_clock_advice(cluster),
         *damage_advice(cluster),
         *copy_advice(cluster),
@@ -154,6 +157,15 @@ def _clock_advice(cluster: ClusterState) -> list[Advice]:
         return []
     problem = f"The clock of node {ahead} is {difference_ms / 1000:,.1f} s ahead of that of node {behind}. "
     return [advice(problem, Step("correct_clock", [ahead, behind]), " with NTP.")]
+
+
+def _held_back_advice(names: list[str]) -> Iterator[Advice]:
+    if names:
+        yield advice(
+            f"The start of {', '.join(names)} waits, because the clock there is over a minute ahead of the others. ",
+            Step("correct_clock", names),
+            ", or that of the others if they are behind. The start then continues, with all data.",
+        )
 
 
 def _node_advice(cluster: ClusterState, node: Node) -> Iterator[Advice]:

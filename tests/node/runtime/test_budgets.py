@@ -121,9 +121,7 @@ def test_node_run_lets_only_the_options_grow_that_are_not_set(monkeypatch, tmp_p
 
         found = []
         monkeypatch.setattr(program, "run_server", run_server)
-        monkeypatch.setattr(
-            process, "NodeProcess", lambda settings: SimpleNamespace(run=lambda _: found.append(settings))
-        )
+        monkeypatch.setattr(process, "run_node", lambda settings, stop: found.append(settings))
         program.run.main(["--name=a", "--meta=127.0.0.1:1", f"--data-dir={tmp_path}"], standalone_mode=False)
         return found[0]
 

@@ -16,6 +16,7 @@ from shardkv.server.config import NodeSection, RouterSection
 from shardkv.sizing import NODE_BYTES_MIN, BudgetGrowth
 from shardkv.topology.documents import ClusterDocument
 from shardkv.topology.view import Topology
+from shardkv_node.clock_check import wait_for_clock
 from shardkv_node.engine.options import Options
 from shardkv_node.offline import meta_rebuild
 from shardkv_node.process import NodeProcess, NodeSettings
@@ -234,13 +235,20 @@ class Cluster:
             zone=machine.zone,
             handover_s=shape.handover_s,
         )
-        machine.process = NodeProcess(settings, SimulatedVfs(machine.disk, machine.loop), Syncer)
+        return self._run_node(machine, settings)
+
+    async def _run_node(self, machine, settings):
+        name, shape, stop = machine.name, self.shape, machine.stop
+        vfs = SimulatedVfs(machine.disk, machine.loop)
+        if not await wait_for_clock(settings, settings.data_dir, settings.meta, vfs, stop):
+            return
+        machine.process = NodeProcess(settings, vfs, Syncer)
         machine.process._budgets._measure_memory = machine.measure_memory
         if shape.skips_tablets and machine.process._store.catalog.state.next_tablet == 1:
             machine.process._store.tablets.reserve_numbers(100 * int(name.removeprefix("node-")))
         self.copies.watch(machine, machine.process._store, machine.process._replication.storage)
         invariants.check_after_each_step(machine)
-        return machine.process.run(stop)
+        await machine.process.run(stop)
 
     def _open_store(self, directory):
         self.store = ObservedStore(directory, self._on_entries)
