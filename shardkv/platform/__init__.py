@@ -6,6 +6,7 @@
     secret_file         follows the file with the cluster's secret
     no_wait             reads that do not wait for the disk
     memory              a node's share of the memory of its machine and control groups
+    spill               temporary files for large data that waits
     forks, interpreter  notice a fork; start another Python process
     this_machine        advice for a machine of `host up`
     extras, kernels     the optional packages and compiled modules

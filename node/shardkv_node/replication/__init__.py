@@ -6,6 +6,7 @@ REPLICATION.md has the design and the rules, and says how to change one.
                                      the engine
     core                             the protocol, without I/O or clocks: primary, follower, takeover, and the ISR
     host, links                      carry out what the protocol decides; the connections to other nodes
+    spilled_groups                   keeps large groups out of the memory of a small follower
     tablet_source, download, refill  send the whole tablet of a shard; fetch it; install it
     replication                      connects all of this to the node's event loop, store and topology
     lease_setting                    turns read leases on and off

@@ -11,15 +11,16 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from io import BytesIO
 
 import google_crc32c
 import msgspec
 
-from shardkv.errors import InvalidArgument, ShardKVError, UnknownOperation
+from shardkv.errors import InvalidArgument, ShardKVError, StorageError, UnknownOperation
 from shardkv.limits import MIB, Limits
+from shardkv.platform.spill import Spill
 from shardkv.topology.documents import NodeDocument
 from shardkv.transport.channel import Channel
 from shardkv.transport.server_connection import ServerConnection
@@ -29,6 +30,7 @@ from shardkv.wire.messages import Op, raw
 from shardkv_node.engine.log.format import PAYLOAD_BYTES_MAX
 from shardkv_node.replication.core.messages import Replicate, Replicated
 from shardkv_node.replication.log.records import head_before
+from shardkv_node.replication.spilled_groups import SpilledGroups
 
 log = logging.getLogger(__name__)
 
@@ -69,7 +71,7 @@ def encode_around_rows(request: Replicate) -> list[bytes]:
     hollow = msgspec.structs.replace(group, rows=b"")
     data = encode(msgspec.structs.replace(request, groups=[hollow]))
     end = len(encode([request.clock_ms, request.shards, [hollow]]))  # its first fields, which end with the rows
-    return [head_before(group.rows, data[:end]), group.rows, data[end:]]
+    return [head_before(group.rows, data[:end]), bytes(group.rows), data[end:]]
 
 
 def peer_name(connection: ServerConnection) -> str:
@@ -107,6 +109,14 @@ class PeerLink:
     def send(self, request: Replicate, done: _Done) -> None:
         """Send a request. `done` is called once, later: with the answer, or with None if there will be none."""
         size, groups = self._piece_bytes, request.groups
+        try:
+            for group in groups:
+                if not isinstance(group.rows, bytes):  # this node has received it as a follower
+                    group.rows = bytes(group.rows)
+        except StorageError as error:
+            log.warning("replication_log_unreadable reason=%r", error.message)
+            self._loop.call_soon(done, None)
+            return
         if len(groups) == 1 and len(groups[0].rows) > size:
             parts = encode_around_rows(request)
         else:
@@ -142,26 +152,45 @@ class PeerLink:
             done(None if isinstance(reply, Refused | ShardKVError) else Replicated.decode(payload_of(reply)))
 
 
+@dataclass(slots=True)
+class _PartialRequest:
+    count: int
+    data: BytesIO
+    """The system gets one large buffer back when it is freed, but not many small ones."""
+    spill: Spill | None
+    """If it has one: the pieces after the first."""
+
+
 class Assembler:
     """Joins the pieces that arrive on each connection."""
 
-    def __init__(self) -> None:
-        self._pieces: dict[ServerConnection, tuple[int, BytesIO]] = {}
-        """Their number and data. The system gets one large buffer back when it is freed, but not many small ones."""
+    def __init__(self, spilled: SpilledGroups, count_peers: Callable[[], int]) -> None:
+        self._spilled = spilled
+        self._count_peers = count_peers
+        self._pieces: dict[ServerConnection, _PartialRequest] = {}
 
     def add(self, connection: ServerConnection, call: Call) -> Replicate | None:
-        """Return the request that this piece completes, if any. Raises InvalidArgument."""
+        """Return the request that this piece completes, if any. Raises InvalidArgument and StorageError."""
         piece = Piece.decode(call.payload)
         if piece.count == 1:
             return Replicate.decode(piece.verified())
-        earlier = self._pieces.pop(connection, None)
-        count, data = earlier if earlier and piece.index else (0, BytesIO())
-        if count != piece.index or data.tell() > PAYLOAD_BYTES_MAX:
-            raise InvalidArgument(f"Got piece {piece.index} of a request after {count} others.")
-        data.write(piece.verified())
-        if count + 1 == piece.count:
-            return Replicate.decode(data.getvalue())
-        self._pieces[connection] = count + 1, data
+        held = self._pieces.pop(connection, None)
+        if held is None or not piece.index:
+            middle_bytes = (piece.count - 2) * piece_bytes(connection.limits)
+            held = _PartialRequest(0, BytesIO(), self._spilled.spill_for(middle_bytes, self._count_peers()))
+        if held.count != piece.index or held.data.tell() + len(held.spill or b"") > PAYLOAD_BYTES_MAX:
+            raise InvalidArgument(f"Got piece {piece.index} of a request after {held.count} others.")
+        held.count += 1
+        is_last = held.count == piece.count
+        if held.spill is None or not piece.index:
+            held.data.write(piece.verified())
+        elif is_last:
+            return self._spilled.decode(held.data.getvalue(), held.spill, piece.verified())
+        else:
+            held.spill.append(piece.verified())
+        if is_last:
+            return Replicate.decode(held.data.getvalue())
+        self._pieces[connection] = held
         return None
 
     def forget(self, connection: ServerConnection) -> None:

@@ -8,15 +8,17 @@ import pytest
 from shardkv.topology.documents import ShardDocument
 from shardkv.wire.messages import ScanRequest
 from shardkv_node.engine.options import Options
-from shardkv_node.engine.rows import merge
+from shardkv_node.engine.rows import large_values, merge
 from shardkv_node.engine.rows.columns import PUT_EXPIRING
 from shardkv_node.engine.rows.source import NotInMemory
 from shardkv_node.engine.tables import reader, scan_blocks
 from shardkv_node.engine.tablets import pages as tablet_pages
 from shardkv_node.engine.writes.write_request import WriteRequest
 from shardkv_node.reads.row_reads import PAGE_BYTES_MAX, PageBuilder
+from tests.cases import seeds
 from tests.node.engine.crash_vfs import CrashVfs
 from tests.node.engine.store_driver import commit, open_store
+from tests.worlds.memory import allocated_peak
 
 pytestmark = pytest.mark.usefixtures("either_merge")
 only_compiled = pytest.mark.parametrize("either_merge", ["compiled"], indirect=True)
@@ -186,3 +188,44 @@ def test_pages_of_keys_stay_full_once_the_large_values_are_known(reverse, small_
         sizes = [len(page.keys) for page in pages(store, tablets, b"doc:", b"doc;", reverse=reverse, keys_only=True)]
         assert sum(sizes) == len(KEYS)
         assert len(sizes) <= 1 + len(KEYS) * LARGE // merge.DROPPED_BYTES_MAX
+
+
+def store_with_runs(runs):
+    """Return a store and its tablet. A value of None is a delete."""
+    store = open_store(CrashVfs(), replace(OPTIONS, l0_compaction_trigger=30, l0_slow_tables=40, l0_stall_tables=50))
+    store.catalog.cache.resize(4 * LARGE)
+    store.catalog.cache.large_blocks.open_bytes_max = LARGE
+    tablet = store.tablets.create(b"1")
+    for rows in runs:
+        commit(store, tablet, list(rows.items()))
+        store.freezer.flush()
+    assert len(store.catalog.tablets[tablet].sources()) >= len(runs)
+    return store, tablet
+
+
+def scanned(store, tablet, **options):
+    return [row for page in pages(store, [tablet], **options) for row in zip(page.keys, page.values, strict=True)]
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+def test_a_scan_does_not_hold_all_versions_of_a_large_value(reverse):
+    runs = [{b"a%d" % number: b"small", b"k": bytes([number]) * 1_100_000} for number in range(9)]
+    store, tablet = store_with_runs(runs)
+    rows, peak_bytes = allocated_peak(lambda: scanned(store, tablet, reverse=reverse))
+    assert dict(rows) == {key: value for run in runs for key, value in run.items()}
+    assert peak_bytes < 6 * 1_100_000
+
+
+@pytest.mark.parametrize("seed", seeds(3, long=20))
+def test_dropping_large_values_changes_no_scan(decoded, monkeypatch, seed):
+    monkeypatch.setattr(large_values, "KEPT_VALUE_BYTES_MAX", 100)
+    rng = random.Random(seed)
+    runs = [
+        {key: rng.choice([None, b"", rng.randbytes(9), rng.randbytes(LARGE)]) for key in rng.sample(KEYS[:12], 7)}
+        for _ in range(5)
+    ]
+    store, tablet = store_with_runs(runs)
+    newest = {key: value for run in runs for key, value in run.items()}
+    for reverse in (False, True):
+        live = sorted(((key, value) for key, value in newest.items() if value is not None), reverse=reverse)
+        assert scanned(store, tablet, reverse=reverse, limit=rng.choice([1, 3, 1000])) == live

@@ -21,8 +21,9 @@ from typing import Any, BinaryIO, cast
 sys.modules.setdefault("typing_extensions", cast(Any, None))
 
 from shardkv_node.engine.compaction.compaction import run  # noqa: E402
-from shardkv_node.engine.compaction.job import Job  # noqa: E402
+from shardkv_node.engine.compaction.job import CompactionJob, FlushJob, Job  # noqa: E402
 from shardkv_node.engine.compaction.worker_protocol import decode_job, encode_reply, read_message, write_message  # noqa: E402
+from shardkv_node.engine.compaction.worker_turn import WorkerTurn  # noqa: E402
 from shardkv_node.engine.files.vfs import OsVfs, Vfs  # noqa: E402
 
 _NICENESS = 5
@@ -51,16 +52,27 @@ def main() -> None:
 def _reply_to(vfs: Vfs, job: Job) -> bytes:
     """Run the job and return the reply. Every error is a result too, even that of a bug."""
     started = time.monotonic()
+    turn: WorkerTurn | None = None
 
     def pause(written_bytes: int) -> None:
-        """Limit the job to its rate."""
+        """Limit the job to its rate, and let another worker have its turn."""
+        if turn is not None:
+            turn.end()
         if job.bytes_per_s:
             time.sleep(max(0.0, started + written_bytes / job.bytes_per_s - time.monotonic()))
+        if turn is not None:
+            turn.take()
 
     try:
+        if isinstance(job, FlushJob | CompactionJob) and job.takes_turns:
+            turn = WorkerTurn(job.output_directory)
+            turn.take()
         return encode_reply(run(vfs, job, pause))
     except Exception as error:  # noqa: BLE001
         return encode_reply(error)
+    finally:
+        if turn is not None:
+            turn.close()
 
 
 def _read_jobs(requests: BinaryIO, jobs: SimpleQueue[Job]) -> None:

@@ -13,6 +13,7 @@ import os
 import struct
 import threading
 from collections.abc import Iterable, Sequence
+from typing import Protocol
 
 import google_crc32c
 import msgspec
@@ -91,6 +92,18 @@ def join_payloads(payloads: Sequence[bytes]) -> list[bytes]:
     return joined
 
 
+class StoredBytes(Protocol):
+    """Data in a file, such as a `Spill`. Reading it raises StorageError."""
+
+    def __len__(self) -> int: ...
+    def __bytes__(self) -> bytes: ...
+    def pieces(self) -> Iterable[bytes]: ...
+
+
+def _pieces_of(data: bytes | StoredBytes) -> Iterable[bytes]:
+    return (data,) if isinstance(data, bytes) else data.pieces()
+
+
 class LogWriter:
     """An open segment. `offset`: the place of the next group. `number`: the number of the segment."""
 
@@ -143,7 +156,7 @@ class LogWriter:
         number: int,
         previous: tuple[int, int] = (NO_SEGMENT, 0),
         magic: bytes = LOG_MAGIC,
-        payloads: Iterable[bytes | tuple[bytes, bytes]] = (),
+        payloads: Iterable[bytes | tuple[bytes, bytes | StoredBytes]] = (),
         hlc: int = 0,
     ) -> LogWriter:
         """Create the file at `path` with `payloads` as its first groups, each whole or in two parts; durable on
@@ -175,11 +188,13 @@ class LogWriter:
         """Write these entries as one group; returns the offset of its end."""
         return self.append_payload(_encode(entries), hlc)
 
-    def append_payload(self, payload: bytes, hlc: int, rest: bytes = b"") -> int:
+    def append_payload(self, payload: bytes, hlc: int, rest: bytes | StoredBytes = b"") -> int:
         """Write one group; returns the offset of its end. `rest` continues the payload, and is not copied."""
         size, checksum = len(payload), _crc(payload)
         if rest:
-            size, checksum = size + len(rest), google_crc32c.extend(checksum, rest)
+            size += len(rest)
+            for piece in _pieces_of(rest):
+                checksum = google_crc32c.extend(checksum, piece)
         if size > PAYLOAD_BYTES_MAX:
             raise InvalidArgument(
                 f"A group of {size} bytes exceeds the limit of {PAYLOAD_BYTES_MAX} bytes. Write less at once."
@@ -193,7 +208,8 @@ class LogWriter:
             self._write(header)
             self._write(payload)
         if rest:
-            self._write(rest)
+            for piece in _pieces_of(rest):
+                self._write(piece)
         self.hlc = hlc
         self.offset = end = offset + GROUP_BYTES + size
         if end > self._prepare_at:

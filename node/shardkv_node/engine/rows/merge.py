@@ -32,6 +32,7 @@ from shardkv_node.engine.rows.columns import (
     expand_u64,
     pack_u64,
 )
+from shardkv_node.engine.rows.large_values import LargeValues, end_at_dropped
 from shardkv_node.engine.rows.source import (
     Gaps,
     MissingPiece,
@@ -214,7 +215,7 @@ def merge_page(
         missing = ROWS_EXAMINED_MAX if limit is None else limit - len(page.keys)
         rows = max(rows, missing)
         try:
-            parts, edge = _read_round(tablets, shards, start, stop, rows, room_bytes, page, options)
+            parts, edge, large = _read_round(tablets, shards, start, stop, rows, room_bytes, page, options)
         except NotInMemory:
             if rounds < ROUNDS_REPEATED_MAX:
                 raise
@@ -223,6 +224,10 @@ def merge_page(
         rounds += bool(parts)
         keys, values = _live_rows(parts, now_ms, keys_only=options.keys_only)
         _put_in_scan_order(keys, values, edge, reverse=reverse)
+        if large is not None and large.dropped_bytes:
+            dropped_bytes += large.dropped_bytes
+            if end_at_dropped(keys, values):
+                edge = _frontier_after(keys[-1], start, stop, reverse=reverse)
         found, examined = len(keys), sum([high - low for _, low, high in parts])
         page.examined += examined
         if examined > found and gaps is not None and not page.has_strays:
@@ -302,7 +307,7 @@ def _read_round(
     bytes_max: int,
     page: ScanPage,
     options: PageOptions,
-) -> tuple[list[Part], bytes | None]:
+) -> tuple[list[Part], bytes | None, LargeValues | None]:
     """Return the rows of the first part of [start, stop), oldest source first, and the end of this part; see `Span`.
 
     Some sources have also rows after the end. `rows`: how many are needed from all `tablets` together. The first
@@ -315,6 +320,7 @@ def _read_round(
     parts: list[Part] = []
     part_shards: list[ShardDocument | None] = []
     lacking: list[MissingPiece] = []
+    large: LargeValues | None = None
     for sources, shard in zip_longest(tablets, shards):
         for source in sources:
             try:
@@ -326,6 +332,9 @@ def _read_round(
                 if not miss.pieces or sum([piece.size for piece in lacking]) >= FETCHED_BYTES_MAX:
                     raise NotInMemory(lacking) from None
                 continue
+            if source.large_bytes_max:
+                large = large or LargeValues()
+                found = [large.limit(source, part) for part in found]
             parts += found
             part_shards += [shard] * len(found)
             if end is not None:
@@ -335,7 +344,7 @@ def _read_round(
     if lacking:
         raise NotInMemory(lacking)
     edge, last = (low_edge, start) if reverse else (high_edge, stop)
-    return _without_strays(parts, part_shards, page) if shards else parts, None if edge == last else edge
+    return _without_strays(parts, part_shards, page) if shards else parts, None if edge == last else edge, large
 
 
 def _without_strays(parts: list[Part], shards: list[ShardDocument | None], page: ScanPage) -> list[Part]:

@@ -8,6 +8,7 @@ They are kept apart from the blocks. There, the repeats of one page could evict 
 
 from __future__ import annotations
 
+import sys
 from collections import OrderedDict
 
 LARGE_BLOCK_BYTES = 32 * 1024
@@ -21,16 +22,22 @@ KEPT_BYTES_MAX = 8 * 1024 * 1024
 _OBJECT_BYTES = 100
 
 
+class TooManyLargeBlocks(Exception):
+    """The compiled merge would exceed `open_bytes_max`, since it holds a block of each run. `merge_page` does not."""
+
+
 class LargeBlocks:
     """Those of one store. Only its owner uses it."""
 
-    __slots__ = ("_kept_bytes", "keys", "learned_bytes")
+    __slots__ = ("_kept_bytes", "keys", "learned_bytes", "open_bytes_max")
 
     def __init__(self) -> None:
         self.keys: OrderedDict[int, list[bytes]] = OrderedDict()
         """By the block's key in the cache, oldest first."""
         self.learned_bytes = 0
         """Size of the blocks that were added since the last pause."""
+        self.open_bytes_max = sys.maxsize
+        """Memory for the large blocks that one page holds at once."""
         self._kept_bytes = 0
 
     def add(self, block: int, keys: list[bytes], body_bytes: int) -> None:

@@ -17,6 +17,7 @@ from shardkv_node.engine.rows.source import NotInMemory
 from shardkv_node.engine.tables.block import (
     CHECK_BYTES,
     DECOMPRESS,
+    HUGE_BYTES,
     UNDECODABLE,
     bad_checksum,
     crc32c,
@@ -25,7 +26,7 @@ from shardkv_node.engine.tables.block import (
     undecodable,
 )
 from shardkv_node.engine.tables.block_cache import BlockCache, body_charge
-from shardkv_node.engine.tables.large_blocks import LARGE_BLOCK_BYTES, LEARNED_BYTES_MAX
+from shardkv_node.engine.tables.large_blocks import LARGE_BLOCK_BYTES, LEARNED_BYTES_MAX, TooManyLargeBlocks
 from shardkv_node.engine.tables.open_files import FilePiece, OpenFiles
 from shardkv_node.engine.tables.partition import Partition
 from shardkv_node.engine.tables.read_ahead import Course, ReadAhead
@@ -64,8 +65,12 @@ class ScanBlocks:
         self.has_large = False
         """Whether a scan has met a large block here. If not, `skip_large` skips nothing."""
 
+    @property
+    def open_bytes_max(self) -> int:
+        return sys.maxsize if self._cache is None else self._cache.large_blocks.open_bytes_max
+
     def body(self, partition: Partition, block: int, course: Course) -> bytes:
-        """Return the body of a block, in format 2. Raises `Corruption`, `NotInMemory`.
+        """Return the body of a block, in format 2. Raises `Corruption`, `NotInMemory`, `TooManyLargeBlocks`.
 
         A full cache keeps it if short scans read it repeatedly. Otherwise it stays among the `ScanPlaces`: the
         next pages of a long scan need the rest of its rows.
@@ -86,6 +91,9 @@ class ScanBlocks:
         if len(body) >= LARGE_BLOCK_BYTES:
             self.learn(offset, body)
             if len(body) > CACHED_BODY_BYTES_MAX:
+                if course.large_bytes >= cache.large_blocks.open_bytes_max:
+                    raise TooManyLargeBlocks
+                course.large_bytes += len(body)
                 return body
         if cache.admits(key, again=is_short):
             cache.put(key, body, body_charge(len(body)))
@@ -162,6 +170,6 @@ class ScanBlocks:
         if crc32c(framed) != checksum:
             raise bad_checksum(self._path, offset, checksum, crc32c(framed))
         try:
-            return DECOMPRESS[framed[0]](framed[1:])
+            return DECOMPRESS[framed[0]](framed[1:] if size < HUGE_BYTES else memoryview(framed)[1:])
         except UNDECODABLE as error:
             raise undecodable(self._path, offset, error) from error

@@ -17,7 +17,18 @@ from shardkv_node.engine.tables.reader import SSTable
 class SortedRun(RangeSource):
     """A row source over disjoint tables. Requires: they are in key order and do not overlap."""
 
-    __slots__ = ("clipped", "highs", "lows", "raw_bytes", "row_bytes", "rows", "size_bytes", "tables", "whole_tables")
+    __slots__ = (
+        "clipped",
+        "highs",
+        "large_bytes_max",
+        "lows",
+        "raw_bytes",
+        "row_bytes",
+        "rows",
+        "size_bytes",
+        "tables",
+        "whole_tables",
+    )
 
     def __init__(self, tables: Sequence[SSTable | ClippedTable]) -> None:
         self.tables = list(tables)
@@ -34,6 +45,7 @@ class SortedRun(RangeSource):
         files = [table.meta for table in self.whole_tables]
         self.row_bytes = sum(meta.raw_bytes for meta in files) / max(1, sum(meta.count for meta in files))
         """Mean size of a row."""
+        self.large_bytes_max = 0
 
     def __len__(self) -> int:
         return len(self.tables)
@@ -57,4 +69,6 @@ class SortedRun(RangeSource):
             parts, end = self.tables[place].read(start, stop, reverse=False, rows=rows, bytes_max=bytes_max, scan=scan)
             if end is None and place + 1 < len(lows) and (stop is None or lows[place + 1] < stop):
                 end = lows[place + 1]
+        if (blocks := self.whole_tables[place].scan_blocks).has_large:
+            self.large_bytes_max = blocks.open_bytes_max
         return parts, end

@@ -14,6 +14,7 @@ from shardkv.topology.documents import ShardDocument
 from shardkv.topology.tokens import are_within
 from shardkv_node.engine.rows.merge import DROPPED_BYTES_MAX, FETCHED_BYTES_MAX, ROWS_EXAMINED_MAX, merge_page
 from shardkv_node.engine.rows.source import NotInMemory, PageOptions, RangeSource, ScanPage
+from shardkv_node.engine.tables.large_blocks import TooManyLargeBlocks
 from shardkv_node.engine.tables.read_ahead import Course, window_for
 from shardkv_node.engine.tables.sorted_run import SortedRun
 from shardkv_node.engine.tablets.cleared import ClearedGaps
@@ -69,8 +70,13 @@ def read_page(
     window_bytes = 0 if options.is_short else window_for(options.bytes_max / max(1, len(tablets)))
     course = Course(start if options.reverse else stop, options.reverse, window_bytes)
     rules = MergeRules(ROWS_EXAMINED_MAX, DROPPED_BYTES_MAX, REPEATED_BYTES_MAX, FETCHED_BYTES_MAX, course)
-    compiled.fill_page(page, sources, shards, start, stop, options, now_ms, gaps, rules)
-    return page
+    try:
+        compiled.fill_page(page, sources, shards, start, stop, options, now_ms, gaps, rules)
+    except TooManyLargeBlocks:
+        gaps = ClearedGaps(tablets, start, stop, reverse=options.reverse)
+    else:
+        return page
+    return merge_page(sources, start, stop, options, shards=shards, now_ms=now_ms, gaps=gaps)
 
 
 def expiring_page(

@@ -31,10 +31,12 @@ Worked example: at time 5, the empty first batch of epoch 2 of shard 7, with ver
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
 import msgspec
 
 from shardkv_node.engine.log.entries import RowsEntry, select_rows
+from shardkv_node.engine.log.writer import StoredBytes
 from shardkv_node.engine.rows.columns import shifted
 from shardkv_node.engine.writes.history_rows import shifted_row
 
@@ -43,6 +45,12 @@ NO_ROWS = b"\x90"
 COPIED_ROWS_BYTES_MAX = 256 * 1024
 _BIN32 = b"\xc6"
 """The type of long bytes in msgpack."""
+
+if TYPE_CHECKING:
+    GroupRows = bytes | StoredBytes
+    """A follower with little memory keeps large rows in a file; see spilled_groups.py."""
+else:
+    GroupRows = bytes
 
 
 class Position(msgspec.Struct, array_like=True, frozen=True, order=True, gc=False):
@@ -72,7 +80,7 @@ class Group(msgspec.Struct, array_like=True, tag=1, gc=False):
     time_ms: int
     version: int
     links: list[Link]
-    rows: bytes
+    rows: GroupRows
 
     def with_links(self, links: list[Link]) -> Group:
         """Return the group with only some of its batches. The other rows stay, but do not count."""
@@ -124,19 +132,29 @@ Record = Group | Checkpoint | End
 
 RECORD_DECODER: msgspec.msgpack.Decoder[list[Record]] = msgspec.msgpack.Decoder(list[Record])
 encode = msgspec.msgpack.Encoder().encode
-decode_rows = msgspec.msgpack.Decoder(list[RowsEntry]).decode
+_decode_rows = msgspec.msgpack.Decoder(list[RowsEntry]).decode
 
 
-def payload_parts(record: Record) -> tuple[bytes, bytes]:
+def decode_rows(rows: GroupRows) -> list[RowsEntry]:
+    return _decode_rows(rows if isinstance(rows, bytes) else bytes(rows))
+
+
+def payload_parts(record: Record) -> tuple[bytes, GroupRows]:
     """Encode a payload with one record, in two parts. The second is the rows of a large group, or empty."""
     if isinstance(record, Group) and len(record.rows) > COPIED_ROWS_BYTES_MAX:
         return head_before(record.rows, encode([msgspec.structs.replace(record, rows=b"")])), record.rows
     return encode([record]), b""
 
 
-def head_before(rows: bytes, hollow: bytes) -> bytes:
+def head_before(rows: GroupRows, hollow: bytes) -> bytes:
     """Change msgpack that ends with empty rows, so that these rows can follow it instead."""
     return hollow[: -len(encode(b""))] + _BIN32 + len(rows).to_bytes(4, "big")
+
+
+def hollow_of(head: bytes, rows: GroupRows) -> bytes | None:
+    """Undo `head_before`. None: these rows cannot follow that head."""
+    mark = head_before(rows, b"")
+    return head.removesuffix(mark) + encode(b"") if head.endswith(mark) else None
 
 
 def tablets_of(links: Sequence[Link]) -> list[int]:

@@ -19,7 +19,7 @@ from shardkv_node.engine.files.vfs import Vfs
 from shardkv_node.engine.log.store_log import BLOCKING_SYNC_BYTES_MAX, RESERVE_BYTES
 from shardkv_node.engine.log.syncer import Done, Syncer
 from shardkv_node.engine.log.writer import LogWriter
-from shardkv_node.replication.log.records import MAGIC, Group, Record, payload_parts
+from shardkv_node.replication.log.records import MAGIC, Group, GroupRows, Record, payload_parts
 from shardkv_node.replication.log.recovery import segment_numbers, segment_path
 
 SEGMENT_BYTES = 16 * MIB
@@ -67,7 +67,7 @@ class Segments:
         self._segment_bytes = segment_bytes
         self._full_at = 0
         self._marked = 0
-        self._unwritten: list[tuple[bytes, bytes]] | None = None
+        self._unwritten: list[tuple[bytes, GroupRows]] | None = None
         """Records for the next segment, while it is being created."""
 
     @property
@@ -108,7 +108,7 @@ class Segments:
             self._unwritten.append((payload, rest))
         return self.appended
 
-    def _write(self, payload: bytes, rest: bytes = b"") -> None:
+    def _write(self, payload: bytes, rest: GroupRows = b"") -> None:
         assert self.current is not None
         if self.failure is None:
             try:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import os
 import queue
+import re
 import signal
 import subprocess
 import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import msgspec
@@ -29,6 +30,7 @@ from shardkv_node.engine.compaction.worker_protocol import (
     encode_reply,
     write_message,
 )
+from shardkv_node.engine.compaction.worker_turn import WorkerTurn
 from shardkv_node.engine.files.vfs import OsVfs
 from shardkv_node.engine.log.entries import RowsEntry
 from shardkv_node.engine.log.writer import LogWriter
@@ -407,3 +409,18 @@ def test_close_may_be_called_again(times: int) -> None:
     runner = JobRunner(lambda call: call())
     for _turn in range(times):
         runner.close()
+
+
+def test_a_job_waits_for_its_turn_and_gets_the_next_one(tmp_path: Path) -> None:
+    owner, job = Owner(), msgspec.structs.replace(some_job(tmp_path), takes_turns=True)
+    waiter = re.compile(rf"-> FLOCK .*:{os.stat(job.output_directory).st_ino} ")
+    with running(owner) as runner, closing(WorkerTurn(job.output_directory)) as turn:
+        turn.take()
+        runner.submit(job, owner.outcomes.append)
+        until(lambda: waiter.search(Path("/proc/locks").read_text()))
+        assert not os.listdir(job.output_directory)
+        turn.end()
+        turn.take()
+        assert os.listdir(job.output_directory)
+        turn.end()
+        check_result(tmp_path, owner.wait()[0])

@@ -1,0 +1,58 @@
+"""`SpilledGroups`: keeps the large groups of other primaries out of the memory of a follower, until it applies them.
+
+Letting primaries wait for room instead could deadlock: a group is applied only once all of its followers have it.
+
+Invariant: while the disk has room, the memory for large groups does not grow with the number of primaries.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from shardkv.errors import InvalidArgument
+from shardkv.limits import MIB
+from shardkv.platform.spill import Spill, SpillSpace
+from shardkv.sizing import followed_bytes
+from shardkv_node.replication.core.messages import Replicate
+from shardkv_node.replication.log.records import COPIED_ROWS_BYTES_MAX, Group, Record, hollow_of
+
+
+class SpilledGroups:
+    """Those of a node with `memory_bytes`."""
+
+    def __init__(self, space: SpillSpace, memory_bytes: int) -> None:
+        self.memory_bytes = memory_bytes
+        self._space = space
+        self._recovered_bytes = 0
+
+    def spill_for(self, size: int, primaries: int) -> Spill | None:
+        """Return a spill for a request that starts to arrive, if it exceeds the share of its primary."""
+        if size <= MIB or size * max(1, primaries) <= followed_bytes(self.memory_bytes):
+            return None
+        return self._space.create(size)
+
+    def decode(self, first: bytes, middle: Spill, last: bytes) -> Replicate:
+        """Decode a request from its pieces. Raises InvalidArgument and StorageError."""
+        hollow = hollow_of(first, middle)
+        if hollow is not None and len(middle) > COPIED_ROWS_BYTES_MAX:  # as from `encode_around_rows`
+            with suppress(InvalidArgument):  # the first piece ends in a value that only looks like that
+                request = Replicate.decode(hollow + last)
+                if len(request.groups) == 1 and not request.groups[0].rows:
+                    request.groups[0].rows = middle
+                    return request
+        request = Replicate.decode(b"".join((first, bytes(middle), last)))
+        for group in request.groups:
+            self._spill(group)
+        return request
+
+    def keep_recovered(self, record: Record) -> Record:
+        """Spill the rows of a record of the log, if those before it have used up the memory."""
+        if isinstance(record, Group):
+            self._recovered_bytes += len(record.rows)
+            if self._recovered_bytes > followed_bytes(self.memory_bytes):
+                self._spill(record)
+        return record
+
+    def _spill(self, group: Group) -> None:
+        if len(group.rows) > COPIED_ROWS_BYTES_MAX:
+            group.rows = self._space.store(bytes(group.rows)) or group.rows

@@ -1,0 +1,49 @@
+"""Temporary files return their data or an error, are limited, and leave nothing behind."""
+
+import errno
+import os
+import random
+from unittest.mock import Mock
+
+import pytest
+
+from shardkv.errors import StorageError
+from shardkv.platform import spill
+from tests.cases import seeds
+from tests.worlds.spills import spill_space
+
+
+@pytest.mark.parametrize("seed", seeds(3, long=10))
+def test_a_spill_returns_its_data_even_if_the_disk_fills_up(tmp_path, monkeypatch, seed):
+    rng, space = random.Random(seed), spill_space(tmp_path)
+    parts = [rng.randbytes(rng.choice([0, 1, 999, spill.PIECE_BYTES, 200_000])) for _ in range(9)]
+    stored = space.store(*parts)
+    assert bytes(stored) == b"".join(stored.pieces()) == b"".join(parts)
+    monkeypatch.setattr(os, "pwrite", Mock(side_effect=OSError(errno.ENOSPC, "full")))
+    stored.append(b"more")
+    assert bytes(stored) == b"".join(stored.pieces()) == b"".join(parts) + b"more"
+    assert space.create(1) is None
+
+
+def test_damage_is_found(tmp_path):
+    stored = spill_space(tmp_path).store(bytes(100_000))
+    os.pwrite(stored._descriptor, b"x", 99_999)
+    with pytest.raises(StorageError, match="damaged"):
+        bytes(stored)
+
+
+@pytest.mark.parametrize("limit", ["FILES_MAX", "SPACE_BYTES_MAX"])
+def test_the_room_of_a_spill_ends_with_it(tmp_path, monkeypatch, limit):
+    monkeypatch.setattr(spill, limit, 1)
+    space = spill_space(tmp_path)
+    stored = space.store(b"a")
+    assert space.store(b"b") is None
+    assert not list(tmp_path.iterdir())
+    del stored
+    assert bytes(space.store(b"b")) == b"b"
+
+
+def test_neither_memory_nor_a_nearly_full_disk_takes_spills(tmp_path, monkeypatch):
+    assert spill.SpillSpace("/dev/shm").create(1) is None
+    monkeypatch.setattr(spill, "FREE_BYTES_MIN", 1 << 60)
+    assert spill_space(tmp_path).create(1) is None
