@@ -82,6 +82,7 @@ class BackupCalls:
         rate_bytes_s: int = 0,
         on_progress: OnProgress | None = None,
         key_file: KeyFile | None = None,
+        wait_for_lock: bool = False,
     ) -> None:
         """Store all changes continuously, so that `restore_backup(at=...)` can go back to any moment.
 
@@ -90,7 +91,8 @@ class BackupCalls:
         `threading.Event`; once that is set, it stores a last moment and returns. `rate_bytes_s`: for its backups.
 
         It reports failures to `on_progress` and retries; in the meantime, it keeps storing the keyspaces that are
-        available. Raises StoreLocked if another one is using the location.
+        available. Raises StoreLocked if another one is using the location. `wait_for_lock`: instead, wait until that
+        one has ended, and take over.
 
         With glibc, it needs less memory if the program starts with `MALLOC_ARENA_MAX=1`.
         """
@@ -98,7 +100,7 @@ class BackupCalls:
         from shardkv.backup.location.key_file import with_key
 
         location = with_key(location, key_file)
-        how = Following.checked(every, keep, keyspaces)
+        how = Following.checked(every, keep, keyspaces, wait_for_lock=wait_for_lock)
         follow(self._for_backup(rate_bytes_s, on_progress), location, how, self._backup_client, stop)
 
     def unfollow_backup(self, location: Location | None = None, *, key_file: KeyFile | None = None) -> bool:

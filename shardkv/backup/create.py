@@ -78,9 +78,10 @@ def create(
     *,
     full: bool,
     keyspaces: Collection[str] | None = None,
-    by_follow: bool = False,
+    for_series: str = "",
+    is_interim: bool = False,
 ) -> Backup:
-    """`keyspaces`: None for all."""
+    """`keyspaces`: None for all. `for_series`: the id that `follow` wants. If that is taken, it gets a higher one."""
     warnings: list[str] = []
     on_progress = cluster.on_progress
 
@@ -106,7 +107,10 @@ def create(
                 )
             for concern in concerns:
                 report(Progress("preparing", warning=concern))
-        manifest = _BackupRun(cluster, repository, check_lock, full=full).run(keyspaces, by_follow=by_follow)
+        is_free = for_series and format.number_of(for_series) > repository.last_number
+        id = for_series if is_free else format.new_id(repository.last_number + 1)
+        run = _BackupRun(cluster, repository, check_lock, id, full=full)
+        manifest = run.run(keyspaces, by_follow=bool(for_series), is_interim=is_interim)
     if not manifest.omitted:  # else it would hide how old the backups of the others are
         with suppress(*RETRIED, StorageError):  # the backup is complete; only its reported age stays too high
             cluster.change("backup_done", id=manifest.id, taken_ms=manifest.taken_ms)
@@ -114,15 +118,14 @@ def create(
 
 
 class _BackupRun:
-    def __init__(self, cluster: Cluster, repository: Repository, check_lock: Callable[[], None], *, full: bool) -> None:
+    def __init__(
+        self, cluster: Cluster, repository: Repository, check_lock: Callable[[], None], id: str, *, full: bool
+    ) -> None:
         self._cluster = cluster
         self._repository = repository
         self._objects = repository.objects
         self._check_lock = check_lock
-        number = 1 + max(
-            map(format.number_of, itertools.chain(repository.ids, *repository.records.values())), default=0
-        )
-        self._id = f"{number:06d}-{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}"
+        self._id = id
         saved = {name: file for each in repository.readable_manifests().values() for name, file in each.files.items()}
         self._shared = {} if full else {name: file for name, file in saved.items() if not repository.known_error(file)}
         """The files of earlier backups that nothing speaks against."""
@@ -136,11 +139,11 @@ class _BackupRun:
         shard always fails, those of the others would keep the backup running forever."""
         self._cuts_without_progress = 0
 
-    def run(self, keyspaces: Collection[str] | None, *, by_follow: bool) -> Manifest:
+    def run(self, keyspaces: Collection[str] | None, *, by_follow: bool, is_interim: bool) -> Manifest:
         objects, opened = self._objects, format.record_of(self._id, format.OPEN)
         records.open_backup(self._repository, self._id, self._cluster.on_progress)
         try:
-            manifest = msgspec.structs.replace(self._copy(keyspaces), by_follow=by_follow)
+            manifest = msgspec.structs.replace(self._copy(keyspaces), by_follow=by_follow, is_interim=is_interim)
             data = format.encode_manifest(manifest)
             if len(data) > format.MANIFEST_BYTES_MAX:
                 raise StorageError(f"The manifest of {len(manifest.files):,} files is too large to be restored.")

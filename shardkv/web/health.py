@@ -11,7 +11,7 @@ import msgspec
 from shardkv.control.status.certificate_expiry import expiry_warnings, reload_warnings
 from shardkv.control.status.pressure_advice import pressure_findings
 from shardkv.control.status.slow_nodes import slow_nodes
-from shardkv.control.status.stalled_follow import STALL_ADVICE, describe_stall
+from shardkv.control.status.stalled_follow import STALL_ADVICE, describe_stall, describe_unprotected
 from shardkv.units import counted
 from shardkv.web.collector import ClusterSample, ProcessState
 
@@ -121,9 +121,11 @@ def _follow_findings(snapshot: ClusterSample) -> Iterator[Finding]:
     followed = snapshot.status.followed if snapshot.status is not None else None
     if followed is None or snapshot.problem:  # an old status lacks the later reports
         return
-    age_s = (snapshot.at_ms - followed.taken_ms) / 1000
+    age_s = (snapshot.at_ms - (followed.others_ms or followed.taken_ms)) / 1000
     if stall := describe_stall(age_s, followed.every_ms / 1000, followed.behind):
         yield Finding("warn", "Backup follow is stalled or stopped.", f"{stall} {STALL_ADVICE}")
+    if followed.unprotected:
+        yield Finding("warn", "Some writes cannot be restored yet.", describe_unprotected(followed.unprotected))
 
 
 def _cluster_findings(snapshot: ClusterSample, states: Counter[str], metadata_problem: str) -> Iterator[Finding]:

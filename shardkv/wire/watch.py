@@ -14,6 +14,9 @@ from shardkv.wire.messages import Bounded, Name, Natural, ShardProblem
 
 PUT, DELETE, EXPIRE = 1, 2, 3
 """Kinds of changes. Stored in change rows: never renumber."""
+DROP = 4
+"""The kind of a drop of a range in the tokens of its page. Only a request `with_drops` gets it, as the change
+(a version between the earlier and the later changes, start, DROP, the shard before the drop, stop or b"")."""
 
 KEEP_MS_MIN, KEEP_MS_MAX = 10_000, 7 * 24 * 3600 * 1000
 WAIT_MS_MAX = 120_000
@@ -58,6 +61,8 @@ class WatchRequest(Message):
     """Wait for locks but not for changes. Answer with a page for each part, and only as the confirmed primary."""
     reader: Reader = b""
     """Keep changes only until this reader has confirmed them by CONFIRM_HISTORY, and for at most `keep_ms`."""
+    with_drops: bool = False
+    """Report a drop of a range as a change where that is possible, instead of letting the cursor expire."""
 
 
 class WatchPage(Message):

@@ -6,7 +6,8 @@ can be restored. ../location/changes_format.py has the format.
     follow         the loop, and its rules, which have the letter F
     series_writer  stores the changes of one keyspace
     unstored       leaves out the changes that no moment can restore
-    series_upkeep  starts, resumes and checks series
+    drops          joins the drops of single shards into those of a mark
+    series_upkeep  starts, resumes and checks series, and takes their backups
     confirming     tells the nodes which changes are stored, and ends holds
     history        lists and frees the history that the nodes keep for watches
 

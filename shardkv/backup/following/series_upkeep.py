@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 
@@ -11,8 +11,8 @@ from shardkv.backup.cluster import RETRIED, Cluster
 from shardkv.backup.create import create
 from shardkv.backup.cut import CutBudget, cut_patiently, saved_keyspaces
 from shardkv.backup.following.confirming import Predecessor, end_holds, end_own_holds, is_foreign
-from shardkv.backup.following.series_writer import LATE_S, SeriesWriter, WriterContext, cluster_id_of
-from shardkv.backup.location.changes_format import first_backup_of, is_format_1
+from shardkv.backup.following.series_writer import LATE_S, SeriesWriter, WriterContext, cluster_id_of, identity_of
+from shardkv.backup.location.changes_format import is_format_1
 from shardkv.backup.location.ends import SeriesEnd, lost_ends
 from shardkv.backup.location.format import (
     COMPLETE,
@@ -25,11 +25,12 @@ from shardkv.backup.location.format import (
     Manifest,
     decode_manifest,
     name_in,
+    new_id,
     number_of,
 )
 from shardkv.backup.location.objects import Objects
 from shardkv.backup.location.repository import Location, Repository, unless_outage
-from shardkv.backup.location.series import StoredChanges
+from shardkv.backup.location.series import StoredChanges, is_during
 from shardkv.backup.results import OnProgress, Progress
 from shardkv.client.core.watch_cursor import decode_watch_cursor
 from shardkv.errors import ShardKVError, StoreLocked, UnknownKeyspace
@@ -62,20 +63,39 @@ class BackupIndex:
                 try:
                     self._contents[id] = _contents_of(decode_manifest(b"".join(self._objects.read(name)), name))
                 except BackupDamage:
-                    self._contents[id] = set()
+                    self._contents[id] = {}
 
-    def newest_for(self, writer: SeriesWriter) -> str | None:
-        """Return the newest backup that a series can build on."""
-        first = first_backup_of(writer.last.series)
+    def newest_for(self, writer: SeriesWriter) -> str:
+        """Return the newest backup that a series can build on. Empty: there is none."""
         for id in reversed(self.complete):
-            is_later = id == first or number_of(id) > number_of(first)
-            if is_later and (writer.cluster_id, writer.keyspace) in self._contents.get(id, ()):
+            if is_during(writer.last.series, id) and writer.keyspace in self._contents.get(id, {}).get(
+                writer.cluster_id, ()
+            ):
                 return id
-        return None
+        return ""
+
+    def newest_before(self, writer: SeriesWriter) -> str:
+        """Return the backup that the marks of a series with all rows name until then. Empty: there is none."""
+        for id in reversed(self.complete):
+            if not is_during(writer.last.series, id) and writer.cluster_id in self._contents.get(id, ()):
+                return id
+        return ""
+
+    def new_keyspaces(self, topology: Topology, names: Iterable[str]) -> set[str]:
+        """Return those that were created empty, and are in none of the backups that their cluster has."""
+        cluster_id = cluster_id_of(topology)
+        backups = [contents[cluster_id] for contents in self._contents.values() if cluster_id in contents]
+        new = set()
+        for name in names:
+            first_id, term_min = identity_of(topology, name)
+            if backups and not term_min and not any(backup.get(name) in (0, first_id) for backup in backups):
+                new.add(name)
+        return new
 
 
-def _contents_of(manifest: Manifest) -> set[tuple[str, str]]:
-    return {(manifest.cluster_id, keyspace.name) for keyspace in manifest.keyspaces}
+def _contents_of(manifest: Manifest) -> dict[str, dict[str, int]]:
+    """Return the `first_id` of each keyspace, under the id of the cluster."""
+    return {manifest.cluster_id: {keyspace.name: keyspace.first_id for keyspace in manifest.keyspaces}}
 
 
 @dataclass(frozen=True)
@@ -84,6 +104,8 @@ class Resumed:
     ends: dict[str, SeriesEnd]
     backups: BackupIndex
     predecessors: dict[str, Predecessor]
+    last_number: int
+    """The highest one in the name of a series."""
 
 
 def newest_series(changes: StoredChanges, cluster_id: str) -> dict[str, Predecessor]:
@@ -119,7 +141,7 @@ def resume_series(context: WriterContext, topology: Topology, keyspaces: list[st
         elif (last := changes.continuable(repository, newest[name])) and writer.can_continue(changes.header(last)):
             writer.resume(last, changes.header(last), changes.quiet_ms(last))
             writers.append(writer)
-    return Resumed(writers, changes.ends, backups, predecessors)
+    return Resumed(writers, changes.ends, backups, predecessors, max(map(number_of, changes.series), default=0))
 
 
 def end_untagged_holds(cluster: Cluster, writers: Iterable[SeriesWriter]) -> None:
@@ -134,7 +156,7 @@ def end_untagged_holds(cluster: Cluster, writers: Iterable[SeriesWriter]) -> Non
 @dataclass(frozen=True)
 class StartedSeries:
     backup: str
-    """Empty: no keyspace was available."""
+    """The id in their names, for the next backup. Empty: no keyspace was available."""
     writers: list[SeriesWriter]
     problems: dict[str, str]
     """Why the others were not."""
@@ -142,15 +164,15 @@ class StartedSeries:
 
 def start_series(
     cluster: Cluster,
-    location: Location,
     context: WriterContext,
     budgets: Mapping[str, CutBudget],
-    failing: Collection[str],
+    new: Collection[str],
     predecessors: Mapping[str, Predecessor],
+    last_number: int,
 ) -> StartedSeries:
     """Start a series for each keyspace in `budgets` that is available (F1).
 
-    The backup has all available keyspaces, so that it can be restored like any other. `failing`: known to be not.
+    `new`: those that may be small enough to do without a backup. `last_number`: the highest one of a series so far.
     """
     topology = cluster.topology()
     existing = saved_keyspaces(topology)
@@ -158,39 +180,70 @@ def start_series(
         name: SeriesWriter(context, topology, name, predecessors.get(name)) for name in budgets if name in existing
     }
 
+    def start_watch(name: str) -> None:
+        _try_cut(cluster, name, budgets[name])
+        if name in predecessors and predecessors[name].reader != writers[name].reader:
+            # Nothing would confirm them any more.
+            end_own_holds(cluster, {name: predecessors[name].reader}, context.tag)
+        if name in new:
+            writers[name].try_to_read_rows()
+        writers[name].watch()
+
+    with ExitStack() as on_error:
+        for writer in writers.values():
+            on_error.callback(writer.close)
+        problems = _problems_of(start_watch, [*writers])
+        watching = [writer for name, writer in writers.items() if name not in problems]
+        if not watching:
+            return StartedSeries("", [], problems)
+        repository = Repository(context.objects)  # only now: it must have each backup that is older than a watch
+        if not repository.ids:
+            with context.objects.locked():  # this settles whether a new location is encrypted
+                pass
+        backup = new_id(1 + max(last_number, repository.last_number))
+        for writer in watching:
+            writer.begin(backup)
+        on_error.pop_all()
+    return StartedSeries(backup, watching, problems)
+
+
+def back_up_series(
+    cluster: Cluster, location: Location, id: str, waiting: set[str], urgent: set[str], failing: set[str]
+) -> str:
+    """Take a backup for the `waiting` keyspaces, and return its id. Empty: none of them is available.
+
+    It has all available keyspaces, so that it can be restored like any other. `failing`: known to be not.
+    `urgent`: those that first get a backup of their own, so as not to wait for the data of the others (F12).
+    """
+    existing = saved_keyspaces(cluster.topology())
+    names = [name for name in existing if name not in failing]
+    available = {*names} - _problems_of(lambda name: _try_cut(cluster, name, CutBudget()), names).keys()
+    if not waiting & available:
+        return ""
+    if urgent & available and available - urgent:
+        create(cluster, location, full=False, keyspaces=sorted(urgent & available), for_series=id, is_interim=True)
+        id = new_id(number_of(id) + 1)
+    keyspaces = None if len(available) == len(existing) else sorted(available)
+    return create(cluster, location, full=False, keyspaces=keyspaces, for_series=id).id
+
+
+def _try_cut(cluster: Cluster, keyspace: str, budget: CutBudget) -> None:
+    cut_patiently(cluster, [keyspace], budget, min(LATE_S, cluster.timeout_s), is_mark=True).close()
+
+
+def _problems_of(attempt: Callable[[str], None], keyspaces: list[str]) -> dict[str, str]:
+    """Make an attempt for each keyspace, and return why some are not available."""
+
     def problem_of(name: str) -> str:
         try:
-            patience_s = min(LATE_S, cluster.timeout_s)
-            cut_patiently(cluster, [name], budgets.get(name) or CutBudget(), patience_s, is_mark=True).close()
-            if name in writers:
-                if name in predecessors and predecessors[name].reader != writers[name].reader:
-                    # Nothing would confirm them any more.
-                    end_own_holds(cluster, {name: predecessors[name].reader}, context.tag)
-                writers[name].watch()
+            attempt(name)
         except (*RETRIED, UnknownKeyspace) as error:
             assert isinstance(error, ShardKVError)
             return error.message
         return ""
 
-    def problems_of(names: list[str]) -> dict[str, str]:
-        return {name: problem for name, problem in zip(names, read_ahead(problem_of, names), strict=True) if problem}
-
-    with ExitStack() as on_error:
-        for writer in writers.values():
-            on_error.callback(writer.close)
-        problems = problems_of([*writers])
-        watching = [writer for name, writer in writers.items() if name not in problems]
-        if not watching:
-            return StartedSeries("", [], problems)
-        others = [name for name in existing if name not in writers and name not in failing]
-        others_problems = problems_of(others)
-        available = [writer.keyspace for writer in watching] + [name for name in others if name not in others_problems]
-        keyspaces = None if len(available) == len(existing) else available
-        backup = create(cluster, location, full=False, keyspaces=keyspaces, by_follow=True)
-        for writer in watching:
-            writer.begin(backup.id)
-        on_error.pop_all()
-    return StartedSeries(backup.id, watching, problems)
+    problems = zip(keyspaces, read_ahead(problem_of, keyspaces), strict=True)
+    return {name: problem for name, problem in problems if problem}
 
 
 @dataclass(frozen=True)

@@ -6,20 +6,23 @@ Invariant: the stored cursor is exactly behind the stored changes. Changes stay 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import Callable, Collection
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
+from itertools import takewhile
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
 from shardkv.backup.cut import Cut, existing_keyspaces
 from shardkv.backup.following.confirming import READER_BYTES, Predecessor, reader_of, tagged
+from shardkv.backup.following.drops import drops_up_to, joined
 from shardkv.backup.following.unstored import UnstoredChanges
 from shardkv.backup.location.changes_format import (
     ChangesHeader,
     Identity,
     Mark,
+    ShardDrop,
     Stored,
     Versions,
     encode_changes,
@@ -31,7 +34,8 @@ from shardkv.backup.location.objects import Objects
 from shardkv.client.core.scan import encode_cursor
 from shardkv.client.core.watch_cursor import WatchCursor, decode_watch_cursor
 from shardkv.control.commands.losses import losses_of
-from shardkv.errors import ShardUnavailable, StorageError
+from shardkv.control.state.drops import dropped_keys, unfinished_drops
+from shardkv.errors import ShardKVError, ShardUnavailable, StorageError
 from shardkv.limits import MIB
 from shardkv.topology.tokens import TOKEN_OF
 from shardkv.topology.view import Topology
@@ -79,7 +83,10 @@ def identity_of(topology: Topology, keyspace: str) -> Identity:
 
 
 class SeriesWriter:
-    """Call `resume`, or `watch` and `begin`; then `store_moment` for each cut. One thread at a time may use it."""
+    """Call `resume`, or `watch` and `begin`; then `store_changes` or `store_moment` for each cut.
+
+    One thread at a time may use it.
+    """
 
     def __init__(
         self, context: WriterContext, topology: Topology, keyspace: str, predecessor: Predecessor | None = None
@@ -102,10 +109,17 @@ class SeriesWriter:
         self._quiet_ms = 0
         self._end: SeriesEnd | None = None
         """None: the next moment needs an object, even if nothing has changed."""
+        self.has_all_rows = False
+        self._open_drops: list[ShardDrop] = []
+        self._last_drops = 0
+        """All three as in the next header."""
+        self._documents: tuple[str, dict[str, bytes]] | None = None
+        self._documents_in = ""
+        """The last documents that it has stored, with the backup of their mark; and their object."""
 
-    def _first_cursor(self) -> str:
+    def _first_cursor(self, *, lists_rows: bool = False) -> str:
         """Return the cursor of a watch of all keys that has not started."""
-        parts, reader = [wire.WatchPart(None, None)], self.reader
+        parts, reader = [wire.WatchPart(None, None, frontier=b"" if lists_rows else None)], self.reader
         return encode_cursor(WatchCursor(None, self.keyspace, b"", None, self._context.keep_ms, False, parts, reader))  # noqa: FBT003
 
     @property
@@ -133,6 +147,13 @@ class SeriesWriter:
         self._cursor = encode_cursor(replace(cursor, reader=self.reader))
         self._mark = header.mark
         self._quiet_ms = quiet_ms
+        self.has_all_rows = header.has_all_rows
+        self._note_drops(header)
+
+    def _note_drops(self, header: ChangesHeader) -> None:
+        """`header`: that of the last object."""
+        self._open_drops = [*header.open_drops]
+        self._last_drops = self.last.number if header.mark and header.mark.drops else header.last_drops
 
     def watch(self) -> Watch[bytes, bytes]:
         """Return the watch, after starting it if necessary."""
@@ -143,10 +164,32 @@ class SeriesWriter:
                 self._resources.push(stack.pop_all())
         return self._watch
 
+    def try_to_read_rows(self) -> None:
+        """Start the watch with the existing rows, if they fit into one object. It then needs no backup (F12)."""
+        self._cursor = self._first_cursor(lists_rows=True)
+        no_mark = Versions("hash", [0], [0])
+        with suppress(ShardKVError):
+            watch = self.watch()
+            watch.catch_up()
+            end = time.monotonic() + self._context.timeout_s
+            while not watch.is_caught_up and self._unstored.size < OBJECT_BYTES and time.monotonic() < end:
+                self._read(watch, no_mark)
+            self.has_all_rows = watch.is_caught_up
+        if not self.has_all_rows:
+            self._close_watch(self._first_cursor())
+            self._unstored = UnstoredChanges()
+            self._open_drops = []
+
+    def _close_watch(self, next_cursor: str) -> None:
+        self._cursor = next_cursor
+        self._watch = None
+        self._resources.close()
+
     def begin(self, backup: str) -> None:
-        """Start a series. Requires: the backup was taken after the watch had started."""
+        """Start a series. Requires: no backup with this id or a higher number had started when the watch did."""
         self.last = Stored(f"{backup}.{self.identity[0]}", 0)
-        self._store(None)
+        with suppress(StorageError):  # the next cut repeats the write, and reports its failure
+            self._store(None)
 
     def check_identity(self, topology: Topology) -> None:
         """Raises SeriesEnded."""
@@ -161,41 +204,63 @@ class SeriesWriter:
         if identity != self.identity:
             raise SeriesEnded("It may have lost data.")
 
+    def store_changes(self, cut: Cut) -> None:
+        """Store the changes up to a cut, but no mark: there is no backup to build on yet (F12)."""
+        self.check_identity(cut.topology)
+        self._catch_up(cut.versions(self.keyspace))
+        if self.watch().cursor != self._stored_cursor:
+            self._store(None)
+
     def store_moment(self, cut: Cut, backup: str) -> SeriesEnd:
         """Store the changes up to a cut. The caller records the result. `backup`: as in a mark."""
         self.check_identity(cut.topology)
+        documents = cut.documents_with_caches
+        are_stored = self._documents == (backup, documents)
         mark = Mark(
             backup=backup,
             first=self.last.number + 1,
             term=cut.term,
-            keyspaces={self.keyspace: self._versions(cut)},
-            existing=existing_keyspaces(cut.topology),
+            keyspaces={self.keyspace: cut.versions(self.keyspace)},
+            existing=cut.existing,
             losses=losses_of(cut.topology, self.keyspace),
+            definition=cut.topology.keyspace_documents[self.keyspace],
+            documents=None if are_stored else documents,
+            documents_in=self._documents_in if are_stored else "",
         )
         self._catch_up(mark.keyspaces[self.keyspace])
+        mark, closed = self._with_drops(mark, cut.topology)
         before = self._mark
         if before is not None and before.keyspaces == mark.keyspaces:
             self._quiet_ms = cut.taken_ms
             has_moved = self.watch().cursor != self._stored_cursor  # as by an expiry; the old one would expire in time
             if self._end is not None and not has_moved and before == replace(mark, first=before.first):
                 return replace(self._end, quiet_ms=cut.taken_ms)
-        self._store(mark, cut.taken_ms)
-        self._mark = mark
+        self._store(mark, cut.taken_ms, closed)
+        self._documents = backup, documents
+        self._documents_in = mark.documents_in or self.last.name
+        self._mark = replace(mark, drops=[], documents=None, documents_in=self._documents_in)  # as an idle one would be
         self._quiet_ms = 0
         self._end = SeriesEnd(self.last.name, backup)
         return self._end
 
-    def _versions(self, cut: Cut) -> Versions:
-        last = {
-            shard.id: version
-            for node in cut.nodes
-            for shard, version in zip(node.shards, node.pinned.versions, strict=True)
-        }
-        view = cut.topology.keyspaces[self.keyspace]
-        return Versions(view.partition, [each.start for each in view.shards], [last[each.id] for each in view.shards])
+    def _with_drops(self, mark: Mark, topology: Topology) -> tuple[Mark, set[ShardDrop]]:
+        """Add the drops before its cut to a mark. Also return the parts of the ended ones. Raises SeriesEnded."""
+        marked = mark.keyspaces[self.keyspace]
+        running = {dropped_keys(job) for job in unfinished_drops(topology) if job.args["drop"] == self.keyspace}
+        drops, dropping, closed = [], [], set[ShardDrop]()
+        for keys, parts in drops_up_to(marked, self._open_drops).items():
+            drop = joined(marked.partition, parts)
+            if keys in running:
+                dropping.append(drop)
+            elif drop.is_complete:
+                drops.append(drop)
+                closed.update(parts)
+            else:  # tables cannot be clipped by hash token, so a backup with other shards could not repeat it
+                raise SeriesEnded("A range was dropped in only some of its shards.")
+        return replace(mark, drops=drops, dropping=dropping), closed
 
     def _catch_up(self, marked: Versions) -> None:
-        """Read all changes up to now. Raises ShardUnavailable if there is no progress for the timeout.
+        """Read all changes up to a mark. Raises ShardUnavailable if there is no progress for the timeout.
 
         Changes beyond the mark are no progress: other shards keep delivering them while one is unavailable.
         """
@@ -205,25 +270,38 @@ class SeriesWriter:
         end = time.monotonic() + self._context.timeout_s
         while not watch.is_caught_up:
             if self._unstored.size >= OBJECT_BYTES:
+                started = time.monotonic()
                 self._store(None)
-            events = self._read(watch)
-            self._unstored.add(events, marked)
-            if any(version <= marked.at(token_of(key)) for version, key, *_ in events):
+                end += time.monotonic() - started  # a slow location is not the fault of a shard
+            pages = self._read(watch, marked)
+            watch._strike_off([page.part for page in pages if _has_passed(page, marked)])
+            if any(version <= marked.at(token_of(key)) for page in pages for version, key, *_ in page.changes):
                 end = time.monotonic() + self._context.timeout_s
             elif time.monotonic() > end and not watch.is_caught_up:
                 raise ShardUnavailable("Some shards do not deliver their changes.")
 
-    def _read(self, watch: Watch[bytes, bytes]) -> list[wire.Change]:
-        """Return the events that arrive next."""
+    def _read(self, watch: Watch[bytes, bytes], marked: Versions) -> list[wire.WatchPage]:
+        """Take the pages that arrive next, and return them. `marked`: the next mark."""
         try:
-            return [change for page in watch.pages(POLL_S) for change in page.changes]
+            pages = watch.pages(POLL_S)
         except StorageError:  # it ends the watch, but another replica may take over
-            self._cursor = watch.cursor
-            self._watch = None
-            self._resources.close()
+            self._close_watch(watch.cursor)
             raise
+        for page in pages:
+            part = page.part
+            assert part.low is not None
+            assert part.position is not None
+            drops = [
+                ShardDrop(
+                    start, stop or None, part.low, part.high, parent, part.position[0], version, self.last.number + 1
+                )
+                for version, start, _, parent, stop in takewhile(lambda change: change[2] == wire.DROP, page.changes)
+            ]
+            self._open_drops += drops
+            self._unstored.add(page.changes[len(drops) :] + page.listed, marked)
+        return pages
 
-    def _store(self, mark: Mark | None, taken_ms: int = 0) -> None:
+    def _store(self, mark: Mark | None, taken_ms: int = 0, closed: Collection[ShardDrop] = ()) -> None:
         context = self._context
         stored = Stored(self.last.series, self.last.number + 1)
         if mark is not None:
@@ -237,6 +315,9 @@ class SeriesWriter:
             identities={self.keyspace: self.identity},
             cursors={self.keyspace: self.watch().cursor},
             mark=mark,
+            open_drops=[part for part in self._open_drops if part not in closed],
+            last_drops=self._last_drops,
+            has_all_rows=self.has_all_rows,
         )
         chunks = encode_object(header, [*encode_changes(self.keyspace, self._unstored)])
         stored = sized(stored, chunks)
@@ -246,3 +327,13 @@ class SeriesWriter:
         self.last = stored
         self._stored_cursor = header.cursors[self.keyspace]
         self._unstored = UnstoredChanges()
+        self._note_drops(header)
+
+
+def _has_passed(page: wire.WatchPage, marked: Versions) -> bool:
+    """Return whether a page has a write from after a mark, so that nothing from before it can follow (F13).
+
+    Positions, expiries and drops prove nothing: their versions may be above those of a later cut.
+    """
+    writes = (version for version, _, kind, _, _ in reversed(page.changes) if kind in (wire.PUT, wire.DELETE))
+    return next(writes, 0) > max(marked.last[marked.within((page.part.low, page.part.high))])

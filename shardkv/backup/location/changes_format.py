@@ -1,4 +1,4 @@
-"""The format of stored changes, number 2. `backup follow` adds these objects to a location.
+"""The format of stored changes, number 3. `backup follow` adds these objects to a location.
 
     follow.lock                                                 taken by `follow`
     changes/<series>/<number>.<size>                            some changes; <size> is that of the object, in bytes
@@ -8,7 +8,9 @@
 
 A *series* has all changes of one keyspace since before a backup was taken, in objects that are numbered from 1. Its
 name is <id of that backup>.<id of the keyspace's first shard>. In format 1, a series has several keyspaces, its name is
-the id of the backup, and there is no <quiet>.
+the id of the backup, and there is no <quiet>. Since format 3, a series starts before its backup does, so that id may
+never be used. Any backup with a higher number will do too. A series that `has_all_rows` needs none of them: until
+there is one, its marks name an earlier backup, in which its keyspace counts as empty.
 
 A *mark* is a moment that can be restored: the last version of each shard under one cut. <from> is its time, and it
 stands for the times up to the next mark if that comes by <until>. A cut that finds the keyspace unchanged stores no
@@ -26,6 +28,9 @@ to that mark. They may have later ones too. So the state at a mark is any backup
 and before the mark, plus the changes whose versions are above the backup's and at most the mark's. A writer may omit
 a change that is overwritten before the next mark, and may store a put that has expired as a delete.
 
+Format 3 adds drops of ranges, users and settings to the marks. The state at a mark lacks the rows and changes that are
+covered by its `dropping`, or by its `drops` and those of earlier marks. A series of format 2 continues in format 3.
+
 tests/shardkv/backup/golden has an example. Readers ignore unknown fields; any other change needs a new format number.
 """
 
@@ -34,7 +39,7 @@ from __future__ import annotations
 import hashlib
 import io
 import re
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
 from typing import Annotated, Any, NamedTuple
 
@@ -44,10 +49,12 @@ import zstandard
 from shardkv.backup.location.format import ID, BackupDamage, SavedKeyspace
 from shardkv.errors import StorageError, UnsupportedFormat
 from shardkv.limits import DEFAULT_LIMITS, MIB, Limits
-from shardkv.topology.documents import Loss, Partition, TopologyBound
+from shardkv.topology.documents import KeyspaceDocument, Loss, Partition, TopologyBound
+from shardkv.topology.tokens import TOKEN_OF, has_one_tag, hash_token
 from shardkv.wire.frames import encode
+from shardkv.wire.spans import Span, overlap
 
-FORMAT = 2
+FORMAT = 3
 CHANGES, ENDS = "changes", "ends"
 FOLLOW_LOCK = "follow.lock"
 _NAME = re.compile(
@@ -117,24 +124,91 @@ class Versions(msgspec.Struct, frozen=True):
     partition: Partition
     starts: list[TopologyBound]
     last: list[int]
+    shards: list[int] = []
+    """Their ids, which only rise too. A drop takes no version, but shows in them. Empty: before format 3."""
 
     def __post_init__(self) -> None:
         lowest = 0 if self.partition == "hash" else b""
         if self.starts[:1] != [lowest] or len(self.last) != len(self.starts) or len({*map(type, self.starts)}) > 1:
             raise ValueError("The shards of a mark do not cover their keyspace")
+        if len(self.shards) not in (0, len(self.starts)):
+            raise ValueError("Some shards of a mark have no id")
 
     def at(self, token: Any) -> int:
         return self.last[bisect_right(self.starts, token) - 1]
 
+    def shard_at(self, token: Any) -> int:
+        return self.shards[bisect_right(self.starts, token) - 1]
+
+    def within(self, tokens: Span) -> slice:
+        """Return which of its shards have any of these tokens."""
+        low, high = tokens
+        return slice(bisect_right(self.starts, low) - 1, None if high is None else bisect_left(self.starts, high))
+
     def includes(self, other: Versions) -> bool:
-        """Return whether this moment has every write that the other one has."""
+        """Return whether this moment has every write and drop that the other one has."""
+        if self.partition != other.partition:
+            return False
         tokens = [*self.starts, *other.starts]
-        return self.partition == other.partition and all(self.at(token) >= other.at(token) for token in tokens)
+        if self.shards and other.shards and any(self.shard_at(token) < other.shard_at(token) for token in tokens):
+            return False
+        return all(self.at(token) >= other.at(token) for token in tokens)
 
     @classmethod
     def of_backup(cls, saved: SavedKeyspace) -> Versions:
         starts = [shard.start for shard in saved.shards]
-        return cls(saved.partition, starts, [shard.last_version for shard in saved.shards])
+        last = [shard.last_version for shard in saved.shards]
+        return cls(saved.partition, starts, last, [shard.id for shard in saved.shards])
+
+
+class ShardDrop(msgspec.Struct, frozen=True, array_like=True):
+    """The drop of the keys [start, stop) in the tokens [low, high), between the shards `parent` and `child`."""
+
+    start: bytes
+    stop: bytes | None
+    low: TopologyBound
+    high: TopologyBound | None
+    parent: int
+    child: int
+    version: int
+    first: int
+    """Both as in a `Drop`."""
+
+
+class Drop(msgspec.Struct, frozen=True):
+    """The drop of the keys [start, stop). Each shard drops them at another time."""
+
+    start: bytes
+    stop: bytes | None
+    versions: Versions
+    """The version up to which rows were dropped, and the first shard without them. Both are 0 where none were."""
+    first: int
+    """The number of the first object that may have a later change of these keys."""
+
+    def __post_init__(self) -> None:
+        if not self.versions.shards or (self.stop is not None and self.stop <= self.start):
+            raise ValueError("A drop has no shards or no keys")
+
+    def covers(self, key: bytes, version: int) -> bool:
+        """Return whether it has dropped this change."""
+        if key < self.start or (self.stop is not None and key >= self.stop):
+            return False
+        return version <= self.versions.at(TOKEN_OF[self.versions.partition](key))
+
+    def is_after(self, shard: int, tokens: Span) -> bool:
+        """Return whether a shard with this id and these tokens has since lost all its keys of the range."""
+        if self.versions.partition == "range":
+            common = overlap(tokens, (self.start, self.stop))
+        elif has_one_tag(self.start, self.stop):
+            common = overlap(tokens, (hash_token(self.start), hash_token(self.start) + 1))
+        else:
+            common = tokens
+        return common is not None and shard < min(self.versions.shards[self.versions.within(common)])
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether it has reached all shards that can have its keys."""
+        return self.is_after(0, (self.versions.starts[0], None))
 
 
 class Mark(msgspec.Struct, frozen=True):
@@ -149,6 +223,16 @@ class Mark(msgspec.Struct, frozen=True):
     """All keyspaces that the cluster had, whether or not they were followed or available. None: format 1."""
     losses: list[Loss] | None = None
     """The accepted losses of its keyspace that were not put back. None: unknown."""
+    drops: list[Drop] = []
+    """Those whose jobs have ended since the previous mark. They are complete."""
+    dropping: list[Drop] = []
+    """What the unfinished jobs have dropped so far."""
+    definition: KeyspaceDocument | None = None
+    """Its keyspace, with the replicas and the maximum size. None: before format 3."""
+    documents: dict[str, bytes] | None = None
+    """All users, the settings, and the keyspaces that are caches, by their keys in the metadata store."""
+    documents_in: str = ""
+    """Instead, if they are unchanged: the object whose mark has them. `prune` keeps it: its `backup` is the same."""
 
 
 class ChangesHeader(msgspec.Struct, frozen=True):
@@ -164,6 +248,12 @@ class ChangesHeader(msgspec.Struct, frozen=True):
     mark: Mark | None
     sha256: str = ""
     """Of the frames."""
+    open_drops: list[ShardDrop] = []
+    """The drops before the cursor that are in the `drops` of no mark yet."""
+    last_drops: int = 0
+    """The number of the last object before this one whose mark has `drops`; 0: none."""
+    has_all_rows: bool = False
+    """Whether the first object of the series has all rows that its keyspace had then, as changes."""
 
 
 def encode_frame(data: bytes) -> bytes:
@@ -221,6 +311,10 @@ def decode_header(chunks: Iterator[bytes], name: str, location: str) -> tuple[Ch
         raise BackupDamage(f"{where} was written as {header.name!r}.")
     if header.mark is not None and header.mark.keyspaces.keys() != header.cursors.keys():
         raise BackupDamage(f"{where} is invalid: its mark is of other keyspaces than its cursors.")
+    if header.mark is not None and header.has_all_rows:
+        definition = header.mark.definition
+        if definition is None or definition.name not in header.cursors:
+            raise BackupDamage(f"{where} is invalid: its mark does not define its keyspace.")
     return header, bytes(rest)
 
 

@@ -142,7 +142,7 @@ class EncryptedObjects:
 
     @contextmanager
     def locked(self, name: str = LOCK) -> Iterator[Callable[[], None]]:
-        """`follow` claims a new location through its first backup, before which it writes nothing."""
+        """`follow` claims a new location by taking LOCK before it writes anything."""
         with self._storage.locked(name + ENCRYPTED) as check:
             if name == LOCK:
                 self._claim()

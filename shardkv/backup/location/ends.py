@@ -18,13 +18,14 @@ from contextlib import suppress
 
 import msgspec
 
-from shardkv.backup.location.changes_format import ENDS, FORMAT, HEADER_BYTES_MAX, Stored
+from shardkv.backup.location.changes_format import ENDS, HEADER_BYTES_MAX, Stored
 from shardkv.backup.location.format import ID, BackupDamage, MissingObject
 from shardkv.backup.location.objects import Objects
 from shardkv.backup.location.repository import Repository, unless_outage
 from shardkv.backup.times import format_time
 from shardkv.errors import UnsupportedFormat
 
+FORMAT = 2
 ALL_ENDS = f"{ENDS}/all"
 _FIRST_LINE = re.compile(rb"shardkv-ends ([1-9][0-9]{0,5}) ([0-9a-f]{64})\n")
 _FORMAT_1_NAME = re.compile(rf"{ENDS}/{ID}(?:\.part)?")

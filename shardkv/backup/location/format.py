@@ -34,14 +34,17 @@ from __future__ import annotations
 
 import hashlib
 import re
+import time
 from itertools import compress
 from typing import Annotated
 
 import msgspec
 from msgspec.structs import replace
 
+from shardkv.control.shards.node_steps import parse_label
 from shardkv.errors import StorageError, UnsupportedFormat
 from shardkv.topology.documents import Loss, Partition, SizeLimit, TopologyBound
+from shardkv.wire.spans import outside
 
 FORMAT = 1
 LOCK = "lock"
@@ -124,6 +127,17 @@ class SavedShard(msgspec.Struct, frozen=True):
     tables: list[SavedFile]
     dump: SavedFile | None
 
+    @classmethod
+    def empty(cls, start: TopologyBound, stop: TopologyBound | None) -> SavedShard:
+        """Return a shard that has never had a write."""
+        return cls(start, stop, msgspec.msgpack.encode(_Layout(b"", 1, b"", 0, [])), [], None)
+
+    @property
+    def id(self) -> int:
+        """Its id in the cluster that it was saved from. 0: it had none. Raises BackupDamage."""
+        label = parse_label(self._fields().label)
+        return 0 if label is None else label.shard
+
     @property
     def files(self) -> list[SavedFile]:
         return self.tables if self.dump is None else [self.dump, *self.tables]
@@ -155,6 +169,17 @@ class SavedShard(msgspec.Struct, frozen=True):
             layout=msgspec.msgpack.encode(replace(fields, tables=[*compress(fields.tables, is_needed)])),
             tables=[file for file in self.tables if file.name.rpartition("/")[2] in names],
         )
+
+    def clipped(self, start: bytes, stop: bytes | None) -> SavedShard:
+        """Clip its tables around [start, stop), as a drop does. The dump stays as it is. Raises BackupDamage."""
+        pieces = [
+            (level, replace(table, start=low, stop=high))
+            for level, table in self.layout_tables()
+            for low, high in outside((table.start, table.stop), (start, stop))
+        ]
+        tables = [msgspec.Raw(msgspec.msgpack.encode(piece)) for piece in pieces]
+        layout = msgspec.msgpack.encode(replace(self._fields(), tables=tables))
+        return replace(self, layout=layout).narrowed(b"", None)
 
     def layout_tables(self) -> list[tuple[int, SavedTable]]:
         """Return the level and metadata of each table. Raises BackupDamage."""
@@ -207,6 +232,8 @@ class Manifest(msgspec.Struct, frozen=True):
     """The keyspaces that the cluster had, but that were not chosen or not available."""
     caches: list[str] = []
     """The keyspaces that it leaves out because they are caches. A backup without them is still whole."""
+    is_interim: bool = False
+    """Whether `follow` took it of the unprotected keyspaces alone, ahead of a whole one."""
 
     @property
     def files(self) -> dict[str, SavedFile]:
@@ -231,6 +258,10 @@ def name_in(backup: str, name: str) -> str:
 
 def record_of(backup: str, kind: str) -> str:
     return f"{RECORDS}/{backup}.{kind}"
+
+
+def new_id(number: int) -> str:
+    return f"{number:06d}-{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}"
 
 
 def number_of(backup: str) -> int:

@@ -31,6 +31,8 @@ from shardkv.platform.system import sync_file, try_lock, user_id
 CHUNK_BYTES = MIB
 PROBE_WAIT_S = 1.0
 """`being_read` locks a manifest only for an instant."""
+WAITING_FOR_LOCK = "Waiting for the lock"
+"""Starts the reports of `locked` while it finds out whether the holder is alive."""
 
 
 class Outage(StorageError):

@@ -8,6 +8,7 @@ import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
+from itertools import chain
 
 from shardkv.backup.location import format
 from shardkv.backup.location.format import BackupDamage, Manifest, MissingObject, SavedFile
@@ -85,6 +86,11 @@ class Repository:
         """The files that `read` found damaged or could not read, and for which it could leave no mark."""
         self._manifests: dict[str, Manifest] = {}
         self._too_late: set[str] = set()
+
+    @property
+    def last_number(self) -> int:
+        """The highest number of a backup that has started."""
+        return max(map(format.number_of, chain(self.ids, *self.records.values())), default=0)
 
     def has_manifest(self, id: str) -> bool:
         return format.name_in(id, format.MANIFEST) in self.sizes

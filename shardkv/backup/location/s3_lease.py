@@ -20,6 +20,7 @@ from typing import Annotated
 import msgspec
 
 from shardkv.backup.location.format import READERS, MissingObject
+from shardkv.backup.location.objects import WAITING_FOR_LOCK
 from shardkv.backup.location.s3_requests import Conflict, Requests, Unimplemented
 from shardkv.backup.results import Progress
 from shardkv.errors import StorageError, StoreLocked
@@ -167,9 +168,7 @@ class Lease:
         while found is not None and not first.has_expired(server_s + time.monotonic() - started):
             if found.holder != holder or holder.is_alive or holder.lease_s > LEASE_S:
                 raise self._taken_by(found)
-            waiting = (
-                f"Waiting for the lock of {_who(found)}, which expires within {holder.lease_s:g} s unless renewed."
-            )
+            waiting = f"{WAITING_FOR_LOCK} of {_who(found)}, which expires within {holder.lease_s:g} s unless renewed."
             self._requests.report(Progress("preparing", problem=waiting))
             time.sleep(POLL_INTERVAL_S)
             found = read_lease(self._requests, self._name)

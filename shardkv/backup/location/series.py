@@ -10,13 +10,16 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import groupby
+from itertools import groupby, pairwise
+
+from msgspec.structs import replace
 
 from shardkv.backup.background import read_ahead
 from shardkv.backup.location.changes_format import (
     CHANGES,
     Change,
     ChangesHeader,
+    Drop,
     Identity,
     Mark,
     Stored,
@@ -26,7 +29,16 @@ from shardkv.backup.location.changes_format import (
     first_backup_of,
 )
 from shardkv.backup.location.ends import SeriesEnd, read_ends
-from shardkv.backup.location.format import DAMAGED, PART, BackupDamage, Manifest, MissingObject, number_of
+from shardkv.backup.location.format import (
+    DAMAGED,
+    PART,
+    BackupDamage,
+    Manifest,
+    MissingObject,
+    SavedKeyspace,
+    SavedShard,
+    number_of,
+)
 from shardkv.backup.location.objects import Objects, Outage
 from shardkv.backup.location.repository import Repository
 from shardkv.backup.results import Period
@@ -200,7 +212,13 @@ class StoredChanges:
 
     def _bases(self, repository: Repository, run: list[Stored]) -> Iterator[Manifest]:
         header = self.header(run[-1])
-        return bases_of(repository, run[-1].series, header.cluster_id, header.cursors)
+        series = run[-1].series
+        first_mark = next((stored for stored in run if stored.taken_ms), None)
+        if header.has_all_rows and first_mark is not None:
+            for id, manifest in repository.readable_manifests().items():
+                if manifest.cluster_id == header.cluster_id and not is_during(series, id):
+                    yield replace(manifest, keyspaces=[_empty_keyspace(self._mark(first_mark))])
+        yield from bases_of(repository, series, header.cluster_id, header.cursors)
 
     def continuable(self, repository: Repository, series: str, *, up_to: Stored | None = None) -> Stored | None:
         """Return the last object of a series, if a mark after it could be restored. `up_to`: ignore later objects."""
@@ -333,6 +351,28 @@ class StoredChanges:
                 return Moment(manifest, run[first - run[0].number :], mark, min(at_ms, last_ms))
         return None
 
+    def drops(self, moment: Moment) -> list[Drop]:
+        """Return the drops up to a moment that its backup may lack."""
+        drops = [*moment.mark.dropping]
+        first, number = moment.objects[0].number, moment.objects[-1].number
+        while number >= first:
+            stored = moment.objects[number - first]
+            header = self.header(stored)
+            if header.mark is None or header.last_drops >= number:
+                raise BackupDamage(f"{self.location}/{stored.name} is invalid: it does not lead to the earlier drops.")
+            drops += header.mark.drops
+            number = header.last_drops
+        return drops
+
+    def documents(self, moment: Moment) -> dict[str, bytes] | None:
+        """Return the users and settings of a moment. None: an earlier release has stored it, without them."""
+        if not moment.mark.documents_in:
+            return moment.mark.documents
+        stored = Stored.parse(moment.mark.documents_in)
+        if stored is None or not stored.taken_ms or stored not in self.sizes:
+            raise MissingObject(f"{self.location}/{moment.mark.documents_in} is missing.")
+        return self._mark(stored).documents
+
     # What can be deleted
 
     def obsolete(self, kept: list[Manifest], removed_clusters: set[str]) -> dict[str, int]:
@@ -347,11 +387,17 @@ class StoredChanges:
             own = [manifest for manifest in kept if manifest.cluster_id == header.cluster_id]
             oldest = next((manifest for manifest in own if _has_all(manifest, header.cursors)), None)
             first: float = 0
+            has_ended = any(newest[header.cluster_id, name] != series for name in header.cursors)
+            if header.has_all_rows and not all(is_during(series, manifest.id) for manifest in own):
+                continue  # its first marks build on an earlier backup
+            if own and not has_ended and not any(stored.taken_ms for stored in self.series[series]):
+                awaits_backup = any(name in own[-1].omitted for name in header.cursors)
+                if awaits_backup or not is_during(series, own[-1].id):
+                    continue  # `follow` may be waiting for the lock, to take its first backup
             if oldest is None:
                 is_superseded = any(number_of(manifest.id) > number_of(series) for manifest in own)
                 first = float("inf") if is_superseded or header.cluster_id in removed_clusters else 0
             elif number_of(oldest.id) > number_of(series):
-                has_ended = any(newest[header.cluster_id, name] != series for name in header.cursors)
                 with suppress(BackupDamage, UnsupportedFormat):
                     first = self._first_kept(series, oldest, has_ended=has_ended)
             for stored in [each for each in self.series[series] if each.number < first]:
@@ -371,11 +417,24 @@ class StoredChanges:
 def bases_of(repository: Repository, series: str, cluster_id: str, keyspaces: Collection[str]) -> Iterator[Manifest]:
     """Yield the usable backups that were taken after the watches of a series had started, oldest first."""
     for id, manifest in repository.readable_manifests().items():
-        is_later = manifest.cluster_id == cluster_id and (
-            id == first_backup_of(series) or number_of(id) > number_of(series)
-        )
+        is_later = manifest.cluster_id == cluster_id and is_during(series, id)
         if is_later and _has_all(manifest, keyspaces) and not any(map(repository.known_error, manifest.files.values())):
             yield manifest
+
+
+def is_during(series: str, backup: str) -> bool:
+    """Return whether a backup is known to have been taken after the watches of a series had started."""
+    return backup == first_backup_of(series) or number_of(backup) > number_of(series)
+
+
+def _empty_keyspace(mark: Mark) -> SavedKeyspace:
+    keyspace = mark.definition
+    assert keyspace is not None
+    starts = mark.keyspaces[keyspace.name].starts
+    shards = [*(SavedShard.empty(*bounds) for bounds in pairwise(starts)), SavedShard.empty(starts[-1], None)]
+    return SavedKeyspace(
+        keyspace.name, keyspace.partition, keyspace.shards, keyspace.replicas, shards, keyspace.first_id
+    )
 
 
 def _has_all(manifest: Manifest, keyspaces: Iterable[str]) -> bool:

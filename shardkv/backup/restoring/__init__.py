@@ -3,6 +3,7 @@
     states, choice     the backups and moments in a location, and which one to restore
     restore            the steps: fill a staging keyspace, then swap it in (shardkv/control/commands/restore.py)
     replay             turns a backup and the changes after it into a backup of a later moment (F3)
+    clipped_dump       takes the keys of dropped ranges out of a dump
     room, size_limits  check that it fits on the disks, and in the maximum size of its keyspace
     lasting_size       what remains of a shard after compactions, at least
     upload             sends the shards to their nodes

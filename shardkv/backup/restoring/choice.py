@@ -94,6 +94,8 @@ def choose_backup(
     chosen = saved.repository.find(id)
     with held(saved.repository, [chosen], cluster.on_progress):
         backup = saved.repository.manifest(chosen)
+    if id is None and backup.is_interim and (keyspace is None or keyspace in backup.omitted):
+        backup = next((each for each in reversed(saved.backups_of(backup.cluster_id)) if not each.is_interim), backup)
     states = [state for state in states_of(backup) if keyspace in (None, state.keyspace)]
     warnings = [_lacking(saved, backup, name) for name in backup.omitted if keyspace in (None, name)]
     if id is None:

@@ -16,12 +16,9 @@ import msgspec
 import zstandard
 
 from shardkv.backup.location.format import SavedShard, SavedTable
+from shardkv.backup.restoring.clipped_dump import SLICE_BYTES_MAX
 from shardkv.backup.restoring.replay import DELETE
 from shardkv.backup.restoring.upload import frames_of
-from shardkv.limits import MIB
-
-SLICE_BYTES_MAX = 256 * MIB
-"""A slice of a dump that claims more is not unpacked."""
 
 
 class _EqualRows(NamedTuple):

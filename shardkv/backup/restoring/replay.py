@@ -1,7 +1,7 @@
 """Turns a backup and the changes after it into a backup of a later moment (F3), which is then restored like any other.
 
 The changes of each shard become further slices of its dump. They wait in a temporary file, because they are stored in
-the order of time, and uploaded shard by shard.
+the order of time, and uploaded shard by shard. A drop clips the tables and the dump, and omits earlier changes (F14).
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ import zstandard
 from msgspec.structs import replace
 
 from shardkv.backup.background import read_ahead
-from shardkv.backup.location.changes_format import LENGTH_BYTES, Change, Stored, Versions, encode_frame
+from shardkv.backup.location.changes_format import LENGTH_BYTES, Change, Drop, Stored, encode_frame
 from shardkv.backup.location.format import BackupDamage, Manifest, SavedKeyspace, SavedShard, number_of
 from shardkv.backup.location.series import Moment, StoredChanges
 from shardkv.backup.results import OnProgress, Progress
@@ -71,8 +71,10 @@ class Spool:
 class LaterRows:
     """The rows that one shard gets on top of its dump."""
 
-    def __init__(self, spool: Spool, after_version: int) -> None:
+    def __init__(self, spool: Spool, after_version: int, drops: Sequence[Drop] = ()) -> None:
         self.after_version = after_version
+        self.drops = drops
+        """Those that came after the backup."""
         self.buffered: dict[bytes, Change] = {}
         self.buffered_bytes = 0
         self._spool = spool
@@ -123,7 +125,7 @@ class ChangesReplay:
         self._moments = moments
         self._rows: dict[str, list[LaterRows]] = {}
         keyspaces = [
-            self._replayed(saved, moment.mark.keyspaces[name], spool)
+            self._replayed(saved, moment, spool)
             for name, moment in sorted(self._moments.items())
             for saved in moment.manifest.keyspaces
             if saved.name == name
@@ -141,13 +143,22 @@ class ChangesReplay:
             omitted=[],
         )
 
-    def _replayed(self, saved: SavedKeyspace, marked: Versions, spool: Spool) -> SavedKeyspace:
-        rows = self._rows[saved.name] = [LaterRows(spool, shard.last_version) for shard in saved.shards]
-        last_version = max(marked.last)
-        shards: list[SavedShard] = [
-            ReplayedShard(shard.start, shard.stop, shard.layout_up_to(last_version), shard.tables, shard.dump, later)
-            for shard, later in zip(saved.shards, rows, strict=True)
-        ]
+    def _replayed(self, saved: SavedKeyspace, moment: Moment, spool: Spool) -> SavedKeyspace:
+        drops = self._changes.drops(moment)
+        last_version = max(moment.mark.keyspaces[saved.name].last)
+        shards: list[SavedShard] = []
+        self._rows[saved.name] = []
+        for shard in saved.shards:
+            own_drops = [drop for drop in drops if drop.is_after(shard.id, (shard.start, shard.stop))]
+            later = LaterRows(spool, shard.last_version, own_drops)
+            self._rows[saved.name].append(later)
+            left = shard
+            for drop in own_drops:
+                left = left.clipped(drop.start, drop.stop)
+            layout = left.layout_up_to(last_version)
+            shards.append(ReplayedShard(left.start, left.stop, layout, left.tables, left.dump, later))
+        if (definition := moment.mark.definition) is not None:
+            saved = replace(saved, replicas=definition.replicas, limit=definition.limit)
         return replace(saved, shards=shards)
 
     def load(
@@ -200,6 +211,8 @@ class ChangesReplay:
             version, key, _, value = change
             rows = all_rows[bisect_right(starts, token := token_of(key)) - 1]
             if rows.after_version < version <= marked.at(token) and key.startswith(prefix):
+                if rows.drops and any(drop.covers(key, version) for drop in rows.drops):
+                    continue
                 rows.buffered[key] = change
                 rows.buffered_bytes += len(key) + len(value or b"") + ROW_OVERHEAD_BYTES
                 if rows.buffered_bytes > SLICE_BYTES:

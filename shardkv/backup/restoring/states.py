@@ -20,7 +20,7 @@ from shardkv.backup.restoring.replay import ChangesReplay, Spool
 from shardkv.backup.times import format_time
 from shardkv.control.recovery.terms import skip_terms
 from shardkv.errors import StorageError, UnsupportedFormat
-from shardkv.topology.documents import Loss
+from shardkv.topology.documents import KEYSPACES, Loss
 
 FOREIGN_TERM_GAP = 65_536
 """Store terms to skip in another cluster, which cannot know how many the original used after the backup."""
@@ -135,6 +135,19 @@ class SavedStates:
             keyspaces=[replayed.get(state.keyspace, state.saved) for state in states],
         )
         return manifest, replay
+
+    def with_documents(self, manifest: Manifest, states: Collection[KeyspaceState]) -> Manifest:
+        """Give a combined backup the users and settings of its latest state (F15)."""
+        moment = max(states, key=lambda state: state.taken_ms).moment
+        try:
+            documents = None if moment is None else self.changes.documents(moment)
+        except BackupDamage as error:
+            hint = "Nothing was changed. Leave out --users and --settings, or restore another time."
+            raise StorageError(f"The users and settings of that moment are lost: {error.message}", hint=hint) from error
+        if documents is None:
+            return manifest
+        caches = [key.removeprefix(KEYSPACES) for key in documents if key.startswith(KEYSPACES)]
+        return replace(manifest, documents=documents, caches=caches)
 
     # One cluster
 

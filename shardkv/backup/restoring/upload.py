@@ -13,6 +13,7 @@ from shardkv.backup.cluster import RETRIED, Cluster, NodeLink
 from shardkv.backup.location.changes_format import LENGTH_BYTES
 from shardkv.backup.location.format import SavedShard
 from shardkv.backup.location.repository import Repository
+from shardkv.backup.restoring.clipped_dump import clipped_dump
 from shardkv.backup.restoring.replay import ReplayedShard
 from shardkv.backup.transfer import Transfer
 from shardkv.errors import DiskFull
@@ -29,7 +30,11 @@ INSTALL_BYTES_S_MIN = 1_000_000
 def dump_of(repository: Repository, saved: SavedShard) -> Iterable[bytes]:
     """Return the chunks of a shard's dump, with the changes that were replayed on top of it."""
     chunks = repository.read(saved.dump) if saved.dump is not None else ()
-    return saved.later.after(chunks) if isinstance(saved, ReplayedShard) else chunks
+    if not isinstance(saved, ReplayedShard):
+        return chunks
+    if dropped := [(drop.start, drop.stop) for drop in saved.later.drops]:
+        chunks = clipped_dump(frames_of(chunks), dropped)
+    return saved.later.after(chunks)
 
 
 def frames_of(dump: Iterable[bytes]) -> Iterator[bytes]:

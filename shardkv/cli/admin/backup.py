@@ -243,6 +243,7 @@ def create(
 @click.option("--every", type=SECONDS, default="10s", metavar="TIME", help="The time between two stored moments.")
 @click.option("--keep", type=SECONDS, default="1d", metavar="TIME", help="How long it may be down and still continue.")
 @click.option("--keyspace", "keyspaces", metavar="NAME", multiple=True, help="Only this keyspace. Can be repeated.")
+@click.option("--wait-for-lock", is_flag=True, help="If another `follow` uses LOCATION, wait to take over from it.")
 @rate_option
 @quiet_option
 @json_option("Print a JSON object for each stored moment.")

@@ -35,7 +35,7 @@ PAGE_KEYS = 500
 """No list of tables is stored, so only a search finds them. It must not read the terabyte that is to be dropped."""
 CONSEQUENCES = (
     "Watches of these keys expire, and report no deletes.",
-    "`backup follow` starts over, so `restore --at` has no moments from the drop until the next backup.",
+    "If the drop is cancelled halfway, `backup follow` starts over with a new backup.",
     "Afterward, nodes and routers of 0.6.0 or earlier cannot join the cluster.",
 )
 

@@ -23,7 +23,7 @@ from shardkv.client.core.partial import Missing, missing_of
 from shardkv.client.core.scan import encode_cursor
 from shardkv.client.core.watch_cursor import WatchCursor as WatchCursor
 from shardkv.client.core.watch_cursor import plan_watch as plan_watch
-from shardkv.client.core.watch_groups import LOW, WatchGroup, without
+from shardkv.client.core.watch_groups import LOW, WatchGroup, have_common_tokens, without
 from shardkv.errors import (
     DeadlineExceeded,
     InvalidArgument,
@@ -165,7 +165,12 @@ class WatchPlan:
         return [group for group in waiting if group.clock_s is None] if self.is_opening else waiting
 
     def _is_unconfirmed(self, group: WatchGroup) -> bool:
-        return bool(self._unconfirmed) and without(self._unconfirmed, group.parts) != self._unconfirmed
+        if not self._unconfirmed or group.confirmed_round == self._round:
+            return False
+        if have_common_tokens(self._unconfirmed, group.parts):
+            return True
+        group.confirmed_round = self._round
+        return False
 
     def _request(self, group: WatchGroup, now: float) -> WatchRequest:
         cursor = self._cursor
@@ -182,6 +187,7 @@ class WatchPlan:
             cursor.cluster_id,
             confirm=bool(group.round),
             reader=cursor.reader,
+            with_drops=bool(cursor.reader),
         )
 
     def _wait_ms(self, group: WatchGroup, now: float) -> int:
@@ -294,7 +300,13 @@ class WatchPlan:
         if not self._unconfirmed or group.round != self._round:
             return
         confirmed = [page.part for page in pages if page.at_head and not page.changes and page.part.frontier is None]
-        self._unconfirmed = without(self._unconfirmed, confirmed)
+        self.strike_off(confirmed)
+
+    def strike_off(self, parts: list[WatchPart]) -> None:
+        """Let the round in progress end without waiting any further for these parts."""
+        if not self._unconfirmed or not parts:
+            return
+        self._unconfirmed = without(self._unconfirmed, parts)
         if not self._unconfirmed and self._arrived:
             self._arrived[-1].round = self._round
         elif not self._unconfirmed:

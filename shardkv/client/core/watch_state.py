@@ -9,6 +9,7 @@ from shardkv.client.core.partial import Missing
 from shardkv.client.core.watch import WatchPlan
 from shardkv.errors import ClientClosed, DeadlineExceeded, InvalidArgument
 from shardkv.units import Ttl, to_seconds
+from shardkv.wire.watch import WatchPart
 
 FIRST_ANSWERS_S = 2.0
 """How long a start from a cursor waits for the first answer of each node, so that `poll(0)` has their events."""
@@ -52,6 +53,10 @@ class WatchState:
         is_caught_up = self._plan.is_caught_up
         self._is_awaited = not is_caught_up
         return is_caught_up
+
+    def _strike_off(self, parts: list[WatchPart]) -> None:
+        """Count these parts as caught up, although they are not at the head. Only `backup follow` knows that (F13)."""
+        self._plan.strike_off(parts)
 
     def _has_news(self) -> Callable[[], bool]:
         """Return the condition that ends a poll which starts now: there are events, or the watch has caught up.

@@ -17,3 +17,7 @@ def describe_stall(age_s: float, every_s: float, behind: Sequence[str]) -> str:
         return ""
     failing = f" It last failed for: {', '.join(behind)}." if behind else ""
     return f"All changes are stored up to {time_text(age_s)} ago.{failing}"
+
+
+def describe_unprotected(keyspaces: Sequence[str]) -> str:
+    return f"Not protected until `backup follow` has finished a backup: {', '.join(keyspaces)}."

@@ -12,7 +12,8 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from shardkv.backup.location.key_file import KEY_VARIABLE
+from shardkv.backup.location.key_file import KEY_VARIABLE, with_key
+from shardkv.backup.location.repository import open_objects
 from shardkv.backup.times import format_time
 from tests.shardkv.backup.world import Interrupted, cluster, contents, fill, write_key
 
@@ -46,7 +47,10 @@ def main(location):
 
 
 def with_changes(location, is_encrypted=False):
-    """Two backups, and a split between them. Each run of `follow` ends with a moment in which nothing has changed."""
+    """Two backups with a split between them; then a drop, a user and a new keyspace.
+
+    Each run of `follow` ends with a moment in which nothing has changed.
+    """
     expected = {}
 
     def store_moment():
@@ -83,6 +87,14 @@ def with_changes(location, is_encrypted=False):
             store_moment()
             hashed.put("expired", "x", ttl=0.01), hashed.incr("counter"), time.sleep(0.1)
             store_moment()
+            admin.add_user("added")
+            admin.wait_job(admin.drop_range("hashed", "counter", "l").id)
+            hashed.put("dropped and written", "x")
+            admin.drop_keyspace("ranged")
+            admin.create_keyspace("ranged", partition="range", shards=1)
+            ranged.put("in no backup", "x")
+            with open_objects(with_key(location, None)).locked():
+                store_moment()
     for path in [*location.glob("*lock*"), location / ".gitignore"]:
         path.rmdir() if path.is_dir() else path.unlink()
     location.with_suffix(".json").write_text(json.dumps(expected) + "\n")

@@ -158,8 +158,8 @@ def test_any_object_is_decoded_or_refused(location):
             decode_object(iter([b"".join(encode_object(header, []))[: rng.randrange(500)]]), stored.name, "")
             pytest.fail("A shortened header was accepted.")
     assert refused > 50
-    with pytest.raises(UnsupportedFormat, match="format 3"):
-        decode_object(iter([b"shardkv-changes 3 " + b"0" * 64 + b"\n{}\n"]), stored.name, "")
+    with pytest.raises(UnsupportedFormat, match="format 4"):
+        decode_object(iter([b"shardkv-changes 4 " + b"0" * 64 + b"\n{}\n"]), stored.name, "")
     with pytest.raises(BackupDamage, match="was written as"):
         decode_object(iter(encode_object(header, [])), stored._replace(number=9).name, "")
 

@@ -40,7 +40,7 @@ def marks(location, keyspace="default"):
     return [format_time(each.taken_ms) for each in marked if keyspace in changes.header(each).cursors]
 
 
-@pytest.mark.parametrize("name", [pytest.param("changes-1", marks=pytest.mark.long), "changes-2"])
+@pytest.mark.parametrize("name", [*(pytest.param(f"changes-{n}", marks=pytest.mark.long) for n in (1, 2)), "changes-3"])
 def test_the_golden_changes_are_restored_exactly(world, name):
     location = GOLDEN_CHANGES.with_name(name)
     for at, keyspaces in json.loads(location.with_suffix(".json").read_text()).items():
@@ -163,7 +163,7 @@ def test_it_continues_after_a_stop_and_beside_a_new_keyspace(world, tmp_path):
             world.admin.create_keyspace("new", shards=1)
             highest = db.put("last", "x")
             expected[moment()] = contents(world, "default")
-            assert states(tmp_path) == ["complete"] * 2
+            until(lambda: states(tmp_path) == ["complete"] * 2)
             assert not [each.warning for each in moment.reports if "Starting over" in each.warning]
         assert verify_backups(tmp_path).ok
         for at, rows in expected.items():
@@ -308,6 +308,7 @@ def test_the_backups_for_new_keyspaces_do_not_use_up_the_retention(world, tmp_pa
         at, rows = moment(), contents(world, "default")
         for name in ("one", "two"):
             world.admin.create_keyspace(name, shards=1)
+            until(lambda name=name: name in list_backups(tmp_path)[-1].keyspaces, timeout_s=60)
             moment()
     pruned = prune_backups(tmp_path, keep=1)
     assert ([id[:6] for id in pruned.removed], [id[:6] for id in pruned.uncounted]) == (
@@ -407,6 +408,8 @@ def test_on_s3_a_signal_frees_its_lock(world, s3):
             at = next(ms for line in process.stdout if (ms := json.loads(line)["stored_ms"]) > now_ms + 100)
             with pytest.raises(StoreLocked):
                 world.admin.follow_backup(location)
+            (stop := threading.Event()).set()
+            world.admin.follow_backup(location, wait_for_lock=True, stop=stop)
             world.admin.create_backup(location)
         finally:
             process.terminate()

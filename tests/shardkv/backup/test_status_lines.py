@@ -25,3 +25,10 @@ def test_follow_is_stalled_when_it_is_late_or_says_so(age_s, every_s, behind, is
     [text] = backup_lines({"followed": followed}, NOW_S)
     assert ("stalled" in text) == is_stalled
     assert ("cache" in text) == bool(behind)
+
+
+def test_a_keyspace_that_awaits_its_backup_is_named_and_is_no_stall():
+    followed = {"taken_ms": 1, "every_ms": 10_000, "unprotected": ["loaded"], "others_ms": 1000 * NOW_S}
+    [text] = backup_lines({"followed": followed}, NOW_S)
+    assert "is running" in text
+    assert text.endswith("has finished a backup: loaded.")

@@ -1,19 +1,23 @@
-"""The rules of cuts (T17, T18), slow machines and `backup follow` (F1 to F7, F10), in the form of __init__.py."""
+"""The rules of cuts (T17, T18), slow machines and `backup follow` (F1 to F7, F10, F12 to F16), as in __init__.py."""
 
 from shardkv.backup.create import _BackupRun
 from shardkv.backup.cut import CutBudget
 from shardkv.backup.followers import Followers
 from shardkv.backup.following.follow import BackupFollower
-from shardkv.backup.following.series_upkeep import start_series
+from shardkv.backup.following.series_upkeep import back_up_series, start_series
 from shardkv.backup.following.series_writer import SeriesWriter
+from shardkv.backup.location.changes_format import Versions
 from shardkv.backup.location.series import StoredChanges
 from shardkv.backup.restoring.put_back import put_back
 from shardkv.backup.restoring.replay import ChangesReplay
 from shardkv.backup.restoring.scratch import Scratch
+from shardkv.backup.restoring.upload import dump_of
+from shardkv.client.core import watch_groups
 from shardkv.wire.cut_hold import CutHold
 from shardkv_node.backup.replica_pins import BackupReplicas
 from shardkv_node.snapshots.cuts import HeldCut, HoldBudget
 from shardkv_node.snapshots.service import SnapshotService
+from shardkv_node.watch.reader import HistoryReader
 from shardkv_node.writes.claims.queue import ClaimQueue
 from shardkv_router.retry import Wait
 from shardkv_router.snapshots import Snapshots
@@ -74,9 +78,17 @@ CUT_REMOVALS = {
 LACKS, BETWEEN = "lacks a write", "transaction_comes_between_a_mark_and_its_changes"
 SUFFERED = "has suffered"
 IDLE, LOST_CACHE = "idle_times_are_restored", "keyspace_is_unavailable_and_another_is_created"
+DROPS, WRONG_DROP, WAITS = "moments_lie_between_drops", "wrong about a drop", "waits for the data of others"
+_NO_CHANGES = BackupFollower._store_moment, "writer.store_changes(cut)", "pass"
 
 FOLLOW_REMOVALS = {
-    "F1/order": ("writes_come_during_the_first_backup", LACKS, (start_series, "writers[name].watch()", "pass")),
+    "F1/order": (
+        "writes_come_during_the_first_backup",
+        LACKS,
+        (start_series, "writers[name].watch()", "pass"),
+        (SeriesWriter.begin, "self._store(None)", "pass"),
+        _NO_CHANGES,
+    ),
     "F1/again": (
         "keyspace_is_replaced_while_follow_is_down",
         "was replaced",
@@ -118,7 +130,7 @@ FOLLOW_REMOVALS = {
         (SeriesWriter.store_moment, " and not has_moved", ""),
     ),
     "F6/own-cut": (LOST_CACHE, "has a gap", (BackupFollower._store_moment, "[writer.keyspace]", "None")),
-    "F6/backup": (LOST_CACHE, "is not followed", (start_series, "keyspaces=keyspaces", "keyspaces=None")),
+    "F6/backup": (LOST_CACHE, "what it lacks", (back_up_series, "keyspaces=keyspaces", "keyspaces=None")),
     "F7": ("cuts_of_follow_time_out", "have held up", (CutBudget.wait_s, "self._paid_at - time.monotonic()", "0")),
     "F9/ended": (
         "follow_starts_over_in_a_location_that_was_moved",
@@ -146,4 +158,36 @@ FOLLOW_REMOVALS = {
         "makes progress has failed",
         (_BackupRun._copy_node, "self._cuts_without_progress = 0", "pass"),
     ),
+    "F12/changes": ("history_would_overflow_during_the_first_backup", "started over", _NO_CHANGES),
+    "F12/rows": ("keyspace_is_created_during_a_nightly_backup", WAITS, (start_series, "if name in new:", "if False:")),
+    "F12/interim": (
+        "restored_keyspace_waits_only_for_its_own_backup",
+        WAITS,
+        (back_up_series, "if urgent &", "if set() &"),
+    ),
+    "F13": (
+        "writers_are_faster_than_follow",
+        "during a burst",
+        (SeriesWriter._catch_up, "_has_passed(page, marked)", "False"),
+    ),
+    "F13/passed": (
+        "writers_are_faster_than_follow",
+        LACKS,
+        (SeriesWriter._catch_up, "_has_passed(page, marked)", "True"),
+    ),
+    "F14": (DROPS, "started over", (HistoryReader.follow, "request.with_drops", "False")),
+    "F14/tables": (DROPS, WRONG_DROP, (ChangesReplay._replayed, "left.clipped(drop.start, drop.stop)", "left")),
+    "F14/dump": (DROPS, WRONG_DROP, (dump_of, "in saved.later.drops", "in ()")),
+    "F14/changes": (DROPS, WRONG_DROP, (ChangesReplay._add, "if rows.drops and", "if False and")),
+    "F14/ids": (
+        "drop_is_the_only_change_after_a_backup",
+        WRONG_DROP,
+        (Versions.includes, "if self.shards and", "if False and"),
+    ),
+    "F15": (
+        "users_change_after_the_backup",
+        "old users",
+        (SeriesWriter.store_moment, "== (backup, documents)", "is not None"),
+    ),
+    "F16": ("moment_of_many_shards", "compares its shards", (watch_groups._near, "slice(first, stop)", "slice(None)")),
 }

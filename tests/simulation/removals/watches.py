@@ -70,7 +70,7 @@ WATCH_REMOVALS = {
         LOST_WRITE,
         NOT_EXPIRED,
         (_Update._append, "self.version + 1", "self._end + 1"),
-        (_Update._append, "self._next_version()", "self._end + 1"),
+        (_Update._link, "self._next_version()", "self._end + 1"),
     ),
     "W5/joints": (HASH, EXPIRED, (_Update._join, "in tokens.items():", "in ():")),
     "W5/token-filter": (HASH, DUPLICATE, _returns(HistoryReader._with_token, "changes")),

@@ -2,6 +2,7 @@
 
 from shardkv import Client, errors
 from shardkv.backup import list_backups
+from shardkv.backup.background import BackgroundCall
 from shardkv.wire.features import DROPS
 from tests.simulation.stage import Stage, put
 from tests.simulation.story import FOREVER_S, Story, expect
@@ -201,12 +202,11 @@ def follow_awaits_the_end_of_a_drop():
     story = Story(Shape(nodes=1, replicas=1, shards=12, sync_s=0.02), changes_per_node=1)
     story.clients.stop()
     following = story.operations.following
-    following.run(2)
     job = story.admin.drop_range("default", prefix=b"gone")
     following.run(12, every=0.2)
     _finish(story, job)
     backups = len(list_backups(FOLLOWED))
-    expect(backups == 2, f"There are {backups} backups after one drop.")
+    expect(backups == 1, f"There are {backups} backups after one drop.")
     return story
 
 
@@ -216,8 +216,10 @@ def follow_runs_through_drops():
     following.run(1)
     for _ in range(2):
         story.write_everywhere()
+        running = BackgroundCall(lambda: following.run(2, every=0.1))
+        run(rng.uniform(0, 0.5))
         story.operate("drop_range")
-        following.run(2)
-    expect(len(list_backups(FOLLOWED)) == 3, "It has not started over once for each drop.")
+        running.result()
+    expect(len(list_backups(FOLLOWED)) == 1, "It has started over.")
     story.moments_checked = 6
     return story
