@@ -156,6 +156,11 @@ class AdminConnection:
             time.sleep(pause)
             attempt += 1
 
+    def connect(self) -> None:
+        """Connect without a request, which could need a right. Raises the errors of `Dialer.connect`."""
+        with self._lock:
+            self._connected(self._timeout_s, time.monotonic() + self._timeout_s)
+
     def open_node(self, name: str, address: str, deadline: float) -> BlockingConnection:
         """Open a connection to a node with the same identity, for the caller to close. Raises OSError."""
         where, node = parse_address(address), Identity("node", name)

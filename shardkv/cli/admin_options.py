@@ -18,6 +18,7 @@ from shardkv.cli.options import (
     SECONDS,
     confirm,
     json_option,
+    note_cluster,
     printable,
     router_address,
     router_options,
@@ -25,6 +26,7 @@ from shardkv.cli.options import (
     wants_json,
 )
 from shardkv.cli.progress import ProgressBar, cancel_slow_message, message_when_slow
+from shardkv.platform.this_machine import for_sudo
 from shardkv.server.server_command import combined
 from shardkv.units import counted, parse_size, table
 from shardkv.units import size_text as size_text
@@ -91,6 +93,7 @@ def with_admin(command: Callable[Concatenate[Admin, P], R]) -> Callable[..., R]:
             Admin(address, timeout=timeout_s) as admin,
             message_when_slow(f"Waiting for the cluster at {address} ..."),
         ):
+            note_cluster(address, admin._connection.connect)
             return command(admin, *args, **options)
 
     return with_connection
@@ -155,19 +158,26 @@ def show_plan(plan: Plan) -> None:
         click.echo(f"With this plan, {outlook} the loss of a machine.")
 
 
-def confirm_exposure(plan: Plan, *, yes: bool) -> None:
-    """Warn if a plan gives up the protection of zones or machines, and ask in a terminal. Scripts continue."""
+def confirm_exposure(plan: Plan, *, yes: bool, undo: str) -> None:
+    """Warn if a plan gives up the protection of machines or zones. `undo`: how to take the step back.
+
+    Only zones get a question, in a terminal. A script of 0.6.0 expects no other, and would hang.
+    """
+    if plan.exposed_to_machine:
+        warning = f"Warning: {_exposure('machine', plan.exposed_to_machine)} To take this back, {undo}."
+        click.echo(for_sudo(warning), err=True)
+    if plan.exposed:
+        remedy = "To avoid this, keep the copies of each shard on nodes in three zones."
+        confirm(f"{_exposure('zone', plan.exposed)} {remedy}", yes=yes or not sys.stdin.isatty())
+
+
+def _exposure(place: str, shards: list[int]) -> str:
     from shardkv.control.state.replica_status import listed
 
-    places = ("zone", plan.exposed, "nodes in three zones"), ("machine", plan.exposed_to_machine, "three machines")
-    warnings = [
+    return (
         f"Afterward, the loss of one {place} would make {listed(shards)} unavailable, because that {place} would "
-        f"have most of the copies. To avoid this, keep the copies of each shard on {spread}."
-        for place, shards, spread in places
-        if shards
-    ]
-    if warnings:
-        confirm("\n".join(warnings), yes=yes or not sys.stdin.isatty())
+        "have most of the copies."
+    )
 
 
 def _show_moves(plan: Plan) -> None:
@@ -203,7 +213,7 @@ def job_line(job: Job) -> str:
     """Describe the state of a job in one line."""
     finished = len(job.done) + len(job.skipped)
     shards = f", {finished} of {counted(shards_of(job), 'shard')}" if shards_of(job) else ""
-    return f"Job {job.id} ({job.title}) is {job.state}{shards}. {job.problem}".rstrip()
+    return f"Job {job.id} ({job.title}) is {job.state}{shards}. {for_sudo(job.problem)}".rstrip()
 
 
 # Following jobs
@@ -217,7 +227,7 @@ def follow_job(admin: Admin, job: Job, *, no_wait: bool, **more: Any) -> int:
     if not no_wait:
         job = watch(admin, job)
     follow_hint = f"{job_line(job)} Follow it with `shardkv job watch {job.id}`."
-    show(plain({**more, "job": job}), follow_hint if no_wait else _result_line(job))
+    show(plain({**more, "job": job}), for_sudo(follow_hint) if no_wait else _result_line(job))
     return exit_code_of(job)
 
 
@@ -230,7 +240,7 @@ class JobProgress(ProgressBar):
         """Show the current state of the job."""
         message = f"Job {job.id} ({job.title}): {job.problem or job.state}" if not job.ended else ""
         if message and message != self._last_message and (job.problem or self._bar is None):
-            self.print(message)
+            self.print(for_sudo(message))
         self._last_message = message or self._last_message
         total, done = job.bytes_total, job.bytes_done
         if not total:

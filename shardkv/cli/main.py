@@ -169,7 +169,10 @@ def main(arguments: list[str] | None = None, *, obj: dict[str, Any] | None = Non
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 0
     except ShardKVError as error:
-        echo(f"Error: {error}", err=True)
+        from shardkv.platform.this_machine import for_sudo
+
+        words = sys.argv[1:] if arguments is None else arguments
+        echo(for_sudo(f"Error: {error}", of_host_command=words[:1] == ["host"]), err=True)
         return exit_code(error)
     return result if isinstance(result, int) else 0
 

@@ -32,7 +32,17 @@ from shardkv.units import LEAST, MOST, format_number, in_range, parse_number
 log = logging.getLogger(__name__)
 
 DEFAULT_PREFIX = "django:"
-CLIENT_OPTIONS = ("keyspace", "timeout", "user", "password", "ca_file", "direct", "connections_max", "limits")
+CLIENT_OPTIONS = (
+    "keyspace",
+    "timeout",
+    "user",
+    "password",
+    "ca_file",
+    "cluster_id",
+    "direct",
+    "connections_max",
+    "limits",
+)
 OWN_OPTIONS = ("prefix", "serializer", "IGNORE_EXCEPTIONS")
 CULLING_OPTIONS = ("MAX_ENTRIES", "CULL_FREQUENCY")
 """Django reads these for every backend. They have no effect here: the keyspace decides whether keys are evicted."""
@@ -67,7 +77,7 @@ class ShardKVCache(BaseCache):
     - `serializer`: an object or class with `dumps` and `loads`, or its dotted path. Default: pickle.
     - `IGNORE_EXCEPTIONS`: treat an outage as a miss, as described below. Default: False.
     - `timeout`: seconds that a call waits for the cluster before it raises an error. Default: 5.
-    - `keyspace`, `user`, `password`, `ca_file`, `direct`, `connections_max`, `limits`: as for `Client`.
+    - `keyspace`, `user`, `password`, `ca_file`, `cluster_id`, `direct`, `connections_max`, `limits`: as for `Client`.
 
     `TIMEOUT`, `KEY_PREFIX`, `VERSION` and `KEY_FUNCTION` work as with every backend. `MAX_ENTRIES` and `CULL_FREQUENCY`
     have no effect. To limit the size of the cache, use a keyspace that was created with `--cache`.

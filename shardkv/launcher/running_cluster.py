@@ -31,6 +31,7 @@ from shardkv.launcher.state import (
 from shardkv.launcher.supervisor import KILL_WAIT_S, stop_in_order
 from shardkv.platform.data_directory import holds_lock, is_locked, lock_holder
 from shardkv.platform.system import birth_of, memory_of
+from shardkv.platform.this_machine import start_hint
 
 RESTART_ORDER = ("node", "router", "meta")
 """A cluster needs at least one process of each of these roles to serve."""
@@ -130,7 +131,7 @@ def _files(layout: ClusterPaths) -> tuple[ClusterFile, ProcessesFile]:
     if cluster is None or processes is None:
         raise LaunchError(
             f"There is no cluster in {layout.directory}.",
-            hint="Pass --data-dir, or start one with `shardkv cluster up`.",
+            hint=start_hint("Pass --data-dir, or start one with `shardkv cluster up`."),
         )
     return cluster, processes
 

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import os
+import re
 import shlex
 
 ADMIN_FILE = "/etc/shardkv/admin.env"
 """It exists for as long as the machine belongs to a cluster, and every user can see it."""
+SECRET_FILE = "/etc/shardkv/secret"
 
 
 def is_host() -> bool:
@@ -16,6 +18,16 @@ def is_host() -> bool:
 def as_owner(command: str) -> str:
     """Return a command line for this machine's cluster. Only root reads the secret, and sudo drops variables."""
     return f"sudo sh -c {shlex.quote(f'. {ADMIN_FILE} && {command}')}"
+
+
+def for_sudo(advice: str, *, of_host_command: bool = False) -> str:
+    """Rewrite the commands in advice about this machine's cluster, if the operator works through sudo."""
+    is_own_cluster = of_host_command or os.environ.get("SHARDKV_SECRET_FILE") == SECRET_FILE
+    if not (is_own_cluster and "SUDO_USER" in os.environ and is_host()):
+        return advice
+    advice = re.sub(r"`(shardkv host )", r"`sudo \1", advice)
+    connecting = r"`(shardkv (?:cluster (?!up|down|restart|logs)|shard |keyspace |job |user |backup |standby )[^`]*)`"
+    return re.sub(connecting, lambda found: f"`{as_owner(found[1])}`", advice)
 
 
 def start_hint(otherwise: str) -> str:

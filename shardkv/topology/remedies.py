@@ -47,9 +47,15 @@ _WORDS = {
 }
 ACTIONS = frozenset(_WORDS)
 _FORCED_REMOVAL = "run `shardkv cluster remove-node {words} --force --accept-data-loss {words}`"
+_ADDITION_BY_HOST_UP = (
+    "add a node (`shardkv host up ADDRESS --join cluster.join` on a new machine, or "
+    "`shardkv host up ADDRESS --disk DIR` on one of the cluster)"
+)
 _WARNING = " (this gives up the only copy of some data)"
 
 if TYPE_CHECKING:
+    from shardkv.topology.view import Topology
+
     Action = Literal[
         "wait", "retry", "start", "restart", "stop", "upgrade", "connect", "free_disk", "wipe_directory",
         "correct_clock", "accept_clock", "recover", "add_node", "remove_node", "forget", "rebalance", "move_shard",
@@ -108,16 +114,25 @@ class Step(msgspec.Struct, frozen=True, omit_defaults=True):
     """Whether it gives up data that the cluster has nowhere else."""
     then: Step | None = None
     """A step that must follow this one."""
+    by_host_up: bool = False
+    """For `add_node`: the cluster has no launcher, so `host up` must add the node."""
 
     def __str__(self) -> str:
         is_forced = self.action == "remove_node" and self.destroys_only_copy
         template = _FORCED_REMOVAL if is_forced else _WORDS.get(self.action, self.action)
+        if self.action == "add_node" and self.by_host_up:
+            template = _ADDITION_BY_HOST_UP
         fields = msgspec.structs.asdict(self) | {"names": ", ".join(self.names), "words": " ".join(self.names)}
         fields["quoted"] = shlex.join(self.names)  # the name of a machine can be any text
         fields["accepted"] = "".join(f" --accept-data-loss {name}" for name in self.names)
         text = template.format_map(fields).rstrip() + (f" with {self.option}=True" if self.option else "")
         text += _WARNING if self.destroys_only_copy else ""
         return f"{text}, then {self.then}" if self.then else text
+
+
+def node_addition(topology: Topology, *, then: Step | None = None) -> Step:
+    """Return the step that adds a node to this kind of cluster."""
+    return Step("add_node", then=then, by_host_up=topology.by_host_up)
 
 
 class Advice(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -11,7 +11,7 @@ from shardkv.wire.frames import Message
 SCRIPTS_PER_CALL_MAX = 16
 SCRIPTS_OFF_ADVICE = (
     "A library may then fall back to steps that are not atomic, and lose updates. "
-    "To run scripts, restart with `shardkv cluster up --lua`, or with `lua = true` in [router]."
+    "To run scripts, restart with `lua = true` in [router], or with `cluster up --lua` if you use that command."
 )
 
 

@@ -24,7 +24,7 @@ from shardkv.backup.results import Progress
 from shardkv.control.state.keyspaces import active_nodes
 from shardkv.errors import DiskFull
 from shardkv.topology.documents import ShardDocument
-from shardkv.topology.remedies import Step, refusal
+from shardkv.topology.remedies import Step, node_addition, refusal
 from shardkv.topology.view import Topology
 from shardkv.units import size_text
 from shardkv.wire.messages import ReportRequest
@@ -93,7 +93,7 @@ def check_room(
             raise refusal(
                 DiskFull,
                 certain.describe("This restore cannot fit. It needs at least"),
-                (Step("free_disk", certain.nodes), ", or ", Step("add_node"), ". "),
+                (Step("free_disk", certain.nodes), ", or ", node_addition(cluster.topology()), ". "),
                 "Or restore less, with --keyspace, --prefix or --replicas. If you deleted mainly large values just "
                 "before the backup, it may need less room: pass --try-anyway.",
                 detail={"needed_bytes": certain.needed, "room_bytes": int(certain.room)},

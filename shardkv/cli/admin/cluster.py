@@ -34,6 +34,7 @@ from shardkv.cli.options import (
     without_password,
 )
 from shardkv.cli.progress import cancel_slow_message, message_when_slow
+from shardkv.platform.this_machine import is_host, start_hint
 from shardkv.server.server_command import config_option, durability_option, lua_option
 
 if TYPE_CHECKING:
@@ -156,6 +157,8 @@ def up(
     options |= {"engine.memtable_bytes_max": memtable_bytes, "engine.durability": durability, "router.lua": lua}
     options["launcher.ready_timeout_ms"] = None if timeout is None else round(1000 * timeout)
     config = load_config(config_file, options)
+    if is_host():
+        click.echo(f"Warning: `cluster up` runs a separate cluster, with data of its own. {start_hint('')}", err=True)
     if warning := lua_warning(config):
         click.echo(warning, err=True)
     if detach:

@@ -37,6 +37,10 @@ START_TIMEOUT_S = 60.0
 """How long to wait for a node that the local launcher starts."""
 HOST_TIMEOUT_S = 7 * 24 * 3600.0
 """How long to wait for a node that the user starts on another host."""
+UNDO_REMOVAL = (
+    "stop the removal with `shardkv job cancel ID`, or later add a node on a third machine; "
+    "then run `shardkv cluster rebalance`"
+)
 META_PORT = 7401
 NODE_PORT = 7402
 """Port of the first node on another host; further nodes get the following ports."""
@@ -61,7 +65,8 @@ def add_node(
 ) -> int:
     """Add nodes and move shards to them. The cluster stays available.
 
-    The launcher on this machine starts the nodes. With --host, you start them yourself.
+    The launcher on this machine starts the nodes. With --host, you start them yourself. A cluster of `host up` gets
+    its nodes from that command instead.
 
     \b
     Example:
@@ -69,6 +74,7 @@ def add_node(
       shardkv cluster add-node --count 2 --rate 50
       shardkv cluster add-node --host 10.0.0.4
     """
+    _check_kind_of_cluster(admin, waits_for_launcher=host is None and not no_wait)
     plan = None
     if not no_rebalance:
         plan = admin.plan_add(count, rate_bytes_s=rate_bytes_s)
@@ -89,6 +95,20 @@ def add_node(
     outcome = "; check `shardkv cluster status` for progress." if no_wait else f": moved {moved} there."
     show(plain(result), f"Added {', '.join(each.node for each in added)}{outcome}")
     return max((exit_code_of(job) for job in jobs), default=0)
+
+
+def _check_kind_of_cluster(admin: Admin, *, waits_for_launcher: bool) -> None:
+    """Send the operator of a cluster of `host up` to that command. One who starts nodes by hand may continue."""
+    from shardkv.errors import LaunchError
+    from shardkv.topology.remedies import Step, refusal
+
+    if not admin.status().by_host_up:
+        return
+    problem = "This cluster belongs to `host up`, and has no launcher that would start the node."
+    error = refusal(LaunchError, problem, Step("add_node", by_host_up=True), ".")
+    if waits_for_launcher:
+        raise error
+    click.echo(f"Warning: {error}", err=True)
 
 
 def _wait_joined(admin: Admin, name: str, timeout_s: float) -> Node:
@@ -200,7 +220,7 @@ def remove_node(
         raise click.UsageError("Pass either the NAME of a node or --host.")
     plan = admin.plan_remove(name, rate_bytes_s=rate_bytes_s)
     show_plan(plan)
-    confirm_exposure(plan, yes=yes)
+    confirm_exposure(plan, yes=yes, undo=UNDO_REMOVAL)
     if accept_data_loss is not None:
         confirm(
             f"Data that exists only on {accept_data_loss}, in the cluster at {selected_address()}, will be permanently "
@@ -219,7 +239,7 @@ def remove_node(
 def _remove_host(admin: Admin, host: str, *, rate_bytes_s: int, no_wait: bool, yes: bool) -> int:
     plan = admin.plan_remove_host(host, rate_bytes_s=rate_bytes_s)
     show_plan(plan)
-    confirm_exposure(plan, yes=yes)
+    confirm_exposure(plan, yes=yes, undo=UNDO_REMOVAL)
     jobs = admin.remove_host(host, rate_bytes_s=rate_bytes_s)
     if not no_wait:
         jobs = [watch(admin, job) for job in jobs]

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from shardkv.cli.admin.replica_commands import confirm_clocks
+from shardkv.cli.admin.replica_commands import confirm_clocks, undo_replicas
 from shardkv.cli.admin_options import (
     confirm_exposure,
     exit_code_of,
@@ -52,13 +52,14 @@ def set_replicas(admin: Admin, replicas: str, *, dry_run: bool, no_wait: bool, y
     count = int(replicas)
     keyspaces = [each for each in admin.keyspaces() if each.state == "serving"]
     changing = {job.asked.get("keyspace") for job in admin.jobs() if not job.ended}
-    plans = [admin.plan_replicas(each.name, count) for each in keyspaces if each.name not in changing]
+    planned = [each for each in keyspaces if each.name not in changing]
+    plans = [admin.plan_replicas(each.name, count) for each in planned]
     cancel_slow_message()
     if not wants_json():
         rows = [(each.name, size_text(each.bytes), str(each.replicas), replicas) for each in keyspaces]
         click.echo(table(("keyspace", "size", "replicas now", "after"), rows))
-    for plan in plans:
-        confirm_exposure(plan, yes=True)  # fewer replicas are confirmed next
+    for keyspace, plan in zip(planned, plans, strict=True):
+        confirm_exposure(plan, yes=True, undo=undo_replicas(keyspace))  # fewer replicas are confirmed next
     if lowered := [each.name for each in keyspaces if each.replicas > count]:
         confirm(
             f"These keyspaces at {selected_address()} will lose replicas: {', '.join(lowered)}.", yes=yes or dry_run

@@ -9,6 +9,7 @@ from shardkv.cli.admin.backup_status import backup_lines
 from shardkv.cli.admin.keyspace_sizes import size_tables
 from shardkv.cli.admin_options import plain, size_text, time_text
 from shardkv.metrics import duration_text
+from shardkv.platform.this_machine import for_sudo
 from shardkv.units import counted, table
 
 SERVING = "serving"
@@ -140,7 +141,7 @@ def _replicated(cluster: dict[str, Any]) -> list[dict[str, Any]]:
 
 def cluster_text(status: dict[str, Any]) -> str:
     cluster = status["cluster"]
-    parts = [_processes(status)] if "processes" in status else [_headline(status)]
+    parts = [_processes(status)] if "processes" in status else ["\n".join([_headline(status), *_id_line(cluster)])]
     if cluster is not None:
         shown = {process["name"] for process in status.get("processes", ())}
         parts += _others([process for process in cluster["processes"] if process["name"] not in shown])
@@ -151,7 +152,11 @@ def cluster_text(status: dict[str, Any]) -> str:
     hung = [each["name"] for each in status.get("processes", ()) if each["state"] == "not answering"]
     if cluster is None and hung:  # no metadata process gives advice
         parts.append(f"What to do next:\n  {hung[0]} does not answer. Run `shardkv cluster restart {hung[0]}`.")
-    return "\n\n".join(parts)
+    return for_sudo("\n\n".join(parts))
+
+
+def _id_line(status: dict[str, Any]) -> list[str]:
+    return [f"  cluster id      {status['cluster_id']}"] if status.get("cluster_id") else []
 
 
 def _headline(status: dict[str, Any]) -> str:
@@ -245,6 +250,7 @@ def _processes(status: dict[str, Any]) -> str:
         f"  address         {status['address']}",
         f"  data directory  {status['data_dir']}",
         f"  launcher        {launcher}",
+        *_id_line(status),
         "",
         table(("process", "state", "pid", "own address", "memory", "restarts", "version"), rows),
         *(f"{process['name']}: {process['problem']} (log: {process['log']})" for process in failing),

@@ -33,7 +33,7 @@ from shardkv.errors import ShardKVError
 from shardkv.units import counted, table
 
 if TYPE_CHECKING:
-    from shardkv.admin import Admin, Recovered
+    from shardkv.admin import Admin, Keyspace, Recovered
 
 WAIT_MESSAGE_INTERVAL_S = 2.0
 RESTORE_HINT = "If you have a backup, put back the lost keys with `shardkv backup restore LOCATION --lost`."
@@ -76,7 +76,8 @@ def set_keyspace(
         raise click.UsageError("Pass --replicas, or some of --max-size, --when-full and --cache.")
     plan = admin.plan_replicas(name, replicas)
     show_plan(plan)
-    confirm_exposure(plan, yes=yes or dry_run)
+    undo = next((undo_replicas(each) for each in admin.keyspaces() if each.name == name), "")
+    confirm_exposure(plan, yes=yes or dry_run, undo=undo)
     confirm_clocks(plan.ttl_cut_ms, yes=yes or dry_run)
     if dry_run:
         show(plain({"plan": plan, "job": None}))
@@ -87,6 +88,10 @@ def set_keyspace(
         for note in admin.status().notes:
             click.echo(note, err=True)
     return code
+
+
+def undo_replicas(keyspace: Keyspace) -> str:
+    return f"run `shardkv keyspace set {keyspace.name} --replicas {keyspace.replicas}`"
 
 
 def confirm_clocks(ttl_cut_ms: int, *, yes: bool) -> None:

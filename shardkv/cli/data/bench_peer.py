@@ -15,7 +15,7 @@ from urllib.parse import unquote, urlsplit
 import msgspec
 
 from shardkv.cli.options import ClientOptions
-from shardkv.client.core.target import to_target
+from shardkv.client.core.target import Target, to_target
 from shardkv.errors import InvalidArgument
 from shardkv.loadgen.apart import run_load
 from shardkv.loadgen.load import Figures, Load, LoadTarget
@@ -81,6 +81,11 @@ def compare(target: ClientOptions, peer: str, wanted: PeerComparison, progress: 
     Raises InvalidArgument.
     """
     servers = {OURS: our_server(target), PEER: peer_server(peer)}
+    # The load has no client, so one must check first whose cluster is at its address.
+    routers = to_target(target.router)
+    ClientOptions(
+        Target(routers.addresses[:1], routers.me, target.keyspace), target.keyspace, target.timeout_s
+    ).connect()
     loads = {
         name: Load(
             server=server,

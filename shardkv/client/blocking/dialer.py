@@ -116,7 +116,7 @@ class _Search:
                 if connection := self._wait(overlap_after_s(time.monotonic() - self._started), until_end_of=address):
                     return connection
             if self._finds_nothing_running() and time.monotonic() >= self._started + REFUSED_S:
-                raise nothing_runs_error(self._dialer.addresses)
+                raise nothing_runs_error(self._dialer.addresses, self._dialer.bond.folder)
             left_s = self._deadline - time.monotonic()
             pause = pause_s(number, random.random(), left_s=left_s, needed_s=CONNECT_NEEDS_S)
             if pause is None:

@@ -28,19 +28,22 @@ class ClusterFolder:
     def __init__(self, data_dir: str) -> None:
         self.path = Path(expand_home(data_dir)).resolve()
 
+    @property
+    def start_command(self) -> str:
+        return f"shardkv cluster up --data-dir {shlex.quote(str(self.path))}"
+
     def check(self, address: str, hello: Hello) -> None:
         """Raise ClusterMismatch if the router with this hello belongs to another folder's cluster."""
-        ids = self._cluster_ids()
+        ids = self.cluster_ids()
         has_other_id = hello.cluster_id not in ids if ids else not (self.path / "run").exists()
         if has_other_id or self._runs_elsewhere(hello):
-            command = f"shardkv cluster up --data-dir {shlex.quote(str(self.path))}"
             raise ClusterMismatch(
                 f"The cluster in {self.path} is stopped. Another one ({hello.cluster_id}) answers at {address}.",
-                hint=start_hint(f"Stop that one and run `{command}`, or add a free --port."),
+                hint=start_hint(f"Stop that one and run `{self.start_command}`, or add a free --port."),
                 detail={"found": hello.cluster_id},
             )
 
-    def _cluster_ids(self) -> set[str]:
+    def cluster_ids(self) -> set[str]:
         """Return the clusters that the nodes have joined. An adoption leaves no node here."""
         ids = set()
         for path in self.path.glob("*/node.json"):

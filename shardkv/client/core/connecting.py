@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 from collections.abc import Sequence
 
+from shardkv.client.core.cluster_folder import ClusterFolder
 from shardkv.errors import ClientClosed, RouterUnavailable
 from shardkv.platform.this_machine import start_hint
 from shardkv.transport.address import Address, format_address, is_loopback
@@ -51,11 +52,14 @@ def nothing_runs(address: Address, error: BaseException | None) -> bool:
     return refused and is_loopback(address[0])
 
 
-def nothing_runs_error(addresses: Sequence[Address]) -> RouterUnavailable:
+def nothing_runs_error(addresses: Sequence[Address], folder: ClusterFolder | None) -> RouterUnavailable:
     """Return the error for a client that has never reached a router and finds none running on this machine."""
     address_texts = [format_address(*address) for address in addresses]
+    hint = "Start a cluster with `shardkv cluster up`, or pass the address of a running one."
+    if folder is not None:
+        hint = f"The cluster in {folder.path} is stopped, or still starting. `{folder.start_command}` starts it."
     return RouterUnavailable(
         f"No shardkv router is running at {' or '.join(address_texts)}: connection refused.",
         detail={"addresses": address_texts},
-        hint=start_hint("Start a cluster with `shardkv cluster up`, or pass the address of a running one."),
+        hint=start_hint(hint),
     )

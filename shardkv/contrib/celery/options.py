@@ -96,7 +96,7 @@ _ADVICE = {
 }
 
 
-def to_options(given: Mapping[str, Any]) -> BrokerOptions:
+def to_options(given: Mapping[str, Any], url_timeout_s: float | None = None) -> BrokerOptions:
     """Read the options, and warn of those without effect. Raises InvalidArgument."""
     for name, value in list(given.items()):
         if not _is_honored(name, value):
@@ -108,7 +108,7 @@ def to_options(given: Mapping[str, Any]) -> BrokerOptions:
     strategy = given.get("queue_order_strategy")
     return BrokerOptions(
         lease_s=float(given.get("lease", DEFAULT_LEASE_S)),
-        timeout_s=float(given.get("timeout", DEFAULT_TIMEOUT_S)),
+        timeout_s=float(given.get("timeout", url_timeout_s or DEFAULT_TIMEOUT_S)),
         max_attempts=given.get("max_attempts"),
         prefix=prefix.decode() if isinstance(prefix, bytes) else str(prefix),
         inherits=inherits and bool(prefix),

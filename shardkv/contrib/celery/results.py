@@ -11,6 +11,7 @@ import math
 import operator
 import time
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -23,6 +24,7 @@ from celery.result import GroupResult, allow_join_result, result_from_tuple
 from celery.utils.functional import _regen
 
 from shardkv.client.blocking.client import Client
+from shardkv.client.core.target import timeout_in
 from shardkv.contrib.celery.chords import ChordProgress
 from shardkv.contrib.celery.result_options import read_options
 from shardkv.contrib.celery.result_values import ResultValues
@@ -92,6 +94,8 @@ class ShardKVResultBackend(KeyValueStoreBackend):
         if url is None:
             raise ImproperlyConfigured("The result backend needs a URL, such as shardkv://127.0.0.1:7400.")
         self._options = read_options(app.conf)
+        if self._options.timeout_s is None:
+            self._options = replace(self._options, timeout_s=timeout_in(url))
         timeout_s = self._options.timeout_s
         self._db = shared_client(url, timeout=DEFAULT_TIMEOUT_S if timeout_s is None else timeout_s)
         self._values = ResultValues(self._db, root=self.task_keyprefix.decode())

@@ -14,6 +14,7 @@ from kombu.transport import virtual
 
 from shardkv import Queue
 from shardkv.client.blocking.client import Client
+from shardkv.client.core.target import timeout_in
 from shardkv.contrib.celery import workers
 from shardkv.contrib.celery.channel import ShardKVChannel
 from shardkv.contrib.celery.consumers import Inbox
@@ -111,7 +112,7 @@ class ShardKVTransport(virtual.Transport):
         # `celery inspect stats` shows the connection's host name, and omits only its password.
         client.hostname, password = split_password(client.hostname)
         client.password = password or client.password
-        self.options = to_options(client.transport_options)
+        self.options = to_options(client.transport_options, timeout_in(client.hostname))
         self.timeout_s = self.options.timeout_s
         workers.connect_signals()
         self._queues: dict[str, Queue[bytes]] = {}

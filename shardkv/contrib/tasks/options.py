@@ -10,12 +10,23 @@ from typing import Any
 from django.core.exceptions import ImproperlyConfigured
 
 from shardkv.client.blocking.client import Client
+from shardkv.client.core.target import timeout_in
 from shardkv.contrib.clients import shared_client
 from shardkv.errors import ConfigError, InvalidArgument
 from shardkv.units import to_seconds
 
 OWN_OPTIONS = ("location", "prefix", "result_ttl")
-CLIENT_OPTIONS = ("keyspace", "timeout", "user", "password", "ca_file", "direct", "connections_max", "limits")
+CLIENT_OPTIONS = (
+    "keyspace",
+    "timeout",
+    "user",
+    "password",
+    "ca_file",
+    "cluster_id",
+    "direct",
+    "connections_max",
+    "limits",
+)
 DEFAULT_PREFIX = "tasks"
 DEFAULT_RESULT_TTL_S = 7 * 86_400
 DEFAULT_TIMEOUT_S = 10.0
@@ -43,7 +54,8 @@ def to_task_options(alias: str, given: Mapping[str, Any]) -> TaskOptions:
     if type(ttl_s) not in (int, float) or not 0 < ttl_s < math.inf:
         raise ImproperlyConfigured(f"The result_ttl in {where} must be a positive number of seconds, got {ttl!r}.")
     location = given.get("location")
-    client_options = {"timeout": DEFAULT_TIMEOUT_S} | {name: given[name] for name in CLIENT_OPTIONS if name in given}
+    client_options = {"timeout": timeout_in(location) or DEFAULT_TIMEOUT_S}
+    client_options |= {name: given[name] for name in CLIENT_OPTIONS if name in given}
     try:
         db = shared_client(tuple(location) if isinstance(location, list) else location, **client_options)
     except (InvalidArgument, ConfigError) as error:

@@ -20,7 +20,7 @@ from shardkv.control.state.keyspaces import active_nodes
 from shardkv.control.state.replica_status import more_nodes, room_problem, waiting_for
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import KEYSPACES, NODES, SHARDS, WANTED, PlannedMove, ShardDocument
-from shardkv.topology.remedies import Advice, Step, advice, refusal
+from shardkv.topology.remedies import Advice, Step, advice, node_addition, refusal
 from shardkv.topology.view import Topology
 from shardkv.wire.messages import MetaTxn
 
@@ -126,7 +126,7 @@ def adjust_replicas(
                 if added := _additions(cluster, layout, shard, replicas):
                     _grow(cluster, builder, shard, added)
                 else:
-                    problem = problem or _no_room(layout, shard)
+                    problem = problem or _no_room(cluster, layout, shard)
         if shard.id in cluster.reserved:
             if builder.is_full:
                 break
@@ -157,10 +157,10 @@ def _additions(cluster: ClusterState, layout: Layout, shard: ShardDocument, repl
     return [*load.holders[len(before.holders) :]]
 
 
-def _no_room(layout: Layout, shard: ShardDocument) -> Advice:
+def _no_room(cluster: ClusterState, layout: Layout, shard: ShardDocument) -> Advice:
     node = min((name for name in layout.shares if name not in shard.holders), key=lambda n: layout.disks.spare(n, 0))
     problem = f"Node {node} may have no room for its replica of shard {shard.id}. "
-    return advice(problem, Step("free_disk", [node]), ", or ", Step("add_node"), ".")
+    return advice(problem, Step("free_disk", [node]), ", or ", node_addition(cluster.topology), ".")
 
 
 def _removals(cluster: ClusterState, layout: Layout, shard: ShardDocument, replicas: int) -> list[str]:

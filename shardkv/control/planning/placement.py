@@ -14,7 +14,7 @@ from shardkv.control.planning.sites import NodeSite, site_of
 from shardkv.control.shards.replicas import majority, placed
 from shardkv.errors import InvalidArgument, ShardUnavailable
 from shardkv.topology.documents import REPLICA_COUNTS, KeyspaceDocument, PendingPlacement, ShardDocument
-from shardkv.topology.remedies import Advice, Step, advice, refusal
+from shardkv.topology.remedies import Advice, Step, advice, node_addition, refusal
 from shardkv.topology.tokens import place_keyspace
 from shardkv.topology.view import Topology
 from shardkv.units import counted
@@ -56,7 +56,7 @@ def check_replicas(topology: Topology, copies: int, nodes: int) -> None:
         raise refusal(
             InvalidArgument,
             f"{copies} replicas need {copies} nodes, but the cluster has {counted(nodes, 'active node')}.",
-            Step("add_node"),
+            node_addition(topology),
             ", or choose fewer replicas.",
         )
     if copies > 1 and (problem := upgrade_problem(topology)):

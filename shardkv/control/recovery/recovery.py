@@ -21,7 +21,7 @@ from shardkv.control.shards.shard_changes import carriers
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import CLUSTER_KEY, NODES, SHARDS, WANTED, ShardDocument
-from shardkv.topology.remedies import Step, refusal
+from shardkv.topology.remedies import Step, node_addition, refusal
 from shardkv.wire.messages import MetaTxn
 
 
@@ -117,7 +117,9 @@ def _continued(
             _check_reported(cluster, shard, lost)
         after = survivors.after_loss(shard, surveys[shard.doubt is not None], term)
         if after is None:
-            raise refusal(InvalidArgument, f"No running node can take shard {shard.id}.", Step("add_node"), ".")
+            raise refusal(
+                InvalidArgument, f"No running node can take shard {shard.id}.", node_addition(cluster.topology), "."
+            )
         found.append(after)
     return found
 

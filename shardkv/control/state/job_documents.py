@@ -38,7 +38,7 @@ from shardkv.topology.documents import (
     PlannedMove,
     ShardDocument,
 )
-from shardkv.topology.remedies import Step, refusal
+from shardkv.topology.remedies import Step, node_addition, refusal
 from shardkv.topology.view import Topology
 from shardkv.units import counted
 from shardkv.wire.messages import MetaTxn
@@ -160,7 +160,7 @@ def check_removable(topology: Topology, node: str, *, added: int = 0, removed: S
         raise refusal(
             InvalidArgument,
             f"Node {node} is the last one; no other node could take its shards.",
-            Step("add_node"),
+            node_addition(topology),
             " first.",
         )
     for name, keyspace in sorted(topology.keyspace_documents.items()):
@@ -173,7 +173,7 @@ def check_removable(topology: Topology, node: str, *, added: int = 0, removed: S
             raise refusal(
                 InvalidArgument,
                 f"Keyspace {name!r} has {copies} replicas, but only {counted(remaining, 'node')} would remain.",
-                ("First ", Step("add_node"), ", or ", lower, "."),
+                ("First ", node_addition(topology), ", or ", lower, "."),
             )
 
 

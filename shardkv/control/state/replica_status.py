@@ -15,7 +15,7 @@ from shardkv.control.state.keyspaces import active_nodes
 from shardkv.control.state.links import witnesses
 from shardkv.control.state.spread_advice import how_to_separate
 from shardkv.topology.documents import ShardDocument
-from shardkv.topology.remedies import Advice, Part, Step, advice
+from shardkv.topology.remedies import Advice, Part, Step, advice, node_addition
 from shardkv.units import counted
 
 DISK_RESERVE_BYTES = 256 << 20
@@ -119,7 +119,7 @@ def more_nodes(cluster: ClusterState) -> Advice:
     stopped = sorted(name for name in active_nodes(cluster.topology) if not cluster.is_up(name))
     if awaited := [name for name in stopped if not cluster.is_unreachable(name)]:  # a new controller has no reports
         return advice(f"Waiting for reports from {', '.join(awaited)}.")
-    return advice(*((Step("start", stopped), ", or ") if stopped else ()), Step("add_node"), ".")
+    return advice(*((Step("start", stopped), ", or ") if stopped else ()), node_addition(cluster.topology), ".")
 
 
 def room_problem(cluster: ClusterState, shards: Iterable[ShardDocument]) -> Advice | None:
@@ -191,7 +191,11 @@ def _clock_remedy(cluster: ClusterState, node: str) -> Part:
     elif first.replicated:
         step = Step("wait")
     else:
-        step = Step("move_shard", [others[first.id % len(others)]], shard=first.id) if others else Step("add_node")
+        step = (
+            Step("move_shard", [others[first.id % len(others)]], shard=first.id)
+            if others
+            else node_addition(cluster.topology)
+        )
     return (
         correct(then=step),
         f". It has the only copy of {listed([shard.id for shard in needed])}: move these away or let their replicas "

@@ -12,7 +12,7 @@ from shardkv.control.state.replica_status import has_user_data, listed, only_cop
 from shardkv.control.status.machine_advice import peer_replacement, replacement
 from shardkv.control.status.machine_names import nodes_by_machine, processes_by_machine
 from shardkv.errors import InvalidArgument
-from shardkv.topology.remedies import Advice, Part, Step, advice
+from shardkv.topology.remedies import Advice, Part, Step, advice, node_addition
 
 if TYPE_CHECKING:
     from shardkv.control.status.status import Node, Process
@@ -72,5 +72,5 @@ def _removal(cluster: ClusterState, machine: str, nodes: list[str]) -> Step:
     try:
         check_removable(cluster.topology, nodes[-1], removed=nodes[:-1])
     except InvalidArgument:
-        return Step("add_node", then=remove)
+        return node_addition(cluster.topology, then=remove)
     return remove

@@ -26,7 +26,7 @@ from shardkv.control.status.machine_names import name_advice
 from shardkv.control.status.repair_advice import repair_advice
 from shardkv.errors import InvalidArgument
 from shardkv.topology.history import OUTDATED_HINT, has_ended
-from shardkv.topology.remedies import Advice, Step, advice, advice_of
+from shardkv.topology.remedies import Advice, Step, advice, advice_of, node_addition
 from shardkv.units import counted
 
 if TYPE_CHECKING:
@@ -255,8 +255,8 @@ def _removal(cluster: ClusterState, node: str) -> Step:
     try:
         check_removable(cluster.topology, node)
     except InvalidArgument as error:
-        if Step("add_node") in advice_of(error).steps:
-            return Step("add_node", then=remove)
+        if node_addition(cluster.topology) in advice_of(error).steps:
+            return node_addition(cluster.topology, then=remove)
     return remove
 
 

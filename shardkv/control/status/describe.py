@@ -250,6 +250,7 @@ def describe_status(
         jobs,
         processes=[*processes],
         seen_by=seen_by,
+        by_host_up=topology.by_host_up,
         placing=not topology.shards and SHARD_ID_COUNTER not in topology.counters,
         store_problem=store_problem,
         default_replicas=topology.cluster.replicas if topology.cluster else None,

@@ -6,7 +6,7 @@ from collections import defaultdict
 
 from shardkv.control.shards.node_report import NodeReport
 from shardkv.control.state.cluster_state import ClusterState
-from shardkv.topology.remedies import Advice, Step, advice
+from shardkv.topology.remedies import Advice, Step, advice, node_addition
 from shardkv.units import size_text
 
 ROOM_SHARE_MIN = 0.1
@@ -24,10 +24,10 @@ def disk_advice(cluster: ClusterState) -> list[Advice]:
         report = cluster.last_reports[name].report if cluster.is_up(name) else None
         if report is not None and not report.disk_full:
             by_disk[node.host, report.file_system].append(report)
-    return [warning for reports in by_disk.values() if (warning := _warning(reports))]
+    return [warning for reports in by_disk.values() if (warning := _warning(cluster, reports))]
 
 
-def _warning(reports: list[NodeReport]) -> Advice | None:
+def _warning(cluster: ClusterState, reports: list[NodeReport]) -> Advice | None:
     """`reports`: of the nodes that share a file system."""
     size, free = reports[0].disk_bytes, reports[0].free_bytes
     if size is None or free is None:
@@ -38,10 +38,11 @@ def _warning(reports: list[NodeReport]) -> Advice | None:
         return None
     names = [report.name for report in reports]
     history = sum(report.history_bytes for report in reports)
+    where = " on another disk." if cluster.topology.by_host_up else " for a node on another disk."
     return advice(
         f"The disk of {', '.join(names)} is nearly full: {size_text(free)} of {size_text(size)} are free, and writes "
         f"fail below {size_text(reserve)}. shardkv uses {size_text(used)} of it. Delete keys, ",
-        (Step("free_disk", names), ", or ", Step("add_node"), " for a node on another disk."),
+        (Step("free_disk", names), ", or ", node_addition(cluster.topology), where),
         f" `shardkv cluster history` shows who keeps {size_text(history)} of changes."
         if history > HISTORY_SHARE_MIN * used
         else "",

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 def replacement(topology: Topology, address: str) -> Step | None:
     """Return the step that replaces the machine of a process. None: `host up` has not set up this cluster."""
-    if address and any(meta.by_host_up for meta in topology.metas.values()):
+    if address and topology.by_host_up:
         return Step("replace_machine", [host_in(address)])
     return None
 

@@ -211,7 +211,9 @@ class _MachineJudge:
         if not self._can_separate(shards, available):
             if stopped:
                 return Step("start", stopped), "."
-            return "Three machines with enough nodes are needed. ", Step("add_node"), " with `--host` for another one."
+            addition = Step("add_node", by_host_up=status.by_host_up)
+            how = "." if status.by_host_up else " with `--host` for another one."
+            return "Three machines with enough nodes are needed. ", addition, how
         # Only the metadata process knows the room on the disks, and has said so in its advice.
         steps = (step for remedy in status.remedies for step in remedy.steps)
         if free_disk := next((step for step in steps if step.action == "free_disk" and step.then == rebalance), None):

@@ -14,7 +14,7 @@ from shardkv.control.planning.spread import Spread
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.state.replica_status import listed
 from shardkv.topology.documents import JobDocument, ShardDocument
-from shardkv.topology.remedies import Advice, Step, advice
+from shardkv.topology.remedies import Advice, Step, advice, node_addition
 from shardkv.units import size_text
 
 
@@ -80,7 +80,7 @@ def _room_advice(cluster: ClusterState, node: str, shards: list[ShardDocument]) 
         return None
     return advice(
         f"{_cannot_replace(node, stuck)}: no node has room for {size_text(needed_bytes)}, since a repair uses at most ",
-        ("half of the free space. ", Step("free_disk", sorted(targets)), ", or ", Step("add_node"), "."),
+        ("half of the free space. ", Step("free_disk", sorted(targets)), ", or ", node_addition(cluster.topology), "."),
     )
 
 

@@ -384,6 +384,8 @@ class Status(msgspec.Struct, frozen=True, omit_defaults=True):
     secret_ids: dict[str, list[str]] = {}
     """With TLS or during a change of the secret, for each process: short hashes of the secrets that it accepts, the
     newest last. The list is empty if it does not answer, or runs 0.7.0 or earlier."""
+    by_host_up: bool = False
+    """Whether `host up` has set up the cluster. Releases before 0.8.0 do not report it."""
 
 
 Settings = ControllerSettings

@@ -21,7 +21,7 @@ from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.state.replica_status import can_be_spread, has_user_data, listed
 from shardkv.control.state.spread_advice import how_to_separate
 from shardkv.topology.documents import ShardDocument
-from shardkv.topology.remedies import Advice, Step, advice
+from shardkv.topology.remedies import Advice, Step, advice, node_addition
 from shardkv.topology.view import Topology
 
 if TYPE_CHECKING:
@@ -198,7 +198,7 @@ def _shard_reasons(cluster: ClusterState, at_risk: list[ShardDocument]) -> Itera
             confined.append(shard.id)
     for name in sorted(single)[:NAMES_SHOWN_MAX]:
         step = Step("set_replicas", keyspace=name, replicas=3)
-        step = step if len(spread.nodes) >= 3 else Step("add_node", then=step)
+        step = step if len(spread.nodes) >= 3 else node_addition(cluster.topology, then=step)
         yield advice(f"Keyspace {name} has no spare copy. ", step, ".")
     if len(single) > NAMES_SHOWN_MAX:
         yield advice(f"{len(single) - NAMES_SHOWN_MAX:,} more keyspaces have no spare copy.")
@@ -219,7 +219,7 @@ def _shard_reasons(cluster: ClusterState, at_risk: list[ShardDocument]) -> Itera
         yield advice(
             f"One zone has too many copies of {listed(confined)}, and the other zones have too few nodes. ",
             "Three zones are needed, and none may have more than half of a shard's copies. ",
-            (Step("add_node"), ", start the node in another zone, and ", Step("rebalance"), "."),
+            (node_addition(cluster.topology), ", start the node in another zone, and ", Step("rebalance"), "."),
         )
 
 

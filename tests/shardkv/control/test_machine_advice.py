@@ -5,8 +5,9 @@ from msgspec.structs import replace
 
 from shardkv.control.status.describe import describe_status
 from shardkv.control.status.status import Process
+from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import MetaDocument
-from shardkv.topology.remedies import Step
+from shardkv.topology.remedies import Step, advice_of
 from tests.shardkv.control.replica_world import ReplicaWorld
 
 
@@ -67,3 +68,14 @@ def test_an_unfinished_upgrade_names_the_older_processes(version, older):
     ]
     steps = [step for each in describe_status(world.state(), processes).remedies for step in each.steps]
     assert steps == [Step("upgrade", older)] * bool(older)
+
+
+@pytest.mark.parametrize("by_host_up", [True, False])
+def test_the_advice_to_add_a_node_fits_the_kind_of_cluster(by_host_up):
+    world = machines(by_host_up=by_host_up)
+    assert describe_status(world.state()).by_host_up == by_host_up
+    with pytest.raises(InvalidArgument) as refused:
+        world.ask("set_replicas", keyspace="default", replicas=5)
+    found = advice_of(refused.value)
+    assert found.steps == [Step("add_node", by_host_up=by_host_up)]
+    assert ("shardkv host up" in found.text, "add-node" in found.text) == (by_host_up, not by_host_up)

@@ -310,8 +310,11 @@ def test_a_plan_names_the_shards_that_lose_their_third_machine(capsys, monkeypat
     assert (plan.survives_machine, plan.exposed_to_machine, plan.exposed) == (False, [1, 2], [])
     monkeypatch.setattr("shardkv.cli.admin_options.wants_json", lambda: False)
     show_plan(plan)
-    confirm_exposure(plan, yes=False)
+    monkeypatch.setattr("sys.stdin.isatty", lambda: True)
+    monkeypatch.setattr("click.confirm", lambda *_, **__: pytest.fail("A script of 0.6.0 would hang."))
+    confirm_exposure(plan, yes=False, undo="add it again")
     output = "".join(capsys.readouterr())
+    assert "To take this back, add it again." in output
     assert "some shards do not survive" in output and "one machine would make shards 1, 2 unavailable" in output
     assert commands.plan(world.state(), {"kind": "add"}).exposed_to_machine == []
 

@@ -187,6 +187,6 @@ def test_giving_up_a_zone_is_said_and_asked_about_only_in_a_terminal(is_terminal
     questions = []
     monkeypatch.setattr("sys.stdin.isatty", lambda: is_terminal)
     monkeypatch.setattr("click.confirm", lambda question, err: questions.append(question) or True)
-    confirm_exposure(Plan([], 0, 0, exposed=[7]), yes=False)
+    confirm_exposure(Plan([], 0, 0, exposed=[7]), yes=False, undo="")
     assert "the loss of one zone would make shard 7 unavailable" in capsys.readouterr().err
     assert len(questions) == is_terminal

@@ -2,6 +2,7 @@
 
 from shardkv.client.aio.transport import AsyncTransport
 from shardkv.client.blocking.dialer import _Search
+from shardkv.client.core.cluster_bond import ClusterBond
 from shardkv.control.jobs import healing
 from shardkv.metadata.admin_handlers import AdminHandlers
 from shardkv.transport.server_connection import ServerConnection
@@ -62,6 +63,11 @@ OUTAGE_REMOVALS = {
         "old_primary_ignores_a_stall",
         "pile up",
         (WriteAdmission.note_foreign_rows, "for entry in rows:", "for entry in ():"),
+    ),
+    "wrong-address/all-must-answer": (
+        "clients_wait_for_their_router_beside_another_cluster",
+        "strays",
+        (ClusterBond.check, "clusters == {found}", "clusters - {None} == {found}"),
     ),
     "cut-off/closes": (_CUT_OFF, "stays", (CutOffWatch._send_clients_away, "if not self.has_alternative:", "if True:")),
     "cut-off/late-hello": (_CUT_OFF, "stays", (CutOffWatch._look_for_alternative, "HELLO_DELAY_S", "0.0")),

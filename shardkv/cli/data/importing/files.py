@@ -124,10 +124,13 @@ def import_rows(target: ClientOptions, files: Sequence[str], **options: Any) -> 
 def import_bulk(target: ClientOptions, files: Sequence[str], workers: Workers, *, yes: bool, **options: Any) -> None:
     """`options`: the arguments of `bulk_load`."""
     from shardkv.admin import Admin
+    from shardkv.client.core.target import to_target
 
     bulk_load = import_module("shardkv_node.bulk").bulk_load  # by name, like the node's commands
     announce(target, f"Loading {shown(files)} into")
-    timeout_s = click.get_current_context().params["timeout"] or BULK_TIMEOUT_S
+    timeout_s = (
+        to_target(target.router).option("timeout", click.get_current_context().params["timeout"]) or BULK_TIMEOUT_S
+    )
     with Admin(target.router, timeout=timeout_s) as admin:
         if options.get("replace"):
             outside = ", also those outside --prefix" if options["prefix"] else ""

@@ -1,0 +1,90 @@
+"""Commands stay in their cluster, name it in questions, and give advice that fits the machine."""
+
+import os
+import re
+import shutil
+import subprocess
+from types import SimpleNamespace
+
+import pytest
+from msgspec.structs import replace
+
+from shardkv import Admin
+from shardkv.platform import this_machine
+
+
+@pytest.fixture
+def terminal(monkeypatch):
+    stdin = SimpleNamespace(isatty=lambda: True)
+    monkeypatch.setattr("shardkv.cli.options.sys", SimpleNamespace(stdin=stdin, platform="linux"))
+
+
+@pytest.fixture
+def host(tmp_path, monkeypatch):
+    """Let this machine look like one of `host up`."""
+    (tmp_path / "admin.env").write_text("export ROLE=owner\n")
+    monkeypatch.setattr(this_machine, "ADMIN_FILE", str(tmp_path / "admin.env"))
+
+
+@pytest.mark.parametrize("line", ["delete-range --prefix none:", "keyspace drop none", "queue purge-waiting none"])
+def test_a_question_names_the_id_and_the_folder(run, shared_cluster, terminal, monkeypatch, line):
+    monkeypatch.setattr("click.confirm", lambda *_, **__: False)
+    for choice in (("--data-dir", str(shared_cluster.data_dir)), ("--router", shared_cluster.address)):
+        cluster_id = re.search(r"cluster id +(\S{36})", run("cluster", "status", *choice).out.decode())[1]
+        done = run(*line.split(), *choice)
+        assert done.code == 1
+        assert f"The cluster is {cluster_id}, in {shared_cluster.data_dir}." in done.err
+
+
+@pytest.mark.parametrize("line", ["delete-range --prefix a", "keyspace drop shop"])
+def test_an_answer_applies_only_to_the_cluster_of_its_question(run, router, terminal, monkeypatch, line):
+    def replace_cluster(*_, **__):
+        router.stop()
+        router.cluster_id = "other"
+        router.requests.clear()
+        router.listen()
+        return True
+
+    router.cluster_id = "ours"
+    monkeypatch.setattr("click.confirm", replace_cluster)
+    assert run(*line.split()).code == 3
+    assert not router.requests
+
+
+def test_the_copy_of_a_folder_does_not_reach_the_original(run, shared_cluster, tmp_path):
+    for name in ("run/cluster.json", "run/processes.json", "node-1/node.json"):
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        shutil.copy(shared_cluster.data_dir / name, tmp_path / name)
+    assert f"{tmp_path} is stopped" in run("ping", "--data-dir", str(tmp_path)).err
+    (tmp_path / "link").symlink_to(shared_cluster.data_dir)
+    assert run("ping", "--data-dir", str(tmp_path / "link")).code == 0
+
+
+def test_a_machine_of_host_up_is_not_sent_to_cluster_up(run, router, host, tmp_path, monkeypatch):
+    router.stop()
+    for done in (run("cluster", "status"), run("cluster", "status", "--data-dir", str(tmp_path))):
+        assert "admin.env" in done.err and "cluster up" not in done.err
+    monkeypatch.setattr("os.umask", lambda mask: mask)
+    monkeypatch.setattr("shardkv.launcher.detached.run_detached", lambda *_, **__: ("", True))
+    done = run("cluster", "up", "--detach", "--data-dir", str(tmp_path))
+    assert done.code == 0 and "separate cluster" in done.err and "`host up`" in done.err
+
+
+def test_advice_brings_along_the_variables_that_sudo_drops(host, tmp_path, monkeypatch):
+    advice = "Run `shardkv cluster remove-node --host 'a $b'`."
+    monkeypatch.setenv("SUDO_USER", "ann")
+    assert this_machine.for_sudo(advice) == advice, "it is about another cluster"
+    monkeypatch.setenv("SHARDKV_SECRET_FILE", this_machine.SECRET_FILE)
+    sudo, command = this_machine.for_sudo(advice).split("`")[1].split(" ", 1)
+    (tmp_path / "shardkv").write_text('#!/bin/sh\necho "$ROLE $4"')
+    (tmp_path / "shardkv").chmod(0o700)
+    output = subprocess.check_output(["sh", "-c", command], env={"PATH": f"{tmp_path}:{os.defpath}"})
+    assert (sudo, output) == ("sudo", b"owner a $b\n")
+
+
+def test_add_node_waits_for_no_launcher_in_a_cluster_of_host_up(run, shared_cluster, monkeypatch):
+    status = Admin.status
+    monkeypatch.setattr(Admin, "status", lambda admin: replace(status(admin), by_host_up=True))
+    monkeypatch.setattr(Admin, "add_node", lambda *_, **__: pytest.fail("This node would never join."))
+    done = run("cluster", "add-node", "--router", shared_cluster.address)
+    assert done.code == 3 and "shardkv host up ADDRESS" in done.err
