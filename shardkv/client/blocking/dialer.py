@@ -217,6 +217,7 @@ class _Search:
             unverified = {each.address for each in self._failures.values() if isinstance(each.result, TlsError)}
             if unverified.issuperset(self._dialer.addresses):
                 raise error
+            self._dialer.bond.warn_once(ended.address, error.message)  # another cluster usually has another CA
         elif isinstance(error, ShardKVError) and not error.retriable and not isinstance(error, DeadlineExceeded):
             raise error
 

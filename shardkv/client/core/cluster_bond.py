@@ -65,10 +65,13 @@ class ClusterBond:
                 hint="Check the addresses. If that cluster is the right one, start again, with its id if you pass one.",
                 detail={"expected": self.cluster_id, "found": found},
             )
-        if (address, found) not in self._warned:
-            self._warned.add((address, found))
-            log.warning("address_skipped reason=%r", problem)
+        self.warn_once(address, problem)
         raise UnavailableError(problem)
+
+    def warn_once(self, address: Address, problem: str) -> None:
+        if (address, problem) not in self._warned:
+            self._warned.add((address, problem))
+            log.warning("address_skipped address=%s reason=%r", format_address(*address), problem)
 
     def enter(self, address: Address, hello: Hello, answers: Answers) -> None:
         """Take the cluster of a router that has accepted the login. Raises as `check` does.
