@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import os
 import shlex
+import sys
 from collections.abc import Iterable
 from importlib.util import find_spec
 from urllib.parse import unquote, urlsplit
@@ -50,7 +51,15 @@ def install_command(extra: str) -> str:
         arguments = _arguments(distribution("shardkv").read_text("direct_url.json") or "", extra)
     except (PackageNotFoundError, OSError, ValueError, KeyError, TypeError):
         arguments = None
-    return shlex.join(["pip", "install", *(arguments or [f"/path/to/shardkv[{extra}]"])])
+    return shlex.join([_pip(), "install", *(arguments or [f"/path/to/shardkv[{extra}]"])])
+
+
+def _pip() -> str:
+    """Return the pip of this installation. That of /opt/shardkv, for example, is not on the PATH."""
+    from shutil import which
+
+    own = os.path.join(os.path.dirname(sys.executable or ""), "pip")
+    return own if os.path.isfile(own) and which("pip") != own else "pip"
 
 
 def _arguments(record: str, extra: str) -> list[str] | None:

@@ -34,7 +34,15 @@ def test_the_command_names_the_source(tmp_path, monkeypatch, origin, arguments):
         (record / "direct_url.json").write_text(json.dumps(origin).replace("HERE", str(tmp_path)))
     monkeypatch.syspath_prepend(tmp_path)
     expected = [argument.replace("HERE", str(tmp_path)) for argument in arguments]
-    assert shlex.split(install_command("web")) == ["pip", "install", *expected]
+    assert shlex.split(install_command("web"))[1:] == ["install", *expected]
+
+
+def test_the_command_names_a_pip_that_is_not_on_the_path(tmp_path, monkeypatch):
+    (tmp_path / "pip").touch(0o755)
+    monkeypatch.setattr(sys, "executable", str(tmp_path / "python"))
+    assert install_command("web").startswith(f"{tmp_path}/pip install")
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert install_command("web").startswith("pip install")
 
 
 @pytest.mark.parametrize(
