@@ -21,6 +21,7 @@ Outgoing connections, and what both directions share:
 
     channel, dial, overlap        a connection that reconnects, and how it is opened
     single_call                   one request on a connection of its own
+    port_states                   whether the ports of a machine can be reached
     tls, tls_transport, chains    encryption and certificates
     address, outbox, loop         addresses, writing frames, and the event loop
 

@@ -87,6 +87,7 @@ OPERATIONS: dict[int, OperationKind] = {
     Op.META_ADMIN: OperationKind(OWNER),  # unless `VERB_RIGHTS` has its command
     # The cluster's own processes
     Op.ACCESS_STATE: OperationKind(OWNER),
+    Op.DIAL: OperationKind(OWNER),
     Op.COMPACT: OperationKind(OWNER),
     Op.CURSOR: OperationKind(OWNER),
     Op.REDIS: OperationKind(OWNER),
