@@ -25,6 +25,7 @@ from shardkv.control.state.replica_status import Behind, ReplicaStatus
 from shardkv.control.status.comparison import Comparison, ReplicaDigest
 from shardkv.control.status.hot_keys import HotKey, HotKeys, KeyConflicts
 from shardkv.control.status.machine_status import MachineStatus, MachineSurvival
+from shardkv.control.status.old_access_uses import OldAccessUse
 from shardkv.control.status.open_snapshots import SnapshotStatus
 from shardkv.control.status.recorded_range import RecordedRange
 from shardkv.control.status.repairs import Repair
@@ -53,6 +54,7 @@ __all__ = [
     "MachineStatus",
     "MachineSurvival",
     "Node",
+    "OldAccessUse",
     "Plan",
     "PlannedMove",
     "Pressure",

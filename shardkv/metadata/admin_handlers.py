@@ -45,6 +45,7 @@ from shardkv.control.status.describe import (
     describe_status,
     with_advice,
 )
+from shardkv.control.status.old_access_uses import uses_text
 from shardkv.control.status.pressure_advice import pressure_findings
 from shardkv.control.status.role_status import with_role
 from shardkv.control.status.secret_change import secret_warnings
@@ -53,7 +54,14 @@ from shardkv.errors import InvalidArgument, MetadataUnavailable, ShardKVError, U
 from shardkv.metadata.access_states import AccessStates
 from shardkv.metadata.backups import backup_done, backup_view, follow_done, follow_ended, restore_document
 from shardkv.metadata.meta_addresses import registered_metas, registered_version
-from shardkv.metadata.monitoring import last_backup, last_followed, refused_scripts, script_warnings, slow_requests
+from shardkv.metadata.monitoring import (
+    last_backup,
+    last_followed,
+    old_access_report,
+    refused_scripts,
+    script_warnings,
+    slow_requests,
+)
 from shardkv.metadata.own_pauses import STARVED_S, has_silent_peers, with_pauses, without_blame
 from shardkv.metadata.report_poller import NodeReports
 from shardkv.metadata.store import steady_ms, wall_ms
@@ -329,12 +337,13 @@ class AdminHandlers:
             store_problem = error.message
         topology, metas, me = self._view.topology, registered_metas(self._view), self._me()
         pressures: dict[str, Pressure] = {}
-        last_reports, processes, certificates, refused, summary = await asyncio.gather(
+        last_reports, processes, certificates, refused, summary, old_access = await asyncio.gather(
             self._reports.latest(topology, fresh=fresh),
             self._check_processes(pressures),
             self._access.certificates(),
             refused_scripts(topology, self._me, ANSWER_TIMEOUT_S),
             self._summary(topology),
+            old_access_report(topology, self._me, ANSWER_TIMEOUT_S),
         )
         status = describe_status(
             ClusterState(topology, last_reports, steady_ms()),
@@ -368,6 +377,13 @@ class AdminHandlers:
             pressure=pressures,
         )
         status = with_role(status, topology.role, summary, wall_ms())
+        if old_access is not None:
+            status = msgspec.structs.replace(
+                status,
+                notes=[*status.notes, uses_text(old_access, wall_ms())],
+                old_access_uses=old_access.uses,
+                old_access_since_ms=old_access.since_ms,
+            )
         if last_backup(self._view) or last_followed(self._view):
             status = with_advice(status, loss_advice(topology))
         status = msgspec.structs.replace(status, followed=last_followed(self._view))

@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 import msgspec
 
+from shardkv.control.status.old_access_uses import OldAccessReport, combined
 from shardkv.control.status.slow_nodes import slow_nodes
 from shardkv.errors import ShardKVError
 from shardkv.metadata.store import StoreView
@@ -58,6 +59,21 @@ async def refused_scripts(topology: Topology, me: Callable[[], Identity], timeou
     names = sorted(topology.routers)
     counts = await asyncio.gather(*(ask(name, topology.routers[name].address) for name in names))
     return {name: count for name, count in zip(names, counts, strict=True) if count}
+
+
+async def old_access_report(topology: Topology, me: Callable[[], Identity], timeout_s: float) -> OldAccessReport | None:
+    """Return who has used the access from before an adoption; None: no router offers one."""
+
+    async def ask(name: str, address: str) -> OldAccessReport:
+        try:
+            reply = await call_once(Identity("router", name), address, Op.METRICS, NOTHING, me=me, timeout_s=timeout_s)
+        except ShardKVError:
+            return OldAccessReport()
+        details = msgspec.msgpack.decode(reply, type=ProcessMetrics).details
+        return msgspec.convert(details.get("old_access", {}), OldAccessReport)
+
+    calls = [ask(name, router.address) for name, router in topology.routers.items() if router.old_access]
+    return combined(await asyncio.gather(*calls)) if calls else None
 
 
 def script_warnings(refused: dict[str, int]) -> list[str]:

@@ -195,6 +195,20 @@ def peer_user_id(sock: socket.socket, path: str) -> int:
     return os.lstat(path).st_uid
 
 
+def peer_process(sock: socket.socket) -> tuple[int, str]:
+    """Return the id and the name of the process at the other end of a Unix socket; (0, "") if they are unknown."""
+    import socket
+
+    if hasattr(socket, "SO_PEERCRED"):
+        try:
+            pid = _UCRED.unpack(sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size))[0]
+            with open(f"/proc/{pid}/comm", encoding="utf-8", errors="replace") as file:
+                return pid, file.read().strip()
+        except OSError:
+            pass
+    return 0, ""
+
+
 def has_kernel_timeouts(sock: socket.socket) -> bool:
     """Return whether `set_kernel_timeouts` works for a blocking socket.
 

@@ -8,16 +8,31 @@ Invariant: the old rules apply only to a connection whose local end is one of th
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
 import msgspec
 
+from shardkv.platform.system import peer_process
 from shardkv.transport.address import format_address
 from shardkv.wire.hello import Identity
 
 OWNER_FILE = "owner.json"
+
+
+class OldPeer(msgspec.Struct, frozen=True):
+    """Where a connection to an old address or socket comes from."""
+
+    source: str
+    local_ip: str = ""
+    pid: int = 0
+    program: str = ""
+
+    def is_reached_by(self, bind: str) -> bool:
+        """Return whether a router that listens only on `bind` would get this connection too."""
+        return bool(self.local_ip) and bind in (self.local_ip, _wildcard_of(self.local_ip))
 
 
 class OldAccess(msgspec.Struct, frozen=True, kw_only=True):
@@ -32,6 +47,14 @@ class OldAccess(msgspec.Struct, frozen=True, kw_only=True):
         if not isinstance(sockname, tuple) or sockname[1] != self.port:
             return False
         return sockname[0] in self.ips or _wildcard_of(sockname[0]) in self.ips
+
+    def peer_of(self, get_info: Callable[[str], Any], *, uses_socket: bool) -> OldPeer | None:
+        """Describe a new connection, while its process still runs. None: it has come to a new address."""
+        if uses_socket:
+            pid, program = peer_process(get_info("socket"))
+            return OldPeer("a Unix socket", pid=pid, program=program)
+        local, remote = get_info("sockname"), get_info("peername")
+        return OldPeer(remote[0], local[0]) if remote and self.covers(local) else None
 
     def binds(self, new_ip: str) -> list[str]:
         """Return what to listen on for the old addresses and a new one. A wildcard excludes others of its family."""

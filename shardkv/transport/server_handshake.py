@@ -39,6 +39,7 @@ class ServerHandshake:
             Carrier() if self._uses_socket else link_to(self._get_info("peername"), self._get_info("fingerprint"))
         )
         old = server.guard.old_access
+        self.old_peer = None if old is None else old.peer_of(self._get_info, uses_socket=self._uses_socket)
         rules = old if old is not None and old.covers(self._get_info("sockname")) else server.guard
         self.allows_anonymous: bool = rules.allows_anonymous
         self.requires_users: bool = rules.requires_users

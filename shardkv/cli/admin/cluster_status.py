@@ -260,7 +260,7 @@ def _processes(status: dict[str, Any]) -> str:
 
 def _nodes(cluster: dict[str, Any]) -> str:
     header = ("node", "host", "state", "desired", "shards", "size", "ops/s", "p50", "p99", "version", "problems")
-    rows = [_node(node) for node in cluster["nodes"]]
+    rows = [_node(node) for node in cluster["nodes"] if node["state"] != "removed" or node.get("replicas")]
     columns = len(header) - all(row[-1] == "-" for row in rows)  # omit the last column if there are no problems
     return table(header[:columns], [row[:columns] for row in rows])
 

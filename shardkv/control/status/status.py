@@ -17,6 +17,7 @@ from shardkv.control.state.replica_status import (
     ReplicaStatus,
 )
 from shardkv.control.status.machine_status import MachineSurvival
+from shardkv.control.status.old_access_uses import OldAccessUse
 from shardkv.control.status.open_snapshots import SnapshotStatus
 from shardkv.control.status.repairs import Repair
 from shardkv.control.status.zone_status import ZoneSurvival
@@ -386,6 +387,11 @@ class Status(msgspec.Struct, frozen=True, omit_defaults=True):
     newest last. The list is empty if it does not answer, or runs 0.7.0 or earlier."""
     by_host_up: bool = False
     """Whether `host up` has set up the cluster. Releases before 0.8.0 do not report it."""
+    old_access_uses: list[OldAccessUse] = []
+    """After an adoption: the clients that have used the old access, the latest first."""
+    old_access_since_ms: int | None = None
+    """Since when `old_access_uses` is complete, in milliseconds since 1970. A router forgets them when it restarts.
+    None if there is no old access, or if one of its routers does not report."""
 
 
 Settings = ControllerSettings
