@@ -71,3 +71,11 @@ def test_the_units_for_backups_work_on_a_cluster_of_host_up(tmp_path):
         owner(world, "box-1", "backup create /var/backups/kv")  # as root, and in a directory that does not exist
         run("echo LOCATION=/var/backups/kv >/etc/shardkv/follow.env && systemctl restart shardkv-follow")
         check_followed("/var/backups/kv")
+
+        run(f"cp {PROJECT}/configs/systemd/shardkv-monitoring.service /etc/systemd/system")
+        run("systemctl enable --now shardkv-monitoring")
+        token = owner(world, "box-1", "user add prometheus 2>/dev/null").strip()
+        owner(world, "box-1", "user grant prometheus monitor")
+        url = f"https://{world.net.addresses['box-1']}:7481/metrics"
+        scrape = f"curl --silent --cacert /etc/shardkv/ca.pem --user prometheus:{token} {url}"
+        until(lambda: "node-3" in world.run("box-2", scrape, None).stdout, timeout_s=120)
