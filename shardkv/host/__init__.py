@@ -2,7 +2,11 @@
 
     join_file.py     what all machines start from
     layout.py        ports, paths, and the record of what a machine runs
-    checks.py        what a machine needs
+    findings.py      the names of the checks, and which findings stop a command
+    checks.py        what a machine needs: the system, free ports, etcd and clocks
+    file_checks.py   its configuration, certificates, owners and room
+    link_checks.py   the ports between it and the others
+    overlaps.py      the files of a cluster of `cluster up`, which it must leave alone
     credentials.py   the secret and certificates of a machine
     members.py       the members of etcd
     request.py       compares the arguments with what exists
@@ -12,11 +16,14 @@
     files.py         its configuration and units
     machine.py       changes to files, users and services
     services.py      installs, starts and removes its units
-    up.py            the steps in their order
+    up.py            the steps in their order, and `host check`
     upkeep.py        `host restart`, `upgrade` and `remove`
     old_cluster.py   what `--adopt` keeps of a cluster of `cluster up`
     adoption.py      the stages of `--adopt`
     renewal.py       `host secret` and `renew-certificates`
+    uninstall.py     `host uninstall`
+    last_copies.py   whether that may delete the data
+    giving_back.py   how it undoes an adoption
     helm_hooks.py    the upgrade jobs of the Helm chart
 
 The *founders* are the machines with etcd and a metadata process. Every machine has nodes and routers.

@@ -1,6 +1,6 @@
 """`host up --adopt`: takes a running cluster of `cluster up` to systemd, etcd and the nodes of all founders.
 
-The record of the machine has the stage. Each step can be repeated.
+The record of the machine has the stage. Each step can be repeated. giving_back.py undoes the first ones.
 
     prepared   etcd runs. The new metadata processes and nodes wait for a cluster to appear in it. The old cluster is
                untouched, and stays so until all founders are set up.
@@ -20,21 +20,23 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
-import socket
 import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack, aclosing, suppress
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import msgspec
+import psutil
 from msgspec.structs import replace
 
 from shardkv.admin import Admin
-from shardkv.errors import DeadlineExceeded, InvalidArgument, LaunchError
+from shardkv.control.status.old_access_uses import OldAccessReport, uses_text
+from shardkv.errors import DeadlineExceeded, InvalidArgument, LaunchError, ShardKVError
 from shardkv.host import services
+from shardkv.host.checks import listens
 from shardkv.host.layout import ETC, ETCD_PORT, NODE_PORT, HostRecord, OldCluster, Stage
 from shardkv.host.machine import Machine
-from shardkv.host.members import TIMEOUT_S
 from shardkv.host.old_cluster import as_user
 from shardkv.host.roles import nodes_at
 from shardkv.host.upkeep import admin_of, finish_jobs
@@ -48,9 +50,13 @@ from shardkv.metadata.store import LOCK_FILE
 from shardkv.platform.data_directory import DirectoryLock
 from shardkv.platform.git_ignore import NODE_NAMES
 from shardkv.topology.documents import CLUSTER_KEY, METAS, ClusterDocument
-from shardkv.transport.address import SOCKET
+from shardkv.transport.address import SOCKET, is_loopback
 from shardkv.transport.loop import PAUSE_MAX_S
 from shardkv.transport.old_access import OWNER_FILE
+from shardkv.units import printable
+
+if TYPE_CHECKING:
+    from shardkv.metadata.etcd import EtcdStore
 
 REPLICAS_MIN = 3
 COMPARISONS_MAX = 5
@@ -91,7 +97,7 @@ class Adoption:
         others = [address for address in host.founders if address != host.address]
         if needed > len(host.places) + len(others) and self._machine.will(f"check that the peers have {needed} nodes"):
             ports = range(NODE_PORT, NODE_PORT + needed)
-            count = len(host.places) + sum(_listens(address, port) for address in others for port in ports)
+            count = len(host.places) + sum(listens(address, port) for address in others for port in ports)
             if count < needed:
                 raise InvalidArgument(
                     f"The cluster has {needed} replicas, but the peers run only {count} nodes. It is still untouched.",
@@ -111,6 +117,7 @@ class Adoption:
         if services.install_units(machine, host, units):
             machine.run("systemctl", "daemon-reload")
         services.enable(machine, units)
+        services.change_launcher(machine, self._old, "disable")
         launched = {record.name for record in find_running(self._paths)}
         later = [service for service, name in self._old.services.items() if name in launched - {META}]
         self._start([service for service in self._old.services if service not in later])
@@ -159,12 +166,8 @@ class Adoption:
 
     async def _use_etcd(self, *, copy: bool) -> None:
         """Check that etcd has a majority, and no other cluster. `copy`: then give it this one."""
-        from shardkv.metadata.etcd import EtcdStore
-
         directory = self._paths.data_of(META)
-        endpoints = [(address, ETCD_PORT) for address in self._host.founders]
-        tls_files = (f"{ETC}/etcd-ca.pem", f"{ETC}/etcd-cert.pem", f"{ETC}/etcd-key.pem")
-        async with aclosing(EtcdStore(endpoints, "default", tls_files)) as etcd:
+        async with aclosing(etcd_of(self._host)) as etcd:
             present = await etcd.cluster_value()
             if present is not None and _id_in(present) != self._old.cluster_id:
                 raise InvalidArgument(
@@ -193,6 +196,7 @@ class Adoption:
         if host.web_port:
             self._stop_launched([WEB])
             services.start(machine, host, [WEB])
+        services.change_launcher(machine, old, "stop")  # only now: that would have stopped its processes too
         if machine.will(f"give all keyspaces at least {REPLICAS_MIN} replicas, and compare them"):
             self._start([*host.router_services, *services.installed(old.services)])
             with admin_of(host) as admin:
@@ -213,7 +217,7 @@ class Adoption:
         for node in old.nodes:
             if machine.will(f"delete {self._paths.data_of(node)}"):
                 with self._as_owner():
-                    for path in _delete_node(self._paths.data_of(node)):
+                    for path in delete_node(self._paths.data_of(node)):
                         machine.report(f"Kept {path}, of which the cluster has no copy.")
 
     def _wait_for_new_nodes(self, admin: Admin) -> None:
@@ -248,6 +252,36 @@ class Adoption:
         )
 
 
+def etcd_of(host: HostRecord) -> EtcdStore:
+    from shardkv.metadata.etcd import EtcdStore  # it needs an extra, which the checks ask for
+
+    tls_files = (f"{ETC}/etcd-ca.pem", f"{ETC}/etcd-cert.pem", f"{ETC}/etcd-key.pem")
+    return EtcdStore([(address, ETCD_PORT) for address in host.founders], "default", tls_files)
+
+
+def report_old_access(machine: Machine, host: HostRecord) -> OldAccessReport:
+    """Say whom the closing cuts off."""
+    report = OldAccessReport()
+    if host.old is None or host.old.stage == "closing":
+        return report
+    with suppress(ShardKVError), admin_of(host) as admin:
+        status = admin.status()
+        report = OldAccessReport(status.old_access_since_ms, status.old_access_uses)
+    text = uses_text(report, int(time.time() * 1000))
+    if report.uses or report.since_ms is None:
+        remedy = f"Give each a login, {ETC}/ca.pem and the new addresses."
+        text = f"Warning: {text} Such programs cannot connect once it is closed. {remedy}"
+    machine.report(text)
+    # A router cannot see the process behind a TCP connection, but root can.
+    connections = [each for each in psutil.net_connections("tcp") if host.old.access.covers(each.raddr or None)]
+    for pid in sorted({each.pid for each in connections if each.pid and each.raddr and is_loopback(each.raddr.ip)}):
+        with suppress(psutil.Error):
+            process = psutil.Process(pid)
+            name = printable(os.fsencode(process.name()))
+            machine.report(f"Process {pid} ({name}) of the user {process.username()} is connected over loopback.")
+    return report
+
+
 def close_old_access(machine: Machine, host: HostRecord) -> None:
     """Restart the routers as those of any other machine. Raises ShardKVError, OSError."""
     old, closed = host.old, replace(host, old=None)
@@ -262,25 +296,21 @@ def close_old_access(machine: Machine, host: HostRecord) -> None:
     affected = [*host.router_services, *([WEB] if host.web_port else [])]
     services.stop(machine, affected)
     services.start(machine, closed, affected)
-    with as_user(old.user, old.group), suppress(FileNotFoundError):
-        os.unlink(os.path.join(old.sockets, OWNER_FILE))
+    if not machine.dry_run:
+        with as_user(old.user, old.group), suppress(FileNotFoundError):
+            os.unlink(os.path.join(old.sockets, OWNER_FILE))
     machine.record(closed)
-
-
-def _listens(address: str, port: int) -> bool:
-    with suppress(OSError), socket.create_connection((address, port), TIMEOUT_S):
-        return True
-    return False
 
 
 def _id_in(cluster_value: bytes) -> str:
     return msgspec.msgpack.decode(cluster_value, type=ClusterDocument).cluster_id
 
 
-def _delete_node(directory: Path) -> list[Path]:
+def delete_node(directory: Path) -> list[Path]:
     """Delete what a running node writes, and return the rest. The directory may be a link or a mount point."""
     patterns = {*NODE_NAMES, ".gitignore"} - {"store.*"}  # what a repair has set aside may have rows that it lost
-    for path in {path for pattern in patterns for path in directory.glob(pattern)}:
+    found = {path for pattern in patterns for path in directory.glob(pattern)}
+    for path in sorted(found, key=lambda path: path.name == "node.json"):  # it says whose data the rest is
         if path.is_dir() and not path.is_symlink():
             shutil.rmtree(path)
         else:

@@ -14,9 +14,10 @@ from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
 
+from shardkv.host.findings import DATA_CHECK, Finding
 from shardkv.host.layout import CONFIG_FILE, ETCD_PEER_PORT, HOST_FILE, ROLES, USER, HostRecord, is_host_name, unit_file
 from shardkv.host.machine import output_of, unit_property
-from shardkv.host.members import FounderSurvey
+from shardkv.host.members import TIMEOUT_S, FounderSurvey
 from shardkv.platform.extras import install_command
 from shardkv.transport.address import is_loopback
 
@@ -25,15 +26,28 @@ CLOCK_SKEW_MAX_S = 1.0
 """Replicas follow the clock that is furthest ahead, so a machine with a wrong clock would expire keys early."""
 
 
-def find_problems(host: HostRecord, survey: FounderSurvey) -> list[str]:
-    problems = [*_system_problems(), *_network_problems(host), *(_etcd_problems() if host.member else ())]
+def machine_findings(host: HostRecord, survey: FounderSurvey) -> Iterator[Finding]:
+    yield from (Finding("system", text) for text in _system_problems())
+    foreign = [path for path in (CONFIG_FILE, *map(unit_file, ROLES)) if os.path.exists(path)]
+    if foreign and not os.path.exists(HOST_FILE):
+        problem = f"{foreign[0]} belongs to an installation that this command did not create."
+        yield Finding(DATA_CHECK, f"{problem} Move it away. To keep a cluster that uses it, see docs/manual-setup.md.")
+    yield from (Finding("ports", text) for text in _network_problems(host))
+    if host.member:
+        yield from (Finding("etcd", text) for text in _etcd_problems(survey.version))
     for address, skew in survey.clocks.items():
         if abs(skew) > CLOCK_SKEW_MAX_S:
-            problems.append(
+            yield Finding(
+                "clocks",
                 f"The clock of {address} is {abs(skew):.0f} s {'ahead of' if skew > 0 else 'behind'} this machine's. "
-                "Run NTP on all machines, such as systemd-timesyncd."
+                "Run NTP on all machines, such as systemd-timesyncd.",
             )
-    return problems
+
+
+def listens(address: str, port: int) -> bool:
+    with suppress(OSError), socket.create_connection((address, port), TIMEOUT_S):
+        return True
+    return False
 
 
 def bind_address(host: HostRecord) -> str:
@@ -80,19 +94,20 @@ def _system_problems() -> Iterator[str]:
     programs = (Path(sys.executable), Path(sys.executable).resolve(), Path(__file__).resolve())
     if closed := [each for path in programs for each in path.parents if not each.stat().st_mode & stat.S_IXOTH]:
         yield f"The user {USER} cannot run programs below {closed[0]}. Install shardkv in a place like /opt/shardkv."
-    foreign = [path for path in (CONFIG_FILE, *map(unit_file, ROLES)) if os.path.exists(path)]
-    if foreign and not os.path.exists(HOST_FILE):
-        yield f"{foreign[0]} belongs to an installation that this command did not create. Remove that first."
 
 
-def _etcd_problems() -> Iterator[str]:
+def _etcd_problems(running: tuple[int, ...]) -> Iterator[str]:
     if find_spec("aiohttp") is None:
         yield f"The Python client for etcd is missing. Run `{install_command('etcd')}`."
     if shutil.which("etcd") is None:
         yield "The program etcd is missing. On Debian and Ubuntu, run `apt install etcd-server`."
         return
-    if etcd_version() < ETCD_VERSION_MIN:
+    installed = etcd_version()
+    if installed < ETCD_VERSION_MIN:
         yield "`etcd --version` does not report 3.4 or later. Install a newer etcd."
+    elif installed < running:
+        own, needed = (".".join(map(str, version)) for version in (installed, running))
+        yield f"This machine has etcd {own}, which cannot join members that run {needed}. Install etcd {needed}."
 
 
 def _network_problems(host: HostRecord) -> Iterator[str]:

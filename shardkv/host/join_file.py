@@ -47,6 +47,8 @@ class JoinFile(_Versioned, frozen=True, kw_only=True):
     """What the configuration of an adopted cluster had set."""
     certificates: dict[Literal["ca.pem", "cert.pem", "key.pem"], str] = {}
     """The files of an adopted cluster whose operator has a separate CA. They take the place of `ca`."""
+    copy_bytes: int = 0
+    """The size of one copy of an adopted cluster's data, when the adoption began."""
 
     def __repr__(self) -> str:
         return f"JoinFile(cluster={self.cluster!r}, peers={self.peers!r})"

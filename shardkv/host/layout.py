@@ -79,6 +79,10 @@ class OldCluster(msgspec.Struct, frozen=True, kw_only=True):
     routers: int
     replicas: int = 1
     """The highest number in any keyspace."""
+    copy_bytes: int = 0
+    """The size of one copy of its data on disk."""
+    launcher_unit: str = ""
+    """The unit that starts its launcher at boot, if there is one."""
 
     @property
     def services(self) -> dict[str, str]:
@@ -122,6 +126,11 @@ class HostRecord(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def is_adopting(self) -> bool:
         return self.old is not None and self.old.stage not in ("done", "closing")
+
+    @property
+    def is_prepared(self) -> bool:
+        """Whether it is about to adopt a cluster, which is still untouched."""
+        return self.old is not None and self.old.stage == "prepared"
 
     def check_not_closing(self) -> None:
         """Raise InvalidArgument if units written from this record could open the old access again."""

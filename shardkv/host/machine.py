@@ -12,12 +12,13 @@ import shutil
 import subprocess
 import tempfile
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import msgspec
 
 from shardkv.errors import LaunchError
+from shardkv.host import layout
 from shardkv.host.layout import DATA, HOST_FILE, USER, HostRecord, read_host, unit_of
 from shardkv.platform import system
 from shardkv.platform.data_directory import sync_directory
@@ -45,7 +46,7 @@ class Machine:
 
     def make_directory(self, path: str, mode: int, owner: str = "root") -> None:
         """Create a directory, or give an existing one, such as a mount point, to `owner`."""
-        if not (os.path.isdir(path) and _is_owner(owner, path)) and self.will(f"create {path} for {owner}"):
+        if not (os.path.isdir(path) and is_owner(owner, path)) and self.will(f"create {path} for {owner}"):
             os.makedirs(path, exist_ok=True)
             os.chmod(path, mode)
             shutil.chown(path, owner, pwd.getpwnam(owner).pw_gid)
@@ -82,13 +83,30 @@ def system_errors() -> Iterator[None]:
         raise LaunchError(f"Cannot set up this machine: {error}.", hint=hint) from error
 
 
+@contextmanager
+def installation_lock(*, shared: bool) -> Iterator[None]:
+    """Keep `host uninstall` apart from `host up`, which may still wait in another terminal. Raises LaunchError."""
+    with ExitStack() as stack:
+        if os.path.isdir(layout.ETC):
+            descriptor = os.open(layout.ETC, os.O_RDONLY)
+            stack.callback(os.close, descriptor)
+            if not system.try_lock(descriptor, shared=shared):
+                raise LaunchError("Another `host` command runs on this machine.", hint="Wait for it, or interrupt it.")
+        yield
+
+
 def record_text(record: msgspec.Struct) -> str:
     return msgspec.json.format(msgspec.json.encode(record)).decode() + "\n"
 
 
 def unit_property(role: str, name: str) -> str:
     """Return a property of a unit, such as ActiveState; "" without systemd."""
-    return output_of("systemctl", "show", "--value", f"--property={name}", unit_of(role))
+    return other_unit_property(unit_of(role), name)
+
+
+def other_unit_property(unit: str, name: str) -> str:
+    """The same for a unit that `host up` has not written."""
+    return output_of("systemctl", "show", "--value", f"--property={name}", "--", unit)
 
 
 def output_of(*command: str) -> str:
@@ -100,11 +118,17 @@ def output_of(*command: str) -> str:
     return done.stdout.strip()
 
 
-def _is_owner(user: str, path: str) -> bool:
+def is_owner(user: str, path: str) -> bool:
     try:
         return pwd.getpwnam(user).pw_uid == os.stat(path).st_uid
     except KeyError:
         return False
+
+
+def _private_owner(path: Path) -> int:
+    """Return who gets a private file; -1: this user. The user of sudo must be able to copy it from their home."""
+    owner = path.parent.stat().st_uid
+    return owner if os.geteuid() == 0 and os.environ.get("SUDO_UID") == str(owner) else -1
 
 
 def _replace(path: Path, text: str, mode: int) -> None:
@@ -115,6 +139,8 @@ def _replace(path: Path, text: str, mode: int) -> None:
             file.flush()
             if mode == 0o640:
                 os.fchown(descriptor, -1, pwd.getpwnam(USER).pw_gid)
+            elif mode == 0o600:
+                os.fchown(descriptor, _private_owner(path), -1)
             os.fchmod(descriptor, mode)
             system.sync_file(descriptor)
         os.replace(temporary, path)

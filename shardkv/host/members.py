@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import http.client
 import itertools
+import re
 import ssl
 import time
 from collections.abc import Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 from email.utils import parsedate_to_datetime
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -53,6 +54,8 @@ class FounderSurvey(msgspec.Struct, frozen=True):
     """Empty if none has answered."""
     clocks: dict[str, float] = {}
     """For each address that answered: seconds that its clock is at least ahead (positive) or behind (negative)."""
+    version: tuple[int, ...] = ()
+    """As from `Members.cluster_version`."""
 
 
 def founder_addresses(host: HostRecord) -> list[str]:
@@ -100,7 +103,7 @@ class Members:
         for address in [member.address for member in members] or answers:
             if address in foreign:
                 raise foreign[address]
-        return FounderSurvey(members, clocks)
+        return FounderSurvey(members, clocks, self.cluster_version(clocks))
 
     def _ask(self, address: str) -> FounderSurvey:
         before = time.time()
@@ -121,6 +124,15 @@ class Members:
             return FounderSurvey()
         there = parsedate_to_datetime(date).timestamp() if date else before  # rounded down to seconds
         return FounderSurvey(members, {address: max(there - time.time(), 0) + min(there + 1 - before, 0)})
+
+    def cluster_version(self, addresses: Iterable[str]) -> tuple[int, ...]:
+        """Return the major and minor version that the members have agreed on; empty if none reports one."""
+        for address in addresses:
+            with suppress(*_FAILURES):
+                body, _ = self._request(address, ETCD_PEER_PORT, "/version")
+                if found := re.search(rb'"etcdcluster": ?"(\d+)\.(\d+)', body):
+                    return tuple(map(int, found.groups()))
+        return ()
 
     def replace(self, others: Sequence[str], old_id: int | None, address: str) -> None:
         """Remove a member, then add one at `address`, unless that was done before. Raises UnavailableError."""

@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import os
 import pwd
+import re
 import shlex
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -20,8 +21,10 @@ from shardkv.admin import Admin, Status
 from shardkv.errors import InvalidArgument
 from shardkv.host.join_file import JoinFile
 from shardkv.host.layout import OldCluster, Sections
+from shardkv.host.machine import other_unit_property
 from shardkv.launcher.plan import META, address_of, config_of
 from shardkv.launcher.processes import find_running
+from shardkv.launcher.running_cluster import launcher_pid
 from shardkv.launcher.secure import certificate_names
 from shardkv.launcher.state import ClusterFile, ClusterPaths, ProcessesFile, ProcessRecord, read_state
 from shardkv.platform.data_directory import read_secret
@@ -34,6 +37,7 @@ from shardkv.transport.old_access import OldAccess
 from shardkv.transport.tls import Tls
 from shardkv.version import __version__
 
+LAUNCHER_UNIT = "shardkv-cluster.service"
 KEPT_KEYS = ("engine.", "node.", "router.", "limits.", "logs.", "tls.name", "metadata.lease_ms")
 """The other keys describe the first start, the launcher, or files and addresses."""
 
@@ -58,6 +62,7 @@ class Heritage:
             secret=self.secret,
             ca=self.ca or join.ca,
             certificates=self.certificates,
+            copy_bytes=self.old.copy_bytes,
         )
 
 
@@ -69,6 +74,11 @@ def read_heritage(directory: str, peers: Sequence[str]) -> Heritage:
     file, launched = read_state(paths.cluster_file, ClusterFile), read_state(paths.processes_file, ProcessesFile)
     records = find_running(paths)
     routers = [record for record in records if record.role == "router"]
+    if file is None and paths.data_of(META).is_dir():
+        raise InvalidArgument(
+            f"`cluster up` has not started the cluster in {directory}, so it cannot be adopted yet.",
+            hint='Follow "From separate units" in docs/manual-setup.md, which keeps its data.',
+        )
     if file is None or launched is None or not routers:
         raise InvalidArgument(
             f"No cluster runs in {directory}.", hint="Start it with `shardkv cluster up`, and pass its data directory."
@@ -116,6 +126,8 @@ def read_heritage(directory: str, peers: Sequence[str]) -> Heritage:
         nodes=sorted(record.name for record in records if record.role == "node"),
         routers=len(routers),
         replicas=max([status.default_replicas or 1, *(each.replicas for each in status.keyspaces)]),
+        copy_bytes=_copy_bytes(status),
+        launcher_unit=_launcher_unit(paths),
     )
     return Heritage(
         old=old,
@@ -146,6 +158,24 @@ def as_user(user: int, group: int) -> Iterator[None]:
         os.seteuid(own_user)
         os.setegid(own_group)
         os.setgroups(own_groups)
+
+
+def _copy_bytes(status: Status) -> int:
+    """Estimate the size of one copy on disk. Logs do not count, since they are not copied."""
+    on_disk = sum(node.disk_data_bytes or 0 for node in status.nodes)
+    all_copies = sum(node.bytes or 0 for node in status.nodes)
+    return on_disk * sum(each.bytes or 0 for each in status.keyspaces) // max(1, all_copies)
+
+
+def _launcher_unit(paths: ClusterPaths) -> str:
+    """Return the enabled unit that exists to run the launcher; not one like cron, which has merely started it."""
+    pid, units = launcher_pid(paths), []
+    with suppress(OSError):
+        around = re.findall(r"(?m)/([^/\n]+\.service)$", Path(f"/proc/{pid}/cgroup").read_text())
+        units = [unit for unit in around if other_unit_property(unit, "MainPID") == str(pid)]
+    if f" {paths.directory} " in other_unit_property(LAUNCHER_UNIT, "ExecStart"):  # it was started by hand this time
+        units.append(LAUNCHER_UNIT)
+    return next((unit for unit in units if other_unit_property(unit, "UnitFileState") == "enabled"), "")
 
 
 def _check_processes(status: Status, records: list[ProcessRecord], directory: str) -> None:

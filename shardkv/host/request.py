@@ -38,6 +38,7 @@ class HostUpRequest:
     capacity: Capacity = dataclasses.field(default_factory=Capacity)
     adopts: str | None = None
     """The data directory of a cluster of `cluster up`."""
+    skipped_checks: tuple[str, ...] = ()
 
 
 def starting_point(request: HostUpRequest) -> tuple[HostRecord, JoinFile | None]:
@@ -105,7 +106,7 @@ def _as_heir(host: HostRecord, join: JoinFile | None, heritage: Heritage) -> Hos
     if promised != ("adopted", old.access.port, heritage.settings, heritage.secret, ca):
         raise InvalidArgument(
             f"The join file does not have the port, configuration, secret, CA or anonymous user of {old.directory}.",
-            hint="If these have changed, undo that. Or uninstall the new machines as in docs/several-machines.md, "
+            hint="If these have changed, undo that. Or run `shardkv host uninstall` on each machine, "
             "delete the join file, and start over. The old cluster is still untouched.",
         )
     if clashes := [name for name in old.nodes if re.fullmatch(r"node-\d-\d+", name)]:
@@ -145,7 +146,7 @@ def _check_same(host: HostRecord, join: JoinFile | None, request: HostUpRequest)
     else:
         return
     raise InvalidArgument(
-        problem, hint=f"Run `shardkv host up {host.address}`. To start over, see docs/several-machines.md."
+        problem, hint=f"Run `shardkv host up {host.address}`. To start over, run `shardkv host uninstall`."
     )
 
 

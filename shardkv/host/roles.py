@@ -80,7 +80,7 @@ def moved_role(
     if not {*names, *(["etcd"] if host.member else [])} <= directories:
         raise InvalidArgument(
             f"This machine was set up as {old}, but its data is missing in {', '.join([DATA, *host.disks])}.",
-            hint="Mount its disk. If the data is lost, uninstall it as in docs/several-machines.md, and repeat this.",
+            hint="Mount its disk. If the data is lost, run `shardkv host uninstall`, and repeat this.",
         )
     if not survey.members:
         raise _no_etcd(host)
@@ -175,7 +175,7 @@ def _no_etcd(host: HostRecord) -> UnavailableError:
 def _was_replaced(address: str) -> InvalidArgument:
     return InvalidArgument(
         f"{address} was replaced by another machine.",
-        hint="To add it again, first remove its units and files; see docs/several-machines.md.",
+        hint="To add it again, first run `shardkv host uninstall`.",
     )
 
 

@@ -10,8 +10,8 @@ from collections.abc import Callable, Collection, Iterable
 from shardkv.errors import DeadlineExceeded, LaunchError
 from shardkv.host import files
 from shardkv.host.checks import bind_address
-from shardkv.host.layout import HostRecord, unit_file, unit_of
-from shardkv.host.machine import Machine, output_of, unit_property
+from shardkv.host.layout import HostRecord, OldCluster, unit_file, unit_of
+from shardkv.host.machine import Machine, other_unit_property, output_of, unit_property
 
 PROGRESS_INTERVAL_S = 3.0
 POLL_INTERVAL_S = 0.2
@@ -65,6 +65,12 @@ def uninstall(machine: Machine, services: Iterable[str]) -> None:
         machine.run("systemctl", "disable", "--now", *map(unit_of, present))
         machine.run("rm", *map(unit_file, present))
         machine.run("systemctl", "daemon-reload")
+
+
+def change_launcher(machine: Machine, old: OldCluster, *verb: str) -> None:
+    """Run systemctl on the unit of the old launcher, unless there is none, or the operator has removed it."""
+    if old.launcher_unit and other_unit_property(old.launcher_unit, "LoadState") == "loaded":
+        machine.run("systemctl", *verb, old.launcher_unit)
 
 
 def wait_until_ready(machine: Machine, services: Collection[str], timeout_s: float) -> None:

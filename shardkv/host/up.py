@@ -8,26 +8,28 @@ from __future__ import annotations
 
 import dataclasses
 import os
-import socket
 import tempfile
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 
 from shardkv.admin import Admin, Node
-from shardkv.errors import InvalidArgument
+from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.host import files, layout, services
 from shardkv.host.adoption import Adoption
 from shardkv.host.capacity import next_machine_node, unused_capacity, with_capacity, without_nodes
-from shardkv.host.checks import bind_address, etcd_version, find_problems, is_own_address
+from shardkv.host.checks import bind_address, etcd_version, is_own_address, listens, machine_findings
 from shardkv.host.credentials import PRIVATE, PUBLIC
 from shardkv.host.disks import disk_problems, free_disks, nodes_on, with_new_mounts
+from shardkv.host.file_checks import file_findings
+from shardkv.host.findings import DATA_CHECK, Finding, as_warnings, obstacles
 from shardkv.host.layout import DATA, ETC, ETCD_DATA, USER, HostRecord, with_port
-from shardkv.host.machine import Machine, record_text, system_errors
-from shardkv.host.members import TIMEOUT_S, FounderSurvey, Members, founder_addresses
+from shardkv.host.link_checks import link_findings, other_machines
+from shardkv.host.machine import Machine, installation_lock, record_text, system_errors
+from shardkv.host.members import FounderSurvey, Members, founder_addresses
+from shardkv.host.overlaps import overlap_findings
 from shardkv.host.request import HostUpRequest, own_credentials, starting_point
 from shardkv.host.roles import Role, choose_role, moved_role, nodes_at, processes_at
 
@@ -58,8 +60,22 @@ class Result(msgspec.Struct, kw_only=True):
 
 def host_up(request: HostUpRequest, report: Callable[[str], object]) -> Result:
     """Set up this machine. `report` gets lines of progress. Raises ShardKVError."""
-    with system_errors(), tempfile.TemporaryDirectory() as directory:
+    with system_errors(), installation_lock(shared=True), tempfile.TemporaryDirectory() as directory:
         return _Setup(request, report, Path(directory)).run()
+
+
+def host_check(request: HostUpRequest) -> list[Finding]:
+    """Run all checks for the machine as `host up` would leave it, and change nothing. Raises ShardKVError."""
+    with system_errors(), tempfile.TemporaryDirectory() as directory:
+        try:
+            return _Setup(request, lambda line: None, Path(directory)).check()
+        except ShardKVError as error:
+            host = layout.read_host()
+            if host is None:
+                raise
+            # Its cause may well be among what the machine can check alone.
+            own = [*machine_findings(host, FounderSurvey()), *file_findings(host, Path(ETC))]
+            return [*own, Finding("cluster", str(error))]
 
 
 class _Setup:
@@ -80,7 +96,7 @@ class _Setup:
         self._known: set[str] | None = None
         """The names of the cluster's nodes, if they were needed and it has answered."""
 
-    def run(self) -> Result:
+    def _choose_role(self) -> Role:
         request = self._request
         candidates = [*founder_addresses(self._host), *(self._join.peers if self._join else ())]
         self._survey = survey = self._members.survey(candidates)
@@ -93,14 +109,63 @@ class _Setup:
             role = moved_role(self._host, request.address, survey, self._nodes, directories, has_both=has_both)
         if request.zone == "":  # even that comes before the zone of a replaced machine
             role = dataclasses.replace(role, host=msgspec.structs.replace(role.host, zone=request.zone))
-        role = dataclasses.replace(role, host=with_new_mounts(self._with_processes(role.host)))
-        host = role.host
-        with_data = [] if request.replaces == host.address else [place.name for place in self._host.nodes]
-        problems = [*find_problems(host, survey), *disk_problems(host, with_data)]
+        return dataclasses.replace(role, host=with_new_mounts(self._with_processes(role.host)))
+
+    def _own_findings(self, host: HostRecord) -> list[Finding]:
+        """Run the checks that concern only this machine."""
+        with_data = [] if self._request.replaces == host.address else [place.name for place in self._host.nodes]
+        return [
+            *machine_findings(host, self._survey),
+            *(Finding(DATA_CHECK, text) for text in disk_problems(host, with_data)),
+            *overlap_findings(host),
+            *file_findings(host, self._private, self._coming_bytes(host)),
+        ]
+
+    def _coming_bytes(self, host: HostRecord) -> int | None:
+        """Return the size of the data that the machine is known to get; None if it is already in use."""
+        if host.old is not None and host.is_prepared:
+            return host.old.copy_bytes
+        if self._host.node or self._join is None:
+            return None
+        return self._join.copy_bytes if self._join.copy_bytes and not self._has_metadata() else 0
+
+    def check(self) -> list[Finding]:
+        host, status = self._choose_role().host, None
+        findings = self._own_findings(host)
+        try:
+            if self._has_metadata():
+                with self._admin() as admin:
+                    status = admin.status()
+        except ShardKVError as error:
+            findings.append(Finding("cluster", f"Only the ports of the peers were checked. {error}", stops=False))
+        if is_own_address(host.address):
+            findings += link_findings(host, other_machines(host, host.founders, status), self._private)
+        return findings
+
+    def _problems(self, host: HostRecord, missing: list[str]) -> list[str]:
+        """Run the checks that concern this run, report their warnings, and return what stops it."""
+        request, before = self._request, self._host
+        findings = self._own_findings(host)
+        if findings and host == before and not host.is_adopting:
+            trial = Machine(lambda line: None, dry_run=True)
+            services.start(trial, host, [*host.ports])
+            if not trial.changes:  # a service meets these problems only when it starts
+                findings = as_warnings(findings, ("config", "paths", "certificates"))
+        has_new_ports = not before.node or host.address != before.address or host.ports.keys() - before.ports.keys()
+        if (has_new_ports or host.is_prepared) and is_own_address(host.address):
+            links = link_findings(host, other_machines(host, host.founders.keys() - missing), self._private)
+            needs_links = request.replaces or (request.timeout_s and not missing)  # else they can be opened later
+            findings += links if needs_links else as_warnings(links, ["ports"])
+        return obstacles(findings, request.skipped_checks, self._report)
+
+    def run(self) -> Result:
+        request, role = self._request, self._choose_role()
+        host, survey = role.host, self._survey
         for disk, point in host.disks.items():
             if point != disk and disk not in self._host.disks:
                 self._report(f"Warning: {disk} is not a mount point. A later mount there would hide its data.")
         missing = [each for each in host.founders if each != host.address and each not in survey.clocks]
+        problems = self._problems(host, missing)
         if request.dry_run or not problems:
             host = self._enroll(role)
             self._install(host)
@@ -152,10 +217,7 @@ class _Setup:
 
     def _has_metadata(self) -> bool:
         """Whether a metadata process listens. None does before the cluster exists."""
-        for address in self._survey.clocks:
-            with suppress(OSError), socket.create_connection((address, layout.META_PORT), TIMEOUT_S):
-                return True
-        return False
+        return any(listens(address, layout.META_PORT) for address in self._survey.clocks)
 
     def _with_processes(self, host: HostRecord) -> HostRecord:
         """Return the record with the nodes and routers that the options ask for, or that the replaced machine had."""

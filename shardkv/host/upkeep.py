@@ -7,21 +7,32 @@ machine is uninstalled only after the cluster has removed all of its nodes.
 from __future__ import annotations
 
 import os
+import shutil
 import sys
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
+from contextlib import suppress
 from pathlib import Path
+
+from msgspec.structs import replace
 
 from shardkv.admin import Admin, Job
 from shardkv.errors import DeadlineExceeded, InvalidArgument, LaunchError
 from shardkv.host import files, layout, services
-from shardkv.host.checks import bind_address, etcd_version
+from shardkv.host.checks import bind_address, etcd_version, machine_findings
 from shardkv.host.credentials import PRIVATE, PUBLIC
 from shardkv.host.disks import is_mounted
-from shardkv.host.layout import ETC, HostRecord, read_host, with_port
+from shardkv.host.file_checks import file_findings
+from shardkv.host.findings import Finding, as_warnings, obstacles
+from shardkv.host.layout import ETC, HostRecord, NodePlace, read_host, with_port
 from shardkv.host.machine import Machine
-from shardkv.host.members import Members, founder_addresses
+from shardkv.host.members import FounderSurvey, Members, founder_addresses
 from shardkv.host.roles import nodes_at, processes_at, with_current_founders
+from shardkv.limits import MIB
 from shardkv.rates import progress_text
+from shardkv.units import size_text
+
+INSTALL_BYTES = 32 * MIB
+"""The least room in which pip can put a release beside the installed one."""
 
 
 def own_record(*, may_be_closing: bool = False) -> HostRecord:
@@ -43,12 +54,39 @@ def admin_of(host: HostRecord) -> Admin:
     return Admin(addresses, secret_file=f"{ETC}/secret", ca_file=f"{ETC}/ca.pem")
 
 
+def check_restart(machine: Machine, host: HostRecord, skipped: Collection[str], *, installs: bool = False) -> None:
+    """Raise InvalidArgument if a service would not come back. `installs`: pip runs first."""
+    findings = [*file_findings(host, Path(ETC))]
+    try:
+        survey = Members(Path(ETC)).survey(founder_addresses(host))
+    except InvalidArgument as error:
+        survey = FounderSurvey()
+        findings.append(Finding("certificates", str(error)))
+    founders = with_current_founders(host, survey).founders  # it refuses a machine that was replaced
+    # A lost founder, whose name may no longer resolve, keeps no service from starting.
+    host = replace(host, founders={at: name for at, name in founders.items() if at in (host.address, *survey.clocks)})
+    findings += as_warnings(machine_findings(host, survey), ["clocks"])  # a restart makes them no worse
+    if installs and (free_bytes := shutil.disk_usage(sys.prefix).free) < INSTALL_BYTES:
+        findings.append(Finding("room", f"{sys.prefix} has only {size_text(free_bytes)} free. Free some space."))
+    if problems := obstacles(findings, skipped, machine.report):
+        raise InvalidArgument("\n- ".join(["Nothing was changed. Correct this first:", *problems]))
+
+
+def _absent_nodes(host: HostRecord) -> list[NodePlace]:
+    on_disks = [place for place in host.places if place.disk]
+    return [place for place in on_disks if not (is_mounted(host, place.disk) and os.path.isdir(place.directory))]
+
+
 def wait_until_spare(machine: Machine, host: HostRecord, timeout_s: float) -> None:
-    """Wait until the cluster can do without this machine. Raises DeadlineExceeded, InvalidArgument."""
+    """Wait until the cluster can do without this machine. Raises ShardKVError."""
+    absent = _absent_nodes(host)
+    startable = [each for each in services.installed(host.ports) if host.node_services.get(each) not in absent]
+    stopped = [each for each in startable if not services.is_active(each)]
     with admin_of(host) as admin:
         try:
-            status = admin.wait_safe(timeout=timeout_s, on_wait=services.progress(machine.report))
-        except (DeadlineExceeded, InvalidArgument) as error:
+            services.restart(machine, stopped, verb="start")  # or the wait would be for this machine itself
+            status = admin.wait_safe(timeout=timeout_s, on_wait=services.progress(machine.report, stopped))
+        except (DeadlineExceeded, InvalidArgument, LaunchError) as error:
             raise type(error)(f"Nothing was restarted. {error}", hint="To restart anyway, pass --force.") from error
     if single := [each.name for each in status.keyspaces if each.replicas == 1]:
         machine.report(f"These keyspaces have one copy, and pause during the restart: {', '.join(single)}.")
@@ -58,7 +96,10 @@ def restart(machine: Machine, host: HostRecord, timeout_s: float, *, force: bool
     """Restart all services, with the units of the installed release and today's founders. Raises ShardKVError."""
     if not force:
         wait_until_spare(machine, host, timeout_s)
-    host = with_current_founders(host, Members(Path(ETC)).survey(founder_addresses(host)))
+    survey = FounderSurvey()
+    with suppress(InvalidArgument):  # `check_restart` has reported it
+        survey = Members(Path(ETC)).survey(founder_addresses(host))
+    host = with_current_founders(host, survey)
     machine.record(host)
     machine.write(layout.ADMIN_FILE, files.admin_variables(host))
     machine.write(files.NAME_FILE, files.name_variables(host))
@@ -68,8 +109,7 @@ def restart(machine: Machine, host: HostRecord, timeout_s: float, *, force: bool
         machine.run("systemctl", "daemon-reload")
     services.enable(machine, host.ports)
     # The nodes need the metadata to hand over their shards, so they do not stop together with it.
-    on_disks = [place for place in host.places if place.disk]
-    absent = [place for place in on_disks if not (is_mounted(host, place.disk) and os.path.isdir(place.directory))]
+    absent = _absent_nodes(host)
     services.restart(machine, [service for service, place in host.node_services.items() if place not in absent])
     for service in reversed(host.ports):
         if service not in host.node_services:

@@ -8,13 +8,16 @@ started the unit is killed.
 
 from __future__ import annotations
 
+import shutil
 import sys
 from collections.abc import Collection
 
+import msgspec
 from msgspec.structs import replace
 
 from shardkv.launcher.processes import find_running, take_over
 from shardkv.launcher.state import (
+    FORMAT,
     FORMAT_ADOPTED,
     ClusterFile,
     ClusterPaths,
@@ -31,7 +34,19 @@ STOP_GRACE_S = 60.0
 def mark_adopted(layout: ClusterPaths) -> None:
     """Keep the launchers of all releases from starting in this directory. Raises StorageError."""
     if not is_adopted(layout.cluster_file) and (file := read_state(layout.cluster_file, ClusterFile)):
+        # The launcher forgets the processes that it releases, and with them whether they required a login.
+        write_private(layout.adopted_processes, layout.processes_file.read_bytes())
         write_state(layout.cluster_file, replace(file, format=FORMAT_ADOPTED))
+
+
+def unmark_adopted(layout: ClusterPaths) -> None:
+    """Undo `mark_adopted` and `release`. Requires that no process of the cluster runs. Raises StorageError, OSError."""
+    if layout.released.exists():
+        shutil.rmtree(layout.released)
+    if layout.adopted_processes.exists():
+        layout.adopted_processes.replace(layout.processes_file)
+    file = msgspec.json.decode(layout.cluster_file.read_bytes(), type=ClusterFile)
+    write_state(layout.cluster_file, replace(file, format=FORMAT))
 
 
 def release(layout: ClusterPaths, names: Collection[str]) -> None:

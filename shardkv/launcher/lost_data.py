@@ -5,6 +5,7 @@ The metadata store rejects a node whose directory was emptied. So only the loss 
 
 from __future__ import annotations
 
+import os
 import shlex
 from collections.abc import Iterable
 
@@ -12,6 +13,15 @@ from shardkv.errors import LaunchError
 from shardkv.launcher.plan import META, ClusterPlan
 from shardkv.launcher.state import ClusterPaths, ProcessRecord
 from shardkv.topology.remedies import Step, refusal
+
+
+def check_existing(layout: ClusterPaths) -> None:
+    """Raise LaunchError if a start in this directory would create a cluster."""
+    if not (os.path.exists(layout.cluster_file) or os.path.exists(layout.data_of(META) / "meta.sqlite3")):
+        raise LaunchError(
+            f"There is no cluster in {layout.directory} that this user can read.",
+            hint="Mount its disk, or correct --data-dir. To create a cluster, omit --existing.",
+        )
 
 
 def check_metadata(plan: ClusterPlan, records: Iterable[ProcessRecord]) -> None:

@@ -317,17 +317,22 @@ def stop_cluster(layout: ClusterPaths, *, grace_s: float) -> list[str]:
     if is_adopted(layout.cluster_file):
         _files(layout)  # which says so
     names = {record.name for record in find_running(layout)}
-    pid = reachable_launcher(layout)
-    if pid is not None:
-        _stop_launcher(layout, pid, grace_s)
-    elif not names:
+    if reachable_launcher(layout) is None and not names:
         _files(layout)
-    remaining = find_running(layout)
-    adopted = [(record, process) for record in remaining if (process := take_over(record, layout)) is not None]
-    stop_in_order(adopted, grace_s)
+    remaining = stop_processes(layout, grace_s)
     with suppress(StorageError):
         _record_stopped(layout)
     return sorted(names | {record.name for record in remaining})
+
+
+def stop_processes(layout: ClusterPaths, grace_s: float) -> list[ProcessRecord]:
+    """Stop the launcher, and then the processes that it has left. Return those. Raises LaunchError."""
+    if (pid := reachable_launcher(layout)) is not None:
+        _stop_launcher(layout, pid, grace_s)
+    remaining = find_running(layout)
+    adopted = [(record, process) for record in remaining if (process := take_over(record, layout)) is not None]
+    stop_in_order(adopted, grace_s)
+    return remaining
 
 
 def _record_stopped(layout: ClusterPaths) -> None:

@@ -7,6 +7,7 @@
     DIR/run/secret           shared secret that authorizes administration commands from other machines
     DIR/run/<process>.sock   Unix socket of each process, if the path is short enough (sockets.py)
     DIR/run/released/<name>  marks a process that systemd runs now (handover.py)
+    DIR/run/adopted.json     processes.json as it was before that, in case the adoption is undone
     DIR/meta  DIR/node-<n>   data of the processes
     DIR/logs/<process>.log   their logs
 
@@ -54,6 +55,7 @@ class ClusterPaths:
         self.config_file = self.run / "config.toml"
         self.secret = self.run / "secret"
         self.released = self.run / "released"
+        self.adopted_processes = self.run / "adopted.json"
         self.logs = self.directory / "logs"
 
     def create_directories(self) -> None:
@@ -159,7 +161,8 @@ def read_state(path: Path, kind: type[State]) -> State | None:
     if kind is ClusterFile and is_adopted(path):
         raise UnsupportedFormat(
             f"The cluster in {path.parents[1]} was adopted by `host up`, and runs under systemd.",
-            hint="See docs/several-machines.md. For a new cluster, choose another --data-dir.",
+            hint="If that is unfinished, `shardkv host uninstall` gives it back, or names the way forward. For a new "
+            "cluster, choose another --data-dir.",
         )
     hint = "Restore it from a backup, or move it away; it will be recreated."
     return decode_state(data, path, kind, format_max=FORMAT, hint=hint)

@@ -78,10 +78,7 @@ class EtcdStore:
         After an interruption, call this again.
         Raises InvalidArgument if it has a cluster, OutcomeUnknown, MetadataUnavailable.
         """
-        leftovers = {"key": _text(self._prefix + b"\0"), "range_end": _text(_after(self._prefix))}
-        start = [{"request_delete_range": leftovers}, self._operation(MetaPut("", UNFINISHED), NO_LEASE)]
-        body = {"compare": [self._compare(CLUSTER_KEY, 0)], "success": start}
-        started = await self._gateway.request("/v3/kv/txn", body, TxnReply)
+        started = await self.begin_restore()
         if not started.succeeded:
             raise InvalidArgument(
                 f"{self.label} already holds the metadata of a cluster. Nothing was changed.",
@@ -97,6 +94,13 @@ class EtcdStore:
             body = {"compare": [self._compare("", started.header.revision)], "success": operations}
             if not (await self._gateway.request_once("/v3/kv/txn", body, TxnReply)).succeeded:
                 raise InvalidArgument(f"Another rebuild of {self.label} has started.", hint="Run only one at a time.")
+
+    async def begin_restore(self) -> TxnReply:
+        """Delete what an earlier `restore` has written, which then cannot finish. Succeeds only without a cluster."""
+        leftovers = {"key": _text(self._prefix + b"\0"), "range_end": _text(_after(self._prefix))}
+        start = [{"request_delete_range": leftovers}, self._operation(MetaPut("", UNFINISHED), NO_LEASE)]
+        body = {"compare": [self._compare(CLUSTER_KEY, 0)], "success": start}
+        return await self._gateway.request("/v3/kv/txn", body, TxnReply)
 
     async def _check_copy(self, puts: Sequence[MetaPut]) -> None:
         expected = {put.key: put.value for put in puts if put.key != CLUSTER_KEY and put.value is not None}

@@ -25,6 +25,7 @@ from contextlib import closing, contextmanager
 from ctypes import CFUNCTYPE, POINTER, byref, c_char_p, c_int, c_void_p, cast, memmove
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import Literal
 from urllib.parse import quote
 
 from shardkv.control.status.status import Process
@@ -288,7 +289,7 @@ def read_closed(directory: Path) -> list[MetaEntry]:
 
 
 def retire(directory: Path) -> tuple[int, list[MetaPut]]:
-    """Close a store to all metadata processes, permanently. Return its revision, and its entries without a lease.
+    """Close a store to all metadata processes. Return its revision, and its entries without a lease.
 
     Requires the lock of its directory. It can be repeated. Raises StorageError.
     """
@@ -299,6 +300,23 @@ def retire(directory: Path) -> tuple[int, list[MetaPut]]:
         db.execute("PRAGMA synchronous = FULL")
         db.execute(f"PRAGMA application_id = {_RETIRED_ID}")
         return revision, puts
+
+
+def retirement(directory: Path) -> Literal["missing", "open", "retired", "emptied"]:
+    """Return how far the move of a store to etcd has come. Raises StorageError."""
+    if not (directory / FILE_NAME).exists():
+        return "missing"
+    with _as_storage_errors(directory / FILE_NAME, "read"), closing(connect(directory / FILE_NAME)) as db:
+        if db.execute("PRAGMA application_id").fetchone()[0] != _RETIRED_ID:
+            return "open"
+        return "retired" if db.execute("SELECT count(*) FROM entries").fetchone()[0] else "emptied"
+
+
+def reinstate(directory: Path) -> None:
+    """Undo `retire`. Requires that no copy of the store can ever serve. Raises StorageError."""
+    with _as_storage_errors(directory / FILE_NAME, "reopened"), closing(connect(directory / FILE_NAME)) as db:
+        db.execute("PRAGMA synchronous = FULL")
+        db.execute(f"PRAGMA application_id = {_APPLICATION_ID}")
 
 
 def empty_retired(directory: Path) -> None:

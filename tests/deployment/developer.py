@@ -7,7 +7,7 @@ import shutil
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.deployment.founding import provide, up
+from tests.deployment.founding import up
 from tests.worlds.waiting import until
 
 HERE = Path(__file__).parent
@@ -52,8 +52,10 @@ def passing(directory, name, output):
     assert output().endswith("exit 0\n")
 
 
-def join_others(world, addresses):
+def join_others(world, addresses, *, is_booted=False):
     shutil.copy(world.path("box-1", "/root/cluster.join"), world.directory)
     for host, address in zip(("box-2", "box-3"), addresses, strict=True):
-        provide(world, host)
+        if not is_booted:
+            world.boot(host)
+        shutil.copy(world.directory / "cluster.join", world.path(host, "/root"))
         assert "finish the adoption" in up(world, host, f"{address} --join cluster.join")

@@ -1,4 +1,7 @@
-"""`shardkv ARGUMENTS`, killed before the first step of an adoption at which no earlier run was killed."""
+"""`shardkv ARGUMENTS`, killed before the first step of an adoption at which no earlier run was killed.
+
+The variable ONLY_BEFORE limits that to the steps that contain its text.
+"""
 
 import os
 import signal
@@ -21,7 +24,7 @@ def kill_before(owner, name):
     def killing(*arguments, **options):
         host = read_host()
         step = f"{host and host.old.stage}: {arguments[1] if name == 'will' else name}\n"
-        if step not in KILLS.read_text():
+        if step not in KILLS.read_text() and os.environ.get("ONLY_BEFORE", "") in step:
             os.seteuid(0)
             KILLS.write_text(KILLS.read_text() + step)
             os.kill(os.getpid(), signal.SIGKILL)

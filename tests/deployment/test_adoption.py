@@ -16,7 +16,7 @@ from tests.deployment import developer
 from tests.deployment.developer import DATA, HOME
 from tests.deployment.founding import admin_of, owner, up
 from tests.worlds import releases
-from tests.worlds.machines import machines_world
+from tests.worlds.machines import PROJECT, machines_world
 from tests.worlds.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
@@ -72,6 +72,8 @@ def test_a_secure_cluster_keeps_everything_although_each_step_is_killed(tmp_path
             for step in kills(world, adopt):
                 stages.add(step.partition(":")[0])
                 check_public_ports(world, a, ca_file)
+                if step.endswith(("empty_retired", "verify")):
+                    assert "Finish the adoption" in world.run("box-1", "shardkv host uninstall", code=2).stdout
             assert stages >= {"prepared", "processes", "metadata", "data"}
         anonymous = "SHARDKV_CA_FILE=ca.pem shardkv get key --router 127.0.0.1:7700"
         assert "kept" in developer.run(world, anonymous, user="guest")
@@ -100,6 +102,29 @@ def redis_get(address):
         return connection.recv(1000)
 
 
+def start_under_systemd(world, options):
+    unit = (PROJECT / "configs/systemd/shardkv-cluster.service").read_text().replace("User=shardkv", "User=dev")
+    unit = unit.replace("/var/lib/shardkv", HOME).replace("up --existing", f"up --existing {options}")
+    world.path("box-1", "/etc/systemd/system/shardkv-cluster.service").write_text(unit)
+    world.run("box-1", 'mkdir -p /opt/shardkv/bin && ln -s "$(command -v shardkv)" /opt/shardkv/bin')
+    world.run("box-1", "systemctl enable --now shardkv-cluster")
+    wait_for_launcher(world)
+
+
+def wait_for_launcher(world):
+    until(lambda: "cluster is serving" in developer.run(world, "shardkv cluster status", None), timeout_s=200)
+
+
+def give_up_at_the_last_moment(world):
+    """The embedded store is closed, and etcd has all of it but the last piece."""
+    world.run("box-1", f"ONLY_BEFORE=_check_copy python {developer.HERE}/killed_host_up.py host up box-1", None)
+    assert "open the embedded metadata store again" in world.run("box-1", "shardkv host uninstall").stdout
+    for box in BOXES:
+        world.run(box, "shardkv host uninstall && rm cluster.join")
+    wait_for_launcher(world)
+    assert "kept" in developer.run(world, "shardkv get key")
+
+
 def test_an_open_cluster_of_an_earlier_release_is_adopted_across_a_power_cut(tmp_path):
     earlier = [releases.release(commit).shardkv for commit in (releases.SEVENTH, releases.THIRD, releases.FIRST)]
     with machines_world(tmp_path, BOXES) as world:
@@ -121,17 +146,25 @@ def test_an_open_cluster_of_an_earlier_release_is_adopted_across_a_power_cut(tmp
         certify("box-1")
         tls_files = "".join(f'{name}_file = "{HOME}/{name}.pem"\n' for name in ("ca", "cert", "key"))
         (home / "c.toml").write_text(f'[tls]\nmode = "accept"\nname = "kv"\n{tls_files}')
-        developer.run(world, f"shardkv cluster up --detach --bind {a} --insecure --web --config c.toml")
+        start_under_systemd(world, f"--bind {a} --insecure --web --config {HOME}/c.toml")
         assert "not valid for box-2, box-3" in up(world, "box-1", adopt, code=2)
         certify(*BOXES)
         up(world, "box-1", adopt)
         developer.join_others(world, BOXES[1:])
+        with world.net.blocked("box-2", "box-1", 7479), world.net.blocked("box-1", "box-3", 7401):
+            refusal = up(world, "box-1", adopt, code=2)
+        assert "ports of box-1: 7479." in refusal and "ports of box-3: 7401." in refusal
+        give_up_at_the_last_moment(world)
+        up(world, "box-1", adopt)
+        developer.join_others(world, BOXES[1:], is_booted=True)
         next(step for step in kills(world, adopt) if "start shardkv-old-node-7478" in step)
         world.power_off("box-1")
         world.boot("box-1")
         assert "kept" in developer.run(world, "shardkv cluster wait --timeout 120 && shardkv get key")
         assert "The cluster is ready" in up(world, "box-1", "box-1")
         owner(world, "box-2", "cluster wait --safe")
+        assert "disabled" in world.run("box-1", "systemctl is-enabled shardkv-cluster", None).stdout
+        assert "removed" not in owner(world, "box-2", "cluster status")
         assert world.path("box-3", "/etc/shardkv/ca.pem").read_text() == authority.certificate
         assert b"kept" in redis_get(a) and b"TLS" in redis_get(b)
         assert "requires TLS" in developer.run(world, "shardkv get key --router 127.0.0.1:7400", None, "guest")
@@ -160,7 +193,12 @@ def test_an_open_cluster_of_an_earlier_release_is_adopted_across_a_power_cut(tmp
         assert read_join_file(join_file).certificates["cert.pem"] == (home / "cert.pem").read_text()
         assert join_file.stat().st_mode & 0o777 == 0o600
 
-        world.run("box-1", "shardkv host close-old-access")
+        assert b"kept" in redis_get(a)
+        user = f"redis from {world.net.addresses['desk']}"
+        assert user in owner(world, "box-2", "cluster status")
+        assert user in world.run("box-1", "shardkv host close-old-access --dry-run").stdout
+        assert b"kept" in redis_get(a)
+        assert "Warning" in world.run("box-1", "shardkv host close-old-access").stdout
         assert b"TLS" in redis_get(a)
         for damage in ("true", f"rm -r {DATA}/run"):
             for shardkv in ("shardkv", *earlier):

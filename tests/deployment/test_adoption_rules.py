@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
+import socket
 from pathlib import Path
 from unittest.mock import AsyncMock, MagicMock, Mock
 
@@ -12,6 +14,7 @@ import pytest
 from msgspec.structs import replace
 
 from shardkv.admin import Comparison, Node
+from shardkv.control.status.old_access_uses import OldAccessReport, combined, uses_text
 from shardkv.errors import InvalidArgument, LaunchError, UnsupportedFormat
 from shardkv.host import adoption, upkeep
 from shardkv.host.layout import HostRecord
@@ -25,6 +28,7 @@ from shardkv.transport.server_handshake import ServerHandshake
 from shardkv.web.login import WebLogin
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import MetaPut
+from shardkv_router.old_access_log import OldAccessLog
 
 HOST = msgspec.json.decode((Path(__file__).parent / "golden" / "host-2.json").read_bytes(), type=HostRecord)
 
@@ -52,7 +56,37 @@ async def test_the_old_rights_apply_only_at_the_old_address(had_users):
     assert (rights_at("127.0.0.1", 7400, b"") is None) == had_users
 
 
-async def test_a_retired_store_never_opens_again(tmp_path):
+async def test_a_router_remembers_whom_the_closing_would_cut_off():
+    server = Server(Mock(), me=lambda: Identity("router", "r", secret=b"s", tls=Mock(mode="require")))
+    server.guard.old_access = OldAccess(ips=["0.0.0.0"], port=7400, requires_tls=False, requires_users=False)
+    log = OldAccessLog(server, "10.0.0.1")
+
+    def connect(name, ip="10.0.0.1", *, is_secure=False, role="client", sock=None):
+        info = {"sockname": (ip, 7400), "peername": ("10.0.0.9", 1), "fingerprint": b"x" * is_secure, "socket": sock}
+        handshake = ServerHandshake(server, asyncio.Transport(info))
+        if is_secure:
+            handshake.user, handshake.rights = "app", Mock()
+        server.connections.add(connection := Mock(peer=Identity(role, name).hello(), handshake=handshake))
+        return connection
+
+    connect("moved", is_secure=True)
+    connect("meta-1", role="meta")
+    assert "No program" in uses_text(log.report(), 0)
+    assert "No program" not in uses_text(combined([log.report(), OldAccessReport()]), 0)
+    connect("plain")
+    connect("loopback", "127.0.0.1", is_secure=True)
+    log.on_closed(cron := connect("cron"))
+    server.forget(cron)
+    report = combined([log.report(), log.report()])
+    assert {use.program: use.connections for use in report.uses} == {"plain": 2, "loopback": 2, "cron": 0}
+    assert "cron from 10.0.0.9, 10.0 h ago" in uses_text(report, report.since_ms + 36_000_000)
+    one, other = socket.socketpair()
+    with one, other:
+        connect("owner", sock=one)
+    assert f"(process {os.getpid()}) from a Unix socket" in uses_text(log.report(), 0)
+
+
+async def test_a_retired_store_does_not_open(tmp_path):
     async with contextlib.aclosing(sqlite_store.SqliteStore(tmp_path)) as store:
         await store.txn([], [MetaPut("kept", b"1"), MetaPut("deleted", b"2")])
         await store.txn([], [MetaPut("leader", b"3")], lease=await store.grant(60))
@@ -101,7 +135,7 @@ def test_no_command_opens_the_old_access_after_an_interrupted_closing(monkeypatc
 
 @pytest.mark.parametrize("nodes_each", [1, 2])
 def test_five_replicas_need_five_nodes_before_anything_changes(monkeypatch, nodes_each):
-    monkeypatch.setattr(adoption, "_listens", lambda address, port: port < 7402 + nodes_each)
+    monkeypatch.setattr(adoption, "listens", lambda address, port: port < 7402 + nodes_each)
     monkeypatch.setattr(adoption.Adoption, "_check_etcd", Mock(side_effect=InterruptedError))
     with pytest.raises(InvalidArgument if nodes_each == 1 else InterruptedError):
         adoption.Adoption(Mock(), replace(HOST, old=replace(HOST.old, stage="prepared", replicas=5)), 1).run()
@@ -110,4 +144,4 @@ def test_five_replicas_need_five_nodes_before_anything_changes(monkeypatch, node
 def test_what_was_never_copied_is_not_deleted(tmp_path):
     for name in ("store", "store.damaged", "notes"):
         (tmp_path / name).mkdir()
-    assert [path.name for path in adoption._delete_node(tmp_path)] == ["notes", "store.damaged"]
+    assert [path.name for path in adoption.delete_node(tmp_path)] == ["notes", "store.damaged"]

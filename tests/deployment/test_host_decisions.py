@@ -173,9 +173,8 @@ def test_a_taken_port_and_a_wrong_clock_are_named(monkeypatch):
         port = taken.getsockname()[1]
         monkeypatch.setattr(HostRecord, "ports", {"node": (port,)})
         monkeypatch.setattr(checks, "unit_property", lambda role, name: "0")
-        found = " ".join(
-            checks.find_problems(replace(new("127.0.0.1"), founders={}), FounderSurvey([], {"a": -30, "c": 0}))
-        )
+        host, survey = replace(new("127.0.0.1"), founders={}), FounderSurvey([], {"a": -30, "c": 0})
+        found = " ".join(each.text for each in checks.machine_findings(host, survey))
     assert f"Port {port} is taken" in found
     assert re.findall(r"clock of (.*?) this", found) == ["a is 30 s behind"]
 

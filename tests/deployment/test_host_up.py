@@ -28,6 +28,14 @@ def test_no_write_is_lost_while_machines_are_replaced_and_added(tmp_path):
             assert "was already set up" in up(world, "box-1", f"{a} --peers {a},{b},{c}")
             assert world.run("box-1", PIDS).stdout == before
 
+            assert "All checks have passed" in world.run("box-1", "shardkv host check").stdout
+            world.run("box-1", "echo 'requried = true' >>/etc/shardkv/shardkv.toml")
+            for command in ("check", "restart", "upgrade click"):
+                assert "requried" in world.run("box-1", f"shardkv host {command}", code=2).stdout
+            assert world.run("box-1", PIDS).stdout == before
+            world.run("box-1", "sed -i /requried/d /etc/shardkv/shardkv.toml && systemctl stop shardkv-node")
+            world.run("box-1", "shardkv host restart")
+
             provide(world, "box-5")
             assert "still answers" in up(world, "box-5", f"{e} --join cluster.join --replace {b}", code=2)
             world.net.cut("box-2")
@@ -90,8 +98,11 @@ def test_ipv6_host_names_wiped_founders_and_a_lost_etcd(tmp_path):
     with machines_world(tmp_path, ["box-1", "box-2", "box-3"]) as world:
         a, _, c, _ = map(world.net.give_ipv6, world.net.addresses)
         with found(world, a, "box-2", c) as db, checked_load(db):
-            world.lose("box-1")
-            provide(world, "box-1")
+            owner(world, "box-1", "keyspace create single --replicas 1 --shards 3")
+            assert "1 shard of single" in world.run("box-1", "shardkv host uninstall", code=2).stdout
+            owner(world, "box-1", "keyspace drop single --yes")
+            assert "--replace" in world.run("box-1", "shardkv host uninstall").stdout
+            assert "majority" in world.run("box-3", "shardkv host uninstall", code=2).stdout
             assert "--replace" in up(world, "box-1", f"[{a}] --join cluster.join", code=2)
             assert "is ready" in up(world, "box-1", f"[{a}] --join cluster.join --replace")
 
@@ -144,5 +155,43 @@ def test_all_that_is_missing_is_listed_and_a_machine_can_start_over(tmp_path):
             world.run("box-1", f'cd /etc/shardkv && python -c "{request.format(login)}"', code)
 
         assert "was set up as box-1" in up(world, "box-1", world.net.addresses["box-1"], code=2)
-        world.run("box-1", re.search(r"```sh\n(systemctl stop.*?)```", GUIDE, re.DOTALL)[1])
+        assert "box-2 answers on none" in world.run("box-1", "shardkv host check", code=1).stdout
+        world.run("box-1", "chmod 600 /etc/shardkv/key.pem && chown root /var/lib/shardkv/node-1/store/LOCK")
+        refusal = world.run("box-1", "shardkv host restart --force", code=2).stdout
+        assert refusal.count("(check: paths)") == 2
+        world.run("box-1", " && ".join(re.findall("`(ch.*?)`", refusal)))
+        world.run("box-1", "shardkv host check", code=1)
+
+        world.run("box-1", commands_after(GUIDE, "to start over"))
+        assert not [*world.path("box-1", "/etc").rglob("shardkv*"), *world.path("box-1", "/var/lib").glob("shardkv")]
         assert "useradd" not in up(world, "box-1", "box-1 --peers box-1,box-2,box-3 --join other.join --dry-run")
+        prepare_the_single_machine_to_grow(world)
+
+
+def commands_after(guide, words):
+    commands = guide.partition(words)[2].partition("```sh\n")[2].partition("```")[0]
+    return f"set -e\n{commands}".replace("/usr/local/src/shardkv", str(PROJECT))
+
+
+def prepare_the_single_machine_to_grow(world):
+    """Follow docs/manual-setup.md, from the separate units."""
+    guide = (PROJECT / "docs" / "manual-setup.md").read_text()
+    for name in ("meta", "node@", "router@"):
+        shutil.copy(PROJECT / f"configs/systemd/shardkv-{name}.service", world.path("box-1", "/etc/systemd/system"))
+    world.run("box-1", 'mkdir -p /opt/shardkv/bin && ln -s "$(command -v shardkv)" /opt/shardkv/bin')
+    world.run("box-1", "rm cluster.join && install -d -o shardkv /var/lib/shardkv")
+    nodes = " ".join(f"shardkv-node@node-{number}" for number in (1, 2, 3))
+    world.run("box-1", f"systemctl enable --now shardkv-meta {nodes} shardkv-router@router-1")
+    world.run("box-1", "shardkv cluster wait --timeout 200 && shardkv put key kept")
+    adopt = "box-1 --peers box-1,box-2,box-3 --adopt /var/lib/shardkv"
+    assert "From separate units" in up(world, "box-1", adopt, code=2)
+    world.run("box-1", commands_after(guide, "### From separate units"))
+    world.run("box-1", commands_after(guide, "Then hand it to systemd"))
+    world.power_off("box-1")
+    world.boot("box-1")
+    world.run("box-1", "shardkv cluster wait --timeout 200")
+    assert "disable shardkv-cluster.service" in up(world, "box-1", f"{adopt}/shardkv-data --dry-run")
+    world.run("box-1", f"cd /var/lib/shardkv && SUDO_UID=$(id -u shardkv) shardkv host up {adopt}/shardkv-data")
+    assert world.run("box-1", "stat -c %U /var/lib/shardkv/cluster.join").stdout == "shardkv\n"
+    assert "Kept /var/lib/shardkv/shardkv-data" in world.run("box-1", "shardkv host uninstall").stdout
+    assert "kept" in world.run("box-1", "shardkv get key").stdout

@@ -118,6 +118,7 @@ def cluster() -> None:
     metavar="SECONDS",
     help="Time to wait for the next process to start.  [default: 30]",
 )
+@click.option("--existing", is_flag=True, help="Fail instead of creating a cluster, as a service should.")
 @click.option("--detach", is_flag=True, help="Run in the background; return once the cluster is ready.")
 @json_option("With --detach, print the cluster's status as JSON.")
 def up(
@@ -127,6 +128,7 @@ def up(
     durability: str | None,
     lua: bool | None,
     timeout: float | None,
+    existing: bool,
     detach: bool,
     **cluster_options: Any,
 ) -> int:
@@ -143,6 +145,8 @@ def up(
       shardkv cluster up --partition range --split-at m --detach
     """
     from shardkv.launcher.last_start import lua_warning
+    from shardkv.launcher.lost_data import check_existing
+    from shardkv.launcher.state import ClusterPaths, is_adopted
     from shardkv.platform.data_directory import PRIVATE_UMASK
     from shardkv.server.config import load_config
 
@@ -159,6 +163,8 @@ def up(
     config = load_config(config_file, options)
     if is_host():
         click.echo(f"Warning: `cluster up` runs a separate cluster, with data of its own. {start_hint('')}", err=True)
+    if existing:
+        check_existing(ClusterPaths(config.cluster.data_dir))
     if warning := lua_warning(config):
         click.echo(warning, err=True)
     if detach:
@@ -168,12 +174,10 @@ def up(
             text, serving = run_detached(config, config_file=config_file)
         if wants_json():
             from shardkv.launcher.running_cluster import cluster_status
-            from shardkv.launcher.state import ClusterPaths
 
             text = as_json(cluster_status(ClusterPaths(config.cluster.data_dir)))
         click.echo(text)
         return 0 if serving else UNAVAILABLE
-    from shardkv.launcher.state import ClusterPaths, is_adopted
     from shardkv.launcher.up import run_cluster, summary
 
     def show_summary(started: Started) -> None:

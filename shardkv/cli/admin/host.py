@@ -16,10 +16,12 @@ from shardkv.cli.admin_options import plain
 from shardkv.cli.main import USAGE
 from shardkv.cli.options import SecondsType, as_json, json_option, show, wants_json
 from shardkv.cli.terminal import echo
+from shardkv.host.findings import SKIPPABLE_CHECKS
 from shardkv.host.layout import NODES_MAX, ROUTERS_MAX
 from shardkv.limits import SHARDS_MAX
 from shardkv.names import check_zone
 from shardkv.platform.paths import expand_home
+from shardkv.server.server_command import combined
 
 if TYPE_CHECKING:
     from shardkv.host.machine import Machine
@@ -49,22 +51,39 @@ def _node_count(ctx: click.Context, option: click.Parameter, text: str | None) -
     return text if text in (None, "auto") else click.IntRange(1, NODES_MAX)(click.INT(text, option, ctx), option, ctx)
 
 
+_machine_options = combined(
+    click.option("--peers", metavar="A,B,C", help=f"Create a cluster of these 3 or 5 machines, and write {JOIN_FILE}."),
+    click.option("--join", metavar="FILE", help="The join file of the cluster. With --peers: where to write it."),
+    click.option(
+        "--replace",
+        metavar="[OLD]",
+        is_flag=False,
+        flag_value=_OWN_ADDRESS,
+        help="Take the place of the lost machine OLD. Without OLD: of the one that had this address. If OLD is this "
+        "machine's former address, it keeps its data.",
+    ),
+    click.option("--adopt", metavar="DIR", help="With --peers: take over the running cluster of `cluster up` in DIR."),
+    click.option(
+        "--nodes", metavar="N|auto", callback=_node_count, help="Nodes on this machine. auto: one per 4 cores."
+    ),
+    click.option("--disk", "disks", metavar="DIR", multiple=True, help="A mounted disk for its nodes; repeatable."),
+    click.option(
+        "--routers", type=click.IntRange(1, ROUTERS_MAX), help="Routers on this machine. They share one port."
+    ),
+)
+_skip_option = click.option(
+    "--skip-check",
+    "skipped",
+    metavar="NAME",
+    type=click.Choice(SKIPPABLE_CHECKS),
+    multiple=True,
+    help=f"Continue although this check fails: {', '.join(SKIPPABLE_CHECKS)}; repeatable.",
+)
+
+
 @host.command(short_help="Install and start this machine's part of a cluster.")
 @click.argument("address")
-@click.option("--peers", metavar="A,B,C", help=f"Create a cluster of these 3 or 5 machines, and write {JOIN_FILE}.")
-@click.option("--join", metavar="FILE", help="The join file of the cluster. With --peers: where to write it.")
-@click.option(
-    "--replace",
-    metavar="[OLD]",
-    is_flag=False,
-    flag_value=_OWN_ADDRESS,
-    help="Take the place of the lost machine OLD. Without OLD: of the one that had this address. If OLD is this "
-    "machine's former address, it keeps its data.",
-)
-@click.option("--adopt", metavar="DIR", help="With --peers: take over the running cluster of `cluster up` in DIR.")
-@click.option("--nodes", metavar="N|auto", callback=_node_count, help="Nodes on this machine. auto: one per 4 cores.")
-@click.option("--disk", "disks", metavar="DIR", multiple=True, help="A mounted disk for its nodes; repeatable.")
-@click.option("--routers", type=click.IntRange(1, ROUTERS_MAX), help="Routers on this machine. They share one port.")
+@_machine_options
 @click.option(
     "--shards",
     type=click.IntRange(1, SHARDS_MAX),
@@ -82,6 +101,7 @@ def _node_count(ctx: click.Context, option: click.Parameter, text: str | None) -
     type=SecondsType(click.FloatRange(0)),
     help="Seconds to wait for the cluster; 0: do not wait.",
 )
+@_skip_option
 @json_option()
 def up(**options: Any) -> int:
     """Install and start this machine's part of a cluster with etcd, TLS, users and three replicas, under systemd.
@@ -109,10 +129,7 @@ def up(**options: Any) -> int:
     change it later, run `shardkv host up ADDRESS --zone NAME`, which restarts the machine's nodes, routers and metadata
     process. Do that on one machine at a time, then run `shardkv cluster rebalance`. `--zone ''` removes the zone.
     """
-    from shardkv.platform.extras import require_extras
-
-    if find_spec("cryptography") is None:  # without it, the checks that name all other problems cannot run
-        require_extras(["tls", "etcd"])
+    _require_cryptography()
     from shardkv.host.up import host_up
 
     request = _request(**options)
@@ -120,6 +137,50 @@ def up(**options: Any) -> int:
     result = host_up(request, lambda line: echo(line, err=True))
     show(plain(result), "\n".join(_summary(request, result)))
     return USAGE if result.problems else 0
+
+
+@host.command(short_help="Name the problems of this machine, and change nothing.")
+@click.argument("address", required=False)
+@_machine_options
+@json_option()
+def check(address: str | None, **options: Any) -> int:
+    """Check this machine, and name each problem with its remedy. It changes nothing. Run it as root.
+
+    It checks the ports in both directions, the room on the disks, paths and their owners, the configuration, the
+    version of etcd, the certificates and the clocks. On a machine that is not set up, pass ADDRESS and the options
+    that you plan for `host up`.
+
+    Exits with 2 if there is a problem, and with 1 if there are only warnings.
+
+    \b
+    Examples:
+      shardkv host check
+      shardkv host check 10.0.0.2 --join cluster.join
+    """
+    _require_cryptography()
+    from shardkv.host.layout import read_host
+    from shardkv.host.machine import system_errors
+    from shardkv.host.up import host_check
+
+    if address is None:
+        with system_errors():
+            own = read_host()
+        if own is None:
+            raise click.UsageError("This machine is not set up. Pass its ADDRESS, with --peers or --join.")
+        address = own.address
+    request = _request(address, **options, shards=None, zone=None, dry_run=True, timeout=1, skipped=())
+    echo(f"Checking {request.address} ...", err=True)
+    findings = host_check(request)
+    text = "\n".join(f"{'Problem' if each.stops else 'Warning'}: {each}" for each in findings)
+    show({"address": request.address, "findings": plain(findings)}, text or "All checks have passed.")
+    return USAGE if any(each.stops for each in findings) else int(bool(findings))
+
+
+def _require_cryptography() -> None:
+    from shardkv.platform.extras import require_extras
+
+    if find_spec("cryptography") is None:  # without it, the checks that name all other problems cannot run
+        require_extras(["tls", "etcd"])
 
 
 def _request(
@@ -135,6 +196,7 @@ def _request(
     zone: str | None,
     dry_run: bool,
     timeout: float,
+    skipped: tuple[str, ...],
 ) -> HostUpRequest:
     from shardkv.host.capacity import Capacity
     from shardkv.host.disks import mount_point, parse_directory
@@ -150,6 +212,7 @@ def _request(
         replaces=None if replace is None else parse_host(address if replace == _OWN_ADDRESS else replace),
         dry_run=dry_run,
         timeout_s=timeout,
+        skipped_checks=skipped,
         zone=None if zone is None else check_zone(zone),
         adopts=None if adopt is None else parse_directory(adopt),
         capacity=Capacity(
@@ -183,12 +246,13 @@ def _summary(request: HostUpRequest, result: Result) -> list[str]:
     if result.missing:
         lines.append(f"Still missing: {', '.join(result.missing)}. Copy {file} there, and run:")
         lines += [f"  shardkv host up {each} --join {shlex.quote(file.name)}" for each in result.missing]
+        lines.append("If you have done that, start the machine, and let its firewall allow TCP ports 7379 to 7479.")
     if result.adoption_on:
         lines.append(f"Once all peers are set up, finish the adoption on {result.adoption_on}:")
         lines.append(f"  shardkv host up {result.adoption_on}")
     if result.ready:
         lines += [
-            "The cluster is ready. To create a user:",
+            "The cluster is ready. To create a user, in a shell of root (`sudo -i`):",
             f"  . {ADMIN_FILE}",
             "  shardkv user add app && shardkv user grant app write",
             f"Clients connect to {result.routers}, with a copy of {ETC}/ca.pem.",
@@ -222,8 +286,9 @@ _wait_option = click.option(
 @host.command(short_help="Restart this machine's services without an outage.")
 @_force_option
 @_wait_option
+@_skip_option
 @json_option()
-def restart(force: bool, timeout: float) -> None:
+def restart(force: bool, timeout: float, skipped: tuple[str, ...]) -> None:
     """Restart all services of this machine, as soon as the cluster survives the loss of one. Run it as root.
 
     It returns when that is true again, so that you can move on to the next machine. Do not run it on two at once.
@@ -237,6 +302,7 @@ def restart(force: bool, timeout: float) -> None:
 
     with system_errors():
         machine, own = _machine(), upkeep.own_record()
+        upkeep.check_restart(machine, own, skipped)
         upkeep.restart(machine, own, timeout, force=force)
     show({"address": own.address, "changes": machine.changes}, f"{own.address} has restarted. The cluster is ready.")
 
@@ -245,8 +311,9 @@ def restart(force: bool, timeout: float) -> None:
 @click.argument("source")
 @_force_option
 @_wait_option
+@_skip_option
 @json_option()
-def upgrade(source: str, force: bool, timeout: float) -> None:
+def upgrade(source: str, force: bool, timeout: float, skipped: tuple[str, ...]) -> None:
     """Install the release SOURCE with pip, and then do what `host restart` does. Run it on one machine at a time.
 
     SOURCE is a wheel, a folder or a git URL, with the extras that you use. Read docs/upgrading.md first.
@@ -261,8 +328,10 @@ def upgrade(source: str, force: bool, timeout: float) -> None:
     # The new release writes its own units.
     command = [sys.executable, "-P", "-m", "shardkv", "host", "restart", f"--timeout={timeout}"]
     command += [flag for flag, is_set in (("--force", force), ("--json", wants_json())) if is_set]
+    command += [f"--skip-check={name}" for name in skipped]
     with system_errors():
         machine, own = _machine(), upkeep.own_record()
+        upkeep.check_restart(machine, own, skipped, installs=True)
         if not force:
             upkeep.wait_until_spare(machine, own, timeout)
         upkeep.install_release(machine, source)
@@ -296,26 +365,61 @@ def remove(address: str | None, dry_run: bool) -> None:
     show({"address": address, "changes": machine.changes}, text)
 
 
-@host.command("close-old-access", short_help="Finish an adoption: require TLS and a login everywhere.")
+@host.command(short_help="Delete what `host up` has created on this machine.")
+@click.option("--delete-last-copy", is_flag=True, help="Also delete data that no other machine is known to have.")
+@click.option("--dry-run", is_flag=True, help="Only list the changes.")
 @json_option()
-def close_old_access() -> None:
-    """Close the address and the sockets that this machine has kept since `host up --adopt`. Run it as root.
+def uninstall(delete_last_copy: bool, dry_run: bool) -> None:
+    """Delete the services, credentials and data that `host up` has created on this machine. Run it as root.
 
-    First give all programs and backup jobs the addresses of the machines, the CA and a login. This restarts the
-    machine's routers, and cannot be undone.
+    It refuses unless other running machines have all of its data. It keeps your own files, such as the key of backups,
+    and lists them. To leave a cluster that continues, use `host remove` instead.
+
+    An unfinished adoption goes back to `cluster up`, unless its metadata has moved to etcd. If the last command of the
+    adoption had begun, that stops the cluster.
 
     \b
     Example:
+      shardkv host uninstall --dry-run
+    """
+    from shardkv.host import uninstall as uninstalling
+    from shardkv.host.machine import system_errors
+
+    with system_errors():
+        result = uninstalling.uninstall(_machine(dry_run=dry_run), delete_last_copy=delete_last_copy)
+    lines = [f"{result.address} is uninstalled.", *(f"Kept {path}" for path in result.kept), *result.next_steps]
+    if not result.address:
+        lines = ["`host up` has not set up this machine. Nothing was changed."]
+    elif dry_run:
+        lines = ["Nothing was changed."]
+    show(plain(result), "\n".join(lines))
+
+
+@host.command("close-old-access", short_help="Finish an adoption: require TLS and a login everywhere.")
+@click.option("--dry-run", is_flag=True, help="Only name the programs that have used it, and list the changes.")
+@json_option()
+def close_old_access(dry_run: bool) -> None:
+    """Close the address and the sockets that this machine has kept since `host up --adopt`. Run it as root.
+
+    First give all programs and backup jobs the addresses of the machines, the CA and a login. This restarts the
+    machine's routers, and cannot be undone. It warns of programs that still use the old access, but does not stop.
+
+    \b
+    Example:
+      shardkv host close-old-access --dry-run
       shardkv host close-old-access
     """
     from shardkv.host import adoption, upkeep
     from shardkv.host.machine import system_errors
 
     with system_errors():
-        machine, own = _machine(), upkeep.own_record(may_be_closing=True)
+        machine, own = _machine(dry_run=dry_run), upkeep.own_record(may_be_closing=True)
+        uses = adoption.report_old_access(machine, own).uses
         adoption.close_old_access(machine, own)
     text = f"The old access is closed. No service uses {own.old.directory}." if own.old else "There is no old access."
-    show({"address": own.address, "changes": machine.changes}, text)
+    if dry_run and own.old:
+        text = "Nothing was changed."
+    show({"address": own.address, "changes": machine.changes, "uses": plain(uses)}, text)
 
 
 @host.command("kubernetes-secret", short_help="Print a Secret with new credentials for the Helm chart.")
