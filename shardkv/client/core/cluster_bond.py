@@ -50,7 +50,7 @@ class ClusterBond:
         where = format_address(*address)
         found = answers[address] = hello.cluster_id
         if self.folder is not None:
-            self.folder.check(where, hello)
+            self.folder.check(where, hello, self.cluster_id)
         if self.cluster_id in (None, found):
             return
         if found is None:

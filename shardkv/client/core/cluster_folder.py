@@ -32,10 +32,14 @@ class ClusterFolder:
     def start_command(self) -> str:
         return f"shardkv cluster up --data-dir {shlex.quote(str(self.path))}"
 
-    def check(self, address: str, hello: Hello) -> None:
-        """Raise ClusterMismatch if the router with this hello belongs to another folder's cluster."""
-        ids = self.cluster_ids()
-        has_other_id = hello.cluster_id not in ids if ids else not (self.path / "run").exists()
+    def check(self, address: str, hello: Hello, used: str | None) -> None:
+        """Raise ClusterMismatch if a router belongs to another folder's cluster. `used`: the client's, so far."""
+        if ids := self.cluster_ids():
+            has_other_id = hello.cluster_id not in ids
+        elif used is not None:  # an adopted cluster outlives its folder
+            has_other_id = hello.cluster_id != used
+        else:
+            has_other_id = not (self.path / "run").exists()
         if has_other_id or self._runs_elsewhere(hello):
             raise ClusterMismatch(
                 f"The cluster in {self.path} is stopped. Another one ({hello.cluster_id}) answers at {address}.",

@@ -90,7 +90,8 @@ def test_an_id_that_is_missing_does_not_turn_the_check_off(cluster_id, ours):
 
 
 @both_clients
-def test_a_program_follows_its_folder_and_nothing_else(face, ours, tmp_path, monkeypatch):
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_a_program_follows_its_folder_and_nothing_else(face, is_deleted, ours, tmp_path, monkeypatch):
     data_dir = tmp_path / "shardkv-data"
     keep_cluster(data_dir, bind="127.0.0.1", port=ours.port)
     keep_node(data_dir, "ours")
@@ -102,12 +103,13 @@ def test_a_program_follows_its_folder_and_nothing_else(face, ours, tmp_path, mon
         keep_node(data_dir, "new")
         become(ours, "new")
         db.get("a")
+        if is_deleted:  # as after an adoption
+            shutil.rmtree(data_dir)
+            become(ours, "new")
+            db.get("a")
         become(ours, "other")
         with pytest.raises(ClusterMismatch, match=f"{data_dir} is stopped"):
             db.get("a")
-        shutil.rmtree(data_dir)
-        with pytest.raises(ClusterMismatch):
-            db.delete("a")
     assert not ours.requests
 
 
