@@ -73,6 +73,7 @@ class WaitingRoom:
         """Whether the last turn had more requests than its allowance."""
         self.unchecked_rows = 0
         """A server with room to spare may start this many rows without `admit`."""
+        self._had_room_to_spare = False
         self._is_turn_scheduled = False
         self._is_check_scheduled = False
         self._refused = refused
@@ -92,7 +93,9 @@ class WaitingRoom:
 
     def admit(self, batch: list[Incoming], now: float) -> list[Incoming]:
         """Return the requests that start now, and keep the others."""
-        if now - self._turned_at > CHECK_S:
+        if self._had_room_to_spare:
+            self._schedule_turn()  # more unchecked rows cost less than checking each request
+        elif now - self._turned_at > CHECK_S:
             self._schedule_turn()  # the allowance and the credits may be from a time with less load
         admitted = []
         for incoming in batch:
@@ -155,7 +158,8 @@ class WaitingRoom:
                 stage.note_room()  # after `start`, so that the tasks of this batch count in the next turn
             else:
                 stage.on_room = None
-        if not is_waiting and all(map(_has_room_to_spare, self._lines.values())):
+        self._had_room_to_spare = not is_waiting and all(map(_has_room_to_spare, self._lines.values()))
+        if self._had_room_to_spare:
             self.unchecked_rows = IDLE_ROWS // 2
         if is_waiting and not self._is_check_scheduled:
             self._is_check_scheduled = True
