@@ -60,6 +60,7 @@ from __future__ import annotations
 
 import os
 import signal
+from functools import cache
 
 VARIABLE = "SHARDKV_STOP_AT"
 
@@ -68,10 +69,19 @@ _reached: set[str] = set()
 
 def failpoint(step: str) -> None:
     """Kill or stop this process if `SHARDKV_STOP_AT` names `step`, and it is reached for the first time."""
-    setting = os.environ.get(VARIABLE)
+    setting = _setting()
     if setting is None or step in _reached:
         return
     name, _, how = setting.partition(":")
     if name == step:
         _reached.add(step)
         os.kill(os.getpid(), signal.SIGSTOP if how == "STOP" else signal.SIGKILL)
+
+
+@cache
+def _setting() -> str | None:
+    """Read the variable once: a commit passes six steps, and each lookup of a missing one raises two exceptions."""
+    return os.environ.get(VARIABLE)
+
+
+os.register_at_fork(after_in_child=_setting.cache_clear)  # tests fork their servers

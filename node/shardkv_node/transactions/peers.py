@@ -42,8 +42,18 @@ class Peers:
         """By node: the start that the channel leads to, and when it was created."""
         self._tasks = Tasks()
 
-    def call(self, node: str, op: Op, message: Message, timeout_s: float = CALL_TIMEOUT_S) -> Answer:
-        """Start a call, which ends within `timeout_s`. After an error it may or may not have had its effect."""
+    def call(
+        self,
+        node: str,
+        op: Op,
+        message: Message,
+        timeout_s: float = CALL_TIMEOUT_S,
+        on_end: Callable[[Any], None] | None = None,
+    ) -> Answer:
+        """Start a call, which ends within `timeout_s`. After an error it may or may not have had its effect.
+
+        `on_end` gets the result too, a turn of the event loop before the callbacks of the answer.
+        """
         answer: Answer = self._loop.create_future()
         forget: Callable[[], None] | None = None
 
@@ -51,6 +61,8 @@ class Peers:
             timer.cancel()
             if not answer.done():
                 answer.set_result(result)
+                if on_end is not None:
+                    on_end(result)
 
         def give_up() -> None:
             if forget is not None:
