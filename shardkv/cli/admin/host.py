@@ -21,6 +21,7 @@ from shardkv.host.layout import NODES_MAX, ROUTERS_MAX
 from shardkv.limits import SHARDS_MAX
 from shardkv.names import check_zone
 from shardkv.platform.paths import expand_home
+from shardkv.platform.this_machine import for_sudo
 from shardkv.server.server_command import combined
 
 if TYPE_CHECKING:
@@ -134,7 +135,7 @@ def up(**options: Any) -> int:
 
     request = _request(**options)
     echo(f"{'Dry run for' if request.dry_run else 'Setting up'} {request.address} ...", err=True)
-    result = host_up(request, lambda line: echo(line, err=True))
+    result = host_up(request, _report_progress)
     show(plain(result), "\n".join(_summary(request, result)))
     return USAGE if result.problems else 0
 
@@ -231,6 +232,10 @@ def _request(
     return request
 
 
+def _report_progress(line: str) -> None:
+    echo(for_sudo(line, of_host_command=True), err=True)
+
+
 def _summary(request: HostUpRequest, result: Result) -> list[str]:
     from shardkv.host.layout import ADMIN_FILE, ETC
 
@@ -271,7 +276,7 @@ def _summary(request: HostUpRequest, result: Result) -> list[str]:
 def _machine(*, dry_run: bool = False) -> Machine:
     from shardkv.host.machine import Machine
 
-    return Machine(lambda line: echo(line, err=True), dry_run=dry_run)
+    return Machine(_report_progress, dry_run=dry_run)
 
 
 _force_option = click.option("--force", is_flag=True, help="Restart even if the cluster needs this machine to serve.")

@@ -2,6 +2,7 @@
 
 import math
 import threading
+from types import SimpleNamespace
 
 from shardkv.client.blocking.dialer import _Search
 
@@ -9,7 +10,7 @@ from shardkv.client.blocking.dialer import _Search
 def test_a_search_for_a_router_never_waits_forever():
     def wait_briefly():
         for number in range(3000):
-            _Search(None, math.inf)._wait(1e-7 * (number % 100))
+            _Search(SimpleNamespace(addresses=[]), math.inf)._wait(1e-7 * (number % 100))
 
     thread = threading.Thread(target=wait_briefly, daemon=True)
     thread.start()
