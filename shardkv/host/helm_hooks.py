@@ -1,7 +1,8 @@
 """The jobs that the Helm chart runs before and after an upgrade, which may change the number of pods and nodes.
 
-python -m shardkv.host.helm_hooks check|finish|widen|install RELEASE FIRST_POD PODS ROUTERS [NODES_PER_POD]
+python -m shardkv.host.helm_hooks STEP RELEASE FIRST_POD PODS ROUTERS [NODES_PER_POD]
 
+The steps `check` and `finish` run before and after it. `leases-on` or `leases-off` applies the value `readLeases`.
 `install` runs after an installation with several nodes in a pod. `widen` takes the place of `finish` if an upgrade
 raises their number.
 """
@@ -13,6 +14,7 @@ import sys
 import time
 
 from shardkv.admin import Admin, Status
+from shardkv.admin.read_leases import set_read_leases
 from shardkv.errors import DeadlineExceeded, InvalidArgument, OutcomeUnknown, UnavailableError
 from shardkv.server.startup import EXIT_OK, guarded
 from shardkv.version import __version__
@@ -70,6 +72,20 @@ def finish(admin: Admin, nodes: set[str], routers: set[str], *, per_pod: int = 1
         print(f"{name} was removed from the cluster, so it stays idle.")
 
 
+def apply_leases(admin: Admin, *, is_on: bool) -> None:
+    """Change the setting `read_leases`, as soon as the cluster runs and its metadata pods know it."""
+    end = time.monotonic() + TIMEOUT_S
+    while True:
+        try:
+            set_read_leases(admin, print, is_on=is_on)
+            return
+        except (UnavailableError, DeadlineExceeded, OutcomeUnknown, InvalidArgument) as error:
+            if time.monotonic() > end:
+                raise
+            print(f"Waiting: {error.message}", flush=True)
+        time.sleep(POLL_INTERVAL_S)
+
+
 def _awaited(status: Status, nodes: set[str], routers: set[str]) -> set[str]:
     started = {node.name for node in status.nodes if node.state in ("serving", "removed")}
     serving_routers = {each.name for each in status.processes if each.role == "router" and each.state == "serving"}
@@ -89,6 +105,8 @@ def main(step: str, release: str, first: int, pods: int, routers: int, per_pod: 
     with Admin() as admin:
         if step == "check":
             check(admin, nodes)
+        elif step in ("leases-on", "leases-off"):
+            apply_leases(admin, is_on=step == "leases-on")
         else:
             finish(admin, nodes, router_names, per_pod=per_pod, step=step)
     return EXIT_OK

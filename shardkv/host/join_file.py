@@ -44,7 +44,7 @@ class JoinFile(_Versioned, frozen=True, kw_only=True):
     port: Annotated[int, msgspec.Meta(ge=1, le=65535)] = ROUTER_PORT
     """The port for clients."""
     settings: Sections = {}
-    """What the configuration of an adopted cluster had set."""
+    """What the configuration of an adopted cluster had set, or the options of a new one."""
     certificates: dict[Literal["ca.pem", "cert.pem", "key.pem"], str] = {}
     """The files of an adopted cluster whose operator has a separate CA. They take the place of `ca`."""
     copy_bytes: int = 0

@@ -39,6 +39,8 @@ class HostUpRequest:
     adopts: str | None = None
     """The data directory of a cluster of `cluster up`."""
     skipped_checks: tuple[str, ...] = ()
+    read_leases: bool | None = None
+    """None: keep the cluster's setting."""
 
 
 def starting_point(request: HostUpRequest) -> tuple[HostRecord, JoinFile | None]:
@@ -53,6 +55,8 @@ def starting_point(request: HostUpRequest) -> tuple[HostRecord, JoinFile | None]
         join = heritage.put_into(new_join_file(peers, origin="adopted"))
     elif request.peers and host is None:
         join = new_join_file(request.peers, request.shards, "machines" if request.capacity else "")
+        if request.read_leases:  # any of the founders may be the one that creates the cluster
+            join = msgspec.structs.replace(join, settings={"cluster": {"read_leases": True}})
     if host is None:
         if join is None:
             raise InvalidArgument(

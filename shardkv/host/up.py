@@ -16,6 +16,7 @@ from pathlib import Path
 import msgspec
 
 from shardkv.admin import Admin, Node
+from shardkv.admin.read_leases import set_read_leases
 from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.host import files, layout, services
 from shardkv.host.adoption import Adoption
@@ -167,6 +168,7 @@ class _Setup:
         missing = [each for each in host.founders if each != host.address and each not in survey.clocks]
         problems = self._problems(host, missing)
         if request.dry_run or not problems:
+            self._set_read_leases(host)
             host = self._enroll(role)
             self._install(host)
             host = self._start(host, missing)
@@ -218,6 +220,25 @@ class _Setup:
     def _has_metadata(self) -> bool:
         """Whether a metadata process listens. None does before the cluster exists."""
         return any(listens(address, layout.META_PORT) for address in self._survey.clocks)
+
+    def _set_read_leases(self, host: HostRecord) -> None:
+        """Apply the option to a running cluster. A new one gets it from the join file. Raises InvalidArgument."""
+        is_on = self._request.read_leases
+        if is_on is None:
+            return
+        setting = f"read_leases={str(is_on).lower()}"
+        initial = host.settings.get("cluster", {}).get("read_leases", False)
+        if self._has_metadata():
+            with self._admin() as admin:
+                if admin.settings().read_leases == is_on or self._machine.will(f"set {setting}"):
+                    set_read_leases(admin, self._report, is_on=is_on)
+        elif host.origin == "adopted" or is_on != initial:
+            raise InvalidArgument(
+                "Read leases can be chosen only when a new cluster gets its join file, or while the cluster runs.",
+                hint=f"Omit the option, and run `shardkv cluster settings {setting}` once the cluster is ready.",
+            )
+        else:
+            self._report(f"A new cluster starts with {setting}. If it exists already, repeat the command once it runs.")
 
     def _with_processes(self, host: HostRecord) -> HostRecord:
         """Return the record with the nodes and routers that the options ask for, or that the replaced machine had."""

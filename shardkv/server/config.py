@@ -70,6 +70,8 @@ class ClusterSection(msgspec.Struct, frozen=True, kw_only=True):
     web: bool = False
     web_port: Port = 7480
     zone: str = ""
+    read_leases: bool = False
+    """The value with which the cluster setting of this name starts."""
 
 
 class MetadataSection(msgspec.Struct, frozen=True, kw_only=True):

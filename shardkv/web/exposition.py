@@ -72,6 +72,8 @@ DETAILS = {
     "engine.memtable_bytes_max": "memtable_limit_bytes",
     "engine.scrub_corrupt_tables": "corrupt_tables",
     "engine.poisoned": "store_failed",
+    "leased_reads": "leased_reads_total",
+    "confirmed_reads": "confirmed_reads_total",
     "replication.takeovers": "failovers_total",
     "replication.handovers": "handovers_total",
     "replication.isr_shrinks": "in_sync_removals_total",

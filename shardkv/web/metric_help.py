@@ -78,6 +78,8 @@ NODES = {
     "store_failed": "1 if the store refuses writes after a failure of its disk.",
     "replica_lag_seconds": "Lag of the follower that is furthest behind this primary, in seconds.",
     "replica_lag_batches": "Lag of the follower that is furthest behind this primary, in batches of writes.",
+    "leased_reads_total": "Read requests for replicated shards that a read lease has served.",
+    "confirmed_reads_total": "Read requests for replicated shards that needed a round trip to the followers.",
     "failovers_total": "Shards that this node took over from a failed primary.",
     "handovers_total": "Planned changes of a primary.",
     "in_sync_removals_total": "Replicas that were removed from an in-sync set.",

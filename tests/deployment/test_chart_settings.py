@@ -58,3 +58,13 @@ def test_the_image_has_every_extra():
     extras = tomllib.loads((PROJECT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
     installed = re.search(r"pip install .*'\.\[(.*)\]'", (PROJECT / "configs" / "Dockerfile").read_text())[1]
     assert set(installed.split(",")) == extras.keys() - {"test", "bench", "docs"}
+
+
+@needs("helm")
+@pytest.mark.long
+def test_a_job_applies_read_leases_only_if_they_are_set():
+    for value, steps in {"true": ["leases-on"], "False": ["leases-off"], "null": [], "": []}.items():
+        rendered = render("--set", f"readLeases={value}")
+        assert rendered.returncode == 0, rendered.stderr
+        assert re.findall(r"helm_hooks, (leases-\w+)", rendered.stdout) == steps
+    assert "readLeases must be true or false" in render("--set", "readLeases=500").stderr

@@ -99,6 +99,11 @@ def cluster() -> None:
 @cluster.command(short_help="Start a cluster, or restart a stopped one.")
 @click.option("--nodes", type=int, help="Number of storage nodes.  [default: 3]")
 @click.option("--replicas", type=int, help="Copies of each shard: 1, 3 or 5.  [default: 1]")
+@click.option(
+    "--read-leases/--no-read-leases",
+    default=None,
+    help="Faster replicated reads that depend on clocks. The cluster remembers it.  [default: off]",
+)
 @click.option("--routers", type=int, help="Number of routers, which share the port.  [default: 1]")
 @shape_options
 @_data_dir
@@ -130,6 +135,7 @@ def up(
     timeout: float | None,
     existing: bool,
     detach: bool,
+    read_leases: bool | None,
     **cluster_options: Any,
 ) -> int:
     """Start a cluster, or restart a stopped one. Processes that still run are adopted.
@@ -172,6 +178,7 @@ def up(
 
         with message_when_slow(f"Starting the cluster in {Path(config.cluster.data_dir).resolve()} ..."):
             text, serving = run_detached(config, config_file=config_file)
+            serving &= _set_read_leases(config, is_on=read_leases)
         if wants_json():
             from shardkv.launcher.running_cluster import cluster_status
 
@@ -181,6 +188,7 @@ def up(
     from shardkv.launcher.up import run_cluster, summary
 
     def show_summary(started: Started) -> None:
+        _set_read_leases(config, is_on=read_leases)
         _print(f"{summary(started)}\nCtrl-C stops the cluster.")
 
     run_cluster(config, config_file=config_file, report=_print, on_ready=show_summary)
@@ -190,6 +198,30 @@ def up(
     else:
         _print(f"Stopped. The data stays in {layout.directory}.")
     return 0
+
+
+def _set_read_leases(config: Config, *, is_on: bool | None) -> bool:
+    """Apply the option, if given, to the cluster that has just started. Returns False after reporting a failure."""
+    if is_on is None:
+        return True
+    from shardkv.admin import Admin
+    from shardkv.admin.read_leases import set_read_leases
+    from shardkv.errors import ShardKVError
+    from shardkv.launcher.running_cluster import cluster_status
+    from shardkv.launcher.state import ClusterPaths
+
+    def warn(text: str) -> None:
+        with suppress(OSError):  # as in `_print`
+            click.echo(text, err=True)
+
+    try:
+        with Admin(cluster_status(ClusterPaths(config.cluster.data_dir))["meta_address"]) as admin:
+            set_read_leases(admin, warn, is_on=is_on)
+    except ShardKVError as error:
+        command = f"shardkv cluster settings read_leases={str(is_on).lower()}"
+        warn(f"The cluster runs, but setting read leases failed: {error.message} Run `{command}`.")
+        return False
+    return True
 
 
 def _print(text: str) -> None:

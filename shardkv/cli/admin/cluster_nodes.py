@@ -312,19 +312,22 @@ def _has_pins(admin: Admin) -> bool:
     return bool(status.pinned_shards or status.pinned_nodes)
 
 
-@click.command(short_help="Show or change settings for splits, merges and moves.")
+@click.command(short_help="Show or change settings for splits, moves and read leases.")
 @click.argument("changes", nargs=-1, metavar="[NAME=VALUE]...")
 @json_option()
 @with_admin
 def settings(admin: Admin, changes: tuple[str, ...]) -> None:
-    """Show the settings for automatic splits, merges and moves, or change them with NAME=VALUE.
+    """Show the settings for automatic splits, merges, moves and read leases, or change them with NAME=VALUE.
 
     \b
     Example:
       shardkv cluster settings
       shardkv cluster settings auto_split=false rate_bytes_s=50M
+      shardkv cluster settings read_leases=true
     """
     import json
+
+    from shardkv.admin.read_leases import lease_warnings
 
     changed: dict[str, Any] = {}
     for change in changes:
@@ -337,6 +340,9 @@ def settings(admin: Admin, changes: tuple[str, ...]) -> None:
             ) from None
     current = plain(admin.change_settings(**changed) if changed else admin.settings())
     show(current, "\n".join(f"{name} = {json.dumps(value)}" for name, value in current.items()))
+    if "read_leases" in changed:
+        for warning in lease_warnings(admin, is_on=current["read_leases"]):
+            click.echo(warning, err=True)
 
 
 @click.command(short_help="Free the disk space of deleted and expired data now.")

@@ -17,6 +17,11 @@ TIMEOUT_S = 6.0
 ROUTER_TIMEOUT_S = 5.0
 ROLES = {"meta", "router"}
 """A cluster needs at least one process of each role to serve."""
+LEASES = {
+    True: "Read leases are on, so the freshness of reads depends on clocks.",
+    False: "Read leases are off, so the freshness of reads depends on no clock.",
+    None: "It is not known whether the nodes use read leases.",
+}
 VERDICTS = {
     "survived": "The cluster survives the loss of any one {}.",
     "unknown": "It is not known whether the cluster survives the loss of any one {}:",
@@ -340,6 +345,7 @@ def _replicas(cluster: dict[str, Any]) -> list[str]:
     return [
         table(("node", "replicas", "primary of", "takeovers", "in-sync changes"), nodes),
         table(("keyspace", "replicas", "fully replicated", "sharing a host", "behind"), keyspaces),
+        LEASES[cluster.get("reads_depend_on_clocks")],
     ]
 
 

@@ -95,6 +95,11 @@ _skip_option = click.option(
     metavar="NAME",
     help="Zone of this machine, such as a data center; replicas go to different ones. It is remembered; '' removes it.",
 )
+@click.option(
+    "--read-leases/--no-read-leases",
+    default=None,
+    help="Faster replicated reads that depend on clocks. The cluster remembers it.  [default: off]",
+)
 @click.option("--dry-run", is_flag=True, help="Only check the machine, and list the changes.")
 @click.option(
     "--timeout",
@@ -195,6 +200,7 @@ def _request(
     routers: int | None,
     shards: int | None,
     zone: str | None,
+    read_leases: bool | None,
     dry_run: bool,
     timeout: float,
     skipped: tuple[str, ...],
@@ -215,6 +221,7 @@ def _request(
         timeout_s=timeout,
         skipped_checks=skipped,
         zone=None if zone is None else check_zone(zone),
+        read_leases=read_leases,
         adopts=None if adopt is None else parse_directory(adopt),
         capacity=Capacity(
             nodes=nodes,

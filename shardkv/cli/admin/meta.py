@@ -144,6 +144,7 @@ def run(store: str | None, data_dir: str | None, **given: Any) -> None:
             store=parse_store(config.metadata.store, config.metadata),
             data_dir=Path(expand_home(data_dir)) if data_dir is not None else None,
             initial=initial,
+            read_leases=cluster.read_leases if "cluster.read_leases" in config.given else None,
             founding=founding,
             existing=given["existing"],
             lease_s=config.metadata.lease_ms / 1000,

@@ -125,6 +125,10 @@ class ReplicationReport(msgspec.Struct, frozen=True):
     """The recent rate of these snapshots together."""
     damaged: list[int] = []
     """The shards whose replica here is damaged. A node of 0.5.0 does not report them."""
+    read_lease_ms: int | None = None
+    """The length of its read leases; 0: it has none. None: 0.7.0 does not send it."""
+    has_own_lease: bool = False
+    """Whether that comes from its configuration."""
 
 
 class SnapshotReport(msgspec.Struct, frozen=True):

@@ -11,6 +11,7 @@
     machine_names, machine_status
                                 the machine of each process, and whether its loss is survived
     role_status                 whether the cluster is read-only, and how far a standby is behind
+    read_leases                 whether reads depend on clocks
     open_snapshots              the snapshots of clients, and the disk space that they keep
     old_access_uses             the clients that depend on the access from before an adoption
     keyspace_sizes              the fields and the advice for keyspaces with a maximum size

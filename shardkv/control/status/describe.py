@@ -33,6 +33,7 @@ from shardkv.control.status.machine_advice import old_access_notes
 from shardkv.control.status.machine_names import name_notes
 from shardkv.control.status.machine_status import copies_in_state, with_machines
 from shardkv.control.status.open_snapshots import describe_snapshots
+from shardkv.control.status.read_leases import depends_on_clocks, lease_notes
 from shardkv.control.status.repair_advice import repair_notes
 from shardkv.control.status.repairs import describe_repairs
 from shardkv.control.status.slow_nodes import slow_links, slow_nodes
@@ -196,6 +197,8 @@ def _describe_node(cluster: ClusterState, name: str, held: list[ShardDocument]) 
         shards=len(owned),
         replicas=len(held),
         sole_copies=sum(shard.isr == [name] for shard in owned),
+        read_lease_ms=counters.read_lease_ms,
+        has_own_lease=counters.has_own_lease,
         takeovers=counters.takeovers,
         isr_changes=counters.isr_shrinks + counters.isr_expands,
         bytes=sum(cluster.bytes_of(shard.id) for shard in held) if report else None,
@@ -262,7 +265,9 @@ def describe_status(
             *balance_notes(cluster),
             *name_notes(nodes),
             *slowdown_notes(cluster),
+            *lease_notes(nodes, is_on=cluster.settings.read_leases),
         ],
+        reads_depend_on_clocks=depends_on_clocks(nodes, is_on=cluster.settings.read_leases),
         pinned_shards=sorted(pinned_shards(topology)),
         pinned_nodes=sorted(pinned_nodes(topology)),
         zone_survival=describe_zones(cluster, processes, store_problem),

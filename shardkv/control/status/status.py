@@ -257,6 +257,10 @@ class Node(msgspec.Struct, frozen=True, omit_defaults=True):
     """The shards in whose copy it has found damage. The advice of the status has the remedy."""
     disk_snapshot_bytes: int | None = None
     """Size of the files that it keeps only for open snapshots."""
+    read_lease_ms: int | None = None
+    """The length of its read leases; 0: it uses none. None if it does not report, or runs 0.7.0 or earlier."""
+    has_own_lease: bool = False
+    """Whether its configuration sets `read_lease_ms`, so that it ignores the setting `read_leases`."""
 
 
 class Compaction(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -392,6 +396,8 @@ class Status(msgspec.Struct, frozen=True, omit_defaults=True):
     old_access_since_ms: int | None = None
     """Since when `old_access_uses` is complete, in milliseconds since 1970. A router forgets them when it restarts.
     None if there is no old access, or if one of its routers does not report."""
+    reads_depend_on_clocks: bool | None = None
+    """Whether read leases are on for any node. They matter only in replicated keyspaces. None: unknown."""
 
 
 Settings = ControllerSettings

@@ -1,0 +1,29 @@
+"""Turns read leases on or off for the commands that have an option for it, and says where that has no effect."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from shardkv.admin.admin import Admin
+from shardkv.control.status.read_leases import lease_notes, unknown_nodes
+from shardkv.errors import ShardKVError
+
+
+def set_read_leases(admin: Admin, report: Callable[[str], object], *, is_on: bool) -> None:
+    """Change the setting, unless it has this value. Raises ShardKVError."""
+    if admin.settings().read_leases != is_on:
+        admin.change_settings(read_leases=is_on)
+    for warning in lease_warnings(admin, is_on=is_on):
+        report(warning)
+
+
+def lease_warnings(admin: Admin, *, is_on: bool) -> list[str]:
+    """Return lines that name the nodes that do not follow the setting, or may not."""
+    try:
+        nodes = admin.nodes()
+    except ShardKVError as error:  # the change itself has succeeded
+        return [f"Warning: Could not check which nodes have their own read_lease_ms: {error.message}"]
+    notes = [*lease_notes(nodes, is_on=is_on)]
+    if unknown := unknown_nodes(nodes):
+        notes.append(f"These nodes have not reported whether they have their own read_lease_ms: {', '.join(unknown)}.")
+    return [f"Warning: {note}" for note in notes]
