@@ -2,6 +2,7 @@
 
     python -m tests.model --seconds 600 --seed 7      runs it for that long, and prints its counts
     python -m tests.model --replicas                  the same with three replicas, failovers and lost disks
+    python -m tests.model --leases                    the same with read leases
     python -m tests.model --two-controllers           on real etcd, with two metadata processes that both lead
 
 Each caller owns the keys with its prefix, so every answer has one right value. There is a caller for each operation in

@@ -19,13 +19,14 @@ parser.add_argument(
 )
 kinds = parser.add_mutually_exclusive_group()
 kinds.add_argument("--replicas", action="store_true", help="five nodes, three replicas, and their faults too")
+kinds.add_argument("--leases", action="store_true", help="the same, with read leases")
 kinds.add_argument("--two-controllers", action="store_true", help="etcd, and two metadata processes that both lead")
 arguments = parser.parse_args()
 logging.disable(logging.WARNING)  # clients report each broken connection
 directory = Path(tempfile.mkdtemp(prefix="shardkv-model-"))
 print(f"Data and logs are in {directory}, and stay there if the test fails.", flush=True)
 make_setup = replicated_setup if arguments.replicas else two_controllers_setup if arguments.two_controllers else Setup
-setup = make_setup(arguments.seed)
+setup = replicated_setup(arguments.seed, leases=True) if arguments.leases else make_setup(arguments.seed)
 setup.faults = [fault for fault in setup.faults if not arguments.faults or fault.name in arguments.faults]
 with model_run(directory, setup) as run:
     run.for_seconds(arguments.seconds)

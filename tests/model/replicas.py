@@ -78,6 +78,25 @@ def frozen_primary(run):
 
 
 @replica_fault
+def cut_off_primary(run):
+    """Nobody reaches it. It still reaches its followers, and asks them for leases."""
+    node = _any_primary(run)
+    yield
+    run.world.proxies[node].hold()
+    _wait_replaced(run, node)
+    run.world.heal()
+
+
+@replica_fault
+def switched_leases(run):
+    was_on = run.admin.settings().read_leases
+    yield
+    for is_on in (not was_on, was_on):
+        run.admin.change_settings(read_leases=is_on)
+        run.wait_for_callers(1)
+
+
+@replica_fault
 def wiped_node(run):
     yield
     _wipe(run, _any_primary(run))
@@ -173,11 +192,11 @@ def _live_rows(store, tablet):
         start = page.frontier
 
 
-def replicated_setup(seed, *, nodes=5, **options):
+def replicated_setup(seed, *, nodes=5, leases=False, **options):
     return Setup(
         seed,
         cluster=partial(wired_cluster, partition="hash", nodes=nodes),
-        config=CONFIG + "[cluster]\nreplicas = 3\n",
+        config=CONFIG + f"[cluster]\nreplicas = 3\nread_leases = {str(leases).lower()}\n",
         faults=[*FAULTS.values(), *REPLICA_FAULTS.values()],
         final_checks=[replicas_are_equal_and_bounded],
         **options,

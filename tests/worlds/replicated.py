@@ -8,7 +8,12 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
+import msgspec
+
 from shardkv import Admin
+from shardkv.launcher.readiness import ask
+from shardkv.metrics import ProcessMetrics
+from shardkv.wire.messages import Op
 from tests.worlds.cluster import cluster_world, shardkv
 from tests.worlds.waiting import until
 
@@ -76,6 +81,12 @@ def finish(admin, job):
 
 def in_sync(admin):
     return Counter(each.node for shard in admin.shards() for each in shard.replicas if each.in_sync)
+
+
+def leased_reads(world):
+    """Return the number of reads that leases have served on the nodes of a `WiredCluster`, since their starts."""
+    answers = [ask(world.proxies[node].address, Op.METRICS, None, timeout_s=30) for node in world.nodes]
+    return sum(msgspec.msgpack.decode(each, type=ProcessMetrics).details.get("leased_reads", 0) for each in answers)
 
 
 def command(world, *arguments):

@@ -55,7 +55,9 @@ class Shape:
     sync_s: float = 0.003
     durability: str = "always"
     lease_ms: int = 0
-    """With read leases, the clocks of the machines run at different speeds."""
+    """The nodes' own `read_lease_ms`; 0: they follow the setting."""
+    drifts: bool = False
+    """Whether the clocks of the machines run at different speeds. With `lease_ms`, they always do."""
     handover_s: float = 3.0
     split_at: tuple[bytes, ...] = ()
     latency_s: float = 0.002
@@ -140,7 +142,7 @@ class Cluster:
 
     def add_machine(self, name):
         self.machines[name] = Machine(name, self.shape.sync_s)
-        if self.shape.lease_ms:
+        if self.shape.lease_ms or self.shape.drifts:
             self.machines[name].clock.set_speed(rng.choice([1, scheduler.SPEED_MAX]))
         if name.startswith("node"):
             zones, sizes = self.shape.zones or ("",), self.shape.disk_bytes
