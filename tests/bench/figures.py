@@ -56,6 +56,11 @@ def spread(figures: Sequence[float]) -> str:
     return f"{rounded(median(figures))} ({rounded(min(figures))} to {rounded(max(figures))})"
 
 
+def ratio(ours: Sequence[float], theirs: Sequence[float]) -> str:
+    """Compare two sides within each round."""
+    return spread([one / other for one, other in zip(ours, theirs, strict=True)])
+
+
 def table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     head, *body = (f"| {' | '.join(cells)} |" for cells in (columns, *rows))
     return "\n".join([head, "|---" * len(columns) + "|", *body])
@@ -66,6 +71,15 @@ def comparison(unit: str, peers: Sequence[str], rows: dict[str, list[list[float]
     lines = []
     for title, (ours, *others) in rows.items():
         medians = [rounded(median(figures)) for figures in (ours, *others)]
-        ratios = [spread([one / other for one, other in zip(ours, theirs, strict=True)]) for theirs in others]
+        ratios = [ratio(ours, theirs) for theirs in others]
         lines.append([title, *medians, *ratios])
     return table([unit, "shardkv", *peers, *(f"ratio to {peer}" for peer in peers)], lines)
+
+
+def lease_comparison(unit: str, peer: str, rows: dict[str, list[list[float]]]) -> str:
+    """Do the same for three sides: shardkv without read leases, shardkv with them, and a peer."""
+    lines = []
+    for title, (plain, leased, theirs) in rows.items():
+        medians = [rounded(median(figures)) for figures in (plain, leased, theirs)]
+        lines.append([title, *medians, ratio(plain, theirs), ratio(leased, theirs)])
+    return table([unit, "shardkv", "with leases", peer, f"ratio to {peer}", "ratio with leases"], lines)

@@ -52,11 +52,11 @@ def etcd(effort: Effort) -> Iterator[str]:
     with scratch() as directory, etcd_world(directory, 3) as members:
         theirs = partial(aetcd.Client, HOST, members.clients[members.leader()])
         asyncio.run(fill(theirs))
-        for lease_ms, names in ((0, ["put", "get"]), (50, ["get"])):
-            leases = f" with [read leases](replication.md#read-leases) of {lease_ms} ms" if lease_ms else ""
-            with networked(3, secure=False, lease_ms=lease_ms) as cluster:
-                ours = partial(AsyncClient, cluster.address, timeout=TIMEOUT_S)
-                asyncio.run(fill(ours))
+        with networked(3, secure=False) as cluster:
+            ours = partial(AsyncClient, cluster.address, timeout=TIMEOUT_S)
+            asyncio.run(fill(ours))
+            for leases, names in (("", ["put", "get"]), (" with [read leases](replication.md#read-leases)", ["get"])):
+                cluster.set_read_leases(on=bool(leases))
                 for name, (tasks, callers) in itertools.product(names, {1: "one caller", 64: "64 callers"}.items()):
                     figures = effort.turns(partial(turn, name, tasks, TURN_S * effort.scale), [ours, theirs])
                     rows[f"{name}{leases}, {callers}"] = figures

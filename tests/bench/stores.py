@@ -10,11 +10,13 @@ from pathlib import Path
 import psutil
 
 from shardkv import Admin, Client
+from shardkv.server.config import READ_LEASE_MS_MAX
 from tests.bench import cluster_servers
 from tests.bench.replica_worlds import TIMEOUT_S, scratch
 from tests.worlds.cluster import cluster_world, shardkv
 from tests.worlds.ports import HOST, kept_port
 from tests.worlds.secure import Pki
+from tests.worlds.waiting import until
 
 QUIET_SHARE = 0.2
 """The share of a core below which a store has no flush or compaction running."""
@@ -58,6 +60,19 @@ class BenchStore:
                 return
         raise TimeoutError(f"The store in {self.directory} is still busy after {SETTLE_TIMEOUT_S} seconds.")
 
+    def set_read_leases(self, *, on: bool) -> None:
+        """Change the cluster's setting, and wait until all nodes follow it. Other stores have none."""
+        if self.admin is None or self.admin.settings().read_leases == on:
+            return
+        self.admin.change_settings(read_leases=on)
+        with Client(self.address, timeout=TIMEOUT_S) as db:
+
+            def is_followed() -> bool:
+                return all(bool(node["replication"]["read_lease_ms"]) == on for node in db.status()["nodes"].values())
+
+            until(is_followed, what="the setting of read leases")
+        time.sleep(READ_LEASE_MS_MAX / 1000)  # until the last lease has ended, and the nodes have noted that
+
     def background_jobs(self) -> Counter[str]:
         """Return the flushes and compactions of all nodes so far."""
         jobs = Counter()
@@ -81,7 +96,7 @@ def launched(*options: str) -> Iterator[BenchStore]:
 
 
 @contextmanager
-def networked(nodes: int = 4, *, secure: bool = True, shards: int = 16, lease_ms: int = 0) -> Iterator[BenchStore]:
+def networked(nodes: int = 4, *, secure: bool = True, shards: int = 16) -> Iterator[BenchStore]:
     """Run three replicas over TCP, as on several machines. `cluster up --secure` would use no TLS between nodes.
 
     `secure`: TLS on all connections, and the user `bench`, who may monitor, and write to the keyspace `default`.
@@ -90,7 +105,7 @@ def networked(nodes: int = 4, *, secure: bool = True, shards: int = 16, lease_ms
         pki, config, pids = Pki(directory / "tls"), directory / "config.toml", []
         text = pki.config() if secure else pki.config(mode="", users=False)
         text = text.replace("[cluster]\n", "[cluster]\nreplicas = 3\n")
-        config.write_text(f"{text}[node]\nread_lease_ms = {lease_ms}\n")
+        config.write_text(text)
 
         def start(role: str, *options: str) -> str:
             port = kept_port()

@@ -66,13 +66,13 @@ class OrdersContender:
         self.turn(20)  # connections, routes and prepared statements
 
     def turn(self, count: int) -> tuple[float, float]:
-        """Return the servers' milliseconds of CPU time for each transaction, and the transactions per second."""
+        """Return the transactions per second of the servers' CPU time, and per second."""
         before_s, started = self._store.cpu_s(), time.monotonic()
         calls = [caller.submit(_run_caller, count) for caller in self._callers]
         self._done = sum((call.result() for call in calls), Counter())
         elapsed_s = time.monotonic() - started
         used_s = self._store.cpu_s() - before_s - self._idle_share * elapsed_s
-        return 1000 * used_s / (count * CALLERS), count * CALLERS / elapsed_s
+        return count * CALLERS / used_s, count * CALLERS / elapsed_s
 
     def check(self) -> None:
         if found := violations(self._db, self._size, self._done):
@@ -86,7 +86,7 @@ def orders(effort: Effort) -> Iterator[str]:
         with {size.items:,} items. The rows start in files, and fit into the page cache. The warehouse is the tag, so
         most transactions write one shard, and orders read their items from many. PostgreSQL uses `SERIALIZABLE`,
         prepared statements and, for three copies, two synchronous standbys. What idle servers use is subtracted."""
-    costs, rates = {}, {}
+    cpu_rates, rates = {}, {}
     for title, (layout, cluster, options) in SETUPS.items():
         note(title)
         with cluster() as ours, postgres_store(**options, settings=SETTINGS) as peer, ExitStack() as stack:
@@ -94,7 +94,7 @@ def orders(effort: Effort) -> Iterator[str]:
             results = effort.turns(methodcaller("turn", count), sides)
             for side in sides:
                 side.check()
-        costs[title] = [[cost for cost, _ in turns] for turns in results]
+        cpu_rates[title] = [[rate for rate, _ in turns] for turns in results]
         rates[title] = [[rate for _, rate in turns] for turns in results]
-    yield comparison("milliseconds of server CPU time", ["PostgreSQL"], costs)
+    yield comparison("transactions per second of server CPU time", ["PostgreSQL"], cpu_rates)
     yield comparison("transactions per second", ["PostgreSQL"], rates)

@@ -7,11 +7,11 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
-from operator import methodcaller
+from functools import partial
 from pathlib import Path
 
 from tests.bench import ycsb_callers
-from tests.bench.figures import Effort, comparison
+from tests.bench.figures import Effort, comparison, lease_comparison
 from tests.bench.postgres import postgres_store
 from tests.bench.report import note
 from tests.bench.stores import BenchStore, launched, networked, redis_store
@@ -45,53 +45,82 @@ def load_into_page_cache(directory: Path) -> None:
 class YcsbContender:
     """A loaded store and its callers, which run until `stack` is closed. `kind`: a peer, or one of our keyspaces."""
 
-    def __init__(self, stack: ExitStack, kind: str, store: BenchStore, effort: Effort) -> None:
+    def __init__(self, stack: ExitStack, kind: str, store: BenchStore, records: int, callers: int = CALLERS) -> None:
         note(f"loading {kind}")
-        self._kind, self._store = kind, store
-        arguments = map(str, (kind, store.address, effort.scaled(RECORDS), CALLERS))
-        command = [sys.executable, "-m", ycsb_callers.__name__, *arguments]
-        callers = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-        self._callers = stack.enter_context(callers)
+        self._kind, self.store, self._callers_max = kind, store, callers
+        self.idle_share = 0.0
+        command = [sys.executable, "-m", ycsb_callers.__name__, *map(str, (kind, store.address, records, callers))]
+        process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        self._callers = stack.enter_context(process)
         self._wait_for_callers()
-        store.settle()
-        self._idle_share = store.core_share(IDLE_S)
-        self.turn("C", effort.scaled(TURNS["C"][1] // 2))  # fills the caches
 
-    def turn(self, workload: str, operations: int) -> float:
-        """Return the operations per second of the servers' CPU time, with the background work that they cause."""
+    def warm_up(self, reads: int) -> None:
+        """Measure the idle store, and fill its caches."""
+        self.store.settle()
+        self.idle_share = self.store.core_share(IDLE_S)
+        load_into_page_cache(self.store.directory)
+        self.run("C", reads, self._callers_max)
+
+    def run(self, workload: str, operations: int, callers: int, *, writes_out: bool = True) -> int:
+        """Run about this many operations, and return how many. `writes_out`: PostgreSQL ends with a checkpoint."""
         note(f"workload {workload}: {self._kind}")
-        load_into_page_cache(self._store.directory)
-        each = max(1, operations // CALLERS)
-        before_s = self._store.cpu_s()
-        print(json.dumps({"workload": workload, "operations": each}), file=self._callers.stdin, flush=True)
+        each = max(1, operations // callers)
+        turn = {"workload": workload, "operations": each, "callers": callers, "writes_out": writes_out}
+        print(json.dumps(turn), file=self._callers.stdin, flush=True)
         self._wait_for_callers()
-        ended = time.monotonic()
-        if WORKLOADS[workload].keys() != {"read"}:
-            self._store.settle()
-        waiting_s = self._idle_share * (time.monotonic() - ended)
-        return each * CALLERS / (self._store.cpu_s() - before_s - waiting_s)
+        return each * callers
 
     def _wait_for_callers(self) -> None:
         if not self._callers.stdout.readline():
             raise RuntimeError(f"A caller of {self._kind} has failed.")
 
 
-def compare(effort: Effort, cluster: BenchStore, peers: dict[str, BenchStore]) -> Iterator[str]:
+def turn(workload: str, operations: int, side: tuple[YcsbContender, bool]) -> float:
+    """Return the operations per second of the servers' CPU time, with the background work that they cause.
+
+    `side`: a store, and whether it uses leases.
+    """
+    contender, has_leases = side
+    store = contender.store
+    store.set_read_leases(on=has_leases)
+    load_into_page_cache(store.directory)
+    before_s = store.cpu_s()
+    operations = contender.run(workload, operations, CALLERS)
+    ended = time.monotonic()
+    if WORKLOADS[workload].keys() != {"read"}:
+        store.settle()
+    waiting_s = contender.idle_share * (time.monotonic() - ended)
+    return operations / (store.cpu_s() - before_s - waiting_s)
+
+
+def create_ranged(cluster: BenchStore) -> None:
     cluster.admin.create_keyspace("ranged", partition="range", split_at=split_keys(SHARDS))
     for user in cluster.admin.users():
         cluster.admin.grant(user.name, "write", keyspace="ranged")
+
+
+def compare(
+    effort: Effort, cluster: BenchStore, peers: dict[str, BenchStore], *, with_leases: bool = False
+) -> Iterator[str]:
+    def sides_of(kind: str, store: BenchStore) -> list[tuple[YcsbContender, bool]]:
+        contender = YcsbContender(stack, kind, store, effort.scaled(RECORDS))
+        contender.warm_up(effort.scaled(TURNS["C"][1] // 2))
+        return [(contender, False), (contender, True)] if with_leases and store is cluster else [(contender, False)]
+
+    create_ranged(cluster)
     with ExitStack() as stack:
-        sides = [YcsbContender(stack, kind, store, effort) for kind, store in {"default": cluster, **peers}.items()]
-        rows, jobs_before = {}, cluster.background_jobs()
+        sides = [side for kind, store in {"default": cluster, **peers}.items() for side in sides_of(kind, store)]
+        rows, jobs_before, ranged = {}, cluster.background_jobs(), []
         for workload, (title, operations) in TURNS.items():
             if workload == "E":  # the only one for which the partition matters
                 jobs = cluster.background_jobs() - jobs_before
-                sides.append(YcsbContender(stack, "ranged", cluster, effort))
-            figures = effort.turns(methodcaller("turn", workload, effort.scaled(operations)), sides)
-            if workload == "E":
-                rows["E: the same in a range keyspace"] = [figures.pop(), *figures[1:]]
-            rows[f"{workload}: {title}"] = figures
-    yield comparison("operations per second of server CPU time", [*peers], dict(sorted(rows.items())))
+                ranged = sides_of("ranged", cluster)
+            figures = effort.turns(partial(turn, workload, effort.scaled(operations)), sides + ranged)
+            rows[f"{workload}: {title}"] = row = figures[: len(sides)]
+            if ranged:
+                rows["E: the same in a range keyspace"] = figures[len(sides) :] + row[-len(peers) :]
+    unit, rows = "operations per second of server CPU time", dict(sorted(rows.items()))
+    yield lease_comparison(unit, *peers, rows) if with_leases else comparison(unit, [*peers], rows)
     yield f"During A to D and F, shardkv ran {jobs['flushes']:,} flushes and {jobs['compactions']:,} compactions."
 
 
@@ -108,7 +137,7 @@ def one_copy(effort: Effort) -> Iterator[str]:
 
 def replicated(effort: Effort) -> Iterator[str]:
     yield """The same workloads run on four nodes with three replicas, and on PostgreSQL with two synchronous standbys.
-        All connections use TLS and a login, also those between servers. shardkv confirms each read with its followers,
-        which PostgreSQL does not."""
+        All connections use TLS and a login, also those between servers. Without read leases, shardkv confirms each read
+        with its followers. PostgreSQL confirms no read, since it has no failover of its own."""
     with networked() as ours, postgres_store(secure=True) as postgres:
-        yield from compare(effort, ours, {"PostgreSQL": postgres})
+        yield from compare(effort, ours, {"PostgreSQL": postgres}, with_leases=True)

@@ -1,4 +1,4 @@
-"""The callers of one store in the benchmark `ycsb`: processes with the store's usual blocking client.
+"""The callers of one store in `ycsb` and `replica_calls`: processes with the store's usual blocking client.
 
     python -m tests.bench.ycsb_callers KIND ADDRESS RECORDS CALLERS
 
@@ -9,6 +9,7 @@ import json
 import multiprocessing
 import sys
 import time
+from contextlib import suppress
 from random import Random
 
 from shardkv import Client
@@ -30,6 +31,17 @@ class YcsbStore:
     def insert(self, key, value):
         self.update(key, value)
 
+    def audit(self, *accounts):
+        self.transact(lambda read, _: [int(read(key)) for key in accounts])
+
+    def transfer(self, source, target):
+        def move(read, update):
+            source_balance, target_balance = int(read(source)), int(read(target))
+            update(source, b"%d" % (source_balance - 1))
+            update(target, b"%d" % (target_balance + 1))
+
+        self.transact(move)
+
     def prepare(self):
         """Run before the load."""
 
@@ -50,6 +62,9 @@ class ShardkvStore(YcsbStore):
 
     def scan(self, key, rows):
         return list(self._db.scan(key, limit=rows))
+
+    def transact(self, function):
+        self._db.transact(lambda tx: function(tx.get, tx.put))
 
 
 class RedisStore(YcsbStore):
@@ -78,13 +93,15 @@ class RedisStore(YcsbStore):
 
 
 class PostgresStore(YcsbStore):
-    """Prepared statements with binary parameters, each a transaction at the default isolation level."""
+    """Prepared statements with binary parameters. Outside `transact`, they have the default isolation level."""
 
     def __init__(self, address):
         import psycopg
 
         self._cursor = psycopg.connect(address, autocommit=True, prepare_threshold=0).cursor(binary=True)
         self._cursor.execute("SET default_transaction_isolation = 'read committed'")
+        self._cursor.connection.isolation_level = psycopg.IsolationLevel.SERIALIZABLE
+        self._conflicts = psycopg.errors.SerializationFailure, psycopg.errors.DeadlockDetected
 
     def prepare(self):
         self._cursor.execute("CREATE TABLE records (key bytea PRIMARY KEY, value bytea)")
@@ -113,6 +130,11 @@ class PostgresStore(YcsbStore):
     def scan(self, key, rows):
         query = "SELECT key, value FROM records WHERE key >= %s ORDER BY key LIMIT %s"
         return self._cursor.execute(query, [key, rows]).fetchall()
+
+    def transact(self, function):
+        while True:
+            with suppress(*self._conflicts), self._cursor.connection.transaction():
+                return function(self.read, self.update)
 
 
 def connect(kind, address):
@@ -160,14 +182,16 @@ def main(kind, address, records, callers):
         forks.Process(target=run_turns, args=(theirs, kind, address, records, caller), daemon=True).start()
         theirs.close()
         pipes.append(ours)
+        ours.recv()  # one after another, since many logins at once would leave some without connections to the nodes
     store = connect(kind, address)
-    wait_for(pipes)
     print("ready", flush=True)
     for turn in map(json.loads, sys.stdin):
-        for pipe in pipes:
+        active = pipes[: turn["callers"]]
+        for pipe in active:
             pipe.send(turn)
-        wait_for(pipes)
-        store.finish_turn()
+        wait_for(active)
+        if turn["writes_out"]:
+            store.finish_turn()
         print("done", flush=True)
 
 

@@ -15,6 +15,8 @@ RANKS = 10**10
 """As in YCSB, ranks are drawn from this many and then hashed to records. So most calls go to rarely used records."""
 TABULATED_RANKS = 10_000
 SCAN_ROWS_MAX = 100
+PAGE_ROWS = 20
+ACCOUNTS = 2000
 WORKLOADS = {
     "A": {"read": 50, "update": 50},
     "B": {"read": 95, "update": 5},
@@ -22,8 +24,9 @@ WORKLOADS = {
     "F": {"read": 50, "read_and_update": 50},
     "D": {"read_recent": 95, "insert": 5},
     "E": {"scan": 95, "insert": 5},
+    **{name: {name: 100} for name in ("update", "page", "open_accounts", "audit", "transfer")},
 }
-"""The percentage of each operation."""
+"""The percentage of each operation. Only those with a letter are YCSB's."""
 
 _PRINTABLE = bytes(0x20 + byte % 95 for byte in range(256))
 
@@ -34,6 +37,10 @@ def scrambled(number):
 
 def key_of(record):
     return b"user%016x" % scrambled(record)
+
+
+def account_key(number):
+    return b"account%d" % number
 
 
 def split_keys(shards):
@@ -79,6 +86,12 @@ def operations(workload, count, records, new_records, chance):
             planned.append(("read", key_of(new_records[-1 - age] if age < inserted else records - 1 - age + inserted)))
         elif kind == "scan":
             planned.append(("scan", key, chance.randint(1, SCAN_ROWS_MAX)))
+        elif kind == "page":
+            planned.append(("scan", key, PAGE_ROWS))
+        elif kind == "open_accounts":
+            planned.append(("load", dict.fromkeys(map(account_key, range(ACCOUNTS)), b"1000")))
+        elif kind in ("audit", "transfer"):
+            planned.append((kind, *map(account_key, chance.sample(range(ACCOUNTS), 3 if kind == "audit" else 2))))
         else:
             planned.append(("read", key) if kind == "read" else (kind, key, random_value(chance)))
     return planned

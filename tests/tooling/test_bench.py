@@ -3,7 +3,7 @@
 import pytest
 
 from tests.bench import __main__ as bench
-from tests.bench.figures import Effort, comparison
+from tests.bench.figures import Effort, comparison, lease_comparison
 from tests.worlds.documents import ROOT
 
 
@@ -23,6 +23,11 @@ def test_stores_alternate_and_are_compared_within_each_round():
     turns = Effort().turns(lambda _: next(figures), ["ours", "theirs"])
     assert turns == [[1000, 3000, 12_345], [2000, 1000, 12_345]]
     assert comparison("calls", ["peer"], {"get": turns}).endswith("| get | 3,000 | 2,000 | 1.0 (0.50 to 3.0) |")
+
+
+def test_both_settings_of_leases_are_compared_with_the_peer_in_one_direction():
+    text = lease_comparison("calls", "peer", {"get": [[10], [40], [20]]})
+    assert text.endswith("| get | 10 | 40 | 20 | 0.50 (0.50 to 0.50) | 2.0 (2.0 to 2.0) |")
 
 
 def test_a_section_that_fails_keeps_its_text_and_the_next_one_is_written(tmp_path, monkeypatch, capsys):

@@ -1,0 +1,71 @@
+"""Single calls with three replicas beside PostgreSQL, with and without read leases, for few and for many callers."""
+
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack
+from functools import partial
+
+from tests.bench.figures import Effort, lease_comparison
+from tests.bench.postgres import postgres_store
+from tests.bench.stores import networked
+from tests.bench.ycsb import YcsbContender, create_ranged
+from tests.bench.ycsb_workloads import ACCOUNTS, PAGE_ROWS
+
+RECORDS = 10_000
+CALLERS = (8, 32)
+READS = {
+    "get": ("C", "default", 4800),
+    f"{PAGE_ROWS} rows of a range keyspace": ("page", "ranged", 1600),
+    f"{PAGE_ROWS} rows of a hash keyspace": ("page", "default", 480),
+    "a transaction of three gets": ("audit", "default", 800),
+}
+WRITES = {
+    "YCSB B: 5% puts": ("B", "default", 3200),
+    "YCSB A: half puts": ("A", "default", 1600),
+    "put": ("update", "default", 1280),
+    "a transfer across shards": ("transfer", "default", 384),
+}
+"""The workload, our keyspace, and the calls of a turn. Reads run first, so that no flush falls into their turns."""
+APPLIED_AFTER_S = 0.3
+"""By then, followers and standbys have applied the writes of a turn."""
+
+
+def turn(title: str, callers: int, effort: Effort, side: tuple[YcsbContender, bool]) -> float:
+    """Return the calls per second of the servers' CPU time. `side`: a store, and whether it uses leases."""
+    contender, has_leases = side
+    workload, _, calls = (READS | WRITES)[title]
+    store = contender.store
+    store.set_read_leases(on=has_leases)
+    before_s, started = store.cpu_s(), time.monotonic()
+    calls = contender.run(workload, effort.scaled(calls), callers, writes_out=False)
+    if title in WRITES:
+        time.sleep(APPLIED_AFTER_S)
+    idle_s = contender.idle_share * (time.monotonic() - started)
+    return calls / (store.cpu_s() - before_s - idle_s)
+
+
+def postgres(effort: Effort) -> Iterator[str]:
+    records = effort.scaled(RECORDS)
+    yield f"""Four nodes with three replicas run beside PostgreSQL with two synchronous standbys, all with TLS and a
+        login. Blocking callers use {records:,} records of 1 KB, which start in files. A transfer reads and writes two
+        of {ACCOUNTS:,} accounts, and transactions are serializable. What idle servers use is subtracted, and the turns
+        are too short for most flushes and checkpoints."""
+    yield """Without [read leases](replication.md#read-leases), shardkv confirms each read with its followers.
+        PostgreSQL confirms no read, since it has no failover of its own."""
+    tables = {callers: {} for callers in CALLERS}
+    with networked() as ours, postgres_store(secure=True) as peer, ExitStack() as stack:
+        create_ranged(ours)
+        stores = {"default": ours, "ranged": ours, "PostgreSQL": peer}
+        contenders = {kind: YcsbContender(stack, kind, store, records, max(CALLERS)) for kind, store in stores.items()}
+        for kind in "default", "PostgreSQL":
+            contenders[kind].run("open_accounts", 1, 1)
+            contenders[kind].run("transfer", 2 * max(CALLERS), max(CALLERS))  # connects the nodes to each other
+        ours.admin.compact()
+        for contender in contenders.values():
+            contender.warm_up(records // 2)
+        for title, (_, keyspace, _) in (READS | WRITES).items():
+            sides = [(contenders[keyspace], False), (contenders[keyspace], True), (contenders["PostgreSQL"], False)]
+            for callers, rows in tables.items():
+                rows[title] = effort.turns(partial(turn, title, callers, effort), sides)
+    for callers, rows in tables.items():
+        yield lease_comparison(f"calls per second of server CPU time, {callers} callers", "PostgreSQL", rows)
