@@ -4,7 +4,8 @@
     service                          passes each request to one of the next files
     new_keyspaces                    holds the requests for an unknown keyspace until the topology is current
     forwarding, client_request       reads and writes, until each row is answered
-    combining, bulk_window           join the requests of several connections; limit bulk writes
+    combining                        joins the requests of several connections
+    bulk_writes, bulk_window         limit the bulk writes to each node
     scanner, ranges                  the pages of a scan; counts and deletes of ranges
     page_room                        memory for the pages that nodes send
     claims, snapshots, watching      the router's part in transactions, snapshots and watches

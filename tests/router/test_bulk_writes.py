@@ -46,7 +46,7 @@ async def test_other_writes_pass_and_bulk_callers_take_turns():
         assert 9 in callers(node)[3:5]
         assert [rows.keys[1] for rows in node.asked if rows.ctx == 7] == [b"a-%d" % number for number in range(8)]
         assert not any(each.answers[0].problems for each in sent)
-        await async_until(lambda: not world.forwarder._windows)
+        await async_until(lambda: not world.forwarder.bulk.windows)
 
 
 async def test_writes_that_wait_on_the_node_leave_the_window(monkeypatch):
@@ -64,7 +64,7 @@ async def test_a_write_that_was_never_sent_is_reported_as_not_applied():
         [late] = load(world, 7, 1, timeout_s=0.05)
         assert type(await late.error()) is Overloaded
         node.answer_held()
-        await async_until(lambda: not world.forwarder._windows)
+        await async_until(lambda: not world.forwarder.bulk.windows)
         assert len(node.asked) == 2
 
 

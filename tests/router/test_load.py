@@ -271,7 +271,7 @@ async def test_bulk_writes_for_a_frozen_node_end_after_one_timeout():
             connection.data_received(resp(b"SET", b"a", bytes(50_000)))
         while server.ready:
             server.process_ready()
-        (window,) = server.service._forwarder._windows.values()
+        (window,) = server.service._forwarder.bulk.windows.values()
         assert window.waiting
         deadlines = {request: pytest.approx(request.deadline, abs=0.001) for (request, _), _ in window.waiting}
         assert [(await reader.readline())[:1] for reader, _, _ in clients] == [b"-"] * 4
