@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from shardkv.errors import Overloaded
 from shardkv.metrics import MEMORY_STAGE
+from shardkv.platform.spill import SpillSpace
 from shardkv.transport.admission import overloaded
 from shardkv.transport.memory_budget import Allotment
 from shardkv.wire.frames import Request
@@ -31,7 +32,7 @@ PATIENT_REVIEWS = 6
 class ConnectionMemory:
     """The `AllotmentOwner` of a connection."""
 
-    __slots__ = ("_connection", "_server", "_unread", "arriving", "frames", "replies", "reply_pool")
+    __slots__ = ("_connection", "_server", "_unread", "arriving", "frames", "replies", "reply_pool", "spilled_bytes")
 
     def __init__(self, connection: ServerConnection, server: Server) -> None:
         self._connection = connection
@@ -43,6 +44,8 @@ class ConnectionMemory:
         """By request: that of its reply, until it is sent."""
         self.arriving: Allotment | None = None
         """That of the data which the peer is sending."""
+        self.spilled_bytes = 0
+        """Size of the open requests that a service keeps in files."""
         self._unread: Allotment | None = None
 
     def take_for_reply(self, request_id: int, size: int, *, is_on_its_way: bool = False) -> bool:
@@ -157,6 +160,12 @@ class ConnectionMemory:
         if allotment is self.arriving and arrived_bytes is None:
             return None
         return self._connection.read_bytes + (arrived_bytes or 0)
+
+    def spill(self, allotment: Allotment, space: SpillSpace) -> None:
+        if allotment is self.arriving:
+            self._connection.spill_arriving(allotment, space)
+        elif allotment is self._unread and self._connection.spill_unread(space):
+            allotment.release()
 
     def evict(self, slow_reviews: float) -> bool:
         connection = self._connection

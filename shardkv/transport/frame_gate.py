@@ -4,19 +4,24 @@ A frame without room stays in the socket for a moment. Any longer, it would hold
 its sender would take this process for dead. So it is then skipped, but keeps its place among those that wait. When its
 turn comes, it is refused with a request to send it again, for which room is kept.
 
-Invariant: a skipped frame has had no effect, and gets exactly one refusal.
+The frame of a slow sender is skipped into a `Spill`, and so is that of a router that would not send it again. Once it
+is complete, it waits for its turn, and is then read back.
+
+Invariant: a skipped frame has had no effect. It is read back, or gets exactly one refusal.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Hashable
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
-from shardkv.errors import Overloaded
+from shardkv.errors import Overloaded, StorageError
 from shardkv.limits import MIB
+from shardkv.platform.spill import Spill, SpillSpace
 from shardkv.transport.admission import overloaded
 from shardkv.transport.memory_budget import Allotment
 from shardkv.wire.frames import Call, Read, head_fields
@@ -26,6 +31,8 @@ from shardkv.wire.operations import work_of
 if TYPE_CHECKING:
     from shardkv.transport.frame_connection import FrameConnection
     from shardkv.transport.server import Server
+
+log = logging.getLogger(__name__)
 
 PAUSE_S = 0.25
 """Well below the 0.7 s of silence after which a client tries another process."""
@@ -47,6 +54,8 @@ class _WaitingFrame:
     mark: Hashable
     allotment: Allotment
     deadline: float | None
+    length: int
+    spill: Spill | None = None
 
 
 class FrameGate:
@@ -61,6 +70,11 @@ class FrameGate:
         self._pause_timer: asyncio.TimerHandle | None = None
         self.skipped: dict[_WaitingFrame, None] = {}
         self._invited: dict[_WaitingFrame, None] = {}
+        self._arriving: _WaitingFrame | None = None
+        """The last frame that got room."""
+        self._spilling: _WaitingFrame | None = None
+        self.deadlines: dict[int, float | None] = {}
+        """Those of the frames that were read back, until they are decoded."""
 
     def __call__(self, head: bytes, length: int) -> bool | None:
         frame = self.paused or self._frame_at(head, length)
@@ -69,9 +83,14 @@ class FrameGate:
         allotment, memory = frame.allotment, self._connection.memory
         if not allotment.on_turn and allotment.take(length):
             self._end_pause()
-            if frame.id in memory.frames:  # its connection is about to be closed for using an id twice
-                memory.frames[frame.id].release()
-            memory.frames[frame.id] = memory.arriving = allotment
+            self._register(frame)
+            memory.arriving, self._arriving = allotment, frame
+            return True
+        if self._is_old_router:
+            if self._pool.spill_space is not None and self._start_spill(frame, self._pool.spill_space):
+                return False
+            self._pool.resize(allotment, length)
+            self._register(frame)
             return True
         if not allotment.on_turn:
             self._pool.wait(allotment, length, self._connection, partial(self._on_turn, frame))
@@ -84,6 +103,17 @@ class FrameGate:
         self._skip(frame)
         return False
 
+    def _register(self, frame: _WaitingFrame) -> None:
+        frames = self._connection.memory.frames
+        if frame.id in frames:  # its connection is about to be closed for using an id twice
+            frames[frame.id].release()
+        frames[frame.id] = frame.allotment
+
+    @property
+    def _is_old_router(self) -> bool:
+        peer = self._connection.peer
+        return peer is not None and peer.role == "router" and not peer.resends and not peer.ordered
+
     @property
     def _is_client(self) -> bool:
         return self._connection.peer is not None and self._connection.peer.role == "client"
@@ -92,7 +122,9 @@ class FrameGate:
         """Return a frame with its allotment. None: it needs none, like all that goes first on a server."""
         connection = self._connection
         fields, rest = head_fields(head, 5)
-        if len(fields) < 5 or connection.has_priority or connection.peer is None or not connection.peer.may_be_put_off:
+        if len(fields) < 5 or connection.has_priority or connection.peer is None:
+            return None
+        if not connection.peer.may_be_put_off and not self._is_old_router:
             return None
         tag, request_id, _, _, deadline_ms = fields
         if tag == _READ_TAG and length <= FREE_READ_BYTES:
@@ -103,7 +135,7 @@ class FrameGate:
         mark = rest[:MARK_BYTES]
         allotment = self._invitation_for(mark) or Allotment(self._pool, connection.memory)
         allotment.owner = connection.memory
-        return _WaitingFrame(request_id or 0, mark, allotment, deadline)
+        return _WaitingFrame(request_id or 0, mark, allotment, deadline, length)
 
     def _invitation_for(self, mark: Hashable) -> Allotment | None:
         """A client may send a frame again on another connection, or on this one but joined with other rows."""
@@ -149,10 +181,53 @@ class FrameGate:
 
     def _refuse(self, frame: _WaitingFrame, refusal: Overloaded) -> None:
         del self.skipped[frame]
+        frame.spill = None
         self._connection.refuse_skipped(frame.id, refusal)
+
+    def spill_arriving(self, allotment: Allotment, space: SpillSpace) -> bool:
+        """Give up the room of the frame that is arriving. Returns whether it did: `on_skipped` must get all of it."""
+        frame, memory = self._arriving, self._connection.memory
+        if frame is None or memory.frames.get(frame.id) is not allotment or not self._start_spill(frame, space):
+            return False
+        memory.arriving = self._arriving = None
+        memory.frames.pop(frame.id).release()
+        return True
+
+    def _start_spill(self, frame: _WaitingFrame, space: SpillSpace) -> bool:
+        frame.spill = space.create(frame.length)
+        if frame.spill is not None:
+            self._spilling = frame
+        return frame.spill is not None
+
+    def on_skipped(self, piece: bytes | bytearray) -> None:
+        frame, connection = self._spilling, self._connection
+        if frame is None or frame.spill is None:
+            return
+        frame.spill.append(piece)
+        if len(frame.spill) == frame.length:
+            self._spilling = None
+            self.skipped[frame] = None
+            connection.note_frame_spilled()
+            self._pool.wait(frame.allotment, frame.length, connection, partial(self._read_back, frame, frame.spill))
+            connection.memory.refuse_before(frame.deadline, frame.allotment, partial(self._refuse, frame))
+
+    def _read_back(self, frame: _WaitingFrame, spill: Spill) -> None:
+        self._pool.end_wait(frame.allotment)
+        try:
+            body = bytes(spill)
+        except StorageError as error:
+            log.warning("spill_failed reason=%r", error.message)
+            self._refuse(frame, self._connection.memory.refusal())
+            return
+        del self.skipped[frame]
+        self._pool.resize(frame.allotment, frame.length)
+        self._register(frame)
+        self.deadlines[frame.id] = frame.deadline
+        self._connection.add_spilled(body)
 
     def close(self) -> None:
         for frame in filter(None, (self.paused, *self.skipped)):
             frame.allotment.release()
         self.skipped.clear()
+        self._spilling = None
         self._end_pause()

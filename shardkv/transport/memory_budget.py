@@ -6,11 +6,12 @@ for small calls and the cluster's own traffic, which never wait here, and for co
 A pool gives room of any size while it is below its limit, so the largest call can always proceed. Other calls wait in
 turns, and hold nothing meanwhile. When its turn comes, a call is *invited* to ask again.
 
-Memory that does not move must not block a pool. The oldest such allotments are *set aside*, and no longer count.
-Beyond that, peers that have all but stopped are disconnected while they keep others waiting, and writes that would wait
-for a stalled shard are refused.
+Memory that does not move must not block a pool. While calls wait, the data of slow peers is moved to a `Spill`. Of what
+remains, the oldest allotments are *set aside*, and no longer count. Beyond that, peers that have all but stopped are
+disconnected while they keep others waiting. An *ample* pool only sets aside: `Admission` limits it first.
 
-Invariant: a pool gives no room beyond its limit plus one call, and sets aside at most its limit, or one call.
+Invariant: a pool gives no room beyond its limit plus one call. Unless ample, it sets aside at most its limit, or one
+call.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from collections.abc import Callable, Hashable
 from math import inf
 from typing import Protocol
 
+from shardkv.platform.spill import SpillSpace
 from shardkv.transport.turns import Turns
 
 UNLIMITED_BYTES = 1 << 60
@@ -31,6 +33,9 @@ POLL_S = 0.01
 """Interval at which unread replies are measured while calls wait. No event reports that a peer has read them."""
 POLLS_PER_REVIEW = 50
 """It counts polls instead of time, since a pause of this process is not the fault of a peer."""
+POLLS_PER_SPILL = 5
+SPILL_DIVISOR = 40
+"""The same pace as SLOW_DIVISOR. It is judged much sooner, since a spill does not harm a peer."""
 SLOW_DIVISOR = 4
 """An allotment is slow if less than this fraction of it moved between two reviews: it would take over 2 s."""
 STEADY_BYTES = 16 * 1024
@@ -47,6 +52,9 @@ class AllotmentOwner(Protocol):
 
     def moved_bytes(self, allotment: Allotment) -> int | None:
         """Return a number that grows as its peer sends or reads this memory. None: it does not depend on the peer."""
+
+    def spill(self, allotment: Allotment, space: SpillSpace) -> None:
+        """Move the data that its peer is sending or reading to a file, if possible, and release the allotment."""
 
     def evict(self, slow_reviews: float) -> bool:
         """Disconnect its peer, if it has been slow for too long. Returns whether it did."""
@@ -103,6 +111,9 @@ class MemoryPool:
         """Number of waits so far that more memory would have shortened."""
         self.is_capped = False
         """Whether an option sets its limit, and not the size of the memory."""
+        self.is_ample = False
+        """Whether the process has the memory for all that its limits admit."""
+        self.spill_space: SpillSpace | None = None
         self.waiting: dict[Allotment, int] = {}
         """Each with the size that it needs."""
         self.unread: dict[AllotmentOwner, None] = {}
@@ -114,6 +125,8 @@ class MemoryPool:
         """Each with its size, and the time until which that is kept."""
         self._invited_bytes = 0
         self._polls = 0
+        self._moved_bytes: dict[Allotment, int | None] = {}
+        """As of the last `spill_slow`."""
         self._measured_at = -inf
         self._is_polling = self._is_inviting = False
 
@@ -136,6 +149,7 @@ class MemoryPool:
             self._holders[allotment] = None
         else:
             self._holders.pop(allotment, None)
+            self._moved_bytes.pop(allotment, None)
             allotment.moved_bytes, allotment.slow_reviews = None, 0
         self._update()
 
@@ -205,9 +219,22 @@ class MemoryPool:
         if not self.waiting:
             self._turns = Turns()  # without those whose wait has ended early
         self._polls += 1
+        if not self._polls % POLLS_PER_SPILL:
+            self.spill_slow()
         if not self._polls % POLLS_PER_REVIEW:
             self.review()
         self._update()
+
+    def spill_slow(self) -> None:
+        """Move the data of slow peers out of memory, if calls wait."""
+        if self.spill_space is None:
+            return
+        earlier = self._moved_bytes
+        self._moved_bytes = {each: each.owner.moved_bytes(each) for each in self._holders}
+        for allotment, now in [*self._moved_bytes.items()] if self.waiting else ():
+            before = earlier.get(allotment)
+            if before is not None and now is not None and abs(now - before) * SPILL_DIVISOR < allotment.size:
+                allotment.owner.spill(allotment, self.spill_space)
 
     def review(self) -> None:
         """Set slow allotments aside. If the rest of them fills half of the pool while others wait, evict some."""
@@ -226,19 +253,22 @@ class MemoryPool:
         for allotment in reversed(blocking):
             size, owner = allotment.size, allotment.owner
             is_harmful = 2 * blocking_bytes > self.limit and any(each.owner is not owner for each in self.waiting)
-            if is_harmful and owner.evict(allotment.slow_reviews):
+            if is_harmful and not self.is_ample and owner.evict(allotment.slow_reviews):
                 blocking_bytes -= size
         self._update()
 
     def may_stall(self, allotment: Allotment) -> bool:
         """Set an allotment aside that will not move for a while. False: it does not fit, and would be in the way."""
-        if not allotment.size or self._set_aside(allotment):
+        if not allotment.size or self._set_aside(allotment, is_forced=self.is_ample):
             self._update()
             return True
         return 2 * (self.used_bytes - self._aside_bytes) <= self.limit
 
-    def _set_aside(self, allotment: Allotment) -> bool:
-        if not allotment.is_aside and (not self._aside_bytes or self._aside_bytes + allotment.size <= self.limit):
+    def fits_aside(self, size: int) -> bool:
+        return not self._aside_bytes or self._aside_bytes + size <= self.limit
+
+    def _set_aside(self, allotment: Allotment, *, is_forced: bool = False) -> bool:
+        if not allotment.is_aside and (is_forced or self.fits_aside(allotment.size)):
             allotment.is_aside = True
             self._aside_bytes += allotment.size
         return allotment.is_aside

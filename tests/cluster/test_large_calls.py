@@ -6,6 +6,7 @@ import socket
 import ssl
 import subprocess
 import sys
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 
@@ -15,7 +16,7 @@ import redis
 from shardkv import AsyncClient, Client, ShardKVError
 from shardkv.limits import MIB
 from shardkv.wire.checks import PUT
-from shardkv.wire.frames import Read, Write
+from shardkv.wire.frames import HEADER_BYTES, Read, Write, decode_reply
 from tests.worlds.control_groups import ControlGroup
 from tests.worlds.echo_server import HELLO, frame
 from tests.worlds.ports import kept_port
@@ -138,14 +139,31 @@ def test_redis_readers(cluster):
 
 def test_peers_that_stall_do_not_stop_others(cluster):
     with ExitStack() as stack, cluster.client(direct=False) as db:
+        write = frame(Write(1, 0, 0, None, None, 0, PUT, [b"never"], [4 * FILM]))
         for _ in range(10):
             stack.enter_context(cluster.connect()).sendall(frame(Read(1, 0, 0, None, PICTURES)))
-            write = frame(Write(1, 0, 0, None, None, 0, PUT, [b"never"], [4 * FILM]))
             stack.enter_context(cluster.connect()).sendall(write[:-1])
         db.put("beside", FILM)
         assert len(db.get_many(PICTURES)) == len(PICTURES)
     log = (cluster.directory / "router-1.out").read_text()
-    assert "slow_peer_closed_for_memory" in log
+    assert "slow_peer_closed_for_memory" not in log
+
+
+def test_slow_readers_get_their_replies(cluster):
+    def read_slowly(_):
+        with cluster.connect() as peer, peer.makefile("rb") as replies:
+            peer.sendall(frame(Read(1, 0, 0, None, PICTURES[:10])))
+            size = int.from_bytes(replies.read(HEADER_BYTES))
+            started.append(peer)
+            body = bytearray()
+            while len(started) < CALLERS and len(body) < size / 2:
+                body += replies.read(20_000)
+                time.sleep(0.2)
+            assert len(started) == CALLERS, "some wait for the slow ones"
+            return decode_reply(body + replies.read(size - len(body))).values == [PICTURE] * 10
+
+    started = []
+    assert all(in_threads(read_slowly))
 
 
 async def test_routed_writers(cluster):

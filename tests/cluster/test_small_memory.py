@@ -148,6 +148,7 @@ def test_ten_times_the_memory_is_loaded_through_five_crashes(tmp_path):
         pytest.param({"shards": 512}, 40, 1000, 1000, id="shards"),
         pytest.param({"replicas": 3}, 180, MIB, 30, id="replicated-batches"),
         pytest.param({"shards": 1}, 192, 16 * MIB, 1, id="largest-values"),
+        pytest.param({"replicas": 3, "shards": 3}, 192, 16 * MIB, 1, id="replicated-largest-values"),
     ],
 )
 def test_other_loads_fit_too(tmp_path, shape, total_mib, value_bytes, batch_rows):

@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
+from shardkv.errors import DeadlineExceeded, Overloaded
 from shardkv.limits import MIB
 from shardkv.transport import memory_budget
 from shardkv.wire.checks import POP
@@ -10,26 +11,33 @@ from shardkv.wire.frames import route_of
 from shardkv.wire.messages import Op, Page, ScanRequest, raw
 from shardkv.wire.snapshot import CutPlan, CutShard, EndCut, InSnapshot, SnapshotName
 from shardkv.wire.transactions import OWNER_BYTES, Claimed, ClaimedRows, ClaimKind, ClaimRequest
-from shardkv_node.engine.write_admission import STALLED
+from shardkv_node.engine.write_admission import SLOWED, STALLED
 from shardkv_node.writes.claims.queue import Claim, Purpose
 from tests.node.world import ask, call, error_of, put, sent, serving, tag_in, without_room_for_replies
+from tests.worlds.spills import spill_space
 from tests.worlds.waiting import async_until
 
 LARGE = bytes(300_000)
 
 
-@pytest.mark.parametrize("obstacle", ["stalled shard", "lock"])
-async def test_writes_that_are_held_leave_room_for_others(tmp_path, monkeypatch, obstacle):
+@pytest.mark.parametrize(
+    ("obstacle", "has_disk"),
+    [("stalled shard", False), ("lock", False), ("stalled shard", True), ("slowed shard", True), ("lock", True)],
+)
+async def test_writes_that_are_held_leave_room_for_others(tmp_path, monkeypatch, obstacle, has_disk):
     monkeypatch.setattr(memory_budget, "POLLS_PER_REVIEW", 10**9)
     async with serving(tmp_path) as world, world.peer() as peer:
         server, committer = world.node._server, world.node._service._committer
         server.memory.resize(256 * MIB, MIB)
+        server.memory.requests.spill_space = spill_space(tmp_path) if has_disk else None
+        server.memory.requests.is_ample = False
+        world.node._budgets.on_memory = lambda _: None
         period = world.node._ownership.period_at(route_of(1, 1))
         lock = Claim(Purpose.RESERVATION, period.tablet, exclusive={b"held"}, owner=b"owner")
         if obstacle == "lock":
             await committer.claims.acquire(period, lock, 1)
         else:
-            committer.held_for_followers[period.tablet] = STALLED
+            committer.held_for_followers[period.tablet] = SLOWED if obstacle == "slowed shard" else STALLED
             monkeypatch.setattr(committer, "submit_at_once", committer.submit)
         held = []
         for _ in range(8):
@@ -37,12 +45,18 @@ async def test_writes_that_are_held_leave_room_for_others(tmp_path, monkeypatch,
             await sent(peer, put(b"small", shard=2))
         assert not server.memory.requests.is_short
         assert not error_of(await sent(peer, put(b"other", value=LARGE, shard=2)))
+        late = error_of(await sent(peer, replace(put(b"held", value=LARGE + b"late"), deadline_ms=100)))
+        assert isinstance(late, Overloaded | DeadlineExceeded)
         committer.held_for_followers.clear()
         if obstacle == "lock":
             committer.claims.release(lock)
         errors = [error_of(await each) for each in held]
         assert errors[:4] == [None] * 4
-        assert all(obstacle in error.message and error.detail["stalled"] for error in errors[4:])
+        assert (await sent(peer, replace(put(b"held", value=b""), kinds=POP))).values == [LARGE]
+        if has_disk:
+            assert not any(errors)
+        else:
+            assert all(obstacle in error.message and error.detail["stalled"] for error in errors[4:])
 
 
 async def test_a_pop_waits_for_room_for_its_value(tmp_path):

@@ -5,6 +5,7 @@ import json
 from contextlib import asynccontextmanager
 from functools import partial
 from itertools import count
+from unittest.mock import Mock
 
 import pytest
 
@@ -28,6 +29,7 @@ from shardkv_router.protocols.redis.server import RedisServer
 from shardkv_router.service import RouterService
 from tests.router.world import Caller, Node, hold, read, reply_ok, router_world, write
 from tests.worlds.echo_server import Raw, call
+from tests.worlds.spills import spill_space
 from tests.worlds.waiting import async_until
 
 LARGE = b"v" * 300_000
@@ -326,3 +328,45 @@ async def test_long_commands_arrive_side_by_side_in_a_busy_pool(command):
             assert b"ok" in (await reader.readline()).lower()
         assert [each.arrived_bytes for each in server.connections] == [len(command)] * 4
         taken.release()
+
+
+@pytest.mark.parametrize("ends", [False, True])
+@pytest.mark.parametrize(
+    "command", [resp(b"SET", b"a", LARGE), line(command="put", key="a", value=LARGE.decode())], ids=["redis", "json"]
+)
+async def test_a_slow_command_waits_in_a_file(tmp_path, command, ends):
+    async with routing(node := Node("node-1")) as (server, port):
+        pool = server.memory.requests
+        pool.spill_space = spill_space(tmp_path)
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+        writer.write(command[:200_000])
+        await async_until(lambda: sum(each.arrived_bytes or 0 for each in server.connections) == 200_000)
+        taken, waiting = (Allotment(pool, Mock(moved_bytes=lambda _: None)) for _ in range(2))
+        taken.take(pool.limit)
+        pool.wait(waiting, 1, "other", waiting.release)
+        await async_until(lambda: pool.used_bytes == taken.size)
+        assert sum(each.load().bytes for each in server.connections) < 1000
+        writer.write(command[200_000:])
+        if ends:
+            writer.write_eof()
+        await async_until(lambda: len(pool.waiting) == 2)
+        taken.release()
+        assert b"ok" in (await reader.readline()).lower()
+        assert node.asked[0].values == [LARGE]
+        writer.close()
+
+
+async def test_commands_for_a_silent_node_are_not_refused_for_memory(monkeypatch):
+    monkeypatch.setattr(ClientRequest, "may_stall", lambda _: False)
+    async with routing(node := Node("node-1"), limits=NARROW) as (server, port):
+        clients = await redis_clients(server, port, 4)
+        freeze(node)
+        for _, _, connection in clients:
+            connection.data_received(resp(b"SET", b"a", bytes(50_000)))
+        while server.ready:
+            server.process_ready()
+        bulk = server.service._forwarder.bulk
+        (window,) = bulk.windows.values()
+        for _ in range(100):
+            bulk.check(server.loop.time())
+        assert window.waiting

@@ -112,7 +112,12 @@ class BackupService:
     async def _describe(self, connection: ServerConnection, call: Call) -> wire.PinnedShard:
         return self._session(connection, Pins).describe(wire.BackupShard.decode(call.payload).shard)
 
+    def _count_piece(self, connection: ServerConnection, call: Call) -> None:
+        """Take a piece and its copy from the budget. It does not wait, since an operator's calls go first."""
+        connection.memory.count_reply(call.id, 2 * self._piece_bytes)
+
     async def _read(self, connection: ServerConnection, call: Call) -> wire.BackupPiece:
+        self._count_piece(connection, call)
         return await self._session(connection, Pins).read(wire.BackupRead.decode(call.payload), self._piece_bytes)
 
     async def _begin(self, connection: ServerConnection, call: Call) -> int:
@@ -123,6 +128,7 @@ class BackupService:
         return self._piece_bytes if await upload.begin() else 0
 
     async def _write(self, connection: ServerConnection, call: Call) -> None:
+        self._count_piece(connection, call)
         await self._session(connection, Upload).write(wire.RestoreWrite.decode(call.payload))
 
     async def _install(self, connection: ServerConnection, call: Call) -> None:

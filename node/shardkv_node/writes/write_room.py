@@ -1,17 +1,29 @@
 """`WriteRoom`: finds memory for the reply to a pop, and keeps writes that cannot proceed out of the memory of others.
 
+Some such writes are set aside in their pool. The values of further ones wait in a `Spill`, and return in order. Without
+room on the disk, those writes are refused.
+
 Invariant: a write that it delays or refuses has had no effect.
 """
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from math import inf
 
-from shardkv.errors import StorageError
+import msgspec
+
+from shardkv.errors import Overloaded, StorageError
+from shardkv.platform.spill import Spill
 from shardkv.transport.admission import overloaded
-from shardkv.transport.server_connection import ServerConnection
+from shardkv.transport.memory_budget import Allotment
+from shardkv.transport.server_connection import Incoming, ServerConnection
 from shardkv.wire.checks import POP
-from shardkv.wire.frames import Write
+from shardkv.wire.frames import Write, encode
 from shardkv.wire.transactions import is_commit
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.write_admission import SLOWED
@@ -22,15 +34,36 @@ from shardkv_node.writes.write_frames import is_shared
 
 POP_KINDS = (POP, bytes((POP,)))
 RETRY_AFTER_S = 0.5
+REVIEW_S = 0.02
+ANSWER_S = 0.1
+"""A spilled write is refused with this much time left, so that its outcome is known."""
+_SLOWED_SHARD = "a slowed shard"
+
+
+@dataclass(slots=True, eq=False)
+class _SpilledWrite:
+    connection: ServerConnection
+    frame: Write
+    deadline: float | None
+    allotment: Allotment
+    values: Spill
+    obstacle: str
 
 
 class WriteRoom:
-    """Its methods require frames whose rows have routes."""
+    """Its methods require frames whose rows have routes. `handle` gets the writes that return from a spill."""
 
-    def __init__(self, store: Store, ownership: Ownership, committer: Committer) -> None:
+    def __init__(
+        self, store: Store, ownership: Ownership, committer: Committer, handle: Callable[[list[Incoming]], None]
+    ) -> None:
         self._store = store
         self._ownership = ownership
         self._committer = committer
+        self._handle = handle
+        self._loop = asyncio.get_running_loop()
+        self._spilled: dict[_SpilledWrite, None] = {}
+        self._returning: Write | None = None
+        self._is_scheduled = False
 
     def reserve_pop(self, connection: ServerConnection, frame: Write, deadline: float | None) -> bool:
         """Take room for the present value of the key, as `reserve_reply` does."""
@@ -38,29 +71,93 @@ class WriteRoom:
         if (tablet := self._ownership.tablets.get((frame.routes or [0])[0])) is not None:
             with suppress(StorageError):  # the write meets it again, and may leave it to a healthy replica
                 size = self._store.value_bytes(tablet, frame.keys[0])
-        return connection.reserve_reply(frame, deadline, size)
+        return connection.reserve_reply(frame, deadline, size) and self.admits(connection, frame, deadline)
 
-    def check(self, connection: ServerConnection, frame: Write) -> None:
-        """Set the memory of a write aside if it has to wait. Raises Overloaded if too much waits already."""
+    def admits(self, connection: ServerConnection, frame: Write, deadline: float | None) -> bool:
+        """Keep a write that has to wait out of the way. False: it is spilled. Raises Overloaded."""
         if frame.id not in connection.memory.frames and frame.id not in connection.memory.replies:
-            return
+            return True
         obstacle = self._obstacle_of(connection, frame)
-        if obstacle and not connection.may_stall(frame.id) and connection.peer and connection.peer.may_be_put_off:
-            refusal = overloaded(f"Too many large writes already wait for {obstacle}.", retry_after_s=RETRY_AFTER_S)
-            refusal.detail["stalled"] = True
-            raise refusal
+        if not obstacle:
+            return True
+        is_next = frame is self._returning or not self._spilled
+        if is_next and connection.may_stall(frame.id):
+            return True
+        if self._spill(connection, frame, deadline, obstacle):
+            return False
+        may_refuse = obstacle != _SLOWED_SHARD and connection.peer is not None and connection.peer.may_be_put_off
+        if not connection.may_stall(frame.id) and may_refuse:
+            raise _refusal(obstacle)
+        return True
+
+    def _spill(self, connection: ServerConnection, frame: Write, deadline: float | None, obstacle: str) -> bool:
+        allotment = connection.memory.frames.get(frame.id)
+        if allotment is None or allotment.pool.spill_space is None or frame is self._returning:
+            return False
+        if 2 * sum(map(len, frame.values)) < allotment.size:  # most of it would stay
+            return False
+        if (values := allotment.pool.spill_space.store(encode(frame.values))) is None:
+            return False
+        frame.values = [b""] * len(frame.values)
+        allotment.release()
+        connection.memory.spilled_bytes += len(values)
+        self._spilled[_SpilledWrite(connection, frame, deadline, allotment, values, obstacle)] = None
+        self._schedule_review()
+        return True
+
+    def _schedule_review(self) -> None:
+        if self._spilled and not self._is_scheduled:
+            self._is_scheduled = True
+            self._loop.call_later(REVIEW_S, self._review)
+
+    def _review(self) -> None:
+        self._is_scheduled = False
+        for write in [*self._spilled]:
+            connection, allotment = write.connection, write.allotment
+            if not connection.is_open(write.frame.id) or self._loop.time() + ANSWER_S >= (write.deadline or inf):
+                self._remove(write)
+                connection.fail(write.frame.id, _refusal(write.obstacle))
+            elif not allotment.on_turn and self._may_return(write):
+                allotment.pool.wait(allotment, len(write.values), connection, partial(self._on_turn, write))
+        self._schedule_review()
+
+    def _may_return(self, write: _SpilledWrite) -> bool:
+        is_next = write is next(iter(self._spilled)) and write.allotment.pool.fits_aside(len(write.values))
+        return is_next or not self._obstacle_of(write.connection, write.frame)
+
+    def _on_turn(self, write: _SpilledWrite) -> None:
+        write.allotment.release()
+        if not self._may_return(write):
+            return
+        self._remove(write)
+        try:
+            write.frame.values = msgspec.msgpack.decode(bytes(write.values))
+        except StorageError as error:
+            write.connection.fail(write.frame.id, error)
+            return
+        write.allotment.pool.resize(write.allotment, len(write.values))
+        self._returning = write.frame
+        self._handle([(write.connection, write.frame, write.deadline)])
+        self._returning = None
+
+    def _remove(self, write: _SpilledWrite) -> None:
+        del self._spilled[write]
+        write.connection.memory.spilled_bytes -= len(write.values)
 
     def _obstacle_of(self, connection: ServerConnection, frame: Write) -> str:
-        """Return what a write would wait for, or "". Writes to a shard that is only slowed keep moving."""
-        stalled = {tablet for tablet, reason in self._committer.held_tablets().items() if reason != SLOWED}
+        """Return what a write would wait for, or ""."""
+        held = self._committer.held_tablets()
         queues = self._committer.claims.queues
-        if not stalled and not queues:
+        if not held and not queues:
             return ""
         tablets = {self._ownership.tablets.get(route, 0) for route in {*(frame.routes or ())}}
+        reasons = {held.get(tablet) for tablet in tablets}
         if is_shared(connection, frame):  # its rows wait long only if all do
-            return "a stalled shard" if tablets <= stalled else ""
-        if tablets & stalled:
+            return "" if None in reasons else _SLOWED_SHARD if SLOWED in reasons else "a stalled shard"
+        if reasons - {None, SLOWED}:
             return "a stalled shard"
+        if SLOWED in reasons:
+            return _SLOWED_SHARD
         if is_commit(frame):  # the claims may be its own
             return ""
         keys = {*frame.keys}
@@ -68,3 +165,9 @@ class WriteRoom:
             if any(map(Claim(Purpose.WRITE, tablet, exclusive=keys).clash, queues[tablet].obstacles_to_writes())):
                 return "the lock of a transaction"
         return ""
+
+
+def _refusal(obstacle: str) -> Overloaded:
+    refusal = overloaded(f"Too many large writes already wait for {obstacle}.", retry_after_s=RETRY_AFTER_S)
+    refusal.detail["stalled"] = True
+    return refusal

@@ -1,14 +1,17 @@
 """Large frames and replies wait for room, and keep nothing else waiting."""
 
 import asyncio
+import random
 import socket
 from contextlib import asynccontextmanager
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import astuple
 
 from shardkv.limits import MIB, Limits
+from shardkv.sizing import request_bytes
 from shardkv.transport import frame_gate, memory_budget
 from shardkv.transport.memory_budget import Allotment, MemoryPool
 from shardkv.transport.server import Server
@@ -18,6 +21,7 @@ from shardkv.wire.frames import LARGE_BYTES, FrameDecoder, Read, Values, Write, 
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Op
 from tests.worlds.echo_server import HELLO, SERVER, Raw, call, frame, read
+from tests.worlds.spills import spill_space
 from tests.worlds.waiting import async_until
 
 POOL_BYTES = MIB
@@ -28,11 +32,13 @@ class Holding:
 
     def __init__(self):
         self.writes = []
+        self.requests = []
         self.built = 0
 
     def handle(self, batch):
         for connection, request, deadline in batch:
             if not isinstance(request, Read):
+                self.requests.append((request, deadline))
                 self.writes.append(partial(connection.answer, Written(request.id, 0)))
             elif connection.reserve_reply(request, deadline, size := int(request.keys[0])):
                 self.built += 1
@@ -75,8 +81,11 @@ def test_a_decoder_skips_and_delays_frames_however_they_arrive(piece_bytes):
     decoder = FrameDecoder(MIB, lambda head, _: verdicts[head_fields(head, 2)[0][1]].pop(0))
     data = frame(*requests)
     pieces = [data[at : at + piece_bytes] for at in range(0, len(data), piece_bytes)]
+    skipped = []
+    decoder.on_skipped = skipped.append
     assert [body for piece in [*pieces, b"", b""] for body in decoder.feed(piece)] == [*map(encode, requests[1:])]
     assert not decoder.held_bytes
+    assert b"".join(skipped) == encode(requests[0])
 
 
 async def test_a_frame_without_room_keeps_its_turn_and_delays_nothing_behind_it(monkeypatch):
@@ -136,7 +145,7 @@ async def test_a_large_reply_is_built_only_when_the_last_one_was_read():
 
 
 @pytest.mark.parametrize("kind", ["reader", "sender"])
-async def test_one_slow_peer_is_set_aside_and_the_next_makes_way(kind, monkeypatch):
+async def test_without_a_disk_one_slow_peer_is_set_aside_and_the_next_makes_way(kind, monkeypatch):
     monkeypatch.setattr(frame_gate, "PAUSE_S", 60)
     data = frame(read(1, b"16000000")) if kind == "reader" else frame(put(b"a"))[:1000]
     async with serving(3) as (server, *peers):
@@ -196,7 +205,7 @@ async def test_no_frame_of_a_router_that_does_not_resend_is_skipped():
         assert not server.memory.waiting
 
 
-async def test_steady_slow_senders_stay_connected(monkeypatch):
+async def test_without_a_disk_steady_slow_senders_stay_connected(monkeypatch):
     monkeypatch.setattr(frame_gate, "PAUSE_S", 60)
     async with serving(3) as (server, *peers):
         pool = server.memory.requests
@@ -236,3 +245,82 @@ async def test_waits_are_a_shortage_only_if_more_memory_would_help(budget_bytes,
     for caller in range(50):
         pool.wait(Allotment(pool, None), MIB, caller, lambda: None)
     assert (server.meter.pressure() is not None) == is_short
+
+
+async def test_slow_senders_leave_their_room_to_others_and_finish(tmp_path, monkeypatch):
+    monkeypatch.setattr(frame_gate, "PAUSE_S", 60)
+    request = Write(1, 0, 0, None, None, 0, PUT, [b"slow"], [random.randbytes(POOL_BYTES)])
+    data = frame(request, call(Op.PING, request_id=2))
+    async with serving(4) as (server, other, *slow):
+        pool, writes = server.memory.requests, server.service.writes
+        pool.spill_space = spill_space(tmp_path)
+        for peer in slow:
+            peer.writer.write(data[:100_000])
+        await async_until(lambda: sum(bool(each.unfinished_bytes) for each in server.connections) == 3)
+        other.send(put(b"other"))
+        await async_until(lambda: writes)
+        for peer in slow:
+            peer.writer.write(data[100_000:])
+            assert (await peer.answer()).id == 2
+        for _ in range(4):
+            await async_until(lambda: len(writes) == 1)
+            writes.pop()()
+        assert server.service.requests[1:] == [(request, None)] * 3
+
+
+@pytest.mark.parametrize("is_closed", [False, True])
+async def test_slow_readers_leave_their_room_to_others_and_finish(tmp_path, is_closed):
+    async with serving(3) as (server, other, *slow):
+        server.memory.replies.spill_space = spill_space(tmp_path)
+        transports = {each: each._transport for each in server.connections}
+        for transport in transports.values():
+            transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 100_000)
+        for peer in slow:
+            peer.send(read(1, b"3000000"), read(2, b"7"))
+        await async_until(lambda: server.service.built == 4)
+        other.send(read(1, b"200000"))
+        assert (await other.reply()).values == [bytes(200_000)]
+        assert sum(each.load().bytes for each in server.connections) < 200_000
+        for connection in transports if is_closed else ():
+            connection.close()
+        for peer in slow:
+            assert {(await peer.reply()).values[0] for _ in range(2)} == {bytes(3_000_000), bytes(7)}
+        await async_until(lambda: all(each._transport is transports[each] for each in server.connections))
+        await async_until(lambda: len(server.connections) == (0 if is_closed else 3))
+        assert all(each.writable for each in server.connections)
+
+
+async def test_the_frames_of_an_old_router_wait_in_files_and_keep_their_deadlines(tmp_path):
+    async with serving(1) as (server, router):
+        server.memory.requests.spill_space = spill_space(tmp_path)
+        router.writer.close()
+        await router.connect(call(Op.HELLO, astuple(Identity("router", "old").hello())[:18], request_id=0))
+        second = put(b"b", request_id=2, ms=60_000)
+        router.send(put(b"a"), second, call(Op.PING, request_id=3))
+        assert (await router.answer()).id == 3
+        latest = server.loop.time() + 60
+        router.send(put(b"late", 50_000, request_id=4, ms=50))
+        assert (await router.refusal()).id == 4
+        await async_until(lambda: len(server.service.writes) == 1)
+        server.service.writes.pop()()
+        await async_until(lambda: server.service.writes)
+        request, deadline = server.service.requests[1]
+        assert request == second
+        assert deadline <= latest
+
+
+@pytest.mark.parametrize(
+    ("role", "memory_mib", "is_ample"), [("node", 4096, True), ("router", 2112, True), ("node", 768, False)]
+)
+async def test_with_ample_memory_nobody_is_disconnected_or_refused(role, memory_mib, is_ample):
+    server = Server(Holding(), me=lambda: SERVER)
+    server.limit_memory(request_bytes(memory_mib * MIB, role), request_copies=3)
+    pool, stalled = server.memory.requests, Mock(moved_bytes=lambda _: 0)
+    allotments = [Allotment(pool, stalled) for _ in range(16)]
+    for allotment in allotments:
+        pool.resize(allotment, 16 * MIB)
+    pool.wait(Allotment(pool, None), MIB, "other", lambda: None)
+    for _ in range(10):
+        pool.review()
+    assert stalled.evict.called != is_ample
+    assert all(map(pool.may_stall, allotments)) == is_ample
