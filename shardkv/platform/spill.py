@@ -1,4 +1,4 @@
-"""`Spill`: large data that waits in a temporary file, because its process is short of memory.
+"""`SpillFile`: large data that waits in a temporary file, because its process is short of memory.
 
 The file has no name and is never synced, so it ends with its last reference or with the process. Most spills never
 leave the page cache, which the system can reclaim.
@@ -42,7 +42,7 @@ class SpillSpace:
         """The expected size of each spill, by its descriptor."""
         self._paused_until = 0.0
 
-    def create(self, size: int) -> Spill | None:
+    def create(self, size: int) -> SpillFile | None:
         """Return an empty spill for about `size` bytes. None: there is no room."""
         total_bytes = sum(self._sizes.values()) + size
         is_full = total_bytes > SPACE_BYTES_MAX or len(self._sizes) >= FILES_MAX
@@ -57,11 +57,11 @@ class SpillSpace:
             self.note_failure(error)
             return None
         self._sizes[descriptor] = size
-        spill = Spill(self, descriptor)
+        spill = SpillFile(self, descriptor)
         weakref.finalize(spill, self._close, descriptor)
         return spill
 
-    def store(self, *parts: bytes | memoryview) -> Spill | None:
+    def store(self, *parts: bytes | memoryview) -> SpillFile | None:
         """Return a spill with this data. None: there is no room."""
         spill = self.create(sum(map(len, parts)))
         if spill is not None:
@@ -79,7 +79,7 @@ class SpillSpace:
             os.close(descriptor)
 
 
-class Spill:
+class SpillFile:
     """Read it whole with `bytes`, or with `pieces`. Once it is complete, any thread may read it."""
 
     def __init__(self, space: SpillSpace, descriptor: int) -> None:

@@ -4,7 +4,7 @@ A frame without room stays in the socket for a moment. Any longer, it would hold
 its sender would take this process for dead. So it is then skipped, but keeps its place among those that wait. When its
 turn comes, it is refused with a request to send it again, for which room is kept.
 
-The frame of a slow sender is skipped into a `Spill`, and so is that of a router that would not send it again. Once it
+The frame of a slow sender is skipped into a file, and so is that of a router that would not send it again. Once it
 is complete, it waits for its turn, and is then read back.
 
 Invariant: a skipped frame has had no effect. It is read back, or gets exactly one refusal.
@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 
 from shardkv.errors import Overloaded, StorageError
 from shardkv.limits import MIB
-from shardkv.platform.spill import Spill, SpillSpace
+from shardkv.platform.spill import SpillFile, SpillSpace
 from shardkv.transport.admission import overloaded
 from shardkv.transport.memory_budget import Allotment
 from shardkv.wire.frames import Call, Read, head_fields
@@ -55,7 +55,7 @@ class _WaitingFrame:
     allotment: Allotment
     deadline: float | None
     length: int
-    spill: Spill | None = None
+    spill: SpillFile | None = None
 
 
 class FrameGate:
@@ -211,7 +211,7 @@ class FrameGate:
             self._pool.wait(frame.allotment, frame.length, connection, partial(self._read_back, frame, frame.spill))
             connection.memory.refuse_before(frame.deadline, frame.allotment, partial(self._refuse, frame))
 
-    def _read_back(self, frame: _WaitingFrame, spill: Spill) -> None:
+    def _read_back(self, frame: _WaitingFrame, spill: SpillFile) -> None:
         self._pool.end_wait(frame.allotment)
         try:
             body = bytes(spill)

@@ -6,7 +6,7 @@ for small calls and the cluster's own traffic, which never wait here, and for co
 A pool gives room of any size while it is below its limit, so the largest call can always proceed. Other calls wait in
 turns, and hold nothing meanwhile. When its turn comes, a call is *invited* to ask again.
 
-Memory that does not move must not block a pool. While calls wait, the data of slow peers is moved to a `Spill`. Of what
+Memory that does not move must not block a pool. While calls wait, the data of slow peers is moved to a file. Of what
 remains, the oldest allotments are *set aside*, and no longer count. Beyond that, peers that have all but stopped are
 disconnected while they keep others waiting. An *ample* pool only sets aside: `Admission` limits it first.
 

@@ -1,4 +1,4 @@
-"""`ReplyQueue`: passes large replies to a transport piece by piece, so that the rest can still be moved to a `Spill`.
+"""`ReplyQueue`: passes large replies to a transport piece by piece, so that the rest can still be moved to a file.
 
 A transport never gives data back. So on a server that is short of memory, a queue stands between it and its connection
 from a large reply until all is sent.

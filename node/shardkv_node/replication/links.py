@@ -20,7 +20,7 @@ import msgspec
 
 from shardkv.errors import InvalidArgument, ShardKVError, StorageError, UnknownOperation
 from shardkv.limits import MIB, Limits
-from shardkv.platform.spill import Spill
+from shardkv.platform.spill import SpillFile
 from shardkv.topology.documents import NodeDocument
 from shardkv.transport.channel import Channel
 from shardkv.transport.server_connection import ServerConnection
@@ -157,7 +157,7 @@ class _PartialRequest:
     count: int
     data: BytesIO
     """The system gets one large buffer back when it is freed, but not many small ones."""
-    spill: Spill | None
+    spill: SpillFile | None
     """If it has one: the pieces after the first."""
 
 

@@ -11,7 +11,7 @@ from contextlib import suppress
 
 from shardkv.errors import InvalidArgument
 from shardkv.limits import MIB
-from shardkv.platform.spill import Spill, SpillSpace
+from shardkv.platform.spill import SpillFile, SpillSpace
 from shardkv.sizing import followed_bytes
 from shardkv_node.replication.core.messages import Replicate
 from shardkv_node.replication.log.records import COPIED_ROWS_BYTES_MAX, Group, Record, hollow_of
@@ -25,13 +25,13 @@ class SpilledGroups:
         self._space = space
         self._recovered_bytes = 0
 
-    def spill_for(self, size: int, primaries: int) -> Spill | None:
+    def spill_for(self, size: int, primaries: int) -> SpillFile | None:
         """Return a spill for a request that starts to arrive, if it exceeds the share of its primary."""
         if size <= MIB or size * max(1, primaries) <= followed_bytes(self.memory_bytes):
             return None
         return self._space.create(size)
 
-    def decode(self, first: bytes, middle: Spill, last: bytes) -> Replicate:
+    def decode(self, first: bytes, middle: SpillFile, last: bytes) -> Replicate:
         """Decode a request from its pieces. Raises InvalidArgument and StorageError."""
         hollow = hollow_of(first, middle)
         if hollow is not None and len(middle) > COPIED_ROWS_BYTES_MAX:  # as from `encode_around_rows`

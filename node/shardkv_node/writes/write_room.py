@@ -1,6 +1,6 @@
 """`WriteRoom`: finds memory for the reply to a pop, and keeps writes that cannot proceed out of the memory of others.
 
-Some such writes are set aside in their pool. The values of further ones wait in a `Spill`, and return in order. Without
+Some such writes are set aside in their pool. The values of further ones wait in a file, and return in order. Without
 room on the disk, those writes are refused.
 
 Invariant: a write that it delays or refuses has had no effect.
@@ -18,7 +18,7 @@ from math import inf
 import msgspec
 
 from shardkv.errors import Overloaded, StorageError
-from shardkv.platform.spill import Spill
+from shardkv.platform.spill import SpillFile
 from shardkv.transport.admission import overloaded
 from shardkv.transport.memory_budget import Allotment
 from shardkv.transport.server_connection import Incoming, ServerConnection
@@ -46,7 +46,7 @@ class _SpilledWrite:
     frame: Write
     deadline: float | None
     allotment: Allotment
-    values: Spill
+    values: SpillFile
     obstacle: str
 
 

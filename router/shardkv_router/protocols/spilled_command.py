@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from shardkv.platform.spill import Spill
+from shardkv.platform.spill import SpillFile
 
 
 class SpilledCommand:
     """`missing_bytes`: at least this much of it is still to come. None: unknown."""
 
-    def __init__(self, spill: Spill, missing_bytes: int | None) -> None:
+    def __init__(self, spill: SpillFile, missing_bytes: int | None) -> None:
         self.spill = spill
         self.added_bytes = 0
         self.may_be_complete = False

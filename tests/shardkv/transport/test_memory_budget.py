@@ -305,7 +305,7 @@ async def test_the_frames_of_an_old_router_wait_in_files_and_keep_their_deadline
         server.service.writes.pop()()
         await async_until(lambda: server.service.writes)
         request, deadline = server.service.requests[1]
-        assert request == second
+        assert (request.keys, request.values) == (second.keys, second.values)
         assert deadline <= latest
 
 

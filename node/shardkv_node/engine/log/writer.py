@@ -93,7 +93,7 @@ def join_payloads(payloads: Sequence[bytes]) -> list[bytes]:
 
 
 class StoredBytes(Protocol):
-    """Data in a file, such as a `Spill`. Reading it raises StorageError."""
+    """Data in a file, such as a `SpillFile`. Reading it raises StorageError."""
 
     def __len__(self) -> int: ...
     def __bytes__(self) -> bytes: ...
