@@ -33,6 +33,7 @@ from shardkv.control.status.repairs import Repair
 from shardkv.control.status.status import Compaction, Job, Keyspace, Node, Process, Settings, Shard, SiteStatus, Status
 from shardkv.control.status.zone_status import Zone, ZoneSurvival
 from shardkv.metrics import Latency, Pressure, SlowRequest, SlowRequests
+from shardkv.standby.results import Promotion
 from shardkv.topology.documents import PlannedMove
 from shardkv.topology.remedies import Advice, Step, advice_of
 from shardkv.topology.users import Grant
@@ -60,6 +61,7 @@ __all__ = [
     "PlannedMove",
     "Pressure",
     "Process",
+    "Promotion",
     "RecordedRange",
     "Recovered",
     "Repair",

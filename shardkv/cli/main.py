@@ -47,6 +47,7 @@ COMMANDS = {
     "import": ("shardkv.cli.data.importing.command:import_command", "Import Parquet, JSON, CSV or TSV files."),
     "export": ("shardkv.cli.data.export:export", "Export a keyspace as JSON lines or Parquet."),
     "backup": ("shardkv.cli.admin.backup:backup", "Create, verify and restore backups."),
+    "standby": ("shardkv.cli.admin.standby:standby", "Keep a second site ready, and switch to it."),
     "shell": ("shardkv.cli.data.shell:shell", "Start an interactive shell with history and completion."),
     "bench": ("shardkv.cli.data.bench:bench", "Measure throughput and latency of a workload."),
     "shard": ("shardkv.cli.admin.admin_commands:shard", "List, split, merge and move shards."),

@@ -13,6 +13,7 @@ from typing import Literal
 import msgspec
 
 from shardkv.errors import ReadOnly
+from shardkv.wire.messages import Lineage
 
 RoleState = Literal["writable", "frozen", "standby", "superseded"]
 WRITER_BYTES = 12
@@ -43,6 +44,8 @@ class RoleDocument(msgspec.Struct, frozen=True, omit_defaults=True):
     ancestors: list[str] = []
     """The clusters whose place it has taken, also indirectly."""
     is_rehearsal: bool = False
+    was_source: bool = False
+    """Whether programs may know its id from a time before it became a standby."""
 
     @property
     def is_writable(self) -> bool:
@@ -51,6 +54,15 @@ class RoleDocument(msgspec.Struct, frozen=True, omit_defaults=True):
     @property
     def is_standby(self) -> bool:
         return self.state == "standby"
+
+    @property
+    def lineage(self) -> Lineage | None:
+        term = self.term_min if self.ancestors else 0
+        return (
+            Lineage(self.is_writable, self.is_rehearsal, self.was_source, self.ancestors, term)
+            if self.changes
+            else None
+        )
 
     def refusal(self, what: str = "writes") -> ReadOnly:
         """Return the error for something that only a writable cluster does."""

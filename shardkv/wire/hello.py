@@ -32,7 +32,7 @@ import msgspec
 
 from shardkv.errors import AuthError, ClusterMismatch, RemoteProtocolError, UnavailableError, VersionMismatch
 from shardkv.wire.features import DROPS, FEATURES, SIZES, STANDBY
-from shardkv.wire.messages import MAGIC, PROTOCOL_VERSION, Hello, Login, Op
+from shardkv.wire.messages import MAGIC, PROTOCOL_VERSION, Hello, Lineage, Login, Op
 
 if TYPE_CHECKING:
     from shardkv.platform.secret_file import SecretFile
@@ -86,6 +86,7 @@ class Identity:
     has_other_routers: bool = field(default=False, compare=False)
     is_hurried: bool = field(default=False, compare=False)
     """Both as in `Hello`."""
+    lineage: Lineage | None = field(default=None, compare=False)
     bond: Any = field(default=None, repr=False, compare=False)
     """A client's `ClusterBond`, which the transports ask about each router."""
 
@@ -101,6 +102,7 @@ class Identity:
         fields.setdefault("has_other_routers", self.has_other_routers)
         fields.setdefault("is_hurried", self.is_hurried)
         fields.setdefault("resends", self.role == "router")
+        fields.setdefault("lineage", self.lineage)
         return Hello(MAGIC, PROTOCOL_VERSION, self.role, self.name, self.cluster_id, self.incarnation, **fields)
 
 

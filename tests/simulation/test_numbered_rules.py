@@ -1,4 +1,4 @@
-"""Each rule of TRANSACTIONS.md and REPLICATION.md is removed by some test. test_watch_rules.py covers WATCH.md."""
+"""Each rule of the documents below is removed by some test. test_watch_rules.py covers WATCH.md."""
 
 import re
 from pathlib import Path
@@ -11,7 +11,12 @@ from tests.simulation.removals import REMOVALS
 
 
 @pytest.mark.parametrize(
-    ("document", "letters"), [("transactions/TRANSACTIONS.md", "T"), ("replication/REPLICATION.md", "PSL")]
+    ("document", "letters"),
+    [
+        ("transactions/TRANSACTIONS.md", "T"),
+        ("replication/REPLICATION.md", "PSL"),
+        ("../../shardkv/standby/STANDBY.md", "Y"),
+    ],
 )
 def test_the_documented_rules_are_the_removed_ones(document, letters):
     text = (Path(shardkv_node.__file__).parent / document).read_text()

@@ -20,6 +20,7 @@ DOCUMENTS = [
     ROOT / "shardkv/control/planning/PLACEMENT.md",
     ROOT / "shardkv/metadata/ETCD.md",
     ROOT / "shardkv/backup/BACKUP.md",
+    ROOT / "shardkv/standby/STANDBY.md",
     ROOT / "node/shardkv_node/DATA_DIRECTORY.md",
     ROOT / "shardkv/tables/TABLES.md",
     *sorted((ROOT / "node/shardkv_node").glob("*/*.md")),

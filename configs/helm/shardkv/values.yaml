@@ -73,6 +73,8 @@ backup:
   keep: 14
   # Also store all changes, so that any moment can be restored. A claim must then allow two pods: ReadWriteMany.
   follow: false
+  # The time between two moments of `follow`, such as 1s for a standby. If empty, it is 10s.
+  every: ""
   # Read all backups after each new one, so that the next one replaces damaged and archived files.
   verify: true
   # A job is stopped after this long. The next one continues with the files that have arrived.
@@ -87,4 +89,14 @@ backup:
   # A Secret with variables such as AWS_ACCESS_KEY_ID.
   envSecretName: ""
   # A PersistentVolumeClaim to mount at /backups, for a location below that directory.
+  claimName: ""
+
+# Runs `shardkv standby run`, which waits until the cluster is a standby. See docs/standby.md.
+standby:
+  # The `backup.location` of the other site. If empty, it does not run.
+  location: ""
+  # As under `backup`, for that location.
+  keySecretName: ""
+  serviceAccountName: ""
+  envSecretName: ""
   claimName: ""

@@ -9,6 +9,7 @@ can be restored. ../location/changes_format.py has the format.
     drops          joins the drops of single shards into those of a mark
     series_upkeep  starts, resumes and checks series, and takes their backups
     confirming     tells the nodes which changes are stored, and ends holds
+    successor      makes the cluster read-only once its standby is promoted
     history        lists and frees the history that the nodes keep for watches
 
 Invariant: the objects up to a mark have the last change of each key before it, and a mark never divides a

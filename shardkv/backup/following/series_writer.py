@@ -22,6 +22,7 @@ from shardkv.backup.location.changes_format import (
     ChangesHeader,
     Identity,
     Mark,
+    MarkedRole,
     ShardDrop,
     Stored,
     Versions,
@@ -34,12 +35,14 @@ from shardkv.backup.location.objects import Objects
 from shardkv.client.core.scan import encode_cursor
 from shardkv.client.core.watch_cursor import WatchCursor, decode_watch_cursor
 from shardkv.control.commands.losses import losses_of
+from shardkv.control.planning.placement import outdated_processes
 from shardkv.control.state.drops import dropped_keys, unfinished_drops
 from shardkv.errors import ShardKVError, ShardUnavailable, StorageError
 from shardkv.limits import MIB
 from shardkv.topology.tokens import TOKEN_OF
 from shardkv.topology.view import Topology
 from shardkv.wire import watch as wire
+from shardkv.wire.features import STANDBY
 
 if TYPE_CHECKING:
     from shardkv.client.blocking.client import Client
@@ -67,10 +70,21 @@ class WriterContext:
     timeout_s: float
     tag: bytes
     """See `tag_of`."""
+    chosen: frozenset[str] | None = None
 
     @property
     def keep_ms(self) -> int:
         return round(1000 * self.keep_s)
+
+    def role_in(self, topology: Topology) -> MarkedRole:
+        role = topology.role
+        return MarkedRole(
+            role.changes,
+            role.ancestors,
+            follows=role.peer if role.is_standby else "",
+            tag=b"" if outdated_processes(topology, STANDBY) else self.tag,
+            chosen=None if self.chosen is None else sorted(self.chosen),
+        )
 
 
 def cluster_id_of(topology: Topology) -> str:
@@ -220,6 +234,7 @@ class SeriesWriter:
             backup=backup,
             first=self.last.number + 1,
             term=cut.term,
+            role=self._context.role_in(cut.topology),
             keyspaces={self.keyspace: cut.versions(self.keyspace)},
             existing=cut.existing,
             losses=losses_of(cut.topology, self.keyspace),

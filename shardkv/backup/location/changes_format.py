@@ -211,6 +211,19 @@ class Drop(msgspec.Struct, frozen=True):
         return self.is_after(0, (self.versions.starts[0], None))
 
 
+class MarkedRole(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What a standby must know of the cluster and its `follow`. The first two fields are from its `RoleDocument`."""
+
+    changes: int = 0
+    ancestors: list[str] = []
+    follows: str = ""
+    """If it is a standby itself: the id of its source."""
+    tag: bytes = b""
+    """Tells the location from its copies. Empty: some nodes are too old to become read-only."""
+    chosen: list[str] | None = None
+    """The keyspaces that are followed. None: all."""
+
+
 class Mark(msgspec.Struct, frozen=True):
     backup: Annotated[str, msgspec.Meta(pattern=rf"\A{ID}\Z")]
     """The newest backup of its keyspaces that was complete before the cut."""
@@ -233,6 +246,8 @@ class Mark(msgspec.Struct, frozen=True):
     """All users, the settings, and the keyspaces that are caches, by their keys in the metadata store."""
     documents_in: str = ""
     """Instead, if they are unchanged: the object whose mark has them. `prune` keeps it: its `backup` is the same."""
+    role: MarkedRole | None = None
+    """As of before the cut. None: before format 3."""
 
 
 class ChangesHeader(msgspec.Struct, frozen=True):

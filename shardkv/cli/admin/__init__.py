@@ -7,6 +7,7 @@
     admin_commands                 `keyspace`, `shard` and `job`
     keyspace_sizes                 their options and output for the maximum size of a keyspace
     backup, restore                `backup`
+    standby                        `standby`
     users, host, meta, monitoring  `user`, `host`, `meta`, `web` and `cluster slow`
     renewal                        the commands that replace the secret and certificates
 

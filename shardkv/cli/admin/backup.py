@@ -76,6 +76,8 @@ wait_option = click.option(
 class BackupProgress(ByteProgress):
     """A bar on a terminal, and otherwise a line now and then. Retries are printed in both cases."""
 
+    VERB = "stored"
+
     def __init__(self, *, quiet: bool, has_bar: bool) -> None:
         super().__init__("Starting", quiet=quiet, visible=has_bar)
         self.warnings: set[str] = set()
@@ -105,15 +107,15 @@ class BackupProgress(ByteProgress):
         if progress.problem:
             if not self._is_behind or time.monotonic() >= self._problem_at:
                 self._problem_at = time.monotonic() + LINE_INTERVAL_S
-                self.print(f"Warning: changes are not being stored. Retrying: {progress.problem}")
+                self.print(f"Warning: changes are not being {self.VERB}. Retrying: {progress.problem}")
             self._is_behind = True
             return
-        text = f"Stored the changes up to {format_time(progress.stored_ms)}."
+        text = f"{self.VERB.capitalize()} the changes up to {format_time(progress.stored_ms)}."
         self.update(0, text, description="Following", total=None)
         if self._is_behind or (self._is_behind is None and not self._quiet):
             self.print(text)
         self._is_behind = False
-        show({"stored_ms": progress.stored_ms})
+        show({f"{self.VERB}_ms": progress.stored_ms})
 
     def _show(self, progress: Progress) -> None:
         label, done, total = progress.phase.capitalize(), progress.done, progress.total

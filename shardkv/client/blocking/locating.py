@@ -88,7 +88,9 @@ def _target(locator: Locator) -> Target:
         # Another machine may keep the file elsewhere, and then names it in its variable.
         ca_file = locator.ca_file if os.path.exists(locator.ca_file) else None
         target = to_target(f"shardkvs://{locator.addresses}", ca_file=ca_file)
-    return target.with_identity(**_inherited, bond=_bond(locator, target.me.bond))
+    bond = _bond(locator, target.me.bond)
+    bond.keeps_site = True  # as the command or export that the task belongs to
+    return target.with_identity(**_inherited, bond=bond)
 
 
 def _bond(locator: Locator, own: ClusterBond) -> ClusterBond:

@@ -14,6 +14,7 @@ from shardkv.client.core.endurance import Endurance
 from shardkv.client.core.inner_calls import check_inner_calls
 from shardkv.client.core.retries import Attempts, SessionPool
 from shardkv.client.core.scan import ScanPlan
+from shardkv.errors import ReadOnly
 from shardkv.transactions.inner_writes import RUNNING
 from shardkv.units import DEFAULT_TIMEOUT_S, to_timeout_s
 from shardkv.wire.messages import Page
@@ -118,7 +119,12 @@ class BlockingRunner:
         finally:
             if self._sessions is not None:
                 self._sessions.take_back(calls)
-        raise_failure(calls)
+        try:
+            raise_failure(calls)
+        except ReadOnly as error:
+            if error.detail.get("role") != "frozen":
+                self._transport.look_for_successor()
+            raise
 
     def _pages(self, plan: ScanPlan, timeout: float | None) -> Iterator[Page]:
         ahead = self._transport.ahead()

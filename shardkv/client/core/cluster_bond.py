@@ -5,6 +5,9 @@
     its folder                     if that is now the cluster of the folder
     its addresses                  if all addresses answer as that one cluster
 
+A client also accepts the standby that has taken the place of its cluster, and then never the earlier one, unless that
+takes over again (Y10 of shardkv/standby/STANDBY.md). Commands and `Admin` do so only for their first connection.
+
 Only the client compares, so this works with the servers of every release.
 
 Invariants: a refused router gets neither a login nor a request. All connections of a client share one bond, and new
@@ -14,16 +17,23 @@ requests use none that leads to a cluster in `left`.
 from __future__ import annotations
 
 import logging
+import time
+from collections.abc import Iterable
+from math import inf
 from typing import TYPE_CHECKING
 
-from shardkv.errors import ClusterMismatch, UnavailableError
+from shardkv.backoff import backoff_s
+from shardkv.errors import ClusterMismatch, RouterUnavailable, UnavailableError
 from shardkv.transport.address import Address, format_address
-from shardkv.wire.messages import Hello
+from shardkv.wire.messages import Hello, Lineage
 
 if TYPE_CHECKING:
     from shardkv.client.core.cluster_folder import ClusterFolder
 
 log = logging.getLogger("shardkv.client")
+
+UNRELATED = Lineage()
+SEARCH_PAUSE_MIN_S, SEARCH_PAUSE_MAX_S = 0.1, 5.0
 
 Answers = dict[Address, str | None]
 """For each address, the cluster that has answered there during one search for a router. None: no answer."""
@@ -41,6 +51,14 @@ class ClusterBond:
         self.left: set[str] = set()
         """The clusters that the client has used before. Their processes may still run."""
         self._warned: set[tuple[Address, str]] = set()
+        self.keeps_site = False
+        """Whether it must not even continue in a promoted standby."""
+        self.moved_at = -inf
+        """When it last continued in one, on the monotonic clock."""
+        self._lineage: Lineage | None = None
+        """That of its cluster. None: it has not connected yet."""
+        self._search_at = -inf
+        self._searches = 0
 
     def check(self, address: Address, hello: Hello, answers: Answers) -> None:
         """Add a router's hello to `answers`, and return if the client may log in there.
@@ -48,18 +66,28 @@ class ClusterBond:
         Raises UnavailableError if it should skip the address, and ClusterMismatch if no other is left to try.
         """
         where = format_address(*address)
+        is_first_answer = answers.get(address) is None
         found = answers[address] = hello.cluster_id
         if self.folder is not None:
             self.folder.check(where, hello, self.cluster_id)
-        if self.cluster_id in (None, found):
+        lineage = hello.lineage or UNRELATED
+        is_serving = lineage.is_writable and not lineage.is_rehearsal
+        if not is_serving and is_first_answer and len(answers) > 1:  # it is accepted in the next round
+            raise UnavailableError(f"{where} is read-only or a rehearsal, so the other addresses come first.")
+        if self._is_own(found, lineage) or self._is_successor(lineage):
             return
         if found is None:
             raise UnavailableError(f"{where} does not know its cluster yet.")
         clusters = set(answers.values())
-        if not self.stays and clusters == {found}:
+        is_replaced = found in (self._lineage or UNRELATED).ancestors
+        is_unrelated = is_serving and not is_replaced and self.cluster_id not in lineage.ancestors
+        if not self.stays and clusters == {found} and is_unrelated:
             return
         problem = f"{where} leads to cluster {found}, not to {self.cluster_id}."
-        if clusters.isdisjoint((None, self.cluster_id)):
+        if lineage.is_rehearsal:
+            problem = f"{where} leads to a rehearsal in cluster {found}."
+        # A standby may be promoted in a moment.
+        if clusters.isdisjoint((None, self.cluster_id)) and lineage.is_writable:
             raise ClusterMismatch(
                 problem,
                 hint="Check the addresses. If that cluster is the right one, start again, with its id if you pass one.",
@@ -73,6 +101,29 @@ class ClusterBond:
             self._warned.add((address, problem))
             log.warning("address_skipped address=%s reason=%r", format_address(*address), problem)
 
+    def _is_own(self, found: str | None, lineage: Lineage) -> bool:
+        """A former source has the id by which programs know their cluster, also while it rehearses."""
+        is_mistaken = lineage.is_rehearsal and lineage.was_source and not (self._lineage or UNRELATED).is_rehearsal
+        return self.cluster_id is None or (self.cluster_id == found and (self.keeps_site or not is_mistaken))
+
+    def _is_successor(self, lineage: Lineage) -> bool:
+        may_move = self._lineage is None or not self.keeps_site
+        is_later = lineage.term > (self._lineage or UNRELATED).term
+        return may_move and is_later and lineage.is_writable and self.cluster_id in lineage.ancestors
+
+    def look_for_successor(self) -> None:
+        """After ReadOnly, give up the connections, so that the next call tries all addresses. Not too often."""
+        now = time.monotonic()
+        if self.cluster_id is not None and not self.keeps_site and now >= self._search_at:
+            self._search_at = now + backoff_s(self._searches, initial_s=SEARCH_PAUSE_MIN_S, max_s=SEARCH_PAUSE_MAX_S)
+            self._searches += 1
+            self.left.add(self.cluster_id)
+
+    def check_repeats(self, requests: Iterable[object], started: float) -> None:
+        """Refuse a write that the former site may have applied. A standby gets its effect, but not its write id."""
+        if self.moved_at >= started and any(getattr(each, "again", False) for each in requests):
+            raise RouterUnavailable("The client has continued at another site during this call.")
+
     def enter(self, address: Address, hello: Hello, answers: Answers) -> None:
         """Take the cluster of a router that has accepted the login. Raises as `check` does.
 
@@ -82,10 +133,18 @@ class ClusterBond:
         if self.cluster_id is None:
             self.cluster_id = found
         before = self.cluster_id
+        lineage = hello.lineage or UNRELATED
         if before == found:
+            if self._lineage is None or lineage.term >= self._lineage.term:
+                self._lineage = lineage
+            self.left.discard(found)
             return
         self.check(address, hello, answers)  # another connection may have decided during the login
         assert before is not None
+        if self._lineage is not None and before in lineage.ancestors:
+            self.moved_at = time.monotonic()
+        self._lineage = lineage
+        self._searches = 0
         self.cluster_id = found
         self.left.add(before)
         self.left.discard(found)

@@ -50,7 +50,7 @@ def check_writer(topology: Topology, command: str, arguments: dict[str, Any]) ->
 
 def role_changed() -> ConditionFailed:
     return ConditionFailed(
-        "Another command has changed who may write to this cluster.", hint="See `shardkv cluster status`."
+        "Another command has changed who may write to this cluster.", hint="See `shardkv cluster status`, and retry."
     )
 
 
@@ -65,7 +65,9 @@ def set_role(cluster: ClusterState, *, role: RoleDocument) -> tuple[MetaTxn, dic
     if role.term_min != before.term_min:  # Y5
         role = replace(role, term_min=max(role.term_min, safe_term(cluster)))
         grant_term(builder, role.term_min)
-    role = replace(role, changes=role.changes + 1, followed_into=before.followed_into if role.is_standby else [])
+    role = replace(
+        role, changes=role.changes + 1, followed_into=before.followed_into if role.keyspace == before.keyspace else []
+    )
     if before.keyspace != role.keyspace and before.keyspace in topology.keyspaces:
         builder.put(
             f"{KEYSPACES}{before.keyspace}", replace(topology.keyspace_documents[before.keyspace], dropped=True)
@@ -118,14 +120,16 @@ def supersede(topology: Topology, *, successor: str, changes: int) -> MetaTxn:
     role = topology.role
     if changes != role.changes or role.is_standby:
         raise role_changed()
-    after = replace(role, state="superseded", peer=successor, writer=b"", is_switching=False, changes=changes + 1)
+    after = replace(
+        role, state="superseded", peer=successor, writer=b"", is_switching=False, was_source=True, changes=changes + 1
+    )
     return _storing(MetaTxnBuilder(topology), after)
 
 
 def note_location(topology: Topology, *, location: str) -> MetaTxn:
     """Record where a standby is being followed, so that a switch finds its way back."""
     role, builder = topology.role, MetaTxnBuilder(topology)
-    if role.is_standby and location not in role.followed_into:
+    if role.keyspace and location not in role.followed_into:
         builder.put(ROLE_KEY, replace(role, followed_into=[*role.followed_into, location][-LOCATIONS_KEPT:]))
     return builder.txn()
 

@@ -107,18 +107,21 @@ class Machine:
 
 
 class Cluster:
-    """Starts a cluster, and waits until it is ready."""
+    """Starts a cluster, and waits until it is ready. A second one needs an `offset` for the numbers in its names."""
 
-    def __init__(self, shape):
-        ROOT.mkdir(), SPARE.mkdir()
+    def __init__(self, shape, offset=0):
+        ROOT.mkdir(exist_ok=bool(offset)), SPARE.mkdir(exist_ok=bool(offset))
+        self._meta = f"meta-{offset}" if offset else "meta"
+        routers = [f"router-{offset + 1}", f"router-{offset + 2}"]
+        self.addresses = ",".join(f"{name}:1" for name in routers)
         Segments.__init__.__defaults__ = (shape.segment_bytes,)
         network.latency_s = shape.latency_s
         self.shape, self.etcd, self.machines = shape, Etcd(), {}
         self.topology = Topology()
         """What the metadata store has, or last had."""
         self.history, self.copies, self.progress = History(), Copies(self), Progress(self)
-        self.metas = ["meta-1", "meta-2"] if shape.etcd else ["meta"]
-        self.store_host = ETCD if shape.etcd else "meta"
+        self.metas = ["meta-1", "meta-2"] if shape.etcd else [self._meta]
+        self.store_host = ETCD if shape.etcd else self._meta
         self.store, self.metadata_lost = None, False
         self.was_outdated = False
         """Whether a fault has put the metadata back."""
@@ -131,12 +134,12 @@ class Cluster:
         self.nodes = []
         self.observers = []
         """Calls that get the topology before and after each change."""
-        for name in dict.fromkeys([self.store_host, *self.metas, "router-1", "router-2"]):
+        for name in dict.fromkeys([self.store_host, *self.metas, *routers]):
             self.add_machine(name)
-        self.machines[self.store_host].directory = ROOT / "meta"
+        self.machines[self.store_host].directory = ROOT / self._meta
         for number in range(shape.nodes):
-            self.add_machine(f"node-{number + 1}")
-        self.admin = Admin(ROUTERS, timeout=6)
+            self.add_machine(f"node-{offset + number + 1}")
+        self.admin = Admin(self.addresses, timeout=6)
         scheduler.run(0.3)
         self.admin.wait_ready(timeout=20)
 
@@ -206,7 +209,9 @@ class Cluster:
         if name in self.metas:
             initial = ClusterDocument("", shape.nodes, shape.partition, shape.shards, [*shape.split_at], shape.replicas)
             store = (lambda directory: EtcdClient(self.etcd)) if shape.etcd else embedded
-            settings = service.MetaSettings(**common, store=store, data_dir=ROOT / "meta", initial=initial, lease_s=5)
+            settings = service.MetaSettings(
+                **common, store=store, data_dir=ROOT / self._meta, initial=initial, lease_s=5
+            )
             return service.run_meta(settings, stop)
         if name.startswith("router"):
             options = RouterSection(**shape.router)

@@ -23,7 +23,7 @@ spec:
         {{- end }}
       containers:
         - name: follow
-          command: [shardkv, backup, follow, {{ required "`backup.follow` needs `backup.location`." .Values.backup.location | quote }}{{ with include "shardkv.backupKeyOption" . }}, {{ . }}{{ end }}]
+          command: [shardkv, backup, follow, {{ required "`backup.follow` needs `backup.location`." .Values.backup.location | quote }}{{ with .Values.backup.every }}, {{ printf "--every=%v" . | quote }}{{ end }}{{ with include "shardkv.backupKeyOption" . }}, {{ . }}{{ end }}]
           env:
             {{- include "shardkv.ownerVariables" . | nindent 12 }}
           {{- with .Values.backup.envSecretName }}

@@ -1,0 +1,167 @@
+"""`shardkv standby`."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from shardkv.cli.admin.backup import BackupProgress, key_option, location_argument, rate_option
+from shardkv.cli.admin_options import plain, selected_address, with_admin
+from shardkv.cli.ending_signals import unwinding_on_signals
+from shardkv.cli.options import confirm, json_option, quiet_option, show, yes_option
+from shardkv.cli.terminal import escaped
+from shardkv.platform.system import share_heaps_among_threads
+
+if TYPE_CHECKING:
+    from shardkv.admin import Admin, Promotion
+
+PATH = click.Path(readable=False)
+last_location_argument = click.argument("location", type=PATH, required=False)
+
+
+class StandbyProgress(BackupProgress):
+    VERB = "applied"
+
+
+@contextmanager
+def _running(*, quiet: bool = False) -> Iterator[StandbyProgress]:
+    with unwinding_on_signals(), StandbyProgress(quiet=quiet, has_bar=True) as progress:
+        yield progress
+
+
+@click.group()
+def standby() -> None:
+    """Keep a read-only copy of another cluster, and let it take over. LOCATION is where that cluster, the source, runs
+    `backup follow`.
+
+    Run all of these commands on the standby, as its owner or with the right `admin`. docs/standby.md is the guide.
+
+    \b
+    Example:
+      shardkv standby create s3://west/from-east
+      shardkv standby run s3://west/from-east
+    """
+    share_heaps_among_threads()
+
+
+@standby.command(short_help="Make an empty cluster a standby.")
+@location_argument
+@key_option
+@click.option("--replace", is_flag=True, help="Delete all data of this cluster first.")
+@yes_option
+@json_option()
+@with_admin
+def create(admin: Admin, /, location: str, replace: bool, yes: bool, key_file: str | None) -> None:
+    """Make an empty cluster a read-only standby. `run` then fills it.
+
+    \b
+    Example:
+      shardkv standby create s3://west/from-east
+    """
+    if replace:
+        confirm(f"This deletes all keyspaces of cluster {admin.status().cluster_id} at {selected_address()}.", yes=yes)
+    with unwinding_on_signals():
+        source = admin.create_standby(location, replace=replace, key_file=key_file)
+    command = shlex.join(["shardkv", "standby", "run", location, *(["--key-file", key_file] if key_file else [])])
+    show({"source": source}, escaped(f"This cluster is now a standby of cluster {source}. Keep `{command}` running."))
+
+
+@standby.command(short_help="Keep applying the changes of the source.")
+@location_argument
+@key_option
+@rate_option
+@quiet_option
+@json_option("Print a JSON object for each applied moment.")
+@with_admin
+def run(admin: Admin, /, location: str, quiet: bool, **options: Any) -> None:
+    """Copy the keyspaces of the source, and apply its changes until it is stopped. --rate limits only the copies.
+
+    It waits while the cluster is no standby, or another `run` is working. So it can always run, on several machines of
+    both sites.
+
+    \b
+    Example:
+      shardkv standby run s3://west/from-east
+    """
+    with _running(quiet=quiet) as progress:
+        admin.run_standby(location, on_progress=progress, **options)
+
+
+@standby.command(short_help="Take writes, after the source was lost.")
+@last_location_argument
+@key_option
+@click.option("--rehearsal", is_flag=True, help="Leave the source alone, and take none of its clients.")
+@click.option("--without-location", is_flag=True, help="LOCATION is lost: use only the data that the standby has.")
+@click.option(
+    "--accept-two-writable-sites", is_flag=True, help="On a source whose standby was promoted: take writes again."
+)
+@json_option()
+@with_admin
+def promote(admin: Admin, /, location: str | None, **options: Any) -> None:
+    """Apply the last stored moment, tell the source to become read-only, and take writes. LOCATION is by default the
+    one that `run` has read. If the source still works, use `switch`, which loses no write.
+
+    \b
+    Example:
+      shardkv standby promote
+      shardkv standby promote --rehearsal
+    """
+    from shardkv.backup.times import format_time
+
+    with _running() as progress:
+        result = admin.promote_standby(location, on_progress=progress, **options)
+    text = f"Cluster {result.cluster_id} now takes writes."
+    if result.taken_ms:
+        text += f" It has the data of its source up to {format_time(result.taken_ms)}."
+    if result.source_is_told:
+        text += "\nThe source becomes read-only once its `backup follow` reads the location."
+    if options["rehearsal"]:
+        text += (
+            "\nThis is a rehearsal, and the source continues. End it with `shardkv standby create LOCATION --replace`."
+        )
+    _show(result, text)
+
+
+@standby.command(short_help="Exchange the roles of standby and source.")
+@last_location_argument
+@click.option("--from", "source", required=True, metavar="ADDRESS", help="A router of the source, or its URL.")
+@click.option("--from-secret-file", type=PATH, metavar="FILE", help="The secret of the source, if it is another one.")
+@click.option("--from-ca-file", type=PATH, metavar="FILE", help="The CA of the source, if it is another one.")
+@click.option("--back", type=PATH, metavar="LOCATION", help="Where this cluster runs `backup follow`, if in several.")
+@key_option
+@click.option("--back-key-file", type=PATH, metavar="FILE", help="The key of that location, if it is another one.")
+@json_option()
+@with_admin
+def switch(
+    admin: Admin, /, source: str, from_secret_file: str | None, from_ca_file: str | None, **options: Any
+) -> None:
+    """Let this standby take the writes, and make its source a standby. No write is lost, and nothing is copied.
+
+    Both clusters need a running `backup follow`. If it is interrupted, run it again.
+
+    \b
+    Example:
+      shardkv standby switch --from east:7400
+    """
+    from shardkv.admin import Admin
+    from shardkv.client.core.cluster_bond import ClusterBond
+    from shardkv.client.core.target import to_target
+
+    # SHARDKV_CLUSTER_ID names this cluster. The switch itself checks that the other one is its source.
+    target = to_target(source, ca_file=from_ca_file).with_identity(bond=ClusterBond(stays=True))
+    with Admin(target, secret_file=from_secret_file, timeout=admin._timeout_s) as other, _running() as progress:
+        result = admin.switch_standby(other, on_progress=progress, **options)
+    text = f"Cluster {result.cluster_id} now takes writes, and cluster {result.source} is its standby."
+    if result.pause_ms:
+        text += f" Writes were refused for {result.pause_ms / 1000:.1f} s."
+    _show(result, f"{text}\nCheck that `standby run` runs there.")
+
+
+def _show(result: Promotion, text: str) -> None:
+    for warning in result.warnings:
+        click.echo(escaped(f"Warning: {warning}"), err=True)
+    show(plain(result), text)

@@ -1,0 +1,58 @@
+"""`KeyspaceCopy`: restores keyspaces of a standby at given marks, while the others keep applying their changes (Y1).
+
+The swap of a restore is atomic, so a keyspace is at a whole moment before and after it.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections import deque
+
+from shardkv.backup.background import BackgroundCall
+from shardkv.backup.restoring.choice import Choice, saved_states
+from shardkv.backup.restoring.restore import Keyspaces, RestoreRequest, restore_choice
+from shardkv.backup.restoring.states import KeyspaceState, SavedStates
+from shardkv.backup.results import Progress
+from shardkv.standby.source import StandbySource, stored_as
+from shardkv.standby.writer import SoleWriter
+
+
+class KeyspaceCopy:
+    """`marks`: by keyspace. `job` returns the keyspaces that it has left out, as their marks cannot be restored."""
+
+    def __init__(self, writer: SoleWriter, source: StandbySource, marks: dict[str, str], replicas: int) -> None:
+        self._writer = writer
+        self._location = source.location
+        self._replicas = replicas
+        self.marks = marks
+        self.reports: deque[Progress] = deque()
+        """For the applier's thread to pass on."""
+        self.job = BackgroundCall(self._run)
+
+    def _on_progress(self, progress: Progress) -> None:
+        self._writer.check()
+        self.reports.append(progress)
+
+    def _run(self) -> list[str]:
+        writer = self._writer
+        cluster = dataclasses.replace(writer.cluster, on_progress=self._on_progress)
+        saved = saved_states(cluster, self._location)
+        states = {name: _state_at(saved, name, mark) for name, mark in self.marks.items()}
+        if found := [*filter(None, states.values())]:
+            request = RestoreRequest(
+                None, None, None, replace=True, replicas=self._replicas, users=False, settings=False
+            )
+            keyspaces = Keyspaces(writer.site.client, create=lambda name, saved: None, drop=writer.drop_keyspace)
+            restore_choice(cluster, Choice(saved, found), request, keyspaces)
+        return [name for name, state in states.items() if state is None]
+
+
+def _state_at(saved: SavedStates, keyspace: str, mark: str) -> KeyspaceState | None:
+    """A time alone might select the mark of another series or cluster."""
+    stored = stored_as(mark)
+    for stretch in saved.stretches:
+        if stretch.marks[0].series == stored.series and stored in stretch.marks:
+            state = saved.in_stretch(stretch, keyspace, stored.taken_ms)
+            if state is not None and state.moment is not None and state.moment.objects[-1] == stored:
+                return state
+    return None

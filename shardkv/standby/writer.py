@@ -1,0 +1,211 @@
+"""`SiteAccess` changes the role of a cluster, and `SoleWriter` is the only client that may write to it (Y2).
+
+Invariant: a writer is not used after a call with an unknown outcome. That call may still arrive, and only the next
+writer's id keeps it from overwriting later rows. The lease only keeps appliers from displacing each other in turn.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+import time
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from shardkv.backup.background import BackgroundCall
+from shardkv.backup.cluster import UPGRADE_HINT, Cluster, Connection
+from shardkv.backup.location.changes_format import Change
+from shardkv.backup.restoring.put_back import wait_usable
+from shardkv.backup.results import Progress
+from shardkv.client.blocking.connection import BlockingConnection
+from shardkv.client.core import requests
+from shardkv.client.core.calls import WriteCall
+from shardkv.client.core.retries import SessionPool
+from shardkv.control.commands.restore import stagings
+from shardkv.control.commands.roles import DATA_COMMANDS, role_changed
+from shardkv.control.state.drops import unfinished_drops
+from shardkv.control.status.status import Job
+from shardkv.errors import InvalidArgument, ShardKVError, ShardUnavailable, UnknownOperation
+from shardkv.topology.role import WRITER_BYTES, RoleDocument
+from shardkv.topology.view import Topology
+from shardkv.wire.checks import DELETE, PUT
+from shardkv.wire.frames import EXPIRES_AT
+
+if TYPE_CHECKING:
+    from shardkv.client.blocking.client import Client
+
+LEASE_ROW = b"{standby}lease"
+LEASE_S = 6.0
+RENEW_S = 1.0
+POLL_S = 0.05
+CLIENTS_MAX = 16
+"""Each has a connection to every node."""
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class SiteAccess:
+    """What the commands need of an `Admin`."""
+
+    cluster: Cluster
+    client: Callable[[str], Client[bytes]]
+    job: Callable[[int], Job]
+
+    def set_role(self, role: RoleDocument) -> RoleDocument:
+        """Store a changed copy of the role, and return the result. Raises ConditionFailed if that was outdated."""
+        try:
+            return msgspec.convert(self.cluster.change("set_role", role=role)["role"], RoleDocument)
+        except UnknownOperation:
+            raise InvalidArgument("The cluster runs a version without standbys.", hint=UPGRADE_HINT) from None
+
+    def confirm_role(self) -> None:
+        """Wait until all nodes that can take a write know the role."""
+        self.cluster.change("confirm_role")
+
+    def read_row(self, role: RoleDocument, key: bytes) -> bytes | None:
+        with self.client(role.keyspace) as db:
+            wait_usable(db, self.cluster.timeout_s)
+            return db.get(key)
+
+    def report(self, **fields: Any) -> None:
+        self.cluster.on_progress(Progress("following", **fields))
+
+
+def new_keyspace_name() -> str:
+    """Each time as a standby has its own keyspace, so that no old position is ever read."""
+    return f"standby-{os.urandom(4).hex()}"
+
+
+def unfinished_work(topology: Topology) -> str:
+    """Name work that changes keys without a write, and continues without its command. Empty: there is none."""
+    for job in unfinished_drops(topology):
+        return f"Job {job.id} is dropping a range."
+    for name, keyspace in topology.unfinished_keyspaces.items():
+        if keyspace.placing or (keyspace.restoring is not None and keyspace.restoring.phase == "waiting"):
+            return f"Keyspace {name!r} is being created or replaced."
+    return ""
+
+
+class SoleWriter:
+    """Stores `role` with a new id, which ends the writer before it. Then call `start`, and in any case `close`."""
+
+    def __init__(self, site: SiteAccess, role: RoleDocument) -> None:
+        self.site = site
+        self.id = os.urandom(WRITER_BYTES)
+        self.role = site.set_role(replace(role, writer=self.id))
+        self.cluster = dataclasses.replace(site.cluster, connection=_WriterConnection(site.cluster.connection, self.id))
+        self._clients: dict[str, Client[bytes]] = {}
+        self.positions = self._new_client(role.keyspace)
+        self._has_lease = False
+
+    def start(self) -> None:
+        """Wait until nothing of an earlier writer can still take effect."""
+        self.site.confirm_role()
+        wait_usable(self.positions, self.cluster.timeout_s)
+        self.positions.put(LEASE_ROW, self.id, ttl=LEASE_S)  # a position that is on its way is applied before this
+        self._has_lease = True
+        BackgroundCall(self._renew)
+        self.cluster.retrying(self._check_idle, lambda error: self.site.report(problem=error.message))
+
+    def _check_idle(self) -> None:
+        if work := unfinished_work(self.cluster.topology()):
+            raise ShardUnavailable(work, hint="Wait for it; see `shardkv cluster status`.")
+
+    def _renew(self) -> None:
+        time.sleep(RENEW_S)
+        while self._has_lease:
+            try:
+                self.positions.put(LEASE_ROW, self.id, ttl=LEASE_S, timeout=LEASE_S)
+            except ShardKVError:
+                with suppress(ShardKVError):
+                    if self._has_lease and self.cluster.topology().role.writer != self.id:
+                        self._has_lease = False
+            time.sleep(RENEW_S)
+
+    def check(self) -> None:
+        """Raise ConditionFailed if it is closed, or has noticed another writer. Any thread may call this."""
+        if not self._has_lease:
+            raise role_changed()
+
+    def close(self) -> None:
+        had_lease, self._has_lease = self._has_lease, False
+        if had_lease and self.role.writer == self.id:
+            with suppress(ShardKVError):  # it then expires
+                self.positions.delete(LEASE_ROW, timeout=RENEW_S)
+        for client in (self.positions, *self._clients.values()):
+            client.close()
+
+    def change_role(self, **fields: Any) -> None:
+        self.role = self.site.set_role(replace(self.role, **fields))
+
+    def _new_client(self, keyspace: str) -> Client[bytes]:
+        client = self.site.client(keyspace)
+        client._sessions = SessionPool()
+        client._sessions._client = self.id
+        return client
+
+    def write(self, keyspace: str, changes: Collection[Change]) -> None:
+        """Write changes of different keys. Each expires at its original time (Y5)."""
+        db = self._clients.pop(keyspace) if keyspace in self._clients else self._new_client(keyspace)
+        self._clients[keyspace] = db
+        if len(self._clients) > CLIENTS_MAX:
+            self._clients.pop(next(iter(self._clients))).close()
+        _, keys, expiries, values = map(list, zip(*changes, strict=True))
+        kinds = bytes([PUT]) * len(keys)
+        if None in values:
+            kinds = bytes([DELETE if value is None else PUT for value in values])
+            values = [value or b"" for value in values]
+        ttls = [expiry_ms and EXPIRES_AT + expiry_ms for expiry_ms in expiries] if any(expiries) else []
+        frames = (
+            requests._write(kinds[rows], keys[rows], values[rows], ttl_ms=ttls[rows] or 0)
+            for rows in requests._slices(keys, values, db._limits)
+        )
+        db._run([WriteCall(frame, may_cut=True) for frame in frames], None)
+
+    def write_positions(self, rows: dict[bytes, bytes]) -> None:
+        """Write rows with one tag, atomically."""
+        self.positions._run([WriteCall(requests._write(PUT, [*rows], [*rows.values()]))], None)
+
+    def drop_range(self, keyspace: str, start: bytes, stop: bytes | None) -> None:
+        """It does not wait for absent replicas, since all later changes wait for it."""
+        number = self.cluster.change("drop_range", keyspace=keyspace, start=start, stop=stop, force=True)["job"]
+        while not (job := self.site.job(number)).ended:
+            self.check()
+            if job.problem:
+                self.site.report(problem=f"Job {number} ({job.title}): {job.problem}")
+            time.sleep(2 * POLL_S)
+        if job.state != "done":
+            raise ShardUnavailable(f"Job {number} ({job.title}) is {job.state}. {job.problem}")
+
+    def drop_keyspace(self, name: str, timeout: float | None = None) -> None:
+        """Return once it refuses requests. The nodes delete it later, so that needs no `timeout`."""
+        self.cluster.change("drop_keyspace", name=name)
+
+    def drop_stagings(self) -> None:
+        """Free the unfinished copies."""
+        for keyspace, _ in stagings(self.cluster.topology()):
+            self.drop_keyspace(keyspace.name)
+
+
+@dataclass(frozen=True)
+class _WriterConnection:
+    """Adds the id of a writer to the commands that need it."""
+
+    connection: Connection
+    writer: bytes
+
+    def query(self, command: str, kind: type[T], /, *, field: str = "") -> T:
+        return self.connection.query(command, kind, field=field)
+
+    def change(self, command: str, args: dict[str, Any], token: str | None, kind: type[T]) -> T:
+        own = {"writer": self.writer} if command in DATA_COMMANDS else {}
+        return self.connection.change(command, args | own, token, kind)
+
+    def open_node(self, name: str, address: str, deadline: float) -> BlockingConnection:
+        return self.connection.open_node(name, address, deadline)

@@ -1,0 +1,59 @@
+"""The unit, the chart and the alerts of a standby."""
+
+import json
+import shutil
+import subprocess
+
+import pytest
+
+from tests.worlds.documents import ROOT
+from tests.worlds.unit_scripts import run_unit
+
+CONFIGS = ROOT / "configs"
+
+
+def test_the_unit_runs_the_applier(tmp_path):
+    assert run_unit(CONFIGS / "systemd/shardkv-standby.service", tmp_path) == (0, [["standby", "run", "my backups"]])
+
+
+def test_the_unit_of_follow_takes_an_interval(tmp_path):
+    _, [call] = run_unit(CONFIGS / "systemd/shardkv-follow.service", tmp_path, EVERY="1s")
+    assert "--every 1s" in " ".join(call)
+
+
+@pytest.mark.skipif(not shutil.which("helm"), reason="helm is not installed")
+def test_the_chart_runs_the_applier_only_with_a_location():
+    def rendered(values):
+        command = ["helm", "template", "kv", CONFIGS / "helm/shardkv", "--set", f"image=shardkv:test,{values}"]
+        return subprocess.check_output(command, text=True)
+
+    follow = "backup.location=s3://own,backup.follow=true,backup.every=1s"
+    text = rendered(f"standby.location=s3://other,standby.keySecretName=key,{follow}")
+    assert 'command: [shardkv, standby, run, "s3://other"]' in text
+    assert "SHARDKV_BACKUP_KEY_FILE" in text and '"--every=1s"' in text
+    assert "kv-standby" not in rendered("standby=null")
+
+
+@pytest.mark.skipif(not shutil.which("promtool"), reason="prometheus is not installed")
+def test_the_alerts_fire(tmp_path):
+    roles = {"well": "standby", "late": "standby", "empty": "standby", "old": "superseded", "new": "writable"}
+    series = {f'shardkv_role{{job="{job}",role="{role}"}}': "1x70" for job, role in roles.items()}
+    series |= {'shardkv_standby_lag_seconds{job="well"}': "2x70", 'shardkv_standby_lag_seconds{job="late"}': "61x70"}
+    checks = [
+        {
+            "expr": f'count by (job) (ALERTS{{alertname="Shardkv{alert}", alertstate="firing"}})',
+            "eval_time": at,
+            "exp_samples": [{"labels": f'{{job="{job}"}}', "value": 1}],
+        }
+        for alert, at, job in (
+            ("StandbyBehind", "1m", "late"),
+            ("StandbyNotReady", "65m", "empty"),
+            ("ReadOnly", "2m", "old"),
+        )
+    ]
+    inputs = [{"series": name, "values": values} for name, values in series.items()]
+    tests = [{"interval": "1m", "input_series": inputs, "promql_expr_test": checks}]
+    (tmp_path / "test.yml").write_text(
+        json.dumps({"rule_files": [str(CONFIGS / "monitoring/alerts.yml")], "tests": tests})
+    )
+    subprocess.run(["promtool", "test", "rules", tmp_path / "test.yml"], check=True)
