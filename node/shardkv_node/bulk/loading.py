@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from shardkv.backup.location.key_file import PlainLocation
 from shardkv.backup.results import Progress, Restored
 from shardkv.control.planning.placement import check_replicas
 from shardkv.control.state.keyspaces import active_nodes
@@ -136,7 +137,7 @@ def bulk_load(
         meter.start("copying", sum(shard.saved.size for shard in built))
         report = partial(_report_restore, meter, wanted.topology.settings.refill_bytes_s)
         restored = admin.restore_backup(
-            build.directory, build.backup_id, replace=replace, replicas=replicas, on_progress=report
+            PlainLocation(build.directory), build.backup_id, replace=replace, replicas=replicas, on_progress=report
         )
     return _conclude(build, found, built, expired, restored, meter)
 

@@ -37,6 +37,10 @@ class KeyedLocation(os.PathLike[str]):
         return self.location
 
 
+class PlainLocation(str):
+    """A location that is never encrypted, whatever KEY_VARIABLE says, such as the build of a bulk load."""
+
+
 def with_key(location: str | os.PathLike[str], key_file: KeyFile | None) -> str | os.PathLike[str]:
     """Return the location with the key in `key_file`, or else in the file that KEY_VARIABLE names, if any.
 
@@ -44,7 +48,7 @@ def with_key(location: str | os.PathLike[str], key_file: KeyFile | None) -> str 
     """
     if key_file is None:
         key_file = os.environ.get(KEY_VARIABLE) or None
-    if key_file is None or isinstance(location, KeyedLocation):
+    if key_file is None or isinstance(location, KeyedLocation | PlainLocation):
         return location
     path, text = _checked_path(key_file), os.fspath(location)
     key = _read_key(path)
