@@ -12,10 +12,13 @@ from shardkv import Client
 from tests.bench.figures import Effort, rounded, spread, table
 from tests.bench.replica_changes import calling, copy_s
 from tests.bench.replica_worlds import TIMEOUT_S
-from tests.bench.stores import BenchStore, networked
+from tests.bench.stores import BenchStore, launched, networked
 from tests.worlds.cluster import shardkv
 
 MEGABYTES = 1000
+SHARD_MEGABYTES = 600
+"""Shards are split at 1 GiB, so those of a large cluster have at least half of that."""
+NIGHTS = 6
 
 
 def put(db: Client, numbers: Sequence[int]) -> None:
@@ -34,8 +37,8 @@ def run(cluster: BenchStore, verb: str, *options: str) -> tuple[float, dict]:
 def and_restore(effort: Effort) -> Iterator[str]:
     megabytes = effort.scaled(MEGABYTES)
     yield f"""Four nodes with three replicas, TLS and a login have {megabytes:,} MB in values of 1,000 bytes. They share
-        one disk with the backup. Times include the start of the command. The last two rows are single runs, and
-        the default `refill_bytes_s` limits the restore."""
+        one disk with the backup. Times include the start of the command. The restores are single runs, and the
+        default `refill_bytes_s` limits the first."""
     with networked() as cluster, Client(cluster.address, timeout=TIMEOUT_S) as db:
         cluster.admin.grant("bench", "admin")
         location, numbers = cluster.directory / "backups", range(megabytes * 1000)
@@ -55,10 +58,27 @@ def and_restore(effort: Effort) -> Iterator[str]:
                 }
             )
         rows = [[title, spread([figures[title] for figures in rounds])] for title in rounds[0]]
-        put(db, random.sample(numbers, len(numbers) // 100))
-        _, backup = run(cluster, "create")
-        percent = 100 * backup["copied_bytes"] / backup["bytes"]
-        rows.append(["backup after overwriting 1% of the keys, % copied", rounded(percent)])
         seconds, _ = run(cluster, "restore", "--as", "copy")
         rows.append(["restore with three replicas, MB/s", rounded(megabytes / seconds)])
+        for name in ("copy", "default"):
+            cluster.admin.drop_keyspace(name)
+        seconds, _ = run(cluster, "restore")
+        rows.append(["the same into an empty cluster, MB/s", rounded(megabytes / seconds)])
     yield table(["measurement", "result"], rows)
+
+
+def incremental(effort: Effort) -> Iterator[str]:
+    megabytes = effort.scaled(SHARD_MEGABYTES)
+    yield f"""One shard has {megabytes:,} MB in values of 1,000 bytes. Before each backup, a random 1% of its keys
+        are overwritten."""
+    with launched("--nodes=1", "--shards=1") as cluster, Client(cluster.address, timeout=TIMEOUT_S) as db:
+        numbers, shares = range(megabytes * 1000), []
+        put(db, numbers)
+        cluster.settle()
+        cluster.admin.create_backup(cluster.directory / "backups")
+        for _ in range(NIGHTS):
+            put(db, random.sample(numbers, len(numbers) // 100))
+            cluster.settle()
+            backup = cluster.admin.create_backup(cluster.directory / "backups")
+            shares.append(rounded(100 * backup.copied_bytes / backup.bytes))
+    yield table(["backup after the full one", *map(str, range(1, NIGHTS + 1))], [["% copied", *shares]])

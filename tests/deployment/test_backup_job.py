@@ -53,6 +53,16 @@ def test_the_job_fails_if_any_step_does(tmp_path, values, fails, steps):
     assert (tmp_path / "log").read_text().split() == steps.split()
 
 
+def test_the_job_verifies_a_share_only_if_it_is_asked_to(tmp_path):
+    assert started(tmp_path, ",backup.verifyShare=daily/28", LOCATION="there").wait(30) == 0
+    assert "backup verify there --share=daily/28\n" in (tmp_path / "arguments").read_text()
+    assert "--share" not in rendered() + rendered(",backup.verifyShare=null")
+    for values in ("28", "daily/28,backup.verify=false"):
+        with pytest.raises(subprocess.CalledProcessError) as refusal:
+            rendered(f",backup.verifyShare={values}")
+        assert "backup.verifyShare" in refusal.value.stderr
+
+
 def test_a_stopped_job_lets_its_command_free_the_lock(tmp_path):
     job = started(tmp_path, HANGS="create")
     until(lambda: (tmp_path / "log").read_text())

@@ -77,6 +77,8 @@ backup:
   every: ""
   # Read all backups after each new one, so that the next one replaces damaged and archived files.
   verify: true
+  # Read only a share of the files each night, such as daily/28. If empty, all are read.
+  verifyShare: ""
   # A job is stopped after this long. The next one continues with the files that have arrived.
   deadlineSeconds: 82800
   # A Secret whose entry `key` is a file from `shardkv backup new-key`. It encrypts the location, which must be new.

@@ -312,7 +312,7 @@ def _report_restore(meter: ImportMeter, refill_bytes_s: int, progress: Progress)
     elif progress.phase == "replicating":
         if refill_bytes_s:
             meter.note(
-                f"Replicas fill at up to {size_text(refill_bytes_s)}/s. If disks and network allow more, raise "
-                "refill_bytes_s with `shardkv cluster settings`."
+                f"Beside other data, replicas fill at up to {size_text(refill_bytes_s)}/s. If disks and network allow "
+                "more, raise refill_bytes_s with `shardkv cluster settings`."
             )
         meter.start("replicating", progress.bytes_total, progress.bytes_done)

@@ -14,6 +14,7 @@ from functools import partial
 from time import monotonic
 from typing import Any
 
+from shardkv.control.commands.restore import refill_rate
 from shardkv.control.shards.node_steps import owned_label
 from shardkv.control.shards.replicas import copies_of, intact_members
 from shardkv.errors import (
@@ -60,12 +61,18 @@ class Refill:
         self._storage = core.node.storage
         self._running: dict[LocalReplica, asyncio.Task[None]] = {}
         self._turn, self._urgent_turn = asyncio.Semaphore(SNAPSHOTS_AT_ONCE), asyncio.Semaphore(SNAPSHOTS_AT_ONCE)
-        self._pacing = Pacing(ChangeProgress("", 0, "ship"), lambda: context.views.newest.settings.refill_bytes_s)
+        self._pacing = Pacing(ChangeProgress("", 0, "ship"), self._rate_bytes_s)
         self._removing = Tasks()
         self.installed = 0
         self._progress: dict[LocalReplica, ChangeProgress] = {}
         """The snapshots outside of moves. Finished ones stay until all are in sync, so that the sum keeps rising."""
         self._rate = RecentRate(monotonic())
+
+    def _rate_bytes_s(self) -> int:
+        """All copies share one limit, which is lifted only while none of them needs it."""
+        topology = self._context.views.newest
+        rates = (refill_rate(topology, replica.document.keyspace) for replica in self._running)
+        return next(filter(None, rates), 0)
 
     def start(self, replica: LocalReplica, pacing: Pacing | None = None) -> asyncio.Task[None]:
         """Fetch a snapshot, unless that is in progress. `pacing`: that of a move; the task then raises its errors."""

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Iterable, Iterator
-from contextlib import closing
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing, suppress
 from functools import partial
 
 import google_crc32c
@@ -17,7 +17,7 @@ from shardkv.backup.restoring.clipped_dump import clipped_dump
 from shardkv.backup.restoring.replay import ReplayedShard
 from shardkv.backup.transfer import Transfer
 from shardkv.errors import DiskFull
-from shardkv.topology.documents import SHARDS
+from shardkv.topology.documents import SHARDS, ShardDocument
 from shardkv.topology.view import Topology
 from shardkv.wire.backup import DUMP, BackupPiece, RestoreBegin, RestoreWrite
 from shardkv.wire.messages import Op, decode_any
@@ -48,7 +48,7 @@ def frames_of(dump: Iterable[bytes]) -> Iterator[bytes]:
 
 
 def is_installed(cluster: Cluster, topology: Topology, number: int, saved: SavedShard) -> bool:
-    """Return whether an earlier attempt may have installed a shard. The topology shows that only once all are."""
+    """Return whether an earlier attempt may have installed a shard. The topology shows that a little later."""
     request = RestoreBegin(number, topology.revision_of(f"{SHARDS}{number}"), saved.layout, 0)
     try:
         with closing(cluster.link(topology, topology.shards[number].node)) as link:
@@ -60,13 +60,25 @@ def is_installed(cluster: Cluster, topology: Topology, number: int, saved: Saved
 
 
 class Uploader:
-    """One attempt. A shard that an earlier one installed is not sent again."""
+    """One attempt. A shard that an earlier one installed is not sent again.
 
-    def __init__(self, cluster: Cluster, repository: Repository, topology: Topology) -> None:
+    `on_installed` gets the finished shards while the others are still uploaded, so that their replicas can start.
+    """
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        repository: Repository,
+        topology: Topology,
+        on_installed: Callable[[list[ShardDocument]], None],
+    ) -> None:
         self._cluster = cluster
         self._repository = repository
         self._topology = topology
         self._transfer = Transfer("copying", cluster.on_progress, cluster.rate_bytes_s)
+        self._transfer.keep_alive.append(self._try_to_report)
+        self._on_installed = on_installed
+        self._unreported: list[ShardDocument] = []
 
     def run(self, shards: dict[int, SavedShard]) -> None:
         """Install these shards, by their new ids."""
@@ -75,6 +87,16 @@ class Uploader:
             queues[self._topology.shards[number].node].append((number, saved))
             self._transfer.expect(saved.size)
         self._transfer.run([partial(self._work, node, queue) for node, queue in queues.items()] * LINKS_PER_NODE)
+        self._report()
+
+    def _try_to_report(self) -> None:
+        with suppress(*RETRIED):  # the uploads do not need the metadata
+            self._report()
+
+    def _report(self) -> None:
+        if shards := self._unreported.copy():  # the workers keep appending
+            self._on_installed(shards)
+            del self._unreported[: len(shards)]
 
     def _work(self, node: str, queue: deque[tuple[int, SavedShard]]) -> None:
         with closing(self._cluster.link(self._topology, node)) as link:
@@ -85,6 +107,7 @@ class Uploader:
                 except IndexError:
                     return
                 self._upload(link, number, saved)
+                self._unreported.append(self._topology.shards[number])
 
     def _upload(self, link: NodeLink, number: int, saved: SavedShard) -> None:
         request = RestoreBegin(number, self._topology.revision_of(f"{SHARDS}{number}"), saved.layout, saved.size)

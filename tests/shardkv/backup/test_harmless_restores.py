@@ -136,6 +136,27 @@ def test_a_replica_that_is_being_filled_counts_in_the_progress(world, tmp_path):
     assert any(each.bytes_done % size for each in filling)
 
 
+@pytest.mark.long
+def test_all_nodes_get_uploads_at_once_and_replicas_do_not_wait_for_the_last(world, tmp_path, monkeypatch):
+    def has_replicas():
+        shards = world.admin._for_backup(0, None).topology().shards.values()
+        return any(shard.restoring and len(shard.isr) == 3 for shard in shards)
+
+    def upload(self, link, *arguments, real=Uploader._upload):
+        nodes.add(link.name)
+        until(lambda: len(nodes) == 3, timeout_s=60)
+        if link.name == max(nodes):
+            until(has_replicas, timeout_s=60)
+        real(self, link, *arguments)
+
+    nodes = set()
+    fill(world, "default")
+    world.admin.create_backup(tmp_path)
+    monkeypatch.setattr(Uploader, "_upload", upload)
+    world.admin.restore_backup(tmp_path, as_name="copy", replicas=3)
+    assert contents(world, "copy") == contents(world, "default")
+
+
 def shard_of(*tables):
     """`tables`: the level of each, and the fields in which it differs from one of 100 rows and 1,000 bytes."""
     plain = SavedTable("", 1000, 0, 0, b"a", b"z", 1, 1, count=100, tombstones=0, expiring=0, raw_bytes=1000)

@@ -10,6 +10,7 @@ from shardkv.backup.background import BackgroundCall
 from shardkv.backup.create import CUTS_WITHOUT_PROGRESS_MAX
 from shardkv.backup.following import confirming
 from shardkv.backup.restoring.put_back import wait_usable
+from shardkv_node.runtime.pacing import Pacing
 from shardkv_node.watch import keepers
 from tests.simulation.story import Story, expect
 from tests.simulation.workloads.operations import LOCATION, attempt
@@ -225,4 +226,33 @@ def follow_continues_a_series_whose_reader_has_no_tag():
     _expect_no_history_stays(story, db, new)
     story.admin.unfollow_backup(old)
     _expect_no_history_stays(story, db, new)
+    return story
+
+
+def restore_into_an_empty_cluster_has_only_a_chosen_limit():
+    story = Story(Shape(shards=1))
+    story.clients.stop()
+    admin, default = story.admin, story.admin.settings().refill_bytes_s
+
+    def limits_of_a_restore():
+        def wait_for(pacing, size, real=Pacing.wait_for):
+            limits.add(pacing._rate_bytes_s())
+            return real(pacing, size)
+
+        limits = set()
+        run(2)  # the nodes report their sizes
+        with patch.object(Pacing, "wait_for", wait_for):
+            admin.restore_backup(SPARE / "alone", as_name="copy")
+        admin.drop_keyspace("copy")
+        return limits
+
+    admin.create_keyspace("saved", shards=1)
+    with Client(ROUTERS, keyspace="saved") as db:
+        db.put(b"key", b"value")
+    admin.create_backup(SPARE / "alone", keyspaces=["saved"])
+    expect(limits_of_a_restore() == {default}, "A restore beside other data has no limit.")
+    admin.drop_keyspace("saved")
+    expect(limits_of_a_restore() == {0}, "A restore into an empty cluster has a limit.")
+    admin.change_settings(refill_bytes_s=default)
+    expect(limits_of_a_restore() == {default}, "A restore ignores the limit of the operator.")
     return story

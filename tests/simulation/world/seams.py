@@ -84,6 +84,8 @@ def _replace_threads_and_sockets():
 def _run_in_turn(transfer, workers):
     for worker in workers:
         worker()
+        for function in transfer.keep_alive:
+            function()
 
 
 def _hash_by_creation():

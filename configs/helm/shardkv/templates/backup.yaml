@@ -1,4 +1,8 @@
 {{- if .Values.backup.location }}
+{{- $share := toString (.Values.backup.verifyShare | default "") }}
+{{- if not (regexMatch "^(daily/[1-9][0-9]{0,8})?$" $share) }}
+{{- fail (printf "`backup.verifyShare` must be empty or such as daily/28, not %q." $share) }}
+{{- end }}
 apiVersion: batch/v1
 kind: CronJob
 metadata: {name: {{ .Release.Name }}-backup, labels: {{ include "shardkv.labels" (list . "backup") }}}
@@ -36,7 +40,9 @@ spec:
                   run create "$LOCATION" || exit
                   {{- /* With --reuse-values, a release from before this setting lacks it. */}}
                   {{- if include "shardkv.isOn" (list "backup.verify" (dig "verify" true .Values.backup)) }}
-                  run verify "$LOCATION" || failed=$?
+                  run verify "$LOCATION"{{ with $share }} --share={{ . }}{{ end }} || failed=$?
+                  {{- else if $share }}
+                  {{- fail "`backup.verifyShare` needs `backup.verify`." }}
                   {{- end }}
                   # Also after damage was found: prune waits by itself until the damaged backups are old enough to go.
                   run prune "$LOCATION" --keep {{ int .Values.backup.keep }} && exit ${failed:-0}
