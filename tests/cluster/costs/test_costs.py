@@ -51,6 +51,7 @@ NOTICED_BY = {
     "combined pipelines": ("pipelines of SETs", CACHE, "records"),
     "group commit": ("increments of tasks", CACHE, "syncs"),
     "crowds": ("GETs of connections", CACHE, "routed"),
+    "mixed convoys": ("MULTIs with one counter", CACHE, "routed"),
     "convoys": ("APPENDs to one key", CACHE, "syncs"),
 }
 """By accelerator: the call, the place of its rows, and the column."""

@@ -232,7 +232,7 @@ def one_redis_client_of_a_counter_needs_a_lost_shard():
     shard = story.cluster.topology.keyspaces["default"].shards[0]
     machine.loop.call_soon(machine.process._ownership.lose, shard.id, "Its tablet is damaged.")
     story.wait(lambda: all(task.done() for task in tasks), 60)
-    expect(failed == {"a"}, f"The clients of {sorted(failed)} have failed.")
+    expect(failed == {"a"}, f"The clients of {sorted(failed)} got an error.")
     expect(sorted(numbers) == [*range(1, 49)], "A Redis client has counted twice, or not at all.")
     expect(max(waits_s) < 3, f"A client has waited {max(waits_s):.1f} s for the shard of another.")
     story.faults.kill("node-1", 0.1)
