@@ -24,6 +24,9 @@
     uninstall.py     `host uninstall`
     last_copies.py   whether that may delete the data
     giving_back.py   how it undoes an adoption
+    rebuild_plan.py  decides whether the metadata may be rebuilt; no I/O
+    rebuild_link.py  the calls between machines during that
+    rebuild.py       the steps of `host rebuild-metadata`
     helm_hooks.py    the upgrade jobs of the Helm chart
 
 The *founders* are the machines with etcd and a metadata process. Every machine has nodes and routers.

@@ -17,6 +17,8 @@ from shardkv.host.layout import DATA, ETCD_PEER_PORT, HostRecord
 from shardkv.host.members import FounderSurvey
 from shardkv.transport.address import parse_address
 
+REBUILD_HINT = "If most members of etcd have lost their data, run `shardkv host rebuild-metadata` on every machine."
+
 
 @dataclass(frozen=True, slots=True)
 class Role:
@@ -121,6 +123,8 @@ def _replacement(host: HostRecord, survey: FounderSurvey, nodes: list[Node], old
     member = next((member for member in survey.members if member.address == old), None)
     founders = _founders(host, survey)
     name = host.member if host.node else founders.get(old)  # an interrupted run may have removed the member
+    if name is None and host.founders.get(old) not in founders.values():  # a rebuild has left the lost peer out
+        name = host.founders.get(old)
     if name is None:
         if node is None:
             known = sorted({*founders, *(_address_of(each) for each in nodes if each.state != "removed")})
@@ -168,7 +172,7 @@ def _address_of(node: Node) -> str:
 def _no_etcd(host: HostRecord) -> UnavailableError:
     return UnavailableError(
         f"etcd answers on none of {', '.join(host.founders)} (port {ETCD_PEER_PORT}).",
-        hint="Set up or start these machines first, and check the firewall.",
+        hint=f"Set up or start these machines first, and check the firewall. {REBUILD_HINT}",
     )
 
 

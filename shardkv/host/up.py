@@ -17,7 +17,7 @@ import msgspec
 
 from shardkv.admin import Admin, Node
 from shardkv.admin.read_leases import set_read_leases
-from shardkv.errors import InvalidArgument, ShardKVError
+from shardkv.errors import InvalidArgument, ShardKVError, UnavailableError
 from shardkv.host import files, layout, services
 from shardkv.host.adoption import Adoption
 from shardkv.host.capacity import next_machine_node, unused_capacity, with_capacity, without_nodes
@@ -32,7 +32,7 @@ from shardkv.host.machine import Machine, installation_lock, record_text, system
 from shardkv.host.members import FounderSurvey, Members, founder_addresses
 from shardkv.host.overlaps import overlap_findings
 from shardkv.host.request import HostUpRequest, own_credentials, starting_point
-from shardkv.host.roles import Role, choose_role, moved_role, nodes_at, processes_at
+from shardkv.host.roles import REBUILD_HINT, Role, choose_role, moved_role, nodes_at, processes_at
 
 REQUEST_TIMEOUT_S = 30.0
 
@@ -214,8 +214,13 @@ class _Setup:
         return Admin(addresses, secret_file=secret_file, ca_file=ca_file, timeout=timeout_s)
 
     def _nodes(self) -> list[Node]:
-        with self._admin() as admin:
-            return admin.nodes()
+        try:
+            with self._admin() as admin:
+                return admin.nodes()
+        except UnavailableError as error:
+            if 2 * len(self._survey.clocks) <= len(self._survey.members):
+                error.hint = f"Start etcd on the other peers. {REBUILD_HINT}"
+            raise
 
     def _has_metadata(self) -> bool:
         """Whether a metadata process listens. None does before the cluster exists."""

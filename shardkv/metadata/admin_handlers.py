@@ -355,11 +355,10 @@ class AdminHandlers:
             if node.state == "serving" and (report := last_reports[node.name].report) and report.pressure:
                 pressures[node.name] = report.pressure
         problems = self._access.certificate_problems
-        by_host_up = any(meta.by_host_up for meta in topology.metas.values())
         warnings = [
             *reload_warnings(problems),
             *expiry_warnings(certificates, wall_ms() / 1000, renewal_of(topology)),
-            *secret_warnings(self._access.secret_ids, self._access.secret_problems, by_host_up=by_host_up),
+            *secret_warnings(self._access.secret_ids, self._access.secret_problems, by_host_up=topology.by_host_up),
             *script_warnings(refused),
             *(
                 " ".join(finding)

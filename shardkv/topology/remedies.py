@@ -43,6 +43,7 @@ _WORDS = {
     "restore": "run your `backup restore` command",
     "restore_lost": "run `shardkv backup restore LOCATION --lost`",
     "forget_loss": "run `shardkv cluster forget-loss {keyspace}`",
+    "rebuild_hosts": "run `shardkv host rebuild-metadata` on every machine",
     "rebuild": "stop the cluster and run `shardkv meta rebuild DIR{accepted}`",
 }
 ACTIONS = frozenset(_WORDS)
@@ -61,7 +62,7 @@ if TYPE_CHECKING:
         "correct_clock", "accept_clock", "recover", "add_node", "remove_node", "forget", "rebalance", "move_shard",
         "set_replicas", "drop_keyspace", "resume_job", "cancel_job", "restore", "rebuild", "restore_lost",
         "forget_loss", "enable_balance", "replace_machine", "grow_shards", "repair_store",
-        "remove_host",
+        "remove_host", "rebuild_hosts",
     ]  # fmt: skip
 else:
     Action = str  # a program must be able to read the actions of a later version
@@ -94,6 +95,7 @@ class Step(msgspec.Struct, frozen=True, omit_defaults=True):
     - `resume_job`, `cancel_job`: Run `job resume` or `job cancel`.
     - `restore`, `restore_lost`, `forget_loss`: Run `backup restore`, `backup restore --lost` or `cluster forget-loss`.
     - `rebuild`: Stop the cluster, and run `meta rebuild` with `--accept-data-loss` for each of `names`.
+    - `rebuild_hosts`: Run `host rebuild-metadata` on every machine.
     """
 
     action: Action

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import json
 import re
-import shutil
 
 import pytest
 
+from tests.deployment import rare_days
 from tests.deployment.founding import found, owner, provide, up
 from tests.deployment.load import checked_load
 from tests.worlds.machines import PROJECT, machines_world
@@ -94,6 +94,7 @@ def test_machines_keep_their_data_under_new_addresses(tmp_path):
         assert new_b in world.path("box-4", "/etc/systemd/system/shardkv-node.service").read_text()
 
 
+@pytest.mark.timeout(1800)
 def test_ipv6_host_names_wiped_founders_and_a_lost_etcd(tmp_path):
     with machines_world(tmp_path, ["box-1", "box-2", "box-3"]) as world:
         a, _, c, _ = map(world.net.give_ipv6, world.net.addresses)
@@ -109,23 +110,10 @@ def test_ipv6_host_names_wiped_founders_and_a_lost_etcd(tmp_path):
             world.run("box-2", "systemctl stop 'shardkv-*' && rm -r /var/lib/shardkv/*")
             world.run("box-2", "systemctl start shardkv-etcd", code=1)
             assert "is ready" in up(world, "box-2", "box-2 --replace")
-            rebuild_etcd(world, ["box-1", "box-2", "box-3"])
-
-
-def rebuild_etcd(world, hosts):
-    """Follow docs/store-tools.md."""
-    guide = (PROJECT / "docs" / "store-tools.md").read_text()
-    for host in hosts:
-        world.run(host, "systemctl stop 'shardkv-*' && rm -r /var/lib/shardkv/etcd/member")
-    for host in hosts:
-        world.run(host, "sed -i s/=existing/=new/ /etc/shardkv/etcd.env && systemctl start shardkv-etcd")
-        world.run(host, re.search('"(tar -c .*)"', guide)[1] + " >node.tar")
-        shutil.copy(world.path(host, "/root/node.tar"), world.path("box-2", "/root/copy.tar"))
-        world.run("box-2", "mkdir -p nodes && tar -x -C nodes -f copy.tar")
-    world.run("box-2", re.search("shardkv meta rebuild nodes .*", guide)[0].replace("10.0.0.1", "box-2"))
-    for host in hosts:
-        world.run(host, "systemctl start --no-block shardkv-meta shardkv-node shardkv-router")
-    owner(world, "box-2", "cluster wait --timeout 120")
+            rare_days.lose_most_members_of_etcd(world, [a, "box-2", c])
+            rare_days.change_the_secret(world)
+            rare_days.let_etcds_certificates_expire(world, [a, "box-2", c])
+            rare_days.lose_a_member_and_a_machine(world, [a, "box-2", c])
 
 
 def test_all_that_is_missing_is_listed_and_a_machine_can_start_over(tmp_path):

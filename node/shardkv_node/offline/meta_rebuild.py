@@ -12,12 +12,14 @@ from __future__ import annotations
 
 import asyncio
 import os
+import time
 from collections import defaultdict
 from collections.abc import Collection
-from contextlib import ExitStack, aclosing
+from contextlib import ExitStack, aclosing, suppress
 from dataclasses import dataclass, field
 from itertools import count
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -29,7 +31,8 @@ from shardkv.control.recovery.terms import TERM_GAP, granted_term, skip_terms
 from shardkv.control.shards.node_report import TabletReport
 from shardkv.control.shards.node_steps import Fence, parse_label
 from shardkv.control.state.keyspaces import desired_state
-from shardkv.errors import Corruption, InvalidArgument, StorageError
+from shardkv.control.status.machine_names import host_in
+from shardkv.errors import Corruption, InvalidArgument, MetadataUnavailable, StorageError
 from shardkv.metadata.sqlite_store import SqliteStore, read_closed
 from shardkv.metadata.store import EMBEDDED, LOCK_FILE, StoreSpec, parse_store, wall_ms
 from shardkv.platform.data_directory import DirectoryLock, make_directory, sync_directory
@@ -53,9 +56,18 @@ from shardkv_node.engine.manifest.manifest import read_current, read_manifest
 from shardkv_node.engine.tools.store_paths import NODE_FILE, NODE_STORE, offline
 from shardkv_node.replication.offline import is_repaired, read_chains
 from shardkv_node.shard_changes.tablet_index import tablet_report
-from shardkv_node.state_files import TOPOLOGY_FILE, FenceFile, NodeFile, NodeIdentity, read_topology
+from shardkv_node.state_files import (
+    TOPOLOGY_FILE,
+    FenceFile,
+    NodeFile,
+    NodeIdentity,
+    decode_topology,
+    encode_topology,
+    read_topology,
+)
 
 META = "meta"
+ELECTION_TIMEOUT_S = 120.0
 REVISIONS_SKIPPED = 1_000
 """Gap between the newest known revision and the first of the new store: there may have been revisions unknown here."""
 
@@ -139,6 +151,10 @@ class _Node:
         return self.file.name
 
 
+_ExportedNode = tuple[NodeFile, bytes | None, set[Fence], int, NodeDocument | None, str, list[TabletReport]]
+"""The fields of a `_Node`, with its topology encoded."""
+
+
 def rebuild(
     directory: str, accepted: Collection[str] = (), *, store: str = EMBEDDED, metadata: MetadataSection | None = None
 ) -> Report:
@@ -151,20 +167,89 @@ def rebuild(
         if (root / META).exists():
             locks.callback(DirectoryLock(root / META / LOCK_FILE).release)
         nodes = [_read_node(path.parent, locks) for path in sorted(root.glob(f"*/{NODE_FILE}"))]
-        newest = _newest(root, nodes)
-        assert newest.cluster is not None
-        report = Report(newest.cluster.cluster_id, [node.name for node in nodes], newest.revision)
-        topology = _rebuilt(newest, nodes, _replaced_store(root, newest, report), {*accepted}, report)
-        report.damaged = {node.name: node.damage for node in nodes if node.damage}
-        puts = [MetaPut(key, encode_document(each)) for key, each in topology.changed_since(Topology()).items() if each]
-        seen = [newest.revision, *(node.revision for node in nodes)]
-        seen += [tablet.since for node in nodes for tablet in node.tablets if tablet.change]
-        revision = max(seen) + REVISIONS_SKIPPED
+        report, revision, puts = _new_metadata(nodes, root, accepted)
         if spec.endpoints:
             asyncio.run(_restore_etcd(spec, revision, puts))
         else:
             report.kept = _install(root, revision, puts)
     return report
+
+
+class NewMetadata(NamedTuple):
+    report: Report
+    revision: int
+    puts: list[MetaPut]
+
+
+def _new_metadata(nodes: list[_Node], root: Path | None, accepted: Collection[str] = ()) -> NewMetadata:
+    """`root`: the directory with the nodes and the previous store, if they are on this machine."""
+    newest = _newest(root or "the cluster", nodes)
+    assert newest.cluster is not None
+    report = Report(newest.cluster.cluster_id, [node.name for node in nodes], newest.revision)
+    replaced = _replaced_store(root, newest, report) if root else Topology()
+    topology = _rebuilt(newest, nodes, replaced, {*accepted}, report)
+    report.damaged = {node.name: node.damage for node in nodes if node.damage}
+    puts = [MetaPut(key, encode_document(each)) for key, each in topology.changed_since(Topology()).items() if each]
+    seen = [newest.revision, *(node.revision for node in nodes)]
+    seen += [tablet.since for node in nodes for tablet in node.tablets if tablet.change]
+    return NewMetadata(report, max(seen) + REVISIONS_SKIPPED, puts)
+
+
+# The same in parts, for `host rebuild-metadata`: each machine reads its own directories, and one merges them
+
+
+def machines_known_to(directories: Collection[str]) -> list[str]:
+    """Return the addresses of the machines in the topologies that these nodes have saved. The nodes may run."""
+    machines: set[str] = set()
+    for directory in directories:
+        with suppress(msgspec.MsgspecError):  # `export_nodes` reports that
+            if saved := read_topology(Path(directory)):
+                machines.update(host_in(node.address) for node in saved.view().members.values() if node.address)
+    return sorted(machines)
+
+
+def export_nodes(directories: Collection[str]) -> bytes:
+    """Return what a rebuild needs of these stopped nodes. Raises StorageError."""
+    with ExitStack() as locks:
+        nodes = [_read_node(Path(each), locks) for each in directories if Path(each, NODE_FILE).exists()]
+    return msgspec.msgpack.encode(
+        [
+            (
+                node.file,
+                node.saved and encode_topology(node.saved),
+                node.fences,
+                node.revision,
+                node.store,
+                node.damage,
+                node.tablets,
+            )
+            for node in nodes
+        ]
+    )
+
+
+def rebuild_from(exports: Collection[bytes]) -> NewMetadata:
+    """Merge the results of `export_nodes`. Raises InvalidArgument."""
+    nodes = []
+    for export in exports:
+        for file, saved, *rest in msgspec.msgpack.decode(export, type=list[_ExportedNode]):
+            nodes.append(_Node(file, decode_topology(saved).view() if saved else None, *rest))  # type: ignore[arg-type]
+    return _new_metadata(sorted(nodes, key=lambda node: node.name), None)
+
+
+def fill_new_etcd(new: NewMetadata, store: str, metadata: MetadataSection) -> None:
+    """Write to an etcd that may still be electing its first leader. Raises the errors of `EtcdStore.restore`."""
+    end = time.monotonic() + ELECTION_TIMEOUT_S
+    while True:
+        try:
+            return asyncio.run(_restore_etcd(parse_store(store, metadata), new.revision, new.puts))
+        except MetadataUnavailable:
+            if time.monotonic() > end:
+                raise
+            time.sleep(1)
+
+
+# Reading and merging
 
 
 def _read_node(directory: Path, locks: ExitStack) -> _Node:
@@ -205,7 +290,7 @@ def _replaced_store(root: Path, newest: Topology, report: Report) -> Topology:
     return replaced if rebuilds(replaced) >= rebuilds(newest) else Topology()
 
 
-def _newest(root: Path, nodes: list[_Node]) -> Topology:
+def _newest(root: Path | str, nodes: list[_Node]) -> Topology:
     """Return the newest saved topology. Raises InvalidArgument if there is none, or the nodes are of two clusters."""
     clusters = defaultdict(list)
     for node in nodes:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
+from shardkv.cli.admin.host_rebuild import rebuild_metadata
 from shardkv.cli.admin.renewal import renew_certificates, secret
 from shardkv.cli.admin_options import plain
 from shardkv.cli.main import USAGE
@@ -44,6 +45,7 @@ def host() -> None:
     """
 
 
+host.add_command(rebuild_metadata)
 host.add_command(renew_certificates)
 host.add_command(secret)
 

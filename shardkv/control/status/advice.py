@@ -40,10 +40,13 @@ def advise(
 ) -> list[Advice]:
     machines = absent_machines(cluster, nodes, processes)
     covered = [each for machine in machines for each in (*machine.nodes, *machine.processes)]
+    members = [process for process in processes if process.role == "etcd"]
+    if cluster.topology.by_host_up and store_problem and all(member.state != "serving" for member in members):
+        covered += members  # none can be replaced without a majority
     held_back = sorted(name for name, last in cluster.last_reports.items() if last.waits_for_clock)
     covered += [node for node in nodes if node.name in held_back]
     return [
-        *_store_advice(store_problem, processes),
+        *_store_advice(cluster, store_problem, processes),
         *map(Advice, sorted({process.alarm for process in processes if process.alarm})),
         *_outdated_advice(nodes),
         *(_process_advice(cluster, process) for process in processes if process.problem and process not in covered),
@@ -93,7 +96,7 @@ def _outdated_advice(nodes: list[Node]) -> list[Advice]:
     ][:1]
 
 
-def _store_advice(problem: str, processes: Sequence[Process]) -> list[Advice]:
+def _store_advice(cluster: ClusterState, problem: str, processes: Sequence[Process]) -> list[Advice]:
     if not problem:
         return []
     members = [process for process in processes if process.role == "etcd"]
@@ -105,6 +108,7 @@ def _store_advice(problem: str, processes: Sequence[Process]) -> list[Advice]:
             f"The metadata store cannot be reached: {problem} {WITHOUT_METADATA} ",
             Step("start", stopped) if stopped else "Start etcd",
             ": more than half of the members of etcd must run.",
+            (" If too many have lost their data, ", Step("rebuild_hosts"), ".") if cluster.topology.by_host_up else (),
         )
     ]
 

@@ -25,7 +25,7 @@ def reload_warnings(problems: Mapping[str, str]) -> list[str]:
 def renewal_of(topology: Topology) -> str:
     """Return how to renew the certificates of this kind of cluster."""
     own = "Replace the files of a certificate from your own CA. Neither needs a restart."
-    if any(meta.by_host_up for meta in topology.metas.values()):
+    if topology.by_host_up:
         return f"Run `shardkv host renew-certificates --join cluster.join` on each machine. {own}"
     if any(meta.address.startswith("unix:") for meta in topology.metas.values()):
         return f"Run `shardkv cluster renew-certificate`. {own}"

@@ -79,3 +79,13 @@ def test_the_advice_to_add_a_node_fits_the_kind_of_cluster(by_host_up):
     found = advice_of(refused.value)
     assert found.steps == [Step("add_node", by_host_up=by_host_up)]
     assert ("shardkv host up" in found.text, "add-node" in found.text) == (by_host_up, not by_host_up)
+
+
+def test_without_a_majority_members_are_started_or_rebuilt_but_not_replaced():
+    states = enumerate(["no majority", "not answering", "not answering"], 1)
+    members = [
+        Process(f"etcd-{number}", "etcd", f"[fd00::{number}]:7379", state, "Silent.") for number, state in states
+    ]
+    status = describe_status(machines().state(), members, store_problem="Silent.")
+    assert status.remedies[0].steps == [Step("start", ["etcd-2", "etcd-3"]), Step("rebuild_hosts")]
+    assert "--replace" not in " ".join(status.advice)

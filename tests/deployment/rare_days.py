@@ -1,0 +1,96 @@
+"""Steps on a running cluster of `host up`: a new secret, expired certificates, and a lost etcd."""
+
+import re
+import shutil
+from concurrent.futures import ThreadPoolExecutor
+
+from shardkv.host.join_file import read_join_file
+from shardkv.security.certificates import issue
+from tests.deployment.founding import owner, provide, up
+from tests.worlds.waiting import until
+
+BOXES = ("box-1", "box-2", "box-3")
+PIDS = "systemctl show -p MainPID 'shardkv-*' | sort"
+LOSE_MEMBER = "systemctl stop shardkv-etcd && rm -r /var/lib/shardkv/etcd"
+
+
+def host(world, box, command, code=0):
+    printed = world.run(box, f"shardkv host {command}", code).stdout
+    print(printed)
+    return printed
+
+
+def status(world):
+    return " ".join(world.run("box-1", ". /etc/shardkv/admin.env && shardkv cluster status", None).stdout.split())
+
+
+def change_the_secret(world):
+    before = [world.run(box, PIDS).stdout for box in BOXES]
+    world.run("box-1", "cp /etc/shardkv/secret old-secret && cp cluster.join old.join")
+    assert "has not reached meta-2" in host(world, "box-1", "secret new --join cluster.join")
+    assert "Nothing was changed" in host(world, "box-1", "secret drop-old --force", code=2)
+    assert "already started" in host(world, "box-2", "secret new --join cluster.join", code=2)
+    shutil.copy(world.path("box-1", "/root/cluster.join"), world.directory)
+    for box in BOXES[1:]:
+        shutil.copy(world.directory / "cluster.join", world.path(box, "/root"))
+        host(world, box, "secret add --join cluster.join")
+    printed = [host(world, box, "secret drop-old") for box in BOXES]
+    assert "may still open" in printed[0] and "only the newest" in printed[-1]
+    as_before = ". /etc/shardkv/admin.env && SHARDKV_SECRET_FILE=old-secret shardkv user list"
+    assert "does not have the secret" in world.run("box-1", as_before, None).stdout
+    assert "newest secret" in host(world, "box-1", "secret add --join old.join", code=2)
+    assert [world.run(box, PIDS).stdout for box in BOXES] == before
+
+
+def let_etcds_certificates_expire(world, addresses):
+    authority = read_join_file(world.directory / "cluster.join").etcd_ca
+
+    def install(days):
+        for box, address in zip(BOXES, addresses, strict=True):
+            issued = issue(authority, [address, "localhost", "127.0.0.1", "::1"], days=days)
+            world.path(box, "/etc/shardkv/etcd-key.pem").write_text(issued.key)
+            world.path(box, "/etc/shardkv/etcd-cert.pem").write_text(issued.certificate)
+
+    install(20)
+    until(lambda: re.search("etcd at .* meta-3 for etcd expires within 20 days", status(world)), timeout_s=120)
+    install(-1)
+    for box in BOXES:  # open connections outlast their certificates
+        world.run(box, "systemctl restart shardkv-etcd")
+    until(lambda: "for etcd has expired. Run `shardkv host renew-certificates" in status(world), timeout_s=120)
+    advised = re.search("`shardkv host (.*)`", up(world, "box-1", f"{addresses[0]} --join cluster.join", code=2))[1]
+    for box in BOXES:
+        host(world, box, advised)
+    owner(world, "box-1", "cluster wait --safe --timeout 120")
+    until(lambda: "expire" not in status(world), timeout_s=120)
+
+
+def rebuild(world, boxes, options="", code=0):
+    with ThreadPoolExecutor(len(boxes)) as pool:
+        return [*pool.map(lambda box: host(world, box, f"rebuild-metadata --timeout 300 {options}", code), boxes)][-1]
+
+
+def lose_most_members_of_etcd(world, addresses):
+    assert "most members of etcd answer" in host(world, "box-1", "rebuild-metadata", code=2)
+    world.run("box-2", LOSE_MEMBER)
+    world.run("box-3", "systemctl stop shardkv-etcd")
+    advice = status(world)
+    assert re.search("Start etcd-2, etcd-3.*host rebuild-metadata", advice) and "--replace" not in advice, advice
+    assert "host rebuild-metadata" in up(world, "box-2", f"{addresses[1]} --replace", code=3)
+    assert "Run it there too" in host(world, "box-1", "rebuild-metadata --timeout 1", code=3)
+    assert f"--lost {addresses[2]}`" in rebuild(world, BOXES, code=2)
+    world.run("box-3", LOSE_MEMBER)
+
+    # The first attempt fails halfway, and a reboot must then create no new cluster.
+    world.run("box-3", "touch /var/lib/shardkv/etcd")
+    assert "unfinished" in rebuild(world, BOXES, code=None)
+    world.run("box-3", "rm /var/lib/shardkv/etcd && ! systemctl is-enabled shardkv-meta")
+    assert "is rebuilt" in rebuild(world, BOXES)
+
+
+def lose_a_member_and_a_machine(world, addresses):
+    world.lose("box-1")
+    world.run("box-2", LOSE_MEMBER)
+    printed = rebuild(world, BOXES[1:], f"--lost {addresses[0]}")
+    provide(world, "box-1")
+    world.run("box-1", re.search("shardkv host up ADDRESS.*", printed)[0].replace("ADDRESS", addresses[0]))
+    owner(world, "box-2", "cluster wait --safe --timeout 200")

@@ -1,0 +1,52 @@
+"""When `host rebuild-metadata` may begin, and who may call its steps."""
+
+import pytest
+
+from shardkv.errors import InvalidArgument, UnavailableError
+from shardkv.host.credentials import credentials_for
+from shardkv.host.join_file import new_join_file
+from shardkv.host.rebuild_link import RebuildLink
+from shardkv.host.rebuild_plan import Participant, absent_machines, check_rebuild, founders_among
+from tests.worlds.cluster import free_port
+
+FOUNDERS = {"a": "etcd-1", "b": "etcd-2", "c": "etcd-3"}
+
+
+def at(address, **fields):
+    return Participant(**{"address": address, "founders": FOUNDERS, "machines": [], **fields})
+
+
+@pytest.mark.parametrize("proof", [{"is_empty": True}, {"lost": ["c"]}, {"is_stopped": True}])
+def test_each_missing_member_must_be_empty_or_named(proof):
+    others = [at("a"), at("b", is_empty=True)]
+    with pytest.raises(InvalidArgument, match="rebuild-metadata --lost c`"):
+        check_rebuild([*others, at("c")], answering="a")
+    check_rebuild([*others, at("c", **proof)], answering="a")
+
+
+def test_a_majority_is_given_up_only_by_name():
+    with pytest.raises(InvalidArgument, match="most members"):
+        check_rebuild([at("a"), at("b"), at("c", is_empty=True)], answering="ab")
+    check_rebuild([at("a", lost=["a", "b"]), at("b"), at("c")], answering="abc")
+
+
+def test_machines_without_etcd_are_awaited_but_replaced_peers_are_not():
+    present = [at("e", founders={"e": "etcd-2"}), at("a", machines=["d", "e"])]
+    assert absent_machines(present) == ["c", "d"]
+    assert [*founders_among([at("d"), *present])] == ["a", "e"]
+    with pytest.raises(InvalidArgument, match="has replaced"):
+        check_rebuild([*present, at("b")], answering="")
+
+
+def test_a_step_needs_a_certificate_for_etcd(tmp_path):
+    for name, text in credentials_for(new_join_file([]), [], {}).items():
+        (tmp_path / name).write_text(text)
+    port, calls = free_port(), []
+    member = RebuildLink(tmp_path, port)
+    for name in ("cert.pem", "key.pem"):
+        (tmp_path / name).replace(tmp_path / f"etcd-{name}")
+    with member.serving("127.0.0.1", {"note": calls.append}):
+        member.call("127.0.0.1", "note", "member", timeout_s=60)
+        with pytest.raises(UnavailableError):
+            RebuildLink(tmp_path, port).call("127.0.0.1", "note", "other")
+    assert calls == ["member"]
