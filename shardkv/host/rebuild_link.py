@@ -62,7 +62,7 @@ class RebuildLink:
                     with turn:
                         answer = "", steps[self.path.removeprefix("/")](*arguments)
                 except (ShardKVError, OSError) as error:
-                    answer = str(error), None
+                    answer = f"{str(error).rstrip('.')}.", None
                 self.send_response_only(http.client.OK)
                 self.end_headers()
                 self.wfile.write(msgspec.msgpack.encode(answer))

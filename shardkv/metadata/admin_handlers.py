@@ -330,11 +330,10 @@ class AdminHandlers:
 
     async def _describe_status(self, *, fresh: bool) -> Status:
         """If the store is unreachable, the status is based on the last known topology."""
-        store_problem = ""
-        try:
-            await self._service.catch_up()
-        except MetadataUnavailable as error:
-            store_problem = error.message
+        store_check = asyncio.ensure_future(self._store_problem())
+        # A store that is known to be silent is awaited beside the other checks, or callers would give up first.
+        if not self._service.unready():
+            await store_check
         topology, metas, me = self._view.topology, registered_metas(self._view), self._me()
         pressures: dict[str, Pressure] = {}
         last_reports, processes, certificates, refused, summary, old_access = await asyncio.gather(
@@ -345,6 +344,7 @@ class AdminHandlers:
             self._summary(topology),
             old_access_report(topology, self._me, ANSWER_TIMEOUT_S),
         )
+        store_problem = await store_check
         status = describe_status(
             ClusterState(topology, last_reports, steady_ms()),
             processes,
@@ -387,6 +387,14 @@ class AdminHandlers:
             status = with_advice(status, loss_advice(topology))
         status = msgspec.structs.replace(status, followed=last_followed(self._view))
         return msgspec.structs.replace(status, meta=[*metas.values()], last_backup=last_backup(self._view))
+
+    async def _store_problem(self) -> str:
+        """Update the view, or return why that is impossible."""
+        try:
+            await self._service.catch_up()
+        except MetadataUnavailable as error:
+            return error.message
+        return ""
 
     async def _check_processes(self, pressures: dict[str, Pressure]) -> list[Process]:
         """Check every process without shards, including this one. Sorted by role and name.

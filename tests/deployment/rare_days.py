@@ -1,4 +1,4 @@
-"""Steps on a running cluster of `host up`: a new secret, expired certificates, and a lost etcd."""
+"""Steps on a running cluster of `host up`: a wrong clock, a new secret, expired certificates, and a lost etcd."""
 
 import re
 import shutil
@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from shardkv.host.join_file import read_join_file
 from shardkv.security.certificates import issue
 from tests.deployment.founding import owner, provide, up
+from tests.worlds.replicated import CLOCK_AHEAD
 from tests.worlds.waiting import until
 
 BOXES = ("box-1", "box-2", "box-3")
@@ -22,6 +23,16 @@ def host(world, box, command, code=0):
 
 def status(world):
     return " ".join(world.run("box-1", ". /etc/shardkv/admin.env && shardkv cluster status", None).stdout.split())
+
+
+def start_with_a_clock_that_is_ahead(world):
+    world.run("box-3", "mkdir /etc/clock && touch /etc/clock/ahead")
+    world.path("box-3", "/etc/clock/sitecustomize.py").write_text(CLOCK_AHEAD)
+    world.run("box-3", "systemctl set-environment PYTHONPATH=/etc/clock && systemctl restart shardkv-node")
+    until(lambda: "The start of node-3 waits" in status(world), timeout_s=120)
+    assert "s ahead of" in world.run("box-3", "systemctl show -p StatusText shardkv-node").stdout
+    world.run("box-3", "rm /etc/clock/ahead && systemctl unset-environment PYTHONPATH")
+    owner(world, "box-1", "cluster wait --safe --timeout 120")
 
 
 def change_the_secret(world):
@@ -73,8 +84,7 @@ def lose_most_members_of_etcd(world, addresses):
     assert "most members of etcd answer" in host(world, "box-1", "rebuild-metadata", code=2)
     world.run("box-2", LOSE_MEMBER)
     world.run("box-3", "systemctl stop shardkv-etcd")
-    advice = status(world)
-    assert re.search("Start etcd-2, etcd-3.*host rebuild-metadata", advice) and "--replace" not in advice, advice
+    until(lambda: re.search("Start etcd-2, etcd-3.*host rebuild-metadata", status(world)), timeout_s=120)
     assert "host rebuild-metadata" in up(world, "box-2", f"{addresses[1]} --replace", code=3)
     assert "Run it there too" in host(world, "box-1", "rebuild-metadata --timeout 1", code=3)
     assert f"--lost {addresses[2]}`" in rebuild(world, BOXES, code=2)

@@ -111,6 +111,7 @@ def test_ipv6_host_names_wiped_founders_and_a_lost_etcd(tmp_path):
             world.run("box-2", "systemctl start shardkv-etcd", code=1)
             assert "is ready" in up(world, "box-2", "box-2 --replace")
             rare_days.lose_most_members_of_etcd(world, [a, "box-2", c])
+            rare_days.start_with_a_clock_that_is_ahead(world)
             rare_days.change_the_secret(world)
             rare_days.let_etcds_certificates_expire(world, [a, "box-2", c])
             rare_days.lose_a_member_and_a_machine(world, [a, "box-2", c])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from typing import Any
 
@@ -79,6 +80,7 @@ def _by_router_alone(router_status: dict[str, Any], problem: str) -> dict[str, A
     """Convert a router's own status to the format of `Admin.status`."""
     from shardkv.admin import Node, Status, Step
     from shardkv.control.status.advice import WITHOUT_METADATA
+    from shardkv.host.layout import HOST_FILE
     from shardkv.topology.remedies import advice
 
     owners = [shard["node"] for keyspace in router_status["keyspaces"].values() for shard in keyspace["shards"]]
@@ -90,6 +92,9 @@ def _by_router_alone(router_status: dict[str, Any], problem: str) -> dict[str, A
         Step("start"),
         " the metadata processes; those that run wait for their store: see that etcd serves.",
     )
+    if os.path.exists(HOST_FILE):
+        start = " Run `systemctl start shardkv-etcd` on each peer; `shardkv host check` names obstacles."
+        remedy = advice(remedy, start, " If most members have lost their data, ", Step("rebuild_hosts"), ".")
     status = Status(
         router_status["cluster_id"],
         router_status["revision"],
