@@ -89,8 +89,9 @@ ExecStartPre={python} -P -m shardkv.launcher.handover {name}"""
 
 
 def configuration(host: HostRecord) -> str:
+    nodes = max(3, len(host.founders))  # a rebuild of the metadata leaves lost founders out
     sections: Sections = {
-        "cluster": {"nodes": len(host.founders), "replicas": 3, "shards": host.shards, "secret_file": f"{ETC}/secret"},
+        "cluster": {"nodes": nodes, "replicas": 3, "shards": host.shards, "secret_file": f"{ETC}/secret"},
         "metadata": {f"{part}_file": f"{ETC}/etcd-{part}.pem" for part in ("ca", "cert", "key")},
         "tls": {f"{part}_file": f"{ETC}/{part}.pem" for part in ("ca", "cert", "key")},
         "auth": {"required": True},

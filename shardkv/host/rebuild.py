@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import os
 import queue
-import socket
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -24,11 +23,11 @@ import msgspec
 
 from shardkv.errors import DeadlineExceeded, InvalidArgument, LaunchError, ShardKVError, UnavailableError
 from shardkv.host import files, layout, services
-from shardkv.host.checks import bind_address, etcd_version
+from shardkv.host.checks import bind_address, etcd_version, listens
 from shardkv.host.disks import is_mounted
 from shardkv.host.layout import DATA, ETC, ETCD_DATA, USER, HostRecord, unit_of, with_port
 from shardkv.host.machine import Machine, unit_property
-from shardkv.host.members import TIMEOUT_S, Members, founder_addresses
+from shardkv.host.members import Members, founder_addresses
 from shardkv.host.rebuild_link import REBUILD_PORT, RebuildLink
 from shardkv.host.rebuild_plan import Participant, absent_machines, check_needed, check_rebuild, founders_among
 from shardkv.host.upkeep import admin_of
@@ -229,7 +228,4 @@ def _node_directories(host: HostRecord) -> dict[str, str]:
 
 def _has_services(address: str) -> bool:
     """Whether a machine that is named as lost still runs. Its nodes may have the newest data."""
-    for port in (layout.ETCD_PEER_PORT, layout.META_PORT, layout.NODE_PORT):
-        with suppress(OSError), socket.create_connection((address, port), TIMEOUT_S):
-            return True
-    return False
+    return any(listens(address, port) for port in (layout.ETCD_PEER_PORT, layout.META_PORT, layout.NODE_PORT))

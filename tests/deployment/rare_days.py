@@ -102,5 +102,5 @@ def lose_a_member_and_a_machine(world, addresses):
     world.run("box-2", LOSE_MEMBER)
     printed = rebuild(world, BOXES[1:], f"--lost {addresses[0]}")
     provide(world, "box-1")
-    world.run("box-1", re.search("shardkv host up ADDRESS.*", printed)[0].replace("ADDRESS", addresses[0]))
+    world.run("box-1", re.search("shardkv host up ADDRESS[^`]*", printed)[0].replace("ADDRESS", addresses[0]))
     owner(world, "box-2", "cluster wait --safe --timeout 200")

@@ -4,9 +4,14 @@ import pytest
 
 from shardkv.errors import InvalidArgument, UnavailableError
 from shardkv.host.credentials import credentials_for
+from shardkv.host.files import configuration
 from shardkv.host.join_file import new_join_file
+from shardkv.host.layout import HostRecord
+from shardkv.host.members import FounderSurvey, Member
 from shardkv.host.rebuild_link import RebuildLink
 from shardkv.host.rebuild_plan import Participant, absent_machines, check_rebuild, founders_among
+from shardkv.host.roles import choose_role
+from shardkv.server.config import load_config
 from tests.worlds.cluster import free_port
 
 FOUNDERS = {"a": "etcd-1", "b": "etcd-2", "c": "etcd-3"}
@@ -50,3 +55,11 @@ def test_a_step_needs_a_certificate_for_etcd(tmp_path):
         with pytest.raises(UnavailableError):
             RebuildLink(tmp_path, port).call("127.0.0.1", "note", "other")
     assert calls == ["member"]
+
+
+def test_a_peer_that_the_rebuild_has_left_out_is_replaced_by_a_peer(tmp_path):
+    survey = FounderSurvey([Member(1, ["https://a:7380"], "etcd-1")], {"a": 0})
+    role = choose_role(HostRecord(cluster="", shards=8, address="e", founders=FOUNDERS), survey, list, set(), "b")
+    assert role.adds_member and role.host.founders == {"a": "etcd-1", "e": "etcd-2"}
+    (tmp_path / "config").write_text(configuration(role.host))
+    assert load_config(str(tmp_path / "config")).cluster.replicas == 3

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import time
 from typing import Any
 
@@ -10,7 +9,7 @@ from shardkv.cli.admin.backup_status import backup_lines
 from shardkv.cli.admin.keyspace_sizes import size_tables
 from shardkv.cli.admin_options import plain, size_text, time_text
 from shardkv.metrics import duration_text
-from shardkv.platform.this_machine import for_sudo
+from shardkv.platform.this_machine import for_sudo, is_host
 from shardkv.units import counted, table
 
 SERVING = "serving"
@@ -80,7 +79,6 @@ def _by_router_alone(router_status: dict[str, Any], problem: str) -> dict[str, A
     """Convert a router's own status to the format of `Admin.status`."""
     from shardkv.admin import Node, Status, Step
     from shardkv.control.status.advice import WITHOUT_METADATA
-    from shardkv.host.layout import HOST_FILE
     from shardkv.topology.remedies import advice
 
     owners = [shard["node"] for keyspace in router_status["keyspaces"].values() for shard in keyspace["shards"]]
@@ -92,7 +90,7 @@ def _by_router_alone(router_status: dict[str, Any], problem: str) -> dict[str, A
         Step("start"),
         " the metadata processes; those that run wait for their store: see that etcd serves.",
     )
-    if os.path.exists(HOST_FILE):
+    if is_host():
         start = " Run `systemctl start shardkv-etcd` on each peer; `shardkv host check` names obstacles."
         remedy = advice(remedy, start, " If most members have lost their data, ", Step("rebuild_hosts"), ".")
     status = Status(

@@ -9,6 +9,7 @@ import click
 from shardkv.cli.admin_options import plain
 from shardkv.cli.options import SecondsType, json_option, show
 from shardkv.cli.terminal import echo
+from shardkv.platform.this_machine import for_sudo
 from shardkv.units import counted
 
 
@@ -33,11 +34,11 @@ def rebuild_metadata(lost: tuple[str, ...], timeout: float) -> int:
       shardkv host rebuild-metadata --lost 10.0.0.3
     """
     from shardkv.host.layout import parse_host
-    from shardkv.host.machine import Machine, system_errors
+    from shardkv.host.machine import Machine, installation_lock, system_errors
     from shardkv.host.rebuild import MetadataRebuild
     from shardkv.host.upkeep import own_record
 
-    with system_errors():
+    with system_errors(), installation_lock(shared=False):
         machine = Machine(partial(echo, err=True), dry_run=False)
         rebuilt = MetadataRebuild(machine, own_record(), [*map(parse_host, lost)], timeout).run()
     lines = [f"The metadata of {counted(rebuilt.shards, 'shard')} is rebuilt, and the cluster has started."]
@@ -48,9 +49,9 @@ def rebuild_metadata(lost: tuple[str, ...], timeout: float) -> int:
             "`shardkv cluster status` says how to continue."
         )
     for address in rebuilt.lost:
-        lines.append(f"Never start {address} again as it is. To replace it, run this on an empty machine:")
-        lines.append(f"  shardkv host up ADDRESS --join cluster.join --replace {address} --timeout 0")
+        command = f"shardkv host up ADDRESS --join cluster.join --replace {address} --timeout 0"
+        lines.append(f"Never start {address} again as it is. To replace it, run `{command}` on an empty machine.")
     if rebuilt.lost:
         lines.append("After that, run `shardkv host restart` on each machine in turn.")
-    show({**plain(rebuilt), "changes": machine.changes}, "\n".join(lines))
+    show({**plain(rebuilt), "changes": machine.changes}, for_sudo("\n".join(lines), of_host_command=True))
     return 1 if rebuilt.in_doubt else 0

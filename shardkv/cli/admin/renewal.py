@@ -12,6 +12,7 @@ import click
 from shardkv.cli.options import json_option, show
 from shardkv.cli.terminal import echo
 from shardkv.platform.paths import expand_home
+from shardkv.platform.this_machine import for_sudo
 
 if TYPE_CHECKING:
     from shardkv.host.layout import HostRecord
@@ -73,13 +74,13 @@ def add(join: str) -> None:
 
 
 def _show_lacking(changes: list[str], lacking: list[str]) -> None:
-    text = "All processes have the secret of the join file. On every machine, run:\n  shardkv host secret drop-old"
+    text = "All processes have the secret of the join file. On every machine, run `shardkv host secret drop-old`."
     if lacking:
         text = (
-            f"The new secret has not reached {', '.join(lacking)}. Copy the join file to their machines, and run:\n"
-            "  shardkv host secret add --join cluster.join"
+            f"The new secret has not reached {', '.join(lacking)}. Copy the join file to their machines, and run "
+            "`shardkv host secret add --join cluster.join`."
         )
-    show({"changes": changes, "remaining": lacking}, text)
+    show({"changes": changes, "remaining": lacking}, for_sudo(text, of_host_command=True))
 
 
 @secret.command("drop-old")
