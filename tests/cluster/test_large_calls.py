@@ -186,3 +186,10 @@ def test_redis_writers(cluster):
 async def test_direct_writers_of_8_mb(cluster):
     series = 4 * FILM
     await all_at_once(cluster, lambda db, number: db.put(f"series:{number}", series), direct=True)
+
+
+async def test_direct_writers_of_the_largest_values_and_a_scan_of_their_few_keys(cluster):
+    largest = os.urandom(16 * MIB)
+    await all_at_once(cluster, lambda db, number: db.put(f"largest:{number % 6}", largest), direct=True)
+    async with cluster.client(AsyncClient) as db:
+        assert [value == largest async for _, value in db.scan(prefix="largest:")] == [True] * min(6, CALLERS)
