@@ -8,7 +8,7 @@ from __future__ import annotations
 import msgspec
 
 from shardkv.backup.cut import saved_keyspaces
-from shardkv.backup.following.series_writer import identity_of
+from shardkv.backup.following.series_writer import cluster_id_of, identity_of
 from shardkv.backup.location.changes_format import Identity, MarkedRole
 from shardkv.errors import StorageError, UnsupportedFormat
 from shardkv.topology.role import SUMMARY_ROW, StandbySummary
@@ -78,7 +78,13 @@ class Positions(msgspec.Struct, omit_defaults=True):
 
     def rows(self, topology: Topology) -> dict[bytes, bytes]:
         copying = sorted(name for name, each in self.keyspaces.items() if each.copy)
-        summary = StandbySummary(self.steps, self.between(topology), copying, self.taken_ms if self.is_complete else 0)
+        summary = StandbySummary(
+            self.steps,
+            self.between(topology),
+            copying,
+            self.taken_ms if self.is_complete else 0,
+            has_source_yielded=self.source_role.follows == cluster_id_of(topology),
+        )
         return {POSITIONS_ROW: msgspec.msgpack.encode(self), SUMMARY_ROW: msgspec.msgpack.encode(summary)}
 
 

@@ -101,3 +101,5 @@ class StandbySummary(msgspec.Struct, frozen=True):
     """Those that are being copied from a backup."""
     taken_ms: int = 0
     """The source's time of the keyspace that is furthest behind. 0: the first copy is not complete."""
+    has_source_yielded: bool = False
+    """Whether the source is a standby of this cluster."""

@@ -1,6 +1,7 @@
 """A standby: its lag, the CPU time of its applier, a switch and a promotion."""
 
 import os
+import signal
 import subprocess
 import threading
 import time
@@ -77,11 +78,14 @@ def lags_s(db: Client, standby: Client, seconds: float) -> Iterator[float]:
             yield time.monotonic() - written
 
 
-def applier_us(db: Client, standby: Client, pid: int, changes: int) -> float:
+def applier_us(db: Client, standby: Client, pid: int, changes: int, *, as_backlog: bool = False) -> float:
     clock = ~pid << 3 | 2
     before_s = time.clock_gettime(clock)
+    if as_backlog:
+        os.kill(pid, signal.SIGSTOP)
     for first in range(0, changes, 5000):
         db.put_many({f"key-{number:09}": os.urandom(87) for number in range(first, min(changes, first + 5000))})
+    os.kill(pid, signal.SIGCONT)
     wait_current(db, standby)
     return 1e6 * (time.clock_gettime(clock) - before_s) / changes
 
@@ -113,6 +117,8 @@ def takeover(effort: Effort) -> Iterator[str]:
         rows = [["age of the standby's data, s", spread([*lags_s(db, reader, effort.scaled(LAG_S))])]]
         costs_us = [applier_us(db, reader, applier.pid, changes) for _ in range(effort.rounds)]
         rows.append(["CPU time of the applier for a change, µs", spread(costs_us)])
+        backlog_us = applier_us(db, reader, applier.pid, 2 * changes, as_backlog=True)
+        rows.append(["the same while it catches up on twice as many, in one run, µs", rounded(backlog_us)])
         start(stack, east, "standby", "run", west.directory / "changes", "--quiet")
         source, standby, pauses_s = east, west, []
         for _ in range(effort.rounds):

@@ -21,6 +21,9 @@ def with_role(status: Status, role: RoleDocument, summary: StandbySummary | None
         return status
     taken_ms, copying = (None, []) if summary is None else (summary.taken_ms, summary.copying)
     site = SiteStatus(role.state, role.peer, role.location, role.is_rehearsal, taken_ms, copying)
+    if role.is_switching and summary is not None and summary.has_source_yielded:  # each is a current standby
+        text = "Neither this cluster nor its source takes writes. If `standby switch` was interrupted, repeat it here."
+        return with_advice(replace(status, site=replace(site, role="frozen")), [Advice(text)])
     status = replace(status, site=site)
     fact, remedy = _standby(site, now_ms) if role.is_standby else _other(role)
     if remedy:

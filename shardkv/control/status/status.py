@@ -313,7 +313,7 @@ class SiteStatus(msgspec.Struct, frozen=True):
     """The role of a cluster that is or has been read-only."""
 
     role: RoleState
-    """writable, standby, frozen (about to become a standby) or superseded (its standby was promoted)."""
+    """writable, standby, frozen (within `standby create` or `switch`) or superseded (its standby was promoted)."""
     peer: str
     """The id of the cluster that takes the writes instead. Empty if this one does."""
     location: str

@@ -138,7 +138,8 @@ def frozen_applier_wakes_after_its_successor():
     s.east.db.put_many(dict.fromkeys(ACCOUNTS, "0"))
     s.wait_current(s.west)
     frozen.resume()
-    scheduler.run(2)
+    scheduler.run(0.1)
+    frozen.kill()  # before it could repair what it has overwritten
     s.expect_equal(s.west)
     return s
 
@@ -293,6 +294,9 @@ def switch_is_killed_after_each_of_its_steps():
         s.wait(lambda killed=killed: killed)
         killed[0].kill()
         scheduler.run(rng.choice([0, 0, 8]))
+        if {s.east.state, s.west.state} == {"standby"}:
+            scheduler.run(9)
+            expect(source.other.admin.status().site.role == "frozen", "The status hides that no site takes writes.")
         source.other.admin.switch_standby(source.admin)
         source = source.other
     s.stop_programs()
