@@ -71,7 +71,10 @@ def test_backups_work_beside_old_nodes_and_the_old_release_restores_them(tmp_pat
 
             world.admin.restore_backup(location, at="latest", keyspace="data", as_name="by-new")
             release(SIXTH).run(OLD_RESTORE, world.addresses[0], str(location))
-            assert contents(world, "by-new") == contents(world, "by-old") == contents(world, "data")
+            rows = contents(world, "data")
+            assert contents(world, "by-new") == rows
+            del rows[b"later"]  # the old release reads the backups, but not the changes
+            assert contents(world, "by-old") == rows
 
             back_up_with_primary("node-3")
             with pytest.raises(UnknownOperation, match="single location: node-3"):

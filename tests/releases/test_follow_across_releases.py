@@ -60,7 +60,7 @@ def old_follow(world, location):
         assert b"Starting over" not in process.stdout.read()
 
 
-def test_changes_are_freed_once_all_is_upgraded_and_an_old_follow_continues_them(world, tmp_path):
+def test_changes_are_freed_once_all_is_upgraded_and_an_old_follow_can_take_over(world, tmp_path):
     location = tmp_path / "backups"
     with world.client(keyspace="kept", timeout=60) as db:
         with following(world, location, keep=20) as moment:
