@@ -31,7 +31,7 @@ AFTER_THE_EXAMPLE = """
 try:
     db.transact(lambda tx: (refund(tx, "order:2026-03-01"), 1 / 0))
 except ZeroDivisionError:
-    print(db.get("order:2026-03-01"), db.get("balance:ann"), [job.payload for job in db.queue("mail").take_many(9)])
+    print(db.get("order:2026-03-01"), db.get("balance:ann"), [job.payload for job in db.queue("refunds").take_many(9)])
 """
 """A second refund fails after its three writes, and must leave none of them."""
 
