@@ -10,9 +10,10 @@ import os
 from collections.abc import Callable, Iterable
 from functools import wraps
 from pathlib import Path
-from typing import Any, TypeAlias, TypeVar, cast
+from typing import Any, TypeAlias, cast
 
 import msgspec
+from typing_extensions import TypeVar
 
 from shardkv.errors import InvalidArgument, StorageError
 from shardkv.platform.paths import expand_home
@@ -20,7 +21,7 @@ from shardkv.transport.address import Address, format_address, parse_address
 from shardkv.wire.messages import NAME_LENGTH_MAX
 from shardkv.write_batch import Text, pack_texts
 
-Out = TypeVar("Out", bytes, str)
+Out = TypeVar("Out", bytes, str, default=bytes)
 Init = TypeVar("Init", bound=Callable[..., None])
 Decode: TypeAlias = Callable[[bytes], Out]
 """Converts a stored value to what the user gets: bytes, or str with `decode_responses`."""
