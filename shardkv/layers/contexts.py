@@ -86,6 +86,14 @@ class AttemptContext(_StateKeeper):
     """Whether its layer then divides the work instead, as `load` and `migrate` do."""
 
 
+class LazyScan:
+    """Base of the iterators that may read through a transaction, so that it can refuse to commit before they have."""
+
+    def _will_read(self, context: AttemptContext) -> bool:
+        """Return whether its remaining rows need the attempt that has this context."""
+        raise NotImplementedError
+
+
 def context_of(store: object) -> StoreContext:
     """Return the context of a store that may be a program's own wrapper or mock, which declares nothing."""
     context = getattr(store, "_layers", None)

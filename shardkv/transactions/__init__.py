@@ -15,11 +15,12 @@ The protocol and its rules, which have the letter T, are in node/shardkv_node/tr
     marks, reserved_rows, pinned_rows
                                three ways to read without checking again (T22, T23, T24)
     unfinished, inner_writes   catch common mistakes in a function
+    stranded                   reports the conflict of a block that cannot repeat
 
 An operation is a generator, `TransactionSteps`: it yields requests, and gets their answers or errors from a driver.
 
-Invariants: the function sees one moment, even in an attempt that fails. An attempt that met a conflict is repeated,
-whatever the function did with the error.
+Invariants: the function sees one moment, even in an attempt that fails. An attempt that met a conflict is repeated or
+raises, whatever the function did with the error.
 
 A new operation goes into attempt.py and aio.py. Test it in tests/shardkv/transactions/, and add it to
 tests/model/transaction_operations.py and to the calls of tests/shardkv/transactions/test_overlaps.py.

@@ -95,7 +95,8 @@ class BufferView:
                 raise InvalidArgument(
                     "This task was started by an earlier attempt of the transaction, and cannot change the current "
                     "one. The call had no effect.",
-                    hint="If the task is meant to serve all attempts, start it before the loop, or use db.transact.",
+                    hint="Start a task that serves all attempts before the loop. Await or cancel any other task inside "
+                    "the block, as asyncio.TaskGroup does. Or pass a function to db.transact.",
                 )
 
 

@@ -9,14 +9,20 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterator
 from contextlib import AbstractAsyncContextManager
 from functools import cached_property, partial, wraps
+from itertools import islice
 from typing import Any, TypeVar, cast
 
 from shardkv.errors import InvalidArgument
+from shardkv.layers.contexts import LazyScan
 from shardkv.layers.coroutines import as_coroutine_function
 from shardkv.transactions.attempt import Attempt
 
 OBJECTS_MAX = 10_000
 """Objects that the search in an iterator visits. Its function comes long before the items of a large input."""
+NESTING_MAX = 2
+FIELDS_MAX = 16
+"""A longer result is taken for rows that are all alike, so only the first one is searched for iterators."""
+_PLAIN = frozenset({types.NoneType, bool, int, float, str, bytes})
 _FOLLOWED = (Iterator, AsyncIterator, types.CellType, types.MethodType, partial, tuple, list, dict)
 OVERLAPPING_CALLS_MAX = 8
 """Each read that finishes checks all earlier ones, so thousands at once would cost the square of their number."""
@@ -113,26 +119,44 @@ def awaited(*, writes: bool) -> Callable[[Method], Method]:
     return decorate
 
 
-def refuse_lazy(result: object, tx: object) -> None:
-    """Raise InvalidArgument if `result` is an iterator that would use the transaction `tx`.
+def refuse_lazy(result: object, tx: Any, depth: int = 0) -> None:
+    """Raise InvalidArgument if `result` is or contains an iterator that would use the transaction `tx`.
 
     Other iterators, such as a `zip` of lists, work after the commit. To run it would not tell, since it may be endless.
     """
-    if result is None or not isinstance(result, (Iterator, AsyncIterator)):
+    if type(result) in _PLAIN:
         return
-    seen = {id(result)}
-    queue = deque[object]([result])
-    while queue and len(seen) < OBJECTS_MAX:
-        for part in _parts_of(queue.popleft()):
-            if part is tx:
-                raise InvalidArgument(
-                    f"The function of this transaction returned a lazy {type(result).__name__} object that uses `tx`, "
-                    "which would run too late. Nothing was written.",
-                    hint="Pass it to `list`, or use a `for` loop.",
-                )
-            if gc.is_tracked(part) and id(part) not in seen:
-                seen.add(id(part))
-                queue.append(part)
+    if isinstance(result, (tuple, list, dict)):
+        if depth < NESTING_MAX:
+            items = result.values() if isinstance(result, dict) else result
+            for item in islice(items, 1 if len(result) > FIELDS_MAX else None):
+                if type(item) not in _PLAIN:
+                    refuse_lazy(item, tx, depth + 1)
+    elif isinstance(result, (Iterator, AsyncIterator)) and _uses(result, tx):
+        what = "scan" if isinstance(result, LazyScan) else f"{type(result).__name__} object"
+        raise InvalidArgument(
+            f"The function of this transaction returned a lazy {what} that uses `tx`, "
+            "which would run too late. Nothing was written.",
+            hint="Pass it to `list`, or use a `for` or `async for` loop.",
+        )
+
+
+def _uses(iterator: object, tx: Any) -> bool:
+    seen = {id(iterator)}
+    queue = deque[Any]([iterator])
+    while queue:
+        thing = queue.popleft()
+        if isinstance(thing, LazyScan):
+            if thing._will_read(tx._layers):
+                return True
+        elif type(thing) is type(tx) and thing._layers is tx._layers:  # tables and queues have a copy of `tx`
+            return True
+        elif len(seen) < OBJECTS_MAX:
+            for part in _parts_of(thing):
+                if gc.is_tracked(part) and id(part) not in seen:
+                    seen.add(id(part))
+                    queue.append(part)
+    return False
 
 
 def _parts_of(thing: object) -> list[object]:

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 import pytest
 
 from shardkv import AsyncClient, WriteBatch
-from shardkv.errors import InvalidArgument, InvalidNumber
+from shardkv.errors import InvalidArgument, InvalidNumber, TransactionConflict
 from tests.model.operations import _fill, operation, refused_unless
 
 KEPT = "the TTL that the key had before"
@@ -219,6 +219,25 @@ def transaction(c):
     own = c.wait((awaiting if isinstance(c.db, AsyncClient) else blocking)(loop))
     _check_attempts(attempts)
     _committed(c, own if commits else {})
+
+
+@operation
+def transaction__single(c):
+    seed = c.rng.random()
+
+    async def awaiting(single):
+        async with single as tx:
+            return await Script(c, seed).run(tx)
+
+    def blocking(single):
+        with single as tx:
+            return _blocking(Script(c, seed).run(tx))
+
+    try:
+        own = c.wait((awaiting if isinstance(c.db, AsyncClient) else blocking)(c.call("transaction")))
+    except TransactionConflict:  # a fault or an expiry can cause one, and then nothing may be written
+        own = {}
+    _committed(c, own)
 
 
 def _draw_atomic_batch(c):

@@ -208,3 +208,15 @@ async def transactions(db: Client[bytes, Any, Any], aio: AsyncClient[str], engin
         with attempt as tx:
             assert_type(tx.get_many(["k"]), dict[str, bytes | None])
             assert_type(next(tx.scan(keys_only=True)), bytes)
+
+
+def plain_annotations(db: Client) -> bytes | None:
+    with db.transaction() as tx:
+        assert_type(tx, Transaction)
+        return tx.get("k")
+
+
+async def plain_async_annotations(db: AsyncClient) -> bytes | None:
+    assert_type(await db.get("k"), bytes | None)
+    async with db.transaction() as tx:
+        return await tx.get("k")

@@ -7,16 +7,19 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable
 
 from shardkv.errors import InvalidArgument, InvalidRecord
+from shardkv.layers.contexts import AttemptContext, LazyScan
 from shardkv.tables.queries import BATCH_ROWS_MAX, FoundRecord, QueryBatch, TableQuery
 from shardkv.tables.records import Record
 from shardkv.tables.reports import OnInvalid
 
 
-class AsyncTableScan(AsyncIterator[Record]):
+class AsyncTableScan(AsyncIterator[Record], LazyScan):
     """Unlike a generator, it continues after an error, such as that for an invalid record.
 
     `reader`: returns the function that reads the next keys of a query, until one record is found. `first_rows`: how
-    many it reads first. Tasks or threads that share it get each record once.
+    many it reads first. `source`: the store or transaction that it reads.
+
+    Tasks or threads that share it get each record once.
     """
 
     def __init__(
@@ -27,10 +30,12 @@ class AsyncTableScan(AsyncIterator[Record]):
         first_rows: int,
         limit: int | None,
         on_invalid: OnInvalid | None,
+        source: object = None,
     ) -> None:
         if on_invalid is not None and not callable(on_invalid):
             raise InvalidArgument(f"`on_invalid` must be a function, got {on_invalid!r:.40}.")
         self._reader = reader
+        self._source = source
         self._turn = asyncio.Lock()
         self._rest: TableQuery | None = query
         self._rows = first_rows
@@ -73,6 +78,10 @@ class AsyncTableScan(AsyncIterator[Record]):
             if self._left is not None:
                 self._left -= 1
         return outcome
+
+    def _will_read(self, context: AttemptContext) -> bool:
+        has_enough = self._left is not None and self._left <= len(self._found)
+        return getattr(self._source, "_layers", None) is context and self._rest is not None and not has_enough
 
     async def aclose(self) -> None:
         """End the scan, as for a generator."""

@@ -420,6 +420,7 @@ async def test_a_task_of_a_failed_attempt_cannot_change_the_next_one(shared_clus
                 await tx.commit()
         assert dict(await settled(db.scan())) == {b"fees": 10, b"own": len(changes) + 2, b"stock": 9}
     assert all("earlier attempt" in str(task.exception()) for task in leftovers)
+    assert all("before the loop" in task.exception().hint for task in leftovers)
 
 
 @pytest.mark.parametrize("form", ["block", "function"])

@@ -5,6 +5,7 @@ import itertools
 import math
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from dataclasses import make_dataclass
 from functools import partial
 from unittest.mock import AsyncMock, create_autospec
 
@@ -17,7 +18,10 @@ from shardkv import (
     AsyncTransactionTable,
     ConditionFailed,
     InvalidArgument,
+    Table,
 )
+
+NOTES = Table("notes", make_dataclass("Note", [("id", int), ("text", str)]), key="id", indexes={"by_text": "text"})
 
 
 def async_client(cluster):
@@ -97,12 +101,29 @@ def put_one(tx, key):
         lambda tx: enumerate(map(partial(put_one, tx), ["a"])),
         lambda tx: itertools.starmap(put_one, [(tx, "a")]),
         lambda tx: itertools.chain([0], (tx.put(key, 1) for key in "a")),
+        lambda tx: tx.scan(prefix="e"),
+        lambda tx: enumerate(tx.get_range("a", "z")),
+        lambda tx: (1, {"rows": tx.scan()}),
+        lambda tx: tx.table(NOTES).scan(),
+        lambda tx: tx.table(NOTES).index("by_text").scan(limit=1),
+        lambda tx: map(tx.table(NOTES).get, [1]),
     ],
 )
 def test_a_lazy_iterator_that_uses_the_transaction_is_refused(db, lazy):
     with pytest.raises(InvalidArgument, match="would run too late"):
         db.transact(lambda tx: (tx.put("early", 1), lazy(tx))[1])
     assert db.count() == 0
+
+
+def test_a_scan_that_no_longer_needs_the_transaction_is_a_result(db):
+    def after_first(scan):
+        next(scan)
+        return scan
+
+    db.table(NOTES).put_many(NOTES.record_type(number, "") for number in range(3))
+    assert len([*db.transact(lambda tx: after_first(tx.scan(prefix="notes:a")))]) == 2
+    assert len([*db.transact(lambda tx: after_first(tx.table(NOTES).scan(limit=2)))]) == 1
+    assert len([*db.transact(lambda tx: db.table(NOTES).scan())]) == 3
 
 
 def test_other_iterators_are_results(db):

@@ -272,7 +272,7 @@ class Engine(EngineWriter[Value, In], EngineMaintenance):
     def transaction(
         self, *, timeout: float | None = None, on_attempt: OnAttempt | None = None
     ) -> TransactionLoop[bytes, Value, In]:
-        """Return the attempts of a transaction, for a loop; see `shardkv.Client.transaction`."""
+        """Return a transaction for a `with` block, or its attempts for a loop; see `shardkv.Client.transaction`."""
         return self._attempts(EngineBackend(self._parts), timeout, on_attempt)
 
     def _attempts(
