@@ -74,4 +74,6 @@ def _require_fields(given: Any, returned: Any) -> None:
     for name, text in texts.items():
         is_unequal = getattr(given, name, None) != getattr(returned, name, None)
         if is_unequal and (text != returned_texts.get(name) or _MASK in str(text)):
-            raise ValueError(f"its field {name} would be read back with another value")
+            remedy = "; pydantic hides a secret, unless a `field_serializer` returns `get_secret_value()`"
+            problem = f"its field {name} would be read back with another value"
+            raise ValueError(problem + remedy if _MASK in str(text) else problem)

@@ -13,6 +13,7 @@ Without I/O:
     former_names    keeps the index of a renamed field complete
     definition      what is stored about a table, and the keys of its records and index entries
     field_paths     the nested, listed and case-folded fields of indexes
+    zones           the times in keys, with or without a zone
     schema          a checked declaration, and how it compares with the stored definition
     table           `Table`, a program's declaration
     untyped         a table as its stored definition declares it, for `shardkv table`
@@ -27,6 +28,7 @@ With I/O, in `aio`; `python -m tests.make_client` generates their twins in `bloc
     definitions     a client's copy of the stored definition
     notes           name the records that another program must compare; `note_feed` finds the new ones
     agreement       finds the records that this program reads differently than an index has them
+    zones           warns if times with and without a zone meet
     writes          a put, update or delete, with its index entries
     scans           the iterator of a query
     steps           goes through a live table

@@ -62,6 +62,8 @@ class TableQuery(NamedTuple):
     can_repeat: bool = False
     """Whether a write can move a record within the range, or it can have several positions there."""
     is_index: bool = False
+    time_bounds: tuple[bytes, ...] = ()
+    """The start and the stop that the program has asked for, if they have a datetime."""
 
     @property
     def is_empty(self) -> bool:
@@ -189,9 +191,13 @@ def plan_query(
         begun += _encode_prefix(table, names[len(values)], fields[len(values)], text_prefix)
         low = max(low, begun)
         high = min(high, next_prefix(begun) or high)
+    has_time = table.time_fields and any(field.kind == "datetime" for field in fields[: len(values) + has_range])
+    time_bounds = (low, high) if has_time else ()
     if index is None:
-        return TableQuery(prefix, max(low, keys.records[0]), high, bool(reverse))
-    return TableQuery(prefix, low, high, bool(reverse), can_repeat=len(values) < len(names), is_index=True)
+        return TableQuery(prefix, max(low, keys.records[0]), high, bool(reverse), time_bounds=time_bounds)
+    return TableQuery(
+        prefix, low, high, bool(reverse), can_repeat=len(values) < len(names), is_index=True, time_bounds=time_bounds
+    )
 
 
 def _encode_prefix(table: TableSchema[Any], name: str, field: KeyField, text: object) -> bytes:

@@ -6,6 +6,7 @@ Invariant: a record is only stored if it comes back equal.
 from __future__ import annotations
 
 import dataclasses
+import math
 import re
 import types
 import typing
@@ -30,11 +31,21 @@ _PYDANTIC_MARKERS = {"AwareDatetime": datetime, "NaiveDatetime": datetime, "Emai
 """Annotations of pydantic that are not the types of their values."""
 _MSGSPEC_PLACE = re.compile(r"^Object missing required field `(?P<missing>[^`]+)`$| - at `\$\.(?P<at>[^.\[`]+)[^`]*`$")
 
+SEARCHED_VALUES_MAX = 10_000
+"""Ends the search for the cause of a refusal, since a serializer may hide a cycle."""
+
 REPLACE_OR_DELETE = "Replace or delete it."
 _FIT = (
     "If newer code has written it, update this program. Otherwise give new fields a default, fix the records with "
     "migrate(repair=...), or replace or delete this one."
 )
+_DECLARED = "Give it a value of its declared type, which its serializers and validators leave as it is."
+_SECRET = (
+    "pydantic hides a secret, and writes stars instead. To store it as plain text, add a `field_serializer` that "
+    "returns `get_secret_value()`."
+)
+_EXCLUDED = "pydantic does not write a field with `exclude=True`. Remove that option, or leave the field at a default."
+_NOT_FINITE = "JSON has no NaN or infinity. Use a finite number, or allow None."
 
 
 class RecordField(NamedTuple):
@@ -85,20 +96,18 @@ class RecordCodec(Generic[Record]):
             data = self._encode(self._with_defaults(record))
         except (TypeError, ValueError, OverflowError, RecursionError, msgspec.EncodeError) as error:
             where = "".join(f"The field {field}: " for field in self.fields if not _has_json(getattr(record, field)))
-            raise InvalidArgument(f"This {name} cannot be stored as JSON. {where}{error!s:.300}.") from None
+            hint = "Use types that JSON can hold, such as str, numbers, datetime, lists, dicts and nested records."
+            raise InvalidArgument(f"This {name} cannot be stored as JSON. {where}{error!s:.300}.", hint=hint) from None
         try:
             copy = self._decode(data)
         except (ValueError, msgspec.DecodeError) as error:
-            raise InvalidArgument(f"This {name} has a wrong value: {error!s:.500}.") from None
+            raise InvalidArgument(f"This {name} has a wrong value: {error!s:.500}.", hint=_remedy(record)) from None
         if self._values_of(record) == self._values_of(copy):  # the usual case, without a Python call for each field
             return data
         for field in self.fields:
             given, returned = getattr(record, field), getattr(copy, field)
             if not _is_same(given, returned):
-                raise InvalidArgument(
-                    f"The field {name}.{field} is {given!r:.80}, but would be read back as {returned!r:.80}.",
-                    hint="Give it a value of its declared type, which its serializers and validators leave as it is.",
-                )
+                raise _changed_error(f"{name}.{field}", record, field, given, returned)
         return data
 
     @cached_property
@@ -262,6 +271,57 @@ def _dump_nested_model(value: object) -> object:
     return msgspec.Raw(_dump_model(value)) if hasattr(value, "model_dump_json") else encode_number(value)
 
 
+def _changed_error(path: str, owner: object, part: Any, given: Any, returned: Any) -> InvalidArgument:
+    """Return the error for a part of `owner` that does not come back equal. It names the innermost difference."""
+    parts, returned_parts = _parts_of(given), _parts_of(returned)
+    if _is_excluded(owner, part):
+        return InvalidArgument(f"The field {path} would lose its value.", hint=_EXCLUDED)
+    if hasattr(given, "get_secret_value"):
+        return InvalidArgument(f"The field {path} would lose its value.", hint=_SECRET)
+    if type(given) is type(returned) and parts.keys() == returned_parts.keys():
+        for name, value in parts.items():
+            if not _is_same(value, returned_parts[name]):
+                step = f"[{name!r:.40}]" if isinstance(given, list | tuple | dict) else f".{name}"
+                return _changed_error(path + step, given, name, value, returned_parts[name])
+    return InvalidArgument(
+        f"The field {path} is {given!r:.80}, but would be read back as {returned!r:.80}.", hint=_remedy(given)
+    )
+
+
+def _remedy(value: object) -> str:
+    """Return the advice for a refused value. It adds each known cause that occurs in it, as any may be the one."""
+    hints = [_DECLARED]
+    values = [value]
+    for each in values:  # it grows
+        if hasattr(each, "get_secret_value"):
+            hints.append(_SECRET)
+        elif isinstance(each, float) and not math.isfinite(each):
+            hints.append(_NOT_FINITE)
+        for name, part in _parts_of(each).items():
+            if _is_excluded(each, name):
+                hints.append(_EXCLUDED)
+            elif len(values) < SEARCHED_VALUES_MAX:
+                values.append(part)
+    return " ".join(dict.fromkeys(hints))
+
+
+def _is_excluded(owner: object, name: object) -> bool:
+    return bool(getattr(getattr(type(owner), "model_fields", {}).get(name), "exclude", False))
+
+
+def _parts_of(value: Any) -> dict[Any, Any]:
+    """Return the items or the fields of a value."""
+    if isinstance(value, list | tuple):
+        return dict(enumerate(value))
+    if isinstance(value, dict):
+        return value
+    return {name: getattr(value, name, None) for name in _field_names(type(value))}
+
+
+def _field_names(owner: type) -> Iterable[str]:
+    return next(filter(None, (getattr(owner, listing, None) for listing in _FIELD_LISTINGS)), ())
+
+
 def _is_same(given: Any, returned: Any) -> bool:
     """Like `==`, but also for classes that compare by identity, and for times in the hour that a clock repeats."""
     if given == returned:
@@ -274,8 +334,7 @@ def _is_same(given: Any, returned: Any) -> bool:
         return len(given) == len(returned) and all(map(_is_same, given, returned))
     if isinstance(given, dict):
         return given.keys() == returned.keys() and all(_is_same(given[key], returned[key]) for key in given)
-    owner = type(given)
-    names = next(filter(None, (getattr(owner, listing, None) for listing in _FIELD_LISTINGS)), ())
+    names = _field_names(type(given))
     return bool(names) and all(_is_same(getattr(given, name), getattr(returned, name)) for name in names)
 
 

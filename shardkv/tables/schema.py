@@ -32,6 +32,7 @@ from shardkv.tables.keys import NONE, decode_key, encode_column, kind_of
 from shardkv.tables.readings import choices_of, reading_of
 from shardkv.tables.records import Record, RecordCodec
 from shardkv.tables.shapes import JsonShape, fields_by_path, shape_of
+from shardkv.tables.zones import TimeField, time_fields_of
 from shardkv.units import plain_number
 
 NAME = re.compile(r"[\w./-]{1,100}", re.ASCII)
@@ -167,6 +168,19 @@ class TableSchema(Generic[Record]):
             ]
             for index, paths in self._index_paths.items()
         }
+
+    @cached_property
+    def time_fields(self) -> list[TimeField]:
+        """The datetimes in the key and in the declared indexes."""
+        found = time_fields_of(self.key_names, self.declared.key, self.keys.prefix, is_index=False)
+        for name, index in self.declared.indexes.items():
+            found += time_fields_of(self.index_names[name], index.fields, self.keys.index_prefix(name), is_index=True)
+        return found
+
+    @cached_property
+    def mixed_fields(self) -> set[str]:
+        """The names of the time fields of which this program has been warned."""
+        return set()
 
     def reading_mark(self, name: str, stored: IndexDefinition) -> str | None:
         """Return what identifies how the type reads the fields of a declared index; None: just as the index does."""

@@ -1,0 +1,65 @@
+"""Generated from tables/aio/zones.py by `python -m tests.make_client`: change that file."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Any
+
+from shardkv.errors import AuthError, ShardKVError
+from shardkv.layers.blocking import RawStore
+from shardkv.tables.blocking.definitions import log
+from shardkv.tables.schema import TableSchema
+from shardkv.tables.zones import TimeField
+
+SAMPLE_TIMEOUT_S = 1.0
+"""The sample may need a shard that is unavailable, and that the call itself does not need."""
+
+
+@dataclass
+class _SeenZones:
+    zones: set[bool]
+    uses: int = 0
+    needs_sample: bool = True
+
+
+class _ZonesByField(dict[object, _SeenZones]):
+    """What a store has queried, written and sampled."""
+
+
+def check_zones(store: RawStore, table: TableSchema[Any], keys: Iterable[bytes], *, is_write: bool = False) -> None:
+    """Compare the times in keys of records, index entries or bounds with the others of their fields."""
+    if not table.time_fields:
+        return
+    keys = [*keys]
+    known = store._layers.state(_ZonesByField)
+    for field in table.time_fields:
+        if field.name in table.mixed_fields or not (zones := field.zones_in(keys)):
+            continue
+        seen = known.get(field.id) or known.setdefault(field.id, _SeenZones(set()))
+        seen.zones |= zones
+        is_exact_write = is_write and all(zones)  # it sorts correctly, and so is not worth a request
+        if seen.needs_sample and len(seen.zones) == 1 and not is_exact_write:
+            seen.uses += 1
+            if seen.uses.bit_count() == 1:  # ever more rarely, while the samples find nothing
+                _sample(store, field, keys, seen)
+        if len(seen.zones) > 1 and field.name not in table.mixed_fields:
+            table.mixed_fields.add(field.name)
+            log.warning(
+                "Times with and without a zone meet in the field %s of the table %s. Those without one sort as if they "
+                "were in UTC, so queries can miss records. Give all of them a zone, as datetime.now(UTC) does.",
+                field.name,
+                table.name,
+            )
+
+
+def _sample(store: RawStore, field: TimeField, keys: list[bytes], seen: _SeenZones) -> None:
+    start, stop = field.range_around(keys)
+    options: Any = {"timeout": SAMPLE_TIMEOUT_S} if store._layers.takes_timeouts else {}
+    try:
+        stored = list(store.scan(start, stop, limit=1, keys_only=True, **options))
+    except ShardKVError as error:
+        seen.needs_sample = not isinstance(error, AuthError)
+        return
+    seen.zones |= field.zones_in(stored)
+    seen.needs_sample = not stored
