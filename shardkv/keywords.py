@@ -30,6 +30,7 @@ class ClientKeywords(TypedDict, total=False):
     limits: Limits
     retry_writes: bool
     direct: bool
+    tracing: bool | Literal["keys", "values"] | None
     cluster_id: str | None
     user: str | None
     password: str | None

@@ -13,6 +13,7 @@ ends by its deadline.
 To add a method or an option that the servers already support:
 
   1. Build its call in core/requests.py, and add the method to aio/client.py, or to the part for its subject.
+     List it in aio/traced.py.
   2. Run `python -m tests.make_client`. Never edit a generated file.
   3. Test it in tests/shardkv/client/, add an operation to tests/model/, and run `python -m tests.make_reference`.
 

@@ -22,6 +22,7 @@ EXTRAS = {
     "encryption": ("cryptography",),
     "etcd": ("aiohttp",),
     "s3": ("obstore",),
+    "tracing": ("opentelemetry",),
     "lua": ("lupa",),
     "celery": ("celery",),
     "channels": ("channels",),

@@ -14,6 +14,7 @@
     partitions, locator          parts of a range for other processes, and their way to the cluster
     watch, watch_groups, watch_cursor, watch_state
                                  watches; the node's watch/WATCH.md has the rules
+    tracing, spans               OpenTelemetry; aio/traced.py gives the calls their spans
     transaction_calls, inner_calls, snapshot_calls, lock_positions
                                  the calls of transactions, snapshots and locks
 

@@ -23,6 +23,7 @@ from math import inf
 from shardkv.backoff import backoff_s
 from shardkv.client.core.calls import CallState, ClientCall, Session, WriteCall, worst
 from shardkv.client.core.endurance import Endurance
+from shardkv.client.core.tracing import note_retry
 from shardkv.errors import Overloaded, ShardKVError, is_behind
 from shardkv.platform.forks import SAME_PROCESS, call_on_fork, notice_fork
 from shardkv.wire.frames import SESSION_ID_BYTES
@@ -239,6 +240,7 @@ class Attempts:
         self._window_size = 1 if errors else min(self._window_size + 1, WINDOW)
         if errors:
             self._failures += 1
+            note_retry(worst(errors))
             log.info("retry attempt=%d requests=%d reason=%s", self._failures, len(errors), worst(errors).message)
         return pause
 

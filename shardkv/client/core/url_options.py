@@ -27,6 +27,10 @@ def _flag(value: str) -> bool:
     return {"true": True, "1": True, "false": False, "0": False}[value.lower()]
 
 
+def _tracing(value: str) -> bool | str:
+    return value if value in ("keys", "values") else _flag(value)
+
+
 def _count(value: str) -> int:
     if int(value) < 1:
         raise ValueError
@@ -40,6 +44,7 @@ URL_OPTIONS: dict[str, tuple[Callable[[str], object], str]] = {
     "direct": (_flag, "true or false"),
     "retry_writes": (_flag, "true or false"),
     "connections_max": (_count, "an integer greater than 0"),
+    "tracing": (_tracing, "true, false, keys or values"),
 }
 """The parser of each option, and what it accepts."""
 

@@ -1,0 +1,143 @@
+"""Gives the calls of a client their spans. `python -m tests.make_client` generates the blocking twin.
+
+A client with `tracing` becomes an instance of a subclass whose methods are wrapped. So other clients run no check in
+their calls, and the copies that layers make of a client are traced too. A method that no list here names still gets a
+span for each request.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from functools import cache, wraps
+from typing import Any
+
+from shardkv.client.aio.opening import opening
+from shardkv.client.core.calls import ClientCall
+from shardkv.client.core.spans import ClientSpans, is_covered
+from shardkv.client.core.tracing import note_retry
+from shardkv.errors import TransactionConflict
+
+Method = Callable[..., Any]
+
+CALLS = (
+    *("put", "get", "exists", "delete", "pop", "incr", "ttl", "expire", "persist"),
+    *("put_many", "batch_put", "get_many", "delete_many", "write"),
+    *("scan_many", "count", "delete_range", "partitions", "queue_names", "ping", "status"),
+)
+OPENING_CALLS = ("snapshot", "watch", "subscribe")
+LAYER_CALLS = (
+    *("get", "get_many", "page", "count", "put", "put_many", "update", "delete", "load"),
+    *("take", "take_many", "finish_many", "counts", "find", "cancel", "jobs"),
+    *("publish", "publish_many"),
+)
+
+
+def trace_client(client: object, spans: ClientSpans) -> None:
+    _trace(client, "client", spans)
+
+
+def _trace(thing: Any, role: str, spans: ClientSpans, collection: str | None = None) -> Any:
+    thing.__class__ = _traced_class(thing.__class__, role)
+    thing._spans = spans
+    thing._traced_collection = collection
+    return thing
+
+
+@cache
+def _traced_class(base: type, role: str) -> type:
+    members: dict[str, Any] = {"__module__": base.__module__, "__slots__": ()}
+    for name, wrap in _WRAPPERS[role].items():
+        if method := getattr(base, name, None):
+            members[name] = wraps(method)(wrap(name, method))
+    return type(base.__name__, (base,), members)
+
+
+def _call(name: str, method: Method) -> Method:
+    parameters = [*inspect.signature(method).parameters][1:]
+
+    async def traced(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if is_covered():
+            return await method(self, *args, **kwargs)
+        with self._spans.call(name, dict(zip(parameters, args, strict=False)) | kwargs):
+            return await method(self, *args, **kwargs)
+
+    if name in OPENING_CALLS:  # asyncio only
+        return opening(traced)  # asyncio only
+    return traced
+
+
+def _requests(name: str, method: Method) -> Method:
+    async def traced(self: Any, calls: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if calls and not is_covered():
+            with self._spans.request(calls if isinstance(calls, ClientCall) else calls[0]):
+                return await method(self, calls, *args, **kwargs)
+        try:
+            return await method(self, calls, *args, **kwargs)
+        except TransactionConflict as conflict:  # of an atomic batch, whose attempts have no spans
+            note_retry(conflict)
+            raise
+
+    return traced
+
+
+def _group(name: str, method: Method) -> Method:
+    async def traced(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        with self._spans.group(name, self._traced_collection):
+            return await method(self, *args, **kwargs)
+
+    return traced
+
+
+def _accessor(name: str, method: Method) -> Method:
+    """Wrap a method that makes no request, but returns an object that does."""
+
+    def traced(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        result = method(self, *args, **kwargs)
+        if name == "transaction":
+            return _trace(result, "attempts", self._spans)
+        if name == "topic":  # its name is more like a key: programs have one for each user
+            return _trace(result, "layer", self._spans)
+        return _trace(result, "layer", self._spans, result.name if name == "queue" else result._table.name)
+
+    return traced
+
+
+def _enter_attempt(name: str, method: Method) -> Method:
+    async def traced(self: Any) -> Any:
+        span = self._spans.group("attempt")
+        span.span.set_attribute("shardkv.attempt", self._runs + 1)
+        try:
+            tx = await method(self)
+        except BaseException as error:
+            span.end(error)
+            raise
+        self._attempt_span = span
+        return tx
+
+    return traced
+
+
+def _leave_attempt(name: str, method: Method) -> Method:
+    async def traced(self: Any, kind: object, error: BaseException | None, traceback: object) -> Any:
+        try:
+            return await method(self, kind, error, traceback)
+        except BaseException as later_error:
+            error = later_error
+            raise
+        finally:
+            self._attempt_span.end(self._attempt.conflict or error)
+
+    return traced
+
+
+_WRAPPERS: dict[str, dict[str, Callable[[str, Method], Method]]] = {
+    "client": {
+        **dict.fromkeys(CALLS + OPENING_CALLS, _call),
+        **dict.fromkeys(("_run", "_run_one"), _requests),
+        **dict.fromkeys(("transaction", "table", "queue", "topic"), _accessor),
+        "transact": _group,
+    },
+    "layer": {**dict.fromkeys(LAYER_CALLS, _group), "index": _accessor},
+    "attempts": {"__aenter__": _enter_attempt, "__aexit__": _leave_attempt},
+}

@@ -1,0 +1,145 @@
+"""The names and attributes of spans, by OpenTelemetry's stable "Semantic conventions for database client spans".
+
+Only a client with `tracing` imports this file.
+
+Invariant: keys and values appear only on request. That includes the messages of errors, which can quote both.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from itertools import islice
+from typing import Any, Self
+
+from opentelemetry import context, trace
+
+from shardkv.client.core.calls import ClientCall, PageCall, ReadCall, RowsCall
+from shardkv.client.core.tracing import TRACED_CALL
+from shardkv.client.core.transaction_calls import ClaimCall, CommitCall
+from shardkv.errors import ShardKVError
+from shardkv.transport.address import Address
+from shardkv.version import __version__
+from shardkv.write_batch import WriteBatch
+
+TEXT_LENGTH_MAX = 200
+ITEMS_MAX = 10
+KEY_ARGUMENTS = ("key", "keys", "start", "stop", "prefix", "ranges")
+VALUE_ARGUMENTS = ("value", "values", "by")
+CAUSE_DETAILS = ("shard", "node", "behind", "retry_after_ms", "in_doubt", "is_gone")
+"""The details of an error that never have a key or a value."""
+_COLLECTIONS = (list, tuple, set, frozenset, type({}.keys()), type({}.values()))
+"""Reading these has no effect. An iterator must be left to the call."""
+
+
+class ClientSpans:
+    """Creates the spans of one client."""
+
+    def __init__(self, addresses: Sequence[Address], keyspace: str, tracing: object) -> None:
+        self._tracer = trace.get_tracer("shardkv", __version__)
+        self._keyspace = keyspace
+        self.shows_values = tracing == "values"
+        self._shows_keys = tracing in ("keys", "values")
+        self._shown = KEY_ARGUMENTS * self._shows_keys + VALUE_ARGUMENTS * self.shows_values
+        host, port = addresses[0]  # it stands for the cluster, since one call may reach many of its processes
+        self._common: dict[str, Any] = {"db.system.name": "shardkv", "db.namespace": keyspace, "server.address": host}
+        if port:
+            self._common["server.port"] = port
+
+    def call(self, operation: str, arguments: Mapping[str, Any]) -> CallSpan:
+        """Start the span of a call, which covers all its requests."""
+        if isinstance(pairs := arguments.get("mapping"), dict):
+            arguments = {"keys": pairs.keys(), "values": pairs.values()}
+        elif isinstance(batch := arguments.get("batch"), WriteBatch):
+            arguments = {"keys": batch.keys, "values": batch.values}
+        attributes: dict[str, Any] = {
+            f"db.query.parameter.{name}": _text(arguments[name])
+            for name in self._shown
+            if arguments.get(name) is not None
+        }
+        keys = arguments.get("keys", arguments.get("ranges"))
+        if isinstance(keys, _COLLECTIONS) and len(keys) > 1:
+            attributes["db.operation.batch.size"] = len(keys)
+        return CallSpan(self, self._start(operation, attributes, trace.SpanKind.CLIENT), covers_requests=True)
+
+    def request(self, call: ClientCall) -> CallSpan:
+        """Start the span of a request outside a call of the client: of a scan, a snapshot or a transaction."""
+        if isinstance(call, RowsCall):
+            operation = "get" if isinstance(call, ReadCall) else "commit" if isinstance(call, CommitCall) else "write"
+            return self.call(operation, {"keys": call.rows.keys})
+        if isinstance(call, PageCall):
+            return self.call("scan", {"start": call.scan.start, "stop": call.scan.stop})
+        kind = call._message.kind if isinstance(call, ClaimCall) else call.op
+        return self.call(kind.name.lower(), {})
+
+    def group(self, operation: str, collection: str | None = None) -> CallSpan:
+        """Start a span whose calls have their own spans, such as that of a transaction or of a table's call."""
+        attributes = {} if collection is None else {"db.collection.name": collection}
+        return CallSpan(self, self._start(operation, attributes, trace.SpanKind.INTERNAL), covers_requests=False)
+
+    def cause(self, error: BaseException) -> dict[str, Any]:
+        """Return the attributes for the cause of a failure or a retry."""
+        if not isinstance(error, ShardKVError):
+            return {"error.type": f"{type(error).__module__}.{type(error).__qualname__}".removeprefix("builtins.")}
+        attributes: dict[str, Any] = {"error.type": error.code, "db.response.status_code": error.code}
+        for name in CAUSE_DETAILS:
+            if isinstance(error.detail.get(name), str | int):
+                attributes[f"shardkv.error.{name}"] = error.detail[name]
+        if self._shows_keys and error.detail.get("key") is not None:
+            attributes["shardkv.error.key"] = _text(error.detail["key"])
+        return attributes
+
+    def _start(self, operation: str, attributes: dict[str, Any], kind: trace.SpanKind) -> trace.Span:
+        target = attributes.get("db.collection.name", self._keyspace)
+        attributes = {**self._common, "db.operation.name": operation, **attributes}
+        return self._tracer.start_span(f"{operation} {target}", kind=kind, attributes=attributes)
+
+
+class CallSpan:
+    """A span that is the current one until `end`, or the end of its `with` block."""
+
+    def __init__(self, spans: ClientSpans, span: trace.Span, *, covers_requests: bool) -> None:
+        self.span = span
+        self.is_open = True
+        self._spans = spans
+        self._outer_call = TRACED_CALL.set(self if covers_requests else None)
+        self._outer_context = context.attach(trace.set_span_in_context(span))
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        self.end(error)
+
+    def on_retry(self, cause: ShardKVError) -> None:
+        self.span.add_event("shardkv.retry", self._spans.cause(cause))
+
+    def end(self, error: BaseException | None) -> None:
+        self.is_open = False
+        if isinstance(error, Exception):  # a cancellation is no failure
+            self.span.set_attributes(self._spans.cause(error))
+            description = _text(error) if self._spans.shows_values else None
+            self.span.set_status(trace.Status(trace.StatusCode.ERROR, description))
+        self.span.end()
+        try:
+            TRACED_CALL.reset(self._outer_call)
+        except ValueError:  # FastAPI enters and leaves a blocking dependency in two contexts, and drops both
+            return
+        context.detach(self._outer_context)
+
+
+def is_covered() -> bool:
+    """Return whether the current code is a part of a call that has a span."""
+    call = TRACED_CALL.get()
+    return call is not None and call.is_open
+
+
+def _text(value: object) -> str:
+    items = islice(value, ITEMS_MAX) if isinstance(value, _COLLECTIONS) else [value]
+    text = ", ".join(map(_text_of_item, items))[:TEXT_LENGTH_MAX]
+    return text.encode(errors="backslashreplace").decode()  # an exporter would fail on a lone surrogate
+
+
+def _text_of_item(item: object) -> str:
+    if isinstance(item, bytes | bytearray | memoryview):
+        return bytes(item[:TEXT_LENGTH_MAX]).decode(errors="backslashreplace")
+    return str(item)[:TEXT_LENGTH_MAX]

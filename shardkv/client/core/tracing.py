@@ -1,0 +1,38 @@
+"""What every client knows of tracing: its argument, and where to report a retry. It imports no OpenTelemetry."""
+
+from __future__ import annotations
+
+from contextvars import ContextVar
+from typing import Protocol
+
+from shardkv.errors import InvalidArgument, ShardKVError
+
+
+class RetryListener(Protocol):
+    is_open: bool
+    """False once the call has ended. A task that the call has started may outlast it."""
+
+    def on_retry(self, cause: ShardKVError) -> None: ...
+
+
+TRACED_CALL: ContextVar[RetryListener | None] = ContextVar("shardkv_traced_call", default=None)
+"""The span that covers the requests of the current code."""
+
+
+def note_retry(cause: ShardKVError) -> None:
+    """Tell the span of the current call, if it has one, why a request is sent again."""
+    call = TRACED_CALL.get()
+    if call is not None and call.is_open:
+        call.on_retry(cause)
+
+
+def wants_tracing(tracing: object) -> bool:
+    """Check the argument `tracing`. Raises InvalidArgument, also if the extra is missing."""
+    if tracing is None or tracing is False:
+        return False
+    if tracing is not True and tracing not in ("keys", "values"):
+        raise InvalidArgument(f'tracing must be True, False, "keys" or "values", got {tracing!r:.40}.')
+    from shardkv.platform.extras import require_extras
+
+    require_extras(["tracing"])
+    return True

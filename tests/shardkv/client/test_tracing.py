@@ -1,0 +1,170 @@
+"""The spans of both clients, as OpenTelemetry's SDK exports them."""
+
+import asyncio
+import contextvars
+import inspect
+import subprocess
+import sys
+from dataclasses import dataclass
+
+import pytest
+
+from shardkv import AsyncClient, Client, InvalidArgument, InvalidNumber, Overloaded, Table, TransactionConflict
+from shardkv.platform import extras
+from tests.shardkv.client.faces import FACES, open_face
+from tests.worlds.forms import clients_in
+
+
+@dataclass
+class User:
+    name: str
+    city: str
+
+
+@pytest.fixture
+def provider(monkeypatch):
+    provider = pytest.importorskip("opentelemetry.sdk.trace").TracerProvider(shutdown_on_exit=False)
+    monkeypatch.setattr("opentelemetry.trace.get_tracer_provider", lambda: provider)  # it can be set only once
+    return provider
+
+
+@pytest.fixture
+def spans(provider):
+    """A function that returns the spans that have ended."""
+    from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+    from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+
+    exporter = InMemorySpanExporter()
+    provider.add_span_processor(SimpleSpanProcessor(exporter))
+    return exporter.get_finished_spans
+
+
+@pytest.fixture(params=["blocking", "asyncio"])
+def traced(request, spans, shared_cluster):
+    url = f"shardkv://{shared_cluster.address}/{shared_cluster.new_keyspace(shards=2)}?tracing=true"
+    with clients_in(request.param) as connect:
+        yield connect(url, timeout=60, decode_responses=True)
+
+
+def children(spans, parent=None):
+    return [span for span in spans() if span.parent == (parent and parent.context)]
+
+
+def operations(spans):
+    return [span.attributes["db.operation.name"] for span in spans]
+
+
+@pytest.mark.parametrize("face", FACES)
+def test_a_call_has_one_span_with_its_retries(spans, router, face):
+    router.refusals = [Overloaded("Busy.", detail={"retry_after_ms": 1, "key": b"a"})]
+    with open_face(face, router.address, tracing=True, timeout=60) as db:
+        db.put_many({"a": "1", "b": "2"})
+    (span,) = spans()
+    assert (span.name, span.kind.name, span.status.is_unset) == ("put_many default", "CLIENT", True)
+    assert dict(span.attributes) == {
+        "db.system.name": "shardkv",
+        "db.namespace": "default",
+        "db.operation.name": "put_many",
+        "db.operation.batch.size": 2,
+        "server.address": "127.0.0.1",
+        "server.port": router.port,
+    }
+    cause = {"error.type": "overloaded", "db.response.status_code": "overloaded", "shardkv.error.retry_after_ms": 1}
+    assert [(event.name, dict(event.attributes)) for event in span.events] == [("shardkv.retry", cause)]
+
+
+@pytest.mark.parametrize(("tracing", "shown"), [(True, []), ("keys", ["KEY"]), ("values", ["KEY", "VALUE"])])
+def test_keys_and_values_appear_only_on_request(spans, router, tracing, shown):
+    with Client(router.address, tracing=tracing, timeout=60, direct=False) as db:
+        db.put("KEY", b"VALUE\xff" * 1000)
+        router.refusals = [InvalidNumber("KEY is VALUE.", detail={"key": b"KEY"})]
+        with pytest.raises(InvalidNumber):
+            db.incr("other")
+        assert db.get_many(iter(["absent"])) == {"absent": None}
+    put, incr, _ = spans()
+    for span in put, incr:
+        assert [word for word in ("KEY", "VALUE") if word in span.to_json()] == shown
+    assert len(put.to_json()) < 3000
+    assert (incr.status.is_ok, incr.attributes["error.type"]) == (False, "invalid_number")
+
+
+def test_each_attempt_has_a_span_with_its_requests(spans, traced):
+    def sell(tx):
+        if tx.incr("PRIVATE") == 1:
+            traced.put("PRIVATE", "7")
+
+    traced.transact(sell)
+    (call,) = children(spans)
+    first, second = children(spans, call)
+    assert operations([call, first, second]) == ["transact", "attempt", "attempt"]
+    assert (first.attributes["error.type"], second.attributes["shardkv.attempt"]) == ("transaction_conflict", 2)
+    assert call.status.is_unset and second.status.is_unset
+    assert operations(children(spans, first)) == ["get", "put", "commit"]
+    assert operations(children(spans, second))[0] == "reservation"
+    assert not any("PRIVATE" in span.to_json() for span in spans())
+
+
+def test_layers_scans_and_snapshots_have_spans(spans, traced):
+    users = traced.table(Table("users", User, key="name", indexes={"city": "city"}))
+    users.put(User("PRIVATE", "PRIVATE"))
+    assert users.index("city").count("PRIVATE") == 1
+    traced.queue("mail").put("PRIVATE")
+    traced.topic("PRIVATE").publish("PRIVATE")
+    assert [*traced.scan(prefix="PRIVATE")] == []
+    with traced.snapshot() as snapshot:
+        snapshot.get("PRIVATE")
+        calls = children(spans)
+        assert snapshot.count(prefix="users:P") == len([*snapshot.scan(prefix="users:P")]) == 1
+        assert operations(spans()[-2:]) == ["count", "scan"]
+    assert [span.name for span in calls[:3]] == ["put users", "count users", "put mail"]
+    assert operations(calls[3:]) == ["publish", "scan", "snapshot", "get"]
+    with traced.watch(prefix="PRIVATE"), traced.subscribe("PRIVATE"), traced.lock("PRIVATE", ttl=60):
+        traced.queue("mail").take().finish()
+    assert {"watch", "subscribe", "take"} <= {*operations(spans())}
+    assert not any("PRIVATE" in span.to_json() for span in spans())
+
+
+def test_a_block_may_end_in_another_context(spans, shared_cluster, caplog):
+    with Client(shared_cluster.address, keyspace=shared_cluster.new_keyspace(shards=1), tracing=True, timeout=60) as db:
+        block = db.transaction()
+        contextvars.copy_context().run(block.__enter__).incr("stock")
+        db.incr("stock")
+        with pytest.raises(TransactionConflict):
+            contextvars.copy_context().run(block.__exit__, None, None, None)
+    assert operations(spans())[-1] == "attempt" and not spans()[-1].status.is_ok
+    assert "detach" not in caplog.text
+
+
+async def test_calls_that_share_a_frame_keep_their_parents(spans, provider, router):
+    async def request(key):
+        with provider.get_tracer("shop").start_as_current_span(key):
+            await db.get(key)
+
+    async with AsyncClient(router.address, tracing="keys", timeout=60) as db:
+        await asyncio.gather(*map(request, "abc"))
+    found = [(each.name, call) for each in children(spans) for call in children(spans, each)]
+    assert sorted(name + call.attributes["db.query.parameter.key"] for name, call in found) == ["aa", "bb", "cc"]
+
+
+def test_every_call_is_traced_also_in_a_subclass(provider, router):
+    class Own(AsyncClient):
+        pass
+
+    db = Own(router.address, tracing=True)
+    calls = {name for name, _ in inspect.getmembers(Own, inspect.iscoroutinefunction) if not name.startswith("_")}
+    assert isinstance(db, Own) and calls - vars(type(db)).keys() == {"close"}
+    assert type(Own(f"shardkv://{router.address}?tracing=keys", tracing=False)) is Own
+
+
+def test_tracing_is_refused_if_it_cannot_work(router, monkeypatch):
+    with pytest.raises(InvalidArgument, match="tracing must be"):
+        Client(router.address, tracing="false")
+    monkeypatch.setitem(extras.EXTRAS, "tracing", ["not_installed"])
+    with pytest.raises(InvalidArgument, match="the extra `tracing`"):
+        Client(router.address, tracing=True)
+
+
+def test_other_clients_do_not_import_it(router):
+    program = f"import shardkv, sys; shardkv.Client({router.address!r}, timeout=60).get('a'); print(*sys.modules)"
+    modules = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout
+    assert "shardkv.client" in modules and "opentelemetry" not in modules
