@@ -24,6 +24,43 @@ def test_a_note_that_does_not_fit_is_logged(web, shardkv_cluster, caplog):
 def test_a_huge_title_is_rejected(web):
     assert web.put("/notes", json={"author": "ann", "title": "x" * 70_000, "text": ""}).status_code == 400
 """
+TESTS_OF_THE_TRANSACTIONS = """
+from concurrent.futures import ThreadPoolExecutor
+
+
+def rush(db, buy):
+    db.put("stock", "10")
+    with ThreadPoolExecutor(8) as pool:
+        statuses = [reply.status_code for reply in pool.map(buy, range(16))]
+    confirmed = {b"ticket:%d" % buyer for buyer, status in enumerate(statuses) if status == 200}
+    assert confirmed == {*db.scan(prefix="ticket:", keys_only=True)}
+    assert int(db.get("stock")) == 10 - len(confirmed)
+    return sorted(statuses)
+
+
+def test_a_route_sells_its_stock(web, shardkv_cluster):
+    assert rush(shardkv_cluster.client(), lambda buyer: web.put(f"/tickets/{buyer}")) == [200] * 10 + [409] * 6
+
+
+def test_a_dependency_confirms_only_what_it_has_stored(web, shardkv_cluster, monkeypatch):
+    import asyncio, notes
+
+    async def sell_together(tx, buyer, sell=notes.sell, barrier=asyncio.Barrier(8)):
+        try:
+            await sell(tx, buyer)
+        finally:
+            await barrier.wait()
+
+    monkeypatch.setattr(notes, "sell", sell_together)
+    assert {*rush(shardkv_cluster.client(), lambda buyer: web.put(f"/once/{buyer}"))} == {200, 503}
+
+
+def test_a_view_sells_its_stock(shardkv_cluster, monkeypatch):
+    import views
+
+    monkeypatch.setattr(views, "db", shardkv_cluster.client())
+    assert rush(views.db, lambda buyer: views.buy(None, buyer)) == [200] * 10 + [409] * 6
+"""
 
 
 @pytest.mark.long
@@ -37,12 +74,12 @@ def test_the_applications_pass_their_tests_and_leave_the_development_cluster_alo
         with (pytester.path / name).open("a", encoding="utf-8") as file:  # the settings come in two parts
             file.write(code)
     with (pytester.path / "test_notes.py").open("a", encoding="utf-8") as file:
-        file.write(TESTS_OF_THE_HANDLERS)
+        file.write(TESTS_OF_THE_HANDLERS + TESTS_OF_THE_TRANSACTIONS)
     pytester.makeini("[pytest]\nshardkv_nodes = 1\n")
     monkeypatch.setenv("SHARDKV_ROUTER", development)
     monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "settings")
 
-    pytester.runpytest_subprocess("-p", "no:xdist").assert_outcomes(passed=6)
+    pytester.runpytest_subprocess("-p", "no:xdist").assert_outcomes(passed=9)
 
     with Client(development) as db:
         assert db.count() == 0

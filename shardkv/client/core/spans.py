@@ -7,7 +7,7 @@ Invariant: keys and values appear only on request. That includes the messages of
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import KeysView, Mapping, Sequence, ValuesView
 from itertools import islice
 from typing import Any, Self
 
@@ -27,7 +27,7 @@ KEY_ARGUMENTS = ("key", "keys", "start", "stop", "prefix", "ranges")
 VALUE_ARGUMENTS = ("value", "values", "by")
 CAUSE_DETAILS = ("shard", "node", "behind", "retry_after_ms", "in_doubt", "is_gone")
 """The details of an error that never have a key or a value."""
-_COLLECTIONS = (list, tuple, set, frozenset, type({}.keys()), type({}.values()))
+_COLLECTIONS = (list, tuple, set, frozenset, KeysView, ValuesView)
 """Reading these has no effect. An iterator must be left to the call."""
 
 

@@ -37,6 +37,8 @@ def check_zones(store: RawStore, table: TableSchema[Any], keys: Iterable[bytes],
         if field.name in table.mixed_fields or not (zones := field.zones_in(keys)):
             continue
         seen = known.get(field.id) or known.setdefault(field.id, _SeenZones(set()))
+        if len(seen.zones) > 1:
+            continue  # it has warned for another declaration of this table
         seen.zones |= zones
         is_exact_write = is_write and all(zones)  # it sorts correctly, and so is not worth a request
         if seen.needs_sample and len(seen.zones) == 1 and not is_exact_write:
