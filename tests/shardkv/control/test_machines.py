@@ -276,6 +276,19 @@ def test_the_setting_is_refused_beside_an_older_metadata_process():
         world.ask("change_settings", changed={"replace_on_same_host": False})
 
 
+def test_read_leases_can_only_be_turned_off_beside_an_older_metadata_process():
+    world = world_of("abc", settings={"read_leases": True})
+    world.book.put(**{f"metas/{each}": MetaDocument("m:1", FEATURES, version=each) for each in ("0.7.0", "0.8.0")})
+    world.ask("change_settings", changed={"read_leases": False})
+    with pytest.raises(InvalidArgument, match=r"ignore read_leases.*Finish the upgrade"):
+        world.ask("change_settings", changed={"read_leases": True})
+    assert not world.book.topology.settings.read_leases
+
+    world.book.put(**{"metas/0.7.0": MetaDocument("m:1", FEATURES, version="0.8.0")})
+    world.ask("change_settings", changed={"read_leases": True})
+    assert world.book.topology.settings.read_leases
+
+
 # Removal
 
 
