@@ -13,9 +13,26 @@ from __future__ import annotations
 from collections.abc import Callable
 
 COUNTER_BITS = 16
+COUNTER_MAX = (1 << COUNTER_BITS) - 1
 DRIFT_MS_MAX = 60_000
 """Readings of peers that are further ahead than this are ignored, so that one wrong clock does not affect all
 others."""
+_END_OF_TIME_MS = 1 << 48
+
+
+def with_lead(clock: int, caller_clock: int) -> int:
+    """Return a router's clock for a request, with the milliseconds by which its caller's is ahead as the counter.
+
+    Deadlines need the router's own steady time, and ignore the counter. Read leases need the later of the two (L7).
+    Requires: `caller_clock` is the later one, and the counter of `clock` is 0.
+    """
+    return clock + min((caller_clock - clock) >> COUNTER_BITS, COUNTER_MAX)
+
+
+def latest_sent_ms(clock: int) -> int:
+    """Return when a request was sent, by the later clock of `with_lead`. A lead that did not fit may be any size."""
+    lead_ms = clock & COUNTER_MAX
+    return (clock >> COUNTER_BITS) + lead_ms if lead_ms < COUNTER_MAX else _END_OF_TIME_MS
 
 
 def steady_ms(initial_ms: int, wall_ns: Callable[[], int], monotonic_ns: Callable[[], int]) -> Callable[[], int]:

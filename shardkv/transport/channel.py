@@ -37,7 +37,7 @@ from shardkv.errors import (
     UnavailableError,
     VersionMismatch,
 )
-from shardkv.hybrid_clock import COUNTER_BITS
+from shardkv.hybrid_clock import COUNTER_BITS, with_lead
 from shardkv.limits import DEFAULT_LIMITS, Limits
 from shardkv.platform.system import EPOCH_NS
 from shardkv.transport.address import (
@@ -224,16 +224,17 @@ class Channel:
         # A copy, since one shared error would collect the tracebacks of all callers.
         raise copy.copy(self.last_problem) from self.last_problem.__cause__
 
-    def send(self, request: Request, on_reply: OnReply) -> int:
+    def send(self, request: Request, on_reply: OnReply, caller_clock: int = 0) -> int:
         """Set the id and clock of a request, send it, and return the id, for `forget`. `on_reply` gets the outcome.
 
+        `caller_clock`: the latest clock of the requests for which a router sends this one.
         Check `writable` before sending a lot. Raises UnavailableError if there is no connection, and BatchTooLarge if
         the request does not fit in a frame.
         """
         wire = self._wire
         if wire is None:
             raise UnavailableError(f"There is no connection to {self.label}: {self.last_problem.message}")
-        return wire.send(next(self.ids), request, on_reply)
+        return wire.send(next(self.ids), request, on_reply, caller_clock)
 
     def forget(self, request_id: int) -> None:
         """Ignore the reply to this request."""
@@ -489,8 +490,10 @@ class _ChannelProtocol(asyncio.Protocol):
         except OutcomeUnknown:
             raise UnavailableError(f"{self._peer.label} closed the connection during the hello.") from None
 
-    def send(self, request_id: int, request: Request, on_reply: OnReply) -> int:
+    def send(self, request_id: int, request: Request, on_reply: OnReply, caller_clock: int = 0) -> int:
         request.id, request.clock = request_id, (monotonic_ns() + EPOCH_NS) // 1_000_000 << COUNTER_BITS
+        if caller_clock > request.clock:
+            request.clock = with_lead(request.clock, caller_clock)
         body = encode(request)
         size, transport, peer = len(body), self._transport, self._peer
         if size > peer.limits.frame_bytes_max or size > peer.peer_frame_bytes_max:  # it would close the connection

@@ -17,7 +17,7 @@ from operator import itemgetter
 from typing import Any
 
 from shardkv.errors import ShardFenced
-from shardkv.hybrid_clock import COUNTER_BITS
+from shardkv.hybrid_clock import latest_sent_ms
 from shardkv.limits import MIB, Limits
 from shardkv.transport.loop import tick_of
 from shardkv.transport.server_connection import Incoming
@@ -107,7 +107,7 @@ class ReadGate:
     def is_leased(self, request: Request, tablets: Collection[int]) -> bool:
         """Return whether leases confirm what was just read from these tablets. If so, the read counts as leased."""
         replicated = self._committer.replicated.intersection(tablets)
-        if not replicated or not self._committer.replicas.is_leased(replicated, request.clock >> COUNTER_BITS):
+        if not replicated or not self._committer.replicas.is_leased(replicated, latest_sent_ms(request.clock)):
             return False
         self.leased_reads += 1
         return True
