@@ -54,7 +54,7 @@ def link_findings(host: HostRecord, others: Mapping[str, Collection[int]], crede
         # The status page listens only on loopback.
         ports = sorted({port for service, each in host.ports.items() if service != "web" for port in each})
         own = dict(zip(ports, await port_states(outgoing_ip(host), ports), strict=True))
-        checks = [_check_link(host, own, other, sorted(others[other]), me) for other in others]
+        checks = [_check_link(host, own, other, sorted(others[other]), me) for other in sorted(others)]
         return [finding for findings in await asyncio.gather(*checks) for finding in findings]
 
     with _stand_ins(host):

@@ -41,4 +41,4 @@ if __name__ == "__main__":
     kill_before(sqlite_store, "empty_retired")
     kill_before(adoption, "finish_jobs")
     kill_before(Admin, "verify")
-    main()
+    raise SystemExit(main())

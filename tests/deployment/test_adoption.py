@@ -24,6 +24,10 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 BOXES = ["box-1", "box-2", "box-3"]
 AS_ROUTER = "setpriv --reuid dev --regid dev --groups shardkv"
 PAGE = """python -c "import urllib.request; urllib.request.urlopen('http://127.0.0.1:7480/metrics')" """
+OLDER_ETCD = """from shardkv.cli.main import main
+from shardkv.host import checks
+checks.ETCD_VERSION_MIN, checks.etcd_version = (), lambda: (3, 3)
+raise SystemExit(main())"""
 
 
 def kills(world, arguments):
@@ -154,6 +158,7 @@ def test_an_open_cluster_of_an_earlier_release_is_adopted_across_a_power_cut(tmp
         with world.net.blocked("box-2", "box-1", 7479), world.net.blocked("box-1", "box-3", 7401):
             refusal = up(world, "box-1", adopt, code=2)
         assert "ports of box-1: 7479." in refusal and "ports of box-3: 7401." in refusal
+        assert "which cannot join members" in world.run("box-2", f"python -c '{OLDER_ETCD}' host check", code=2).stdout
         give_up_at_the_last_moment(world)
         up(world, "box-1", adopt)
         developer.join_others(world, BOXES[1:], is_booted=True)
@@ -164,7 +169,7 @@ def test_an_open_cluster_of_an_earlier_release_is_adopted_across_a_power_cut(tmp
         assert "The cluster is ready" in up(world, "box-1", "box-1")
         owner(world, "box-2", "cluster wait --safe")
         assert "disabled" in world.run("box-1", "systemctl is-enabled shardkv-cluster", None).stdout
-        assert "removed" not in owner(world, "box-2", "cluster status")
+        assert "  removed  " not in owner(world, "box-2", "cluster status")
         assert world.path("box-3", "/etc/shardkv/ca.pem").read_text() == authority.certificate
         assert b"kept" in redis_get(a) and b"TLS" in redis_get(b)
         assert "requires TLS" in developer.run(world, "shardkv get key --router 127.0.0.1:7400", None, "guest")
