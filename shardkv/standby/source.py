@@ -29,6 +29,7 @@ from shardkv.errors import InvalidArgument, StorageError
 from shardkv.limits import MIB
 
 KEPT_BYTES_MAX = 64 * MIB
+CHUNK_BYTES = MIB // 16
 READ_AHEAD_BYTES = 32 * MIB
 LISTED_PER_READ = 100
 WALKED_MIN, WALKED_MAX = 16, 3000
@@ -64,6 +65,8 @@ class StandbySource:
         self._headers: dict[str, ChangesHeader] = {}
         self._bodies: dict[str, bytes] = {}
         """The objects that were read in this round, as far as they fit."""
+        self._checked: dict[str, Iterable[tuple[str, list[Change]]]] = {}
+        """The same after `fetch`, still compressed."""
         self._body_bytes = 0
         self._lasting: set[str] = set()
         self._chains: dict[str, list[Stored]] = {}
@@ -96,7 +99,7 @@ class StandbySource:
     def header(self, name: str) -> ChangesHeader:
         if name not in self._headers:
             with self._noting_damage(name):
-                self._headers[name] = decode_header(iter([self._body(name)]), name, self.where)[0]
+                self._headers[name] = decode_header(self._chunks(name), name, self.where)[0]
         return self._headers[name]
 
     def mark(self, name: str) -> Mark:
@@ -108,6 +111,11 @@ class StandbySource:
         """Return the users and caches of a mark. None: an earlier release has stored it."""
         self._lasting.add(mark.documents_in)
         return self.mark(mark.documents_in).documents if mark.documents_in else mark.documents
+
+    def _chunks(self, name: str) -> Iterator[bytes]:
+        """The chunk with the header is copied several times, so it should be small."""
+        body = self._body(name)
+        return (body[at : at + CHUNK_BYTES] for at in range(0, len(body), CHUNK_BYTES))
 
     def _body(self, name: str) -> bytes:
         if (body := self._bodies.get(name)) is None:
@@ -148,29 +156,30 @@ class StandbySource:
 
     def fetch(self, objects: Sequence[Stored], previous: str | None) -> None:
         """Check that the objects are intact and continue each other, and keep as many as fit in memory."""
-        for stored, header in zip(
-            objects, read_ahead(lambda each: self._decode(each)[0], objects, _share), strict=True
-        ):
+        for stored, (header, frames) in zip(objects, read_ahead(self._decode, objects, _share), strict=True):
             if previous not in (None, header.previous):
                 self._chains.pop(stored.series, None)
                 raise BackupDamage(f"{self.where}/{stored.name} does not continue {previous}.")
             self._headers[stored.name] = header
+            if self._bodies.pop(stored.name, None) is not None:
+                self._checked[stored.name] = frames
             previous = stored.name
 
     def frames(self, objects: Sequence[Stored]) -> Iterator[tuple[Stored, list[Change]]]:
-        are_kept = all(each.name in self._bodies for each in objects)
-        decoded = map(self._decode, objects) if are_kept else read_ahead(self._decode, objects, _share)
-        for stored, (_, frames) in zip(objects, decoded, strict=True):
+        again = read_ahead(self._decode, [each for each in objects if each.name not in self._checked], _share)
+        for stored in objects:
+            frames = self._checked.pop(stored.name) if stored.name in self._checked else next(again)[1]
             yield from ((stored, changes) for _, changes in frames)
 
     def _decode(self, stored: Stored) -> tuple[ChangesHeader, Iterable[tuple[str, list[Change]]]]:
         with self._noting_damage(stored.name):
-            return decode_object(iter([self._body(stored.name)]), stored.name, self.where, self._limits)
+            return decode_object(self._chunks(stored.name), stored.name, self.where, self._limits)
 
     def end_round(self, marks: Iterable[str]) -> None:
         """Free what it has read, except the headers of these marks and of the ends."""
         self._headers = {name: self._headers[name] for name in self._headers.keys() & {*marks, *self._lasting}}
         self._bodies = {}
+        self._checked = {}
         self._body_bytes = 0
 
 

@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
@@ -156,7 +157,7 @@ class SoleWriter:
         self._clients[keyspace] = db
         if len(self._clients) > CLIENTS_MAX:
             self._clients.pop(next(iter(self._clients))).close()
-        _, keys, expiries, values = map(list, zip(*changes, strict=True))
+        keys, expiries, values = ([*map(itemgetter(field), changes)] for field in (1, 2, 3))
         kinds = bytes([PUT]) * len(keys)
         if None in values:
             kinds = bytes([DELETE if value is None else PUT for value in values])

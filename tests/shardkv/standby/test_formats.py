@@ -6,13 +6,17 @@ from contextlib import suppress
 import msgspec
 import pytest
 
+from shardkv.backup.location.key_file import with_key
 from shardkv.backup.location.objects import Directory
 from shardkv.backup.location.promotions import PromotionRecord, _decode, read_promotion, write_promotion
+from shardkv.backup.location.repository import open_objects
 from shardkv.client.core.cluster_bond import ClusterBond
 from shardkv.errors import ShardKVError, StorageError
 from shardkv.standby.positions import Positions
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Lineage
+from tests.shardkv.backup.world import write_key
+from tests.worlds.s3_mock import LOCATION, mock_s3
 
 GOLDEN_RECORD = b'shardkv-promoted 1\n{"source":"east","standby":"west","changes":3,"tag":"dGFn"}\n'
 GOLDEN_POSITIONS = msgspec.msgpack.encode(
@@ -52,6 +56,15 @@ def test_damage_raises_only_storage_errors(golden, decode):
             decode(golden[:at])
         with suppress(StorageError):
             decode(golden[:at] + rng.randbytes(1) + golden[at + 1 :])
+
+
+def test_one_series_of_an_encrypted_bucket_can_be_listed(tmp_path):
+    with mock_s3():
+        objects = open_objects(with_key(LOCATION, write_key(tmp_path / "key")))
+        with objects.locked():
+            for series in ("a.1", "a.12"):
+                objects.write(f"changes/{series}/1", [b"x"])
+        assert objects.sizes("changes/a.1") == {"changes/a.1/1": 1}
 
 
 ROUTERS = {

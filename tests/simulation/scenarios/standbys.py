@@ -6,6 +6,8 @@ from itertools import count
 
 from shardkv import InvalidArgument, OutcomeUnknown, ReadOnly, ShardKVError, TryAgain
 from shardkv.backup import prune_backups
+from shardkv.standby import source as standby_source
+from shardkv.standby import steps as standby_steps
 from shardkv.standby.writer import SiteAccess
 from tests.simulation.sites import ACCOUNTS, Sites, check_sum, start_program
 from tests.simulation.story import expect
@@ -94,6 +96,22 @@ def standby_misses_changes_that_are_pruned_and_a_restore():
     s.wait_current(s.west)
     s.east.admin.restore_backup(s.east.location, replace=True)
     s.expect_equal(s.west)
+    return s
+
+
+def standby_catches_up_on_more_than_fits_into_memory():
+    s = Sites()
+    standby_source.KEPT_BYTES_MAX = 3000
+    standby_steps.STEP_BYTES = 5 * standby_steps.OBJECT_COST_BYTES
+    s.west.applier.kill()
+    s.keep_transferring(0.2)
+    scheduler.run(12)
+    s.keep_checking(s.west)
+    s.west.apply()
+    s.wait_current(s.west)
+    s.stop_programs()
+    s.expect_equal(s.west)
+    expect(sum(text.startswith("Copying") for text in s.west.reports) == 1, "It has copied a keyspace again.")
     return s
 
 
