@@ -24,7 +24,7 @@ from shardkv.standby.definitions import copy_caches, copy_limit, copy_users, def
 from shardkv.standby.positions import POSITIONS_ROW, KeyspacePosition, Positions, own_identity
 from shardkv.standby.source import LastMarks, StandbySource, stored_as
 from shardkv.standby.steps import STEP_BYTES, ApplierStep
-from shardkv.standby.writer import SiteAccess, SoleWriter
+from shardkv.standby.writer import SiteAccess, SoleWriter, displacing
 from shardkv.topology.role import RoleDocument
 from shardkv.topology.view import Topology
 
@@ -35,7 +35,7 @@ COPY_RETRY_S = 10.0
 @contextmanager
 def taking_over(site: SiteAccess, role: RoleDocument, source: StandbySource) -> Iterator[Applier]:
     """Become the applier of a standby, in the place of any other."""
-    with closing(SoleWriter(site, replace(role, location=source.where))) as writer:
+    with closing(displacing(site, replace(role, location=source.where))) as writer:
         writer.start()
         yield Applier(writer, source)
 

@@ -20,7 +20,7 @@ from shardkv.standby.applier import Applier, taking_over
 from shardkv.standby.positions import POSITIONS_ROW, Positions
 from shardkv.standby.results import Promotion
 from shardkv.standby.source import StandbySource
-from shardkv.standby.writer import POLL_S, SiteAccess, SoleWriter
+from shardkv.standby.writer import POLL_S, SiteAccess, SoleWriter, displacing
 from shardkv.topology.role import RoleDocument
 from shardkv.topology.view import Topology
 
@@ -107,7 +107,7 @@ def promote_as_it_is(site: SiteAccess, *, is_rehearsal: bool) -> Promotion:
     while (positions := complete_positions(site, role)).between(site.cluster.topology()) and time.monotonic() < end:
         time.sleep(POLL_S)
     _check_whole(positions, site.cluster.topology())  # an applier that has its step in memory must not be ended
-    with closing(SoleWriter(site, role)) as writer:
+    with closing(displacing(site, role)) as writer:
         writer.start()
         result = open_standby(writer, complete_positions(site, role), is_rehearsal=is_rehearsal)
     return replace(result, warnings=[UNTOLD] * (not is_rehearsal) + result.warnings)

@@ -26,7 +26,7 @@ from shardkv.errors import (
 )
 from shardkv.standby.applier import Applier
 from shardkv.standby.source import StandbySource
-from shardkv.standby.writer import LEASE_ROW, LEASE_S, SiteAccess, SoleWriter, new_keyspace_name
+from shardkv.standby.writer import LEASE_ROW, LEASE_S, RELEASED, SiteAccess, SoleWriter, new_keyspace_name
 from shardkv.topology.role import RoleDocument
 
 PAUSE_SHARE = 0.1
@@ -105,7 +105,7 @@ class StandbyRun:
         self._failures = 0
 
     def run(self) -> None:
-        self._other_id = self._site.cluster.topology().role.writer  # without a cluster or the right key, fail at once
+        self._site.cluster.topology()  # without a cluster or the right key, fail at once
         open_objects(self._location)
         while not self._is_stopped():
             try:
@@ -152,7 +152,9 @@ class StandbyRun:
         if role.writer != self._other_id:
             self._other_id = role.writer
             self._other_since = time.monotonic()
-        return time.monotonic() < self._other_since + LEASE_S or self._site.read_row(role, LEASE_ROW) is not None
+        lease = self._site.read_row(role, LEASE_ROW)
+        is_new = time.monotonic() < self._other_since + LEASE_S
+        return lease == role.writer or (is_new and lease != RELEASED + role.writer)
 
     def _apply(self, role: RoleDocument) -> None:
         source = StandbySource(self._site.cluster, self._location, role.peer)

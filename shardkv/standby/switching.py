@@ -28,7 +28,7 @@ from shardkv.standby.positions import FORMAT, KeyspacePosition, Positions, own_i
 from shardkv.standby.promotion import complete_positions, open_standby, standby_role, writable
 from shardkv.standby.results import Promotion
 from shardkv.standby.source import LastMarks, StandbySource
-from shardkv.standby.writer import POLL_S, SiteAccess, SoleWriter, new_keyspace_name, unfinished_work
+from shardkv.standby.writer import POLL_S, SiteAccess, SoleWriter, displacing, new_keyspace_name, unfinished_work
 from shardkv.topology.role import RoleDocument
 
 
@@ -46,7 +46,7 @@ def switch(
         raise InvalidArgument(f"This is a standby of cluster {role.peer}, but --from leads to cluster {source_id}.")
     complete_positions(standby, role)
     if has_yielded and role.is_switching:
-        with closing(SoleWriter(standby, role)) as writer:
+        with closing(displacing(standby, role)) as writer:
             writer.start()
             return _finish(writer, locate(role)[0])
     is_frozen_for_us = theirs.role.state == "frozen" and theirs.role.is_switching and theirs.role.peer == own_id

@@ -31,7 +31,7 @@ from shardkv.control.commands.restore import stagings
 from shardkv.control.commands.roles import DATA_COMMANDS, role_changed
 from shardkv.control.state.drops import unfinished_drops
 from shardkv.control.status.status import Job
-from shardkv.errors import InvalidArgument, ShardKVError, ShardUnavailable, UnknownOperation
+from shardkv.errors import ConditionFailed, InvalidArgument, ShardKVError, ShardUnavailable, UnknownOperation
 from shardkv.topology.role import WRITER_BYTES, RoleDocument
 from shardkv.topology.view import Topology
 from shardkv.wire.checks import DELETE, PUT
@@ -41,6 +41,8 @@ if TYPE_CHECKING:
     from shardkv.client.blocking.client import Client
 
 LEASE_ROW = b"{standby}lease"
+RELEASED = b"released by "
+"""Precedes the id in that row, once its writer has ended."""
 LEASE_S = 6.0
 RENEW_S = 1.0
 POLL_S = 0.05
@@ -138,7 +140,7 @@ class SoleWriter:
         had_lease, self._has_lease = self._has_lease, False
         if had_lease and self.role.writer == self.id:
             with suppress(ShardKVError):  # it then expires
-                self.positions.delete(LEASE_ROW, timeout=RENEW_S)
+                self.positions.put(LEASE_ROW, RELEASED + self.id, timeout=RENEW_S)
         for client in (self.positions, *self._clients.values()):
             client.close()
 
@@ -192,6 +194,18 @@ class SoleWriter:
         """Free the unfinished copies."""
         for keyspace, _ in stagings(self.cluster.topology()):
             self.drop_keyspace(keyspace.name)
+
+
+def displacing(site: SiteAccess, role: RoleDocument) -> SoleWriter:
+    """Become the writer of a standby, even if an applier has taken a new id since `role` was read."""
+    while True:
+        try:
+            return SoleWriter(site, role)
+        except ConditionFailed:
+            now = site.cluster.topology().role
+            if (now.state, now.keyspace, now.is_switching) != (role.state, role.keyspace, role.is_switching):
+                raise
+            role = replace(now, location=role.location)
 
 
 @dataclass(frozen=True)

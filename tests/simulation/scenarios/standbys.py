@@ -220,6 +220,29 @@ def standby_is_promoted_before_its_first_copy():
     return s
 
 
+def appliers_start_around_a_promotion():
+    s = Sites()
+    s.west.applier.kill()
+    set_role = SiteAccess.set_role
+
+    def overtaken(site, role):
+        SiteAccess.set_role = followed
+        set_role(site, role)  # as by an applier that has just started
+        return set_role(site, role)
+
+    def followed(site, role):
+        SiteAccess.set_role = set_role
+        role = set_role(site, role)
+        s.west.apply()  # it finds no lease yet
+        scheduler.run(2)
+        return role
+
+    scheduler.run(7)
+    SiteAccess.set_role = overtaken
+    expect(not _is_refused(ShardKVError, s.west.admin.promote_standby), "An applier has prevented a promotion.")
+    return s
+
+
 def source_returns_after_a_promotion():
     s = Sites()
     s.east.db.put("expiring", "x", ttl=1000)
