@@ -21,6 +21,7 @@ from shardkv.errors import InvalidArgument, StorageError, StoreLocked
 from shardkv.security.certificates import create_authority, issue
 from tests.cases import long_only
 from tests.shardkv.backup.world import GOLDEN, cluster, contents, fill, states
+from tests.worlds.following import following, restored
 from tests.worlds.s3_mock import HANG_UP, LOCATION, mock_s3
 from tests.worlds.waiting import until
 
@@ -110,6 +111,24 @@ def test_a_holder_renews_its_lock_and_notices_its_loss(s3, monkeypatch):
         with pytest.raises(StoreLocked):
             check()
     assert json.loads(s3.objects["kv/lock"][0]) == ELSEWHERE
+
+
+@pytest.mark.long
+def test_a_follow_yields_to_another_machine_and_takes_over_when_that_is_lost(world, s3):
+    def hold_lock(lease_s):
+        with s3.lock:
+            s3.put("kv/follow.lock", json.dumps(ELSEWHERE | {"lease_s": lease_s}).encode())
+
+    with world.client(timeout=60) as db, following(world, LOCATION, wait_for_lock=True) as moment:
+        hold_lock(180)
+        until(lambda: any("Waiting to take over" in each.notice for each in moment.reports), timeout_s=60)
+        db.put("meanwhile", "x")
+        assert json.loads(s3.objects["kv/follow.lock"][0])["host"] == "other"
+        hold_lock(0.5)
+        at = moment()
+    assert len(list_backups(LOCATION)) == 1
+    assert restored(world, LOCATION, at) == contents(world, "default")
+    assert verify_backups(LOCATION).ok
 
 
 def test_a_reader_is_spared_until_its_lease_expires(s3):
