@@ -14,7 +14,7 @@ from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
 
-from shardkv.host.findings import DATA_CHECK, Finding
+from shardkv.host.findings import DATA_CHECK, HostFinding
 from shardkv.host.layout import CONFIG_FILE, ETCD_PEER_PORT, HOST_FILE, ROLES, USER, HostRecord, is_host_name, unit_file
 from shardkv.host.machine import output_of, unit_property
 from shardkv.host.members import TIMEOUT_S, FounderSurvey
@@ -26,18 +26,20 @@ CLOCK_SKEW_MAX_S = 1.0
 """Replicas follow the clock that is furthest ahead, so a machine with a wrong clock would expire keys early."""
 
 
-def machine_findings(host: HostRecord, survey: FounderSurvey) -> Iterator[Finding]:
-    yield from (Finding("system", text) for text in _system_problems())
+def machine_findings(host: HostRecord, survey: FounderSurvey) -> Iterator[HostFinding]:
+    yield from (HostFinding("system", text) for text in _system_problems())
     foreign = [path for path in (CONFIG_FILE, *map(unit_file, ROLES)) if os.path.exists(path)]
     if foreign and not os.path.exists(HOST_FILE):
         problem = f"{foreign[0]} belongs to an installation that this command did not create."
-        yield Finding(DATA_CHECK, f"{problem} Move it away. To keep a cluster that uses it, see docs/manual-setup.md.")
-    yield from (Finding("ports", text) for text in _network_problems(host))
+        yield HostFinding(
+            DATA_CHECK, f"{problem} Move it away. To keep a cluster that uses it, see docs/manual-setup.md."
+        )
+    yield from (HostFinding("ports", text) for text in _network_problems(host))
     if host.member:
-        yield from (Finding("etcd", text) for text in _etcd_problems(survey.version))
+        yield from (HostFinding("etcd", text) for text in _etcd_problems(survey.version))
     for address, skew in survey.clocks.items():
         if abs(skew) > CLOCK_SKEW_MAX_S:
-            yield Finding(
+            yield HostFinding(
                 "clocks",
                 f"The clock of {address} is {abs(skew):.0f} s {'ahead of' if skew > 0 else 'behind'} this machine's. "
                 "Run NTP on all machines, such as systemd-timesyncd.",

@@ -14,7 +14,7 @@ from pathlib import Path
 from shardkv.control.status.certificate_expiry import DAY_S, WARNING_DAYS
 from shardkv.errors import AuthError, ConfigError
 from shardkv.host import layout
-from shardkv.host.findings import Finding
+from shardkv.host.findings import HostFinding
 from shardkv.host.layout import USER, HostRecord
 from shardkv.host.old_cluster import as_user
 from shardkv.platform.data_directory import read_secret
@@ -40,7 +40,7 @@ def tls_name(host: HostRecord, config: Config) -> str:
     return str(inherited or config.tls.name)
 
 
-def file_findings(host: HostRecord, credentials: Path, copy_bytes: int | None = None) -> Iterator[Finding]:
+def file_findings(host: HostRecord, credentials: Path, copy_bytes: int | None = None) -> Iterator[HostFinding]:
     """Check all files. `credentials`: a directory with those that the services will have.
 
     `copy_bytes`: what its nodes are about to receive, if they are new.
@@ -50,7 +50,7 @@ def file_findings(host: HostRecord, credentials: Path, copy_bytes: int | None = 
         config = machine_config(host)
     except ConfigError as error:
         problems = " ".join(error.problems)
-        yield Finding("config", f"No service can start with {layout.CONFIG_FILE}. {problems} Correct the file.")
+        yield HostFinding("config", f"No service can start with {layout.CONFIG_FILE}. {problems} Correct the file.")
         return
     yield from _reading_findings(config)
     yield from _room_findings(host, config.engine.disk_reserve_bytes, copy_bytes)
@@ -61,7 +61,7 @@ def file_findings(host: HostRecord, credentials: Path, copy_bytes: int | None = 
         yield from _certificate_findings(host, etcd, credentials, host.address)
 
 
-def _certificate_findings(host: HostRecord, paths: list[str], credentials: Path, name: str) -> Iterator[Finding]:
+def _certificate_findings(host: HostRecord, paths: list[str], credentials: Path, name: str) -> Iterator[HostFinding]:
     """`paths`: the CA, the certificate and the key. `name`: what the other processes expect in the certificate."""
     coming = {f"{layout.ETC}/{path.name}": str(path) for path in credentials.iterdir()}
     create = f"`shardkv host up {host.address} --join cluster.join`"
@@ -70,17 +70,19 @@ def _certificate_findings(host: HostRecord, paths: list[str], credentials: Path,
         contexts = Tls(*(coming.get(path, path) for path in paths)).contexts()
     except ConfigError as error:
         problem = " ".join(error.message.replace(str(credentials), layout.ETC).split())
-        yield Finding("certificates", f"{paths[1]} cannot be used. {problem} {remedy}")
+        yield HostFinding("certificates", f"{paths[1]} cannot be used. {problem} {remedy}")
         return
     assert contexts.server is not None
     days = int(((contexts.expires_s or 0) - time.time()) // DAY_S) + 1
     if days <= WARNING_DAYS:
         renew = "`shardkv host renew-certificates --join cluster.join`"
         when = f"expires within {counted(days, 'day')}" if days > 0 else "has expired"
-        yield Finding("certificates", f"{paths[1]} {when}. Run {renew}, or renew it at your own CA.", stops=days <= 0)
+        yield HostFinding(
+            "certificates", f"{paths[1]} {when}. Run {renew}, or renew it at your own CA.", stops=days <= 0
+        )
     if days > 0 and (refused := refusal(contexts.server, contexts.authorities, name)):
         reason = str(getattr(refused, "verify_message", refused)).rstrip(".")
-        yield Finding("certificates", f"The other machines would refuse {paths[1]}: {reason}. {remedy}")
+        yield HostFinding("certificates", f"The other machines would refuse {paths[1]}: {reason}. {remedy}")
 
 
 def _service_user() -> pwd.struct_passwd | None:
@@ -90,7 +92,7 @@ def _service_user() -> pwd.struct_passwd | None:
     return None
 
 
-def _reading_findings(config: Config) -> Iterator[Finding]:
+def _reading_findings(config: Config) -> Iterator[HostFinding]:
     user, secret = _service_user(), config.cluster.secret_file
     if user is None:
         return
@@ -100,16 +102,16 @@ def _reading_findings(config: Config) -> Iterator[Finding]:
         closed = [shlex.quote(path) for path in paths if not os.access(path, os.R_OK, effective_ids=True)]
     for path in closed:
         remedy = f"Run `chown root:{USER} {path}` and `chmod 640 {path}`, and let that user enter its directory."
-        yield Finding("paths", f"The user {USER} cannot read {path}. {remedy}")
+        yield HostFinding("paths", f"The user {USER} cannot read {path}. {remedy}")
     if secret in paths or secret not in ("", f"{layout.ETC}/secret"):  # `host up` writes that one if it is missing
         try:
             read_secret(secret)
         except AuthError as error:
             remedy = f"Copy it from another machine, with the owner root:{USER} and the mode 640."
-            yield Finding("paths", f"{error.message} {remedy}")
+            yield HostFinding("paths", f"{error.message} {remedy}")
 
 
-def _owner_findings(host: HostRecord) -> Iterator[Finding]:
+def _owner_findings(host: HostRecord) -> Iterator[HostFinding]:
     """Find data that the services cannot open, as after root has copied or repaired it."""
     user = _service_user()
     if user is None:
@@ -122,7 +124,7 @@ def _owner_findings(host: HostRecord) -> Iterator[Finding]:
             paths.append(Path(directory))
         if foreign := next((path for path in paths if _is_closed_to(user.pw_uid, path)), None):
             remedy = f"Run `chown -R {USER}: {shlex.quote(directory)}`."
-            yield Finding("paths", f"{foreign} does not belong to the user {USER}. {remedy}")
+            yield HostFinding("paths", f"{foreign} does not belong to the user {USER}. {remedy}")
 
 
 def _is_closed_to(user: int, path: Path) -> bool:
@@ -135,7 +137,7 @@ def _is_closed_to(user: int, path: Path) -> bool:
     return status.st_uid != user and not status.st_mode & (0o022 if is_written else 0o044)
 
 
-def _room_findings(host: HostRecord, reserve_bytes: int, copy_bytes: int | None) -> Iterator[Finding]:
+def _room_findings(host: HostRecord, reserve_bytes: int, copy_bytes: int | None) -> Iterator[HostFinding]:
     existing = [_nearest_existing(Path(place.directory)) for place in host.places]
     one_per_disk = {path.stat().st_dev: path for path in existing}.values()
     free = {str(path): shutil.disk_usage(path).free for path in one_per_disk}
@@ -144,11 +146,11 @@ def _room_findings(host: HostRecord, reserve_bytes: int, copy_bytes: int | None)
     if copy_bytes and room_bytes < copy_bytes:
         problem = f"A copy of the data takes about {size_text(copy_bytes)}"
         problem += f", but there is room for {size_text(room_bytes)} in {', '.join(free)}."
-        yield Finding("room", f"{problem} {remedy}", stops=len(host.founders) == 3)  # of five, others may take more
+        yield HostFinding("room", f"{problem} {remedy}", stops=len(host.founders) == 3)  # of five, others may take more
     for path, free_bytes in free.items():
         if free_bytes < reserve_bytes:
             problem = f"{path} has {size_text(free_bytes)} free, and writes fail below {size_text(reserve_bytes)}."
-            yield Finding("room", f"{problem} {remedy}", stops=copy_bytes is not None and not room_bytes)
+            yield HostFinding("room", f"{problem} {remedy}", stops=copy_bytes is not None and not room_bytes)
 
 
 def _nearest_existing(path: Path) -> Path:

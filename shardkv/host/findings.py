@@ -11,7 +11,7 @@ DATA_CHECK = "data"
 """It protects what may be the only copy of data, so nothing overrides it."""
 
 
-class Finding(msgspec.Struct, frozen=True):
+class HostFinding(msgspec.Struct, frozen=True):
     check: str
     text: str
     """The problem, followed by what to do."""
@@ -22,12 +22,12 @@ class Finding(msgspec.Struct, frozen=True):
         return f"{self.text} (check: {self.check})"
 
 
-def as_warnings(findings: Iterable[Finding], checks: Collection[str]) -> list[Finding]:
+def as_warnings(findings: Iterable[HostFinding], checks: Collection[str]) -> list[HostFinding]:
     """Return the findings, with those of `checks` turned into warnings."""
     return [msgspec.structs.replace(each, stops=False) if each.check in checks else each for each in findings]
 
 
-def obstacles(findings: Iterable[Finding], skipped: Collection[str], report: Callable[[str], object]) -> list[str]:
+def obstacles(findings: Iterable[HostFinding], skipped: Collection[str], report: Callable[[str], object]) -> list[str]:
     """Report the warnings, and return what stops the command."""
     findings = as_warnings(findings, {*skipped} - {DATA_CHECK})
     for finding in findings:

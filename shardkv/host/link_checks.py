@@ -17,7 +17,7 @@ from shardkv.admin import Status
 from shardkv.errors import ShardKVError, UnknownOperation
 from shardkv.host.checks import bind_address, outgoing_ip
 from shardkv.host.file_checks import machine_config, tls_name
-from shardkv.host.findings import Finding
+from shardkv.host.findings import HostFinding
 from shardkv.host.layout import ETCD_PEER_PORT, ETCD_PORT, META_PORT, NODE_PORT, HostRecord, unit_file
 from shardkv.platform.data_directory import read_secret
 from shardkv.transport.address import SOCKET, format_address, parse_address
@@ -43,14 +43,16 @@ def other_machines(host: HostRecord, founders: Collection[str], status: Status |
     return machines
 
 
-def link_findings(host: HostRecord, others: Mapping[str, Collection[int]], credentials: Path) -> list[Finding]:
+def link_findings(host: HostRecord, others: Mapping[str, Collection[int]], credentials: Path) -> list[HostFinding]:
     try:
         tls = Tls(str(credentials / "ca.pem"), name=tls_name(host, machine_config(host)))
         me = Identity("client", "host", secret=read_secret(credentials / "secret"), tls=tls)
     except ShardKVError:  # another check has the details
-        return [Finding("ports", "The ports were not checked. Correct the files of this machine first.", stops=False)]
+        return [
+            HostFinding("ports", "The ports were not checked. Correct the files of this machine first.", stops=False)
+        ]
 
-    async def check_all() -> list[Finding]:
+    async def check_all() -> list[HostFinding]:
         # The status page listens only on loopback.
         ports = sorted({port for service, each in host.ports.items() if service != "web" for port in each})
         own = dict(zip(ports, await port_states(outgoing_ip(host), ports), strict=True))
@@ -77,38 +79,38 @@ def _stand_ins(host: HostRecord) -> Iterator[None]:
 
 async def _check_link(
     host: HostRecord, own: dict[int, str], other: str, ports: list[int], me: Identity
-) -> list[Finding]:
+) -> list[HostFinding]:
     """`own`: the state of each port of this machine, as seen from here."""
     there = dict(zip(ports, await port_states(other, ports), strict=True))
     if "open" not in there.values():
         text = f"{other} answers on none of the ports {_listed(ports)}. Start it or set it up, and check its firewall."
-        return [Finding("ports", text, stops=False)]
+        return [HostFinding("ports", text, stops=False)]
     listening = [ETCD_PORT] if there.get(ETCD_PEER_PORT) == "open" else []  # etcd opens both at once
     findings = [*_blocked(host, host.address, other, there, listening)]
     role, port = ("meta", META_PORT) if there.get(META_PORT) == "open" else ("node", NODE_PORT)
     unchecked = f"It is unknown whether {other} reaches this machine."
     if there.get(port) != "open":
         text = f"{unchecked} Its node does not answer on port {port}. Start it, and allow that port."
-        return [*findings, Finding("ports", text, stops=host.is_prepared)]
+        return [*findings, HostFinding("ports", text, stops=host.is_prepared)]
     try:
         address, request = format_address(other, port), Dial(host.address, [*own])
         reply = await call_once(Identity(role, ""), address, Op.DIAL, request, me=lambda: me, timeout_s=DIAL_TIMEOUT_S)
     except UnknownOperation:
-        return [*findings, Finding("ports", f"{unchecked} Upgrade shardkv there to check that.", stops=False)]
+        return [*findings, HostFinding("ports", f"{unchecked} Upgrade shardkv there to check that.", stops=False)]
     except ShardKVError as error:
-        return [*findings, Finding("ports", f"{unchecked} {error}", stops=host.is_prepared)]
+        return [*findings, HostFinding("ports", f"{unchecked} {error}", stops=host.is_prepared)]
     seen = dict(zip(own, DialReply.decode(reply).states, strict=True))
     return [*findings, *_blocked(host, other, host.address, seen, [port for port in own if own[port] == "open"])]
 
 
 def _blocked(
     host: HostRecord, source: str, target: str, states: dict[int, str], listening: Collection[int]
-) -> Iterator[Finding]:
+) -> Iterator[HostFinding]:
     ports = [port for port, state in states.items() if state == "silent" or (state != "open" and port in listening)]
     if ports:
         text = f"{source} cannot reach these TCP ports of {target}: {_listed(ports)}. Allow them in the firewalls."
         is_only_for_clients = ports == [host.port] and host.routers > 1  # each router then also has its own port
-        yield Finding("ports", text, stops=not is_only_for_clients)
+        yield HostFinding("ports", text, stops=not is_only_for_clients)
 
 
 def _listed(ports: list[int]) -> str:

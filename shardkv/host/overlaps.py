@@ -10,7 +10,7 @@ from pathlib import Path
 from shardkv.errors import ShardKVError
 from shardkv.host import layout
 from shardkv.host.credentials import PRIVATE, PUBLIC
-from shardkv.host.findings import DATA_CHECK, Finding
+from shardkv.host.findings import DATA_CHECK, HostFinding
 from shardkv.host.layout import USER, HostRecord, OldCluster
 from shardkv.host.machine import is_owner
 from shardkv.host.old_cluster import as_user
@@ -30,7 +30,7 @@ def needed_by(old: OldCluster) -> list[Path]:
     return [(paths.directory / name).resolve() for name in names]
 
 
-def overlap_findings(host: HostRecord) -> Iterator[Finding]:
+def overlap_findings(host: HostRecord) -> Iterator[HostFinding]:
     """Find what `host up` would overwrite, share, or give to another user."""
     nodes = [Path(place.directory) for place in host.places if place.name]
     parents = {path.resolve() for path in (Path(layout.DATA), *(node.parent for node in nodes))}
@@ -48,7 +48,7 @@ def overlap_findings(host: HostRecord) -> Iterator[Finding]:
         # The manual says to delete the old directory in the end, so nothing new may be inside it either.
         if clash := next((own for own in taken if path.is_relative_to(own) or own.is_relative_to(path)), None):
             undo = "Run `shardkv host uninstall`. " if os.path.exists(layout.HOST_FILE) else ""
-            yield Finding(
+            yield HostFinding(
                 DATA_CHECK,
                 f"An existing cluster uses {path}, and `host up` would take {clash}. {undo}Stop that cluster, move its "
                 "files to a place of their own, such as /srv/shardkv-data, and start it there.",

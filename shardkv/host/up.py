@@ -25,7 +25,7 @@ from shardkv.host.checks import bind_address, etcd_version, is_own_address, list
 from shardkv.host.credentials import PRIVATE, PUBLIC
 from shardkv.host.disks import disk_problems, free_disks, nodes_on, with_new_mounts
 from shardkv.host.file_checks import file_findings
-from shardkv.host.findings import DATA_CHECK, Finding, as_warnings, obstacles
+from shardkv.host.findings import DATA_CHECK, HostFinding, as_warnings, obstacles
 from shardkv.host.layout import DATA, ETC, ETCD_DATA, USER, HostRecord, with_port
 from shardkv.host.link_checks import link_findings, other_machines
 from shardkv.host.machine import Machine, installation_lock, record_text, system_errors
@@ -65,7 +65,7 @@ def host_up(request: HostUpRequest, report: Callable[[str], object]) -> Result:
         return _Setup(request, report, Path(directory)).run()
 
 
-def host_check(request: HostUpRequest) -> list[Finding]:
+def host_check(request: HostUpRequest) -> list[HostFinding]:
     """Run all checks for the machine as `host up` would leave it, and change nothing. Raises ShardKVError."""
     with system_errors(), tempfile.TemporaryDirectory() as directory:
         try:
@@ -76,7 +76,7 @@ def host_check(request: HostUpRequest) -> list[Finding]:
                 raise
             # Its cause may well be among what the machine can check alone.
             own = [*machine_findings(host, FounderSurvey()), *file_findings(host, Path(ETC))]
-            return [*own, Finding("cluster", str(error))]
+            return [*own, HostFinding("cluster", str(error))]
 
 
 class _Setup:
@@ -112,12 +112,12 @@ class _Setup:
             role = dataclasses.replace(role, host=msgspec.structs.replace(role.host, zone=request.zone))
         return dataclasses.replace(role, host=with_new_mounts(self._with_processes(role.host)))
 
-    def _own_findings(self, host: HostRecord) -> list[Finding]:
+    def _own_findings(self, host: HostRecord) -> list[HostFinding]:
         """Run the checks that concern only this machine."""
         with_data = [] if self._request.replaces == host.address else [place.name for place in self._host.nodes]
         return [
             *machine_findings(host, self._survey),
-            *(Finding(DATA_CHECK, text) for text in disk_problems(host, with_data)),
+            *(HostFinding(DATA_CHECK, text) for text in disk_problems(host, with_data)),
             *overlap_findings(host),
             *file_findings(host, self._private, self._coming_bytes(host)),
         ]
@@ -130,7 +130,7 @@ class _Setup:
             return None
         return self._join.copy_bytes if self._join.copy_bytes and not self._has_metadata() else 0
 
-    def check(self) -> list[Finding]:
+    def check(self) -> list[HostFinding]:
         host, status = self._choose_role().host, None
         findings = self._own_findings(host)
         try:
@@ -138,7 +138,7 @@ class _Setup:
                 with self._admin() as admin:
                     status = admin.status()
         except ShardKVError as error:
-            findings.append(Finding("cluster", f"Only the ports of the peers were checked. {error}", stops=False))
+            findings.append(HostFinding("cluster", f"Only the ports of the peers were checked. {error}", stops=False))
         if is_own_address(host.address):
             findings += link_findings(host, other_machines(host, host.founders, status), self._private)
         return findings

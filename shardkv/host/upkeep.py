@@ -22,7 +22,7 @@ from shardkv.host.checks import bind_address, etcd_version, machine_findings
 from shardkv.host.credentials import PRIVATE, PUBLIC
 from shardkv.host.disks import is_mounted
 from shardkv.host.file_checks import file_findings
-from shardkv.host.findings import Finding, as_warnings, obstacles
+from shardkv.host.findings import HostFinding, as_warnings, obstacles
 from shardkv.host.layout import ETC, HostRecord, NodePlace, read_host, with_port
 from shardkv.host.machine import Machine
 from shardkv.host.members import FounderSurvey, Members, founder_addresses
@@ -61,13 +61,13 @@ def check_restart(machine: Machine, host: HostRecord, skipped: Collection[str], 
         survey = Members(Path(ETC)).survey(founder_addresses(host))
     except InvalidArgument as error:
         survey = FounderSurvey()
-        findings.append(Finding("certificates", str(error)))
+        findings.append(HostFinding("certificates", str(error)))
     founders = with_current_founders(host, survey).founders  # it refuses a machine that was replaced
     # A lost founder, whose name may no longer resolve, keeps no service from starting.
     host = replace(host, founders={at: name for at, name in founders.items() if at in (host.address, *survey.clocks)})
     findings += as_warnings(machine_findings(host, survey), ["clocks"])  # a restart makes them no worse
     if installs and (free_bytes := shutil.disk_usage(sys.prefix).free) < INSTALL_BYTES:
-        findings.append(Finding("room", f"{sys.prefix} has only {size_text(free_bytes)} free. Free some space."))
+        findings.append(HostFinding("room", f"{sys.prefix} has only {size_text(free_bytes)} free. Free some space."))
     if problems := obstacles(findings, skipped, machine.report):
         raise InvalidArgument("\n- ".join(["Nothing was changed. Correct this first:", *problems]))
 

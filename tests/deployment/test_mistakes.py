@@ -18,7 +18,7 @@ from shardkv.admin import Behind, Keyspace, Node, Process, ReplicaStatus, Shard,
 from shardkv.errors import AuthError, InvalidArgument, LaunchError, UnavailableError
 from shardkv.host import checks, file_checks, files, giving_back, last_copies, layout, link_checks, uninstall, upkeep
 from shardkv.host.credentials import credentials_for
-from shardkv.host.findings import Finding, obstacles
+from shardkv.host.findings import HostFinding, obstacles
 from shardkv.host.join_file import new_join_file
 from shardkv.host.layout import HostRecord, OldCluster
 from shardkv.host.machine import Machine, installation_lock
@@ -93,13 +93,13 @@ def file_findings(copy_bytes=None):
 
 
 def test_only_the_check_of_the_data_cannot_be_skipped():
-    findings, warnings = [Finding("ports", "A."), Finding("data", "B."), Finding("room", "C.")], []
+    findings, warnings = [HostFinding("ports", "A."), HostFinding("data", "B."), HostFinding("room", "C.")], []
     assert obstacles(findings, ["ports", "data"], warnings.append) == ["B. (check: data)", "C. (check: room)"]
     assert warnings == ["Warning: A. (check: ports)"]
 
 
 def test_a_typo_stops_a_restart_but_a_wrong_clock_does_not(machine, monkeypatch):
-    monkeypatch.setattr(upkeep, "machine_findings", lambda host, survey: [Finding("clocks", "Wrong.")])
+    monkeypatch.setattr(upkeep, "machine_findings", lambda host, survey: [HostFinding("clocks", "Wrong.")])
     upkeep.check_restart(machine, HOST, ())
     write(layout.CONFIG_FILE, '[node]\nmemroy_bytes = "1G"')
     with pytest.raises(InvalidArgument, match="memroy_bytes"):
