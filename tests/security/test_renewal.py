@@ -4,7 +4,9 @@ import itertools
 import os
 import re
 import subprocess
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -54,6 +56,18 @@ def test_an_invalid_or_missing_file_changes_nothing(tmp_path, text):
     assert file.current() == (OLD,)
     write(path, OLD, NEW)
     assert file.current() == (OLD, NEW) and not file.problem
+
+
+def test_a_replaced_file_keeps_the_secret_that_other_machines_still_use(tmp_path):
+    path = write(tmp_path / "secret", OLD)
+    file = SecretFile(path)
+    for secret in (b"a" * 32, NEW, NEW):
+        write(path, secret)
+        assert file.current() == (OLD, secret) and "Restart" in file.problem
+    (warning,) = secret_warnings({"a": ["old", "new"]}, {"a": file.problem}, by_host_up=True)
+    assert file.problem in warning
+    write(path, OLD)  # it was a mistake
+    assert file.current() == (OLD,) and not file.problem
 
 
 def test_a_pipe_is_read_only_once():
@@ -110,11 +124,46 @@ def test_no_call_fails_and_the_old_secret_loses_its_open_connections(tmp_path):
 
 
 @pytest.mark.long
+def test_a_backup_and_its_follower_outlast_the_old_secret(tmp_path, monkeypatch):
+    monkeypatch.setattr("shardkv.backup.following.follow.REPORT_INTERVAL_S", 0)
+    with secure_cluster(tmp_path) as world, world.admin() as admin, ThreadPoolExecutor() as pool:
+        old, stop = bytes.fromhex(world.pki.secret.read_text()), threading.Event()
+
+        def closed_connections():
+            return [(tmp_path / f"{name}.out").read_text().count("old_secret_closed") for name in world.nodes]
+
+        def change_secret(progress):
+            if progress.phase == "copying" and not any(closed_connections()):
+                write(world.pki.secret, old, NEW)
+                until(lambda: "All processes have the new secret" in advice(admin))
+                write(world.pki.secret, NEW)
+                until(lambda: all(closed_connections()))
+
+        def stored_until_ms():
+            assert not following.done(), following.result()
+            followed = admin.status().followed
+            return followed.taken_ms if followed else 0
+
+        with world.client(timeout=30) as db:
+            db.put_many({f"key-{number}": os.urandom(10_000) for number in range(100)})
+        following = pool.submit(admin.follow_backup, tmp_path / "followed", every=1, stop=stop)
+        try:
+            until(stored_until_ms)
+            admin.create_backup(tmp_path / "backups", rate_bytes_s=500_000, on_progress=change_secret)
+            assert all(closed_connections())
+            changed_ms = time.time() * 1000
+            until(lambda: stored_until_ms() > changed_ms, timeout_s=90)
+        finally:
+            stop.set()
+
+
+@pytest.mark.long
 def test_the_steps_for_a_cluster_on_one_machine(tmp_path):
     with cluster_world(tmp_path, "--secure", "--nodes", "1") as world, Admin(world.address) as admin:
         guide = (ROOT / "docs/security.md").read_text().replace("shardkv-data", str(world.data_dir))
         before = admin.status().secret_ids["router-1"]
         subprocess.run(re.search("openssl rand[^`]*", guide)[0], shell=True, check=True)
+        world.run("cluster", "restart", "--rolling", "--data-dir", str(world.data_dir))
 
         tls = world.data_dir / "tls"
         authority = KeyPair.read(tls / "ca.pem", tls / "ca.key")
@@ -122,5 +171,5 @@ def test_the_steps_for_a_cluster_on_one_machine(tmp_path):
         until(lambda: "`shardkv cluster renew-certificate`" in advice(admin))
         world.run("cluster", "renew-certificate", "--data-dir", str(world.data_dir))
         until(lambda: not advice(admin))
-        assert admin.status().secret_ids["router-1"] != before
+        assert before[0] not in admin.status().secret_ids["router-1"]
         assert min(admin.status().certificates.values()) > time.time() + 3000 * 86400

@@ -26,6 +26,8 @@ def secret_warnings(ids: SecretIds, problems: Mapping[str, str], *, by_host_up: 
     for problem in sorted({*problems.values()}):
         names = sorted(name for name in problems if problems[name] == problem)
         yield f"The previous secret of {', '.join(names)} is still in use. {problem}"
+    if problems:  # the steps below would not end those
+        return
     for new in sorted(new_secrets(ids)):
         if lacking := without_secret(ids, new):
             step = "Add it as the second line of each secret file"
