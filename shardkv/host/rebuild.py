@@ -26,7 +26,7 @@ from shardkv.host import files, layout, services
 from shardkv.host.checks import bind_address, etcd_version, listens
 from shardkv.host.disks import is_mounted
 from shardkv.host.layout import DATA, ETC, ETCD_DATA, USER, HostRecord, unit_of, with_port
-from shardkv.host.machine import Machine, unit_property
+from shardkv.host.machine import Machine, is_owner, unit_property
 from shardkv.host.members import Members, founder_addresses
 from shardkv.host.rebuild_link import REBUILD_PORT, RebuildLink
 from shardkv.host.rebuild_plan import Participant, absent_machines, check_needed, check_rebuild, founders_among
@@ -156,14 +156,12 @@ class MetadataRebuild:
 
     def _describe(self) -> Participant:
         host = self._host
-        # An empty mount point has no data of etcd either.
-        has_disk = os.path.ismount(DATA) or any(Path(DATA).glob("*/node.json")) or os.path.isdir(ETCD_DATA)
         return Participant(
             address=host.address,
             founders=host.founders,
             machines=self._machines,
             lost=self._lost,
-            is_empty=has_disk and not os.path.exists(f"{ETCD_DATA}/member"),
+            is_empty=is_etcd_empty(),
             is_stopped=os.path.exists(STOPPED_FILE) and unit_property("router", "UnitFileState") != "enabled",
         )
 
@@ -211,6 +209,15 @@ class MetadataRebuild:
             self._outcomes.put(LaunchError(problem, hint="The rebuild is unfinished. Repeat it on every machine."))
         else:
             self._outcomes.put(InvalidArgument(problem))
+
+
+def is_etcd_empty() -> bool:
+    """Return whether this machine's member is proven to have no data. A disk that is not mounted only hides it."""
+    if not (os.path.isdir(ETCD_DATA) or os.path.islink(ETCD_DATA)):
+        return os.path.ismount(DATA) or any(Path(DATA).glob("*/node.json"))
+    # etcd may have a disk of its own. The directory under that is root's.
+    has_disk = os.path.exists(ETCD_DATA) and (os.path.ismount(ETCD_DATA) or is_owner(USER, ETCD_DATA))
+    return has_disk and not os.path.exists(f"{ETCD_DATA}/member")
 
 
 def _node_directories(host: HostRecord) -> dict[str, str]:

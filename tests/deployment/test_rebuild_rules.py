@@ -3,6 +3,7 @@
 import pytest
 
 from shardkv.errors import InvalidArgument, UnavailableError
+from shardkv.host import rebuild
 from shardkv.host.credentials import credentials_for
 from shardkv.host.files import configuration
 from shardkv.host.join_file import new_join_file
@@ -27,6 +28,25 @@ def test_each_missing_member_must_be_empty_or_named(proof):
     with pytest.raises(InvalidArgument, match="rebuild-metadata --lost c`"):
         check_rebuild([*others, at("c")], answering="a")
     check_rebuild([*others, at("c", **proof)], answering="a")
+
+
+def test_a_disk_that_is_not_mounted_proves_no_member_empty(tmp_path, monkeypatch):
+    etcd, of_service = tmp_path / "etcd", set()
+    monkeypatch.setattr(rebuild, "DATA", str(tmp_path))
+    monkeypatch.setattr(rebuild, "ETCD_DATA", str(etcd))
+    monkeypatch.setattr(rebuild, "is_owner", lambda user, path: path in of_service)
+    assert not rebuild.is_etcd_empty()
+    (tmp_path / "node-1").mkdir()
+    (tmp_path / "node-1/node.json").touch()
+    assert rebuild.is_etcd_empty()
+    etcd.symlink_to(tmp_path / "disk")
+    assert not rebuild.is_etcd_empty()
+    (tmp_path / "disk").mkdir()
+    assert not rebuild.is_etcd_empty()
+    of_service.add(str(etcd))
+    assert rebuild.is_etcd_empty()
+    (etcd / "member").mkdir()
+    assert not rebuild.is_etcd_empty()
 
 
 def test_a_majority_is_given_up_only_by_name():
