@@ -264,7 +264,7 @@ class Channel:
     async def _stay_connected(self) -> None:
         loop = asyncio.get_running_loop()
         backoff = Backoff()
-        addresses = itertools.cycle(random.sample(self.addresses, len(self.addresses)))
+        addresses = self._addresses_in_turn()
         while True:
             wire = await self._log_in(*await self._first_to_answer(addresses, backoff))
             if wire is not None:
@@ -278,6 +278,13 @@ class Channel:
                 if loop.time() - since > STABLE_AFTER_S:
                     backoff.reset()
             await backoff.pause(self._pause_max_s)
+
+    def _addresses_in_turn(self) -> Iterator[Address]:
+        order = random.sample(self.addresses, len(self.addresses))
+        while True:
+            if (bond := self._bond()) is not None and bond.folder is not None:
+                order = self.addresses = bond.folder.addresses(order)
+            yield from order
 
     @property
     def _pause_max_s(self) -> float:

@@ -123,13 +123,17 @@ class Collector:
                 return channel
         return self._entry
 
+    def _me_in_cluster(self) -> Identity:
+        """The processes of a new cluster may have the same names and addresses."""
+        return replace(self._me, cluster_id=self._me.bond.cluster_id) if self._me.bond else self._me
+
     async def _ask_all(self, targets: list[Target]) -> dict[Target, ProcessState]:
         return dict(zip(targets, await asyncio.gather(*map(self._ask, targets)), strict=True))
 
     async def _ask(self, target: Target) -> ProcessState:
         role, name, address = target
         if target not in self._channels:
-            self._channels[target] = Channel([address], me=lambda: self._me, expected=Identity(role, name))
+            self._channels[target] = Channel([address], me=self._me_in_cluster, expected=Identity(role, name))
             self._channels[target].start()
         channel, state = self._channels[target], ProcessState(*target)
         for before in self._last.processes:

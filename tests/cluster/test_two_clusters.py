@@ -1,18 +1,22 @@
 """An address starts to lead to another cluster, while the first one still runs."""
 
 import asyncio
+import re
+import shutil
 import subprocess
-from contextlib import closing
+from contextlib import closing, suppress
+from urllib.request import urlopen
 
 import pytest
 
 from shardkv import AsyncClient, Client, ClusterMismatch, CursorExpired
 from shardkv.transport.address import parse_address
 from tests.shardkv.client.faces import DIRECT_FACES, open_face
-from tests.worlds.cluster import cluster_world, shardkv
+from tests.worlds.cluster import cluster_world, free_port, shardkv
 from tests.worlds.direct import goes_direct
 from tests.worlds.proxy import Proxy
 from tests.worlds.waiting import until
+from tests.worlds.wired_cluster import wired_cluster
 
 pytestmark = pytest.mark.long
 
@@ -93,3 +97,44 @@ def test_follow_ends_instead_of_saving_another_cluster(clusters, proxy, redirect
             assert follow.returncode == 3
         finally:
             follow.kill()
+
+
+def test_a_worker_ends_instead_of_taking_the_jobs_of_another_cluster(clusters, proxy, redirect, tmp_path):
+    program = f"import shardkv\nmail = shardkv.Client({proxy.address!r}, direct=False).queue('mail')\n"
+    (tmp_path / "tasks.py").write_text(program + "def send(job): print(job.payload.decode(), flush=True)")
+    for world in clusters:
+        with world.client() as db:
+            db.queue("mail").put(db.get("name"))
+    command = shardkv("queue", "work", "tasks:mail", "tasks:send")
+    with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE, text=True) as worker:
+        try:
+            assert worker.stdout.readline() == "one\n"
+            redirect()
+            proxy.cut()
+            assert worker.stdout.readline() == ""
+            assert worker.wait(60) == 3
+        finally:
+            worker.kill()
+
+
+def test_the_status_page_does_not_take_a_new_cluster_for_its_own(tmp_path):
+    port = free_port()
+
+    def is_up(process):
+        with suppress(OSError), urlopen(f"http://127.0.0.1:{port}/metrics", timeout=30) as page:
+            return re.search(rf'(?m)^\w*_up\{{.*"{process}".* 1', page.read().decode())
+
+    with wired_cluster(tmp_path, partition="hash", nodes=1, routers=1) as world:
+        log = tmp_path / "web.log"
+        command = shardkv("web", "--router", world.addresses[0], "--port", str(port), "--log-file", str(log))
+        with subprocess.Popen(command) as web:
+            try:
+                until(lambda: is_up("node-1"))
+                for name in ("router-1", "node-1", "meta"):
+                    world.kill(name)
+                    shutil.rmtree(tmp_path / name, ignore_errors=True)
+                world.start()
+                until(lambda: "leads to cluster" in log.read_text() and "peer='node node-1" in log.read_text())
+                until(lambda: not is_up("node-1"))  # the page has a cache
+            finally:
+                web.kill()

@@ -485,13 +485,14 @@ def _log_files(layout: ClusterPaths, name: str | None) -> list[Path]:
 
 
 def _layout(data_dir: str | None, config_file: str | None) -> tuple[Config, ClusterPaths]:
-    from shardkv.cli.admin.local_cluster import check_default_directory
+    from shardkv.cli.admin.local_cluster import check_cluster_id, check_default_directory
     from shardkv.launcher.state import ClusterPaths
     from shardkv.server.config import load_config
 
     if data_dir is None and config_file is None:
         check_default_directory()
     config = load_config(config_file, {"cluster.data_dir": data_dir})
+    check_cluster_id(config.cluster.data_dir)
     return config, ClusterPaths(config.cluster.data_dir)
 
 

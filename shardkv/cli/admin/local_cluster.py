@@ -12,7 +12,7 @@ import click
 
 from shardkv.cli.options import without_password
 from shardkv.client.core.arguments import ANY_HOST, DATA_DIR, LOOPBACK, VARIABLE, address_in, listener_in, to_addresses
-from shardkv.errors import InvalidArgument
+from shardkv.errors import ClusterMismatch, InvalidArgument
 
 
 def check_default_directory(how: str = "--data-dir") -> None:
@@ -27,6 +27,19 @@ def check_default_directory(how: str = "--data-dir") -> None:
         + (f"the one at {local}." if local else "no cluster."),
         hint=f"This command works on a data directory. Name the one that you mean with {how}.",
     )
+
+
+def check_cluster_id(directory: str) -> None:
+    """Raise ClusterMismatch if the environment has the id of another cluster than the one in `directory`."""
+    from shardkv.client.core.cluster_folder import ClusterFolder
+    from shardkv.client.core.target import ID_VARIABLE
+
+    wanted = os.environ.get(ID_VARIABLE, "").strip().lower()
+    if wanted and (ids := ClusterFolder(directory).cluster_ids()) and wanted not in ids:
+        raise ClusterMismatch(
+            f"{os.path.abspath(directory)} holds cluster {min(ids)}, but {ID_VARIABLE} is {wanted}.",
+            hint="Name another directory, or unset that variable.",
+        )
 
 
 def is_default_cluster(router: str) -> bool:

@@ -67,13 +67,13 @@ def rebuild(directory: str, accepted: tuple[str, ...], store: str, config_file: 
     """
     from importlib import import_module
 
+    from shardkv.cli.admin.local_cluster import check_cluster_id, check_default_directory
     from shardkv.platform.data_directory import PRIVATE_UMASK
     from shardkv.server.config import load_config
 
     if click.get_current_context().get_parameter_source("directory") is click.core.ParameterSource.DEFAULT:
-        from shardkv.cli.admin.local_cluster import check_default_directory
-
         check_default_directory("the argument DIR")
+    check_cluster_id(directory)
     os.umask(PRIVATE_UMASK)
     with message_when_slow(f"Reading the directories of the nodes in {directory} ..."):
         rebuilding = import_module(

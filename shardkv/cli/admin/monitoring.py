@@ -80,7 +80,7 @@ def web(
     path = config.cluster.secret_file or os.environ.get(SECRET_VARIABLE)
     if router and router.startswith("unix:"):
         router = to_target([router])  # a comma is a part of the path
-    address = router_address(ctx, router, data_dir, stays=False)  # a server, which only shows what is there
+    address = router_address(ctx, router, data_dir)
     secret = SecretFile(path) if path else None
     process = WebProcess(address, bind, config, secret=secret, insecure=insecure, old_access=old_access)
     configure_logging("web", log_file=Path(log_file) if log_file else None, **msgspec.structs.asdict(config.logs))

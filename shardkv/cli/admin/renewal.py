@@ -134,11 +134,12 @@ def renew_certificate(data_dir: str | None) -> None:
     Example:
       shardkv cluster renew-certificate
     """
-    from shardkv.cli.admin.local_cluster import check_default_directory
+    from shardkv.cli.admin.local_cluster import check_cluster_id, check_default_directory
     from shardkv.client.core.arguments import DATA_DIR
     from shardkv.launcher import secure
 
     if data_dir is None:
         check_default_directory()
+    check_cluster_id(data_dir or DATA_DIR)
     path = secure.renew_certificate(Path(data_dir or DATA_DIR))
     show({"certificate": str(path)}, f"Renewed {path}.")

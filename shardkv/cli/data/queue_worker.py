@@ -55,6 +55,8 @@ def work(queues: str, handler: str, **options: Any) -> None:
             f"{queues} is neither a queue nor a list of queues of one kind of client.",
             hint="Name what db.queue(...) has returned.",
         )
+    for queue in listed:  # like every command, it never continues in another cluster
+        queue._store.db._locator.identity.bond.stays = True
     if isinstance(found, Mapping):
         options["periodic"] = found
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s %(message)s")

@@ -78,6 +78,8 @@ class Dialer:
 
     def addresses_by_preference(self) -> list[Address]:
         """Return all addresses in round-robin order, with silent routers last."""
+        if self.bond.folder is not None:
+            self.addresses = self.bond.folder.addresses(self.addresses)
         first_index, now = next(self._next_address) % len(self.addresses), time.monotonic()
         rotated = self.addresses[first_index:] + self.addresses[:first_index]
         return sorted(rotated, key=lambda address: self._avoided.get(address, 0.0) > now)

@@ -70,6 +70,7 @@ class ClusterBond:
         found = answers[address] = hello.cluster_id
         if self.folder is not None:
             self.folder.check(where, hello, self.cluster_id)
+            answers = {address: found}  # any other is a former port of the folder
         lineage = hello.lineage or UNRELATED
         is_serving = lineage.is_writable and not lineage.is_rehearsal
         if not is_serving and is_first_answer and len(answers) > 1:  # it is accepted in the next round

@@ -12,9 +12,11 @@ from pathlib import Path
 
 import msgspec
 
-from shardkv.errors import ClusterMismatch
+from shardkv.client.core.arguments import address_in
+from shardkv.errors import ClusterMismatch, ShardKVError
 from shardkv.platform.paths import SOCKET_FOLDER_PREFIX, expand_home, socket_folder_name
 from shardkv.platform.this_machine import start_hint
+from shardkv.transport.address import Address, is_socket, parse_address
 from shardkv.wire.messages import Hello
 
 
@@ -27,6 +29,15 @@ class _NodeFile(msgspec.Struct):
 class ClusterFolder:
     def __init__(self, data_dir: str) -> None:
         self.path = Path(expand_home(data_dir)).resolve()
+
+    def addresses(self, known: list[Address]) -> list[Address]:
+        """Return where its routers listen now. `known`: where they did before."""
+        if is_socket(known[0][0]):  # the status page has these from the cluster
+            return known
+        with suppress(ShardKVError):  # it is just being deleted or created
+            if address := address_in(self.path):
+                return [parse_address(address)]
+        return known
 
     @property
     def start_command(self) -> str:
@@ -67,5 +78,11 @@ class ClusterFolder:
         except OSError:  # it runs in a container, which has other paths
             return False
         if sockets.name.startswith(SOCKET_FOLDER_PREFIX):
-            return sockets.name != socket_folder_name(self.path)
+            # With a bind mount, that name can come from another path of this folder.
+            return sockets.name != socket_folder_name(self.path) and not self._has_running_node()
         return sockets.name == "run"
+
+    def _has_running_node(self) -> bool:
+        from shardkv.platform.data_directory import is_locked  # rarely needed
+
+        return any(map(is_locked, self.path.glob("*/store/LOCK")))

@@ -9,8 +9,11 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from shardkv import Admin
+from shardkv import Admin, ClusterMismatch
+from shardkv.client.core.cluster_folder import ClusterFolder
 from shardkv.platform import this_machine
+from shardkv.wire.hello import Identity
+from tests.shardkv.cli.kept_cluster import keep_cluster
 
 
 @pytest.fixture
@@ -58,6 +61,34 @@ def test_the_copy_of_a_folder_does_not_reach_the_original(run, shared_cluster, t
     assert f"{tmp_path} is stopped" in run("ping", "--data-dir", str(tmp_path)).err
     (tmp_path / "link").symlink_to(shared_cluster.data_dir)
     assert run("ping", "--data-dir", str(tmp_path / "link")).code == 0
+
+
+def test_a_running_folder_may_have_a_second_path(shared_cluster, tmp_path):
+    """As with a bind mount. The name of a temporary folder for sockets comes from the first path."""
+    (tmp_path / "run").mkdir()
+    (tmp_path / "shardkv-0123").mkdir()
+    (tmp_path / "node-1").symlink_to(shared_cluster.data_dir / "node-1")
+    folder = ClusterFolder(str(tmp_path))
+    hello = Identity("router", "router-1", *folder.cluster_ids()).hello(socket=f"{tmp_path}/shardkv-0123/router.sock")
+    folder.check("here", hello, None)
+    (tmp_path / "node-1").unlink()
+    with pytest.raises(ClusterMismatch):
+        folder.check("here", hello, None)
+
+
+@pytest.mark.parametrize(
+    "line", ["cluster down", "cluster restart --rolling", "cluster status", "cluster renew-certificate", "meta rebuild"]
+)
+def test_a_command_for_a_directory_refuses_another_id(run, router, tmp_path, monkeypatch, line):
+    data_dir = tmp_path / "shardkv-data"
+    keep_cluster(data_dir, bind="127.0.0.1", port=router.port)
+    (data_dir / "node-1").mkdir()
+    (data_dir / "node-1/node.json").write_text('{"cluster_id": "ours"}')
+    monkeypatch.setattr("os.umask", lambda mask: mask)
+    monkeypatch.chdir(tmp_path)
+    for cluster_id in ("other", "OURS"):
+        monkeypatch.setenv("SHARDKV_CLUSTER_ID", cluster_id)
+        assert ("holds cluster ours" in run(*line.split()).err) == (cluster_id == "other")
 
 
 def test_a_machine_of_host_up_is_not_sent_to_cluster_up(run, router, host, tmp_path, monkeypatch):

@@ -113,6 +113,24 @@ def test_a_program_follows_its_folder_and_nothing_else(face, is_deleted, ours, t
     assert not ours.requests
 
 
+@both_clients
+@pytest.mark.parametrize("is_port_taken", [False, True])
+def test_a_program_follows_its_folder_to_another_port(face, is_port_taken, ours, other, tmp_path, monkeypatch):
+    data_dir = tmp_path / "shardkv-data"
+    keep_cluster(data_dir, bind="127.0.0.1", port=ours.port)
+    keep_node(data_dir, "ours")
+    monkeypatch.delenv("SHARDKV_ROUTER", raising=False)
+    monkeypatch.chdir(tmp_path)
+    with open_face(face, None, timeout=10) as db:
+        db.put("a", "1")
+        shutil.rmtree(data_dir)
+        keep_cluster(data_dir, bind="127.0.0.1", port=other.port)
+        keep_node(data_dir, "other")
+        become(ours, "third") if is_port_taken else ours.stop()
+        assert db.get("a") is None
+    assert other.requests
+
+
 def test_a_worker_keeps_to_the_cluster_of_its_client(ours):
     with Client(ours.address, cluster_id="ours") as db:
         locator = pickle.loads(pickle.dumps(db._locator))
