@@ -11,7 +11,7 @@ from contextlib import closing
 import psutil
 
 from tests.bench.engine_contenders import CONTENDERS, Budget, Handle, open_store
-from tests.bench.figures import Effort, comparison
+from tests.bench.figures import Effort, comparison, cost_comparison
 from tests.bench.footprint import pss_bytes
 from tests.bench.gigabytes_rows import keys_of
 
@@ -93,4 +93,4 @@ def embedded(effort: Effort) -> Iterator[str]:
     rates = {title: [[figures[title] for figures in side] for side in sides] for title in sides[0][0]}
     costs = {title: rates.pop(title) for title in (MEMORY, SLOWEST)}
     yield comparison("rows or seeks per second", ["LevelDB", "RocksDB"], rates)
-    yield comparison("costs; lower is better", ["LevelDB", "RocksDB"], costs)
+    yield cost_comparison(["LevelDB", "RocksDB"], costs)

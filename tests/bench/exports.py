@@ -58,7 +58,7 @@ def cpu_of(world, work, *arguments):
 
 
 def measure(folder, nodes, wanted_bytes):
-    cells = []
+    rows = []
     with cluster_world(folder, "--nodes", str(nodes), "--shards", "24") as world:
         with world.client(timeout=120) as db, Admin(world.address, timeout=120) as admin:
             gigabytes = load(db, wanted_bytes, ROW_BYTES) / 1e9
@@ -69,15 +69,15 @@ def measure(folder, nodes, wanted_bytes):
         for name, words in WAYS.items():
             wall_s, *used = cpu_of(world, command, [*export, *words, str(folder / name)])
             costs = [(busy - rest * wall_s / idle_s) / gigabytes for busy, rest in zip(used, idle, strict=True)]
-            cells.append(" + ".join(f"{max(0, cost):.0f}" for cost in costs))
-    return cells
+            rows.append([f"{name}, {nodes} nodes", *(f"{max(0, cost):.0f}" for cost in costs)])
+    return rows
 
 
 def formats(effort):
-    wanted_bytes, columns = effort.scaled(MEGABYTES * 10**6), []
+    wanted_bytes, rows = effort.scaled(MEGABYTES * 10**6), []
     for nodes in NODES:
         with tempfile.TemporaryDirectory() as temporary:
-            columns.append(measure(Path(temporary), nodes, wanted_bytes))
-    yield f"""CPU seconds per GB for one `export --snapshot` of {wanted_bytes / 1e6:g} MB, as command + router + nodes,
+            rows.extend(measure(Path(temporary), nodes, wanted_bytes))
+    yield f"""CPU seconds per GB for one `export --snapshot` of {wanted_bytes / 1e6:g} MB,
         without start-up and idle time. The rows have {ROW_BYTES} bytes and five fields, in one copy."""
-    yield table(["format", *(f"{nodes} nodes" for nodes in NODES)], zip(WAYS, *columns, strict=True))
+    yield table(["format", "command", "router", "nodes"], rows)

@@ -76,6 +76,15 @@ def comparison(unit: str, peers: Sequence[str], rows: dict[str, list[list[float]
     return table([unit, "shardkv", *peers, *(f"ratio to {peer}" for peer in peers)], lines)
 
 
+def cost_comparison(peers: Sequence[str], rows: dict[str, list[list[float]]]) -> str:
+    """Do the same for costs that are no rates. Each peer's is divided by ours, so that a higher ratio stays better."""
+    lines = []
+    for title, (ours, *others) in rows.items():
+        medians = [rounded(median(figures)) for figures in (ours, *others)]
+        lines.append([title, *medians, *(ratio(theirs, ours) for theirs in others)])
+    return table(["costs", "shardkv", *peers, *(f"{peer} / shardkv" for peer in peers)], lines)
+
+
 def lease_comparison(unit: str, peer: str, rows: dict[str, list[list[float]]]) -> str:
     """Do the same for three sides: shardkv without read leases, shardkv with them, and a peer."""
     lines = []

@@ -12,7 +12,7 @@ from statistics import median
 from typing import Literal
 
 from shardkv import Admin, Client
-from tests.bench.figures import Effort, rounded, spread, table
+from tests.bench.figures import Effort, ratio, rounded, table
 from tests.worlds.cluster import cluster_world
 
 DEVICES = 10_000
@@ -34,24 +34,23 @@ def clocks_ns(pids: dict[str, int]) -> dict[str, int]:
 
 
 def measure(db: Client[bytes], devices: list[bytes], pids: dict[str, int], effort: Effort) -> list[str]:
-    def cpu_us(latest: Callable[[list[bytes]], dict[bytes, list[tuple[bytes, bytes]]]]) -> float:
+    def devices_per_cpu_s(latest: Callable[[list[bytes]], dict[bytes, list[tuple[bytes, bytes]]]]) -> float:
         asked = rng.sample(devices, ASKED)
         before = clocks_ns(pids)
         found = latest(asked)
         after = clocks_ns(pids)
         assert [key for rows in found.values() for key, _ in rows] == [b"%b%d" % (each, EVENTS - 1) for each in asked]
-        return sum(after[name] - before[name] for name in pids) / 1000 / ASKED
+        return ASKED * 1e9 / sum(after[name] - before[name] for name in pids)
 
     rng = Random(0)
     loops, calls = effort.turns(
-        cpu_us,
+        devices_per_cpu_s,
         [
             lambda asked: {each: [*db.scan(prefix=each, limit=1, reverse=True)] for each in asked},
             lambda asked: db.scan_many(asked, limit=1, reverse=True),
         ],
     )
-    gains = [loop / call for loop, call in zip(loops, calls, strict=True)]
-    return [rounded(median(loops)), rounded(median(calls)), spread(gains)]
+    return [rounded(median(loops)), rounded(median(calls)), ratio(calls, loops)]
 
 
 def latest_events(effort: Effort) -> Iterator[str]:
@@ -73,4 +72,4 @@ def latest_events(effort: Effort) -> Iterator[str]:
                 rows.append([title, *measure(db, devices, pids | {"caller": os.getpid()}, effort)])
     yield f"""One caller reads the latest of {EVENTS} events of {ASKED:,} devices, out of {count:,}. The rows are in
         files, in {SHARDS} shards with three replicas on four nodes. The time is that of all processes."""
-    yield table(["microseconds of CPU time per device", "a loop of scans", "`scan_many`", "ratio"], rows)
+    yield table(["devices per second of CPU time", "a loop of scans", "`scan_many`", "ratio"], rows)

@@ -125,10 +125,9 @@ def compare(
 
 
 def one_copy(effort: Effort) -> Iterator[str]:
-    lengths = ", ".join(f"{effort.scaled(TURNS[name][1]):,} of {name}" for name in sorted(TURNS))
     yield f"""{CALLERS} blocking callers use {effort.scaled(RECORDS):,} records of 1 KB, which fit into the page cache.
-        The operations in a turn are {lengths}. A turn that writes lasts until the store is idle, so it includes
-        shardkv's flushes and compactions, and a checkpoint of PostgreSQL."""
+        A turn that writes lasts until the store is idle, so it includes shardkv's flushes and compactions, and a
+        checkpoint of PostgreSQL."""
     yield """Each store has one copy on one server, and uses Unix sockets. shardkv has a hash keyspace, and Redis keeps
         a sorted set of the keys for E."""
     with launched("--nodes=1") as ours, postgres_store(0, sockets=True) as postgres, redis_store(sockets=True) as redis:

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.bench import __main__ as bench
-from tests.bench.figures import Effort, comparison, lease_comparison
+from tests.bench.figures import Effort, comparison, cost_comparison, lease_comparison
 from tests.worlds.documents import ROOT
 
 
@@ -28,6 +28,10 @@ def test_stores_alternate_and_are_compared_within_each_round():
 def test_both_settings_of_leases_are_compared_with_the_peer_in_one_direction():
     text = lease_comparison("calls", "peer", {"get": [[10], [40], [20]]})
     assert text.endswith("| get | 10 | 40 | 20 | 0.50 (0.50 to 0.50) | 2.0 (2.0 to 2.0) |")
+
+
+def test_a_higher_cost_gives_a_lower_ratio():
+    assert cost_comparison(["peer"], {"MB": [[40], [20]]}).endswith("| MB | 40 | 20 | 0.50 (0.50 to 0.50) |")
 
 
 def test_a_section_that_fails_keeps_its_text_and_the_next_one_is_written(tmp_path, monkeypatch, capsys):
