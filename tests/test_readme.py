@@ -142,6 +142,10 @@ CLAIMS = {
     "caches of a fixed size": [
         "cluster/test_sizes.py::test_a_redis_database_is_a_cache_in_commands_metrics_and_backups"
     ],
+    "Parquet in and out": [
+        "shardkv/cli/test_import_arrow.py::test_the_program_in_the_guide",
+        "shardkv/contrib/arrow/test_dataset.py::test_the_programs_of_the_guide",
+    ],
     "Celery": ["shardkv/contrib/test_celery_workers.py::test_the_manual_shows_what_happens"],
     "Django's cache, tasks and Channels": [
         "shardkv/contrib/test_django.py::test_the_manual_shows_what_happens",
