@@ -1,4 +1,4 @@
-"""Ways in which docs/upgrading.md says that a program gets the results of 0.5.0."""
+"""Ways in which docs/older-upgrades.md says that a program gets the results of 0.5.0."""
 
 import asyncio
 import threading
