@@ -70,6 +70,11 @@ def drop_range(
     Example:
       shardkv drop-range event: event:2026-03-01
       shardkv drop-range --prefix tenant:42: --yes
+    \f
+    # Drops and repairs
+
+    If a node's manifest is damaged, `store repair` can revive the rows of cut files, and warns about that. After a
+    rebuild of the metadata, check recent drops: those that were unfinished have failed.
     """
     from shardkv.admin import Admin
 

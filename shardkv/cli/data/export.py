@@ -116,6 +116,12 @@ def export(
 
     On a terminal, commands show control characters in keys and values as escapes, such as `\\x1b`. In a file or a pipe,
     `get`, `pop`, `export` and `scan --json` preserve every byte.
+
+    # Resuming an export
+
+    For Parquet, --resume keeps the finished files and the --file-size. An interrupted export leaves its snapshot open
+    for an hour, and `--resume` continues with it. If the snapshot has ended, `--resume` deletes the files and starts
+    over, so a folder never mixes two moments.
     """
     _check_options(file, form, prefix, parquet)
     with target.client() as db:

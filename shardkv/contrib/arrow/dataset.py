@@ -45,6 +45,16 @@ class Dataset:
     `nulls`: texts that mean null in a column of numbers, booleans or times, such as the "" and "NA" of a CSV file.
 
     Each use reads the rows again. One that does not fit the schema raises InvalidArgument, which names its key.
+
+    Names match as in `--key`: `id` also finds `ID`, and `device.id` a field inside `device`. Exact names are several
+    times faster. A warning names each column that no row has; for Dask, no row of a sample.
+
+    The type `"float"` has 32 bits here, unlike in `export --schema`, and gets a warning. With "infer", ISO texts become
+    times, other texts stay strings, and a field of mixed types becomes JSON.
+
+    With `table`, UUIDs become strings, and so do dicts and unions, as JSON. Decimals do too, with a warning, unless you
+    pass `types={"total": "decimal(18,2)"}`. `export --table` lacks the type, so it writes lists and nested objects as
+    JSON too, and applies no defaults.
     """
 
     _whole = WholeSchema()  # for the pickles of 0.7.0
@@ -135,7 +145,13 @@ class Dataset:
         return table.to_pandas(types_mapper=pandas.ArrowDtype)
 
     def to_dask(self) -> Any:
-        """Return a Dask DataFrame with a task for each partition. Needs the extra `dask`."""
+        """Return a Dask DataFrame with a task for each partition. Needs the extra `dask`.
+
+        A NaN in a column of floats becomes null. It stays inside lists and structs: remove it before you sum such a
+        field, or Dask skips its whole partition. Dask's `sum` fails on decimals, so read them as `"float64"`, or sum
+        them exactly with DuckDB. Booleans have pandas' type `boolean` in Dask, which loses rows if it joins or groups
+        by `bool[pyarrow]` with nulls. So give such a column of your own `.astype("boolean")`.
+        """
         require_extras(["dask"])
         from dask import dataframe
 

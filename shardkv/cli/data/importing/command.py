@@ -163,6 +163,9 @@ def import_command(
     `--key id` also finds a column called `ID`, or one with spaces around its name; the stored row keeps the file's
     spelling. `{a.b}` is the column `a.b` if there is one, and otherwise the field `b` of the object or struct `a`.
 
+    A warning names a padded number that will not sort in its place because it is negative or too wide, and a CSV header
+    that returns in another order.
+
     --columns and --ignore choose among the columns of the top level. The key can also use those that are not stored.
 
     # Text files
@@ -216,6 +219,36 @@ def import_command(
     A URL is as for redis-py: redis://HOST:PORT/DB, rediss:// or unix://. The import copies strings with their TTLs, and
     counts the keys of other types. The password comes from the URL or from REDISCLI_AUTH. The command fails if keys may
     be missing, as with a stale replica or one part of a Redis Cluster.
+
+    # Parquet and Arrow
+
+    Arrow's files and streams (Feather) are recognized by their content. A task reads a whole text or Arrow file, or row
+    groups of a Parquet file until it has 64 MiB or 500,000 rows. Parquet shows every damaged value only if it was
+    written with page checksums.
+
+    With `--key`, each row is stored as a JSON object, with the types in docs/large-data.md. Decimals become strings. A
+    timestamp always has nine decimals, so that it sorts in a key: `2026-03-01T08:00:00.250000000Z`, without the `Z` if
+    its column has no zone. Years must be between 1 and 9999.
+
+    A warning names a column that is stored as its raw encoding, such as Parquet's `INTERVAL` or `VARIANT`, and a column
+    of the key that two files write differently, such as `2` and `2.0`.
+
+    # Expiries
+
+    Imports of Parquet and data frames keep expiries exactly, and so do all bulk loads. The nodes' clocks then decide
+    when a key expires. A row of a text file instead gets the TTL that it has left by the command's clock, so it expires
+    later by the time that its write takes.
+
+    # Bulk loads
+
+    - `--replace` refuses the output of an unfinished job, which has a folder `_temporary` or `.spark-staging-*`. Other
+      imports warn of it.
+    - Shards get half of the size at which they would be split, and those of `--partition range` are divided by a sample
+      of all keys. A replaced keyspace keeps its kind of partition and its replicas.
+    - A worker sorts 128 MiB of rows at a time, whatever the size of a shard.
+    - The command itself uploads one copy of the tables. The other replicas fill at the setting `refill_bytes_s`, whose
+      default does not apply in a cluster without other data. Tables have the default compression until the nodes
+      rewrite them.
     """
     if any(isinstance(file, RedisUrl) for file in files):
         _from_redis(target, files, given, resume=resume, allow_partial=allow_partial)

@@ -317,6 +317,12 @@ def import_records(
     Example:
       shardkv table import orders orders.csv
       shardkv table import cities cities.csv --ignore comment --type 'area=number?'
+    \f
+    # Doubtful values
+
+    The import warns you of the first line of each field whose list, mapping or nested record does not fit the types
+    that have written to the table, or whose time is rounded to microseconds. Those records are still stored. A null in
+    Parquet takes the default of a field that cannot be null.
     """
     if not all(isinstance(file, str) for file in files):
         raise click.UsageError("A Redis has no records for a table. Name files, folders or s3:// URLs.")
