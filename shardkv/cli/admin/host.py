@@ -136,6 +136,31 @@ def up(**options: Any) -> int:
     A machine remembers its zone, and `--replace` keeps that of the lost machine unless you pass `--zone`. To set or
     change it later, run `shardkv host up ADDRESS --zone NAME`, which restarts the machine's nodes, routers and metadata
     process. Do that on one machine at a time, then run `shardkv cluster rebalance`. `--zone ''` removes the zone.
+
+    # Several nodes and disks
+
+    If you create a cluster with --nodes, --disk or --routers, its default keyspace has at least two shards for each
+    node of all peers, unless you pass `--shards`. Other keyspaces get 16 shards by default, and adopted ones keep
+    theirs. The status says when that is too few. Several nodes on a machine also turn off `replace_on_same_host`, so
+    that no repair puts two copies on one machine.
+
+    Mount a new disk before you pass it: the command refuses a directory on the root file system, unless you create
+    `DIR/shardkv` yourself.
+
+    # What an adoption keeps
+
+    The cluster keeps its keys, versions, cursors, locks, users, series of backups, secret, CA, client port, status page
+    and settings. Its configuration is copied to every machine. So is a certificate of your own, which must therefore
+    name all peers, and the machines that you add later. `cluster.join` then contains its private key. After you renew
+    it in `/etc/shardkv`, run `host up ADDRESS --join cluster.join` on that machine to update the file.
+
+    Rights that you had granted to `anonymous` apply only at the old address. To extend them to all machines, remove
+    `anonymous = false` from each configuration, and restart.
+
+    # New addresses of peers
+
+    If a peer's replacement has a new address, keep the updated join file. The other machines learn that address. One
+    that was off while all peers changed needs `host up ADDRESS --join` with that file.
     """
     _require_cryptography()
     from shardkv.host.up import host_up
@@ -164,6 +189,22 @@ def check(address: str | None, **options: Any) -> int:
     Examples:
       shardkv host check
       shardkv host check 10.0.0.2 --join cluster.join
+    \f
+    # What the checks find
+
+    - `ports`: wrong addresses, taken ports, and firewalls in both directions, once the other machine is set up.
+    - `room`: full disks, and too little room for an adopted cluster.
+    - `paths`: files that the user `shardkv` cannot use.
+    - `config`: mistakes in the configuration.
+    - `etcd`: an etcd that is missing, or older than the running members.
+    - `certificates`: those that are invalid, or expire within 30 days.
+    - `clocks`: a peer that is over a second ahead or behind.
+    - `system`: no root or systemd, or an installation that the services cannot read.
+    - `data`: disks that are not mounted, and files of another cluster that are in the way.
+    - `cluster`: a machine or an option that does not fit the running cluster.
+
+    `host up`, `restart` and `upgrade` stop for what would make them fail or do harm, and warn of the rest.
+    `--skip-check NAME` overrides any check but the last two; `--force` overrides none.
     """
     _require_cryptography()
     from shardkv.host.layout import read_host
@@ -310,6 +351,13 @@ def restart(force: bool, timeout: float, skipped: tuple[str, ...]) -> None:
     \b
     Example:
       shardkv host restart
+    \f
+    # How long a node waits
+
+    A stopping node hands its shards over to other replicas. That needs the metadata, for which it waits up to 45
+    seconds: the units and the chart set `SHARDKV_NODE_HANDOVER_SECONDS`, whose default is 3. A machine that shuts down
+    stops its nodes before its etcd. Nodes do not wait if all stop at once, or if the metadata has already been down for
+    that long.
     """
     from shardkv.host import upkeep
     from shardkv.host.machine import system_errors
