@@ -11,10 +11,11 @@ from pathlib import Path
 import msgspec
 
 from shardkv.admin import Shard, Status
+from shardkv.control.commands.losses import all_losses
 from shardkv.errors import ShardKVError
 from shardkv.host.checks import listens
 from shardkv.host.disks import is_mounted
-from shardkv.host.layout import HostRecord
+from shardkv.host.layout import META_PORT, HostRecord
 from shardkv.host.roles import nodes_at
 from shardkv.host.upkeep import admin_of
 from shardkv.transport.address import parse_address
@@ -38,22 +39,36 @@ def clusters_of_nodes(host: HostRecord) -> dict[str, str]:
 def why_needed(host: HostRecord) -> str:
     """Return why this machine may have the last copy of something; empty if it is proven not to."""
     clusters = clusters_of_nodes(host)
-    if not clusters:
-        return ""  # the nodes of the other machines are enough to rebuild what its etcd has
+    if not clusters and not (host.member and _has_metadata(host)):
+        return ""
     try:
         with admin_of(host) as admin:
             status, shards = admin.status(), admin.shards()
+            losses = all_losses(admin._for_backup(0, None).topology())
     except ShardKVError as error:
-        return f"The cluster cannot confirm that other machines have the data of {', '.join(clusters)}. {error.message}"
+        names = ", ".join(clusters) or host.member
+        return f"The cluster cannot confirm that other machines have the data of {names}. {error.message}"
     if foreign := [name for name, cluster_id in clusters.items() if cluster_id not in ("", status.cluster_id)]:
         return f"The data of {', '.join(foreign)} belongs to another cluster than the one that runs."
+    if clusters and losses:  # those shards have copies elsewhere, but older or empty ones
+        return (
+            f"Keyspace {min(losses)} has lost data, which may still be here. "
+            f"If you no longer need it, run `shardkv cluster forget-loss {min(losses)}`."
+        )
     # The status may not have noticed yet that the same command has just stopped another machine.
     serving = [node for node in status.nodes if node.state == "serving"]
     return verdict(host, status, shards, {node.name for node in serving if listens(*parse_address(node.address))})
 
 
+def _has_metadata(host: HostRecord) -> bool:
+    """Return whether etcd is known to have a cluster. No metadata process listens before that."""
+    return any(listens(address, META_PORT) for address in host.founders)
+
+
 def verdict(host: HostRecord, status: Status, shards: list[Shard], answering: Collection[str]) -> str:
     """The decision of `why_needed`. `answering`: the nodes that run."""
+    if status.store_problem:
+        return f"The status of the cluster may be outdated. {status.store_problem}"
     here = nodes_at(status.nodes, host.address)
     others = {node.name: node for node in status.nodes if node.name in answering and node not in here}
     behind = {(keyspace.name, each.node) for keyspace in status.keyspaces for each in keyspace.behind}

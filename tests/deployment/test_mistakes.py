@@ -14,7 +14,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from msgspec.structs import replace
 
-from shardkv.admin import Behind, Keyspace, Node, Process, ReplicaStatus, Shard, Status
+from shardkv.admin import Admin, Behind, Keyspace, Node, Process, ReplicaStatus, Shard, Status
 from shardkv.errors import AuthError, InvalidArgument, LaunchError, UnavailableError
 from shardkv.host import checks, file_checks, files, giving_back, last_copies, layout, link_checks, uninstall, upkeep
 from shardkv.host.credentials import credentials_for
@@ -35,6 +35,8 @@ from shardkv.transport.single_call import call_once
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Dial, MetaPut, Op
 from tests.worlds.cluster import shardkv
+from tests.worlds.waiting import until
+from tests.worlds.wired_cluster import wired_cluster
 
 A, B, C = (f"127.0.0.{number}" for number in (1, 2, 3))
 HOST = HostRecord(cluster="0" * 16, shards=2, address=A, founders={A: "etcd-1", B: "etcd-2", C: "etcd-3"}, node="own")
@@ -53,6 +55,7 @@ def machine(tmp_path, monkeypatch):
         "unit_file": lambda service: f"{tmp_path}/units/shardkv-{service}.service",
         "as_user": lambda user, group: contextlib.nullcontext(),
         "admin_of": Mock(side_effect=UnavailableError("No answer.")),
+        "listens": lambda address, port: False,
         "output_of": lambda *command: "",
         "_service_user": lambda: None,
     }
@@ -251,6 +254,31 @@ def test_data_stays_if_the_other_machines_stop_at_the_same_time(machine, monkeyp
     assert all_files(tmp_path) == before and machine.changes[-1].startswith("systemctl start")
 
 
+def test_a_member_of_etcd_stays_although_its_node_has_no_data(machine, monkeypatch):
+    """As in an adoption whose metadata has just moved there."""
+    monkeypatch.setattr(last_copies, "listens", lambda address, port: address == B)
+    with pytest.raises(InvalidArgument, match="data of etcd-1"):
+        uninstall.uninstall(machine, delete_last_copy=False)
+    assert not machine.changes
+
+
+@pytest.mark.long
+def test_a_machine_that_returns_keeps_what_the_cluster_has_given_up(machine, monkeypatch, tmp_path):
+    with wired_cluster(tmp_path, partition="hash", nodes=2, routers=1) as world, Admin(world.addresses) as admin:
+        monkeypatch.setattr(last_copies, "admin_of", lambda host: contextlib.nullcontext(admin))
+        machine.record(replace(HOST, address="127.0.0.4", node="node-2"))
+        world.kill("node-2")
+        kept = (tmp_path / "node-2").rename(Path(layout.DATA, "node-2"))
+        until(lambda: admin.nodes()[1].state == "not answering")
+        admin.wait_job(admin.remove_node("node-2", force=True, accept_data_loss="node-2").id)
+        with pytest.raises(InvalidArgument, match="forget-loss default"):
+            uninstall.uninstall(machine, delete_last_copy=False)
+        assert (kept / "store").exists()
+        admin.forget_loss("default")
+        uninstall.uninstall(machine, delete_last_copy=False)
+        assert not (kept / "store").exists()
+
+
 def test_which_copies_count():
     def verdict(*, answering=("own", "b"), in_sync=True, behind=(), kept=(), third="serving", host=B, **other):
         nodes = [Node("own", "serving", "active", A, kept=kept), Node("b", "serving", "active", host, **other)]
@@ -267,6 +295,7 @@ def test_which_copies_count():
         assert "1 shard of k" in verdict(**{name: value}), name
     assert "does not know" in verdict(kept=[8])
     assert "majority" in verdict(third="not answering")
+    assert "outdated" in last_copies.verdict(HOST, Status("1", 1, [], [], [], store_problem="No majority."), [], [])
 
 
 async def stored_keys(directory, new=()):
