@@ -103,6 +103,9 @@ class SoleWriter:
         self.id = os.urandom(WRITER_BYTES)
         self.role = site.set_role(replace(role, writer=self.id))
         self.cluster = dataclasses.replace(site.cluster, connection=_WriterConnection(site.cluster.connection, self.id))
+        self._sessions = SessionPool()
+        """Of all its clients. A second pool would repeat write ids, and nodes would skip those writes as retries."""
+        self._sessions._client = self.id
         self._clients: dict[str, Client[bytes]] = {}
         self.positions = self._new_client(role.keyspace)
         self._has_lease = False
@@ -149,8 +152,7 @@ class SoleWriter:
 
     def _new_client(self, keyspace: str) -> Client[bytes]:
         client = self.site.client(keyspace)
-        client._sessions = SessionPool()
-        client._sessions._client = self.id
+        client._sessions = self._sessions
         return client
 
     def write(self, keyspace: str, changes: Collection[Change]) -> None:
