@@ -140,7 +140,7 @@ class Applier:
             self._topology = own = self.writer.cluster.topology()
         if (documents := self.source.documents(marks.newest)) is not None:
             defined = defined_by(documents)
-            copy_users(self.writer, own, defined, positions, self._save)
+            copy_users(self.writer, own, defined)
             copy_caches(self.writer, own, defined, positions)
 
     # Steps

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 from shardkv.backup.cut import caches_of
@@ -17,16 +16,16 @@ def defined_by(documents: dict[str, bytes] | None) -> Topology:
     return Topology().with_entries(0, (documents or {}).items())
 
 
-def copy_users(
-    writer: SoleWriter, own: Topology, source: Topology, positions: Positions, save: Callable[[], None]
-) -> None:
-    """Users that the source has never had stay."""
-    positions.users = sorted({*positions.users, *source.users})
-    if differing := [name for name in positions.users if own.users.get(name) != source.users.get(name)]:
-        save()  # or after a crash, a new user would count as one of the standby, and never be removed
-    for name in differing:
-        writer.cluster.change("copy_user", name=name, user=source.users.get(name))
-    positions.users = sorted(source.users)
+def copy_users(writer: SoleWriter, own: Topology, source: Topology) -> None:
+    """Users that the source has never had stay. The role names the others, since it outlasts a rehearsal."""
+    names = sorted({*writer.role.users, *source.users})
+    if names != writer.role.users:  # first, or after a crash a new user would count as one of the standby
+        writer.change_role(users=names)
+    for name in names:
+        if own.users.get(name) != source.users.get(name):
+            writer.cluster.change("copy_user", name=name, user=source.users.get(name))
+    if names != sorted(source.users):
+        writer.change_role(users=sorted(source.users))
 
 
 def copy_caches(writer: SoleWriter, own: Topology, source: Topology, positions: Positions) -> None:

@@ -45,7 +45,6 @@ class Positions(msgspec.Struct, omit_defaults=True):
     source_role: MarkedRole = MarkedRole()
     existing: list[str] = []
     term: int = 0
-    users: list[str] = []
     caches: list[str] = []
     """Those that came from the source."""
     dropped: dict[str, int] = {}

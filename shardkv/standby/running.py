@@ -60,6 +60,9 @@ def create(site: SiteAccess, location: Location, *, replaces: bool) -> str:
     frozen = replace(
         before, state="frozen", peer=source.cluster_id, location=source.where, keyspace=new_keyspace_name()
     )
+    has_served = before.state in ("writable", "superseded") and not before.is_rehearsal
+    if has_served and cluster_id_of(topology) in marks.newest.role.ancestors:  # its successor got all its users
+        frozen = replace(frozen, users=sorted(topology.users))
     with closing(SoleWriter(site, replace(frozen, is_switching=False, since=before.changes + 1))) as writer:
         writer.start()
         try:

@@ -117,7 +117,14 @@ class _Switch:
             except BaseException:
                 self._thaw(theirs)
                 raise
-            theirs.change_role(state="standby", writer=b"", is_switching=False, was_source=True, is_rehearsal=False)
+            theirs.change_role(
+                state="standby",
+                writer=b"",
+                is_switching=False,
+                was_source=True,
+                is_rehearsal=False,
+                users=ours.role.users,
+            )
         return frozen_at
 
     def _freeze(self, theirs: SoleWriter) -> None:
@@ -147,8 +154,7 @@ class _Switch:
         positions = Positions(FORMAT, is_complete=True)
         note_source(positions, marks)
         users = defined_by(self._back.documents(marks.newest)).users
-        positions.users = sorted(users)
-        copied = {name: users.get(name) for name in self._applier.positions.users}
+        copied = {name: users.get(name) for name in self._ours.role.users}
         if positions.existing != saved_keyspaces(topology) or copied != dict(topology.users):
             raise ShardUnavailable("The keyspaces or users of the source have changed.", hint="Repeat the switch.")
         for name in positions.existing:

@@ -46,6 +46,8 @@ class RoleDocument(msgspec.Struct, frozen=True, omit_defaults=True):
     is_rehearsal: bool = False
     was_source: bool = False
     """Whether programs may know its id from a time before it became a standby."""
+    users: list[str] = []
+    """Those that it has in common with a source. As a standby, it removes each one that its source no longer has."""
 
     @property
     def is_writable(self) -> bool:

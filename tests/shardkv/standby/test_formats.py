@@ -29,7 +29,6 @@ GOLDEN_POSITIONS = msgspec.msgpack.encode(
         "source_role": {"changes": 3, "ancestors": ["a"], "follows": "f", "tag": b"tag", "chosen": ["default"]},
         "existing": ["default"],
         "term": 9,
-        "users": ["ann"],
         "caches": ["cache"],
         "dropped": {"series": 4},
     }
