@@ -12,6 +12,7 @@ from shardkv.backoff import backoff_s
 from shardkv.backup.cut import caches_of, saved_keyspaces
 from shardkv.backup.following.follow import Stop
 from shardkv.backup.following.series_writer import cluster_id_of
+from shardkv.backup.location.promotions import withdraw_promotion
 from shardkv.backup.location.repository import Location, open_objects
 from shardkv.errors import (
     AuthError,
@@ -52,11 +53,13 @@ def create(site: SiteAccess, location: Location, *, replaces: bool) -> str:
         raise InvalidArgument(f"A `backup follow` without standbys has written {source.where}.", hint=hint)
     if before.is_standby and before.peer == source.cluster_id and not replaces:
         return source.cluster_id
+    if marks.newest.role.follows == cluster_id_of(topology):  # each would delete the keyspaces that the other lacks
+        hint = "Run this command on the other cluster. To exchange the roles, use `standby switch` there."
+        if not before.is_writable:
+            hint = "Finish the promotion or switch there, and wait until its `backup follow` has stored a moment."
+        raise InvalidArgument(f"{source.where} has the changes of this cluster's own standby.", hint=hint)
     if not replaces:
         _check_empty(site)
-    elif before.is_writable and marks.newest.role.follows == cluster_id_of(topology):
-        hint = "Run this command on the other cluster. To exchange the roles, use `standby switch` there."
-        raise InvalidArgument(f"{source.where} has the changes of this cluster's own standby.", hint=hint)
     frozen = replace(
         before, state="frozen", peer=source.cluster_id, location=source.where, keyspace=new_keyspace_name()
     )
@@ -71,6 +74,7 @@ def create(site: SiteAccess, location: Location, *, replaces: bool) -> str:
         except InvalidArgument:
             writer.role = site.set_role(replace(before, changes=writer.role.changes))
             raise
+        withdraw_promotion(source.objects, source.cluster_id, cluster_id_of(topology))
         writer.drop_stagings()
         for name in _keyspaces(site):  # also the empty ones, whose readers would find keys missing
             writer.drop_keyspace(name)

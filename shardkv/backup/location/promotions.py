@@ -13,10 +13,13 @@ import msgspec
 
 from shardkv.backup.location.format import BackupDamage, MissingObject
 from shardkv.backup.location.objects import Objects
+from shardkv.backup.location.repository import unless_outage
 from shardkv.errors import UnsupportedFormat
 
 FIRST_LINE = b"shardkv-promoted 1\n"
 RECORD_BYTES_MAX = 4096
+WITHDRAWN = -1
+"""As `changes`, it is too old for every source."""
 ClusterId = Annotated[str, msgspec.Meta(pattern=r"\A[0-9A-Za-z_-]{1,64}\Z")]
 
 
@@ -32,6 +35,15 @@ def write_promotion(objects: Objects, record: PromotionRecord) -> None:
     data = FIRST_LINE + msgspec.json.encode(record) + b"\n"
     _decode(data, "The record of this promotion")  # the id of the source is from the location, and becomes a path
     objects.write(f"promoted/{record.source}", [data])
+
+
+def withdraw_promotion(objects: Objects, source: str, standby: str) -> None:
+    """Keep the record of a cluster that is a standby again from stopping a source that has not read it yet."""
+    record = None
+    with unless_outage():  # the source cannot read it either
+        record = read_promotion(objects, source)
+    if record is not None and record.standby == standby and record.changes != WITHDRAWN:
+        write_promotion(objects, msgspec.structs.replace(record, changes=WITHDRAWN))
 
 
 def read_promotion(objects: Objects, cluster_id: str) -> PromotionRecord | None:
