@@ -84,15 +84,16 @@ class Applier:
         copying = {name for copy in self._copies for name in copy.marks}
         for name in sorted(positions.keyspaces.keys() - copying):
             self._check_identity(name)
-        if marks.taken_ms >= positions.source_ms:  # else the location was put back
+        before_ms = positions.source_ms
+        if marks.taken_ms >= before_ms or self._are_later(marks):  # else the location was put back
             self._follow_definitions(marks, copying)
         ends = {
             name: end
             for name, end in marks.ends.items()
             if name in positions.existing and positions.dropped.get(end.stored.series) != end.last_ms
         }
-        for name in ends:
-            positions.keyspaces.setdefault(name, KeyspacePosition())
+        for name in ends:  # a new keyspace counts as behind until it is copied (Y9)
+            positions.keyspaces.setdefault(name, KeyspacePosition(taken_ms=before_ms))
         self.problems = {name: text for name, text in self.problems.items() if name in ends and self._must_wait(name)}
         due = {name: end for name, end in ends.items() if name not in copying and not self._must_wait(name)}
         steps = self._plan(due)
@@ -105,6 +106,13 @@ class Applier:
         self._save()
         self.source.end_round(each.mark for each in positions.keyspaces.values())
         return len(reached) == len(ends) and not self._copies
+
+    def _are_later(self, marks: LastMarks) -> bool:
+        """Judge by the numbers of objects, since the clock of `follow` may have been set back."""
+        reached = [stored_as(each.mark) for each in self.positions.keyspaces.values() if each.mark]
+        last = {end.stored.series: end.stored.number for end in marks.ends.values()}
+        gains = [last[each.series] - each.number for each in reached if each.series in last]
+        return any(gains) and min(gains) >= 0
 
     def _save(self) -> None:
         if (rows := self.positions.rows(self._topology)) != self._saved:
