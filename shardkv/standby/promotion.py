@@ -94,6 +94,8 @@ def _tell_source(applier: Applier, own_id: str) -> str:
     source, role = applier.source, applier.positions.source_role
     if not role.tag:
         return "The source, or its `backup follow`, runs a version without standbys."
+    if role.follows not in ("", own_id):
+        return f"Cluster {source.cluster_id} is only a standby itself. The source of both is cluster {role.follows}."
     try:
         write_promotion(source.objects, PromotionRecord(source.cluster_id, own_id, role.changes, role.tag))
     except StorageError as error:

@@ -18,6 +18,7 @@ from shardkv.platform.system import share_heaps_among_threads
 
 if TYPE_CHECKING:
     from shardkv.admin import Admin, Promotion
+    from shardkv.backup.results import Progress
 
 PATH = click.Path(readable=False)
 last_location_argument = click.argument("location", type=PATH, required=False)
@@ -25,6 +26,11 @@ last_location_argument = click.argument("location", type=PATH, required=False)
 
 class StandbyProgress(BackupProgress):
     VERB = "applied"
+
+    def __call__(self, progress: Progress) -> None:
+        if progress.notice and not self._is_behind:  # print the next moment, or a log would end with "Copying"
+            self._is_behind = None
+        super().__call__(progress)
 
 
 @contextmanager

@@ -2,12 +2,17 @@
 
 import asyncio
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
 from shardkv import AsyncClient, InvalidArgument, KeyspaceFull, LeaseLost, LockLost, ReadOnly
+from shardkv.backup.location.changes_format import MarkedRole
+from shardkv.backup.results import Progress
+from shardkv.cli.admin.standby import StandbyProgress
 from shardkv.cli.main import main
 from shardkv.standby.applier import taking_over
+from shardkv.standby.promotion import _tell_source
 from shardkv.standby.source import StandbySource
 from shardkv.web.exposition import _add_cluster
 from tests.shardkv.backup.world import GOLDEN_CHANGES, cluster, flip
@@ -159,3 +164,19 @@ def test_a_switch_moves_an_asyncio_client_and_ends_locks_jobs_and_caches(s, tmp_
         asyncio.run(program())
         s.east.admin.switch_standby(s.west.admin)
         assert (s.east.db.get("counter"), cache.get("outdated")) == (b"51", None)
+
+
+def test_the_standby_of_a_standby_does_not_claim_to_stop_the_writable_site():
+    applier = Mock()
+    applier.source.cluster_id = "east"
+    applier.positions.source_role = MarkedRole(follows="west", tag=b"tag")
+    assert "cluster west" in _tell_source(applier, "north")
+
+
+def test_the_log_of_run_says_when_it_is_current_again(capsys, monkeypatch):
+    monkeypatch.setattr("shardkv.cli.admin.backup.show", Mock())
+    moment, notice = Progress("following", stored_ms=1), Progress("following", notice="Copying.")
+    with StandbyProgress(quiet=False, has_bar=False) as show:
+        for progress in (moment, moment, notice, moment, moment):
+            show(progress)
+    assert [line.split()[0] for line in capsys.readouterr().err.splitlines()] == ["Applied", "Copying.", "Applied"]
