@@ -5,7 +5,7 @@ from shardkv.backup.following.successor import SuccessorWatch
 from shardkv.client.core.cluster_bond import ClusterBond
 from shardkv.control.commands import roles
 from shardkv.control.status import role_status
-from shardkv.standby import promotion, steps
+from shardkv.standby import promotion, running, steps
 from shardkv.standby.applier import Applier
 from shardkv.standby.running import StandbyRun
 from shardkv.standby.switching import _Switch
@@ -69,6 +69,11 @@ STANDBY_REMOVALS = {
     "Y6/applier": (_RETURN, "has undone", (StandbyRun.run, "# Y6", f"\n                {_DEMOTE}")),
     "Y7": (_RETURN, BOTH, (promotion._tell_source, "write_promotion(", "(")),
     "Y7/old": (_RETURN, "An old record", (SuccessorWatch._yield_if_replaced, "role.since", "0")),
+    "Y7/withdrawn": (
+        "promotion_is_undone_before_the_source_hears_of_it",
+        "An old record",
+        (running.create, "withdraw_promotion(", "("),
+    ),
     "Y7/copy": (_REHEARSAL, "A copied record", (SuccessorWatch._yield_if_replaced, "self._context.tag", "record.tag")),
     "Y7/rehearsal": (_REHEARSAL, "A rehearsal has", (promotion.promote, "if not is_rehearsal:", "if True:")),
     "Y8": (_SWITCH, "is lost", (_Switch.hand_over, _LAST_WAIT, "self._freeze(theirs)")),
