@@ -8,7 +8,7 @@ COPY pyproject.toml hatch_build.py README.md LICENSE ./
 COPY shardkv shardkv
 COPY router router
 COPY node node
-RUN python -m venv /opt/shardkv && /opt/shardkv/bin/pip install --no-cache-dir '.[arrow,celery,channels,cron,dask,django,django-tasks,encryption,etcd,lua,s3,tls,web]'
+RUN python -m venv /opt/shardkv && /opt/shardkv/bin/pip install --no-cache-dir '.[arrow,celery,channels,cron,dask,django,django-tasks,encryption,etcd,lua,s3,tls,tracing,web]'
 
 # The Debian release fixes the minor version of etcd, which must be upgraded one step at a time.
 FROM python:3.13-slim-bookworm

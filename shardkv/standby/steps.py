@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from itertools import compress, repeat
 from operator import itemgetter, le, not_
 
-from shardkv.backup.location.changes_format import Change, Drop, Stored, Versions
+from shardkv.backup.location.changes_format import Change, Stored, StoredDrop, Versions
 from shardkv.backup.location.format import BackupDamage
 from shardkv.limits import MIB
 from shardkv.standby.positions import KeyspacePosition
@@ -99,5 +99,5 @@ def _are_in(moment: Versions, changes: list[Change]) -> list[bool]:
     return [*map(le, map(_version_of, changes), map(moment.last.__getitem__, shards))]
 
 
-def _is_cleared(drops: list[Drop], key: bytes) -> bool:
+def _is_cleared(drops: list[StoredDrop], key: bytes) -> bool:
     return any(drop.start <= key and (drop.stop is None or key < drop.stop) for drop in drops)

@@ -24,11 +24,13 @@ CHANGE_NOTHING = {
     "history",  # `free_history` runs it
     "watch_compaction",  # `compact` runs it
 }
+NEED_TWO_CLUSTERS = {"create_standby", "promote_standby", "run_standby", "switch_standby"}
+"""scenarios/standbys.py runs them, also under random faults."""
 
 
 def test_every_method_of_admin_that_changes_a_cluster_is_simulated():
     methods = {name for name in dir(Admin) if not name.startswith("_")}
-    assert methods - CHANGE_NOTHING == {*OPERATIONS} - {"rebuild"}
+    assert methods - CHANGE_NOTHING - NEED_TWO_CLUSTERS == {*OPERATIONS} - {"rebuild"}
 
 
 def test_faults_can_strike_at_every_failpoint():

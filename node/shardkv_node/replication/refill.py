@@ -14,7 +14,6 @@ from functools import partial
 from time import monotonic
 from typing import Any
 
-from shardkv.control.commands.restore import refill_rate
 from shardkv.control.shards.node_steps import owned_label
 from shardkv.control.shards.replicas import copies_of, intact_members
 from shardkv.errors import (
@@ -27,6 +26,7 @@ from shardkv.errors import (
     UnavailableError,
 )
 from shardkv.rates import RecentRate
+from shardkv.topology.view import DEFAULT_SETTINGS, Topology
 from shardkv.transport.channel import Channel
 from shardkv.transport.loop import Backoff, Tasks
 from shardkv.wire.hello import Identity
@@ -209,3 +209,11 @@ class Refill:
 def is_in_the_way(tablet_bytes: int, snapshot_bytes: int, room_bytes: int) -> bool:
     """Return whether a learner without room for a snapshot should give up its old tablet first (S7)."""
     return snapshot_bytes < tablet_bytes // 2 or snapshot_bytes < room_bytes + tablet_bytes
+
+
+def refill_rate(topology: Topology, keyspace: str) -> int:
+    """Return the bytes per second at which a node may fetch its copies of a keyspace; 0: no limit."""
+    settings, document = topology.settings, topology.keyspace_documents.get(keyspace)
+    is_chosen = settings.refill_bytes_fixed or settings.refill_bytes_s != DEFAULT_SETTINGS.refill_bytes_s
+    is_alone = document is not None and document.restoring is not None and document.restoring.is_alone
+    return 0 if is_alone and not is_chosen else settings.refill_bytes_s

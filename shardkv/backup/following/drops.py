@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Iterable
 from typing import Any
 
-from shardkv.backup.location.changes_format import Drop, ShardDrop, Versions
+from shardkv.backup.location.changes_format import ShardDrop, StoredDrop, Versions
 from shardkv.errors import ShardUnavailable
 from shardkv.topology.documents import KeyRange, Partition
 
@@ -28,7 +28,7 @@ def drops_up_to(marked: Versions, parts: Iterable[ShardDrop]) -> dict[KeyRange, 
     return by_range
 
 
-def joined(partition: Partition, parts: list[ShardDrop]) -> Drop:
+def joined(partition: Partition, parts: list[ShardDrop]) -> StoredDrop:
     """Return the drop that consists of these parts of one range. If a token has several, the last one counts."""
     starts: list[Any] = [0 if partition == "hash" else b""]
     states = [(0, 0)]
@@ -41,4 +41,4 @@ def joined(partition: Partition, parts: list[ShardDrop]) -> Drop:
             states[first:stop] = [(part.version, part.child), states[stop - 1]]
             starts[first:stop] = [part.low, part.high]
     versions = Versions(partition, starts, [version for version, _ in states], [child for _, child in states])
-    return Drop(parts[0].start, parts[0].stop, versions, min(part.first for part in parts))
+    return StoredDrop(parts[0].start, parts[0].stop, versions, min(part.first for part in parts))

@@ -172,10 +172,10 @@ class ShardDrop(msgspec.Struct, frozen=True, array_like=True):
     child: int
     version: int
     first: int
-    """Both as in a `Drop`."""
+    """Both as in a `StoredDrop`."""
 
 
-class Drop(msgspec.Struct, frozen=True):
+class StoredDrop(msgspec.Struct, frozen=True):
     """The drop of the keys [start, stop). Each shard drops them at another time."""
 
     start: bytes
@@ -236,9 +236,9 @@ class Mark(msgspec.Struct, frozen=True):
     """All keyspaces that the cluster had, whether or not they were followed or available. None: format 1."""
     losses: list[Loss] | None = None
     """The accepted losses of its keyspace that were not put back. None: unknown."""
-    drops: list[Drop] = []
+    drops: list[StoredDrop] = []
     """Those whose jobs have ended since the previous mark. They are complete."""
-    dropping: list[Drop] = []
+    dropping: list[StoredDrop] = []
     """What the unfinished jobs have dropped so far."""
     definition: KeyspaceDocument | None = None
     """Its keyspace, with the replicas and the maximum size. None: before format 3."""

@@ -19,10 +19,10 @@ from shardkv.backup.location.changes_format import (
     CHANGES,
     Change,
     ChangesHeader,
-    Drop,
     Identity,
     Mark,
     Stored,
+    StoredDrop,
     Versions,
     decode_header,
     decode_object,
@@ -351,7 +351,7 @@ class StoredChanges:
                 return Moment(manifest, run[first - run[0].number :], mark, min(at_ms, last_ms))
         return None
 
-    def drops(self, moment: Moment) -> list[Drop]:
+    def drops(self, moment: Moment) -> list[StoredDrop]:
         """Return the drops up to a moment that its backup may lack."""
         drops = [*moment.mark.dropping]
         first, number = moment.objects[0].number, moment.objects[-1].number

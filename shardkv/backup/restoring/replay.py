@@ -21,7 +21,7 @@ import zstandard
 from msgspec.structs import replace
 
 from shardkv.backup.background import read_ahead
-from shardkv.backup.location.changes_format import LENGTH_BYTES, Change, Drop, Stored, encode_frame
+from shardkv.backup.location.changes_format import LENGTH_BYTES, Change, Stored, StoredDrop, encode_frame
 from shardkv.backup.location.format import BackupDamage, Manifest, SavedKeyspace, SavedShard, number_of
 from shardkv.backup.location.series import Moment, StoredChanges
 from shardkv.backup.results import OnProgress, Progress
@@ -71,7 +71,7 @@ class Spool:
 class LaterRows:
     """The rows that one shard gets on top of its dump."""
 
-    def __init__(self, spool: Spool, after_version: int, drops: Sequence[Drop] = ()) -> None:
+    def __init__(self, spool: Spool, after_version: int, drops: Sequence[StoredDrop] = ()) -> None:
         self.after_version = after_version
         self.drops = drops
         """Those that came after the backup."""

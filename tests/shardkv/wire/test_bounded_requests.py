@@ -31,7 +31,7 @@ def is_bounded(kind):
         case inspect.TupleType():
             return all(map(is_bounded, kind.item_types))
         case inspect.CollectionType():
-            return kind.max_length == COLUMN_LENGTH_HARD_MAX and is_bounded(kind.item_type)
+            return 0 < (kind.max_length or 0) <= COLUMN_LENGTH_HARD_MAX and is_bounded(kind.item_type)
     return not isinstance(kind, inspect.AnyType | inspect.DictType)
 
 
