@@ -169,9 +169,12 @@ class WaitingRoom:
         """Raise an allowance that was used up in a short turn, and lower it after a long one."""
         elapsed_s, self._turned_at = now - self._turned_at, now
         is_busy = self._was_behind or self._tick.lag_s > TURN_S / 2 or now - self._scheduled_at > STAGED_TURN_S
+        least_left = dict(self._allowances)
+        for stage, line in self._lines.items():
+            turn_s = _turn_s_of(stage)
+            least_left[turn_s] = min(least_left[turn_s], line.rows_left)
         for turn_s, allowed in self._allowances.items():
-            lines = (line for stage, line in self._lines.items() if _turn_s_of(stage) == turn_s)
-            used = allowed - max(0, min((line.rows_left for line in lines), default=allowed))
+            used = allowed - max(0, least_left[turn_s])
             fitting = used * 2 * turn_s / (turn_s + elapsed_s)
             rows = fitting if elapsed_s > turn_s else max(allowed, fitting)
             if turn_s == STAGED_TURN_S and not used:
