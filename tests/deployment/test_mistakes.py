@@ -12,9 +12,11 @@ from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from click.testing import CliRunner
 from msgspec.structs import replace
 
 from shardkv.admin import Admin, Behind, Keyspace, Node, Process, ReplicaStatus, Shard, Status
+from shardkv.cli.admin.host import check
 from shardkv.errors import AuthError, InvalidArgument, LaunchError, UnavailableError
 from shardkv.host import checks, file_checks, files, giving_back, last_copies, layout, link_checks, uninstall, upkeep
 from shardkv.host.credentials import credentials_for
@@ -109,6 +111,11 @@ def test_a_typo_stops_a_restart_but_a_wrong_clock_does_not(machine, monkeypatch)
         upkeep.check_restart(machine, HOST, ["room"])
     upkeep.check_restart(machine, HOST, ["config"])
     assert not machine.changes
+
+
+def test_the_command_prints_the_findings(monkeypatch):
+    monkeypatch.setattr("shardkv.host.up.host_check", lambda request: [HostFinding("ports", request.address)])
+    assert f"Problem: {A}" in CliRunner().invoke(check, [A], catch_exceptions=False).output
 
 
 def test_a_restart_starts_its_own_stopped_node_before_it_waits(machine, monkeypatch):

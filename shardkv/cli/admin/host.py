@@ -217,7 +217,9 @@ def check(address: str | None, **options: Any) -> int:
         if own is None:
             raise click.UsageError("This machine is not set up. Pass its ADDRESS, with --peers or --join.")
         address = own.address
-    request = _request(address, **options, shards=None, zone=None, dry_run=True, timeout=1, skipped=())
+    request = _request(
+        address, **options, shards=None, zone=None, read_leases=None, dry_run=True, timeout=1, skipped=()
+    )
     echo(f"Checking {request.address} ...", err=True)
     findings = host_check(request)
     text = "\n".join(f"{'Problem' if each.stops else 'Warning'}: {each}" for each in findings)
