@@ -57,6 +57,8 @@ def admin_of(host: HostRecord) -> Admin:
 def check_restart(machine: Machine, host: HostRecord, skipped: Collection[str], *, installs: bool = False) -> None:
     """Raise InvalidArgument if a service would not come back. `installs`: pip runs first."""
     findings = [*file_findings(host, Path(ETC))]
+    if installs:  # only the new release knows its keys, and its own `host restart` checks them
+        findings = [_left_to_new_release(each) if each.check == "config" else each for each in findings]
     try:
         survey = Members(Path(ETC)).survey(founder_addresses(host))
     except InvalidArgument as error:
@@ -69,7 +71,13 @@ def check_restart(machine: Machine, host: HostRecord, skipped: Collection[str], 
     if installs and (free_bytes := shutil.disk_usage(sys.prefix).free) < INSTALL_BYTES:
         findings.append(HostFinding("room", f"{sys.prefix} has only {size_text(free_bytes)} free. Free some space."))
     if problems := obstacles(findings, skipped, machine.report):
-        raise InvalidArgument("\n- ".join(["Nothing was changed. Correct this first:", *problems]))
+        undone = "changed" if installs else "restarted"  # `host upgrade` may just have installed this release
+        raise InvalidArgument("\n- ".join([f"Nothing was {undone}. Correct this first:", *problems]))
+
+
+def _left_to_new_release(finding: HostFinding) -> HostFinding:
+    text = f"With the installed release: {finding.text} Ignore this if the file is meant for the new release."
+    return replace(finding, text=text, stops=False)
 
 
 def _absent_nodes(host: HostRecord) -> list[NodePlace]:

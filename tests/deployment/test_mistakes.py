@@ -118,6 +118,15 @@ def test_the_command_prints_the_findings(monkeypatch):
     assert f"Problem: {A}" in CliRunner().invoke(check, [A], catch_exceptions=False).output
 
 
+def test_an_upgrade_leaves_unknown_keys_to_the_new_release(machine, monkeypatch, capsys):
+    monkeypatch.setattr(upkeep, "machine_findings", lambda host, survey: [])
+    write(layout.CONFIG_FILE, "[node]\nnewer_key = 1")
+    upkeep.check_restart(machine, HOST, (), installs=True)
+    assert "newer_key" in capsys.readouterr().out
+    with pytest.raises(InvalidArgument, match="Nothing was restarted"):
+        upkeep.check_restart(machine, HOST, ())
+
+
 def test_a_restart_starts_its_own_stopped_node_before_it_waits(machine, monkeypatch):
     admin = Mock(**{"wait_safe.side_effect": InterruptedError})
     monkeypatch.setattr(upkeep, "admin_of", lambda host: contextlib.nullcontext(admin))
