@@ -83,6 +83,8 @@ class OldCluster(msgspec.Struct, frozen=True, kw_only=True):
     """The size of one copy of its data on disk."""
     launcher_unit: str = ""
     """The unit that starts its launcher at boot, if there is one."""
+    read_leases: bool | None = None
+    """What the adoption sets at its end. None: the cluster keeps its setting."""
 
     @property
     def services(self) -> dict[str, str]:

@@ -81,6 +81,9 @@ def starting_point(request: HostUpRequest) -> tuple[HostRecord, JoinFile | None]
         host = _as_heir(host, join, heritage)
     if host.old is not None:
         _check_old(host, host.old, request)
+        if host.is_adopting and request.read_leases is not None:
+            old = msgspec.structs.replace(host.old, read_leases=request.read_leases)
+            host = msgspec.structs.replace(host, old=old)
     if request.zone is not None:
         host = msgspec.structs.replace(host, zone=request.zone)
     return host, join
@@ -103,7 +106,7 @@ def _heritage(request: HostUpRequest, host: HostRecord | None) -> Heritage | Non
 
 def _as_heir(host: HostRecord, join: JoinFile | None, heritage: Heritage) -> HostRecord:
     """Return the record of the adopting machine. Raises InvalidArgument if the others have got other settings."""
-    old = heritage.old
+    old = msgspec.structs.replace(heritage.old, read_leases=host.old.read_leases if host.old else None)
     given = own_credentials(join, [host.address])
     ca = heritage.ca.certificate if heritage.ca else heritage.certificates.get("ca.pem", given["ca.pem"])
     promised = (host.origin, host.port, host.settings, given["secret"].strip(), given["ca.pem"])

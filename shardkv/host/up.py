@@ -233,14 +233,17 @@ class _Setup:
             return
         setting = f"read_leases={str(is_on).lower()}"
         initial = host.settings.get("cluster", {}).get("read_leases", False)
-        if self._has_metadata():
+        if host.is_adopting:
+            self._report(f"The adoption will set {setting}.")
+        elif self._has_metadata():
             with self._admin() as admin:
                 if admin.settings().read_leases == is_on or self._machine.will(f"set {setting}"):
                     set_read_leases(admin, self._report, is_on=is_on)
         elif host.origin == "adopted" or is_on != initial:
+            later = f"shardkv host up {host.address} --{'' if is_on else 'no-'}read-leases"
             raise InvalidArgument(
-                "Read leases can be chosen only when a new cluster gets its join file, or while the cluster runs.",
-                hint=f"Omit the option, and run `shardkv cluster settings {setting}` once the cluster is ready.",
+                "Read leases can be chosen only by the command that writes the join file, or while the cluster runs.",
+                hint=f"Omit the option. Unless that command had it, run `{later}` once the cluster is ready.",
             )
         else:
             self._report(f"A new cluster starts with {setting}. If it exists already, repeat the command once it runs.")

@@ -1,15 +1,19 @@
 """Read leases as an option of `host up` and of the Helm chart."""
 
+from contextlib import nullcontext
 from unittest.mock import MagicMock
 
 import pytest
+from msgspec.structs import replace
 
 from shardkv.admin import Settings
 from shardkv.errors import InvalidArgument, UnavailableError
-from shardkv.host import files, helm_hooks, layout, up
+from shardkv.host import adoption, files, helm_hooks, layout, up
 from shardkv.host.machine import Machine, record_text
+from shardkv.host.old_cluster import Heritage
 from shardkv.host.request import HostUpRequest, starting_point
 from shardkv.server.config import load_config
+from tests.deployment.test_mistakes import adopting
 
 
 @pytest.fixture
@@ -42,6 +46,26 @@ def test_a_later_choice_needs_a_running_cluster(request_for):
         up._Setup._set_read_leases(setup, host)
         assert admin.change_settings.called is not dry_run
     admin.change_settings.assert_called_once_with(read_leases=True)
+
+
+@pytest.mark.parametrize("is_on", [True, False])
+def test_an_adoption_remembers_the_choice_until_its_end(request_for, tmp_path, monkeypatch, is_on):
+    old = replace(adopting(tmp_path).old, nodes=[])
+    heritage = Heritage(old=old, zone="", web_port=0, settings={}, secret="0" * 64, ca=None, certificates={})
+    monkeypatch.setattr("shardkv.host.request.read_heritage", lambda directory, peers: heritage)
+    first = request_for(address="a", peers=[*"abc"], adopts=old.directory, read_leases=is_on, timeout_s=1)
+    host, join = starting_point(first)
+    up._Setup._set_read_leases(MagicMock(_request=first, _has_metadata=lambda: False), host)
+    (tmp_path / "join").write_text(record_text(join))
+    (tmp_path / "host.json").write_text(record_text(host))
+
+    host, _ = starting_point(request_for(address="a", timeout_s=1))
+    admin = MagicMock(settings=lambda: Settings(read_leases=not is_on))
+    monkeypatch.setattr(adoption, "admin_of", lambda host: nullcontext(admin))
+    monkeypatch.setattr(adoption, "services", MagicMock())
+    monkeypatch.setattr(adoption.Adoption, "_wait_for_new_nodes", MagicMock())
+    adoption.Adoption(MagicMock(), host, 1)._move_data()
+    admin.change_settings.assert_called_with(read_leases=is_on)
 
 
 def test_the_job_of_the_chart_waits_for_the_pods_and_their_upgrade(monkeypatch):
