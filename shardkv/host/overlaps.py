@@ -9,6 +9,7 @@ from pathlib import Path
 
 from shardkv.errors import ShardKVError
 from shardkv.host import layout
+from shardkv.host.checks import listens
 from shardkv.host.credentials import PRIVATE, PUBLIC
 from shardkv.host.findings import DATA_CHECK, HostFinding
 from shardkv.host.layout import USER, HostRecord, OldCluster
@@ -16,6 +17,15 @@ from shardkv.host.machine import is_owner
 from shardkv.host.old_cluster import as_user
 from shardkv.launcher.plan import META, config_of
 from shardkv.launcher.state import ClusterPaths, ProcessesFile, read_state
+
+ADOPT_INSTEAD = "run `shardkv host uninstall` on each machine, delete the join file, and start over with --adopt."
+
+
+def forgotten_adoption(host: HostRecord) -> Iterator[HostFinding]:
+    """Warn the first machine of a new cluster if another seems to run on it. Both can share the port's number."""
+    if host.origin != "adopted" and not os.path.exists(layout.HOST_FILE) and listens("127.0.0.1", host.port):
+        problem = f"A cluster of `cluster up` seems to run at 127.0.0.1:{host.port}, and the new one starts empty."
+        yield HostFinding("cluster", f"{problem} To bring its keys along, {ADOPT_INSTEAD}", stops=False)
 
 
 def needed_by(old: OldCluster) -> list[Path]:

@@ -18,6 +18,7 @@ from shardkv.host.credentials import PRIVATE, PUBLIC, credentials_for
 from shardkv.host.join_file import JoinFile, new_join_file, read_join_file
 from shardkv.host.layout import ETC, HOST_FILE, HostRecord, read_host
 from shardkv.host.old_cluster import Heritage, read_heritage
+from shardkv.host.overlaps import ADOPT_INSTEAD
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -96,8 +97,10 @@ def _heritage(request: HostUpRequest, host: HostRecord | None) -> Heritage | Non
             raise InvalidArgument("--adopt needs the machines of the new cluster.", hint="Pass them with --peers.")
         return read_heritage(request.adopts, request.peers) if request.adopts else None
     if request.adopts not in (None, host.old and host.old.directory):
+        separate = f"Its cluster is a separate one. If that has no data yet, {ADOPT_INSTEAD}"
         raise InvalidArgument(
-            f"This machine is already set up, so it cannot adopt {request.adopts}.", hint="Omit --adopt."
+            f"This machine is already set up, so it cannot adopt {request.adopts}.",
+            hint="Omit --adopt." if host.origin == "adopted" else separate,
         )
     if host.old is None or host.old.stage != "prepared":
         return None

@@ -30,7 +30,7 @@ from shardkv.host.layout import DATA, ETC, ETCD_DATA, USER, HostRecord, with_por
 from shardkv.host.link_checks import link_findings, other_machines
 from shardkv.host.machine import Machine, installation_lock, record_text, system_errors
 from shardkv.host.members import FounderSurvey, Members, founder_addresses
-from shardkv.host.overlaps import overlap_findings
+from shardkv.host.overlaps import forgotten_adoption, overlap_findings
 from shardkv.host.request import HostUpRequest, own_credentials, starting_point
 from shardkv.host.roles import REBUILD_HINT, Role, choose_role, moved_role, nodes_at, processes_at
 
@@ -119,6 +119,7 @@ class _Setup:
             *machine_findings(host, self._survey),
             *(HostFinding(DATA_CHECK, text) for text in disk_problems(host, with_data)),
             *overlap_findings(host),
+            *(forgotten_adoption(host) if self._request.peers else ()),
             *file_findings(host, self._private, self._coming_bytes(host)),
         ]
 

@@ -25,7 +25,8 @@ from shardkv.host.join_file import new_join_file
 from shardkv.host.layout import HostRecord, OldCluster
 from shardkv.host.machine import Machine, installation_lock
 from shardkv.host.members import FounderSurvey, Members
-from shardkv.host.overlaps import overlap_findings
+from shardkv.host.overlaps import forgotten_adoption, overlap_findings
+from shardkv.host.request import starting_point
 from shardkv.launcher import handover
 from shardkv.launcher.state import ClusterFile, ClusterPaths, ProcessesFile, is_adopted, write_state
 from shardkv.metadata import sqlite_store
@@ -216,6 +217,17 @@ def test_a_cluster_is_noticed_without_adopt(machine):
     assert not [*overlap_findings(HOST)]
     write(f"{layout.DATA}/meta/meta.sqlite3")
     assert [*overlap_findings(HOST)]
+
+
+def test_a_forgotten_adoption_is_named_with_the_way_back(machine, monkeypatch):
+    with pytest.raises(InvalidArgument, match="host uninstall"):
+        starting_point(Mock(adopts="/srv/shardkv-data"))
+    os.unlink(layout.HOST_FILE)
+    assert not [*forgotten_adoption(HOST)]
+    monkeypatch.setattr("shardkv.host.overlaps.listens", lambda address, port: port == HOST.port)
+    assert not [*forgotten_adoption(replace(HOST, origin="adopted"))]
+    (finding,) = forgotten_adoption(HOST)
+    assert "--adopt" in finding.text and not finding.stops
 
 
 def test_a_service_never_creates_a_cluster(tmp_path):
