@@ -25,7 +25,7 @@ def for_sudo(advice: str, *, of_host_command: bool = False) -> str:
     is_own_cluster = of_host_command or os.environ.get("SHARDKV_SECRET_FILE") == SECRET_FILE
     if not (is_own_cluster and "SUDO_USER" in os.environ and is_host()):
         return advice
-    advice = re.sub(r"`(shardkv host )", r"`sudo \1", advice)
+    advice = re.sub(r"(?m)(`|^  )(shardkv host )", r"\1sudo \2", advice)
     connecting = r"`(shardkv (?:cluster (?!up|down|restart|logs)|shard |keyspace |job |user |backup |standby )[^`]*)`"
     return re.sub(connecting, lambda found: f"`{as_owner(found[1])}`", advice)
 

@@ -168,7 +168,7 @@ def up(**options: Any) -> int:
     request = _request(**options)
     echo(f"{'Dry run for' if request.dry_run else 'Setting up'} {request.address} ...", err=True)
     result = host_up(request, _report_progress)
-    show(plain(result), "\n".join(_summary(request, result)))
+    show(plain(result), for_sudo("\n".join(_summary(request, result)), of_host_command=True))
     return USAGE if result.problems else 0
 
 
@@ -223,6 +223,7 @@ def check(address: str | None, **options: Any) -> int:
     echo(f"Checking {request.address} ...", err=True)
     findings = host_check(request)
     text = "\n".join(f"{'Problem' if each.stops else 'Warning'}: {each}" for each in findings)
+    text = for_sudo(text, of_host_command=True)
     show({"address": request.address, "findings": plain(findings)}, text or "All checks have passed.")
     return USAGE if any(each.stops for each in findings) else int(bool(findings))
 

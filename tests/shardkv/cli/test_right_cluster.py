@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from shardkv import Admin, ClusterMismatch
 from shardkv.client.core.cluster_folder import ClusterFolder
+from shardkv.host.up import Result
 from shardkv.platform import this_machine
 from shardkv.wire.hello import Identity
 from tests.shardkv.cli.kept_cluster import keep_cluster
@@ -99,6 +100,13 @@ def test_a_machine_of_host_up_is_not_sent_to_cluster_up(run, router, host, tmp_p
     monkeypatch.setattr("shardkv.launcher.detached.run_detached", lambda *_, **__: ("", True))
     done = run("cluster", "up", "--detach", "--data-dir", str(tmp_path))
     assert done.code == 0 and "separate cluster" in done.err and "`host up`" in done.err
+
+
+def test_the_next_steps_of_host_up_keep_sudo(run, host, monkeypatch):
+    result = Result(address="a", node="n", routers="", changes=[], problems=[], missing=["b"], adoption_on="a")
+    monkeypatch.setattr("shardkv.host.up.host_up", lambda request, report: result)
+    monkeypatch.setenv("SUDO_USER", "ann")
+    assert run("host", "up", "a").out.count(b"\n  sudo shardkv host up ") == 2
 
 
 def test_advice_brings_along_the_variables_that_sudo_drops(host, tmp_path, monkeypatch):
