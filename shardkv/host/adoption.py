@@ -33,7 +33,7 @@ from msgspec.structs import replace
 from shardkv.admin import Admin
 from shardkv.admin.read_leases import set_read_leases
 from shardkv.control.status.old_access_uses import OldAccessReport, uses_text
-from shardkv.errors import DeadlineExceeded, InvalidArgument, LaunchError, ShardKVError
+from shardkv.errors import DeadlineExceeded, InvalidArgument, LaunchError, OutcomeUnknown, ShardKVError, TryAgain
 from shardkv.host import services
 from shardkv.host.checks import listens
 from shardkv.host.layout import ETC, ETCD_PORT, NODE_PORT, HostRecord, OldCluster, Stage
@@ -83,7 +83,12 @@ class Adoption:
         ]
         for stage, step, following in steps:
             if self._old.stage == stage:
-                step()
+                try:
+                    step()
+                except (TryAgain, OutcomeUnknown) as error:
+                    resume = f"The adoption is not finished. `shardkv host up {self._host.address}` continues it."
+                    error.hint = f"{error.hint} {resume}".lstrip()
+                    raise
                 self._old = replace(self._old, stage=following)
                 self._host = replace(self._host, old=self._old)
                 self._machine.record(self._host)

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from shardkv.admin import Comparison, Node
 from shardkv.control.status.old_access_uses import OldAccessReport, combined, uses_text
-from shardkv.errors import InvalidArgument, LaunchError, UnsupportedFormat
+from shardkv.errors import InvalidArgument, LaunchError, MetadataUnavailable, UnsupportedFormat
 from shardkv.host import adoption, upkeep
 from shardkv.host.layout import HostRecord
 from shardkv.metadata import sqlite_store
@@ -119,6 +119,12 @@ async def test_the_page_follows_the_setting_for_anonymous(allowed):
     login = WebLogin(Mock(), required=True, allows_anonymous=allowed)
     login._current_users = AsyncMock(return_value={"anonymous": UserDocument("anonymous", grants=(Grant("monitor"),))})
     assert (await login.refusal(Mock(headers={}, scope={"scheme": "https"})) is None) == allowed
+
+
+def test_an_adoption_that_meets_an_outage_says_how_to_continue(monkeypatch):
+    monkeypatch.setattr(adoption.Adoption, "_move_data", Mock(side_effect=MetadataUnavailable("No answer.")))
+    with pytest.raises(MetadataUnavailable, match=f"host up {HOST.address}` continues"):
+        adoption.Adoption(Mock(), replace(HOST, old=replace(HOST.old, stage="data")), 1).run()
 
 
 def test_no_command_opens_the_old_access_after_an_interrupted_closing(monkeypatch):
