@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from shardkv.backup.cut import saved_keyspaces
 from shardkv.backup.following.series_writer import cluster_id_of
 from shardkv.backup.location.repository import Location
-from shardkv.errors import InvalidArgument, ShardKVError, ShardUnavailable
+from shardkv.errors import AuthError, InvalidArgument, ShardKVError, ShardUnavailable
 from shardkv.standby.applier import Applier, note_source, taking_over
 from shardkv.standby.definitions import defined_by
 from shardkv.standby.positions import FORMAT, KeyspacePosition, Positions, own_identity
@@ -103,7 +103,7 @@ class _Switch:
             self._end_announcement()
             raise
         role = replace(role, is_switching=True, peer=back.cluster_id, location=back.where, keyspace=new_keyspace_name())
-        with closing(SoleWriter(self._source, role)) as theirs:
+        with closing(self._announce_at_source(role)) as theirs:
             try:
                 theirs.start()
                 _wait_for_marks(theirs, applier.source, applier.catch_up)
@@ -126,6 +126,14 @@ class _Switch:
                 users=ours.role.users,
             )
         return frozen_at
+
+    def _announce_at_source(self, role: RoleDocument) -> SoleWriter:
+        try:
+            return SoleWriter(self._source, role)
+        except (InvalidArgument, AuthError) as error:  # it is too old, or a right is missing
+            error.message = f"The source refuses the switch. {error.message}"
+            self._end_announcement()
+            raise
 
     def _freeze(self, theirs: SoleWriter) -> None:
         theirs.change_role(state="frozen")
