@@ -31,7 +31,6 @@ from shardkv.control.recovery.terms import TERM_GAP, granted_term, skip_terms
 from shardkv.control.shards.node_report import TabletReport
 from shardkv.control.shards.node_steps import Fence, parse_label
 from shardkv.control.state.keyspaces import desired_state
-from shardkv.control.status.machine_names import host_in
 from shardkv.errors import Corruption, InvalidArgument, MetadataUnavailable, StorageError
 from shardkv.metadata.sqlite_store import SqliteStore, read_closed
 from shardkv.metadata.store import EMBEDDED, LOCK_FILE, StoreSpec, parse_store, wall_ms
@@ -47,6 +46,7 @@ from shardkv.topology.documents import (
     encode_document,
 )
 from shardkv.topology.history import REBUILD_COUNTER, history_of, lost_change, rebuilds
+from shardkv.topology.machines import host_in
 from shardkv.topology.view import Topology
 from shardkv.units import counted
 from shardkv.wire.messages import MetaPut

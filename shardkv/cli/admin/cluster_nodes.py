@@ -157,7 +157,7 @@ def _start_instructions(admin: Admin, names: list[str], host: str) -> str:
 
 def _machine_at(host: str, nodes: list[Node]) -> str:
     """Return the name for a machine. The nodes that it has already may use another one, such as its host name."""
-    from shardkv.control.status.machine_names import LOCAL, host_in
+    from shardkv.topology.machines import LOCAL, host_in
 
     local = {LOCAL, "127.0.0.1", "::1"}
     addresses = local if host in local else {host}

@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from shardkv.control.status.machine_names import host_in
+from shardkv.topology.machines import host_in
 from shardkv.topology.remedies import Advice, Step, advice
 from shardkv.topology.view import Topology
 

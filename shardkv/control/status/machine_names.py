@@ -12,19 +12,11 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from shardkv.control.status.zone_status import shown_names
+from shardkv.topology.machines import host_in
 from shardkv.topology.remedies import Advice
 
 if TYPE_CHECKING:
     from shardkv.control.status.status import Node, Process
-
-LOCAL = "localhost"
-
-
-def host_in(address: str) -> str:
-    """Return the host in HOST:PORT, or in the URL of a member of etcd."""
-    if address.startswith("unix:"):
-        return LOCAL
-    return address.rpartition("/")[2].rpartition(":")[0].strip("[]")
 
 
 def nodes_by_machine(nodes: Iterable[Node]) -> dict[str, list[Node]]:
