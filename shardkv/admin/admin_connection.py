@@ -184,6 +184,11 @@ class AdminConnection:
             except RETRIED_ERRORS:
                 self._drop()
                 raise
+            except AuthError as error:
+                if not connection.has_missed_socket:
+                    raise
+                self._drop()
+                raise UnavailableError("The router did not answer in time on its Unix socket.") from error
         if connection.silent:
             self._dialer.avoid(connection.address)
         self._drop()

@@ -95,6 +95,8 @@ class BlockingConnection:
         """Whether other processes listen on the same port as the peer."""
         self.silent = False
         """Whether the connection was closed because the peer was silent."""
+        self.has_missed_socket = False
+        """Whether it uses TCP only because the peer was too slow on its Unix socket. It lacks an owner's rights."""
         self._pinged = False
         """Whether nothing was received since the last ping, or since a send was blocked for as long."""
         self._sock = sock
@@ -149,6 +151,7 @@ class BlockingConnection:
                     over_tcp, socket_deadline = connection, min(deadline, time.monotonic() + SOCKET_TIMEOUT_S)
                     connection, hello = cls._greet((hello.socket, 0), label, limits, me, expected, socket_deadline)
                     over_tcp.close()
+                over_tcp.has_missed_socket = time.monotonic() >= socket_deadline - SOCKET_TIMEOUT_S / 2
             connection._run(authenticate(me, hello, connection.link), deadline)
             connection.call(Op.CONTEXT, Context(CTX, keyspace, None, None), deadline)
         except BaseException:
