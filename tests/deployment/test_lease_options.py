@@ -13,7 +13,7 @@ from shardkv.host.machine import Machine, record_text
 from shardkv.host.old_cluster import Heritage
 from shardkv.host.request import HostUpRequest, starting_point
 from shardkv.server.config import load_config
-from tests.deployment.test_mistakes import adopting
+from tests.deployment.host_records import adopting
 
 
 @pytest.fixture

@@ -22,7 +22,6 @@ from shardkv.host import checks, file_checks, files, giving_back, last_copies, l
 from shardkv.host.credentials import credentials_for
 from shardkv.host.findings import HostFinding, obstacles
 from shardkv.host.join_file import new_join_file
-from shardkv.host.layout import HostRecord, OldCluster
 from shardkv.host.machine import Machine, installation_lock
 from shardkv.host.members import FounderSurvey, Members
 from shardkv.host.overlaps import forgotten_adoption, overlap_findings
@@ -31,18 +30,16 @@ from shardkv.launcher import handover
 from shardkv.launcher.state import ClusterFile, ClusterPaths, ProcessesFile, is_adopted, write_state
 from shardkv.metadata import sqlite_store
 from shardkv.security.certificates import create_authority, issue
-from shardkv.transport.old_access import OldAccess
 from shardkv.transport.port_states import port_states
 from shardkv.transport.server import Server
 from shardkv.transport.single_call import call_once
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Dial, MetaPut, Op
+from tests.deployment.host_records import HOST, A, B, C, adopting
 from tests.worlds.cluster import shardkv
 from tests.worlds.waiting import until
 from tests.worlds.wired_cluster import wired_cluster
 
-A, B, C = (f"127.0.0.{number}" for number in (1, 2, 3))
-HOST = HostRecord(cluster="0" * 16, shards=2, address=A, founders={A: "etcd-1", B: "etcd-2", C: "etcd-3"}, node="own")
 JOIN = new_join_file([A, B, C])
 
 
@@ -194,13 +191,6 @@ async def test_another_machine_connects_back(monkeypatch):
             await call_once(node, f"{A}:{port}", Op.DIAL, Dial(A, [port]), me=stranger, timeout_s=30)
         secret = None
     await server.drain(grace_s=0)
-
-
-def adopting(directory, stage="prepared"):
-    access = OldAccess(ips=[A], port=7400, requires_tls=False, requires_users=False)
-    fixed = {"cluster_id": "1", "user": 0, "group": 0, "names": [], "nodes": ["node-1"], "routers": 1}
-    old = OldCluster(stage=stage, directory=str(directory), sockets=f"{directory}/run", access=access, **fixed)
-    return replace(HOST, origin="adopted", old=old)
 
 
 @pytest.mark.parametrize(
