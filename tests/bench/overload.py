@@ -119,8 +119,8 @@ def useful_calls(effort: Effort) -> Iterator[str]:
     yield "![Useful calls against offered ones](overload.svg)"
     rows = [[kind, rounded(peak), *(f"{each:.0%}" for each in shares)] for kind, (peak, shares, *_) in results.items()]
     yield table(["useful calls, against the peak", "peak per second", *(f"offered {n}x" for n in FACTORS)], rows)
-    yield f"""Of {writes.total() - writes["done"]:,} failed writes, {writes["OutcomeUnknown"]:,} ended in
-        `OutcomeUnknown`. One timeout after the overloads, {later["done"]:,} of {later.total():,} calls succeeded.
+    yield f"""Of {writes.total() - writes["done"]:,} failed writes outside the mix, {writes["OutcomeUnknown"]:,} ended
+        in `OutcomeUnknown`. One timeout after the overloads, {later["done"]:,} of {later.total():,} calls succeeded.
         Replicas that fell out of sync or changed their primary: {changes}."""
 
 

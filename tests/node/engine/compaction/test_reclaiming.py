@@ -128,6 +128,17 @@ def test_a_log_of_overwritten_rows_is_not_kept_until_the_memtable_is_full() -> N
     assert world.disk_bytes() < 50_000
 
 
+def test_an_overload_postpones_that_flush_by_minutes() -> None:
+    world = BusyWorld()
+    world.store.reclaimer.is_overloaded = True
+    for _ in range(50):
+        world.put(KEYS[:10])
+    world.work(120, step_s=30)
+    assert world.disk_bytes() > 500_000
+    world.work(600, step_s=30)
+    assert world.disk_bytes() < 50_000
+
+
 def test_a_half_of_a_split_frees_the_rows_of_the_other_once_that_has_left() -> None:
     world = BusyWorld()
     world.put(KEYS)
