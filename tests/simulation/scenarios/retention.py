@@ -12,6 +12,8 @@ from shardkv.control.status import log_notes
 from shardkv.wire.features import FEATURES, HOLDS
 from shardkv_node import process
 from shardkv_node.replication import log_holds, retention
+from shardkv_node.replication.core import shipping
+from shardkv_node.replication.log.segments import SEGMENT_BYTES
 from shardkv_node.runtime.pacing import Pacing
 from shardkv_node.watch import keepers
 from tests.simulation.story import FOREVER_S, Story, expect
@@ -30,6 +32,9 @@ DAY_S = 86_400
 
 def _story(**shape):
     keepers.FIRST_MINUTE_MS = keepers.RETURN_MS = 0
+    if "segment_bytes" in shape:
+        # A new segment repeats the batches that a follower has deferred. So those must shrink with the segments.
+        shipping.JOINED_BYTES_MAX = shipping.JOINED_BYTES_MAX * shape["segment_bytes"] // SEGMENT_BYTES
     story = Story(Shape(**shape))
     story.check_watchers()
     story.clients.stop()
