@@ -38,6 +38,11 @@ LAG_REMOVALS = {
         "removes replicas",
         (Replication.run, ").slack_s", ").slack_s * 0"),
     ),
+    "S17/fading": (
+        "even_lack_of_cpu_time_removes_no_replica",
+        "The last node to catch up",
+        (Replication.run, "max(faded_s, ", "max(0, "),
+    ),
     "S12/handovers": ("link_breaks_one_way", BROKEN, _returns(link_handovers.giving_way, "set()")),
     "S12/no-peers": ("link_breaks_between_nodes_that_share_no_shard", BROKEN, _returns(Peers.unreachable, {})),
     "S12/witness": (

@@ -167,5 +167,8 @@ def even_lack_of_cpu_time_removes_no_replica():
         throttle(name)
     run(15)
     expect(s.cluster.topology.revision == before, "An even load removes replicas.")
+    run(3)  # the others have caught up, and wait for the one that also has a flush to do
+    s.faults.pause(min(s.cluster.nodes), 1.8)
     run(3)
+    expect(s.cluster.topology.revision == before, "The last node to catch up is removed.")
     return s.end()
