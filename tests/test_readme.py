@@ -39,7 +39,7 @@ NOT_RUN = "pip install"
 """The environment of the test run is used as it is."""
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterWorld]:
     with cluster_world(tmp_path_factory.mktemp("readme"), "--nodes", "1") as running:
         yield running
@@ -47,6 +47,7 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterWorld]:
 
 @pytest.mark.long
 def test_the_tutorial_prints_what_it_shows(world: ClusterWorld, tmp_path: Path) -> None:
+    run_the_example(world.address, tmp_path)  # a reader may continue on the README's cluster
     binaries = Path(sys.executable).parent
     shutil.copytree(TUTORIAL, tmp_path, dirs_exist_ok=True)
     environment = {**os.environ, "SHARDKV_ROUTER": world.address, "PATH": f"{binaries}:{os.environ['PATH']}"}

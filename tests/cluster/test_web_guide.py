@@ -27,6 +27,8 @@ def test_a_huge_title_is_rejected(web):
 TESTS_OF_THE_TRANSACTIONS = """
 from concurrent.futures import ThreadPoolExecutor
 
+from shardkv import Overloaded
+
 
 def rush(db, buy):
     db.put("stock", "10")
@@ -60,6 +62,12 @@ def test_a_view_sells_its_stock(shardkv_cluster, monkeypatch):
 
     monkeypatch.setattr(views, "db", shardkv_cluster.client())
     assert rush(views.db, lambda buyer: views.buy(None, buyer)) == [200] * 10 + [409] * 6
+
+    def refuse(tx, buyer):
+        raise Overloaded("Too busy.")
+
+    monkeypatch.setattr(views, "sell", refuse)
+    assert views.buy(None, "late").status_code == 503
 """
 
 
