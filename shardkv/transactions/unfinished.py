@@ -24,6 +24,7 @@ FIELDS_MAX = 16
 """A longer result is taken for rows that are all alike, so only the first one is searched for iterators."""
 _PLAIN = frozenset({types.NoneType, bool, int, float, str, bytes})
 _FOLLOWED = (Iterator, AsyncIterator, types.CellType, types.MethodType, partial, tuple, list, dict)
+_LAYERS = ("shardkv.tables.", "shardkv.queues.", "shardkv.topics.")
 OVERLAPPING_CALLS_MAX = 8
 """Each read that finishes checks all earlier ones, so thousands at once would cost the square of their number."""
 
@@ -139,6 +140,8 @@ def refuse_lazy(result: object, tx: Any, depth: int = 0) -> None:
             "which would run too late. Nothing was written.",
             hint="Pass it to `list`, or use a `for` or `async for` loop.",
         )
+    elif depth < NESTING_MAX and hasattr(type(result), "__dataclass_fields__"):
+        refuse_lazy(gc.get_referents(result), tx, depth)  # unlike `getattr`, it runs none of the program's code
 
 
 def _uses(iterator: object, tx: Any) -> bool:
@@ -165,4 +168,8 @@ def _parts_of(thing: object) -> list[object]:
         return [thing.__closure__, thing.__defaults__, thing.__kwdefaults__]
     if isinstance(thing, types.MethodType):
         return [thing.__func__, thing.__self__, *getattr(thing.__self__, "__dict__", {}).values()]
-    return gc.get_referents(thing) if isinstance(thing, _FOLLOWED) else []
+    if isinstance(thing, _FOLLOWED):
+        return gc.get_referents(thing)
+    if str(type(thing).__module__).startswith(_LAYERS):
+        return [getattr(thing, "_tx", None), getattr(thing, "_reader", None)]
+    return []

@@ -1,5 +1,6 @@
 """Blocks that run only once: `with db.transaction()`, and a loop that cannot repeat."""
 
+import asyncio
 import sys
 from contextlib import asynccontextmanager, closing, contextmanager, suppress
 from dataclasses import dataclass
@@ -85,7 +86,6 @@ async def test_an_asyncio_block(async_db):
         assert await db.get("stock") == b"2"
 
 
-@closes_generators
 @pytest.mark.parametrize("keys", [[], ["user"]])
 def test_a_loop_in_a_context_manager_reports_its_conflict(db, keys):
     @contextmanager
@@ -102,7 +102,6 @@ def test_a_loop_in_a_context_manager_reports_its_conflict(db, keys):
     assert db.incr("stock") == 8
 
 
-@closes_generators
 async def test_a_loop_in_an_asyncio_context_manager_reports_its_conflict(async_db):
     @asynccontextmanager
     async def transaction():
@@ -117,6 +116,62 @@ async def test_a_loop_in_an_asyncio_context_manager_reports_its_conflict(async_d
                 await tx.incr("stock")
                 await db.incr("stock")
                 await tx.commit()
+
+
+@closes_generators
+def test_a_conditional_yield_reports_its_conflict(db):
+    @contextmanager
+    def transaction():
+        for attempt in db.transaction():
+            with attempt as tx:
+                if not tx.exists("closed"):
+                    yield tx
+                tx.commit()
+
+    with pytest.raises(TransactionConflict, match="cannot be repeated"), transaction() as tx:
+        tx.incr("stock")
+        db.put("stock", 7)
+
+
+async def test_a_context_manager_repeats_the_blocks_that_do_not_yield_again(async_db):
+    async def count(tx, key):
+        if await tx.incr(key) == 1:
+            await db.put(key, "7")
+
+    @asynccontextmanager
+    async def counting(is_on):
+        if is_on:
+            async for attempt in db.transaction():
+                async with attempt as tx:
+                    await count(tx, "around")
+                    if await tx.get("around") == b"1":
+                        yield
+                    await tx.commit()
+            async for attempt in db.transaction():
+                async with attempt as tx:
+                    await count(tx, "after")
+                    await tx.commit()
+        else:
+            yield
+
+    async with async_db as db:
+        async with counting(is_on=True):
+            pass
+        assert await db.get_many(["around", "after"]) == {"around": b"8", "after": b"8"}
+
+
+@pytest.mark.parametrize("own_error", [None, KeyError])
+async def test_a_task_group_does_not_hide_a_conflict(async_db, own_error):
+    async with async_db as db:
+        with pytest.raises(ExceptionGroup if own_error else TransactionConflict):
+            async with db.transaction() as tx, asyncio.TaskGroup() as tasks:
+                await tx.incr("stock")
+                await db.put_many({"stock": "7", "price": "1"})
+                try:
+                    await tasks.create_task(tx.get("price"))
+                finally:
+                    if own_error:
+                        raise own_error
 
 
 def test_another_generator_may_repeat_its_block_and_stop_early(db):

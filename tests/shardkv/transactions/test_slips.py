@@ -107,6 +107,9 @@ def put_one(tx, key):
         lambda tx: tx.table(NOTES).scan(),
         lambda tx: tx.table(NOTES).index("by_text").scan(limit=1),
         lambda tx: map(tx.table(NOTES).get, [1]),
+        lambda tx: {"notes": (notes.get(1) for notes in [tx.table(NOTES)])},
+        lambda tx: enumerate(mail.put(1) for mail in [tx.queue("mail")]),
+        lambda tx: make_dataclass("Cart", ["items"], slots=True)(tx.scan()),
     ],
 )
 def test_a_lazy_iterator_that_uses_the_transaction_is_refused(db, lazy):
@@ -124,6 +127,11 @@ def test_a_scan_that_no_longer_needs_the_transaction_is_a_result(db):
     assert len([*db.transact(lambda tx: after_first(tx.scan(prefix="notes:a")))]) == 2
     assert len([*db.transact(lambda tx: after_first(tx.table(NOTES).scan(limit=2)))]) == 1
     assert len([*db.transact(lambda tx: db.table(NOTES).scan())]) == 3
+
+
+def test_a_function_that_has_committed_is_not_told_that_nothing_was_written(db):
+    db.transact(lambda tx: (tx.add("sold"), tx.scan(), tx.commit()))
+    assert db.get("sold") == 1
 
 
 def test_other_iterators_are_results(db):
