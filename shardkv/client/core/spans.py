@@ -27,6 +27,7 @@ KEY_ARGUMENTS = ("key", "keys", "start", "stop", "prefix", "ranges")
 VALUE_ARGUMENTS = ("value", "values", "by")
 CAUSE_DETAILS = ("shard", "node", "behind", "retry_after_ms", "in_doubt", "is_gone")
 """The details of an error that never have a key or a value."""
+_TEXTS = (str, bytes, bytearray, memoryview)
 _COLLECTIONS = (list, tuple, set, frozenset, KeysView, ValuesView)
 """Reading these has no effect. An iterator must be left to the call."""
 
@@ -47,14 +48,16 @@ class ClientSpans:
 
     def call(self, operation: str, arguments: Mapping[str, Any]) -> CallSpan:
         """Start the span of a call, which covers all its requests."""
-        if isinstance(pairs := arguments.get("mapping"), dict):
+        if isinstance(pairs := arguments.get("mapping"), Mapping):
             arguments = {"keys": pairs.keys(), "values": pairs.values()}
         elif isinstance(batch := arguments.get("batch"), WriteBatch):
             arguments = {"keys": batch.keys, "values": batch.values}
+        elif isinstance(rows := arguments.get("keys"), Mapping):
+            arguments = {**arguments, "keys": rows.keys()}
         attributes: dict[str, Any] = {
             f"db.query.parameter.{name}": _text(arguments[name])
             for name in self._shown
-            if arguments.get(name) is not None
+            if arguments.get(name) is not None and (name in VALUE_ARGUMENTS or _has_only_keys(name, arguments[name]))
         }
         keys = arguments.get("keys", arguments.get("ranges"))
         if isinstance(keys, _COLLECTIONS) and len(keys) > 1:
@@ -131,6 +134,16 @@ def is_covered() -> bool:
     """Return whether the current code is a part of a call that has a span."""
     call = TRACED_CALL.get()
     return call is not None and call.is_open
+
+
+def _has_only_keys(name: str, argument: object) -> bool:
+    """Return whether the text of an argument shows only keys. A program may pass rows or records by mistake."""
+    if name not in ("keys", "ranges"):
+        return isinstance(argument, _TEXTS)
+    if not isinstance(argument, _COLLECTIONS):
+        return False
+    kinds = (*_TEXTS, tuple) if name == "ranges" else _TEXTS
+    return all(isinstance(item, kinds) for item in islice(argument, ITEMS_MAX))
 
 
 def _text(value: object) -> str:

@@ -6,6 +6,7 @@ import inspect
 import subprocess
 import sys
 from dataclasses import dataclass
+from types import MappingProxyType
 
 import pytest
 
@@ -86,6 +87,18 @@ def test_keys_and_values_appear_only_on_request(spans, router, tracing, shown):
         assert [word for word in ("KEY", "VALUE") if word in span.to_json()] == shown
     assert len(put.to_json()) < 3000
     assert (incr.status.is_ok, incr.attributes["error.type"]) == (False, "invalid_number")
+
+
+def test_values_that_come_with_the_keys_stay_out(spans, router):
+    rows = {"KEY": "VALUE", "other": "VALUE"}
+    with Client(router.address, tracing="keys", timeout=60) as db:
+        db.put_many(MappingProxyType(rows))
+        db.delete_many(db.get_many(rows))
+        for mistake in rows.items(), [*rows.items()], [User("ann", "VALUE")]:
+            with pytest.raises((InvalidArgument, TypeError)):
+                db.delete_many(mistake)
+    assert not any("VALUE" in span.to_json() for span in spans())
+    assert [span.attributes["db.query.parameter.keys"] for span in spans()[:3]] == ["KEY, other"] * 3
 
 
 def test_each_attempt_has_a_span_with_its_requests(spans, traced):
