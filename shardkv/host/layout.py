@@ -245,3 +245,18 @@ def parse_host(text: str) -> str:
     if ip.is_unspecified or ip.is_multicast or "%" in name:
         raise InvalidArgument(f"Other machines cannot connect to {text!r}.", hint="Pass the address that they use.")
     return str(ip)
+
+
+def unfilled_file() -> str:
+    """Return the file that exists from when a rebuild empties etcd until it has filled it."""
+    return f"{ETC}/etcd-unfilled"
+
+
+def check_not_rebuilding() -> None:
+    """Raise InvalidArgument if a metadata process could find etcd empty, and would then create another cluster."""
+    if os.path.exists(unfilled_file()):
+        raise InvalidArgument(
+            "Nothing was changed: the rebuild of the metadata is unfinished.",
+            hint="Run `shardkv host rebuild-metadata` again, on every machine at once. Only if the cluster already "
+            f"serves its data again, delete {unfilled_file()}.",
+        )

@@ -76,6 +76,7 @@ class MetadataRebuild:
             self._read_nodes,
             self._reset,
             self._start_etcd,
+            self._note_filled,
             self._start,
             self._end,
         ]
@@ -142,6 +143,7 @@ class MetadataRebuild:
             self._machine.will("write the metadata to etcd")
             store = f"etcds://{with_port(founders, layout.ETCD_PORT)}/default"
             self._offline.fill_new_etcd(rebuilt, store, self._metadata)
+            everywhere("note_filled")  # once a machine has started, it is `host up` that starts the others
             everywhere("start")
             report = rebuilt.report
             damaged = report.damaged | dict.fromkeys(report.old_copies, "Its directory is an old copy.")
@@ -177,6 +179,7 @@ class MetadataRebuild:
 
     def _reset(self, founders: dict[str, str]) -> None:
         machine = self._machine
+        machine.write(layout.unfilled_file(), "Start no service until `shardkv host rebuild-metadata` has finished.\n")
         self._host = host = msgspec.structs.replace(self._host, founders=founders, is_replacement=False)
         machine.make_directory(DATA, 0o710 if host.old else 0o700, USER)
         if host.member:
@@ -192,6 +195,9 @@ class MetadataRebuild:
     def _start_etcd(self) -> None:
         if self._host.member:
             services.start(self._machine, self._host, ["etcd"])
+
+    def _note_filled(self) -> None:
+        self._machine.run("rm", "-f", layout.unfilled_file())
 
     def _start(self) -> None:
         host = self._host

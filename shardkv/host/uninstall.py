@@ -108,6 +108,7 @@ def _delete_files(machine: Machine, host: HostRecord) -> None:
         machine.run("rm", "-rf", str(directory if is_plain else directory / "member"))
     written = [Path(layout.ETC, name) for name in (*PRIVATE, *PUBLIC)]
     written += map(Path, (layout.CONFIG_FILE, layout.ADMIN_FILE, layout.PEERS_FILE, files.NAME_FILE, files.ETCD_FILE))
+    written.append(Path(layout.unfilled_file()))
     edited = _operators_files(host)
     for path in filter(is_ours, edited):  # under its name, it would be in the way of the next `host up`
         machine.run("mv", "--backup=numbered", str(path), f"{path}.removed")

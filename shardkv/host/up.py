@@ -62,6 +62,7 @@ class Result(msgspec.Struct, kw_only=True):
 def host_up(request: HostUpRequest, report: Callable[[str], object]) -> Result:
     """Set up this machine. `report` gets lines of progress. Raises ShardKVError."""
     with system_errors(), installation_lock(shared=True), tempfile.TemporaryDirectory() as directory:
+        layout.check_not_rebuilding()
         return _Setup(request, report, Path(directory)).run()
 
 
@@ -69,6 +70,7 @@ def host_check(request: HostUpRequest) -> list[HostFinding]:
     """Run all checks for the machine as `host up` would leave it, and change nothing. Raises ShardKVError."""
     with system_errors(), tempfile.TemporaryDirectory() as directory:
         try:
+            layout.check_not_rebuilding()
             return _Setup(request, lambda line: None, Path(directory)).check()
         except ShardKVError as error:
             host = layout.read_host()

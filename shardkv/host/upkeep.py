@@ -35,13 +35,15 @@ INSTALL_BYTES = 32 * MIB
 """The least room in which pip can put a release beside the installed one."""
 
 
-def own_record(*, may_be_closing: bool = False) -> HostRecord:
+def own_record(*, may_be_closing: bool = False, may_be_rebuilding: bool = False) -> HostRecord:
     """Return the record of this machine. Raises InvalidArgument if it has none, or if this is not root."""
     host = read_host()
     if host is None:
         raise InvalidArgument("This machine is not set up.", hint="Run the command on a machine of the cluster.")
     if os.geteuid() != 0:
         raise InvalidArgument("Only root can change services.", hint="Run the command with sudo.")
+    if not may_be_rebuilding:
+        layout.check_not_rebuilding()
     if not may_be_closing:
         host.check_not_closing()
     if host.is_adopting:

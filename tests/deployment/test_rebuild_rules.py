@@ -1,13 +1,17 @@
 """When `host rebuild-metadata` may begin, and who may call its steps."""
 
+import os
+from unittest.mock import MagicMock
+
 import pytest
 
 from shardkv.errors import InvalidArgument, UnavailableError
-from shardkv.host import rebuild
+from shardkv.host import files, layout, rebuild, up, upkeep
 from shardkv.host.credentials import credentials_for
 from shardkv.host.files import configuration
 from shardkv.host.join_file import new_join_file
 from shardkv.host.layout import HostRecord
+from shardkv.host.machine import Machine
 from shardkv.host.members import FounderSurvey, Member
 from shardkv.host.rebuild_link import RebuildLink
 from shardkv.host.rebuild_plan import Participant, absent_machines, check_rebuild, founders_among
@@ -83,3 +87,62 @@ def test_a_peer_that_the_rebuild_has_left_out_is_replaced_by_a_peer(tmp_path):
     assert role.adds_member and role.host.founders == {"a": "etcd-1", "e": "etcd-2"}
     (tmp_path / "config").write_text(configuration(role.host))
     assert load_config(str(tmp_path / "config")).cluster.replicas == 3
+
+
+class FilesOnly(Machine):
+    """Writes and removes files, and runs no command."""
+
+    make_directory = record = MagicMock()
+
+    def run(self, *command):
+        if command[:2] == ("rm", "-f"):
+            os.remove(command[2])
+
+
+@pytest.fixture
+def rebuild_until(tmp_path, monkeypatch):
+    """A function that runs a rebuild on one pretended machine, and interrupts it before a step."""
+    host = HostRecord(cluster="", shards=8, address="a", founders={"a": "etcd-1"}, node="node-1")
+    paths = {layout: ("ETC", "ADMIN_FILE"), files: ("ETCD_FILE",), rebuild: ("ETCD_DATA", "STOPPED_FILE")}
+    for module, names in paths.items():
+        for name in names:
+            monkeypatch.setattr(module, name, str(tmp_path / name))
+    os.mkdir(layout.ETC)
+    for name in ("Members", "RebuildLink", "load_config", "import_module", "services", "check_needed", "check_rebuild"):
+        monkeypatch.setattr(rebuild, name, MagicMock())
+    for name in ("bind_address", "etcd_version", "unit_property"):
+        monkeypatch.setattr(rebuild, name, lambda *arguments: "")
+    monkeypatch.setattr(files, "etcd_variables", lambda *arguments: "")
+    monkeypatch.setattr(upkeep, "read_host", lambda: host)
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+
+    def run(interrupted):
+        def call(address, step, *arguments, timeout_s):
+            if step == interrupted:
+                raise KeyboardInterrupt
+            return link.serving.call_args.args[1][step](*arguments)
+
+        link = rebuild.RebuildLink.return_value
+        link.call = call
+        rebuild.import_module().fill_new_etcd.side_effect = KeyboardInterrupt if interrupted == "fill" else None
+        with pytest.raises(KeyboardInterrupt):
+            rebuild.MetadataRebuild(FilesOnly(print, dry_run=False), host, [], 1).run()
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("interruptions", "is_empty"),
+    [(["reset"], False), (["start_etcd"], True), (["fill"], True), (["fill", "reset"], True), (["start"], False)],
+)
+def test_no_command_starts_the_services_on_an_empty_etcd(rebuild_until, monkeypatch, interruptions, is_empty):
+    monkeypatch.setattr(up, "_Setup", MagicMock())
+    for step in interruptions:
+        rebuild_until(step)
+    for command in (lambda: up.host_up(MagicMock(), print), upkeep.own_record):
+        if is_empty:
+            with pytest.raises(InvalidArgument, match="shardkv host rebuild-metadata"):
+                command()
+        else:
+            command()
+    assert up._Setup.called != is_empty

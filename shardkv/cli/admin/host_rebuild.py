@@ -40,7 +40,8 @@ def rebuild_metadata(lost: tuple[str, ...], timeout: float) -> int:
 
     with system_errors(), installation_lock(shared=False):
         machine = Machine(partial(echo, err=True), dry_run=False)
-        rebuilt = MetadataRebuild(machine, own_record(), [*map(parse_host, lost)], timeout).run()
+        host = own_record(may_be_rebuilding=True)
+        rebuilt = MetadataRebuild(machine, host, [*map(parse_host, lost)], timeout).run()
     lines = [f"The metadata of {counted(rebuilt.shards, 'shard')} is rebuilt, and the cluster has started."]
     lines += [f"Node {node} cannot start. {reason}" for node, reason in rebuilt.damaged.items()]
     if rebuilt.in_doubt:

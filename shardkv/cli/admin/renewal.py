@@ -28,7 +28,7 @@ def _on_this_machine(step: Callable[[Machine, HostRecord], list[str]]) -> tuple[
 
     with system_errors():
         machine = Machine(partial(echo, err=True), dry_run=False)
-        return machine.changes, step(machine, own_record())
+        return machine.changes, step(machine, own_record(may_be_rebuilding=True))  # these start no service
 
 
 @click.group(short_help="Change the cluster's secret while it serves.")
