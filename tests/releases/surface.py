@@ -21,6 +21,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from unittest.mock import Mock
@@ -97,7 +98,9 @@ CHANGING_COMMANDS = (
     "cluster set-replicas 3 --no-wait; cluster down"
 )
 """They need a cluster of their own."""
-GROUPS = ("keyspace", "cluster", "store", "shard", "job", "meta", "backup", "user", "queue", "table")
+STANDBY_COMMANDS = "standby create ../b; standby run ../b; standby promote"
+"""They run on a second cluster, after those above."""
+GROUPS = ("keyspace", "cluster", "store", "shard", "job", "meta", "backup", "user", "queue", "table", "standby")
 SERVED = ("http ", "metric ", "info ")
 """Kinds of facts that come from `_served`."""
 USERS_NAMES = ("keyspaces", "before", "after", "asked")
@@ -114,7 +117,7 @@ def declared():
     facts |= {f"redis {name.decode()}" for name in table.COMMANDS}
     facts |= {f"json-lines {name}" for name in json_lines.COMMANDS}
     facts.update(_commands("command shardkv", main.cli), _configuration(), _wire(), _plugin(), _modules())
-    return {*facts, *_variables(), *_logger(), *_chart()}
+    return {*facts, *_variables(), *_logger(), *_chart(), *_url_options()}
 
 
 def adapters():
@@ -184,6 +187,12 @@ def _variables():
     for file in (CHECKOUT / "shardkv").rglob("*.py"):
         names = re.findall(r'"((?:SHARDKV|AWS)_[A-Z0-9_]+)"', file.read_text())
         yield from (f"variable {name}" for name in names if name not in INTERNAL_VARIABLES)
+
+
+def _url_options():
+    module = "shardkv.client.core.url_options"
+    if importlib.util.find_spec(module):
+        yield from (f"url option {name}" for name in importlib.import_module(module).URL_OPTIONS)
 
 
 def _logger():
@@ -344,19 +353,7 @@ def _make_table(address):
 
 def printed_in_changes(work):
     """Return the same for the commands that change a cluster, and what its servers answer. `work`: as above."""
-
-    def run(*words):
-        command = [sys.executable, "-m", "shardkv", *words, "--json"]
-        if words[:2] == ("backup", "follow"):  # it never ends
-            with subprocess.Popen(command, cwd=work, stdout=subprocess.PIPE) as process:
-                process.stdout.readline()  # it reports this moment to the cluster before it prints the next
-                line = process.stdout.readline()
-                process.terminate()
-            return _output(words, line)
-        done = subprocess.run(command, cwd=work, capture_output=True)
-        assert done.returncode == 0, (words, done.stdout, done.stderr)
-        return _output(words, done.stdout)
-
+    run = partial(_run_in, work)
     facts, data = set(), work / "shardkv-data"
     ports = {"port": _free_port(), "web_port": _free_port()}
     try:
@@ -369,7 +366,34 @@ def printed_in_changes(work):
         run("cluster", "down")
         raise
     shutil.rmtree(data / "meta")
-    return {*facts, *run("meta", "rebuild", data)}
+    return {*facts, *run("meta", "rebuild", data), *_printed_by_standby(work / "standby")}
+
+
+def _printed_by_standby(work):
+    if not _exists(["standby", "create"]):
+        return
+    work.mkdir()
+    _run_in(work, "cluster", "up", "--detach", "--nodes=1", "--shards=1", f"--port={_free_port()}")
+    try:
+        for line in STANDBY_COMMANDS.split("; "):
+            yield from _run_in(work, *line.split())
+    finally:
+        _run_in(work, "cluster", "down")
+
+
+def _run_in(work, *words):
+    """Run a command in a directory, and return the fields that it prints."""
+    command = [sys.executable, "-m", "shardkv", *words, "--json"]
+    if command_of(words) in ("backup follow", "standby run"):  # they never end
+        with subprocess.Popen(command, cwd=work, stdout=subprocess.PIPE) as process:
+            if words[0] == "backup":
+                process.stdout.readline()  # it reports this moment to the cluster before it prints the next
+            line = process.stdout.readline()
+            process.terminate()
+        return _output(words, line)
+    done = subprocess.run(command, cwd=work, capture_output=True)
+    assert done.returncode == 0, (words, done.stdout, done.stderr)
+    return _output(words, done.stdout)
 
 
 def _served(port, web_port):

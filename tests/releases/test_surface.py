@@ -8,7 +8,8 @@ from tests.worlds.releases import ROOT
 
 PROMISED = set(surface.LIST.read_text().splitlines())
 JSON_FIELDS = {fact for fact in PROMISED if fact.startswith("json ")}
-CHANGING = {"meta rebuild", *(surface.command_of(line.split()) for line in surface.CHANGING_COMMANDS.split("; "))}
+LINES = f"{surface.CHANGING_COMMANDS}; {surface.STANDBY_COMMANDS}".split("; ")
+CHANGING = {"meta rebuild", *(surface.command_of(line.split()) for line in LINES)}
 OF_CHANGES = {fact for fact in JSON_FIELDS if surface.command_of(fact.split()[1:]) in CHANGING}
 SERVED = {fact for fact in PROMISED if fact.startswith(surface.SERVED)}
 OF_ADAPTERS = {fact for fact in PROMISED if fact.startswith("contrib ")}
