@@ -7,8 +7,10 @@ The archive also has `expected.json`: what that release itself read before it wa
 From 0.5.0 on, two keyspaces have a maximum size, and the queue `reports` has a unique job and a schedule.
 From 0.6.0 on, the bounds of the keyspace `future` await their data, and the settings say how shards grow.
 From 0.7.0 on, the keyspace `loaded` comes from a bulk load, and a range of it was dropped.
+From 0.8.0 on, reads use leases, and a second cluster in `standby` has the rows of `backups`.
 
 Formats whose data expires or is large, and encrypted backups, have their golden copies beside their own tests.
+Each release also needs `make_pickles.py`.
 """
 
 import json
@@ -20,7 +22,7 @@ import tarfile
 import tempfile
 import threading
 import time
-from contextlib import chdir
+from contextlib import chdir, contextmanager
 from dataclasses import dataclass
 from datetime import date
 from itertools import islice
@@ -42,6 +44,7 @@ HAS_GROWTH = hasattr(Admin, "hot_keys")
 GROWTH = {"split_node_parts": 48, "merge_bytes_fixed": True}
 HAS_DROPS = hasattr(Admin, "drop_range")
 DROPPED = "k1"
+HAS_STANDBY = hasattr(Admin, "create_standby")
 MAX_BYTES = 1 << 20
 CACHED = {"number": 7, "pickled": {"day": date(2027, 1, 31)}}
 PAYLOADS = [{"to": "ann"}, "text", b"large" * 20_000]
@@ -208,6 +211,8 @@ def fill_cluster(address, node):
         if HAS_DROPS:
             admin.change_settings(replace_on_same_host=False)
             load_and_drop(admin)
+        if HAS_STANDBY:
+            admin.change_settings(read_leases=True, refill_bytes_fixed=True)
         unique_job = fill_sizes_and_reports(admin, address) if HAS_SIZES else None
         cursors = {name: watched_transaction(db) for name, db in clients.items() if hasattr(db, "watch")}
         for db in clients.values():
@@ -221,23 +226,42 @@ def fill_cluster(address, node):
         return {"rows": rows, "shards": shards, "watches": watches, "unique_job": unique_job}
 
 
-def make(archive, node):
-    up = f"-m shardkv cluster up --detach --nodes 1 --routers 1 --shards 2 --data-dir data --port {PORT}"
-    if HAS_LAYERS:
-        Path("zone.toml").write_text('[cluster]\nzone = "east"\n')
-        up += " --config zone.toml"
+def fill_standby(address):
+    stop = threading.Event()
+    with Admin(address, timeout=60) as admin:
+        admin.create_standby("../backups")
+        admin.run_standby("../backups", stop=stop, on_progress=lambda each: each.stored_ms and stop.set())
+        assert admin.status().site.taken_ms
+    time.sleep(2)  # the node saves the topology
+
+
+@contextmanager
+def killed_cluster(port, options=""):
+    """Start a cluster in `data`, yield its address, and kill it."""
+    up = f"-m shardkv cluster up --detach --nodes 1 --routers 1 --shards 2 --data-dir data --port {port} {options}"
     subprocess.run([sys.executable, *up.split()], check=True)
     status = subprocess.check_output(
         [sys.executable, "-m", "shardkv", "cluster", "status", "--json", "--data-dir=data"]
     )
     launcher = psutil.Process(json.loads(status)["launcher_pid"])
     try:
-        expected = fill_cluster(f"127.0.0.1:{PORT}", node)
+        yield f"127.0.0.1:{port}"
     finally:
         for process in (launcher, *launcher.children(recursive=True)):
             process.kill()
     processes = Path("data/run/processes.json")
     processes.write_text(processes.read_text().replace(sys.executable, "python"))
+
+
+def make(archive, node):
+    if HAS_LAYERS:
+        Path("zone.toml").write_text('[cluster]\nzone = "east"\n')
+    with killed_cluster(PORT, "--config zone.toml" if HAS_LAYERS else "") as address:
+        expected = fill_cluster(address, node)
+    if HAS_STANDBY:
+        os.mkdir("standby")
+        with chdir("standby"), killed_cluster(PORT + 1) as address:
+            fill_standby(address)
     with Engine.open("embedded", workers=0) as store:  # archived while it is open
         write(store, 1)
         store.flush()

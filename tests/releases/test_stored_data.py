@@ -4,11 +4,12 @@ import json
 import subprocess
 from contextlib import closing, contextmanager
 from datetime import date
+from functools import partial
 from pathlib import Path
 
 import pytest
 
-from shardkv import Admin, KeyspaceFull, Periodic, UnsupportedFormat, __version__
+from shardkv import Admin, KeyspaceFull, Periodic, ReadOnly, UnsupportedFormat, __version__
 from shardkv.contrib.celery.chords import ChordProgress
 from shardkv.launcher.state import ClusterFile, read_state
 from shardkv.metadata.sqlite_store import SqliteStore
@@ -50,7 +51,7 @@ def test_the_data_of_a_release_opens_whole(release, tmp_path):
 
 
 @pytest.mark.parametrize(
-    "release", ["0.4.0", *(pytest.param(each, marks=pytest.mark.long) for each in ("0.5.0", "0.6.0", "0.7.0"))]
+    "release", ["0.4.0", *(pytest.param(each, marks=pytest.mark.long) for each in ("0.5.0", "0.6.0", "0.7.0", "0.8.0"))]
 )
 def test_the_data_of_a_release_opens_whole_with_its_layers_and_stored_changes(release, tmp_path):
     with checked_cluster(release, tmp_path) as (world, admin):
@@ -69,6 +70,7 @@ def test_the_data_of_a_release_opens_whole_with_its_layers_and_stored_changes(re
         status, settings = admin.status(), admin.settings()
         assert status.default_replicas == 3 and status.followed is not None
         assert (settings.auto_balance, settings.balance_after_ms) == (False, 12_345)
+        assert settings.read_leases == settings.refill_bytes_fixed == (release == "0.8.0")
         with world.client(keyspace="layers", timeout=30) as db:
             check_table(make_golden.orders_in(db))
             check_queue(db.queue("mail"))
@@ -80,6 +82,25 @@ def test_the_data_of_a_release_opens_whole_with_its_layers_and_stored_changes(re
             assert db.count() == 0
             admin.restore_backup(tmp_path / "backups", lost=True)
             assert dict(db.scan()) == make_golden.LOST_ROWS
+
+
+@pytest.mark.long
+def test_a_stored_standby_stays_read_only_until_it_is_promoted(tmp_path):
+    subprocess.run(["tar", "-xf", GOLDEN / "0.8.0.tar.gz"], cwd=tmp_path, check=True)
+    source = json.loads((tmp_path / "data/node-1/node.json").read_text())["cluster_id"]
+    assert json.loads((tmp_path / "standby/data/node-1/node.json").read_text())["format"] == 6
+    with closing(ClusterWorld(tmp_path / "standby", "--routers", "1")) as world:
+        world.client = partial(world.client, keyspace="lost")  # it has no keyspace `default` to wait for
+        world.start()
+        with Admin(world.address, timeout=30) as admin, world.client(timeout=30) as db:
+            site = admin.status().site
+            assert (site.role, site.peer) == ("standby", source)
+            with db.snapshot() as snapshot:
+                assert dict(snapshot.scan()) == make_golden.LOST_ROWS
+            with pytest.raises(ReadOnly):
+                db.put("new", "1")
+            assert admin.promote_standby(tmp_path / "backups").source_is_told
+            assert db.incr("in the changes") == 3
 
 
 def test_the_old_directory_of_an_adopted_cluster_stays_closed(tmp_path):
