@@ -4,6 +4,7 @@ import random
 import shutil
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from shardkv.wire.spans import contains
@@ -90,6 +91,12 @@ def test_a_history_of_format_1_is_read_whole(golden):
     size = sum(len(key) + len(row) for key, row in rows.items() if key.startswith(stored.CHANGES))
     assert history.head().own_bytes + history.head().inherited_bytes == size
     store.close()
+
+
+def test_a_drop_that_0_8_0_has_recorded_is_read():
+    golden = msgspec.msgpack.encode([9, 1000, [], None, [[b"a", b"m"]], [5, 7]])
+    row = msgspec.msgpack.decode(golden, type=stored.ChangeRow)
+    assert (row.ended, row.dropped_after) == ([(b"a", b"m")], (5, 7))
 
 
 def test_a_joint_is_found_behind_a_page_that_ends_early(golden, monkeypatch):

@@ -11,7 +11,7 @@ from unittest import mock
 
 import pyarrow as pa
 import pytest
-from xxhash import xxh3_128_hexdigest
+from xxhash import xxh3_64_hexdigest, xxh3_128_hexdigest
 
 from shardkv import Client, InvalidArgument, Overloaded, Table
 from shardkv.client.core.calls import PageCall
@@ -126,6 +126,15 @@ def test_a_program_resumes_inside_a_text_file_unless_its_start_has_changed(impor
     write("a.csv", f"id\n{first}\n2\n3\n4\n")
     assert import_files(importer.db, "a.csv", key="id", progress_file="p", resume=True).imported == 4
     assert importer.rows().keys() == again
+
+
+def test_a_position_of_0_8_0_resumes(importer):
+    file = write("a.csv", "id\n1\n2\n")
+    digest = xxh3_64_hexdigest(b"id\n1\n")
+    position = {"path": os.path.abspath(file), "rows": 1, "expired": 0, "offset": 5, "digest": digest}
+    write("p", f'{{"key": "id", "keyspace": "{importer.db.keyspace}"}}\n{json.dumps(position)}\n')
+    assert import_files(importer.db, file, key="id", progress_file="p", resume=True).imported == 2
+    assert list(importer.rows()) == ["2"]
 
 
 def test_the_finished_parts_of_0_7_0_resume(importer):
