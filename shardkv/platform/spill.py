@@ -15,6 +15,7 @@ import tempfile
 import weakref
 from collections.abc import Iterator
 from contextlib import suppress
+from math import inf
 from time import monotonic
 
 import google_crc32c
@@ -28,6 +29,10 @@ PIECE_BYTES = 64 * KIB
 SPACE_BYTES_MAX = 1024 * MIB
 """More than the default limits let a process with ample memory hold."""
 FILES_MAX = 256
+RESERVE_DIVISOR = 4
+"""This fraction of both is only for replication, which can neither wait for room nor be refused."""
+FREE_DESCRIPTORS_MIN = 256
+"""Connections and tables may use nearly all descriptors, and a store fails without one for its next log."""
 FREE_BYTES_MIN = 512 * MIB
 """Disk space that spills leave free: twice the default reserve of a node."""
 PAUSE_AFTER_FAILURE_S = 60.0
@@ -37,21 +42,35 @@ class SpillSpace:
     """Creates a limited amount of spills, in the first of these directories that is on a disk and writable."""
 
     def __init__(self, *directories: str) -> None:
+        self._candidates = [*filter(None, directories)]
         self._directory = next((each for each in directories if _is_usable(each)), None)
         self._sizes: dict[int, int] = {}
         """The expected size of each spill, by its descriptor."""
         self._paused_until = 0.0
 
-    def create(self, size: int) -> SpillFile | None:
+    def create(self, size: int, *, may_use_reserve: bool = False) -> SpillFile | None:
         """Return an empty spill for about `size` bytes. None: there is no room."""
+        if monotonic() < self._paused_until:
+            return None
+        if self._directory is None:
+            hint = "Waiting data stays in memory. Make one of these a writable directory on a disk, and restart."
+            log.warning("spill_directory_missing tried=%r hint=%r", self._candidates, hint)
+            self._paused_until = inf
+            return None
+        bytes_max, files_max = SPACE_BYTES_MAX, FILES_MAX
+        if not may_use_reserve:
+            bytes_max -= bytes_max // RESERVE_DIVISOR
+            files_max -= files_max // RESERVE_DIVISOR
         total_bytes = sum(self._sizes.values()) + size
-        is_full = total_bytes > SPACE_BYTES_MAX or len(self._sizes) >= FILES_MAX
-        if self._directory is None or is_full or monotonic() < self._paused_until:
+        if total_bytes > bytes_max or len(self._sizes) >= files_max:
             return None
         try:
             if shutil.disk_usage(self._directory).free < FREE_BYTES_MIN + total_bytes:
                 return None
             with tempfile.TemporaryFile(buffering=0, dir=self._directory) as file:
+                # A new descriptor has the lowest free number.
+                if 0 < os.sysconf("SC_OPEN_MAX") - file.fileno() < FREE_DESCRIPTORS_MIN:
+                    return None
                 descriptor = os.dup(file.fileno())
         except OSError as error:
             self.note_failure(error)
@@ -61,12 +80,14 @@ class SpillSpace:
         weakref.finalize(spill, self._close, descriptor)
         return spill
 
-    def store(self, *parts: bytes | memoryview) -> SpillFile | None:
+    def store(self, *parts: bytes | memoryview, may_use_reserve: bool = False) -> SpillFile | None:
         """Return a spill with this data. None: there is no room."""
-        spill = self.create(sum(map(len, parts)))
+        spill = self.create(sum(map(len, parts)), may_use_reserve=may_use_reserve)
         if spill is not None:
             for part in parts:
                 spill.append(part)
+                if not spill.is_on_disk:
+                    return None
         return spill
 
     def note_failure(self, error: OSError) -> None:
@@ -92,6 +113,10 @@ class SpillFile:
 
     def __len__(self) -> int:
         return self._written_bytes + len(self._unwritten)
+
+    @property
+    def is_on_disk(self) -> bool:
+        return not self._unwritten
 
     def append(self, data: bytes | bytearray | memoryview) -> None:
         """Add data. What the disk does not take stays in memory."""
@@ -133,7 +158,7 @@ class SpillFile:
 
 def _is_usable(directory: str) -> bool:
     """A file system in memory would count against the same limit."""
-    if not os.access(directory, os.W_OK):
+    if not os.path.isdir(directory) or not os.access(directory, os.W_OK):
         return False
     with suppress(OSError), open("/proc/self/mountinfo", "rb") as mounts:
         device = os.stat(directory).st_dev

@@ -3,6 +3,8 @@
 import errno
 import os
 import random
+import resource
+from contextlib import ExitStack
 from unittest.mock import Mock
 
 import pytest
@@ -47,3 +49,30 @@ def test_neither_memory_nor_a_nearly_full_disk_takes_spills(tmp_path, monkeypatc
     assert spill.SpillSpace("/dev/shm").create(1) is None
     monkeypatch.setattr(spill, "FREE_BYTES_MIN", 1 << 60)
     assert spill_space(tmp_path).create(1) is None
+
+
+def test_data_that_the_disk_refuses_does_not_count_as_stored(tmp_path, monkeypatch):
+    monkeypatch.setattr(os, "pwrite", Mock(side_effect=OSError(errno.EDQUOT, "quota")))
+    assert spill_space(tmp_path).store(b"a") is None
+
+
+def test_spills_leave_the_last_descriptors_to_the_store(tmp_path):
+    space = spill_space(tmp_path)
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (len(os.listdir("/dev/fd")) + 100, limits[1]))
+    try:
+        held = [space.create(1) for _ in range(100)]
+        with ExitStack() as files:
+            for _ in range(50):
+                files.enter_context(open(os.devnull))
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+    assert None in held
+    assert space.create(1) is not None
+
+
+def test_a_process_without_a_directory_says_so_once(caplog):
+    space = spill.SpillSpace("", "/dev/shm", __file__)
+    assert not caplog.messages
+    assert space.create(1) is space.create(1) is None
+    assert ["spill_directory_missing" in each for each in caplog.messages] == [True]

@@ -16,6 +16,9 @@ from shardkv.sizing import followed_bytes
 from shardkv_node.replication.core.messages import Replicate
 from shardkv_node.replication.log.records import COPIED_ROWS_BYTES_MAX, Group, Record, hollow_of
 
+KEPT_BYTES_MAX = MIB
+"""A request up to this size is not worth a file."""
+
 
 class SpilledGroups:
     """Those of a node with `memory_bytes`."""
@@ -27,9 +30,9 @@ class SpilledGroups:
 
     def spill_for(self, size: int, primaries: int) -> SpillFile | None:
         """Return a spill for a request that starts to arrive, if it exceeds the share of its primary."""
-        if size <= MIB or size * max(1, primaries) <= followed_bytes(self.memory_bytes):
+        if size <= KEPT_BYTES_MAX or size * max(1, primaries) <= followed_bytes(self.memory_bytes):
             return None
-        return self._space.create(size)
+        return self._space.create(size, may_use_reserve=True)
 
     def decode(self, first: bytes, middle: SpillFile, last: bytes) -> Replicate:
         """Decode a request from its pieces. Raises InvalidArgument and StorageError."""
@@ -55,4 +58,4 @@ class SpilledGroups:
 
     def _spill(self, group: Group) -> None:
         if len(group.rows) > COPIED_ROWS_BYTES_MAX:
-            group.rows = self._space.store(bytes(group.rows)) or group.rows
+            group.rows = self._space.store(bytes(group.rows), may_use_reserve=True) or group.rows

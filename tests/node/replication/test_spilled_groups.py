@@ -60,3 +60,13 @@ def test_a_recovered_group_is_logged_from_its_file(tmp_path):
     assert allocated_peak(lambda: segments.append(group))[1] < MIB
     segments.close()
     assert list(read_records(OsVfs(), str(tmp_path), 1, bytes(16))) == [Checkpoint([]), GROUP, GROUP]
+
+
+@pytest.mark.parametrize("size", [1, 16 * MIB])
+def test_callers_cannot_take_all_files_from_the_groups(tmp_path, size):
+    space = spill_space(tmp_path)
+    of_callers = [*iter(lambda: space.create(size), None)]
+    assert of_callers
+    for parts in (encode_around_rows(REQUEST), [encode(REQUEST)]):
+        [request] = receive(SpilledGroups(space, 16 * MIB), parts, 1)
+        assert type(request.groups[0].rows) is not bytes
