@@ -18,7 +18,7 @@ from io import BytesIO
 import google_crc32c
 import msgspec
 
-from shardkv.errors import InvalidArgument, ShardKVError, StorageError, UnknownOperation
+from shardkv.errors import InvalidArgument, ShardKVError, UnknownOperation
 from shardkv.limits import MIB, Limits
 from shardkv.platform.spill import SpillFile
 from shardkv.topology.documents import NodeDocument
@@ -109,14 +109,6 @@ class PeerLink:
     def send(self, request: Replicate, done: _Done) -> None:
         """Send a request. `done` is called once, later: with the answer, or with None if there will be none."""
         size, groups = self._piece_bytes, request.groups
-        try:
-            for group in groups:
-                if not isinstance(group.rows, bytes):  # this node has received it as a follower
-                    group.rows = bytes(group.rows)
-        except StorageError as error:
-            log.warning("replication_log_unreadable reason=%r", error.message)
-            self._loop.call_soon(done, None)
-            return
         if len(groups) == 1 and len(groups[0].rows) > size:
             parts = encode_around_rows(request)
         else:
