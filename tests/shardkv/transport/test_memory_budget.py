@@ -10,9 +10,11 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import astuple
 
+from shardkv.hybrid_clock import COUNTER_BITS
 from shardkv.limits import MIB, Limits
 from shardkv.sizing import request_bytes
 from shardkv.transport import frame_gate, memory_budget
+from shardkv.transport.channel import sender_clock
 from shardkv.transport.memory_budget import Allotment, MemoryPool
 from shardkv.transport.server import Server
 from shardkv.transport.stages import Stage
@@ -324,3 +326,33 @@ async def test_with_ample_memory_nobody_is_disconnected_or_refused(role, memory_
         pool.review()
     assert stalled.evict.called != is_ample
     assert all(map(pool.may_stall, allotments)) == is_ample
+
+
+async def test_a_frame_from_a_file_is_not_started_if_it_has_expired_in_the_socket(tmp_path):
+    async with serving(1) as (server, router):
+        server.memory.requests.spill_space = spill_space(tmp_path)
+        router.writer.close()
+        await router.connect(call(Op.HELLO, astuple(Identity("router", "old").hello())[:18], request_id=0))
+        expired = put(b"b", request_id=2, ms=60_000)
+        expired.clock = sender_clock() - (100_000 << COUNTER_BITS)
+        for connection in server.connections:  # as if the server had been frozen for 100 s
+            connection._freshness.lag_ms = 0
+            connection._freshness.on_time_at -= 100
+        router.send(put(b"a"), expired)
+        await async_until(lambda: server.memory.waiting and server.service.writes)
+        server.service.writes.pop()()
+        assert isinstance(await router.reply(), Written)
+        assert (await router.refusal()).code == "deadline_exceeded"
+
+
+async def test_a_large_pool_moves_to_files_in_steps():
+    pool = MemoryPool()
+    pool.limit, pool.spill_space = 256 * MIB, Mock()
+    stalled = Mock(moved_bytes=lambda _: 0, spill=lambda allotment, _: allotment.release())
+    immovable = Mock(moved_bytes=lambda _: 0)
+    for owner in [immovable] * 8 + [stalled] * 8:
+        pool.resize(Allotment(pool, owner), 16 * MIB)
+    pool.wait(Allotment(pool, None), MIB, "other", lambda: None)
+    for left_mib in (256, 224, 192):
+        pool.spill_slow()
+        assert pool.used_bytes == left_mib * MIB
