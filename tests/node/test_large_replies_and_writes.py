@@ -95,3 +95,21 @@ async def test_a_page_of_a_snapshot_stops_at_its_first_step_without_room(tmp_pat
             await async_until(lambda: pool.waiting)
             assert sum(pool.waiting.values()) < 2 * len(LARGE)
         assert Page.decode((await reply).payload).values == [LARGE] * 3
+
+
+async def test_the_keys_of_writes_in_files_are_limited_too(tmp_path, monkeypatch):
+    monkeypatch.setattr(memory_budget, "POLLS_PER_REVIEW", 10**9)
+    async with serving(tmp_path) as world, world.peer() as peer:
+        server, committer = world.node._server, world.node._service._committer
+        world.node._budgets.on_memory = lambda _: None
+        server.limit_memory(MIB, spill_space(tmp_path))
+        committer.held_for_followers[world.node._ownership.period_at(route_of(1, 1)).tablet] = STALLED
+        monkeypatch.setattr(committer, "submit_at_once", committer.submit)
+        held = []
+        for _ in range(12):
+            held.append(sent(peer, replace(put(bytes(50_000), value=bytes(60_000)), deadline_ms=20_000)))
+            await sent(peer, put(b"small", shard=2))
+        key_bytes = 50_000 * len(world.node._service._room._spilled)
+        committer.held_for_followers.clear()
+        assert {type(error_of(await each)) for each in held} == {type(None), Overloaded}
+        assert 0 < key_bytes <= server.memory.requests.limit

@@ -1,7 +1,7 @@
 """`WriteRoom`: finds memory for the reply to a pop, and keeps writes that cannot proceed out of the memory of others.
 
 Some such writes are set aside in their pool. The values of further ones wait in a file, and return in order. Without
-room on the disk, those writes are refused.
+room on the disk, or in memory for their keys, those writes are refused.
 
 Invariant: a write that it delays or refuses has had no effect.
 """
@@ -22,6 +22,7 @@ from shardkv.platform.spill import SpillFile
 from shardkv.transport.admission import overloaded
 from shardkv.transport.memory_budget import Allotment
 from shardkv.transport.server_connection import Incoming, ServerConnection
+from shardkv.transport.waiting_room import ROUTER_MARGIN_S, ROUTER_MARGIN_SHARE
 from shardkv.wire.checks import POP
 from shardkv.wire.frames import Write, encode
 from shardkv.wire.transactions import is_commit
@@ -48,6 +49,15 @@ class _SpilledWrite:
     allotment: Allotment
     values: SpillFile
     obstacle: str
+    kept_bytes: int
+    """The memory of its keys and rows, which stay."""
+
+    @property
+    def refused_at(self) -> float:
+        margin_s, peer = ANSWER_S, self.connection.peer
+        if peer is not None and peer.role == "router":
+            margin_s += min(ROUTER_MARGIN_S, (self.frame.deadline_ms or 0) / 1000 * ROUTER_MARGIN_SHARE)
+        return (self.deadline or inf) - margin_s
 
 
 class WriteRoom:
@@ -94,14 +104,17 @@ class WriteRoom:
         allotment = connection.memory.frames.get(frame.id)
         if allotment is None or allotment.pool.spill_space is None or frame is self._returning:
             return False
-        if 2 * sum(map(len, frame.values)) < allotment.size:  # most of it would stay
+        kept_bytes = max(0, allotment.size - sum(map(len, frame.values)))
+        if 2 * kept_bytes > allotment.size:  # most of it would stay
+            return False
+        if kept_bytes + sum(write.kept_bytes for write in self._spilled) > allotment.pool.limit:
             return False
         if (values := allotment.pool.spill_space.store(encode(frame.values))) is None:
             return False
         frame.values = [b""] * len(frame.values)
         allotment.release()
         connection.memory.spilled_bytes += len(values)
-        self._spilled[_SpilledWrite(connection, frame, deadline, allotment, values, obstacle)] = None
+        self._spilled[_SpilledWrite(connection, frame, deadline, allotment, values, obstacle, kept_bytes)] = None
         self._schedule_review()
         return True
 
@@ -114,7 +127,7 @@ class WriteRoom:
         self._is_scheduled = False
         for write in [*self._spilled]:
             connection, allotment = write.connection, write.allotment
-            if not connection.is_open(write.frame.id) or self._loop.time() + ANSWER_S >= (write.deadline or inf):
+            if not connection.is_open(write.frame.id) or self._loop.time() >= write.refused_at:
                 self._remove(write)
                 connection.fail(write.frame.id, _refusal(write.obstacle))
             elif not allotment.on_turn and self._may_return(write):
@@ -135,7 +148,7 @@ class WriteRoom:
         except StorageError as error:
             write.connection.fail(write.frame.id, error)
             return
-        write.allotment.pool.resize(write.allotment, len(write.values))
+        write.allotment.pool.resize(write.allotment, len(write.values) + write.kept_bytes)
         self._returning = write.frame
         self._handle([(write.connection, write.frame, write.deadline)])
         self._returning = None
