@@ -185,7 +185,10 @@ class Copies:
         copies = _copies_in(store, [number for number in tablets if not tablets[number].records_of])
         for chain in storage.chains.values():
             for rows in (batch.group.record.rows for batch in chain.pending if batch.group.record.rows != NO_ROWS):
-                data = bytes(rows)
+                try:
+                    data = bytes(rows)
+                except StorageError:  # a scenario has damaged its temporary file
+                    continue
                 copies |= {(chain.shard, mark) for mark in self.acknowledged if mark in data}
         return copies
 
