@@ -36,8 +36,6 @@ POLLS_PER_REVIEW = 50
 POLLS_PER_SPILL = 5
 SPILL_DIVISOR = 40
 """The same pace as SLOW_DIVISOR. It is judged much sooner, since a spill does not harm a peer."""
-SPILL_STEP_BYTES = 32 * 1024 * 1024
-"""Writing files blocks the event loop, so one poll frees only about this much."""
 SLOW_DIVISOR = 4
 """An allotment is slow if less than this fraction of it moved between two reviews: it would take over 2 s."""
 STEADY_BYTES = 16 * 1024
@@ -232,14 +230,11 @@ class MemoryPool:
         if self.spill_space is None:
             return
         earlier = self._moved_bytes
-        target_bytes = self.used_bytes - SPILL_STEP_BYTES
         self._moved_bytes = {each: each.owner.moved_bytes(each) for each in self._holders}
         for allotment, now in [*self._moved_bytes.items()] if self.waiting else ():
             before = earlier.get(allotment)
             if before is not None and now is not None and abs(now - before) * SPILL_DIVISOR < allotment.size:
                 allotment.owner.spill(allotment, self.spill_space)
-                if self.used_bytes <= target_bytes:
-                    return
 
     def review(self) -> None:
         """Set slow allotments aside. If the rest of them fills half of the pool while others wait, evict some."""

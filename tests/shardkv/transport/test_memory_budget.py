@@ -343,16 +343,3 @@ async def test_a_frame_from_a_file_is_not_started_if_it_has_expired_in_the_socke
         server.service.writes.pop()()
         assert isinstance(await router.reply(), Written)
         assert (await router.refusal()).code == "deadline_exceeded"
-
-
-async def test_a_large_pool_moves_to_files_in_steps():
-    pool = MemoryPool()
-    pool.limit, pool.spill_space = 256 * MIB, Mock()
-    stalled = Mock(moved_bytes=lambda _: 0, spill=lambda allotment, _: allotment.release())
-    immovable = Mock(moved_bytes=lambda _: 0)
-    for owner in [immovable] * 8 + [stalled] * 8:
-        pool.resize(Allotment(pool, owner), 16 * MIB)
-    pool.wait(Allotment(pool, None), MIB, "other", lambda: None)
-    for left_mib in (256, 224, 192):
-        pool.spill_slow()
-        assert pool.used_bytes == left_mib * MIB
