@@ -1,5 +1,6 @@
 """A cluster that an earlier release has launched, and whose installation is upgraded while it runs."""
 
+import base64
 import json
 import os
 import signal
@@ -9,6 +10,7 @@ from contextlib import contextmanager
 from shardkv import __version__
 from tests.worlds.ports import free_port
 from tests.worlds.releases import ROOT, Installation, release
+from tests.worlds.web import Web
 
 
 class UpgradableInstallation(Installation):
@@ -81,6 +83,12 @@ class LaunchedCluster:
         token = self.run("user add app").strip()
         self.run(f"user grant app {right}")
         return {"user": "app", "password": token, "ca_file": str(self.directory / "shardkv-data/tls/ca.pem")}
+
+
+def scrape(web_port, login):
+    """Return the metrics of a secured cluster."""
+    credentials = base64.b64encode(f"{login['user']}:{login['password']}".encode()).decode()
+    return Web(web_port).request("/metrics", Authorization=f"Basic {credentials}")[1]
 
 
 @contextmanager

@@ -1,11 +1,10 @@
 """Secured, replicated clusters are upgraded in place, under load.
 
 0.3.0 has transactions, watchers and `backup follow`. 0.4.0 has a table, a queue and Celery's workers.
-Later releases get both loads. With UPGRADE_MB=2000, the first test upgrades that much data at the default sizes.
+The last release gets both loads, and then read leases and a standby. 0.6.0 is in `test_half_upgraded.py`.
+With UPGRADE_MB=2000, the first test upgrades that much data at the default sizes.
 """
 
-import base64
-import http.client
 import json
 import os
 import random
@@ -23,13 +22,15 @@ import redis
 
 from shardkv import Admin, Client, LockHeld, __version__
 from tests.releases import upgrade_load
-from tests.releases.launched_cluster import old_cluster
+from tests.releases.launched_cluster import LaunchedCluster, old_cluster, scrape
 from tests.shardkv.contrib.celery_world import CeleryWorld
 from tests.worlds.ports import free_port
-from tests.worlds.releases import FIFTH, FOURTH, ROOT, SEVENTH, SIXTH, release
+from tests.worlds.releases import EIGHTH, FIFTH, FOURTH, ROOT, SIXTH, release
 from tests.worlds.waiting import until
+from tests.worlds.web import total
 
-COMMITS = {"0.3.0": FOURTH, "0.4.0": FIFTH, "0.5.0": SIXTH, "0.6.0": SEVENTH}
+COMMITS = {"0.3.0": FOURTH, "0.4.0": FIFTH, "0.5.0": SIXTH, "0.7.0": EIGHTH}
+LAST = "0.7.0"
 MEGABYTES = int(os.environ.get("UPGRADE_MB", "0"))
 SCRIPT = """
 local keys = redis.call('KEYS', 'lua:*')
@@ -47,7 +48,7 @@ CELERY_SETTINGS = {
     "result_backend_transport_options": {"timeout": 60},
 }
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600 + MEGABYTES)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(900 + MEGABYTES)]
 
 
 @contextmanager
@@ -106,10 +107,7 @@ def use_old_processes(cluster, version, admin, login, web_port):
         db.mset({"lua:a": 1, "lua:b": 2})
         assert db.eval(SCRIPT, 1, "total") == [b"lua:a", b"lua:b"]
         assert db.get("total") == b"3"
-    with closing(http.client.HTTPConnection("127.0.0.1", web_port)) as web:
-        credentials = base64.b64encode(f"ann:{PASSWORD}".encode()).decode()
-        web.request("GET", "/metrics", headers={"Authorization": f"Basic {credentials}"})
-        assert b"shardkv_" in web.getresponse().read()
+    assert "shardkv_" in scrape(web_port, {"user": "ann", "password": PASSWORD})
     before = {shard.id for shard in admin.shards()}
     assert admin.wait_job(admin.split_shard(1).id).state == "done"
     halves = [shard.id for shard in admin.shards() if shard.id not in before]
@@ -127,7 +125,53 @@ def use_old_launcher(cluster, version, admin):
     cluster.run("cluster wait")
 
 
-@pytest.mark.parametrize("version", ["0.3.0", "0.5.0", "0.6.0"])
+def turn_on_leases(cluster, db, login, web_port):
+    def leased_reads():
+        for account in upgrade_load.ACCOUNTS:
+            db.get(account)
+        return total(scrape(web_port, login), "leased_reads_total")
+
+    assert not leased_reads()
+    cluster.run("cluster settings read_leases=true")
+    until(leased_reads, timeout_s=120)
+
+
+@contextmanager
+def running_standby(source, login):
+    """Start a standby on the location that the old `follow` began. Yield it, and a client with the source's login."""
+    directory = source.directory / "west"
+    directory.mkdir()
+    standby = LaunchedCluster(COMMITS[LAST], directory)
+    standby.installation.upgrade()
+    standby.up("--nodes 1 --secure", config="")
+    try:
+        standby.run("standby create ../backups")
+        with ended(standby.start("standby run ../backups --quiet")):
+            until(lambda: "It has the data of" in standby.run("cluster status"), timeout_s=120 + MEGABYTES)
+            login = login | {"ca_file": str(directory / "shardkv-data/tls/ca.pem")}
+            with Client(standby.address, timeout=60, **login) as copy:
+                yield standby, copy
+    finally:
+        standby.run("cluster down")
+    check_logs(directory)
+
+
+def check_standby(db, copy):
+    """It gets a row that the load has yet to write, and shows no half of a transfer."""
+    rows = db.count(prefix="row")
+    until(lambda: copy.count(prefix="row") > rows, timeout_s=120)
+    with copy.snapshot() as snapshot:
+        upgrade_load.check_state(snapshot)
+
+
+def check_promotion(db, standby, copy):
+    """The load must have ended, and `follow` must have stored its last write."""
+    standby.run("standby promote")
+    assert dict(copy.scan()) == dict(db.scan())
+    copy.put("moment", "promoted")
+
+
+@pytest.mark.parametrize("version", ["0.3.0", "0.5.0", LAST])
 def test_nothing_is_lost_or_missed_and_moments_from_both_sides_restore(tmp_path, version):
     commit = COMMITS[version]
     web_port = free_port()
@@ -142,7 +186,8 @@ def test_nothing_is_lost_or_missed_and_moments_from_both_sides_restore(tmp_path,
         archive = stack.enter_context(Client(cluster.address, keyspace="archive", timeout=120, **login))
         for number in range(MEGABYTES):
             archive.put_many(megabyte(number))
-        load = stack.enter_context(running_load(release(commit).python, cluster.address, json.dumps(login)))
+        pause_s = "0.03" if version == LAST else "0.2"  # the load takes most of the test's CPU time
+        load = stack.enter_context(running_load(release(commit).python, cluster.address, json.dumps(login), pause_s))
         holder = stack.enter_context(ended(cluster.start("lock --ttl 40 nightly -- cat")))
         until(lambda: db.exists("nightly"), timeout_s=60)
 
@@ -157,12 +202,17 @@ def test_nothing_is_lost_or_missed_and_moments_from_both_sides_restore(tmp_path,
         with ended(cluster.start(follow)) as follower:
             stored_moment(follower, db, "first-of-the-new-follower")
             moments["after"] = stored_moment(follower, db, "after")
+            if version == LAST:
+                turn_on_leases(cluster, db, login, web_port)
+                standby, copy = stack.enter_context(running_standby(cluster, login))
+                check_standby(db, copy)
 
-        with pytest.raises(LockHeld):
-            db.lock("nightly", ttl=1, wait=0).acquire()
-        for process in (holder, load):
-            process.stdin.close()
-            assert process.wait() == 0
+            with pytest.raises(LockHeld):
+                db.lock("nightly", ttl=1, wait=0).acquire()
+            for process in (holder, load):
+                process.stdin.close()
+                assert process.wait() == 0
+            stored_moment(follower, db, "last")
         for number in range(MEGABYTES):
             assert dict(archive.scan(prefix=f"{number:05}:")) == megabyte(number)
         cluster.run("cluster verify")
@@ -173,6 +223,8 @@ def test_nothing_is_lost_or_missed_and_moments_from_both_sides_restore(tmp_path,
                 assert restored.get("moment") == name.encode()
                 assert upgrade_load.check_state(restored) >= fewest_rows
         assert moments["before"][1] < moments["restarted"][1] < moments["after"][1], "the load has paused"
+        if version == LAST:
+            check_promotion(db, standby, copy)
     check_logs(tmp_path)
 
 
@@ -193,7 +245,7 @@ def wait_for_shop(db, shop):
     until(lambda: db.exists(f"runs:{shop}:{tasks}"), timeout_s=120)
 
 
-@pytest.mark.parametrize("version", ["0.4.0", "0.5.0", "0.6.0"])
+@pytest.mark.parametrize("version", ["0.4.0", LAST])
 def test_no_order_job_or_task_is_lost_or_doubled(tmp_path, version):
     """The workers and the new shop share the installation of the cluster. The old shop has its own."""
     commit = COMMITS[version]

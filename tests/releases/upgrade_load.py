@@ -1,7 +1,7 @@
 """Loads that check their own results. A client of an earlier release runs one of them until stdin closes.
 
-    PYTHON -I upgrade_load.py ADDRESS LOGIN_AS_JSON    writes, transfers and watchers; from 0.3.0 on
-    PYTHON -I upgrade_load.py URL --shop NAME          a table, a queue and Celery's tasks; from 0.4.0 on
+    PYTHON -I upgrade_load.py ADDRESS LOGIN_AS_JSON PAUSE_S    writes, transfers and watchers; from 0.3.0 on
+    PYTHON -I upgrade_load.py URL --shop NAME                  a table, a queue and Celery's tasks; from 0.4.0 on
 
 It prints a line once all its parts have made progress. Any error of a call is a failure.
 """
@@ -21,7 +21,6 @@ from shardkv import Client
 
 ACCOUNTS = [f"account{number}" for number in range(8)]
 OPENING_BALANCE = 100
-PAUSE_S = 0.03
 WARM_UP = 30
 """Calls of each kind before the load counts as running."""
 WAIT_S = 120
@@ -42,10 +41,10 @@ def check_state(reader):
 class RepeatedCalls:
     """Threads that each repeat a call, in turn through a router and directly. They count the calls that returned."""
 
-    pause_s = PAUSE_S
     warm_up = WARM_UP
 
-    def __init__(self, address, login):
+    def __init__(self, address, login, pause_s):
+        self.pause_s = pause_s
         self.clients = [Client(address, direct=direct, timeout=60, **login) for direct in (False, True)]
         self.acknowledged = Counter()
         self.slowest_s = Counter()
@@ -154,7 +153,6 @@ def ship_next(db):
 class ShopLoad(RepeatedCalls):
     """One of several programs that share a table, a queue, and workers with the tasks of `celery_app.py`."""
 
-    pause_s = 0.5
     warm_up = 2
 
     def __init__(self, url, shop):
@@ -162,7 +160,7 @@ class ShopLoad(RepeatedCalls):
 
         from shardkv.contrib.celery import register
 
-        super().__init__(url, {})
+        super().__init__(url, {}, pause_s=0.5)
         register()
         self.shop = shop
         self.app = Celery(broker=url, backend=url, set_as_current=False)
@@ -236,4 +234,4 @@ if __name__ == "__main__":
     if sys.argv[2] == "--shop":
         ShopLoad(sys.argv[1], sys.argv[3]).run()
     else:
-        UpgradeLoad(sys.argv[1], json.loads(sys.argv[2])).run()
+        UpgradeLoad(sys.argv[1], json.loads(sys.argv[2]), float(sys.argv[3])).run()
