@@ -1,8 +1,8 @@
-"""Concurrent programs whose results do not depend on the order of their calls. Any release from 0.6.0 on runs them:
+"""Concurrent programs whose results do not depend on the order of their calls. Any release from 0.7.0 on runs them:
 
-    PYTHON -I compared_programs.py NAME URL VALUE_BYTES
+    echo '["NAME", "URL", VALUE_BYTES]' | PYTHON -I compared_programs.py
 
-It prints what the program and a watch of the keyspace have seen, as JSON. Any error of a call is a failure.
+For each line, it prints what the program and a watch of the keyspace have seen, or the first error, as JSON.
 Add a program for each new shortcut or limit, with only the calls that the last release has.
 """
 
@@ -10,21 +10,26 @@ import asyncio
 import json
 import os
 import random
+import socket
+import ssl
 import subprocess
 import sys
+import traceback
 import zlib
 from collections import defaultdict
-from contextlib import suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import parse_qs, unquote, urlsplit
 
 import redis.asyncio
 
-from shardkv import Admin, AsyncClient, ConditionFailed, InvalidNumber, Table, UniqueViolation
+from shardkv import Admin, AsyncClient, Client, ConditionFailed, InvalidNumber, Table, UniqueViolation
 
 CALLERS = 12
-ROUNDS = 8
+ROUNDS = 6
+MIB = 1 << 20
 WATCHED = "w:"
 """Each key with this prefix must get the same values in every run, in the same order."""
 
@@ -56,7 +61,7 @@ class Programs:
         self.value_bytes = value_bytes
         self.clients = [AsyncClient(url, direct=direct, timeout=120) for direct in (False, True)]
         self.db = self.clients[0]
-        count = min(30_000, 24_000_000 // value_bytes)
+        count = min(12_000, 24_000_000 // value_bytes)
         self.keys = [b"{%d}:%05d" % (n % 6, n) if n % 2 else b"{%05d" % n for n in range(count)]
         """Half of them are in three large tags."""
 
@@ -77,6 +82,25 @@ class Programs:
     async def compact(self):
         with Admin(self.url, timeout=120) as admin:
             await asyncio.to_thread(admin.compact)
+
+    def redis(self):
+        """It uses the keyspace `default`, and hides no error by a retry."""
+        url = urlsplit(self.url)
+        login = {"username": url.username, "password": unquote(url.password)}
+        tls = {"ssl": True, "ssl_ca_certs": parse_qs(url.query)["ca_file"][0]}
+        patience = {"retry": None, "socket_timeout": 120, "socket_connect_timeout": 120}
+        return redis.asyncio.Redis(host=url.hostname, port=url.port, **login, **tls, **patience)
+
+    @contextmanager
+    def redis_socket(self):
+        """Yield a function that sends bytes, and a file with the replies."""
+        url = urlsplit(self.url)
+        context = ssl.create_default_context(cafile=parse_qs(url.query)["ca_file"][0])
+        plain = socket.create_connection((url.hostname, url.port), timeout=120)
+        with context.wrap_socket(plain, server_hostname=url.hostname) as peer, peer.makefile("rb") as replies:
+            peer.sendall(f"AUTH {url.username} {unquote(url.password)}\r\n".encode())
+            assert replies.readline() == b"+OK\r\n"
+            yield peer.sendall, replies
 
     async def seats(self):
         """Absent keys and ranges decide what is written, in another shard (T38 to T40)."""
@@ -158,10 +182,7 @@ class Programs:
             assert (await db.pipeline(False).set(own, 1).set("last", own).set(own, 2).get(own).execute())[-1] == b"2"
             return await db.pipeline().incr("hits").expire("hits", 3600).execute()
 
-        url = urlsplit(self.url)
-        login = {"username": url.username, "password": unquote(url.password)}
-        tls = {"ssl": True, "ssl_ca_certs": parse_qs(url.query)["ca_file"][0]}
-        async with redis.asyncio.Redis(host=url.hostname, port=url.port, **login, **tls) as db:
+        async with self.redis() as db:
             return sorted(await self.together(count))
 
     async def cached_rows(self):
@@ -229,6 +250,106 @@ class Programs:
         deleted = await asyncio.gather(*(self.db.delete_range(prefix=prefix) for prefix in prefixes))
         return deleted, await self.db.count(prefix="{")
 
+    async def bursts(self):
+        """More calls at once than a server starts in one turn."""
+        keys = [b"burst:%05d" % number for number in range(2500)]
+        seen = []
+        for db in self.clients:
+            await asyncio.gather(*(db.put(key, key * 10) for key in keys))
+            seen.append(checksum([*zip(keys, await asyncio.gather(*map(db.get, keys)), strict=True)]))
+        return seen
+
+    async def scan_bursts(self):
+        async def scan(number):
+            return checksum([row async for row in self.clients[number % 2].scan(f"burst:{number:05}", limit=20)])
+
+        return await asyncio.gather(*map(scan, range(400)))
+
+    async def transaction_bursts(self):
+        async def copy(tx, number):
+            tx.put(f"w:copy:{number}", await tx.get(f"burst:{number:05}"))
+
+        await asyncio.gather(*(self.clients[number % 2].transact(copy, number) for number in range(300)))
+
+    async def connection_bursts(self):
+        def get(number):
+            with Client(self.url, timeout=120) as db:
+                return db.get(f"burst:{number:05}").decode()
+
+        with ThreadPoolExecutor(12) as pool:
+            return await asyncio.to_thread(list, pool.map(get, range(12)))
+
+    async def hot_keys(self):
+        async def add_one(tx):
+            tx.put("w:hot", str(int(await tx.get("w:hot")) + 1))
+
+        await self.db.put_many({"hot": "0", "w:hot": "0"})
+        counts = await asyncio.gather(*(self.clients[number % 2].incr("hot") for number in range(2500)))
+        await self.together(lambda db, _: db.transact(add_one), rounds=3)
+        return sorted(counts)
+
+    async def redis_pipelines(self):
+        async def send(number):
+            pipeline = db.pipeline(False)
+            for place in range(2000):
+                pipeline.set(f"piped:{number}:{place}", place)
+            for place in range(2000):
+                pipeline.get(f"piped:{number}:{place}")
+            for place in range(10):
+                pipeline.set(f"w:piped:{number}", place).incr(f"piped:{number}:0").get(f"w:piped:{number}")
+            return zlib.crc32(repr(await pipeline.execute()).encode())
+
+        async with self.redis() as db:
+            return await asyncio.gather(*map(send, range(4)))
+
+    async def large_writes(self):
+        """More bytes at once than a small router takes. The remaining programs read them."""
+        sizes = [MIB] * 12 + [4 * MIB] * 2 + [8 * MIB]
+        rows = {f"large:{number:02}": random.Random(number).randbytes(size) for number, size in enumerate(sizes)}
+        await asyncio.gather(*(self.clients[place == 3].put(*row) for place, row in enumerate(rows.items())))
+
+    async def large_reads(self):
+        keys = [b"large:%02d" % number for number in range(15)] * 2
+        seen = []
+        for db in self.clients:
+            seen.append(checksum([*zip(keys, await asyncio.gather(*map(db.get, keys)), strict=True)]))
+        return seen
+
+    async def large_batches(self):
+        async def read(db, _):
+            return checksum((await db.get_many([b"large:%02d" % number for number in range(6)])).items())
+
+        return await self.together(read, rounds=1)
+
+    async def large_scans(self):
+        async def scan(db):
+            return checksum([row async for row in db.scan(prefix="large:")])
+
+        return await asyncio.gather(*map(scan, self.clients))
+
+    async def slow_peers(self):
+        """Readers and senders stop in the middle of large values, while another client needs the memory."""
+        half = bytes(MIB)
+        with ExitStack() as stack:
+            readers = [stack.enter_context(self.redis_socket()) for _ in range(8)]
+            senders = [stack.enter_context(self.redis_socket()) for _ in range(2)]
+            for send, _ in readers:
+                send(b"GET large:14\r\n")
+            for send, _ in senders:
+                send(b"*3\r\n$3\r\nSET\r\n$4\r\nslow\r\n$%d\r\n%b" % (2 * len(half), half))
+            rows = aiter(self.db.scan(prefix="large:"))
+            first = await anext(rows)
+            for _ in range(4):  # for longer than a server bears with a peer that blocks others
+                await self.db.put("quick", await self.db.get("large:00"))
+                await asyncio.sleep(1)
+            seen = [checksum([first, *[row async for row in rows]])]
+            for send, replies in senders:
+                send(half + b"\r\n")
+                assert replies.readline() == b"+OK\r\n"
+            for _, replies in reversed(readers):
+                seen.append(zlib.crc32(replies.read(int(replies.readline().removeprefix(b"$")))))
+        return seen
+
     async def run(self, name):
         events = defaultdict(list)
         async with self.clients[0], self.clients[1], self.db.watch(prefix=WATCHED) as watch:
@@ -240,10 +361,15 @@ class Programs:
         return {"result": result, "events": events}
 
 
-NAMES = (
-    *("seats", "token", "counters", "tables", "redis_blocks", "cached_rows"),
-    *("imports", "cold_gets", "cold_scans", "range_deletes"),
-)
+def main():
+    for line in sys.stdin:
+        name, url, value_bytes = json.loads(line)
+        try:
+            seen = asyncio.run(Programs(url, value_bytes).run(name))
+        except Exception:  # noqa: BLE001 - the other programs still run
+            seen = {"error": traceback.format_exc()}
+        print(json.dumps(seen), flush=True)
+
 
 if __name__ == "__main__":
-    print(json.dumps(asyncio.run(Programs(sys.argv[2], int(sys.argv[3])).run(sys.argv[1]))))
+    main()

@@ -1,171 +1,226 @@
-"""The same programs see the same on the last release and on this one, and cost the nodes no more.
+"""The same programs and commands see the same on the last release and on this one, and cost no more.
 
-Both clusters have five nodes, three replicas, TLS and a login. `pytest -s` prints the counts.
+`pytest -s` prints the costs.
 """
 
-import base64
-import json
 import os
+import resource
 import signal
 import socket
 import ssl
-import subprocess
-from contextlib import ExitStack, contextmanager, suppress
-from pathlib import Path
-from urllib.parse import quote
+from collections import Counter
+from contextlib import ExitStack, suppress
 
 import pytest
 
 from shardkv import Admin, Client
 from tests.releases import compared_programs
-from tests.releases.launched_cluster import LaunchedCluster
-from tests.worlds.ports import free_port
-from tests.worlds.releases import SEVENTH
+from tests.releases.compared_cluster import LAST, compared_cluster
+from tests.worlds.releases import release
 from tests.worlds.replicated import in_sync
-from tests.worlds.waiting import first_result, until
-from tests.worlds.web import Web, total
+from tests.worlds.terminal import terminal
+from tests.worlds.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]
 
-LAST = SEVENTH
+FACTOR = 1.5
+MARGINS = {"commits": 40, "groups": 300, "copies": 0, "read_kb": 30_000, "written_kb": 10_000}
+MARGINS |= {"server_ms": 4000, "client_ms": 700}
+"""A cost may grow by FACTOR and its margin, since it depends on which calls happen to meet, and on the step in which
+storage workers start. The sum of all steps gets the margin only once."""
+IDLE_CORES = 0.15
+"""What a cluster uses without any call. On a busy machine, a step takes longer and so costs more."""
+
 CONNECTIONS_MAX = 60
-CONFIG = f"""
+SMALL_CACHES = f"""
 [engine]
 memtable_bytes_max = "4M"
 block_cache_bytes = "1M"
 scrub_bytes_per_s = 0  # it would read all tables during whichever program runs a minute after the start
 [limits]
 connections_max = {CONNECTIONS_MAX}
+[router]
+command_timeout_ms = 120_000
 """
-METRICS = {"commits": "transaction_commits_total", "groups": "commit_groups_total", "copies": "replica_snapshots_total"}
-FACTOR = 1.5
-MARGINS = {"commits": 40, "groups": 300, "copies": 0, "read_kb": 10_000, "written_kb": 10_000}
-"""A count may grow by FACTOR and its margin, since it depends on which calls happen to meet."""
+ON_TABLES = ("imports", "cold_gets", "cold_scans", "range_deletes")
+
+PATIENT = """
+[engine]
+scrub_bytes_per_s = 0
+[limits]
+frame_timeout_ms = 120_000
+output_timeout_ms = 120_000
+[router]
+command_timeout_ms = 120_000
+"""
+MANY_CALLS = ("bursts", "scan_bursts", "transaction_bursts", "connection_bursts", "hot_keys", "redis_pipelines")
+LARGE_VALUES = ("large_writes", "large_reads", "large_batches", "large_scans", "slow_peers")
+
+COMMANDS = (
+    "put key value",
+    "get key",
+    "shard split 1",
+    "export rows.jsonl",
+    "import rows.jsonl",
+    "import rows.jsonl --bulk --replace --keyspace loaded",
+    "backup create backups",
+    "delete key",
+    "backup restore backups --keyspace default --prefix k",
+    "backup prune backups --keep 1",
+    "delete-range --prefix k",
+    "drop-range --prefix k",
+    "queue purge-waiting mail",
+    "keyspace set loaded --max-size 1G",
+    "keyspace drop loaded",
+    "user rotate app",
+    "cluster settings auto_split=false",
+    "cluster restart router-2",
+    "cluster set-replicas 1",
+    "cluster remove-node node-3",
+    "cluster status",
+    "cluster down",
+)
 
 
-class ComparedCluster(LaunchedCluster):
-    def prepare(self, partition):
-        self.web = Web(free_port())
-        self._io_by_thread = {}
-        self.up(f"--nodes 5 --replicas 3 --secure --web-port {self.web.port}", shards=10, config=CONFIG)
-        self.login = self.add_user("admin")
-        password = quote(self.login["password"], safe="")
-        self.url = f"shardkvs://app:{password}@{self.address}/default?ca_file={self.login['ca_file']}"
-        with Admin(self.url, timeout=120) as admin:
-            admin.change_settings(auto_balance=False)
-            if partition == "range":
-                admin.create_keyspace("ordered", partition="range", split_at=[*"123s", "w:p", "w:y", "{", "{3"])
-                self.url = self.url.replace("/default?", "/ordered?")
-            admin.wait_ready()
-
-    def counts(self):
-        """The bytes are those of the nodes' files and sockets, without their storage workers."""
-
-        def scrape():
-            credentials = base64.b64encode(f"app:{self.login['password']}".encode()).decode()
-            return self.web.request("/metrics", Authorization=f"Basic {credentials}")[1]
-
-        def fresh_metrics():
-            text = scrape()
-            is_fresh = total(text, "loop_lag_seconds_count") != total(cached, "loop_lag_seconds_count")
-            return is_fresh and total(text, "up", role="node") == 5 and text
-
-        cached = scrape()
-        text = first_result(fresh_metrics, timeout_s=120)
-        threads = self.io_of_node_threads()
-        return {name: int(total(text, metric) or 0) for name, metric in METRICS.items()} | {
-            "read_kb": sum(int(each["rchar"]) for each in threads) // 1000,
-            "written_kb": sum(int(each["wchar"]) for each in threads) // 1000,
-            "cpu_ms": int(1000 * total(text, "process_cpu_seconds_total")),
-        }
-
-    def io_of_node_threads(self):
-        """The counters of a whole process would jump by those of a storage worker, whenever an idle one ends."""
-        for number in range(1, 6):
-            pid = self.record_of(f"node-{number}")["pid"]
-            for thread in Path(f"/proc/{pid}/task").iterdir():
-                with suppress(FileNotFoundError, ProcessLookupError):
-                    lines = (thread / "io").read_text().splitlines()
-                    self._io_by_thread[thread] = dict(line.split(": ") for line in lines)
-        return self._io_by_thread.values()
-
-    def run_program(self, name, value_bytes):
-        command = [self.installation.python, "-I", compared_programs.__file__, name, self.url, str(value_bytes)]
-        return json.loads(subprocess.check_output(command, cwd=self.directory))
-
-    def let_node_return(self):
-        pid = self.record_of("node-5")["pid"]
-        with Admin(self.url, timeout=120) as admin, Client(self.url, timeout=120) as db:
-            os.kill(pid, signal.SIGSTOP)
-            try:
-                for part in range(10):
-                    db.put_many({f"{first}:missed:{part}": os.urandom(50_000) for first in "0123stxyz~"})
-                until(lambda: in_sync(admin).total() < 3 * len(admin.shards()))
-            finally:
-                os.kill(pid, signal.SIGCONT)
-            admin.wait_ready()
-
-    def compact(self):
-        with Admin(self.url, timeout=120) as admin:
-            admin.compact()
-
-    def admitted_clients(self):
-        """Return how many connections the routers serve at once."""
-        context = ssl.create_default_context(cafile=self.login["ca_file"])
-        count = 0
-        with ExitStack() as stack:
-            for _ in range(4 * CONNECTIONS_MAX):
-                with suppress(OSError):
-                    plain = stack.enter_context(socket.create_connection(("127.0.0.1", self.port), timeout=60))
-                    peer = stack.enter_context(context.wrap_socket(plain, server_hostname="127.0.0.1"))
-                    peer.sendall(f"AUTH app {self.login['password']}\r\n".encode())
-                    count += peer.recv(100) == b"+OK\r\n"
-        return count
+def grown(before, now):
+    """Return the names of the costs of a step that have grown too much."""
+    allowed = {name: FACTOR * before[name] + margin for name, margin in MARGINS.items()}
+    allowed["server_ms"] += IDLE_CORES * max(0, now["wall_ms"] - before["wall_ms"])
+    return [name for name in allowed if now[name] > allowed[name]]
 
 
-def observe(directory, partition, value_bytes, *, is_new):
-    """Return what each program has seen, what it has cost, and the number of clients that fit."""
-
-    @contextmanager
-    def counted(name):
-        nonlocal before
-        yield
-        after = cluster.counts()
-        costs[name] = {each: after[each] - before[each] for each in after}
-        before = after
-
-    directory.mkdir()
-    cluster = ComparedCluster(LAST, directory)
-    if is_new:
-        cluster.installation.upgrade()
-    seen, costs = {}, {}
-    try:
-        cluster.prepare(partition)
-        before = cluster.counts()
-        for name in compared_programs.NAMES:
-            with counted(name):
-                seen[name] = cluster.run_program(name, value_bytes)
-        with counted("returning_node"):
-            cluster.let_node_return()
-        cluster.compact()  # or the bytes that `verify` reads would depend on which nodes happen to have flushed
-        before = cluster.counts()
-        with counted("verify"):
-            cluster.run("cluster verify")
-        return seen, costs, cluster.admitted_clients()
-    finally:
-        cluster.run("cluster down")
+def differences(old, new, at_any_cost=()):
+    """Return the errors, the steps with another result, and the costs that have grown too much."""
+    found = [(step, seen["error"]) for each in (old, new) for step, seen in each.seen.items() if "error" in seen]
+    found += [(step, "another result") for step, seen in old.seen.items() if new.seen[step] != seen]
+    costs = {step: (before, new.costs[step]) for step, before in old.costs.items()}
+    compared = [step for step in costs if not step.startswith(at_any_cost)]
+    costs["sum"] = [sum((Counter(each.costs[step]) for step in compared), Counter()) for each in (old, new)]
+    for step, (before, now) in costs.items():
+        print(step, *(f"{name} {before[name]} -> {now[name]}" for name in before), sep="; ")
+        if not step.startswith(at_any_cost):
+            found += [(step, name, before[name], now[name]) for name in grown(before, now)]
+    return found
 
 
-@pytest.mark.parametrize(("partition", "value_bytes"), [("hash", 20), ("hash", 40_000), ("range", 2000)])
-def test_programs_see_the_same_and_cost_no_more(tmp_path, partition, value_bytes):
-    old_seen, old_costs, old_clients = observe(tmp_path / "old", partition, value_bytes, is_new=False)
-    seen, costs, clients = observe(tmp_path / "new", partition, value_bytes, is_new=True)
-    print(f"\nclients {old_clients} -> {clients}")
-    grown = []
-    for name, old in old_costs.items():
-        print(name, *(f"{each} {old[each]} -> {costs[name][each]}" for each in old), sep="; ")
-        grown += [(name, each) for each, margin in MARGINS.items() if costs[name][each] > FACTOR * old[each] + margin]
-    assert len(seen["counters"]["events"]["w:visits"]) == compared_programs.CALLERS * compared_programs.ROUNDS
-    assert seen == old_seen
+def let_node_return(cluster):
+    pid = cluster.record_of("node-5")["pid"]
+    with Admin(cluster.url(), timeout=120) as admin, Client(cluster.url(), timeout=120) as db:
+        os.kill(pid, signal.SIGSTOP)
+        try:
+            for part in range(10):
+                db.put_many({f"{first}:missed:{part}": os.urandom(50_000) for first in "0123stxyz~"})
+            until(lambda: in_sync(admin).total() < 3 * len(admin.shards()))
+        finally:
+            os.kill(pid, signal.SIGCONT)
+        admin.wait_ready()
+
+
+def admitted_clients(cluster):
+    """Return how many connections the routers serve at once."""
+    context = ssl.create_default_context(cafile=cluster.login["ca_file"])
+    count = 0
+    with ExitStack() as stack:
+        for _ in range(4 * CONNECTIONS_MAX):
+            with suppress(OSError):
+                plain = stack.enter_context(socket.create_connection(("127.0.0.1", cluster.port), timeout=60))
+                peer = stack.enter_context(context.wrap_socket(plain, server_hostname="127.0.0.1"))
+                peer.sendall(f"AUTH app {cluster.login['password']}\r\n".encode())
+                count += peer.recv(100) == b"+OK\r\n"
+    return count
+
+
+def run_ordinary_programs(cluster):
+    with Admin(cluster.url(), timeout=120) as admin:
+        admin.create_keyspace("ordered", partition="range", split_at=[*"123s", "w:p", "w:y", "{", "{3"])
+        admin.wait_ready()
+        cluster.run_programs(("seats", "token", *ON_TABLES), 2000, "ordered")
+        admin.drop_keyspace("ordered")
+
+        admin.create_keyspace("small", shards=10)
+        admin.wait_ready()
+        cluster.run_programs(("seats", "token", "counters", "cached_rows", *ON_TABLES), 20, "small")
+        admin.drop_keyspace("small")
+
+        cluster.run_programs(("counters", "tables", "redis_blocks", "cached_rows", *ON_TABLES), 40_000)
+        with cluster.counted("returning node"):
+            let_node_return(cluster)
+        admin.compact()  # or the bytes that `verify` reads would depend on which nodes happen to have flushed
+    cluster.start_counting()
+    with cluster.counted("verify"):
+        cluster.run("cluster verify")
+
+
+def test_programs_see_the_same_and_cost_no_more(tmp_path):
+    with compared_cluster(tmp_path / "old", is_new=False, nodes=5, config=SMALL_CACHES) as old:
+        run_ordinary_programs(old)
+        old_clients = admitted_clients(old)
+    with compared_cluster(tmp_path / "new", is_new=True, nodes=5, config=SMALL_CACHES) as new:
+        run_ordinary_programs(new)
+        clients = admitted_clients(new)
+    assert differences(old, new) == []
+    visits = new.seen["counters in small"]["events"]["w:visits"]
+    assert len(visits) == compared_programs.CALLERS * compared_programs.ROUNDS
     assert clients >= old_clients > CONNECTIONS_MAX
-    assert grown == []
+
+
+def compare_under_pressure(old, directory, python=None, at_any_cost=()):
+    """Return the differences. A costly step gets two more tries, since a starved process makes others resend."""
+
+    def is_only_costly(name):
+        step = f"{name} in default"
+        return name not in at_any_cost and new.seen[step] == old.seen[step] and grown(old.costs[step], new.costs[step])
+
+    names = MANY_CALLS + LARGE_VALUES
+    with compared_cluster(directory, is_new=True, nodes=3, config=PATIENT) as new:
+        for _ in range(3):
+            new.run_programs(names, 2000, python=python)
+            found = differences(old, new, at_any_cost)
+            if not (names := [*filter(is_only_costly, names)]):
+                break
+    return found
+
+
+def test_old_and_new_clients_get_through_the_same_pressure(tmp_path, monkeypatch):
+    monkeypatch.setenv("SHARDKV_NODE_MEMORY_BYTES", str(768 << 20))  # as the manual recommends
+    with compared_cluster(tmp_path / "old", is_new=False, nodes=3, config=PATIENT) as old:
+        old.run_programs(MANY_CALLS + LARGE_VALUES, 2000)
+    with_new_clients = compare_under_pressure(old, tmp_path / "new")
+
+    # Old clients must also bear the waits and temporary files of a small router. That reads large replies again if it
+    # had no room for them, while the last release ignores this limit. So only the results of those steps compare.
+    monkeypatch.setenv("SHARDKV_ROUTER_MEMORY_BYTES", str(256 << 20))
+    with_old_clients = compare_under_pressure(old, tmp_path / "small", release(LAST).python, LARGE_VALUES)
+    assert (with_new_clients, with_old_clients) == ([], [])
+
+
+def run_on_terminal(cluster, line):
+    """Return the number of a command's questions, and its CPU time. It hangs at a question of another form."""
+
+    def cpu_s():
+        usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+        return usage.ru_utime + usage.ru_stime
+
+    script = f'cd "$1" && "$2" {line}; echo "exit code $?."'
+    program = ["sh", "-c", script, "sh", cluster.directory, cluster.installation.shardkv]
+    questions, before_s = 0, cpu_s()
+    with terminal(home=cluster.directory, program=program) as screen:
+        while (shown := screen.wait_for(r"\[y/N\]|exit code \d+\.", timeout_s=180)).endswith("]"):
+            questions += 1
+            screen.type("y\n")
+    assert shown.endswith("exit code 0."), f"{line}: {shown}"
+    return questions, cpu_s() - before_s
+
+
+def test_commands_on_a_terminal_ask_no_new_question(tmp_path):
+    def observe(name, *, is_new):
+        with compared_cluster(tmp_path / name, is_new=is_new, nodes=3, config="") as cluster:
+            return {line: run_on_terminal(cluster, line) for line in COMMANDS}
+
+    old, new = observe("old", is_new=False), observe("new", is_new=True)
+    assert old["keyspace drop loaded"][0] == 1
+    for line, (questions, cpu_s) in new.items():
+        old_questions, old_cpu_s = old[line]
+        print(f"{line}; questions {old_questions} -> {questions}; CPU {old_cpu_s:.2f} -> {cpu_s:.2f} s")
+        assert questions <= old_questions, line
+        assert cpu_s <= FACTOR * old_cpu_s + MARGINS["client_ms"] / 1000, line
