@@ -94,7 +94,7 @@ def test_machines_grow_lose_a_disk_and_change_their_address(tmp_path):
             }
 
 
-def test_machines_of_the_last_release_are_upgraded_and_a_lost_one_is_removed(tmp_path):
+def test_machines_of_0_6_0_are_upgraded_and_a_lost_one_is_removed(tmp_path):
     old = releases.release(releases.SEVENTH).shardkv
     with machines_world(tmp_path, ["box-1", "box-2", "box-3", "box-4"]) as world:
         a, b, c, d, _ = world.net.addresses.values()

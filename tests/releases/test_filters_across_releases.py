@@ -14,7 +14,7 @@ from shardkv_node.engine.tables.walk import TableWalk
 from shardkv_node.engine.tools.repair import repair_store
 from shardkv_node.engine.tools.verify import verify_store
 from tests.releases.mixed_cluster import MixedCluster
-from tests.worlds.releases import FIFTH, FOURTH, SECOND, SEVENTH, SIXTH, THIRD, release
+from tests.worlds.releases import EIGHTH, FIFTH, FOURTH, SECOND, SEVENTH, SIXTH, THIRD, release
 from tests.worlds.replicated import finish
 from tests.worlds.waiting import until
 
@@ -56,7 +56,7 @@ def index_of(path):
         return walk.index
 
 
-@pytest.mark.parametrize("commit", [SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH])
+@pytest.mark.parametrize("commit", [SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH])
 def test_a_release_finds_every_row_of_a_new_table(commit, tmp_path):
     table, old = new_table(tmp_path), release(commit)
     if (old.source / "node/shardkv_node/backup/size_checks.py").exists():

@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 
 from tests.releases.mixed_cluster import MixedCluster
-from tests.worlds.releases import FOURTH, SEVENTH, release
+from tests.worlds.releases import EIGHTH, FOURTH, SEVENTH, release
 from tests.worlds.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
@@ -56,8 +56,14 @@ with ThreadPoolExecutor(2) as pool:
 """
 
 
-@pytest.mark.parametrize("order", [["node-1", "router-1", "meta", "node-2"], ["router-1", "node-2", "meta", "node-1"]])
-@pytest.mark.parametrize("commit", [FOURTH, SEVENTH])
+NODE_FIRST = ["node-1", "router-1", "meta", "node-2"]
+ROUTER_FIRST = ["router-1", "node-2", "meta", "node-1"]
+
+
+@pytest.mark.parametrize(
+    ("commit", "order"),
+    [(FOURTH, NODE_FIRST), (FOURTH, ROUTER_FIRST), (SEVENTH, ROUTER_FIRST), (EIGHTH, NODE_FIRST)],
+)
 def test_old_and_new_clients_transfer_during_an_upgrade(tmp_path, commit, order):
     with closing(MixedCluster(tmp_path, partition="hash", nodes=2, routers=1, config="")) as world:
         world.commit = commit

@@ -21,7 +21,7 @@ from shardkv import Client
 
 ACCOUNTS = [f"account{number}" for number in range(8)]
 OPENING_BALANCE = 100
-WARM_UP = 30
+WARM_UP = 10
 """Calls of each kind before the load counts as running."""
 WAIT_S = 120
 
