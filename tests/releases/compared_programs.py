@@ -353,6 +353,8 @@ class Programs:
     async def run(self, name):
         events = defaultdict(list)
         async with self.clients[0], self.clients[1], self.db.watch(prefix=WATCHED) as watch:
+            for _ in range(10):  # a client connects to the nodes in the background, so a first burst would miss them
+                await self.clients[1].get_many([f"{first}:absent" for first in "0123456789stuvwxyz"])
             result = await getattr(self, name)()
             watch.catch_up()
             while not watch.is_caught_up:
