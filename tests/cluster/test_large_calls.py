@@ -152,8 +152,9 @@ def test_peers_that_stall_do_not_stop_others(cluster):
 def test_slow_readers_get_their_replies(cluster):
     def read_slowly(_):
         with cluster.connect() as peer, peer.makefile("rb") as replies:
-            peer.sendall(frame(Read(1, 0, 0, None, PICTURES[:10])))
+            peer.sendall(frame(Read(1, 0, 0, 1000 * TIMEOUT_S, PICTURES[:10])))
             size = int.from_bytes(replies.read(HEADER_BYTES))
+            assert size > len(PICTURE), decode_reply(replies.read(size))
             started.append(peer)
             body = bytearray()
             while len(started) < CALLERS and len(body) < size / 2:

@@ -5,12 +5,13 @@ import socket
 import time
 from contextlib import ExitStack
 from itertools import count
+from math import inf
 from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
 
-from shardkv import Client
+from shardkv import Client, Limits
 from shardkv.client.blocking import tls_socket
 from shardkv.client.core import direct
 from shardkv.transport import tls_transport
@@ -86,6 +87,41 @@ async def test_a_peer_that_leaves_while_it_waits_is_forgotten(pki, monkeypatch):
     await async_until(lambda: TlsListener._work.called)
     writer.close()
     await async_until(lambda: not server.arrivals)
+    await server.drain(grace_s=0)
+
+
+@pytest.mark.parametrize("delay", ["its first turn", "a pause"])
+async def test_a_handshake_that_waits_for_the_server_outlasts_its_timeout(pki, monkeypatch, delay):
+    monkeypatch.setattr(TlsListener, "_work", Mock())
+    server = server_of(pki)
+    server.limits = Limits(hello_timeout_ms=10)
+    arrival = TlsListener(server, pki.tls())()
+    transport = Mock(is_closing=lambda: False)
+    arrival.connection_made(transport)
+    arrival.data_received(start_handshake(Tls(str(pki.ca))).output())
+    if delay == "a pause":
+        arrival.shake()
+        server.meter._pauses.append((0, inf))
+    await asyncio.sleep(0.05)  # timers run in order
+    assert not transport.abort.called
+    server.meter._pauses.clear()
+    arrival.shake()
+    await async_until(lambda: transport.abort.called)
+
+
+async def test_a_pause_of_the_server_does_not_make_a_hello_late():
+    server = Server(Echo(), me=lambda: Identity("node", "n"))
+    _, writer = await asyncio.open_connection("127.0.0.1", await server.listen("127.0.0.1", 0))
+    await async_until(lambda: server.connections)
+    [connection] = server.connections
+    connection._reject_peer = Mock()
+    now = time.monotonic()
+    server.meter._pauses.append((now - 20, now))
+    connection.sweep(connection._connected_at + 21)
+    assert not connection._reject_peer.called
+    connection.sweep(connection._connected_at + 60)
+    assert "No hello" in str(connection._reject_peer.call_args)
+    writer.close()
     await server.drain(grace_s=0)
 
 
