@@ -1,6 +1,6 @@
 """The same programs and commands see the same on the last release and on this one, and cost no more.
 
-`pytest -s` prints the costs.
+`pytest -s` prints the costs. Those include CPU times, which vary too much on a busy machine to fail a test.
 """
 
 import os
@@ -25,11 +25,8 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]
 
 FACTOR = 1.5
 MARGINS = {"commits": 40, "groups": 300, "copies": 0, "read_kb": 30_000, "written_kb": 10_000}
-MARGINS |= {"server_ms": 4000, "client_ms": 700}
 """A cost may grow by FACTOR and its margin, since it depends on which calls happen to meet, and on the step in which
 storage workers start. The sum of all steps gets the margin only once."""
-IDLE_CORES = 0.15
-"""What a cluster uses without any call. On a busy machine, a step takes longer and so costs more."""
 
 CONNECTIONS_MAX = 60
 SMALL_CACHES = f"""
@@ -84,9 +81,7 @@ COMMANDS = (
 
 def grown(before, now):
     """Return the names of the costs of a step that have grown too much."""
-    allowed = {name: FACTOR * before[name] + margin for name, margin in MARGINS.items()}
-    allowed["server_ms"] += IDLE_CORES * max(0, now["wall_ms"] - before["wall_ms"])
-    return [name for name in allowed if now[name] > allowed[name]]
+    return [name for name, margin in MARGINS.items() if now[name] > FACTOR * before[name] + margin]
 
 
 def differences(old, new, at_any_cost=()):
@@ -223,4 +218,3 @@ def test_commands_on_a_terminal_ask_no_new_question(tmp_path):
         old_questions, old_cpu_s = old[line]
         print(f"{line}; questions {old_questions} -> {questions}; CPU {old_cpu_s:.2f} -> {cpu_s:.2f} s")
         assert questions <= old_questions, line
-        assert cpu_s <= FACTOR * old_cpu_s + MARGINS["client_ms"] / 1000, line

@@ -1,7 +1,7 @@
 """Secured, replicated clusters are upgraded in place, under load.
 
 0.3.0 has transactions, watchers and `backup follow`. 0.4.0 has a table, a queue and Celery's workers.
-The last release gets both loads, and then read leases and a standby. 0.6.0 is in `test_half_upgraded.py`.
+The last release gets both loads, and then read leases and a standby.
 With UPGRADE_MB=2000, the first test upgrades that much data at the default sizes.
 """
 
@@ -25,11 +25,11 @@ from tests.releases import upgrade_load
 from tests.releases.launched_cluster import LaunchedCluster, old_cluster, scrape
 from tests.shardkv.contrib.celery_world import CeleryWorld
 from tests.worlds.ports import free_port
-from tests.worlds.releases import EIGHTH, FIFTH, FOURTH, ROOT, SIXTH, release
+from tests.worlds.releases import EIGHTH, FIFTH, FOURTH, ROOT, SEVENTH, SIXTH, release
 from tests.worlds.waiting import until
 from tests.worlds.web import total
 
-COMMITS = {"0.3.0": FOURTH, "0.4.0": FIFTH, "0.5.0": SIXTH, "0.7.0": EIGHTH}
+COMMITS = {"0.3.0": FOURTH, "0.4.0": FIFTH, "0.5.0": SIXTH, "0.6.0": SEVENTH, "0.7.0": EIGHTH}
 LAST = "0.7.0"
 MEGABYTES = int(os.environ.get("UPGRADE_MB", "0"))
 SCRIPT = """
@@ -171,7 +171,7 @@ def check_promotion(db, standby, copy):
     copy.put("moment", "promoted")
 
 
-@pytest.mark.parametrize("version", ["0.3.0", "0.5.0", LAST])
+@pytest.mark.parametrize("version", ["0.3.0", "0.5.0", "0.6.0", LAST])
 def test_nothing_is_lost_or_missed_and_moments_from_both_sides_restore(tmp_path, version):
     commit = COMMITS[version]
     web_port = free_port()
