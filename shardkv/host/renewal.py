@@ -42,7 +42,7 @@ def new_secret(machine: Machine, host: HostRecord, join_file: Path) -> list[str]
     join, own = _join_of(host, join_file), read_secrets(SECRET_FILE)
     _check_no_old_access(host)
     if len(own) == 1:  # otherwise this finishes an interrupted run
-        ids = _secret_ids(host, own[0], until=lambda ids: not new_secrets(ids))
+        ids = _secret_ids(host, own[0], until=lambda ids: all(ids.values()) and not new_secrets(ids))
         if new_secrets(ids):
             raise InvalidArgument("A change of the secret has already started.", hint=_COPY_HINT)
         if not ids or not all(ids.values()):
