@@ -152,7 +152,7 @@ def test_all_that_is_missing_is_listed_and_a_machine_can_start_over(tmp_path):
         world.run("box-1", " && ".join(re.findall("`(ch.*?)`", refusal)))
         world.run("box-1", "shardkv host check", code=1)
 
-        world.run("box-1", commands_after(GUIDE, "to start over"))
+        world.run("box-1", commands_after(GUIDE, "### Uninstall a machine"))
         assert not [*world.path("box-1", "/etc").rglob("shardkv*"), *world.path("box-1", "/var/lib").glob("shardkv")]
         assert "useradd" not in up(world, "box-1", "box-1 --peers box-1,box-2,box-3 --join other.join --dry-run")
         prepare_the_single_machine_to_grow(world)
@@ -160,6 +160,7 @@ def test_all_that_is_missing_is_listed_and_a_machine_can_start_over(tmp_path):
 
 def commands_after(guide, words):
     commands = guide.partition(words)[2].partition("```sh\n")[2].partition("```")[0]
+    assert commands, f"The guide has no commands after {words!r}."
     return f"set -e\n{commands}".replace("/usr/local/src/shardkv", str(PROJECT))
 
 
