@@ -218,5 +218,6 @@ def test_the_life_of_a_release(tmp_path):
         login = base64.b64encode(f"scraper:{add_user(world, 'scraper', 'monitor')}".encode()).decode()
         https = urllib.request.HTTPSHandler(context=ssl.create_default_context(cafile=ca_file))
         request = urllib.request.Request(f"https://{address}:7480/metrics", headers={"Authorization": f"Basic {login}"})
-        metrics = urllib.request.build_opener(urllib.request.ProxyHandler({}), https).open(request, timeout=30).read()
-        assert re.search(rb'shardkv_up\{.*"kv-node-3".*\} 1', metrics)
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), https)
+        # A process has only a second to answer, and the first scrape also opens the connections.
+        until(lambda: re.search(rb'shardkv_up\{.*"kv-node-3".*\} 1', opener.open(request, timeout=30).read()))
