@@ -47,8 +47,10 @@ def sample_at(tablet: Tablet, position: float, *, is_shared: Callable[[str], boo
         return RowSample(is_dead=not is_shared(name), read_bytes=sum(sizes))
     if rows.kind(row) == DELETE or NO_EXPIRY != expiry_ms <= tablet.clock():
         return RowSample(is_dead=True, read_bytes=sum(sizes))
+    version = rows.version(row)
+    del rows  # the lookup reads the value again, and it may be huge
     newest = tablet.view.tables.find(key)  # a sample is not worth caching
-    if newest is not None and cell_version(newest) != rows.version(row):
+    if newest is not None and cell_version(newest) != version:
         return RowSample(is_dead=True, read_bytes=sum(sizes) + len(newest))
     is_hidden = any(memtable.get(key) is not None for memtable in tablet.memtables())
     return RowSample(is_dead=False, is_hidden=is_hidden, expiry_ms=expiry_ms, read_bytes=2 * sum(sizes))

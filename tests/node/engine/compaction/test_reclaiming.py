@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Iterable
 from dataclasses import replace
+from unittest.mock import Mock, patch
 
 import pytest
 from msgspec.structs import replace as changed
@@ -137,6 +138,24 @@ def test_an_overload_postpones_that_flush_by_minutes() -> None:
     assert world.disk_bytes() > 500_000
     world.work(600, step_s=30)
     assert world.disk_bytes() < 50_000
+
+
+def test_a_small_node_takes_no_sample_beside_the_flush_of_a_huge_write(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = BusyWorld(100_000)
+    world.store.admission.lone_flush_bytes = 150_000
+    world.put(KEYS[:50])
+    world.compact()
+    monkeypatch.setattr(reclaimer, "sample_at", sample_at := Mock(wraps=reclaimer.sample_at))
+    with patch.object(world.store.jobs.runner, "submit") as submit:
+        world.put(KEYS[:1], size=200_000)
+        for _ in range(30):
+            world.passed_s += 1
+            world.store.tick()
+    assert not sample_at.called
+    world.store.jobs.runner.submit(*submit.call_args.args)
+    world.put(KEYS[:1])
+    world.work(15)
+    assert sample_at.called
 
 
 def test_a_half_of_a_split_frees_the_rows_of_the_other_once_that_has_left() -> None:
