@@ -168,7 +168,7 @@ def test_while_scripts_are_off_the_refusal_the_status_and_the_log_say_so(tmp_pat
         status = ("cluster", "status", "--data-dir", str(world.data_dir))
         assert "Lua" not in world.run(*status)
         for command in ("EVAL return 0", "SCRIPT LOAD return"):
-            assert "--lua`, or set `lua = true`" in redis(command)
+            assert "`lua = true` in [router], or with `cluster up --lua`" in redis(command)
         assert "router-1 refused 2 Lua scripts. A library may then fall back" in world.run(*status, check=True)
         assert "script_refused advice='A library may then fall back to steps that are not atomic" in world.logs()
         with Admin(world.address) as admin:
