@@ -506,6 +506,9 @@ def test_one_greedy_peer_does_not_hold_up_the_others(world: ClusterWorld, op: Op
 
     with world.client(timeout=20) as db, Stranger(world, "router-1", greet=True) as greedy:
         db.get("0-before")
+        for one in asked[:16]:  # until it knows the size of the replies, a router admits more the slower its node is
+            greedy.send(one)
+            greedy.answer()
         reading = threading.Thread(target=read_all, daemon=True)
         reading.start()
         greedy.socket.sendall(b"".join(frame(encode(one)) for one in asked))
