@@ -14,6 +14,7 @@ from tests.battery.lanes import Job
 ALLOWED_SKIPS = {
     "this kernel does not let a process change its command line": "No package can add that to a kernel.",
     "this version of redis-py decodes options twice": "The test compares with redis-py, which is wrong there.",
+    "this Python leaves generators open": "Debian 12 has one. See shardkv/transactions/stranded.py.",
     "the benchmark needs 13 GB of free disk space": "It refuses to leave less than 10 GB free, whatever its size.",
 }
 """The message of each skip that the battery may have, and why. A missing server is no reason: add it to servers.sh."""

@@ -9,8 +9,8 @@ import pytest
 
 from shardkv import AsyncClient, InvalidArgument, Table, TransactionConflict
 
-closes_generators = pytest.mark.xfail(
-    sys.version_info < (3, 11, 7) or sys.version_info[:3] == (3, 12, 0), reason="contextlib leaves them open", run=False
+closes_generators = pytest.mark.skipif(
+    sys.version_info < (3, 11, 7) or sys.version_info[:3] == (3, 12, 0), reason="this Python leaves generators open"
 )
 
 
