@@ -3,6 +3,7 @@
 from shardkv import Client, errors
 from shardkv.backup import list_backups
 from shardkv.backup.background import BackgroundCall
+from shardkv.backup.following.follow import DROP_STUCK_S
 from shardkv.wire.features import DROPS
 from tests.simulation.stage import Stage, put
 from tests.simulation.story import FOREVER_S, Story, expect
@@ -207,6 +208,36 @@ def follow_awaits_the_end_of_a_drop():
     _finish(story, job)
     backups = len(list_backups(FOLLOWED))
     expect(backups == 1, f"There are {backups} backups after one drop.")
+    return story
+
+
+def follow_awaits_a_drop_that_waits_briefly():
+    story = Story(Shape(nodes=1, replicas=1, shards=12, sync_s=0.02), changes_per_node=1)
+    story.clients.stop()
+    job = story.admin.drop_range("default", prefix=b"gone")
+    story.wait(lambda: 1 not in story.cluster.topology.shards)
+    story.faults.kill("node-1", FOREVER_S)
+    story.wait(lambda: story.cluster.topology.jobs[job.id].problem)
+    running = BackgroundCall(lambda: story.operations.following.run(15, every=0.2))
+    run(0.5)
+    story.faults.heal()
+    running.result()
+    _finish(story, job)
+    backups = len(list_backups(FOLLOWED))
+    expect(backups == 1, f"There are {backups} backups after one drop.")
+    return story
+
+
+def follow_does_not_await_a_drop_that_is_stuck():
+    story = Story(Shape(nodes=3, replicas=3, shards=2))
+    story.clients.stop()
+    story.faults.kill("node-3", FOREVER_S)
+    run(7)
+    job = story.admin.drop_range("default", prefix=b"gone")
+    story.operations.following.run(DROP_STUCK_S + 4)
+    expect("--force" in story.admin.job(job.id).problem, "The drop is not stuck.")
+    expect(story.operations.following.moments, "A stuck drop leaves the keyspace unprotected.")
+    story.admin.cancel_job(job.id)
     return story
 
 
