@@ -50,6 +50,7 @@ nodes:
 routers:
   count: 2
   serviceType: ClusterIP
+  # Many large calls at once take more than the request. With `limits: {memory: 256Mi}`, they wait for room instead.
   resources:
     requests: {cpu: 250m, memory: 256Mi}
 

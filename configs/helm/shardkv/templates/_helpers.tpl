@@ -87,9 +87,6 @@ env:
   - {name: SHARDKV_MACHINE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
   # Kubernetes 1.35 copies this label from the machine to the pod. Without it, the variable is empty.
   - {name: SHARDKV_ZONE, valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}}
-  {{- if eq (last .) 7400 }}
-  - {name: SHARDKV_ROUTER_MEMORY_BYTES, valueFrom: {resourceFieldRef: {resource: requests.memory}}}
-  {{- end }}
   {{- if ge (last .) 7402 }}
   # Not an option, which an older image would refuse. Without a request it is 0, which means no limit.
   - {name: SHARDKV_NODE_MEMORY_BYTES, valueFrom: {resourceFieldRef: {resource: requests.memory}}}
