@@ -141,7 +141,7 @@ def follower_is_backed_up_under_writes():
     backup = story.admin.create_backup(LOCATION)
     writing.result()
     assert at_cut[0] and backup.copied_bytes < ROWS * VALUE_BYTES / 10
-    expect(int(_restored(story, backup)[b"counter"]) >= at_cut[0], "The backup lacks a write.")
+    expect(int(_restored(story, backup).get(b"counter", 0)) >= at_cut[0], "The backup lacks a write.")
     return story
 
 
