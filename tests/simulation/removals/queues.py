@@ -30,7 +30,7 @@ QUEUE_REMOVALS = {
         "both taken and cancelled",
         (Mover._write_of, "conditions += zip(old_keys, choice.versions, strict=True)", ""),
     ),
-    "M2": (RIVALS, "not handed out", (Mover._write_of, "in choice.skipped", "in ()")),
+    "M2": ("take_comes_behind_one_that_fails", "not handed out", (Mover._write_of, "in choice.skipped", "in ()")),
     "M3": (RIVALS, "not handed out", (Mover._write_of, "write.is_whole = True", "pass")),
     "M3/id": (RIVALS, "missed the only job", (Mover._write_of, "write.token = frame.sessions, frame.numbers", "pass")),
     "M4": (SPANNING, "Jobs are stuck", (Mover.handle, "self._require_one_shard(move, shard_of(route))", "pass")),

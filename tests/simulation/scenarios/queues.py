@@ -3,7 +3,8 @@
 from functools import partial
 from types import SimpleNamespace
 
-from shardkv import Client
+from shardkv import Client, LeaseLost
+from shardkv.backup.background import BackgroundCall
 from tests.simulation.story import Story, expect
 from tests.simulation.workloads.load import Load
 from tests.simulation.workloads.operations import attempt
@@ -38,6 +39,26 @@ def rivals_take_jobs_while_replies_are_lost():
     network.lost_replies.clear()
     is_over = True
     story.wait(task.done)
+    return story
+
+
+def take_comes_behind_one_that_fails():
+    """Both wait for the disk, so the failing one has chosen the only job when the other one looks."""
+    story = Story(Shape(nodes=1, replicas=1, shards=1, sync_s=0.05))
+    story.clients.stop()
+    db = Client(ROUTERS)
+    queue = db.queue("jobs")
+    for _ in range(3):
+        queue.put_many(["lost", "ready"])
+        lost = queue.take()
+        queue.cancel(lost.id, running=True)
+        writing = BackgroundCall(partial(db.put, "filler", ""))
+        scheduler.run(0.005)
+        failing = BackgroundCall(partial(attempt, partial(queue.take_many, 1, finish=[lost])))
+        scheduler.run(0.005)
+        expect(queue.take() is not None, "The only job was not handed out.")
+        expect(isinstance(failing.result(), LeaseLost), "A cancelled job was finished.")
+        writing.result()
     return story
 
 

@@ -139,7 +139,7 @@ def old_primary_ignores_a_stall():
     shipping = s.cluster.machines[s.node_of(s.a)].process._replication.core.primary.shipping
     shipping._note_stalled = lambda peer, shards: None
     stall = _Stall(s, [_followers(s)[0]])
-    run(7)
+    run(12)
     expect(STALL_TABLES < stall.tables_max < 3 * STALL_TABLES, f"The tables of a follower pile up: {stall.tables_max}")
     return stall.end()
 

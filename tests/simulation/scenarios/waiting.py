@@ -78,7 +78,7 @@ def threads_outnumber_the_connections_on_a_hot_key():
 
 def reservations_outnumber_the_request_slots():
     cluster.DEFAULT_LIMITS = FEW_SLOTS
-    return _threads_book_a_hot_key(32, connections_max=1)
+    return _threads_book_a_hot_key(56, connections_max=1)
 
 
 def busy_client_lets_a_reservation_run_out():
