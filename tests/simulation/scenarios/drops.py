@@ -234,7 +234,7 @@ def follow_does_not_await_a_drop_that_is_stuck():
     story.faults.kill("node-3", FOREVER_S)
     run(7)
     job = story.admin.drop_range("default", prefix=b"gone")
-    story.operations.following.run(DROP_STUCK_S + 4)
+    story.operations.following.run(DROP_STUCK_S + 4, every=60)
     expect("--force" in story.admin.job(job.id).problem, "The drop is not stuck.")
     expect(story.operations.following.moments, "A stuck drop leaves the keyspace unprotected.")
     story.admin.cancel_job(job.id)
