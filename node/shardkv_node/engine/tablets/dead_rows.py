@@ -30,15 +30,20 @@ class RowSample(NamedTuple):
     read_bytes: int = 0
 
 
-def sample_at(tablet: Tablet, position: float, *, is_shared: Callable[[str], bool]) -> RowSample:
+class BlockTooLarge(Exception):
+    """The block of a sample was not read."""
+
+
+def sample_at(tablet: Tablet, position: float, *, is_shared: Callable[[str], bool], bytes_max: float) -> RowSample:
     """Return the row at this share of the tablet's files, from 0 to below 1. Reads one block, and looks up one key.
 
-    `is_shared`: whether something else uses the file with this name. Requires: there are tables. Raises `StorageError`.
+    `is_shared`: whether something else uses the file with this name. Requires: there are tables.
+    Raises `StorageError`, and `BlockTooLarge` if the block probably has more than `bytes_max` once it is unpacked.
     """
     tables = list(tablet.tables())
     number, position = _choose([table.meta.size for table in tables], position)
     table = tables[number]
-    rows, position = _block_at(table.table if isinstance(table, ClippedTable) else table, position)
+    rows, position = _block_at(table.table if isinstance(table, ClippedTable) else table, position, bytes_max)
     sizes = [len(key) + len(value) for key, value in zip(rows.keys, rows.values, strict=True)]
     row, _ = _choose(sizes, position)
     key, expiry_ms, name = rows.keys[row], rows.expiry(row), table.meta.file_name
@@ -56,12 +61,15 @@ def sample_at(tablet: Tablet, position: float, *, is_shared: Callable[[str], boo
     return RowSample(is_dead=False, is_hidden=is_hidden, expiry_ms=expiry_ms, read_bytes=2 * sum(sizes))
 
 
-def _block_at(table: SSTable, position: float) -> tuple[Columns, float]:
+def _block_at(table: SSTable, position: float, bytes_max: float) -> tuple[Columns, float]:
     """Return the rows of the block at this share of the table, and the position within them."""
     partitions = list(table.points())
     number, position = _choose([size for _, size in partitions], position)
     blocks = list(table.block_points(number))
     block, position = _choose([size for _, size in blocks], position)
+    expansion = table.meta.raw_bytes / table.meta.size
+    if blocks[block][1] * expansion > bytes_max:
+        raise BlockTooLarge
     before = blocks[:block] or partitions[:number]
     start, stop = before[-1][0] + b"\0" if before else b"", blocks[block][0] + b"\0"
     return concat(list(table.chunks(start, stop))), position

@@ -16,6 +16,7 @@ from shardkv_node.engine.compaction.picker import pick_expired
 from shardkv_node.engine.files import filenames
 from shardkv_node.engine.rows.columns import PUT, PUT_EXPIRING
 from shardkv_node.engine.tables.meta import TableMeta
+from shardkv_node.engine.tablets import dead_rows
 from shardkv_node.engine.writes.write_request import WriteRequest
 from tests.node.engine.compaction.world import NOW_MS, OPTIONS, World
 from tests.node.engine.store_driver import STORE, commit, commit_write, scan
@@ -140,22 +141,25 @@ def test_an_overload_postpones_that_flush_by_minutes() -> None:
     assert world.disk_bytes() < 50_000
 
 
-def test_a_small_node_takes_no_sample_beside_the_flush_of_a_huge_write(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = BusyWorld(100_000)
+def test_a_small_node_samples_no_huge_row_beside_a_job(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = BusyWorld()
     world.store.admission.lone_flush_bytes = 150_000
-    world.put(KEYS[:50])
+    world.put(KEYS[:1], size=200_000)
     world.compact()
-    monkeypatch.setattr(reclaimer, "sample_at", sample_at := Mock(wraps=reclaimer.sample_at))
+    world.put(KEYS[:1], size=200_000)
+    world.store.freezer.flush()
+    monkeypatch.setattr(dead_rows, "concat", read_block := Mock(wraps=dead_rows.concat))
+    monkeypatch.setattr(reclaimer, "pick_expired", visit := Mock(wraps=pick_expired))
     with patch.object(world.store.jobs.runner, "submit") as submit:
-        world.put(KEYS[:1], size=200_000)
-        for _ in range(30):
-            world.passed_s += 1
-            world.store.tick()
-    assert not sample_at.called
+        world.work(1)
+        world.store.freezer.flush_soon()
+        world.work(20)
+        visit.reset_mock()
+        world.work(reclaimer.JOB_WAITS_MAX)
+    assert visit.called and not read_block.called
     world.store.jobs.runner.submit(*submit.call_args.args)
-    world.put(KEYS[:1])
     world.work(15)
-    assert sample_at.called
+    assert read_block.called
 
 
 def test_a_half_of_a_split_frees_the_rows_of_the_other_once_that_has_left() -> None:
