@@ -43,6 +43,11 @@ LAG_REMOVALS = {
         "The last node to catch up",
         (Replication.run, "max(faded_s, ", "max(0, "),
     ),
+    "S17/lanes": (
+        "pause_of_a_primary_hides_a_slow_link_only_briefly",
+        "A put waits",
+        (LinkWatch.tick, "node.present_slack_s", "node.slack_s"),
+    ),
     "S12/handovers": ("link_breaks_one_way", BROKEN, _returns(link_handovers.giving_way, "set()")),
     "S12/no-peers": ("link_breaks_between_nodes_that_share_no_shard", BROKEN, _returns(Peers.unreachable, {})),
     "S12/witness": (

@@ -99,6 +99,18 @@ def other_shards_keep_their_pace_beside_a_slow_link():
     return s.end()
 
 
+def pause_of_a_primary_hides_a_slow_link_only_briefly():
+    s = _Links()
+    s.slow_down([SLOW])
+    for _ in range(10):
+        s.story.faults.pause(s.primary, 0.1)
+        run(0.105)
+    run(4)
+    median_s = s.measure(lambda db, key: db.put(key, ""), direct=True)
+    expect(median_s < 0.05, f"A put waits {median_s:.2f} s for a follower that it does not need.")
+    return s.end()
+
+
 def follower_freezes_during_a_shared_group():
     s = _Links()
     sender = Sender(s.primary)

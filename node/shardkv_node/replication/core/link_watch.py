@@ -41,7 +41,7 @@ class LinkWatch:
         heartbeats = self._measured(lambda peer: peer.heartbeats_s)
         batches = self._measured(lambda peer: peer.batches_s)
         fastest_s = min(map(min, heartbeats.values()), default=0.0)
-        node.lag_s = max(LAG_S, SLOW_FACTOR * max(_usual_s(heartbeats), _usual_s(batches))) + node.slack_s
+        node.lag_s = max(LAG_S, SLOW_FACTOR * max(_usual_s(heartbeats), _usual_s(batches))) + node.present_slack_s
         slow_link_s = max(SLOW_LINK_S, SLOW_FACTOR * fastest_s) + node.slack_s
         for peer in node.peers.values():
             link_s, batch_s = min(heartbeats.get(peer, [0.0])), min(batches.get(peer, [0.0]))
