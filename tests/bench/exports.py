@@ -8,7 +8,9 @@ import json
 import random
 import tempfile
 import time
+from itertools import count
 from pathlib import Path
+from statistics import median
 
 import psutil
 
@@ -26,7 +28,7 @@ MEGABYTES = 50
 ROW_BYTES = 100
 NODES = (3, 12)
 BATCH_ROWS = 5000
-IDLE_S = 5
+IDLE_S = 2
 
 
 def load(db, wanted_bytes, row_bytes):
@@ -57,7 +59,7 @@ def cpu_of(world, work, *arguments):
     return [after - first for after, first in zip(clocks(), before, strict=True)]
 
 
-def measure(folder, nodes, wanted_bytes):
+def measure(effort, folder, nodes, wanted_bytes):
     rows = []
     with cluster_world(folder, "--nodes", str(nodes), "--shards", "24") as world:
         with world.client(timeout=120) as db, Admin(world.address, timeout=120) as admin:
@@ -65,11 +67,15 @@ def measure(folder, nodes, wanted_bytes):
             admin.compact()
         export = ["export", "--snapshot", "--router", world.address, "--timeout", "120"]
         assert not command([*export, "--format", "parquet", "--prefix", "event:000000", str(folder / "warm")])
-        idle_s, *idle = cpu_of(world, time.sleep, IDLE_S)
-        for name, words in WAYS.items():
-            wall_s, *used = cpu_of(world, command, [*export, *words, str(folder / name)])
-            costs = [(busy - rest * wall_s / idle_s) / gigabytes for busy, rest in zip(used, idle, strict=True)]
-            rows.append([f"{name}, {nodes} nodes", *(f"{max(0, cost):.0f}" for cost in costs)])
+        numbers = count()
+
+        def turn(words):
+            idle_s, *idle = cpu_of(world, time.sleep, IDLE_S)
+            wall_s, *used = cpu_of(world, command, [*export, *words, str(folder / f"export-{next(numbers)}")])
+            return [(busy - rest * wall_s / idle_s) / gigabytes for busy, rest in zip(used, idle, strict=True)]
+
+        for name, turns in zip(WAYS, effort.turns(turn, [*WAYS.values()]), strict=True):
+            rows.append([f"{name}, {nodes} nodes", *(str(round(median(costs))) for costs in zip(*turns, strict=True))])
     return rows
 
 
@@ -77,7 +83,7 @@ def formats(effort):
     wanted_bytes, rows = effort.scaled(MEGABYTES * 10**6), []
     for nodes in NODES:
         with tempfile.TemporaryDirectory() as temporary:
-            rows.extend(measure(Path(temporary), nodes, wanted_bytes))
+            rows.extend(measure(effort, Path(temporary), nodes, wanted_bytes))
     yield f"""CPU seconds per GB for one `export --snapshot` of {wanted_bytes / 1e6:g} MB,
         without start-up and idle time. The rows have {ROW_BYTES} bytes and five fields, in one copy."""
     yield table(["format", "command", "router", "nodes"], rows)

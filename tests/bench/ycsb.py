@@ -121,7 +121,7 @@ def compare(
                 rows["E: the same in a range keyspace"] = figures[len(sides) :] + row[-len(peers) :]
     unit, rows = "operations per second of server CPU time", dict(sorted(rows.items()))
     yield lease_comparison(unit, *peers, rows) if with_leases else comparison(unit, [*peers], rows)
-    yield f"During A to D and F, shardkv ran {jobs['flushes']:,} flushes and {jobs['compactions']:,} compactions."
+    yield f"In all turns but E, shardkv ran {jobs['flushes']:,} flushes and {jobs['compactions']:,} compactions."
 
 
 def one_copy(effort: Effort) -> Iterator[str]:
