@@ -184,7 +184,7 @@ class _ReadOptions(dict):
 
 
 def _variables():
-    for file in (CHECKOUT / "shardkv").rglob("*.py"):
+    for file in (*(CHECKOUT / "shardkv").rglob("*.py"), *(CHECKOUT / "router").rglob("*.py")):
         names = re.findall(r'"((?:SHARDKV|AWS)_[A-Z0-9_]+)"', file.read_text())
         yield from (f"variable {name}" for name in names if name not in INTERNAL_VARIABLES)
 
