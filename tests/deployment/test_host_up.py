@@ -32,7 +32,7 @@ def test_no_write_is_lost_while_machines_are_replaced_and_added(tmp_path):
             assert "All checks have passed" in world.run("box-1", "shardkv host check").stdout
             world.run("box-1", "echo 'requried = true' >>/etc/shardkv/shardkv.toml")
             for command in ("check", "restart", "upgrade click"):
-                assert "requried" in world.run("box-1", f"shardkv host {command}", code=2).stdout
+                assert "requried" in world.run("box-1", f"PIP_NO_INDEX=1 shardkv host {command}", code=2).stdout
             assert world.run("box-1", PIDS).stdout == before
             world.run("box-1", "sed -i /requried/d /etc/shardkv/shardkv.toml && systemctl stop shardkv-node")
             world.run("box-1", "shardkv host restart")
