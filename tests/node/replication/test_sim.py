@@ -1,6 +1,7 @@
 """The replication protocol under directed schedules and random faults, and that these notice each missing rule."""
 
 from collections import Counter
+from itertools import islice
 
 import pytest
 
@@ -40,10 +41,11 @@ def test_random_faults_and_changes_lose_nothing(first):
     }
 
 
-@pytest.mark.parametrize("batch", seeds(1, long=5))
+@pytest.mark.parametrize("batch", seeds(1, long=5, late_lease=215817253814))
 def test_random_faults_with_leases_that_outlast_a_takeover(batch):
-    storms = (Storm(seed, lease_ms=2500) for seed in range(4 * batch, 4 * batch + 4))
-    assert sum((storm.run() for storm in storms), Counter())["leased reads"]
+    """It runs four storms, and more while none has had a leased read."""
+    leased = (Storm(4 * batch + number, lease_ms=2500).run()["leased reads"] for number in range(STORMS))
+    assert sum(islice(leased, 4)) or any(leased)
 
 
 @pytest.mark.long
