@@ -32,6 +32,7 @@ from shardkv_node.sizes.evictor import Evictor, Turn
 from shardkv_node.sizes.recency import Reads
 from shardkv_node.sizes.shard import Row, ShardSize
 from shardkv_node.transactions.peers import Answer, Peers
+from shardkv_node.writes.claims.table import LockWait
 from shardkv_node.writes.queued_write import QueuedWrite
 
 log = logging.getLogger(__name__)
@@ -43,6 +44,8 @@ CLOSED_INTERVAL_S = 0.02
 """Time between exchanges while writes wait."""
 PATIENCE_S = 0.25
 """How long an exchange waits for a node. Later ones do not wait for it until it has answered in time."""
+COMMITS_WAIT_S = 0.1
+"""How long an exchange waits for the transactions in progress on a node. It must stay well below PATIENCE_S."""
 CALL_TIMEOUT_S = 10.0
 UNSURE_S = 0.5
 """How long a keyspace that refuses lets writes wait for the count of a shard. That is enough for all but large ones."""
@@ -252,12 +255,25 @@ class KeyspaceSize:
         self._owed_bytes = sum(use.owed_bytes for use in uses)
         return uses
 
-    def answer(self, sender: str, request: ExchangeSizes) -> ExchangedSizes:
+    def answer(self, sender: str, request: ExchangeSizes, reply: Callable[[ExchangedSizes], None]) -> None:
         self._hear(sender, request.uses)
         if request.size_changes == self.document.size_changes:
             self._take_orders(request.orders)
         self.add_up()
-        return ExchangedSizes(self._own_uses())
+        if commits := self._commits_in_progress():
+            asyncio.gather(*commits).add_done_callback(lambda _: reply(ExchangedSizes(self._own_uses())))
+        else:
+            reply(ExchangedSizes(self._own_uses()))
+
+    def _commits_in_progress(self) -> list[asyncio.Future[None]]:
+        """Z9: a transaction is acknowledged before all of its parts are applied, and those may make room."""
+        if self.admission.limit.evicts:
+            return []
+        claims = self._tools.context.committer.claims
+        tablets = [shard.size.period.tablet for shard in self.shards.values()]
+        locks = [lock for tablet in tablets if tablet in claims.queues for lock in claims.queues[tablet].locks()]
+        wait = LockWait(claims, COMMITS_WAIT_S)
+        return [wait.for_lock(lock) for lock in locks if lock.exclusive and not lock.is_in_doubt]
 
     def _hear(self, sender: str, uses: Iterable[ShardUse]) -> None:
         """Note the sizes of the shards whose primary is the sender. A deposed one may not know of that yet."""
@@ -290,7 +306,9 @@ class KeyspaceSize:
             is_due = is_closed or self._is_due.is_set()
             self._is_due.clear()
             self.admission.begin_exchange()
+            commits = self._commits_in_progress() if self.admission.has_waiters else []
             await self._exchange(with_all=is_due)
+            await asyncio.gather(*commits)
             self._decide()
             await asyncio.sleep(PAUSE_S)
 

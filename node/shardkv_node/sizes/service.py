@@ -10,7 +10,7 @@ import asyncio
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
-from functools import cache
+from functools import cache, partial
 from itertools import repeat
 
 from shardkv.errors import mark_final
@@ -244,7 +244,10 @@ class SizeService:
         """Answer EXCHANGE_SIZES."""
         sender, request = peer_name(connection), ExchangeSizes.decode(call.payload)
         keyspace = self._keyspaces.get(request.keyspace)
-        connection.reply(call.id, ExchangedSizes([]) if keyspace is None else keyspace.answer(sender, request))
+        if keyspace is None:
+            connection.reply(call.id, ExchangedSizes([]))
+        else:
+            keyspace.answer(sender, request, partial(connection.reply, call.id))
 
     def live_bytes(self, tablet: int) -> int | None:
         """Return the size of a served shard. None: its keyspace has no limit, or it is not counted yet."""

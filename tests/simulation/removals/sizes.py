@@ -15,6 +15,7 @@ from tests.simulation.checks.invariants import FINDING
 EVICTED = "Keys were evicted"
 FAILOVER = "primary_of_a_full_keyspace_fails"
 FULL = "writes_meet_a_full_keyspace"
+PARTS = "room_is_made_by_a_transaction"
 ROOM = "room_is_made_on_another_node"
 
 SIZE_REMOVALS = {
@@ -87,6 +88,8 @@ SIZE_REMOVALS = {
         (Writing.submit, "not (frame.again and self._committer.sized)", "True"),
     ),
     "Z9/write": (ROOM, "there is room", (SizeService._admit_one, "item.has_fresh_sizes or", "True or")),
+    "Z9/own-parts": (PARTS, "there is room", (KeyspaceSize._keep_exchanging, "gather(*commits)", "gather()")),
+    "Z9/other-parts": (PARTS, "there is room", (KeyspaceSize.answer, "self._commits_in_progress()", "[]")),
     "Z9/commit": (ROOM, "there is room", (SizeService.wait_for_room, " or keyspace.admission.may_refuse(size)", "")),
     "sizes/count": (
         "cache_stays_full_through_changes_and_faults",

@@ -1,5 +1,7 @@
 """Keyspaces with a maximum size. The rules are in the node's `sizes` package."""
 
+from functools import partial
+
 from shardkv import Client, errors
 from shardkv.wire.checks import DELETE, PUT
 from shardkv.wire.frames import Write
@@ -7,7 +9,7 @@ from tests.simulation.stage import Sender, Stage, put
 from tests.simulation.story import Story, expect
 from tests.simulation.workloads.operations import LOCATION, attempt
 from tests.simulation.workloads.sizes import MAX_BYTES, NAME, FullKeyspace
-from tests.simulation.world import scheduler
+from tests.simulation.world import network, scheduler
 from tests.simulation.world.cluster import ROUTERS, Shape
 from tests.simulation.world.scheduler import rng
 
@@ -199,6 +201,27 @@ def writes_meet_a_full_keyspace():
     expect(s.db.commit({a: (DELETE, b"", 0), b: (DELETE, b"", 0)}).succeeds, "A delete is refused.")
     s.admin.set_size("default", 0)
     return s.end()
+
+
+def room_is_made_by_a_transaction():
+    """Its part in the shard of `b` is applied only after the answer."""
+    s = Stage()
+    s.admin.set_size("default", 20_000)
+    scheduler.run(1.5)
+    for key in (s.a, s.b + b"other", s.c):
+        s.db.put(s.b, bytes(15_000))
+        scheduler.run(1.5)
+        s.faults.ambush(["home.committed"], partial(_delay_next_messages, s.node_of(s.b)))
+        assert s.db.commit({s.a: put(b""), s.b: put(b"")}, home=s.a).succeeds
+        expect(s.db.write(key, bytes(9000)).succeeds, "A write is refused although there is room.")
+        s.db.put(key, b"")
+    s.admin.set_size("default", 0)
+    return s.end()
+
+
+def _delay_next_messages(receiver, sender):
+    network.delays_s[sender, receiver] = 0.03
+    scheduler.after(0.001, network.delays_s.clear)
 
 
 def room_is_made_on_another_node():
