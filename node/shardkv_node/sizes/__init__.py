@@ -22,6 +22,7 @@ docs/guarantees.md says how far a keyspace can exceed its maximum. Further detai
   - A write that deletes one key and puts a larger one can use a reserve within the margin; with a small maximum, it is
     16 KiB for each node. Once dead letters have used it up, further ones lose the text of their error, and the jobs of
     dead workers return only when there is room.
+  - The shards of a transaction apply it one by one. If that exceeds the maximum for a moment, keys may be evicted.
   - After eviction is turned off, only a delete that was already on its way to the disk can still take effect.
 
 The rules, each with what happens without it:

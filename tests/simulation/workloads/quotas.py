@@ -41,6 +41,8 @@ class Quota(OperatingSolo):
         """As reported together with the right size."""
         self._has_overflowed = False
         """Whether it was above the maximum while it evicted, since the model has last seen all rows."""
+        self._freed_bytes = 0
+        """By the transactions since then. Each shard frees its part in its own time."""
 
     def calls(self):
         return [*[self._write] * 8, self._fill, self._fill, self._delete, self._let_expire, self._resize, self._recount]
@@ -57,7 +59,7 @@ class Quota(OperatingSolo):
         for key in (*rows, *deleted):
             self._rows.pop(key, None)
         self._rows |= rows
-        self._has_overflowed |= self._evicts and self._size > self._max_bytes
+        self._has_overflowed |= self._evicts and self._size + self._freed_bytes > self._max_bytes
 
     def _write(self, rows=None):
         """Make one atomic write, which grows or shrinks the keyspace."""
@@ -83,6 +85,9 @@ class Quota(OperatingSolo):
             most = self._max_bytes if is_exact else (1 + MARGIN) * self._max_bytes + growth
             most += RESERVE_BYTES * len(self.cluster.nodes) * bool(deleted)
             require(after <= most, f"A write takes the keyspace to {after} of {self._max_bytes} bytes.")
+        if len(rows) + len(deleted) > 1:
+            self._freed_bytes += sum(max(0, len(self._rows[key]) - len(rows.get(key, b""))) for key in old)
+            self._freed_bytes += sum(map(len, deleted))
         self._apply(rows, deleted)
         return True
 
@@ -165,6 +170,7 @@ class Quota(OperatingSolo):
             self._wait_until_counted(started_at)
         time.sleep(SETTLE_S)
         found = dict(self.db.scan())
+        self._freed_bytes = 0
         require(found.items() <= self._rows.items(), "The keyspace has a row that was refused, deleted or replaced.")
         is_calm = self.cluster.progress.is_calm(scheduler.START_S)
         if not self._has_overflowed:
