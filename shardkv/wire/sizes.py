@@ -38,6 +38,8 @@ class ExchangeSizes(Message):
     """That of the keyspace's document. Orders count only under the same setting."""
     uses: Annotated[list[ShardUse], Bounded]
     orders: Annotated[list[EvictionOrder], Bounded]
+    has_waiters: bool = False
+    """Whether a write may be refused on this answer. It then waits for the parts of transactions (Z9)."""
 
 
 class ExchangedSizes(Message):

@@ -260,7 +260,7 @@ class KeyspaceSize:
         if request.size_changes == self.document.size_changes:
             self._take_orders(request.orders)
         self.add_up()
-        if commits := self._commits_in_progress():
+        if request.has_waiters and (commits := self._commits_in_progress()):
             asyncio.gather(*commits).add_done_callback(lambda _: reply(ExchangedSizes(self._own_uses())))
         else:
             reply(ExchangedSizes(self._own_uses()))
@@ -273,7 +273,7 @@ class KeyspaceSize:
         tablets = [shard.size.period.tablet for shard in self.shards.values()]
         locks = [lock for tablet in tablets if tablet in claims.queues for lock in claims.queues[tablet].locks()]
         wait = LockWait(claims, COMMITS_WAIT_S)
-        return [wait.for_lock(lock) for lock in locks if lock.exclusive and not lock.is_in_doubt]
+        return [wait.for_lock(lock) for lock in locks if lock.is_stored and lock.exclusive and not lock.is_in_doubt]
 
     def _hear(self, sender: str, uses: Iterable[ShardUse]) -> None:
         """Note the sizes of the shards whose primary is the sender. A deposed one may not know of that yet."""
@@ -322,6 +322,7 @@ class KeyspaceSize:
         if not called:
             return
         request = ExchangeSizes(self.document.name, self.document.size_changes, self._own_uses(), [])
+        request.has_waiters = self.admission.has_waiters
         self._call(called, request)
         if awaited := [call for node, call in self._calls.items() if node not in self._silent]:
             await asyncio.wait(awaited, timeout=PATIENCE_S)
