@@ -1,5 +1,8 @@
 """Moves of an only copy that must end in a certain way. `interruptions` has every step under every fault."""
 
+from contextlib import suppress
+
+from shardkv.errors import DeadlineExceeded, OutcomeUnknown
 from shardkv.wire.frames import Call
 from shardkv.wire.messages import NOTHING, Op
 from tests.simulation.interruptions import Interruption
@@ -31,7 +34,9 @@ def fence_is_lifted_when_the_target_stands_still():
 def _metadata_is_away(step):
     """Nobody decides anything meanwhile."""
     case, source, target = _move()
-    job = case.run_until(step, lambda node: case.faults.cut_links([("meta", None), (None, "meta")], FOREVER_S))
+    with suppress(DeadlineExceeded, OutcomeUnknown):  # the move may reach the step before the operator has its answer
+        case.run_until(step, lambda node: case.faults.cut_links([("meta", None), (None, "meta")], FOREVER_S))
+    job = case.cluster.topology.jobs[max(case.cluster.topology.jobs)]
     scheduler.run(3)
     owners = [node for node in (source, target) if case.shard.id in _status_of(node)["shards"]]
     expect(len(owners) <= 1, "Both nodes serve the shard.")
