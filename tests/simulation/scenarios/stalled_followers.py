@@ -72,6 +72,8 @@ class _Stall:
                 expect(error is None, f"A stalled follower stops the writes of another shard: {error!r}")
                 expect(attempt(db.get, s.a) is None, "A stalled follower stops the reads of its shard.")
                 run(0.25)
+        # The last flush may have ended after the last write.
+        self.tables_max = max(self.tables_max, *(self._store(name).catalog.most_level0_tables for name in self._names))
         expect(self.tables_max >= STALL_TABLES, f"The scenario has no stall: {self.tables_max} tables.")
 
     @property
