@@ -141,6 +141,24 @@ def test_an_overload_postpones_that_flush_by_minutes() -> None:
     assert world.disk_bytes() < 50_000
 
 
+def test_a_small_node_takes_no_sample_beside_the_flush_of_a_huge_write(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = BusyWorld(100_000)
+    world.store.admission.lone_flush_bytes = 150_000
+    world.put(KEYS[:50])
+    world.compact()
+    monkeypatch.setattr(dead_rows, "concat", read_block := Mock(wraps=dead_rows.concat))
+    with patch.object(world.store.jobs.runner, "submit") as submit:
+        world.put(KEYS[:1], size=200_000)
+        for _ in range(30):
+            world.passed_s += 1
+            world.store.tick()
+    assert not read_block.called
+    world.store.jobs.runner.submit(*submit.call_args.args)
+    world.put(KEYS[:1])
+    world.work(15)
+    assert read_block.called
+
+
 def test_a_small_node_samples_no_huge_row_beside_a_job(monkeypatch: pytest.MonkeyPatch) -> None:
     world = BusyWorld()
     world.store.admission.lone_flush_bytes = 150_000
