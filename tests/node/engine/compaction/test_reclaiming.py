@@ -180,6 +180,30 @@ def test_a_small_node_samples_no_huge_row_beside_a_job(monkeypatch: pytest.Monke
     assert read_block.called
 
 
+def test_a_tablet_that_uses_up_the_waits_for_jobs_starves_no_later_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = BusyWorld()
+    unlucky, later = world.tablet, world.store.tablets.create(b"later")
+    for world.tablet in unlucky, later:
+        world.put(KEYS)
+        world.compact()
+    for world.tablet in unlucky, later:
+        world.delete(KEYS)
+    world.store.freezer.flush()
+    seconds_with_a_job = set()
+
+    def sample_at(tablet, *arguments, **options):
+        if tablet.number == unlucky:
+            seconds_with_a_job.add(world.passed_s)
+        if world.passed_s in seconds_with_a_job:
+            raise dead_rows.BlockTooLarge
+        return dead_rows.sample_at(tablet, *arguments, **options)
+
+    monkeypatch.setattr(reclaimer, "sample_at", sample_at)
+    world.work(120)
+    assert world.table_bytes(unlucky)
+    assert not world.table_bytes(later)
+
+
 def test_a_half_of_a_split_frees_the_rows_of_the_other_once_that_has_left() -> None:
     world = BusyWorld()
     world.put(KEYS)
