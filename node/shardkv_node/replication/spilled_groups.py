@@ -1,6 +1,7 @@
 """`SpilledGroups`: keeps the large groups of other primaries out of the memory of a follower, until it applies them.
 
 Letting primaries wait for room instead could deadlock: a group is applied only once all of its followers have it.
+A primary does the same with a group of its own that is overdue.
 
 Invariant: while the disk has room, the memory for large groups does not grow with the number of primaries.
 """
@@ -8,6 +9,7 @@ Invariant: while the disk has room, the memory for large groups does not grow wi
 from __future__ import annotations
 
 from contextlib import suppress
+from copy import copy
 
 from shardkv.errors import InvalidArgument
 from shardkv.limits import MIB
@@ -30,9 +32,17 @@ class SpilledGroups:
 
     def spill_for(self, size: int, primaries: int) -> SpillFile | None:
         """Return a spill for a request that starts to arrive, if it exceeds the share of its primary."""
-        if size <= KEPT_BYTES_MAX or size * max(1, primaries) <= followed_bytes(self.memory_bytes):
-            return None
-        return self._space.create(size, may_use_reserve=True)
+        return None if self._fit(size, primaries) else self._space.create(size, may_use_reserve=True)
+
+    def spill_if_large(self, group: Group, count: int) -> Group:
+        """Return the group with its rows in a file, if `count` such groups exceed the memory for them."""
+        if isinstance(group.rows, bytes) and not self._fit(len(group.rows), count):
+            group = copy(group)
+            self._spill(group)
+        return group
+
+    def _fit(self, size: int, count: int) -> bool:
+        return size <= KEPT_BYTES_MAX or size * max(1, count) <= followed_bytes(self.memory_bytes)
 
     def decode(self, first: bytes, middle: SpillFile, last: bytes) -> Replicate:
         """Decode a request from its pieces. Raises InvalidArgument and StorageError."""

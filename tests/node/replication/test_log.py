@@ -6,6 +6,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from shardkv.errors import Corruption, StorageError
 from shardkv_node.engine.files.vfs import OsVfs
@@ -34,6 +35,7 @@ from tests.cases import long_only
 from tests.node.engine.crash_vfs import CrashVfs, keep_everything, keep_nothing, keep_some
 from tests.node.engine.store_driver import open_store
 from tests.worlds.memory import allocated_peak
+from tests.worlds.spills import spill_space
 
 LOG = "/data/replication"
 GOLDEN = Path(__file__).parent / "golden"
@@ -104,6 +106,29 @@ def test_a_crash_at_any_operation_keeps_each_acknowledged_batch_and_shows_no_oth
             Replica(vfs).follow(committed, count)
         for keep in (keep_nothing, keep_everything, keep_some(operation, 50)):
             _check_recovery(Replica(vfs.crash(keep)), committed)
+
+
+def test_a_group_passes_spilled_ones_in_a_stall_only_if_they_are_of_other_shards(tmp_path):
+    replica = Replica(CrashVfs())
+    storage, space = replica.storage, spill_space(tmp_path)
+    replica.follow({}, 1)
+    first, second = storage.chains.values()
+    storage.engine.accepts = lambda retry, urgent: urgent
+    for version, chains in enumerate([[first], [second], [first], [first, second], [first]], 1):
+        links = [Link(each.shard, 1, each.end, 10 + each.shard, 0) for each in chains]
+        rows = [RowsEntry([11, 12], version, [b"%d" % version] * 2, PUT, 0, [b"committed"] * 2)]
+        storage.append(Group(0, version, links, encode(rows)), chains)
+        replica.settle()
+    storage.spill_if_large = lambda group, count: replace(group, rows=space.store(group.rows))
+    storage.set_aside([first, second])
+    storage.commit(first, 5)
+    for version, expected in (2, [[], [2]]), (4, [[1, 3, 4], [2, 4]]):
+        storage.commit(second, version)
+        storage.urgent.add(second)
+        storage.apply()
+        assert [replica.versions_in(each.tablet) for each in (first, second)] == expected
+        assert not storage.urgent
+        storage.check_invariants()
 
 
 def _check_recovery(replica, committed):

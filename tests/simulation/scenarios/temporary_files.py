@@ -93,6 +93,36 @@ def groups_wait_in_files_through_crashes():
     return s.end()
 
 
+def own_write_passes_the_files_of_a_stalled_node():
+    s = _TightStage(3)
+    primary, _, _ = s.story.replicas_of_first_shard()
+    engine = s.cluster.machines[primary].process._replication.storage.engine
+    accepts = engine.accepts
+    engine.accepts = lambda retry, urgent: urgent and accepts(retry, urgent=True)
+    values = _values(s.b, 2)
+    expect(all(s.db.write(key, value).succeeds for key, value in values.items()), "A stalled follower stops writes.")
+    run(1)
+    expect(s.db.write(s.a, b"own").succeeds, "A stall holds back a committed write.")
+    expect(len(s.descriptors_of(primary)) == len(values), "Large groups take memory that no budget counts.")
+    s.expect_unchanged(values | {s.a: b"own"})
+    engine.accepts = accepts
+    return s.end()
+
+
+def overdue_write_waits_in_a_file():
+    s = _TightStage(3)
+    primary, *followers = s.story.replicas_of_first_shard()
+    [(key, value)] = _values(s.a, 1).items()
+    for follower in followers:
+        s.faults.pause(follower, 6)
+    s.db.write(key, value)
+    expect(run(5, lambda: s.descriptors_of(primary)), "Large groups take memory that no budget counts.")
+    run(10)
+    s.expect_unchanged({key: value})
+    expect(not s.descriptors_of(primary), "A temporary file is left.")
+    return s.end()
+
+
 def file_of_a_new_primary_is_damaged():
     """Its log has a good copy of the group, which the other follower lacks."""
     s = _TightStage(3)
