@@ -319,7 +319,12 @@ class AdminHandlers:
 
     async def _status(self, arguments: dict[str, Any]) -> dict[str, Any]:
         """Return the status of the cluster. Check again if a pause of this process may have made peers look silent."""
-        status, paused_s = await with_pauses(self._describe_status(fresh=arguments.get("fresh") is True))
+        fresh = arguments.get("fresh") is True
+        status, paused_s = await with_pauses(self._describe_status(fresh=fresh))
+        lacks_reports = any(each.state == "serving" and each.bytes is None for each in status.keyspaces)
+        if lacks_reports and not fresh and not has_silent_peers(status):
+            # A shard has changed hands between the topology and the reports, which would look like a fault.
+            status, paused_s = await with_pauses(self._describe_status(fresh=True))
         if paused_s >= STARVED_S and has_silent_peers(status):
             self._reports.forget_silence()
             status, paused_s = await with_pauses(self._describe_status(fresh=False))

@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from shardkv import __version__
 from tests.worlds.ports import free_port
 from tests.worlds.releases import ROOT, Installation, release
+from tests.worlds.waiting import first_result
 from tests.worlds.web import Web
 
 
@@ -59,7 +60,14 @@ class LaunchedCluster:
         return subprocess.Popen(command, cwd=self.directory, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
 
     def status(self):
-        return json.loads(self.run("cluster status --json"))
+        """Wait until the cluster serves. After restarts, the balance hands shards over at a time of its own."""
+
+        def status_if_serving():
+            with self.start("cluster status --json") as command:
+                printed, _ = command.communicate()
+            return command.returncode == 0 and json.loads(printed)
+
+        return first_result(status_if_serving)
 
     def versions(self):
         cluster = self.status()["cluster"]

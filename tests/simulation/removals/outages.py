@@ -111,6 +111,11 @@ OUTAGE_REMOVALS = {
         "refuses a new keyspace",
         (AdminHandlers._wait_until_in_force, "await self._access.wait_for_users()", "pass"),
     ),
+    "status/handover": (
+        "status_follows_a_handover",
+        "looks degraded",
+        (AdminHandlers._status, "if lacks_reports and", "if False and"),
+    ),
     "status/own-pauses": (
         "metadata_process_is_starved",
         "blames healthy processes",

@@ -46,6 +46,21 @@ def _expect_steady_progress(seen, rate_bytes_s):
     expect(0.4 < middle.eta_s / (ended_at - at) < 2.5, f"It took {ended_at - at:.1f} s more: {middle}.")
 
 
+def status_follows_a_handover():
+    story = Story(Shape(shards=2))
+    story.clients.stop()
+    for _ in range(6):
+        story.admin.status()
+        _, heir, _ = story.replicas_of_first_shard()
+        job = story.admin.move_shard(1, heir)
+        story.wait(lambda: story.replicas_of_first_shard()[0] == heir)  # noqa: B023
+        scheduler.run(0.1)
+        keyspaces = story.admin.status().keyspaces
+        expect(all(each.fully_replicated == each.shards for each in keyspaces), "A healthy cluster looks degraded.")
+        story.admin.wait_job(job.id)
+    return story
+
+
 def a_wiped_node_shows_its_progress_over_all_shards():
     story = _filled(shards=12)
     story.faults.lose_disk("node-3", 0.1)
