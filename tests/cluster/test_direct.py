@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import os
 import random
 import signal
@@ -285,6 +286,7 @@ def test_a_direct_call_that_is_interrupted_anywhere_disturbs_no_other(world: Clu
                 key = KEYS[steps % len(KEYS)]
                 assert db.get(key) == rows[key]
             assert steps > 30
+            gc.collect()  # until then, dropped connections can count against the limit
             wait_direct(db)
         assert db.get_many(KEYS) == rows
 
