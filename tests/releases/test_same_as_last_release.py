@@ -51,7 +51,8 @@ output_timeout_ms = 120_000
 command_timeout_ms = 120_000
 """
 MANY_CALLS = ("bursts", "scan_bursts", "transaction_bursts", "connection_bursts", "hot_keys", "redis_pipelines")
-LARGE_VALUES = ("large_writes", "large_reads", "large_batches", "large_scans", "slow_peers")
+LARGE_READS = ("large_reads", "large_batches", "large_scans", "slow_peers")
+LARGE_VALUES = ("large_writes", *LARGE_READS)
 
 COMMANDS = (
     "put key value",
@@ -159,6 +160,14 @@ def test_programs_see_the_same_and_cost_no_more(tmp_path):
     assert clients >= old_clients > CONNECTIONS_MAX
 
 
+def run_under_pressure(cluster, names, python=None):
+    """Reads find the large values in files. Otherwise their cost would depend on when a flush happens to end."""
+    cluster.run_programs([name for name in names if name not in LARGE_READS], 2000, python=python)
+    with Admin(cluster.url(), timeout=120) as admin:
+        admin.compact()
+    cluster.run_programs([name for name in names if name in LARGE_READS], 2000, python=python)
+
+
 def compare_under_pressure(old, directory, python=None, at_any_cost=()):
     """Return the differences. A costly step gets two more tries, since a starved process makes others resend."""
 
@@ -169,7 +178,7 @@ def compare_under_pressure(old, directory, python=None, at_any_cost=()):
     names = MANY_CALLS + LARGE_VALUES
     with compared_cluster(directory, is_new=True, nodes=3, config=PATIENT) as new:
         for _ in range(3):
-            new.run_programs(names, 2000, python=python)
+            run_under_pressure(new, names, python)
             found = differences(old, new, at_any_cost)
             if not (names := [*filter(is_only_costly, names)]):
                 break
@@ -179,7 +188,7 @@ def compare_under_pressure(old, directory, python=None, at_any_cost=()):
 def test_old_and_new_clients_get_through_the_same_pressure(tmp_path, monkeypatch):
     monkeypatch.setenv("SHARDKV_NODE_MEMORY_BYTES", str(768 << 20))  # as the manual recommends
     with compared_cluster(tmp_path / "old", is_new=False, nodes=3, config=PATIENT) as old:
-        old.run_programs(MANY_CALLS + LARGE_VALUES, 2000)
+        run_under_pressure(old, MANY_CALLS + LARGE_VALUES)
     with_new_clients = compare_under_pressure(old, tmp_path / "new")
 
     # Old clients must also bear the waits and temporary files of a small router. That reads large replies again if it
