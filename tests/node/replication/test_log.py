@@ -4,6 +4,7 @@ import random
 import re
 from contextlib import suppress
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -108,7 +109,8 @@ def test_a_crash_at_any_operation_keeps_each_acknowledged_batch_and_shows_no_oth
             _check_recovery(Replica(vfs.crash(keep)), committed)
 
 
-def test_a_group_passes_spilled_ones_in_a_stall_only_if_they_are_of_other_shards(tmp_path):
+def test_a_group_passes_spilled_ones_in_a_stall_only_if_they_are_of_other_shards(tmp_path, monkeypatch):
+    monkeypatch.setattr("shardkv_node.replication.log.storage.COPIED_ROWS_BYTES_MAX", 0)
     replica = Replica(CrashVfs())
     storage, space = replica.storage, spill_space(tmp_path)
     replica.follow({}, 1)
@@ -129,6 +131,17 @@ def test_a_group_passes_spilled_ones_in_a_stall_only_if_they_are_of_other_shards
         assert [replica.versions_in(each.tablet) for each in (first, second)] == expected
         assert not storage.urgent
         storage.check_invariants()
+
+
+def test_setting_a_small_group_aside_does_not_look_at_other_shards():
+    replica = Replica(CrashVfs())
+    replica.follow({}, 1)
+    storage = replica.storage
+    first, _ = storage.chains.values()
+    replica.log([first], 1, make_version(1, 1), b"small")
+    storage.chains = Mock(wraps=storage.chains)
+    storage.set_aside([first])
+    assert storage.chains.mock_calls == []
 
 
 def _check_recovery(replica, committed):
