@@ -139,7 +139,8 @@ class Archive(OperatingSolo):
             self._completed_ms[backup.id] = 1000 * time.time()
             listed = [each.taken_ms for each in self._backups() if each.id == backup.id]
             equal(listed, [backup.taken_ms], "The listed time of a new backup")
-            require(not options["full"] or backup.copied_bytes == backup.bytes, f"A full backup shares files: {backup}")
+            # After a fault, it may also have copied files of a snapshot that it had to give up.
+            require(not options["full"] or backup.copied_bytes >= backup.bytes, f"A full backup shares files: {backup}")
 
     def _must_keep(self, backups, keep):
         """Return the ids that remain, by the rules in the docstring of `prune_backups`."""
