@@ -12,3 +12,8 @@ DEFAULT = {"flood_of_reads_that_need_every_node", "burst_that_fits_into_its_time
 )
 def test_scenario(simulator, name):
     simulator.assert_no_finding(1, "--scenario", name)
+
+
+@pytest.mark.long
+def test_a_flood_of_writes_that_begins_on_one_shard(simulator):
+    simulator.assert_no_finding(1, "--scenario", "refused_writes_and_commits_have_no_effect", "--seed", 741541708396)

@@ -111,3 +111,8 @@ command._in_child(signal.pause, contextlib.nullcontext())
 @pytest.mark.long
 def test_a_move_that_meets_an_automatic_handover_is_no_finding(simulator):
     simulator.assert_no_finding(1, "--seed", 135180304, "--seeds", 1)
+
+
+@pytest.mark.long
+def test_a_full_backup_that_copies_a_file_twice_is_no_finding(simulator):
+    simulator.assert_no_finding(1, "--seed", 506320637993, "--seeds", 1)

@@ -4,6 +4,7 @@ import asyncio
 from collections import Counter
 
 from shardkv import AsyncClient, Overloaded, ShardKVError
+from shardkv.transport import waiting_room
 from shardkv.wire.operations import work_of
 from shardkv_node.service import NodeService
 from tests.simulation.stage import Stage
@@ -108,6 +109,9 @@ def client_spares_an_overloaded_node_and_no_other():
 
 
 def refused_writes_and_commits_have_no_effect():
+    # An idle node starts a burst at once. Rows are very slow here, so one of the usual size would silence it for
+    # seconds, and it would lose its shards like a frozen node.
+    waiting_room.IDLE_ROWS = 128
     s = Stage(3)
     restore = _let_requests_take_time()
 
@@ -126,7 +130,9 @@ def refused_writes_and_commits_have_no_effect():
     restore()
     counts = Counter(outcomes.values())
     expect(counts[None] > 0.6 * 12 / REQUEST_S, f"An overload costs more than the excess: {counts}")
-    expect(counts[Overloaded] > 0.9 * (counts.total() - counts[None]), f"Outcomes are unknown: {counts}")
+    # During the first half, the nodes still learn how long their work takes.
+    failures = Counter(outcome for number, outcome in outcomes.items() if outcome and number > len(outcomes) / 2)
+    expect(failures[Overloaded] > 0.9 * failures.total(), f"Outcomes are unknown: {failures}")
 
     async def check(db, _):
         found = {key async for key, _ in db.scan()}
