@@ -1,6 +1,6 @@
 """`ConnectionMemory`: the allotments of one connection, from the first byte of a request until its reply is read.
 
-Invariant: those of a request end with its answer, and all end with the connection.
+Invariant: those of a request end with its answer. All end with the connection, except those of `keep_until_answered`.
 """
 
 from __future__ import annotations
@@ -137,9 +137,17 @@ class ConnectionMemory:
             self.reply_pool.unread[self] = None
             self.reply_pool.resize(self._unread, max(size, unread_bytes))
 
+    def keep_until_answered(self, request_id: int) -> None:
+        """Count the frame of a write even after its peer has left. Requires: the service answers it in any case."""
+        if (allotment := self.frames.get(request_id)) is not None:
+            allotment.outlives_owner = True
+
     def close(self) -> None:
-        for request_id in [*self.frames, *self.replies]:
-            self.release(request_id)
+        for request_id in [*self.replies]:
+            self.release_reply(request_id)
+        for request_id, allotment in [*self.frames.items()]:
+            if not allotment.outlives_owner:
+                self.release(request_id)
         if self.arriving is not None:
             self.arriving.release()
         self.measure_unread()

@@ -63,11 +63,23 @@ class AllotmentOwner(Protocol):
 class Allotment:
     """The memory of one request or reply, or its place among those that wait."""
 
-    __slots__ = ("has_turn", "is_aside", "moved_bytes", "on_turn", "owner", "pool", "size", "slow_reviews", "timer")
+    __slots__ = (
+        "has_turn",
+        "is_aside",
+        "moved_bytes",
+        "on_turn",
+        "outlives_owner",
+        "owner",
+        "pool",
+        "size",
+        "slow_reviews",
+        "timer",
+    )
 
     def __init__(self, pool: MemoryPool, owner: AllotmentOwner) -> None:
         self.pool = pool
         self.owner = owner
+        self.outlives_owner = False
         self.size = 0
         self.has_turn = False
         """Whether it goes before those that wait: it was invited, or has got room already."""

@@ -1,6 +1,7 @@
 """Temporary files that are not used, or return other data than they got, by edits of the real code."""
 
 from shardkv.platform.spill import SpillFile
+from shardkv.transport.connection_memory import ConnectionMemory
 from shardkv_node.replication.log.storage import Storage
 
 _CHANGED = "Values have changed"
@@ -17,6 +18,11 @@ TEMPORARY_FILE_REMOVALS = {
         (Storage.apply, "self._is_first_held_back()", "False"),
     ),
     "spill/overdue": ("overdue_write_waits_in_a_file", _UNCOUNTED, (Storage.set_aside, "in chains for", "in () for")),
+    "spill/left": (
+        "writes_keep_their_room_after_their_sender_has_left",
+        _UNCOUNTED,
+        (ConnectionMemory.keep_until_answered, "= True", "= False"),
+    ),
     "spill/checksum": (
         "file_of_a_new_primary_is_damaged",
         _CHANGED,

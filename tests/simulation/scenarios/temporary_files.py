@@ -7,7 +7,7 @@ from collections import Counter
 from shardkv.errors import Overloaded
 from shardkv.platform import spill
 from shardkv.wire.checks import PUT
-from shardkv.wire.frames import Write
+from shardkv.wire.frames import Write, route_of
 from shardkv_node import process
 from shardkv_node.replication import links, spilled_groups
 from shardkv_node.replication.log import records
@@ -120,6 +120,30 @@ def overdue_write_waits_in_a_file():
     run(10)
     s.expect_unchanged({key: value})
     expect(not s.descriptors_of(primary), "A temporary file is left.")
+    return s.end()
+
+
+def writes_keep_their_room_after_their_sender_has_left():
+    s = _TightStage(3)
+    primary, *followers = s.story.replicas_of_first_shard()
+    node = s.cluster.machines[primary].process
+    shard = s.cluster.topology.shards[1]
+    route = route_of(shard.id, shard.epoch)
+    values = _values(s.a, 2)
+    for is_commit, (key, value) in enumerate(values.items()):
+        sender = Sender(primary)
+        for follower in followers:
+            s.faults.pause(follower, 0.5)
+        if is_commit:
+            sender.commit({key: put(value)}, route=route)
+        else:
+            sender.send(Write(0, 0, 0, None, None, 0, PUT, [key], [value], routes=[route]))
+        run(0.2)
+        sender.loop.call_soon(sender._channel.reconnect, "it gives up")
+        run(0.2)
+        expect(node._server.memory.used_bytes > VALUE_BYTES, "A write takes memory that no budget counts.")
+        run(1)
+    s.expect_unchanged(values)
     return s.end()
 
 
