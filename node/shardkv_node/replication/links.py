@@ -131,7 +131,8 @@ class PeerLink:
         try:
             self.channel.send(Call(0, 0, 0, None, Op.REPLICATE, raw(piece)), partial(self._on_reply, done))
         except ShardKVError as error:
-            self._loop.call_soon(self._on_reply, done, error)
+            # Its traceback would keep the copies of this piece, and through the caller those of all earlier ones.
+            self._loop.call_soon(self._on_reply, done, error.with_traceback(None))
 
     def _on_reply(self, done: _Done | None, reply: Reply | ShardKVError) -> None:
         if isinstance(reply, Refused) and reply.message != self._refusal:

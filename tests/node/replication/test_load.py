@@ -96,7 +96,7 @@ def test_a_new_primary_that_works_off_a_backlog_does_not_count_as_hung(monkeypat
     monkeypatch.setattr(storage, "GROUPS_PER_STEP", 1)
     world.b.disk.accepts = lambda retry, urgent: urgent and world.now > applied_at[-1] + 0.05
     applied_at, apply = [0], world.b.disk.apply
-    world.b.disk.apply = lambda *arguments, own: (applied_at.append(world.now), apply(*arguments))
+    world.b.disk.apply = lambda *arguments, **_: (applied_at.append(world.now), apply(*arguments))
     world.appoint(world.b, wait_s=9)
     assert (world.shard.node, world.shard.epoch) == ("B", 2)
     assert world.b.served

@@ -95,13 +95,13 @@ class StoreLog:
         """(segment, offset, callback): call it once the segment is synced up to this offset."""
         self._mark_pending = False
 
-    def append(self, rows: Sequence[RowsEntry], hlc: int) -> int:
+    def append(self, rows: Sequence[RowsEntry], hlc: int, encoded: bytes = b"") -> int:
         """Log these rows as one group, and schedule the sync that durability `interval` requires. Returns the size of
-        the group. A failure poisons the store."""
+        the group. A failure poisons the store. `encoded`: the rows as msgpack, if the caller has that already."""
         segment = self.segment
         before = segment.offset
         try:
-            end = segment.append_payload(_encode(rows), hlc)
+            end = segment.append_payload(encoded or _encode(rows), hlc)
         except StorageError as error:
             raise self._health.poison(error) from error
         if not self._syncs and self._options.durability == "interval":

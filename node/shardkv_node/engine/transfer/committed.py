@@ -57,17 +57,17 @@ class CommittedRows(StorePart):
         """Return the tablets whose primaries should send no more rows until compaction has caught up."""
         return self._admission.stalled_owners() if self._catalog.behind else ()
 
-    def apply(self, rows: Sequence[RowsEntry], version: int, *, own: bool = False) -> None:
+    def apply(self, rows: Sequence[RowsEntry], version: int, *, own: bool = False, encoded: bytes = b"") -> None:
         """Log the rows as one group, without waiting for a sync, and make them visible. `version`: at least their
         highest. Raises `StorageError`; the store is then poisoned.
 
         `own`: this store sequenced them. Only then do they delay its writers, which would otherwise starve: rows from
-        other primaries keep coming during the delay.
+        other primaries keep coming during the delay. `encoded`: exactly these rows as msgpack, which saves a copy.
         """
         catalog = self._catalog
         if version >> SEQNO_BITS > catalog.state.term:
             catalog.raise_term(version >> SEQNO_BITS)
-        self._log.append(rows, self._clock.tick())
+        self._log.append(rows, self._clock.tick(), encoded)
         if catalog.behind and own:
             self._admission.charge(rows)
         elif catalog.behind:
