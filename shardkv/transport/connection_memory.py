@@ -137,17 +137,19 @@ class ConnectionMemory:
             self.reply_pool.unread[self] = None
             self.reply_pool.resize(self._unread, max(size, unread_bytes))
 
-    def keep_until_answered(self, request_id: int) -> None:
-        """Count the frame of a write even after its peer has left. Requires: the service answers it in any case."""
+    def keep_until_answered(self, request_id: int, deadline: float | None) -> None:
+        """Count the frame of a write even after its peer has left, but no longer than if it had stayed."""
         if (allotment := self.frames.get(request_id)) is not None:
-            allotment.outlives_owner = True
+            allotment.kept_until = deadline
 
     def close(self) -> None:
         for request_id in [*self.replies]:
             self.release_reply(request_id)
         for request_id, allotment in [*self.frames.items()]:
-            if not allotment.outlives_owner:
+            if allotment.kept_until is None:
                 self.release(request_id)
+            else:
+                allotment.timer = self._server.loop.call_at(allotment.kept_until, self.release, request_id)
         if self.arriving is not None:
             self.arriving.release()
         self.measure_unread()

@@ -66,9 +66,9 @@ class Allotment:
     __slots__ = (
         "has_turn",
         "is_aside",
+        "kept_until",
         "moved_bytes",
         "on_turn",
-        "outlives_owner",
         "owner",
         "pool",
         "size",
@@ -79,7 +79,8 @@ class Allotment:
     def __init__(self, pool: MemoryPool, owner: AllotmentOwner) -> None:
         self.pool = pool
         self.owner = owner
-        self.outlives_owner = False
+        self.kept_until: float | None = None
+        """If set, it outlasts the connection of its owner up to this time."""
         self.size = 0
         self.has_turn = False
         """Whether it goes before those that wait: it was invited, or has got room already."""

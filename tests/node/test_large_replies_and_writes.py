@@ -1,5 +1,7 @@
 """What a node does with large calls while its memory is short."""
 
+import asyncio
+
 import pytest
 from msgspec.structs import replace
 
@@ -57,6 +59,17 @@ async def test_writes_that_are_held_leave_room_for_others(tmp_path, monkeypatch,
             assert not any(errors)
         else:
             assert all(obstacle in error.message and error.detail["stalled"] for error in errors[4:])
+
+
+async def test_a_held_write_whose_sender_has_left_keeps_its_room_only_until_its_deadline(tmp_path, monkeypatch):
+    async with serving(tmp_path) as world:
+        memory, held = world.node._server.memory, []
+        monkeypatch.setattr(world.node._service._committer, "submit_at_once", held.append)
+        async with world.peer() as peer:
+            sent(peer, replace(put(b"held", value=LARGE), deadline_ms=3000))
+            await async_until(lambda: held)
+        await async_until(lambda: not memory.used_bytes)
+        assert asyncio.get_running_loop().time() > held[0].deadline - 0.1
 
 
 async def test_a_pop_waits_for_room_for_its_value(tmp_path):

@@ -312,6 +312,7 @@ class ClaimTable:
                 done(write)
 
         def on_decided(granted: bool) -> None:  # noqa: FBT001 - a callback
+            claim.decided = lambda _: None  # a cycle would keep the values until the next collection
             end_wait()
             self.note_wait(write.tablet, started)
             if granted:
