@@ -8,7 +8,7 @@ Invariant: each `Op` has an entry. One that lacks it, or its `reach`, is denied 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Literal, NamedTuple, get_args
+from typing import Any, Literal, NamedTuple, get_args
 
 from shardkv.errors import InvalidArgument
 from shardkv.wire import reach
@@ -140,8 +140,9 @@ def work_of(request: Request) -> Work | None:
 
 
 def _renews_or_closes(call: Call) -> bool:
+    payload: Any = call.payload  # a client has not encoded it yet
     try:
-        outer = InSnapshot.decode(call.payload)
+        outer = payload if isinstance(payload, InSnapshot) else InSnapshot.decode(payload)
         if len(outer.request) > RENEWAL_BYTES_MAX:
             return False
         inner = outer.decode_request()

@@ -116,3 +116,8 @@ def test_a_move_that_meets_an_automatic_handover_is_no_finding(simulator):
 @pytest.mark.long
 def test_a_full_backup_that_copies_a_file_twice_is_no_finding(simulator):
     simulator.assert_no_finding(1, "--seed", 506320637993, "--seeds", 1)
+
+
+@pytest.mark.long
+def test_an_async_client_survives_the_refused_close_of_a_snapshot(simulator):
+    simulator.assert_no_finding(1, "--seed", 146738414281, "--seeds", 1)

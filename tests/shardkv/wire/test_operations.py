@@ -53,5 +53,6 @@ def test_a_snapshot_is_renewed_and_closed_while_its_reads_wait():
     name = SnapshotName(b"", None, bytes(16))
     for call in (snapshot_calls.renew_call(name), snapshot_calls.close_call(name)):
         assert work_of(decode_request(encode(call.request()))) is None
+        assert work_of(call.request()) is None
     for read in (Read(0, 0, 0, None, [b"k"]), Call(0, 0, 0, None, Op.COUNT, raw(Count(b"", None)))):
         assert work_of(Call(0, 0, 0, None, Op.IN_SNAPSHOT, raw(InSnapshot(name, raw(read))))) == "scans"
