@@ -17,3 +17,9 @@ def test_scenario(simulator, name):
 @pytest.mark.long
 def test_a_flood_of_writes_that_begins_on_one_shard(simulator):
     simulator.assert_no_finding(1, "--scenario", "refused_writes_and_commits_have_no_effect", "--seed", 741541708396)
+
+
+@pytest.mark.long
+def test_a_short_log_with_large_segments(simulator):
+    name = "writes_to_other_shards_cost_an_absent_replica_nothing"
+    simulator.assert_no_finding(1, "--scenario", name, "--seed", 379401667106)

@@ -157,10 +157,16 @@ def _log_bytes(story):
     return max(node._replication.storage.segments.size for node in _nodes(story))
 
 
+def _expect_shortest_log(story):
+    """Count segments, since each repeats the groups that were pending at its start."""
+    count = max(len(node._replication.storage.segments.closed) for node in _nodes(story))
+    expect(count <= 1, f"The log is kept for nobody: {count} closed segments.")
+
+
 def log_is_kept_only_for_a_replica_that_is_behind():
     story, db = _story(shards=1, segment_bytes=ROUND_BYTES // 2)
     _write(db, 12), run(2)
-    expect(_log_bytes(story) < 6 * ROUND_BYTES, f"The log is kept for nobody: {_log_bytes(story)} bytes.")
+    _expect_shortest_log(story)
     _, second, absent = story.replicas_of_first_shard()
     story.faults.kill(absent, 4)
     _write(db, 12), run(2)
@@ -170,7 +176,7 @@ def log_is_kept_only_for_a_replica_that_is_behind():
         not story.cluster.machines[absent].process._replication.status()["snapshots"], "A restart needs a full copy."
     )
     run(2)
-    expect(_log_bytes(story) < 6 * ROUND_BYTES, f"The log is kept for nobody: {_log_bytes(story)} bytes.")
+    _expect_shortest_log(story)
     return story
 
 
@@ -243,7 +249,7 @@ def writes_to_other_shards_cost_an_absent_replica_nothing():
     db.put(b"+quiet", b"2")
     expect(not _snapshots_on_return(story, absent), "A restart needs a full copy.")
     run(2)
-    expect(_log_bytes(story) < 6 * ROUND_BYTES, f"The log is kept for nobody: {_log_bytes(story)} bytes.")
+    _expect_shortest_log(story)
     return story
 
 
