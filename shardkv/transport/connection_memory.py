@@ -5,6 +5,7 @@ Invariant: those of a request end with its answer. All end with the connection, 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
@@ -140,7 +141,7 @@ class ConnectionMemory:
     def keep_until_answered(self, request_id: int, deadline: float | None) -> None:
         """Count the frame of a write even after its peer has left, but no longer than if it had stayed."""
         if (allotment := self.frames.get(request_id)) is not None:
-            allotment.kept_until = deadline
+            allotment.kept_until = math.inf if deadline is None else deadline
 
     def close(self) -> None:
         for request_id in [*self.replies]:
@@ -148,7 +149,7 @@ class ConnectionMemory:
         for request_id, allotment in [*self.frames.items()]:
             if allotment.kept_until is None:
                 self.release(request_id)
-            else:
+            elif allotment.kept_until < math.inf:
                 allotment.timer = self._server.loop.call_at(allotment.kept_until, self.release, request_id)
         if self.arriving is not None:
             self.arriving.release()

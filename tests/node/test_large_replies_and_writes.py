@@ -72,6 +72,21 @@ async def test_a_held_write_whose_sender_has_left_keeps_its_room_only_until_its_
         assert asyncio.get_running_loop().time() > held[0].deadline - 0.1
 
 
+async def test_without_a_deadline_such_a_write_keeps_its_room_until_it_is_answered(tmp_path, monkeypatch):
+    async with serving(tmp_path) as world:
+        server, committer, held = world.node._server, world.node._service._committer, []
+        submit = committer.submit_at_once
+        monkeypatch.setattr(committer, "submit_at_once", held.append)
+        async with world.peer() as peer:
+            sent(peer, replace(put(b"held", value=LARGE), deadline_ms=None))
+            await async_until(lambda: held)
+            (sender,) = [connection for connection in server.connections if connection.memory.frames]
+        await async_until(lambda: sender not in server.connections)
+        assert server.memory.used_bytes >= len(LARGE)
+        submit(held[0])
+        await async_until(lambda: not server.memory.used_bytes)
+
+
 async def test_a_pop_waits_for_room_for_its_value(tmp_path):
     async with serving(tmp_path) as world, world.peer() as peer:
         await world.ask_all([put(b"large", value=LARGE), put(b"small")])

@@ -21,7 +21,7 @@ TEMPORARY_FILE_REMOVALS = {
     "spill/left": (
         "writes_keep_their_room_after_their_sender_has_left",
         _UNCOUNTED,
-        (ConnectionMemory.keep_until_answered, "= deadline", "= None"),
+        (ConnectionMemory.keep_until_answered, "else deadline", "else None"),
     ),
     "spill/checksum": (
         "file_of_a_new_primary_is_damaged",
