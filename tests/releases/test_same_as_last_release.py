@@ -147,17 +147,33 @@ def run_ordinary_programs(cluster):
         cluster.run("cluster verify")
 
 
-def test_programs_see_the_same_and_cost_no_more(tmp_path):
-    with compared_cluster(tmp_path / "old", is_new=False, nodes=5, config=SMALL_CACHES) as old:
+def compare_ordinary_programs(directory):
+    """Assert that the results are the same. Return the costs that have grown, each as its step and its name."""
+    directory.mkdir()
+    with compared_cluster(directory / "old", is_new=False, nodes=5, config=SMALL_CACHES) as old:
         run_ordinary_programs(old)
         old_clients = admitted_clients(old)
-    with compared_cluster(tmp_path / "new", is_new=True, nodes=5, config=SMALL_CACHES) as new:
+    with compared_cluster(directory / "new", is_new=True, nodes=5, config=SMALL_CACHES) as new:
         run_ordinary_programs(new)
         clients = admitted_clients(new)
-    assert differences(old, new) == []
+    found = {(step, what) for step, what, *_ in differences(old, new)}
+    assert [(step, what) for step, what in found if what not in MARGINS] == []
     visits = new.seen["counters in small"]["events"]["w:visits"]
     assert len(visits) == compared_programs.CALLERS * compared_programs.ROUNDS
     assert clients >= old_clients > CONNECTIONS_MAX
+    return found
+
+
+def test_programs_see_the_same_and_cost_no_more(tmp_path):
+    """A cost must have grown in three comparisons, since timing can triple it in either release.
+
+    For example, a catch-up reads its segment from the start, and again if its connection breaks.
+    """
+    costs = compare_ordinary_programs(tmp_path / "first")
+    for name in ("second", "third"):
+        if costs:
+            costs &= compare_ordinary_programs(tmp_path / name)
+    assert costs == set()
 
 
 def run_under_pressure(cluster, names, python=None):
