@@ -158,6 +158,7 @@ def compare_ordinary_programs(directory):
         clients = admitted_clients(new)
     found = {(step, what) for step, what, *_ in differences(old, new)}
     assert [(step, what) for step, what in found if what not in MARGINS] == []
+    assert [step for step, what in found if what == "copies"] == []  # even a rare full copy is a fault
     visits = new.seen["counters in small"]["events"]["w:visits"]
     assert len(visits) == compared_programs.CALLERS * compared_programs.ROUNDS
     assert clients >= old_clients > CONNECTIONS_MAX
