@@ -22,8 +22,9 @@ from shardkv.errors import Overloaded
 from shardkv.limits import Limits
 
 LOAD_CHECK_INTERVAL_S = 0.02
-LOAD_CHECK_TIME_SHARE = 0.02
-"""Maximum share of time spent on measuring. With very many connections, the load is measured less often."""
+LOAD_CHECK_INTERVAL_PER_CONNECTION_S = 0.00015
+"""With many connections, the load is measured less often, so that this takes about 2% of the time. A check is not timed
+for that: a process that was paused during one would then keep its old result for 50 times the pause."""
 RATE_WINDOW_S = 0.5
 """Approximate time over which the rate of answers is averaged."""
 RETRY_AFTER_MIN_S = 0.02

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 
 import pytest
 
@@ -10,7 +11,7 @@ from shardkv.limits import MIB, Limits
 from shardkv.transport import outbox
 from shardkv.transport import server as server_module
 from shardkv.transport.server_connection import ServerConnection
-from shardkv.wire.frames import Call, encode, encode_frame
+from shardkv.wire.frames import Call, encode_frame
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Context, Op, decode_any
 from tests.worlds.echo_server import Raw, call, frame, serve
@@ -94,19 +95,37 @@ async def test_a_full_process_registers_contexts_for_what_comes_after() -> None:
     await server.drain(grace_s=0)
 
 
-async def test_unfinished_frames_are_finished_one_by_one_when_they_fill_the_process() -> None:
+async def test_a_pause_during_a_check_of_the_load_does_not_delay_the_next(monkeypatch) -> None:
+    minutes = itertools.count(step=60)
+    monkeypatch.setattr(server_module, "monotonic", lambda: next(minutes))
+    server, service, flood = await serve(Limits(process_requests_in_flight_max=10))
+    flood.send(*many(Op.META_READ, range(1, 16)))
+    await async_until(lambda: server.admission.is_overloaded)
+    for connection, request_id in service.held:
+        connection.reply(request_id, None)
+    await async_until(lambda: not server.admission.is_overloaded)
+    await server.drain(grace_s=0)
+
+
+async def test_unfinished_frames_are_finished_one_by_one_when_they_fill_the_process(monkeypatch) -> None:
     server, _, first = await serve(Limits(process_bytes_in_flight_max=8 * MIB))
     clients = [first, *(Raw(first.port) for _ in range(4))]
     for client in clients[1:]:
         await client.connect()
-    body = encode(call(Op.PING, bytes(16 * MIB)))
-    for client in clients:
-        client.writer.write(encode_frame(body)[:-1])
+    ping = frame(call(Op.PING, bytes(16 * MIB)))
+    with monkeypatch.context() as unmeasured:  # or the time of the first check would decide how much has arrived
+        unmeasured.setattr(server.admission, "update", lambda *_: None)
+        for client in clients:
+            client.writer.write(ping[: 9 * MIB])
+        await async_until(lambda: all(each.unfinished_bytes > 8 * MIB for each in server.connections))
     await async_until(lambda: server.admission.is_overloaded)
-    await async_until(lambda: sum(connection._reading for connection in server.connections) == 1)
-    assert server.admission.total.bytes < 60 * MIB
     for client in clients:
-        client.writer.write(body[-1:])
+        client.writer.write(ping[9 * MIB : -1])
+    await async_until(lambda: server.finishing.unfinished_bytes >= 16 * MIB)
+    await async_until(lambda: sum(each._reading for each in server.connections) == 1)
+    assert sum(each.unfinished_bytes for each in server.connections) < 60 * MIB
+    for client in clients:
+        client.writer.write(ping[-1:])
     for client in clients:
         await client.answer()
     await server.drain(grace_s=0)
