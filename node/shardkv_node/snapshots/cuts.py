@@ -27,12 +27,19 @@ class HoldBudget:
 
     def __init__(self, now: float) -> None:
         self._left_s, self._counted_at, self._cuts = HOLD_S, now, 0
+        self._ends_at = now
+        """When the last hold runs out. If a cut lasts longer, the node was paused, which must not count as a debt."""
 
-    def add(self, cuts: int, now: float) -> None:
-        """Note that cuts have started or, if negative, ended."""
-        rate = HOLD_SHARE - 1 if self._cuts else HOLD_SHARE
-        self._left_s = min(HOLD_S, self._left_s + rate * (now - self._counted_at))
+    def add(self, cuts: int, now: float, hold_s: float = HOLD_S) -> None:
+        """Note that cuts with this hold have started or, if negative, ended."""
+        held_s = max(0.0, min(now, self._ends_at) - self._counted_at) if self._cuts else 0.0
+        earned_s = HOLD_SHARE * (now - self._counted_at)
+        self._left_s = min(HOLD_S, self._left_s + earned_s - held_s)
         self._counted_at, self._cuts = now, self._cuts + cuts
+        if cuts > 0:
+            self._ends_at = max(self._ends_at, now + hold_s)
+        elif not self._cuts:
+            self._ends_at = now
 
     def wait_s(self, now: float) -> float:
         """Return how long a new cut has to wait."""
@@ -78,7 +85,7 @@ class HeldCut:
         self._require_open()
         self._timer = self._loop.call_later(HOLD_S, self._extend, self._hold_s - HOLD_S)
         if self._budget is not None:
-            self._budget.add(1, self._loop.time())
+            self._budget.add(1, self._loop.time(), self._hold_s)
         claims = self._context.committer.claims
         self._claims = [claims.cut(period, *self._range, self._on_decided) for period in self._periods]
         if self._undecided:

@@ -13,6 +13,8 @@ SHARE = 0.1
 """Of the node's time, for the scans of all keepers."""
 SAVED_S = 1.0
 """The share of this much time can be saved up, so that a short scan never rests."""
+STEP_S_MAX = 0.5
+"""No more is charged for a step, or the scans of a node that was paused in one would rest for nine times the pause."""
 
 
 class Pace:
@@ -47,5 +49,5 @@ class Pace:
                 self._charge(started_at)
 
     def _charge(self, started_at: float) -> None:
-        took_s = self._loop.time() - started_at
+        took_s = min(self._loop.time() - started_at, STEP_S_MAX)
         self._rests_until = max(self._rests_until, started_at - SAVED_S) + took_s / SHARE

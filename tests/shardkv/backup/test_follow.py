@@ -266,6 +266,21 @@ def test_it_stores_moments_during_a_check(world, tmp_path, monkeypatch):
 
 
 @pytest.mark.long
+def test_the_rest_after_a_slow_check_has_a_limit(world, tmp_path, monkeypatch):
+    def sizes(self, prefix, real=Directory.sizes):
+        listings[prefix] += 1
+        return real(self, prefix)
+
+    listings = Counter()
+    monkeypatch.setattr("shardkv.backup.following.follow.CHECK_INTERVAL_S", 0)
+    monkeypatch.setattr("shardkv.backup.following.follow.CHECK_REST", 10**9)
+    monkeypatch.setattr("shardkv.backup.following.follow.CHECK_INTERVAL_MAX_S", 0)
+    with following(world, tmp_path):
+        monkeypatch.setattr(Directory, "sizes", sizes)
+        until(lambda: listings["changes"] >= 5, what="further checks")
+
+
+@pytest.mark.long
 @pytest.mark.timeout(300)
 def test_it_and_a_restore_of_a_prefix_use_the_limits_of_the_cluster(tmp_path):
     config = f"[limits]\nvalue_bytes_max = {40 * MIB}\nframe_bytes_max = {48 * MIB}\n"

@@ -102,6 +102,14 @@ def test_cuts_may_hold_a_node_for_a_tenth_of_the_time():
     assert held_s == pytest.approx(100 + HOLD_S, abs=0.1)
 
 
+@pytest.mark.parametrize(("ended_at", "wait_s"), [(3, 22), (10, 15), (600, 0)])
+def test_a_node_that_was_paused_during_a_cut_owes_only_its_hold(ended_at, wait_s):
+    budget = HoldBudget(0)
+    budget.add(1, 0, hold_s=3)
+    budget.add(-1, ended_at)
+    assert budget.wait_s(ended_at) == pytest.approx(wait_s)
+
+
 @pytest.fixture(scope="module")
 def own_cluster(tmp_path_factory):
     options = ["--nodes", "3", "--routers", "2"]
