@@ -36,6 +36,8 @@ from shardkv_node.writes.queued_write import QueuedWrite
 
 REST_MIN_S = 0.002
 """Shorter rests are added up, since timers are not more precise."""
+REST_MAX_S = 0.25
+"""A step that took longer has met a pause of the node, which its rest must not repeat."""
 
 
 class SizeService:
@@ -235,7 +237,7 @@ class SizeService:
             try:
                 yield
             finally:
-                self._rest_s += self._loop.time() - started_at
+                self._rest_s += min(self._loop.time() - started_at, REST_MAX_S)
 
     def _on_evicted(self, keyspace: str, count: int) -> None:
         self.evictions[keyspace] += count

@@ -1,0 +1,53 @@
+"""Long work rests in proportion to its steps, but a pause of the node during a step causes no long rest."""
+
+import asyncio
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from shardkv.transport.stages import Stage
+from shardkv_node.reads.long_calls import LongCalls
+from shardkv_node.sizes.service import SizeService
+from shardkv_node.watch.pace import Pace
+
+
+@pytest.mark.parametrize(("step_s", "rest_s"), [(0.01, 0), (0.3, 1.7), (60, 0)], ids=["short", "long", "paused"])
+async def test_the_scans_for_watches(step_s, rest_s, monkeypatch):
+    pace = Pace()
+    clock = Mock(return_value=0)
+    pace._loop = Mock(time=clock)
+    async with pace.step():
+        clock.return_value = step_s
+    with monkeypatch.context() as patch:
+        patch.setattr(asyncio, "sleep", sleep := AsyncMock())
+        async with pace.step():
+            sleep.assert_awaited_once_with(pytest.approx(rest_s))
+
+
+@pytest.mark.parametrize(("step_s", "rest_s"), [(0.01, 0.01), (60, 0.25)], ids=["short", "paused"])
+async def test_the_scans_for_sizes(step_s, rest_s, monkeypatch):
+    sizes = SizeService(Mock(), Mock())
+    clock = Mock(return_value=0)
+    sizes._loop = Mock(time=clock)
+    async with sizes._turn():
+        clock.return_value = step_s
+    with monkeypatch.context() as patch:
+        patch.setattr(asyncio, "sleep", sleep := AsyncMock())
+        async with sizes._turn():
+            sleep.assert_awaited_once_with(rest_s)
+
+
+@pytest.mark.parametrize(("step_s", "rest_s"), [(0.01, 0.01), (60, 0.25)], ids=["short", "paused"])
+async def test_long_calls_beside_other_requests(step_s, rest_s, monkeypatch):
+    def call():
+        loop.time.return_value = step_s
+        yield
+
+    loop = Mock(time=Mock(return_value=0))
+    calls = LongCalls(lambda: 1, print, Stage("disk"))
+    with monkeypatch.context() as patch:
+        patch.setattr(asyncio, "get_running_loop", lambda: loop)
+        calls.start(Mock(closed=False), 1, call())
+        step, waiting = loop.call_soon.call_args.args
+        step(waiting)
+    loop.call_later.assert_called_once_with(rest_s, step)
