@@ -9,14 +9,14 @@ from urllib.request import urlopen
 
 import pytest
 
-from shardkv import AsyncClient, Client, ClusterMismatch, CursorExpired
+from shardkv import AsyncClient, Client, ClusterMismatch, CursorExpired, ShardKVError
 from shardkv.transport.address import parse_address
 from tests.shardkv.client.faces import DIRECT_FACES, open_face
 from tests.worlds.cluster import cluster_world, free_port, shardkv
 from tests.worlds.direct import goes_direct
 from tests.worlds.proxy import Proxy
 from tests.worlds.waiting import until
-from tests.worlds.wired_cluster import wired_cluster
+from tests.worlds.wired_cluster import WiredCluster, wired_cluster
 
 pytestmark = pytest.mark.long
 
@@ -117,6 +117,29 @@ def test_a_worker_ends_instead_of_taking_the_jobs_of_another_cluster(clusters, p
             worker.kill()
 
 
+def test_a_router_does_not_write_to_an_empty_node_that_then_joins_another_cluster(tmp_path):
+    for name in ("one", "two"):
+        (tmp_path / name).mkdir()
+    shape = {"partition": "hash", "nodes": 1, "routers": 1}
+    with (
+        wired_cluster(tmp_path / "one", **shape) as one,
+        closing(WiredCluster(tmp_path / "two", config="", **shape)) as two,
+    ):
+        log = one.directory / "router-1.out"
+        reached = log.read_text().count("node_reached")
+        one.proxies["node-1"].target = parse_address(two.proxies["node-1"].address)
+        one.kill("node-1")
+        two.restart("node-1")
+        until(lambda: log.read_text().count("node_reached") > reached)
+        two.restart("meta")
+        two.restart("router-1")
+        with one.client(direct=False, timeout=1) as old, two.client(timeout=60) as new:
+            new.put("name", "two")
+            with suppress(ShardKVError):
+                old.put("name", "one")
+            assert new.get("name") == b"two"
+
+
 def test_the_status_page_does_not_take_a_new_cluster_for_its_own(tmp_path):
     port = free_port()
 
@@ -133,7 +156,11 @@ def test_the_status_page_does_not_take_a_new_cluster_for_its_own(tmp_path):
                 for name in ("router-1", "node-1", "meta"):
                     world.kill(name)
                     shutil.rmtree(tmp_path / name, ignore_errors=True)
-                world.start()
+                until(lambda: not is_up("node-1"))
+                world.restart("node-1")
+                until(lambda: is_up("node-1"))  # it is empty, and might still join the first cluster
+                world.restart("meta")
+                world.restart("router-1")
                 until(lambda: "leads to cluster" in log.read_text() and "peer='node node-1" in log.read_text())
                 until(lambda: not is_up("node-1"))  # the page has a cache
             finally:
