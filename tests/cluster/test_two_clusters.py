@@ -138,6 +138,7 @@ def test_a_router_does_not_write_to_an_empty_node_that_then_joins_another_cluste
             with suppress(ShardKVError):
                 old.put("name", "one")
             assert new.get("name") == b"two"
+        until(lambda: "belongs to cluster" in log.read_text(), what="the refusal of the router")
 
 
 def test_the_status_page_does_not_take_a_new_cluster_for_its_own(tmp_path):

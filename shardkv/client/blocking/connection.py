@@ -145,7 +145,8 @@ class BlockingConnection:
         connection, hello = cls._greet(address, label, limits, me, expected, deadline, is_wanted, on_hello)
         try:
             if hello.socket is not None:
-                me = replace(me, cluster_id=hello.cluster_id)  # outside its container, the path may be another's
+                # Outside its container, the path may be another's. A new node has no cluster yet.
+                me = replace(me, cluster_id=hello.cluster_id or me.cluster_id)
                 # Without rights over TCP, a slow answer on the socket must be retried, not reported as a denial.
                 with suppress(OSError, OSError if hello.needs else ShardKVError):
                     over_tcp, socket_deadline = connection, min(deadline, time.monotonic() + SOCKET_TIMEOUT_S)

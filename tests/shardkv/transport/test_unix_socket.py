@@ -94,6 +94,19 @@ async def test_clients_that_cannot_use_the_socket_stay_with_tcp(
     await server.drain(grace_s=1)
 
 
+async def test_clients_name_their_cluster_on_the_socket_of_a_process_that_has_none_yet(tmp_path: Path) -> None:
+    def handle(batch: list[Incoming]) -> None:
+        named.extend(connection.peer.cluster_id for connection, _, _ in batch)
+        Witness().handle(batch)
+
+    named = []
+    server, port = await serve(tmp_path / "s")
+    server.service.handle = handle
+    assert await ask(f"127.0.0.1:{port}", Identity("client", "test", "ours")) == (True, True)
+    assert named == ["ours", "ours"]
+    await server.drain(grace_s=1)
+
+
 async def test_a_secret_is_proved_by_both_sides(tmp_path: Path) -> None:
     def client(secret: bytes | None) -> Identity:
         return Identity("client", "test", secret=secret)
