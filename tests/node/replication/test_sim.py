@@ -25,7 +25,7 @@ def test_a_directed_schedule(scenario, seed):
     play(scenario, [seed])
 
 
-@pytest.mark.parametrize("first", seeds(0, long=1))
+@pytest.mark.parametrize("first", seeds(0, long=1, replaced_empty_batch=478673074967))
 def test_random_faults_and_changes_lose_nothing(first):
     counts = sum((Storm(seed).run() for seed in range(first, first + STORMS)), Counter())
     assert counts.keys() >= {
