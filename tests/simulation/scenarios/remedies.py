@@ -103,7 +103,7 @@ def recover_after_a_restore_was_dropped():
     story = Story(Shape(nodes=3, replicas=1, shards=1))
     story.write_everywhere()
     story.operations.create_backup()
-    story.operations.restore_backup(OTHER)
+    story.operations.restore_backup(OTHER, 1)
     [holder] = [shard.node for shard in story.admin.shards(OTHER)]
     if story.replicas_of_first_shard() != [holder]:
         story.admin.wait_job(story.admin.move_shard(1, holder).id)
@@ -120,7 +120,7 @@ def restore_while_a_node_is_cut_from_the_metadata():
     story.faults.cut_links([("node-1", "meta"), ("meta", "node-1")], 30)
     run(7)
     story.write_everywhere()
-    story.operate("restore_backup", "default")
+    story.operate("restore_backup", "default", 1)
     shard = story.cluster.topology.shards.get(1)
     expect(shard and not shard.dropped, "The restore has replaced data that a node keeps serving.")
     run(3)
