@@ -10,7 +10,7 @@ from urllib.parse import quote
 import msgspec
 import pytest
 
-from shardkv import Admin, AsyncClient, Client
+from shardkv import Admin, AsyncClient, Client, WriteBatch
 from shardkv.admin import Grant
 from shardkv.client.core.target import to_target
 from shardkv.errors import AuthError, DeadlineExceeded, InvalidArgument, ShardKVError, UnavailableError
@@ -55,6 +55,26 @@ def test_changes_of_rights_reach_open_connections(world, face):
         admin.remove_user(login["user"])
         with pytest.raises(AuthError):
             db.get_many(KEYS)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("atomic", [True, False])
+@pytest.mark.parametrize("face", ["sync direct", "async direct"])
+def test_a_batch_after_a_revocation_reports_the_allowed_keys_that_it_wrote(world, face, atomic):
+    login = world.new_user("read", "write")
+    value = login["user"].encode()
+    batch = WriteBatch()
+    for key in [*KEYS, "revoked"]:
+        batch.put(key, value)
+    with open_face(face, world.addresses, timeout=30, **login) as db, world.admin() as admin:
+        go_direct(world, db)
+        admin.grant(login["user"], "write", prefix="k")
+        admin.revoke(login["user"], "write")
+        with pytest.raises(AuthError) as denied:
+            db.write(batch, atomic=atomic)
+        assert db.get("revoked") is None
+        written = [*db.get_many(KEYS).values()].count(value)
+        assert written == (0 if atomic else denied.value.detail["applied"])
 
 
 @pytest.mark.parametrize("face", ["sync direct", *long_only("async direct")])

@@ -121,3 +121,8 @@ def test_a_full_backup_that_copies_a_file_twice_is_no_finding(simulator):
 @pytest.mark.long
 def test_an_async_client_survives_the_refused_close_of_a_snapshot(simulator):
     simulator.assert_no_finding(1, "--seed", 146738414281, "--seeds", 1)
+
+
+@pytest.mark.long
+def test_a_batch_by_routes_from_before_a_revocation_writes_only_allowed_keys(simulator):
+    simulator.assert_no_finding(1, "--seed", 773620374783, "--seeds", 1)

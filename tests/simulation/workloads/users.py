@@ -40,6 +40,8 @@ class NarrowUser(OperatingSolo):
         self._grants, self._numbers = set(), count()
         self._changed_at = scheduler.peek()
         self._rows = {}
+        self._earlier_writable = []
+        """The writable prefixes before each change since the login. The routes of the client may have any of them."""
         self._user = self._redis = None
 
     def calls(self):
@@ -92,6 +94,7 @@ class NarrowUser(OperatingSolo):
         for each in filter(None, [self._user, self._redis]):
             each.close()
         self._user = self._redis = None
+        self._earlier_writable = []
 
     # The operator
 
@@ -101,6 +104,7 @@ class NarrowUser(OperatingSolo):
             revokes = broad or len(self._grants) > rng.choice([3, 6])
             right, keyspace, prefix = grant = rng.choice(sorted(broad or self._grants, key=str) if revokes else GRANTS)
             self._changed_at = scheduler.peek()
+            self._earlier_writable.append(tuple(self._prefixes("write", KEYSPACE)))
             (self.admin.revoke if revokes else self.admin.grant)(NAME, right, keyspace=keyspace, prefix=prefix)
             (self._grants.remove if revokes else self._grants.add)(grant)
 
@@ -155,9 +159,24 @@ class NarrowUser(OperatingSolo):
         if guard and self._may("read", guard) != self._may("write", guard):  # it depends on the shards of the keys
             return
         is_allowed = self._may("write", *keys, *filter(None, [guard]))
-        if self._expect(f"a write of {keys} if {guard}", lambda: db.write(batch, **options), is_allowed=is_allowed)[0]:
+        was_allowed, result = self._expect(
+            f"a write of {keys} if {guard}", lambda: db.write(batch, **options), is_allowed=is_allowed
+        )
+        if was_allowed:
             self._rows |= dict.fromkeys(keys, value)
+        elif not options["atomic"] and result.detail.get("applied"):
+            self._note_partial_write(keys, value, result.detail["applied"])
         self.check_everything()
+
+    def _note_partial_write(self, keys, value, reported):
+        """By routes from before a revocation, a batch goes to the nodes, and each judges only its part."""
+        written = [key for key, found in self.db.get_many(keys).items() if found == value]
+        equal(reported, len(written), "The number of applied operations")
+        if self.cluster.progress.is_calm(self._changed_at):
+            was_writable = any(all(key.startswith(each) for key in keys) for each in self._earlier_writable)
+            require(was_writable, f"A write of {keys}, which was never allowed, has written {written}.")
+            require(self._may("write", *written), f"One of {written} was written without the right.")
+        self._rows |= dict.fromkeys(written, value)
 
     def _read_a_range(self):
         db, (start, stop) = self._client(), self._range()
@@ -274,7 +293,7 @@ class NarrowUser(OperatingSolo):
         return [*map(checked, replies)][-1]
 
     def check_everything(self):
-        """A denied call has changed nothing."""
+        """A denied call has changed nothing but what it has reported."""
         found = {key: value for key, value in self.db.get_many(KEYS).items() if value is not None}
         require(found == self._rows, f"The keyspace of the user has {found}, not {self._rows}.")
 
