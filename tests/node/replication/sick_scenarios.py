@@ -70,6 +70,34 @@ def rolled_back_primary_meets_only_a_learner(s):
     assert s.a.core.status()["awaited"] == {"B": [1]}
 
 
+def rolled_back_primary_meets_commits_that_a_learner_has_not_applied(s):
+    s.wait(0.5)
+    s.a.disk.take_snapshot()
+    s.c.disk.stalled_until = s.now + 4
+    s.write(s.a)
+    s.wait(0.5)
+    (chain,) = s.c.disk.chains_of(1)
+    assert chain.committed
+    s.put(f"{SHARDS}1", replicas.with_isr(s.shard, "AB"))
+    s.connect("ACM")
+    s.a.roll_back(0.01)
+    s.wait(1.5)
+    assert s.a.state.replicas[1].lost
+
+
+def rolled_back_primary_meets_an_empty_commit_that_a_member_has_not_applied(s):
+    s.wait(0.5)
+    s.a.disk.take_snapshot()
+    s.c.disk.stalled_until = s.now + 4
+    s.appoint(s.a, wait_s=0.8)
+    (chain,) = s.c.disk.chains_of(1)
+    assert chain.committed
+    s.connect("ACM")
+    s.a.roll_back(0.01)
+    s.wait(1.5)
+    assert s.shard.replica_on("A").since > 1
+
+
 def proven_survivor_goes_on_with_a_learner(s):
     s.restart(s.b)
     s.wait(4)

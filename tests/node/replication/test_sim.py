@@ -41,6 +41,11 @@ def test_random_faults_and_changes_lose_nothing(first):
     }
 
 
+@pytest.mark.parametrize("seed", [900000033, 900000778], ids=["broken_last_copy", "unapplied_commit"])
+def test_a_rare_storm(seed):
+    Storm(seed).run()
+
+
 @pytest.mark.parametrize("batch", seeds(1, long=5, late_lease=215817253814))
 def test_random_faults_with_leases_that_outlast_a_takeover(batch):
     """It runs four storms, and more while none has had a leased read."""
