@@ -58,6 +58,23 @@ def primary_forgets_a_write_that_is_pending_elsewhere(s):
     s.read(s.nodes[s.shard.node])
 
 
+def primary_is_rolled_back_to_a_batch_that_was_replaced(s):
+    """Its empty batch is the older one, so only the rows behind the other one save them."""
+    s.wait(0.5)
+    s.connect()
+    s.appoint(s.a)
+    s.a.disk.take_snapshot()
+    s.connect("ABC")
+    s.appoint(s.b, wait_s=0.8)
+    _write_unannounced(s, s.b)
+    s.restart(s.c)
+    s.appoint(s.a, "AC")
+    s.a.roll_back(0.01)
+    s.connect("ACM")
+    s.wait(2)
+    s.read(s.nodes[s.shard.node])
+
+
 def rolled_back_primary_meets_only_a_learner(s):
     s.connect("AB")
     s.appoint(s.a, "AB")
@@ -85,17 +102,28 @@ def rolled_back_primary_meets_commits_that_a_learner_has_not_applied(s):
     assert s.a.state.replicas[1].lost
 
 
-def rolled_back_primary_meets_an_empty_commit_that_a_member_has_not_applied(s):
+def primary_forgets_an_empty_batch_that_only_a_learner_has_applied(s):
     s.wait(0.5)
+    s.connect("ABC")
     s.a.disk.take_snapshot()
-    s.c.disk.stalled_until = s.now + 4
-    s.appoint(s.a, wait_s=0.8)
-    (chain,) = s.c.disk.chains_of(1)
-    assert chain.committed
-    s.connect("ACM")
+    s.appoint(s.a, "AB", 0.8)
     s.a.roll_back(0.01)
-    s.wait(1.5)
-    assert s.shard.replica_on("A").since > 1
+    s.restart(s.b)  # which forgets that the batch is committed
+    s.connect("ABCM")
+    s.wait(3)
+    assert s.shard.isr == ["A", "B", "C"]
+
+
+def members_restart_with_different_empty_batches(s):
+    s.connect()
+    for node in s.a, s.b, s.c:
+        s.appoint(node)
+    for node in s.a, s.b, s.c:
+        s.restart(node)
+    s.connect("ABCM")
+    s.wait(2)
+    s.write(s.nodes[s.shard.node])
+    assert s.counts["writes"] == 2
 
 
 def proven_survivor_goes_on_with_a_learner(s):

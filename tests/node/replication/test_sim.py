@@ -16,6 +16,14 @@ from tests.node.replication.sick_scenarios import SCENARIOS
 from tests.node.replication.sim import Storm
 
 STORMS = 64
+RARE_STORMS = {
+    "broken_last_copy": 900000033,
+    "unapplied_commit": 900000778,
+    "rolled_back_and_restarted": 478673074976,
+    "rolled_back_and_still_down": 910003734,
+    "sound_member_given_up": 910001916,
+    "forked_learner": 910004940,
+}
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS)
@@ -25,7 +33,7 @@ def test_a_directed_schedule(scenario, seed):
     play(scenario, [seed])
 
 
-@pytest.mark.parametrize("first", seeds(0, long=1, replaced_empty_batch=478673074967))
+@pytest.mark.parametrize("first", seeds(0, long=1))
 def test_random_faults_and_changes_lose_nothing(first):
     counts = sum((Storm(seed).run() for seed in range(first, first + STORMS)), Counter())
     assert counts.keys() >= {
@@ -41,9 +49,9 @@ def test_random_faults_and_changes_lose_nothing(first):
     }
 
 
-@pytest.mark.parametrize("seed", [900000033, 900000778], ids=["broken_last_copy", "unapplied_commit"])
-def test_a_rare_storm(seed):
-    Storm(seed).run()
+@pytest.mark.parametrize("name", RARE_STORMS)
+def test_a_rare_storm(name):
+    Storm(RARE_STORMS[name]).run()
 
 
 @pytest.mark.parametrize("batch", seeds(1, long=5, late_lease=215817253814))
