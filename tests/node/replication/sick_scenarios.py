@@ -59,7 +59,7 @@ def primary_forgets_a_write_that_is_pending_elsewhere(s):
 
 
 def primary_is_rolled_back_to_a_batch_that_was_replaced(s):
-    """Its empty batch is the older one, so only the rows behind the other one save them."""
+    """Both logs have an empty batch of their own. The member keeps its one for the rows behind it."""
     s.wait(0.5)
     s.connect()
     s.appoint(s.a)
@@ -112,6 +112,35 @@ def primary_forgets_an_empty_batch_that_only_a_learner_has_applied(s):
     s.connect("ABCM")
     s.wait(3)
     assert s.shard.isr == ["A", "B", "C"]
+
+
+def member_is_rolled_back_to_an_empty_batch_that_was_replaced(s):
+    s.wait(0.5)
+    s.connect()
+    s.appoint(s.a)
+    s.a.disk.take_snapshot()
+    s.connect("ABC")
+    s.appoint(s.b, "AB", 0.8)
+    s.a.roll_back(0.01)
+    s.restart(s.b)
+    s.connect("ABCM")
+    s.wait(3)
+    assert s.shard.isr == ["A", "B", "C"]
+
+
+def member_with_a_further_empty_batch_cannot_reach_the_metadata(s):
+    s.connect("ABM")
+    s.wait(2)
+    s.a.crash(0.1)  # it logs its first batch alone
+    s.b.crash(1)
+    s.c.crash(1)
+    s.wait(0.8)
+    s.connect("BCM")
+    s.wait(5)
+    s.connect("ABC", "BCM")
+    s.wait(4)
+    s.write(s.b)
+    assert s.counts["writes"] == 2
 
 
 def members_restart_with_different_empty_batches(s):

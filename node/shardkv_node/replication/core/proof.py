@@ -13,7 +13,7 @@ from shardkv.control.state.keyspaces import desired_state
 from shardkv_node.replication.core.messages import OWED, Append
 from shardkv_node.replication.core.state import Leader, LocalReplica, NodeState
 from shardkv_node.replication.log.chain import Chain
-from shardkv_node.replication.log.records import NO_ROWS, Link, Position
+from shardkv_node.replication.log.records import NO_ROWS, Position
 
 
 def has_forgotten(append: Append) -> bool:
@@ -32,15 +32,6 @@ def rows_after(chain: Chain, previous: Position) -> Position | None:
     """Return the last batch with rows that a batch after `previous` would supersede, if there is one (P17)."""
     superseded = islice(chain.pending, chain.count_through(previous), None)
     return max((batch.position for batch in superseded if batch.group.record.rows != NO_ROWS), default=None)
-
-
-def older_rival(chain: Chain, link: Link) -> Position | None:
-    """Return the batch in the place of this one, if it is of an earlier epoch (P17).
-
-    Each new primary logs an empty batch. If later ones were kept too, two members would trade the shard forever.
-    """
-    rival = next(batch.position for batch in chain.pending if batch.link.previous == link.previous)
-    return rival if rival.epoch < link.epoch else None
 
 
 def is_obsolete(chain: Chain, position: Position) -> bool:
