@@ -126,3 +126,8 @@ def test_an_async_client_survives_the_refused_close_of_a_snapshot(simulator):
 @pytest.mark.long
 def test_a_batch_by_routes_from_before_a_revocation_writes_only_allowed_keys(simulator):
     simulator.assert_no_finding(1, "--seed", 773620374783, "--seeds", 1)
+
+
+@pytest.mark.long
+def test_the_slow_replica_of_an_audit_does_not_stall_a_tiny_queue(simulator):
+    simulator.assert_no_finding(1, "--seed", 249382144873, "--seeds", 1)

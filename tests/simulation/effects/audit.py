@@ -7,6 +7,7 @@ from itertools import count
 
 from shardkv import Admin, Client
 from shardkv.backup.restoring.put_back import wait_usable
+from shardkv_node.writes import write_queue
 from tests.simulation.effects.callers import Callers
 from tests.simulation.effects.calls import READS, WRITES
 from tests.simulation.workloads.ledger import TIMEOUT_S, since
@@ -67,6 +68,8 @@ class Audit:
         shard = rng.choice(self.cluster.topology.keyspaces[self.keyspace].shards)
         slow = rng.choice([name for name in shard.holders if name != shard.node])
         note(f"SLOW {slow}")
+        # With tiny limits, a stalled queue keeps a single write, and a Redis command that it sheds is not retried.
+        write_queue.STALLED_AFTER_S = 10 * SLOW_S
         network.delays_s.update({(name, slow): SLOW_S for name in self.nodes if name != slow})
         try:
             yield
