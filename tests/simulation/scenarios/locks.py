@@ -49,8 +49,8 @@ def waiters_for_a_lock_freeze():
     frozen = [loops[name] for name in NAMES if name != turns[-1][1]][:2]
     for loop in frozen:
         loop.pause()
-    run(2)
-    expect(len(turns) >= 15, "Frozen waiters hold up the others.")
+    run(4)  # time for 15 turns after one grace period, less a few for late packets
+    expect(len(turns) >= 21, "Frozen waiters hold up the others.")
     for loop in frozen:
         loop.resume()
     run(30, lambda: len(turns) >= 43)
