@@ -31,7 +31,7 @@ def second_rebuild_after_a_move():
     [owner] = story.replicas_of_first_shard()
     [target] = {*story.cluster.nodes} - {owner}
     story.faults.ambush(["target.staged"], lambda name: _lose_metadata_with(story, target))
-    story.admin.move_shard(1, target)
+    attempt(story.admin.move_shard, 1, target)  # the metadata may be gone before the answer
     story.wait(lambda: story.cluster.metadata_lost)
     run(3)
     story.cluster.rebuild()
