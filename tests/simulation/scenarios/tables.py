@@ -220,6 +220,7 @@ def everything_freezes_during_add_index_and_migrate():
             else:
                 (frozen := rng.choice(loops)).pause()
                 scheduler.current().call_later(rng.choice(FREEZES_S), frozen.resume)
+        await asyncio.sleep(max(FREEZES_S[:4]))  # the tasks may end before the pause of a node
         while not all(task.done() for task in changes + writers):
             await asyncio.sleep(0.5)
         for task in changes + writers:
