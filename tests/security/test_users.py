@@ -77,6 +77,16 @@ def test_a_batch_after_a_revocation_reports_the_allowed_keys_that_it_wrote(world
         assert written == (0 if atomic else denied.value.detail["applied"])
 
 
+@pytest.mark.long
+def test_a_large_denied_write_reports_the_allowed_keys_that_it_wrote(world):
+    keys = [f"large/{number}" for number in range(120_000)]
+    with open_face("sync", world.addresses, timeout=60, **world.new_user("read", "write", prefix="large/")) as db:
+        with pytest.raises(AuthError) as denied:
+            db.put_many(dict.fromkeys([*keys, "outside"], "v"))
+        assert 0 < db.count(prefix="large/") == denied.value.detail["applied"]
+        db.delete_many(keys)
+
+
 @pytest.mark.parametrize("face", ["sync direct", *long_only("async direct")])
 def test_a_node_checks_the_rights_of_scans_and_counts(world, face):
     def routed():
