@@ -23,3 +23,8 @@ def test_a_flood_of_writes_that_begins_on_one_shard(simulator):
 def test_a_short_log_with_large_segments(simulator):
     name = "writes_to_other_shards_cost_an_absent_replica_nothing"
     simulator.assert_no_finding(1, "--scenario", name, "--seed", 379401667106)
+
+
+@pytest.mark.long
+def test_a_slow_disk_whose_syncs_block_the_loop(simulator):
+    simulator.assert_no_finding(1, "--scenario", "disk_with_syncs_of_two_seconds", "--seed", 901919713185)

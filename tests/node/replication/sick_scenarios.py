@@ -249,6 +249,15 @@ def one_disk_is_slow(s):
     assert (s.topology.revision, s.counts["writes"]) == (revision, writes + 12)
 
 
+def syncs_block_the_loop(s):
+    s.c.disk.blocking_sync_s = 60
+    s.wait(2)
+    assert not s.c.state.disk.problem, "It may have been frozen."
+    s.c.disk.blocking_sync_s = 2
+    s.wait(2)
+    assert s.shard.isr == ["A", "B"]
+
+
 def slow_disk_is_needed(s):
     s.c.slow_disk = 1
     _keep_writing(s, 6)

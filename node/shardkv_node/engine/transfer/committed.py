@@ -91,6 +91,12 @@ class CommittedRows(StorePart):
         """Call `done` once everything applied so far is on disk, or with the error."""
         self._log.sync_soon(done)
 
+    def take_blocking_sync_s(self) -> float:
+        """Return the length of the longest sync of the manifest that has blocked the loop since the last call."""
+        seconds = self._catalog.blocking_sync_s
+        self._catalog.blocking_sync_s = 0.0
+        return seconds
+
     def next_version(self, above: int) -> int:
         """Use up a version that is higher than `above`. Later writes get higher ones, also after a restart."""
         self._catalog.raise_term(above >> SEQNO_BITS)

@@ -15,6 +15,8 @@ SLOW_SYNC_S = 2 * TICK_S
 WINDOW_S = 5.0
 SLOW_TOTAL_S = 3.0
 """A disk is slow if its slow syncs add up to this within the window."""
+BLOCKING_SYNC_S_MAX = 2.0
+"""A sync that blocks the loop counts for no more. One alone proves nothing: the process may have been frozen."""
 SLOW_FACTOR = 4
 """How many times slower than the usual disk a sick one is."""
 COMPARE_S = 0.75
@@ -76,6 +78,9 @@ class DiskWatch:
             if self._running_s >= SLOW_SYNC_S + node.slack_s:
                 slow.append((node.now, self._running_s))
             self._synced, self._synced_at, self._running_s = storage.segments.synced, node.now, 0.0
+        blocking_s = storage.engine.take_blocking_sync_s()  # no tick has run meanwhile to count this time
+        if blocking_s >= SLOW_SYNC_S + node.slack_s:
+            slow.append((node.now, min(blocking_s, BLOCKING_SYNC_S_MAX)))
         if busy or has_synced:
             self._busy_at = node.now
         self._running_s += TICK_S * busy
