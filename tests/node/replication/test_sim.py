@@ -4,8 +4,11 @@ from collections import Counter
 from itertools import islice
 
 import pytest
+from msgspec.structs import astuple
 
+from shardkv.control.recovery import survivors
 from shardkv.control.shards import replicas
+from shardkv.control.shards.node_report import TabletReport
 from shardkv.topology.documents import SHARDS
 from shardkv_node.replication.core.state import HEARTBEAT_S
 from shardkv_node.replication.log import storage
@@ -74,6 +77,51 @@ def test_a_missing_rule_is_noticed(rule, monkeypatch):
     if seed >= STORMS:  # no other test shows that this seed is clean with the rule
         monkeypatch.undo()
         Storm(seed).run()
+
+
+def with_the_last_member_given_up():
+    """The gap in P17: a rolled-back primary starts twice, and replaces an empty batch that C has applied."""
+    world = Scenario()
+    world.wait(0.5)
+    world.connect("ABC")
+    world.a.disk.take_snapshot()
+    world.appoint(world.a, "AB", 0.8)
+    world.a.roll_back(0.01)
+    world.restart(world.b)
+    world.connect("AM")
+    world.wait(0.7)
+    world.restart(world.a)
+    world.wait(0.7)
+    world.connect("AM", "BM")
+    world.wait(0.3)
+    world.connect("ABM")
+    while world.b.state.replicas[1].chain.end.epoch < 3:
+        assert world.now < 60
+        world.wait(0.0005)
+    world.cuts.add(("B", "A"))
+    world.wait(0.1)
+    world.connect("ACM")
+    world.wait(1)
+    world.connect("ABCM")
+    world.wait(10)
+    return world
+
+
+def test_recover_saves_all_rows_after_the_last_member_was_given_up():
+    world = with_the_last_member_given_up()
+    (member,) = world.shard.isr
+    assert world.nodes[member].state.replicas[1].lost
+    copies = []
+    for name, node in world.nodes.items():
+        replica = node.state.replicas[1]
+        if chain := replica.chain:
+            copies.append((name, TabletReport(1, replica.since, "", astuple(chain.end), astuple(chain.data_end))))
+    survey = survivors.Survey({name: node.disk for name, node in world.topology.nodes.items()}, {1: copies})
+    document, _ = survivors.after_loss(world.shard, survey, 1000)
+    world.put(f"{SHARDS}1", document)
+    world.wait(2)
+    world.heal()
+    assert world.checks.values
 
 
 def test_shards_of_one_group_have_their_own_outcomes():
