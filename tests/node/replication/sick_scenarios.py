@@ -250,12 +250,17 @@ def one_disk_is_slow(s):
 
 
 def syncs_block_the_loop(s):
-    s.c.disk.blocking_sync_s = 60
-    s.wait(2)
-    assert not s.c.state.disk.problem, "It may have been frozen."
+    s.c.slow_disk = 1.4
     s.c.disk.blocking_sync_s = 2
-    s.wait(2)
-    assert s.shard.isr == ["A", "B"]
+    s.wait(3)
+    assert s.c.state.disk.problem
+
+
+def node_freezes_inside_syncs(s):
+    for _ in range(3):
+        s.c.disk.blocking_sync_s = 60
+        s.wait(1.5)
+        assert not s.c.state.disk.problem
 
 
 def slow_disk_is_needed(s):

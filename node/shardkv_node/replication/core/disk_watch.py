@@ -16,7 +16,8 @@ WINDOW_S = 5.0
 SLOW_TOTAL_S = 3.0
 """A disk is slow if its slow syncs add up to this within the window."""
 BLOCKING_SYNC_S_MAX = 2.0
-"""A sync that blocks the loop counts for no more. One alone proves nothing: the process may have been frozen."""
+"""One sync that blocks the loop counts per window, for at most this long. Syncs of the log must confirm it: the
+process may have been frozen, and its peers have had no cause yet to measure their disks."""
 SLOW_FACTOR = 4
 """How many times slower than the usual disk a sick one is."""
 COMPARE_S = 0.75
@@ -42,6 +43,8 @@ class DiskWatch:
         """For how long the current sync has been seen, and when there last was one."""
         self._slow_syncs: deque[tuple[float, float]] = deque()
         """When each ended, and how long it took."""
+        self._blocked_at = -inf
+        """When a sync that blocked the loop was last counted."""
         self._outlier_since = inf
         self._rest_s, self._sick_until = REST_S, -inf
         self._problem = ""
@@ -79,7 +82,8 @@ class DiskWatch:
                 slow.append((node.now, self._running_s))
             self._synced, self._synced_at, self._running_s = storage.segments.synced, node.now, 0.0
         blocking_s = storage.engine.take_blocking_sync_s()  # no tick has run meanwhile to count this time
-        if blocking_s >= SLOW_SYNC_S + node.slack_s:
+        if blocking_s >= SLOW_SYNC_S + node.slack_s and node.now - self._blocked_at > WINDOW_S:
+            self._blocked_at = node.now
             slow.append((node.now, min(blocking_s, BLOCKING_SYNC_S_MAX)))
         if busy or has_synced:
             self._busy_at = node.now
