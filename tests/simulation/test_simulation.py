@@ -131,3 +131,8 @@ def test_a_batch_by_routes_from_before_a_revocation_writes_only_allowed_keys(sim
 @pytest.mark.long
 def test_the_slow_replica_of_an_audit_does_not_stall_a_tiny_queue(simulator):
     simulator.assert_no_finding(1, "--seed", 249382144873, "--seeds", 1)
+
+
+@pytest.mark.long
+def test_a_merge_that_pauses_its_writers_may_stall_a_tiny_queue(simulator):
+    simulator.assert_no_finding(1, "--seed", 320357662605, "--seeds", 1)

@@ -8,7 +8,8 @@ Only calls to the keyspace `default` are checked.
 
 import math
 
-from tests.simulation.world import scheduler
+from shardkv.errors import OutcomeUnknown, ShardUnavailable
+from tests.simulation.world import scheduler, tiny_limits
 
 SETTLE_S = 3.0
 FAILOVER_S = 1.5
@@ -93,6 +94,8 @@ class Progress:
         return max([0, *(stop + SETTLE_S - scheduler.peek() for _, stop in self._troubles)])
 
     def on_failure(self, what, started_at, error):
+        if _was_shed_by_a_tiny_queue(error) and not self.is_steady(started_at):
+            return  # a split or merge may pause its writers
         if self.is_calm(started_at):
             seconds = scheduler.peek() - started_at
             scheduler.found(f"No progress: on a calm cluster, {what} failed after {seconds:.1f} s: {error!r}")
@@ -104,3 +107,9 @@ class Progress:
             seconds = scheduler.peek() - started_at
             if is_alone and seconds > PROMPT_S and self.is_steady(started_at):
                 scheduler.found(f"No progress: on a calm cluster, {what} took {seconds:.1f} s without a competitor.")
+
+
+def _was_shed_by_a_tiny_queue(error):
+    """These are the errors of Redis commands and JSON lines, which nobody retries."""
+    is_shed = isinstance(error, ShardUnavailable | OutcomeUnknown) and "are waiting for the disk" in str(error)
+    return is_shed and tiny_limits.stalled_queues_keep_one_write()

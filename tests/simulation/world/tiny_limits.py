@@ -10,6 +10,7 @@ from shardkv_node.engine.rows.source import ScanPage
 from shardkv_node.engine.tablets.tablet import Tablet
 from shardkv_node.reads.row_reads import PageBuilder
 from shardkv_node.sizes import shard as shard_sizes
+from shardkv_node.writes import write_queue
 from tests.simulation.world import scheduler
 from tests.simulation.world.scheduler import note, rng
 
@@ -100,6 +101,10 @@ def shrink_constants(chance):
                 replace_constant(name, getattr(owner, name), small)
     # Snapshots may keep a few memtables, which would be next to nothing.
     importlib.import_module("shardkv_node.snapshots.service").MEMTABLES_MAX = 1 << 20
+
+
+def stalled_queues_keep_one_write():
+    return DEFAULT_LIMITS.requests_in_flight_max == write_queue.STALLED_QUEUE_DIVISOR
 
 
 def cut_pages_short(chance):
