@@ -64,6 +64,9 @@ def test_the_units_for_backups_work_on_a_cluster_of_host_up(tmp_path):
         run('mkdir -p /opt/shardkv/bin && ln -s "$(command -v shardkv)" /opt/shardkv/bin')
         run(f"set -e; cd {PROJECT}\n{SET_UP_BACKUPS}")
         assert "shardkv-backup.service" in run("systemctl list-timers")
+        # At 03:00 the timer starts a run with the old settings, and `systemctl start` would only join that one.
+        run("systemctl stop shardkv-backup.timer")
+        until(lambda: "shardkv-backup" not in run("systemctl list-jobs"), timeout_s=120)
         check_followed(f"/mnt/backups {KEY}")
         run("echo KEEP=1 >>/etc/shardkv/follow.env && systemctl start shardkv-backup")
         assert owner(world, "box-1", f"backup list /mnt/backups {KEY}").count(" complete ") == 1
