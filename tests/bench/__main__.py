@@ -26,10 +26,8 @@ import pytest
 
 from shardkv import __version__
 from shardkv.platform.kernels import KERNELS, load_kernel
-from tests.bench.figures import Effort
-from tests.worlds.documents import DOCS
+from tests.bench.figures import PAGE, Effort
 
-PAGE = DOCS / "performance.md"
 SECTION = re.compile(r"(?s)(?P<start><!-- measured: (?P<name>\S+) -->\n).*?(?=<!-- end -->)")
 
 
@@ -75,7 +73,8 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument("--rounds", type=int, default=Effort.rounds, help="turns of each store; default: 3")
     parser.add_argument("--output", type=Path, default=PAGE, help="a copy of the page, which is created if missing")
     options = parser.parse_args(arguments)
-    effort, output = Effort(options.scale, options.rounds), options.output
+    output = options.output.resolve()
+    effort = Effort(options.scale, options.rounds, output)
     if unknown := [start for start in options.sections if not any(name.startswith(start) for name in names)]:
         parser.error(f"No section starts with {unknown[0]}. Choose from {', '.join(names)}.")
     if effort.scale <= 0 or effort.rounds <= 0:

@@ -9,6 +9,7 @@ import sys
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, ExitStack
+from urllib.parse import quote
 
 import uvloop
 
@@ -18,7 +19,6 @@ from tests.bench.figures import Effort, rounded, table
 from tests.bench.stores import networked
 from tests.worlds import flood
 from tests.worlds.control_groups import ControlGroup
-from tests.worlds.documents import DOCS
 
 CORES = 0.1
 CLIENTS = 8
@@ -108,15 +108,15 @@ def chart(shares_by_kind):
 def useful_calls(effort: Effort) -> Iterator[str]:
     seconds = effort.scaled(SECONDS)
     results, changes = measure_kinds(KINDS, seconds)
-    if effort == Effort():
-        (DOCS / "overload.svg").write_text(chart({kind: result[1] for kind, result in results.items()}))
+    chart_path = effort.chart_path("overload.svg")
+    chart_path.write_text(chart({kind: result[1] for kind, result in results.items()}))
     writes = sum((results[kind][2] for kind in WRITES), Counter())
     later = sum((result[3] for result in results.values()), Counter())
     yield f"""Four nodes with {CORES:.0%} of a core each, three replicas, TLS and a login. The peak is the rate of
         {CALLERS} callers that wait for their answers. Then {CLIENTS} asyncio clients start calls at a multiple of that
         rate, measured for {seconds} s after the queues have filled. Batches have 100 keys, and scans 50 rows. More
         load also means larger groups, so some kinds exceed their peak."""
-    yield "![Useful calls against offered ones](overload.svg)"
+    yield f"![Useful calls against offered ones]({quote(chart_path.name)})"
     rows = [[kind, rounded(peak), *(f"{each:.0%}" for each in shares)] for kind, (peak, shares, *_) in results.items()]
     yield table(["useful calls, against the peak", "peak per second", *(f"offered {n}x" for n in FACTORS)], rows)
     yield f"""Of {writes.total() - writes["done"]:,} failed writes outside the mix, {writes["OutcomeUnknown"]:,} ended

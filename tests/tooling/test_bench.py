@@ -1,8 +1,11 @@
 """The command that measures docs/performance.md."""
 
+from collections import Counter
+
 import pytest
 
 from tests.bench import __main__ as bench
+from tests.bench import overload
 from tests.bench.figures import Effort, comparison, cost_comparison, lease_comparison
 from tests.worlds.documents import ROOT
 
@@ -47,6 +50,25 @@ def test_a_trial_or_a_wrong_name_does_not_reach_the_manual(argument, monkeypatch
     monkeypatch.delattr(bench, "measure")
     with pytest.raises(SystemExit, match="2"):
         bench.main([argument])
+
+
+def test_a_trial_does_not_reach_the_manual_by_a_relative_path(monkeypatch):
+    monkeypatch.delattr(bench, "measure")
+    monkeypatch.chdir(ROOT)
+    with pytest.raises(SystemExit, match="2"):
+        bench.main(["--scale=0.5", "--output=docs/performance.md"])
+
+
+@pytest.mark.parametrize("scale", [1, 0.5])
+def test_a_copy_of_the_page_gets_a_chart_of_its_own(scale, tmp_path, monkeypatch):
+    results = dict.fromkeys(overload.KINDS, (100, [1, 2, 3], Counter(), Counter()))
+    monkeypatch.setattr(overload, "measure_kinds", lambda *_: (results, 0))
+    published = Effort().chart_path("overload.svg")
+    before = published.read_bytes()
+    assert bench.main(["overload", f"--scale={scale}", f"--output={tmp_path}/a trial.md"]) == 0
+    assert published.read_bytes() == before
+    assert "(a%20trial-overload.svg)" in (tmp_path / "a trial.md").read_text("utf-8")
+    assert (tmp_path / "a trial-overload.svg").read_text().count("<polyline") == len(results)
 
 
 @pytest.mark.long
