@@ -71,7 +71,9 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument("sections", nargs="*", default=names, metavar="SECTION", help=", ".join(names))
     parser.add_argument("--scale", type=float, default=Effort.scale, help="multiplies the data and the turns")
     parser.add_argument("--rounds", type=int, default=Effort.rounds, help="turns of each store; default: 3")
-    parser.add_argument("--output", type=Path, default=PAGE, help="a copy of the page, which is created if missing")
+    parser.add_argument(
+        "--output", type=Path, default=PAGE, help="a copy of the page, created if missing; charts go beside it"
+    )
     options = parser.parse_args(arguments)
     output = options.output.resolve()
     effort = Effort(options.scale, options.rounds, output)
