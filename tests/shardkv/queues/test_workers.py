@@ -138,12 +138,12 @@ def test_the_put_of_another_client_wakes_a_worker(connect, delay):
         assert take.result(WAIT_S).payload == "job"
 
 
-def test_a_worker_without_a_watch_polls(connect, caplog):
+def test_a_worker_without_a_watch_polls(connect, caplog, monkeypatch):
     def refuse(**options):
         raise Overloaded("Too many watches.")
 
     db = connect()
-    db.watch = refuse
+    monkeypatch.setattr(db, "watch", refuse)  # if it stayed, the listener would log a refusal in a later test
     with ThreadPoolExecutor() as pool:
         take = pool.submit(db.queue("q").take, wait=WAIT_S)
         until(lambda: "queue_not_watched" in caplog.text)
