@@ -15,7 +15,8 @@ from typing import NamedTuple
 from shardkv.backup.cluster import STEP_TIMEOUT_S, Cluster
 from shardkv.backup.cut import connect
 from shardkv.backup.location.changes_format import FOLLOW_LOCK
-from shardkv.backup.location.s3_settings import read_settings
+from shardkv.backup.location.s3_address import S3Address
+from shardkv.backup.location.s3_settings import settings_of
 from shardkv.client.core.watch_cursor import WatchCursor
 from shardkv.errors import ShardKVError
 from shardkv.topology.documents import ShardDocument
@@ -45,7 +46,7 @@ def tag_of(location: str) -> bytes:
     A directory is known by its inodes, since its path changes with a rename or a mount, and a copy on another machine
     may have the same one. That of the directory alone would not do: it is the same for the root of each disk.
     """
-    identity: object = _server_of(location), location
+    identity: object = _place_of(location)
     if not location.startswith("s3://"):
         with suppress(OSError):  # the next access reports it
             paths = [Path(location), *sorted(Path(location).glob(f"{FOLLOW_LOCK}*"))]
@@ -63,8 +64,11 @@ def is_foreign(reader: bytes, tag: bytes) -> bool:
     return reader[READER_BYTES:] not in (b"", tag)
 
 
-def _server_of(location: str) -> object:
-    return read_settings(os.environ).config.get("endpoint") if location.startswith("s3://") else None
+def _place_of(location: str) -> tuple[str | None, str]:
+    """Return the server of a location and its address there, which are the same whichever variables select them."""
+    if (address := S3Address.parse(location)) is None:
+        return None, location
+    return settings_of(address, os.environ).config.get("endpoint"), str(address._replace(name=""))
 
 
 def reader_of(location: str, predecessor: Predecessor | None = None) -> bytes:
@@ -74,10 +78,10 @@ def reader_of(location: str, predecessor: Predecessor | None = None) -> bytes:
     predecessor, that is so even under changing host names, as in Kubernetes. Two locations must not share it, or each
     would free what the other has not stored yet. So it never adopts the reader of a location that was copied here.
     """
-    server = _server_of(location)
+    place = _place_of(location)
 
     def named(origin: str) -> bytes:
-        return hashlib.sha256(repr((origin, server, location)).encode()).digest()[:READER_BYTES]
+        return hashlib.sha256(repr((origin, *place)).encode()).digest()[:READER_BYTES]
 
     own = named(socket.gethostname())
     return own if predecessor is None or predecessor.reader[:READER_BYTES] in (own, b"") else named(predecessor.series)

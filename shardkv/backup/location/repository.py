@@ -14,6 +14,7 @@ from shardkv.backup.location import format
 from shardkv.backup.location.format import BackupDamage, Manifest, MissingObject, SavedFile
 from shardkv.backup.location.key_file import KEY_VARIABLE, KeyedLocation
 from shardkv.backup.location.objects import Directory, Objects, ObjectStorage, Outage
+from shardkv.backup.location.s3_address import S3Address
 from shardkv.backup.results import Backup, OnProgress, Progress
 from shardkv.backup.transfer import ignore
 from shardkv.errors import InvalidArgument, StorageError
@@ -49,12 +50,12 @@ def is_encrypted(storage: ObjectStorage) -> bool:
 def open_storage(location: Location, on_progress: OnProgress, suffix: str = "") -> ObjectStorage:
     """Raises InvalidArgument if the location is neither a path nor an S3 address."""
     text = os.fspath(location)
-    if address := re.fullmatch(r"s3://([\w.-]+)(?:/(.*))?", text, re.ASCII):
+    if address := S3Address.parse(text):
         try:
             from shardkv.backup.location.s3 import Bucket
         except ImportError as error:
             raise InvalidArgument("S3 needs the package obstore.", hint=f"Run `{install_command('s3')}`.") from error
-        return Bucket(address[1], (address[2] or "").strip("/"), on_progress, suffix)
+        return Bucket(address, on_progress, suffix)
     if not text or "\0" in text or re.match(r"\w\w+:/", text):
         raise InvalidArgument(f"{text!r} is not a location for backups.", hint="Use a directory or s3://BUCKET/PREFIX.")
     return Directory(os.path.expanduser(text), suffix)

@@ -17,8 +17,10 @@ from obstore.store import S3Store
 from shardkv.backup.location.changes_format import FOLLOW_LOCK
 from shardkv.backup.location.format import LOCK, READER_NAME, READERS, BackupDamage
 from shardkv.backup.location.objects import CHUNK_BYTES, Outage, UploadInterrupted
+from shardkv.backup.location.s3_address import S3Address
 from shardkv.backup.location.s3_lease import BAR, Lease, read_lease, server_time
 from shardkv.backup.location.s3_requests import Requests, Transient
+from shardkv.backup.location.s3_settings import settings_of
 from shardkv.backup.results import OnProgress, Progress
 from shardkv.errors import StorageError
 from shardkv.limits import KIB, MIB
@@ -39,9 +41,9 @@ class Bucket:
 
     may_stall = True
 
-    def __init__(self, bucket: str, prefix: str, on_progress: OnProgress, suffix: str = "") -> None:
+    def __init__(self, address: S3Address, on_progress: OnProgress, suffix: str = "") -> None:
         self._suffix = suffix
-        self._requests = Requests(bucket, prefix, on_progress)
+        self._requests = Requests(address, settings_of(address, os.environ), on_progress)
         self._store = self._requests.store
         self._upload_timeout_s = UPLOAD_TIMEOUT_S
         self._upload_stores: dict[float, S3Store] = {}

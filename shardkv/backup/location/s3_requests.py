@@ -20,7 +20,8 @@ from obstore.store import S3Store
 from shardkv.backoff import backoff_s
 from shardkv.backup.location.format import MissingObject
 from shardkv.backup.location.objects import Outage
-from shardkv.backup.location.s3_settings import HINT, SET_KEYS, hint_for, read_settings
+from shardkv.backup.location.s3_address import S3Address
+from shardkv.backup.location.s3_settings import HINT, SET_KEYS, S3Settings, hint_for
 from shardkv.backup.results import OnProgress, Progress
 from shardkv.errors import DiskFull, InvalidArgument, StorageError
 
@@ -52,12 +53,12 @@ class Transient(Outage):
 class Requests:
     """Thread-safe. Only the thread that created it reports progress."""
 
-    def __init__(self, bucket: str, prefix: str, on_progress: OnProgress) -> None:
-        self.location = f"s3://{bucket}/{prefix}".rstrip("/")
-        self._bucket, self._prefix = bucket, prefix
+    def __init__(self, address: S3Address, settings: S3Settings, on_progress: OnProgress) -> None:
+        self.location = str(address)
+        self._address = address
         self._on_progress = on_progress
         self._thread = threading.get_ident()
-        self._settings = read_settings(os.environ)
+        self._settings = settings
         self._timeouts = {"timeout": NEVER, "read_timeout": timedelta(seconds=SILENCE_S)}
         self.store = self.open_store(self._timeouts)
         self._deleting_store = self.store
@@ -65,10 +66,12 @@ class Requests:
     def open_store(self, timeouts: dict[str, timedelta], *, retries: bool = False, **config: bool) -> S3Store:
         """The user's variables override `timeouts`. Raises InvalidArgument."""
         options = timeouts | self._settings.client_options
+        keys: Any = self._settings.own_keys  # in `config`, they would be combined with the general session token
         try:
             return S3Store(
-                self._bucket,
-                prefix=self._prefix or None,
+                self._address.bucket,
+                prefix=self._address.prefix or None,
+                credential_provider=None if keys is None else lambda: keys,
                 config=cast(Any, self._settings.config | config),
                 client_options=cast(Any, options),
                 retry_config={
@@ -81,13 +84,19 @@ class Requests:
             if not _is_from_obstore(error):
                 raise
             reason = _first_line(str(error))
-            names = [name for name, value in os.environ.items() if name.startswith("AWS_") and f'"{value}"' in reason]
+            starts = "AWS_", *self._settings.own_variables
+            names = [name for name, value in os.environ.items() if name.startswith(starts) and f'"{value}"' in reason]
             names += ["AWS_CA_BUNDLE"] * ("certificate" in str(error).lower())
             hint = f"Check {' and '.join(names) or 'the address and the AWS_ variables'}."
             raise InvalidArgument(f"Cannot open {self.location}: {reason}.", hint=hint) from None
 
+    @property
+    def is_reporting(self) -> bool:
+        """Whether this thread's reports reach the caller."""
+        return threading.get_ident() == self._thread
+
     def report(self, progress: Progress) -> None:
-        if threading.get_ident() == self._thread:
+        if self.is_reporting:
             self._on_progress(progress)
 
     def once(self, action: str, name: str, call: Callable[[], T]) -> T:
@@ -97,7 +106,10 @@ class Requests:
         except BaseException as error:
             if not _is_from_obstore(error):
                 raise
-            raise self._explained(error, action, f"{self.location}/{name}") from error
+            explained = self._explained(error, action, f"{self.location}/{name}")
+            if self._settings.own_variables and "AWS_" in explained.hint:
+                explained.hint += f" For this location, put {self._address.variable_prefix} before such a name."
+            raise explained from error
 
     def retrying(self, action: str, name: str, call: Callable[[], T], *, patience_s: float | None = None) -> T:
         failures = 0

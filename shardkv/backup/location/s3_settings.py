@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
+from shardkv.backup.location.s3_address import S3Address
 from shardkv.errors import InvalidArgument
 
 ENDPOINTS = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
@@ -30,6 +31,10 @@ CLIENT_OPTIONS = """allow_http allow_invalid_certificates connect_timeout defaul
     http2_max_frame_size pool_idle_timeout pool_max_idle_per_host proxy_ca_certificate proxy_excludes proxy_url
     randomize_addresses read_timeout timeout user_agent""".split()  # noqa: SIM905
 """obstore drops the variables of these as soon as one option is passed."""
+TOKENS = ("AWS_SESSION_TOKEN", "AWS_TOKEN")
+STORE_OPTIONS = """checksum_algorithm request_payer server_side_encryption sse_bucket_key_enabled
+    sse_customer_key_base64 sse_kms_key_id unsigned_payload virtual_hosted_style_request""".split()  # noqa: SIM905
+"""The further options of obstore that a single location can have."""
 SET_KEYS = "Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY."
 HINT = "Check the bucket, and AWS_ENDPOINT_URL, AWS_REGION, AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY."
 HINTS = {
@@ -47,11 +52,47 @@ class S3Settings:
     config: dict[str, Any]
     client_options: dict[str, Any]
     has_keys: bool
+    own_keys: dict[str, Any] | None = field(default=None, repr=False)
+    """The keys of a single location, as a credential of obstore."""
+    own_variables: tuple[str, ...] = ()
+    """The full names of the variables that apply only to this location."""
+
+
+def settings_of(address: S3Address, variables: Mapping[str, str]) -> S3Settings:
+    """Return the settings of a location, whose own variables replace the general ones. Raises InvalidArgument."""
+    own, start = address.own_variables(variables), address.variable_prefix
+    if not own:
+        return read_settings(variables)
+    groups = ENDPOINTS, REGIONS, (*KEYS, *TOKENS)
+    replaced = {name for group in groups if own.keys() & group for name in group}
+    options = {f"AWS_{option.upper()}" for option in (*CLIENT_OPTIONS, *STORE_OPTIONS)}
+    for name in sorted(own.keys() - replaced - options - {"AWS_CA_BUNDLE"}):
+        hint = f"Check its spelling, or set {name} for all locations."
+        raise InvalidArgument(f"{start}{name} is not a setting that a single location can have.", hint=hint)
+    has_own_keys = KEYS[0] in replaced
+    try:
+        general = {name: value for name, value in variables.items() if name not in replaced}
+        settings = read_settings(general | dict.fromkeys(KEYS if has_own_keys else (), "") | own)
+    except InvalidArgument as error:
+        names = re.compile(rf"\b(?=({'|'.join(sorted({*own, *replaced}))})\b)")
+        raise InvalidArgument(names.sub(start, error.message), hint=names.sub(start, error.hint)) from None
+    # obstore reads the general variables by itself, so each of them must be overridden.
+    config = settings.config | {key: own[name] for key in STORE_OPTIONS if (name := f"AWS_{key.upper()}") in own}
+    if ENDPOINTS[0] in replaced and ENDPOINTS[0] in variables:
+        config[ENDPOINTS[0].lower()] = config["endpoint"]
+    if region := next(filter(None, map(own.get, REGIONS)), ""):
+        config["region"] = region
+    keys = None
+    if has_own_keys:
+        config["skip_signature"] = False
+        token = next(filter(None, map(own.get, TOKENS)), None)
+        keys = {"access_key_id": own[KEYS[0]], "secret_access_key": own[KEYS[1]], "token": token, "expires_at": None}
+    return replace(settings, config=config, own_keys=keys, own_variables=tuple(start + name for name in sorted(own)))
 
 
 def read_settings(variables: Mapping[str, str]) -> S3Settings:
     """Raises InvalidArgument."""
-    for name in (*KEYS, "AWS_SESSION_TOKEN", "AWS_TOKEN"):
+    for name in (*KEYS, *TOKENS):
         if not re.fullmatch(r"[ -~]*", variables.get(name, "")):
             raise InvalidArgument(
                 f"{name} contains a line break or another character that no key has.",

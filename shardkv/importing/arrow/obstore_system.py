@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import timedelta
@@ -15,7 +16,9 @@ from pyarrow import fs
 
 from shardkv.backup.location.format import MissingObject
 from shardkv.backup.location.s3 import PART_BYTES
+from shardkv.backup.location.s3_address import S3Address
 from shardkv.backup.location.s3_requests import Requests
+from shardkv.backup.location.s3_settings import read_settings
 from shardkv.errors import InvalidArgument, StorageError
 from shardkv.importing.arrow.remote_file import RemoteFile
 
@@ -30,7 +33,7 @@ class ObstoreSystem:
 
     def __init__(self, bucket: str) -> None:
         self._bucket = bucket
-        self._requests = Requests(bucket, "", lambda progress: None)
+        self._requests = Requests(S3Address(bucket), read_settings(os.environ), lambda progress: None)
         self._store = self._requests.open_store({}, disable_bulk_delete=True)
         self._upload_store = self._requests.open_store({"timeout": UPLOAD_TIMEOUT}, retries=True)
 
