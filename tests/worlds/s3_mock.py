@@ -78,13 +78,14 @@ class _Handler(http.server.BaseHTTPRequestHandler):
             server.parts.setdefault(key, {})[int(query["partNumber"])] = body
             return 200, b"", {"ETag": "1"}
         if method == "PUT":
-            if (self.headers["If-None-Match"] and tag) or self.headers["If-Match"] not in (None, tag):
+            wanted = tag and server.matched_e_tag(tag)
+            if (self.headers["If-None-Match"] and tag) or self.headers["If-Match"] not in (None, wanted):
                 return 412, b"", {}
             server.put(key, body)
             return 200, b"", {"ETag": "1"}
         if data is None:
             return 404, b"", {}
-        headers = {"ETag": tag, "Last_Modified": self.date_time_string(written)}
+        headers = {"ETag": server.shown_e_tag(tag), "Last_Modified": self.date_time_string(written)}
         if wanted := [*map(int, re.findall(r"\d+", self.headers.get("Range", "")))]:
             span = f"bytes {wanted[0]}-{wanted[1]}/{len(data)}"
             return 206, data[wanted[0] : wanted[1] + 1], headers | {"Content_Range": span}
@@ -107,6 +108,8 @@ class MockS3(http.server.ThreadingHTTPServer):
         self.listed = {}
         """By prefix: the names of the last listing, for its later pages."""
         self.fault, self.code, self.ahead_s = lambda method, key: None, "Refused", 0
+        self.shown_e_tag = self.matched_e_tag = lambda quoted: quoted
+        """The form in which it sends an ETag, and the only one that it accepts in If-Match."""
 
     def put(self, key, data):
         self.objects[key] = (data, time.time() + self.ahead_s)

@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
@@ -33,6 +34,8 @@ POLL_INTERVAL_S = 1.0
 RELEASE_PATIENCE_S = 5.0
 """How long a command that has failed or was interrupted tries to free its lease."""
 LEASE_BYTES_MAX = 4096
+E_TAG_FORMS = ("{given}", "{bare}", '"{bare}"')
+"""How If-Match can name an ETag. Some releases of Ceph refuse its quotes, and other servers insist on them."""
 
 
 class Holder(msgspec.Struct, frozen=True):
@@ -133,6 +136,10 @@ class Lease:
         self._renewing = threading.Lock()
         self._renewed_at = 0.0
         self._may_exist = False
+        self._e_tag_forms = [*E_TAG_FORMS]
+        """The one that has worked last comes first."""
+        self._problem = self._reported = ""
+        """Why the last renewal in the background has failed, and what `check` has reported of that."""
 
     @contextmanager
     def held(self) -> Iterator[None]:
@@ -185,8 +192,29 @@ class Lease:
             if old is None:
                 self._requests.retrying("write", name, lambda: store.put(name, data, mode="create"))
             else:
-                self._requests.retrying("replace", name, lambda: store.put(name, data, mode={"e_tag": old.e_tag}))
+                self._replace(old, data)
             self._renewed_at = started
+
+    def _replace(self, old: StoredLease, data: bytes) -> None:
+        """Raises Conflict if the lease has changed, and StorageError if the server accepts no form of its ETag."""
+        requests, name, bare = self._requests, self._name, old.e_tag.removeprefix("W/").strip('"')
+        refusals: dict[str, Conflict] = {}
+        for form in self._e_tag_forms:
+            if (e_tag := form.format(given=old.e_tag, bare=bare)) in refusals:
+                continue
+            try:
+                requests.retrying("replace", name, partial(requests.store.put, name, data, mode={"e_tag": e_tag}))
+            except Conflict as error:
+                if read_lease(requests, name) != old:
+                    raise
+                refusals[e_tag] = error
+            else:
+                self._e_tag_forms.sort(key=form.__ne__)
+                return
+        raise StorageError(
+            f"{refusals[old.e_tag].message} The server refuses the lock's current ETag, with and without quotes.",
+            hint="The lock needs conditional puts with If-Match. Check the server, and any proxy or cache before it.",
+        )
 
     def _mine(self) -> StoredLease:
         found = read_lease(self._requests, self._name)
@@ -198,6 +226,11 @@ class Lease:
         """Make sure that the lease is held, and far from expiring. Raises StoreLocked."""
         with self._renewing:
             found = self._mine()
+            if self._problem != self._reported and self._requests.is_reporting:
+                self._reported = self._problem
+                if self._problem:
+                    warning = f"The lock was not renewed. Unless that passes, no more can be stored. {self._problem}"
+                    self._requests.report(Progress("copying", warning=warning))
             while time.monotonic() - self._renewed_at > LEASE_S / 3:
                 self._put(found)
                 found, before = self._mine(), found
@@ -205,9 +238,13 @@ class Lease:
                     raise StorageError(f"The server of {self._requests.location} refuses to renew {self._name}.")
 
     def _renew(self) -> None:
-        with self._renewing, suppress(StorageError):  # `check` reports it
-            if self._may_exist:
-                self._put(self._mine())
+        with self._renewing:
+            try:
+                if self._may_exist:
+                    self._put(self._mine())
+                self._problem = ""
+            except StorageError as error:  # `check` reports it
+                self._problem = str(error)
 
     def _release(self, patience_s: float | None) -> None:
         requests, name = self._requests, self._name

@@ -254,3 +254,35 @@ def test_a_server_without_bulk_deletes_gets_single_ones(s3, status):
     assert len(prune_backups(LOCATION, keep=1).removed) == 1
     assert states(LOCATION) == ["complete"]
     assert "kv/lock" not in s3.objects
+
+
+def bare(e_tag):
+    return e_tag.strip('"')
+
+
+@pytest.mark.parametrize(
+    ("shown", "matched"),
+    [(str, bare), (str, str), (bare, str), ("W/{}".format, str)],
+    ids=["bare", "quoted", "added", "weak"],
+)
+def test_a_lock_is_taken_over_and_renewed_whichever_form_of_etag_the_server_wants(s3, monkeypatch, shown, matched):
+    monkeypatch.setattr(s3_lease, "RENEW_INTERVAL_S", 0.005)
+    s3.shown_e_tag, s3.matched_e_tag, methods = shown, matched, []
+    s3.put("kv/lock", json.dumps(ELSEWHERE | {"lease_s": 0}).encode())
+    s3.fault = lambda method, key: methods.append(method) if key == "kv/lock" else None
+    with open_objects(LOCATION).locked() as check:
+        until(lambda: json.loads(s3.objects["kv/lock"][0])["renewals"] > 5)
+        check()
+        assert methods.count("PUT") <= json.loads(s3.objects["kv/lock"][0])["renewals"] + 3
+
+
+def test_a_holder_that_cannot_renew_its_lock_says_why_before_it_stops(s3, monkeypatch):
+    monkeypatch.setattr(s3_lease, "RENEW_INTERVAL_S", 0.005)
+    s3.matched_e_tag, reports = lambda quoted: "none", []
+    with open_objects(LOCATION, reports.append).locked() as check:
+        until(lambda: check() or reports)
+        check()
+        assert ["with and without quotes" in each.warning for each in reports] == [True]
+        monkeypatch.setattr(s3_lease, "LEASE_S", 0)
+        with pytest.raises(StorageError, match=r"412.*If-Match"):
+            check()
