@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
@@ -30,12 +31,15 @@ from shardkv.backup.location.format import (
 )
 from shardkv.backup.location.objects import Objects
 from shardkv.backup.location.repository import Location, Repository, unless_outage
+from shardkv.backup.location.s3_address import S3Address
 from shardkv.backup.location.series import StoredChanges, is_during
 from shardkv.backup.results import OnProgress, Progress
 from shardkv.client.core.watch_cursor import decode_watch_cursor
 from shardkv.errors import ShardKVError, StoreLocked, UnknownKeyspace
 from shardkv.topology.view import Topology
 
+S3_REFRESH_INTERVAL_S = 30.0
+"""On S3, a listing costs as much as a write, and most locations get one backup a day."""
 COPY_NOTICE = (
     "This location is a copy. If you give up the original, run `shardkv backup unfollow LOCATION` for that one, or "
     "the nodes keep its changes for up to twice `--keep`."
@@ -50,8 +54,23 @@ class BackupIndex:
         self._contents = {manifest.id: _contents_of(manifest) for manifest in known}
         self.complete: list[str] = []
         """Oldest first."""
+        self._interval_s = S3_REFRESH_INTERVAL_S if S3Address.parse(objects.location) else 0.0
+        self._revision = -1
+        self._due_at = 0.0
 
-    def refresh(self) -> None:
+    def refresh(self, revision: int, *, awaits_backup: bool) -> None:
+        """List the backups, if there is reason to expect a new one, or the last listing is old.
+
+        `revision`: that of the metadata. It rises when a backup of all keyspaces has finished, so the marks name that
+        backup before a `prune` deletes the previous one.
+        """
+        if revision == self._revision and not awaits_backup and time.monotonic() < self._due_at:
+            return
+        self._list()
+        self._revision = revision
+        self._due_at = time.monotonic() + self._interval_s
+
+    def _list(self) -> None:
         found = filter(None, map(RECORD_NAME.fullmatch, self._objects.sizes(RECORDS)))
         records = {(record["id"], record["kind"]) for record in found}
         complete = {id for id, kind in records if kind == COMPLETE and (id, DELETING) not in records}

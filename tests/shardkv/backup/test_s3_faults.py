@@ -286,3 +286,19 @@ def test_a_holder_that_cannot_renew_its_lock_says_why_before_it_stops(s3, monkey
         monkeypatch.setattr(s3_lease, "LEASE_S", 0)
         with pytest.raises(StorageError, match=r"412.*If-Match"):
             check()
+
+
+@pytest.mark.long
+def test_follow_lists_the_backups_only_when_there_may_be_a_new_one(world, s3):
+    requests = []
+    with world.client(timeout=60) as db, following(world, LOCATION, every=0.1) as moment:
+        until(lambda: world.admin.status().followed)
+        moment()
+        s3.fault = lambda method, key: requests.append((method, key))
+        until(lambda: requests.count(("PUT", "kv/ends/all")) >= 20)
+        assert [method for method, _ in requests].count("LIST") < 10
+        world.admin.create_backup(LOCATION)
+        prune_backups(LOCATION, keep=1)
+        db.put("key", "x")
+        at = moment()
+    assert [*restored(world, LOCATION, at)] == [b"key"]
