@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import replace
 from itertools import count
 
-from shardkv import ConditionFailed, OutcomeUnknown, WriteBatch
+from shardkv import ConditionFailed, OutcomeUnknown, TransactionConflict, WriteBatch
 from shardkv.wire.messages import ScanRequest
 from shardkv.wire.scan_many import ScanMany
 from tests.worlds import serializability
@@ -145,21 +145,31 @@ class Bank:
         self._record(book, reads, writes, started_at)
 
     async def _transact(self, db, book, function):
+        """Some calls start with a block that runs only once, and are repeated in a loop if that conflicts."""
+        if self.rng.random() < 0.25:
+            with suppress(TransactionConflict):
+                await self._attempt(db.transaction(), book, function)
+                self.counts["single blocks"] += 1
+                return
         attempts = 0
         async for attempt in db.transaction():
-            started_at = self.clock()  # after a conflict, entering the block already reads
-            async with attempt as tx:
-                run, attempts = Recorded(self, book, tx, started_at), attempts + 1
-                self.counts["repeated attempts"] += attempts > 1
-                self.attempts_max = max(self.attempts_max, attempts)
-                try:
-                    await function(run)
-                finally:
-                    if run.reads:
-                        self._record(book, run.reads, {}, run.started_at, run.read_at)
-                if run.writes:
-                    await self._write(book, run.reads, run.writes, tx.commit())
+            attempts += 1
+            self.counts["repeated attempts"] += attempts > 1
+            self.attempts_max = max(self.attempts_max, attempts)
+            await self._attempt(attempt, book, function)
         self.counts["transactions"] += 1
+
+    async def _attempt(self, attempt, book, function):
+        started_at = self.clock()  # after a conflict, entering the block already reads
+        async with attempt as tx:
+            run = Recorded(self, book, tx, started_at)
+            try:
+                await function(run)
+            finally:
+                if run.reads:
+                    self._record(book, run.reads, {}, run.started_at, run.read_at)
+            if run.writes:
+                await self._write(book, run.reads, run.writes, tx.commit())
 
     def _new_value(self):
         return b"%d." % next(self._numbers)

@@ -71,6 +71,16 @@ def test_a_caller_that_is_alone_meets_no_conflict(db):
     assert db.get("f") == 20
 
 
+def test_calls_on_the_client_are_no_part_of_a_block(db):
+    with db.transaction() as tx:
+        assert db.get("inner") is None and not list(db.scan(prefix="inner"))
+        with db.transaction() as inner:
+            inner.put("inner", 1)
+        assert db.get("inner") == 1
+        tx.put("outer", 2)
+    assert db.get("outer") == 2
+
+
 async def test_an_asyncio_block(async_db):
     async with async_db as db:
         async with db.transaction() as tx:
