@@ -36,7 +36,7 @@ class KeyspaceCopy:
     def _run(self) -> list[str]:
         writer = self._writer
         cluster = dataclasses.replace(writer.cluster, on_progress=self._on_progress)
-        saved = saved_states(cluster, self._location)
+        saved = saved_states(cluster, self._location, [*map(stored_as, self.marks.values())])
         states = {name: _state_at(saved, name, mark) for name, mark in self.marks.items()}
         if found := [*filter(None, states.values())]:
             request = RestoreRequest(

@@ -13,7 +13,6 @@ from dataclasses import dataclass
 from shardkv.backup.background import read_ahead
 from shardkv.backup.cluster import Cluster
 from shardkv.backup.location.changes_format import (
-    CHANGES,
     Change,
     ChangesHeader,
     Mark,
@@ -24,16 +23,17 @@ from shardkv.backup.location.changes_format import (
 from shardkv.backup.location.ends import SeriesEnd, read_ends
 from shardkv.backup.location.format import DAMAGED, BackupDamage, MissingObject, number_of
 from shardkv.backup.location.repository import Location, open_objects
-from shardkv.backup.location.series import SMALL_OBJECT_BYTES
+from shardkv.backup.location.series import SMALL_OBJECT_BYTES, list_numbers
 from shardkv.errors import InvalidArgument, StorageError
 from shardkv.limits import MIB
 
 KEPT_BYTES_MAX = 64 * MIB
 CHUNK_BYTES = MIB // 16
 READ_AHEAD_BYTES = 32 * MIB
-LISTED_PER_READ = 100
-WALKED_MIN, WALKED_MAX = 16, 3000
-"""Each object names the one before it. To find many, a listing is quicker, unless the series is much longer."""
+WALKED_MAX = 16
+"""Each object names the one before it. To find more than this, a listing is quicker."""
+REACH_OBJECTS = 3000
+"""How far ahead a standby lists. That is more than one step applies."""
 
 
 @dataclass(frozen=True)
@@ -142,17 +142,27 @@ class StandbySource:
         """Return the objects from number `first` to this one. Raises BackupDamage for a gap."""
         known = {each.number: each for each in self._chains.get(last.series, ())}
         is_newest = last.number >= max(known, default=0)
-        walked_max = min(WALKED_MIN + last.number // LISTED_PER_READ, WALKED_MAX)
-        if sum(number not in known for number in range(first, last.number)) > walked_max:
-            listed = [*filter(None, map(Stored.parse, self.objects.sizes(f"{CHANGES}/{last.series}")))]
-            counts = Counter(each.number for each in listed)  # a write that had failed may have arrived after all
-            known = {each.number: each for each in listed if counts[each.number] == 1}
+        if sum(number not in known for number in range(first, last.number)) > WALKED_MAX:
+            known = self._listed(last.series, range(first, last.number))
         chain = [last]
         for number in reversed(range(first, last.number)):
             chain.append(known.get(number) or stored_as(self.header(chain[-1].name).previous))
         if is_newest:
             self._chains[last.series] = chain[::-1]
         return chain[::-1]
+
+    def within_reach(self, last: Stored, first: int) -> Stored:
+        """Return this mark, or an earlier one if the chain from number `first` would take too much memory."""
+        if last.number - first <= REACH_OBJECTS:
+            return last
+        listed = self._listed(last.series, range(first + REACH_OBJECTS // 2, first + REACH_OBJECTS))
+        return max((each for each in listed.values() if each.taken_ms), default=last)
+
+    def _listed(self, series: str, numbers: range) -> dict[int, Stored]:
+        """Leaves out a number that two objects have: a write that had failed may have arrived after all."""
+        listed = [each for name, _ in list_numbers(self.objects, {series: numbers}) if (each := Stored.parse(name))]
+        counts = Counter(each.number for each in listed)
+        return {each.number: each for each in listed if counts[each.number] == 1}
 
     def fetch(self, objects: Sequence[Stored], previous: str | None) -> None:
         """Check that the objects are intact and continue each other, and keep as many as fit in memory."""

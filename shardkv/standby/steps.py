@@ -44,7 +44,7 @@ class ApplierStep:
         least = stored_as(position.goal).number if position.goal else start.number + 1
         if end.number < least:
             raise BackupDamage(f"The changes in {source.where} end before those that this standby has.")
-        for stored in source.chain(end, start.number + 1):
+        for stored in source.chain(source.within_reach(end, least), start.number + 1):
             self._objects.append(stored)
             self.size += stored.size + OBJECT_COST_BYTES
             if stored.taken_ms and stored.number >= least and self.size >= STEP_BYTES:

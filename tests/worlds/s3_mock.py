@@ -52,13 +52,14 @@ class _Handler(http.server.BaseHTTPRequestHandler):
             row = "<Contents><Key>{}</Key><Size>{}</Size><LastModified>{:%FT%TZ}</LastModified></Contents>"
             after, prefix = query.get("continuation-token", ""), query.get("prefix", "")
             if not after:
-                server.listed[prefix] = sorted(name for name in objects if name.startswith(prefix))
+                server.listed[prefix] = server.names(prefix)
+                after = query.get("start-after", "") * server.knows_start_after
             first = bisect_right(server.listed[prefix], after)
             page = server.listed[prefix][first : first + PAGE_NAMES]
             rows = [
-                row.format(name, len(objects[name][0]), datetime.fromtimestamp(objects[name][1], UTC))
+                row.format(name, len(found[0]), datetime.fromtimestamp(found[1], UTC))
                 for name in page
-                if name in objects
+                if (found := objects.get(name, server.unknown_object))
             ]
             if first + PAGE_NAMES < len(server.listed[prefix]):
                 rows.append(f"<IsTruncated>true</IsTruncated><NextContinuationToken>{page[-1]}</NextContinuationToken>")
@@ -110,6 +111,12 @@ class MockS3(http.server.ThreadingHTTPServer):
         self.fault, self.code, self.ahead_s = lambda method, key: None, "Refused", 0
         self.shown_e_tag = self.matched_e_tag = lambda quoted: quoted
         """The form in which it sends an ETag, and the only one that it accepts in If-Match."""
+        self.knows_start_after = True
+        self.unknown_object = None
+        """The data and time with which it lists those of the `names` that it does not have."""
+
+    def names(self, prefix):
+        return sorted(name for name in self.objects if name.startswith(prefix))
 
     def put(self, key, data):
         self.objects[key] = (data, time.time() + self.ahead_s)

@@ -18,7 +18,7 @@ from shardkv.backup.following.series_upkeep import newest_series
 from shardkv.backup.following.series_writer import cluster_id_of
 from shardkv.backup.location.changes_format import FOLLOW_LOCK
 from shardkv.backup.location.repository import Location, open_objects
-from shardkv.backup.location.series import StoredChanges
+from shardkv.backup.location.series_parts import last_changes
 from shardkv.control.status.recorded_range import RecordedRange
 from shardkv.errors import InvalidArgument, UnknownOperation
 from shardkv.topology.documents import FollowedDocument
@@ -100,11 +100,11 @@ def unfollow_location(cluster: Cluster, location: Location) -> bool:
     """
     objects = open_objects(location, cluster.on_progress)
     cluster_id = cluster_id_of(cluster.topology())
-    if not newest_series(StoredChanges(objects), cluster_id):  # before the lock creates the directory
+    if not newest_series(last_changes(objects), cluster_id):  # before the lock creates the directory
         hint = "See `shardkv backup list LOCATION`."
         raise InvalidArgument(f"{objects.location} has no changes of this cluster.", hint=hint)
     with objects.locked(FOLLOW_LOCK):
-        readers = {name: each.reader for name, each in newest_series(StoredChanges(objects), cluster_id).items()}
+        readers = {name: each.reader for name, each in newest_series(last_changes(objects), cluster_id).items()}
         if not all(readers.values()):
             raise InvalidArgument(
                 f"Version 0.4.0 has followed into {objects.location}, so the nodes cannot tell its history apart.",

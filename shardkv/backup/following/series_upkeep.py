@@ -33,6 +33,7 @@ from shardkv.backup.location.objects import Objects
 from shardkv.backup.location.repository import Location, Repository, unless_outage
 from shardkv.backup.location.s3_address import S3Address
 from shardkv.backup.location.series import StoredChanges, is_during
+from shardkv.backup.location.series_parts import changes_up_to, last_changes, series_in
 from shardkv.backup.results import OnProgress, Progress
 from shardkv.client.core.watch_cursor import decode_watch_cursor
 from shardkv.errors import ShardKVError, StoreLocked, UnknownKeyspace
@@ -138,9 +139,12 @@ def newest_series(changes: StoredChanges, cluster_id: str) -> dict[str, Predeces
 
 
 def resume_series(context: WriterContext, topology: Topology, keyspaces: list[str], on_progress: OnProgress) -> Resumed:
-    """Continue the newest series of each keyspace, where that is possible."""
+    """Continue the newest series of each keyspace, where that is possible.
+
+    It checks only the last objects of each, so that the first moment does not wait. `check_series` does the rest.
+    """
     objects = context.objects
-    changes = StoredChanges(objects)
+    changes = last_changes(objects)
     repository = Repository(objects)
     backups = BackupIndex(objects, repository.readable_manifests().values())
     objects.delete([stored.name + PART for stored in changes.unfinished])
@@ -157,7 +161,9 @@ def resume_series(context: WriterContext, topology: Topology, keyspaces: list[st
         writer = SeriesWriter(context, topology, name)
         if loss := lost.get(newest[name]):
             on_progress(Progress("following", warning=f"{loss} Starting over with a new backup."))
-        elif (last := changes.continuable(repository, newest[name])) and writer.can_continue(changes.header(last)):
+            continue
+        last = changes.continuable(repository, newest[name], trusts_unlisted=True)
+        if last is not None and writer.can_continue(changes.header(last)):
             writer.resume(last, changes.header(last), changes.quiet_ms(last))
             writers.append(writer)
     return Resumed(writers, changes.ends, backups, predecessors, max(map(number_of, changes.series), default=0))
@@ -275,19 +281,18 @@ class Checked:
 def check_series(objects: Objects, writers: list[SeriesWriter]) -> Checked:
     """Find the series whose next mark could not be restored. Their writers may continue in the meantime."""
 
-    def check(suspects: list[SeriesWriter]) -> Checked:
+    def broken_among(suspects: list[SeriesWriter]) -> list[SeriesWriter]:
         lasts = [writer.last for writer in suspects]  # a listing may have any subset of the later objects
-        changes = StoredChanges(objects)
+        changes = changes_up_to(objects, lasts)
         repository = Repository(objects)
-        broken = [
+        return [
             writer
             for writer, last in zip(suspects, lasts, strict=True)
             if changes.continuable(repository, last.series, up_to=last) is None
         ]
-        return Checked(broken, {*changes.series})
 
-    first = check(writers)
-    if first.broken:
+    series = series_in(objects)
+    if suspects := broken_among(writers):
         with suppress(StoreLocked), objects.locked():  # else it may have been `prune`
-            return check(first.broken)
-    return Checked([], first.series)
+            return Checked(broken_among(suspects), series)
+    return Checked([], series)

@@ -28,7 +28,7 @@ from shardkv.backup.location.format import (
     MissingObject,
 )
 from shardkv.backup.location.key_file import KEY_VARIABLE, KeyedLocation
-from shardkv.backup.location.objects import ObjectStorage, Outage
+from shardkv.backup.location.objects import NameSpans, ObjectStorage, Outage
 from shardkv.backup.results import OnProgress, Progress
 from shardkv.errors import InvalidArgument
 
@@ -116,6 +116,13 @@ class EncryptedObjects:
     def sizes(self, prefix: str) -> dict[str, int]:
         listed = self._storage.sizes(prefix)
         return {name: contents_size(size) for stored, size in listed.items() if (name := _name_of(stored))}
+
+    def folders(self, prefix: str) -> list[str]:
+        return self._storage.folders(prefix)
+
+    def sizes_within(self, spans: NameSpans) -> Iterator[tuple[str, int]]:
+        listed = self._storage.sizes_within(spans)
+        return ((name, contents_size(size)) for stored, size in listed if (name := _name_of(stored)))
 
     def links(self) -> list[str]:
         return self._storage.links()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Protocol
@@ -34,6 +34,9 @@ PROBE_WAIT_S = 1.0
 WAITING_FOR_LOCK = "Waiting for the lock"
 """Starts the reports of `locked` while it finds out whether the holder is alive."""
 
+NameSpans = Mapping[str, tuple[str, str]]
+"""By folder: the names in it from the first bound up to the second. No object has a bound as its whole name."""
+
 
 class Outage(StorageError):
     """The location as a whole does not answer, so there is no point in trying its other objects."""
@@ -52,6 +55,12 @@ class Objects(Protocol):
 
     def sizes(self, prefix: str) -> dict[str, int]:
         """Return the size of each object under `prefix/`."""
+
+    def folders(self, prefix: str) -> list[str]:
+        """Return the folders in `prefix/`, with that prefix. Its memory does not grow with their contents."""
+
+    def sizes_within(self, spans: NameSpans) -> Iterator[tuple[str, int]]:
+        """Yield the name and size of some objects, in any order. Requires: the folders have the same parent."""
 
     def links(self) -> list[str]:
         """Return the paths of the symbolic links that could hide a part of a backup."""
@@ -121,6 +130,21 @@ class Directory:
                     elif entry.is_file():
                         found[name] = entry.stat().st_size
         return found
+
+    def folders(self, prefix: str) -> list[str]:
+        path = self._root / prefix
+        with _reported("read", path), suppress(FileNotFoundError), os.scandir(path) as entries:
+            return sorted(f"{prefix}/{entry.name}" for entry in entries if entry.is_dir())
+        return []
+
+    def sizes_within(self, spans: NameSpans) -> Iterator[tuple[str, int]]:
+        for folder, (first, stop) in spans.items():
+            path = self._root / folder
+            with _reported("read", path), suppress(FileNotFoundError), os.scandir(path) as entries:
+                for entry in entries:
+                    if first <= entry.name < stop and entry.is_file():
+                        with suppress(FileNotFoundError):  # another command has just renamed or deleted it
+                            yield f"{folder}/{entry.name}", entry.stat().st_size
 
     def links(self) -> list[str]:
         with _reported("read", self._root):

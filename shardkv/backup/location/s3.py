@@ -16,7 +16,7 @@ from obstore.store import S3Store
 
 from shardkv.backup.location.changes_format import FOLLOW_LOCK
 from shardkv.backup.location.format import LOCK, READER_NAME, READERS, BackupDamage
-from shardkv.backup.location.objects import CHUNK_BYTES, Outage, UploadInterrupted
+from shardkv.backup.location.objects import CHUNK_BYTES, NameSpans, Outage, UploadInterrupted
 from shardkv.backup.location.s3_address import S3Address
 from shardkv.backup.location.s3_lease import BAR, Lease, read_lease, server_time
 from shardkv.backup.location.s3_requests import Requests, Transient
@@ -31,6 +31,8 @@ RANGE_BYTES = 8 * MIB
 """Bytes per GET, which is as much as a failure repeats."""
 SMALL_BYTES = 16 * KIB
 """Uploads up to this size need no extra time on any link."""
+PAGE_NAMES = 1000
+"""The most that S3 lists in one request."""
 UPLOAD_TIMEOUT_S = 120.0
 UPLOAD_TIMEOUT_GROWTH, UPLOAD_TIMEOUT_MAX_S = 4, 7680.0
 """obstore cannot tell a slow upload from a stuck one. So after one has timed out, the next ones get more time."""
@@ -47,6 +49,8 @@ class Bucket:
         self._store = self._requests.store
         self._upload_timeout_s = UPLOAD_TIMEOUT_S
         self._upload_stores: dict[float, S3Store] = {}
+        self._is_sorted = not address.bucket.endswith("--x-s3")
+        """Directory buckets (S3 Express) list their objects in no order."""
         self.location = self._requests.location
 
     def sizes(self, prefix: str) -> dict[str, int]:
@@ -54,6 +58,47 @@ class Bucket:
             return {each["path"]: each["size"] for page in self._store.list(prefix, chunk_size=1000) for each in page}
 
         return self._requests.retrying("list", prefix, list_all)
+
+    def folders(self, prefix: str) -> list[str]:
+        def skip_folder(name: str) -> str:
+            return f"{name.rpartition('/')[0]}/z" if name.count("/") > prefix.count("/") + 1 else name
+
+        return sorted({name.rpartition("/")[0] for name, _ in self._listing(prefix, skip_folder)} - {prefix})
+
+    def sizes_within(self, spans: NameSpans) -> Iterator[tuple[str, int]]:
+        bounds = sorted((f"{folder}/{first}", f"{folder}/{stop}") for folder, (first, stop) in spans.items())
+
+        def skip_to_span(name: str) -> str | None:
+            return next((first for first, stop in bounds if name < stop), None)
+
+        for name, size in self._listing(next(iter(spans), "").rpartition("/")[0], skip_to_span):
+            folder, _, own_name = name.rpartition("/")
+            if folder in spans and spans[folder][0] <= own_name < spans[folder][1]:
+                yield name, size
+
+    def _listing(self, prefix: str, skip: Callable[[str], str | None]) -> Iterator[tuple[str, int]]:
+        """Yield objects page by page. `skip`: given the last name so far, the one after which to continue, if any.
+
+        One page can serve many small folders, and a large one costs only the pages that are wanted.
+        """
+
+        def page_after(name: str) -> list[tuple[str, int]]:
+            pages = self._store.list(prefix, offset=name or None, chunk_size=PAGE_NAMES)
+            return [(each["path"], each["size"]) for each in next(pages, [])]
+
+        last = ""
+        while self._is_sorted:
+            if (after := skip(last)) is None:
+                return
+            after = max(after, last)
+            page = self._requests.retrying("list", prefix, partial(page_after, after))
+            if page and page[0][0] <= after:  # the server ignores `start-after`
+                break
+            yield from page
+            if len(page) < PAGE_NAMES:
+                return
+            last = page[-1][0]
+        yield from ((name, size) for name, size in self.sizes(prefix).items() if name > last)
 
     def links(self) -> list[str]:
         return []

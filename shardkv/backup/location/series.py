@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import groupby, pairwise
@@ -47,6 +47,11 @@ from shardkv.limits import DEFAULT_LIMITS, MIB, Limits
 
 SMALL_OBJECT_BYTES = 8 * MIB
 """An object up to this size is read with one request."""
+BATCH_OBJECTS = 20_000
+"""How many objects are listed at once in a search for the start of a run. They take about 10 MiB."""
+NUMBER_MAX = 10**18
+SORTED_NUMBER_MAX = 900_000_000
+"""A name has nine digits for its number, so from a billion on, names no longer sort as their numbers do."""
 
 
 @dataclass(frozen=True)
@@ -95,11 +100,25 @@ class Stretch:
         return self.from_ms <= at_ms <= self.to_ms
 
 
-class StoredChanges:
-    """All methods raise StorageError."""
+def list_numbers(objects: Objects, numbers: Mapping[str, range]) -> Iterator[tuple[str, int]]:
+    """Yield the name and size of everything that has one of these numbers in its series. Raises StorageError."""
+    spans = {}
+    for series, wanted in numbers.items():
+        first = f"{wanted.start:09d}" if wanted.start < SORTED_NUMBER_MAX else "0"
+        spans[f"{CHANGES}/{series}"] = first, f"{wanted.stop:09d}" if wanted.stop < SORTED_NUMBER_MAX else "a"
+    for name, size in objects.sizes_within(spans):
+        _, series, own_name = name.split("/")
+        number = own_name.partition(".")[0].partition("-")[0]
+        if number.isdecimal() and int(number) in numbers[series]:
+            yield name, size
 
-    def __init__(self, objects: Objects) -> None:
+
+class StoredChanges:
+    """`numbers`: list only these objects of these series (see series_parts.py). All methods raise StorageError."""
+
+    def __init__(self, objects: Objects, numbers: Mapping[str, range] | None = None) -> None:
         self._objects = objects
+        self._numbers = numbers
         self.location = objects.location
         self.ends: dict[str, SeriesEnd] = {}
         """By series. They are read first, so the listing has the objects that they name."""
@@ -114,7 +133,7 @@ class StoredChanges:
         self.damaged: set[Stored] = set()
         self.unfinished: set[Stored] = set()
         """The files that a killed `follow` was writing."""
-        for name, size in objects.sizes(CHANGES).items():
+        for name, size in objects.sizes(CHANGES).items() if numbers is None else list_numbers(objects, numbers):
             if stored := Stored.parse(name):
                 self.sizes[stored] = size
                 if size != stored.size:
@@ -220,17 +239,52 @@ class StoredChanges:
                     yield replace(manifest, keyspaces=[_empty_keyspace(self._mark(first_mark))])
         yield from bases_of(repository, series, header.cluster_id, header.cursors)
 
-    def continuable(self, repository: Repository, series: str, *, up_to: Stored | None = None) -> Stored | None:
-        """Return the last object of a series, if a mark after it could be restored. `up_to`: ignore later objects."""
+    def continuable(
+        self, repository: Repository, series: str, *, up_to: Stored | None = None, trusts_unlisted: bool = False
+    ) -> Stored | None:
+        """Return the last object of a series, if a mark after it could be restored.
+
+        `up_to`: ignore later objects. `trusts_unlisted`: assume that those before the listed ones are intact.
+        """
         if series not in self.series:
             return None
-        number = (up_to or self.series[series][-1]).number
         with suppress(BackupDamage, UnsupportedFormat):
-            for run in [run for run in self.runs(series) if run[0].number <= number <= run[-1].number]:
-                del run[number - run[0].number + 1 :]
+            if run := self._run_up_to(up_to or self.series[series][-1]):
                 self.read(run[-1])
-                if any(self._first_needed(each, run) for each in self._bases(repository, run)):
+                bases = [*self._bases(repository, run)]
+                if bases and ((trusts_unlisted and self._may_start_earlier(run)) or self._find_first(bases, run)):
                     return run[-1]
+        return None
+
+    def first_to_restore(self, repository: Repository, last: Stored) -> int | None:
+        """Return the number of the first object that a mark needs on top of its newest backup. None: some are lost."""
+        if not (run := self._run_up_to(last)):
+            return None
+        mark = self._mark(last)
+        return self._find_first([each for each in self._bases(repository, run) if _is_before(each, mark)], run)
+
+    def _run_up_to(self, last: Stored) -> list[Stored]:
+        """Return the unbroken run that ends with the number of this object. Empty: it is missing or damaged."""
+        runs = self.runs(last.series) if last.series in self.series else []
+        found = next((run for run in runs if run[0].number <= last.number <= run[-1].number), [])
+        return [stored for stored in found if stored.number <= last.number]
+
+    def _may_start_earlier(self, run: list[Stored]) -> bool:
+        return self._numbers is not None and 1 < run[0].number == self._numbers[run[0].series].start
+
+    def _find_first(self, bases: list[Manifest], run: list[Stored]) -> int | None:
+        """Return `_first_needed` of the newest backup that has one. Lists the earlier parts of the run in batches."""
+        changes = self
+        while bases and run:
+            for manifest in reversed(bases):
+                if first := changes._first_needed(manifest, run):
+                    return first
+            if not changes._may_start_earlier(run):
+                break
+            last = next((stored for stored in run if stored.taken_ms), run[0])  # its `first` may be in the next batch
+            batch = range(max(0, run[0].number - BATCH_OBJECTS), last.number + 2)
+            changes = StoredChanges(self._objects, {last.series: batch})
+            run = changes._run_up_to(last)
         return None
 
     def stretches(self, repository: Repository, problems: list[str]) -> list[Stretch]:
@@ -344,10 +398,8 @@ class StoredChanges:
         mark, last_ms = self.mark_of(stretch, count - 1)
         run = stretch.run[: last.number - stretch.run[0].number + 1]
         for manifest in reversed([*self._bases(repository, run)]):
-            is_earlier = manifest.id == mark.backup or (
-                number_of(manifest.id) < number_of(mark.backup) and _includes(mark, manifest)  # numbers can be reused
-            )
-            if is_earlier and id in (None, manifest.id) and (first := self._first_needed(manifest, run)) is not None:
+            is_possible = _is_before(manifest, mark) and id in (None, manifest.id)
+            if is_possible and (first := self._first_needed(manifest, run)) is not None:
                 return Moment(manifest, run[first - run[0].number :], mark, min(at_ms, last_ms))
         return None
 
@@ -439,6 +491,12 @@ def _empty_keyspace(mark: Mark) -> SavedKeyspace:
 
 def _has_all(manifest: Manifest, keyspaces: Iterable[str]) -> bool:
     return {each.name for each in manifest.keyspaces}.issuperset(keyspaces)
+
+
+def _is_before(manifest: Manifest, mark: Mark) -> bool:
+    return manifest.id == mark.backup or (
+        number_of(manifest.id) < number_of(mark.backup) and _includes(mark, manifest)  # numbers can be reused
+    )
 
 
 def _includes(mark: Mark, manifest: Manifest) -> bool:

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import itertools
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 
 from shardkv.backup.cluster import Cluster
+from shardkv.backup.location.changes_format import Stored
 from shardkv.backup.location.format import BackupDamage, Manifest
 from shardkv.backup.location.repository import Location, Repository, open_objects
 from shardkv.backup.restoring.states import KeyspaceState, SavedStates, states_of
@@ -50,8 +51,8 @@ class Choice:
         return [self.backup.id] if self.backup else sorted({state.backup.id for state in self.states})
 
 
-def saved_states(cluster: Cluster, location: Location) -> SavedStates:
-    return SavedStates(open_objects(location, cluster.on_progress), cluster)
+def saved_states(cluster: Cluster, location: Location, marks: Collection[Stored] | None = None) -> SavedStates:
+    return SavedStates(open_objects(location, cluster.on_progress), cluster, marks)
 
 
 @contextmanager

@@ -10,12 +10,13 @@ from functools import cached_property
 from msgspec.structs import replace
 
 from shardkv.backup.cluster import Cluster
-from shardkv.backup.location.changes_format import Versions
+from shardkv.backup.location.changes_format import Stored, Versions
 from shardkv.backup.location.ends import lost_ends
 from shardkv.backup.location.format import BackupDamage, Manifest, SavedKeyspace, number_of
 from shardkv.backup.location.objects import Objects, Outage
 from shardkv.backup.location.repository import Repository
 from shardkv.backup.location.series import Moment, StoredChanges, Stretch
+from shardkv.backup.location.series_parts import changes_to_restore
 from shardkv.backup.restoring.replay import ChangesReplay, Spool
 from shardkv.backup.times import format_time
 from shardkv.control.recovery.terms import skip_terms
@@ -75,9 +76,13 @@ def states_of(backup: Manifest) -> list[KeyspaceState]:
 
 
 class SavedStates:
-    """Reads the changes only when it needs them. All methods raise StorageError."""
+    """Reads the changes only when it needs them. All methods raise StorageError.
 
-    def __init__(self, objects: Objects, cluster: Cluster) -> None:
+    `marks`: list only the changes that restore these, which are of different series.
+    """
+
+    def __init__(self, objects: Objects, cluster: Cluster, marks: Collection[Stored] | None = None) -> None:
+        self._marks = marks
         self._objects = objects
         self._cluster = cluster
         self.location = objects.location
@@ -89,7 +94,9 @@ class SavedStates:
 
     @cached_property
     def changes(self) -> StoredChanges:
-        return StoredChanges(self._objects)
+        if self._marks is None:
+            return StoredChanges(self._objects)
+        return changes_to_restore(self._objects, self.repository, self._marks)
 
     @cached_property
     def stretches(self) -> list[Stretch]:

@@ -247,7 +247,7 @@ def test_the_history_names_follow_before_it_is_freed(world, tmp_path, capsys):
 
 @pytest.mark.long
 def test_it_stores_moments_during_a_check(world, tmp_path, monkeypatch):
-    def sizes(self, prefix, real=Directory.sizes):
+    def folders(self, prefix, real=Directory.folders):
         if prefix == "changes" and not released.is_set():
             listing.set()
             released.wait(60)
@@ -257,7 +257,7 @@ def test_it_stores_moments_during_a_check(world, tmp_path, monkeypatch):
     monkeypatch.setattr("shardkv.backup.following.follow.CHECK_INTERVAL_S", 0)
     monkeypatch.setattr("shardkv.backup.following.follow.CHECK_REST", 0)
     with world.client(timeout=60) as db, following(world, tmp_path) as moment:
-        monkeypatch.setattr(Directory, "sizes", sizes)
+        monkeypatch.setattr(Directory, "folders", folders)
         assert listing.wait(60)
         db.put("key", "x")
         at = moment()
@@ -267,7 +267,7 @@ def test_it_stores_moments_during_a_check(world, tmp_path, monkeypatch):
 
 @pytest.mark.long
 def test_the_rest_after_a_slow_check_has_a_limit(world, tmp_path, monkeypatch):
-    def sizes(self, prefix, real=Directory.sizes):
+    def folders(self, prefix, real=Directory.folders):
         listings[prefix] += 1
         return real(self, prefix)
 
@@ -276,7 +276,7 @@ def test_the_rest_after_a_slow_check_has_a_limit(world, tmp_path, monkeypatch):
     monkeypatch.setattr("shardkv.backup.following.follow.CHECK_REST", 10**9)
     monkeypatch.setattr("shardkv.backup.following.follow.CHECK_INTERVAL_MAX_S", 0)
     with following(world, tmp_path):
-        monkeypatch.setattr(Directory, "sizes", sizes)
+        monkeypatch.setattr(Directory, "folders", folders)
         until(lambda: listings["changes"] >= 5, what="further checks")
 
 
