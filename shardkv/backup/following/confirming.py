@@ -15,6 +15,7 @@ from typing import NamedTuple
 from shardkv.backup.cluster import STEP_TIMEOUT_S, Cluster
 from shardkv.backup.cut import connect
 from shardkv.backup.location.changes_format import FOLLOW_LOCK
+from shardkv.backup.location.format import ENCRYPTED
 from shardkv.backup.location.s3_address import S3Address
 from shardkv.backup.location.s3_settings import settings_of
 from shardkv.client.core.watch_cursor import WatchCursor
@@ -51,6 +52,20 @@ def tag_of(location: str) -> bytes:
         with suppress(OSError):  # the next access reports it
             paths = [Path(location), *sorted(Path(location).glob(f"{FOLLOW_LOCK}*"))]
             identity = [path.stat().st_ino for path in paths]
+    return _as_tag(identity)
+
+
+def first_tag_of(location: str) -> bytes | None:
+    """Return the tag that releases up to 0.8.0 gave an encrypted directory at its first start. None: not one.
+
+    Its plain lock did not exist by then.
+    """
+    with suppress(OSError):
+        return _as_tag([os.stat(path).st_ino for path in (location, f"{location}/{FOLLOW_LOCK}{ENCRYPTED}")])
+    return None
+
+
+def _as_tag(identity: object) -> bytes:
     return hashlib.sha256(repr(identity).encode()).digest()[:TAG_BYTES]
 
 

@@ -11,7 +11,14 @@ from shardkv.backup.background import read_ahead
 from shardkv.backup.cluster import RETRIED, Cluster
 from shardkv.backup.create import create
 from shardkv.backup.cut import CutBudget, cut_patiently, saved_keyspaces
-from shardkv.backup.following.confirming import Predecessor, end_holds, end_own_holds, is_foreign
+from shardkv.backup.following.confirming import (
+    READER_BYTES,
+    Predecessor,
+    end_holds,
+    end_own_holds,
+    first_tag_of,
+    is_foreign,
+)
 from shardkv.backup.following.series_writer import LATE_S, SeriesWriter, WriterContext, cluster_id_of, identity_of
 from shardkv.backup.location.changes_format import is_format_1
 from shardkv.backup.location.ends import SeriesEnd, lost_ends
@@ -153,7 +160,10 @@ def resume_series(context: WriterContext, topology: Topology, keyspaces: list[st
         warning = f"{changes.ends_error.message} It is replaced; the idle times after the last changes may be lost."
         on_progress(Progress("following", warning=warning))
     predecessors = newest_series(changes, cluster_id_of(topology))
-    if any(is_foreign(predecessors[name].reader, context.tag) for name in keyspaces if name in predecessors):
+    readers = {name: predecessors[name].reader for name in keyspaces if name in predecessors}
+    first_tag = first_tag_of(objects.location)
+    mistagged = {name: reader for name, reader in readers.items() if reader[READER_BYTES:] == first_tag}
+    if any(is_foreign(reader, context.tag) for name, reader in readers.items() if name not in mistagged):
         on_progress(Progress("following", notice=COPY_NOTICE))
     newest = {name: each.series for name, each in predecessors.items()}
     writers = []
@@ -165,6 +175,7 @@ def resume_series(context: WriterContext, topology: Topology, keyspaces: list[st
         last = changes.continuable(repository, newest[name], trusts_unlisted=True)
         if last is not None and writer.can_continue(changes.header(last)):
             writer.resume(last, changes.header(last), changes.quiet_ms(last))
+            writer.untagged_reader = mistagged.get(name, writer.untagged_reader)
             writers.append(writer)
     return Resumed(writers, changes.ends, backups, predecessors, max(map(number_of, changes.series), default=0))
 

@@ -10,6 +10,7 @@ the marker is written, and again whenever a backup finds them free.
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 
@@ -30,7 +31,10 @@ from shardkv.backup.location.format import (
 from shardkv.backup.location.key_file import KEY_VARIABLE, KeyedLocation
 from shardkv.backup.location.objects import NameSpans, ObjectStorage, Outage
 from shardkv.backup.results import OnProgress, Progress
-from shardkv.errors import InvalidArgument
+from shardkv.errors import InvalidArgument, StoreLocked
+
+CLAIM_WAIT_S, CLAIM_POLL_S = 30.0, 0.05
+"""A command that holds LOCK claims the location first of all, which takes a few requests."""
 
 
 class EncryptedObjects:
@@ -111,6 +115,20 @@ class EncryptedObjects:
         if self._find_cipher() is None:
             storage.write(MARKER, [LocationCipher(self._keyed.key, os.urandom(ID_BYTES)).marker])
 
+    def _claim_for_follow(self) -> None:
+        """The tag of a directory depends on its barred FOLLOW_LOCK, so that must exist before `follow` starts."""
+        end = time.monotonic() + CLAIM_WAIT_S
+        while not self._storage.is_barred(FOLLOW_LOCK):
+            with ExitStack() as stack:
+                try:
+                    stack.enter_context(self._storage.locked(LOCK + ENCRYPTED))
+                except StoreLocked:
+                    if time.monotonic() > end:
+                        raise
+                    time.sleep(CLAIM_POLL_S)
+                else:
+                    self._claim()
+
     # Objects
 
     def sizes(self, prefix: str) -> dict[str, int]:
@@ -149,10 +167,11 @@ class EncryptedObjects:
 
     @contextmanager
     def locked(self, name: str = LOCK) -> Iterator[Callable[[], None]]:
-        """`follow` claims a new location by taking LOCK before it writes anything."""
         with self._storage.locked(name + ENCRYPTED) as check:
             if name == LOCK:
                 self._claim()
+            else:
+                self._claim_for_follow()
             yield check
 
     def unlock(self) -> bool:

@@ -11,7 +11,7 @@ USEFUL = log_holds.LogHolds._is_useful
 
 RETENTION_REMOVALS = {
     "F9/free": ("follow_frees_what_it_has_stored", "stay on the nodes", (confirming.confirm, "& HOLDS", "& 0")),
-    "F11": ("original_of_a_copied_location_is_given_up", "started over", (confirming.tag_of, "repr(identity)", "''")),
+    "F11": ("original_of_a_copied_location_is_given_up", "started over", (confirming._as_tag, "repr(identity)", "''")),
     "F9/stored": (
         "follow_is_killed_with_changes_that_it_has_not_stored",
         "started over",
