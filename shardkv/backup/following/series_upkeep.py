@@ -43,7 +43,7 @@ from shardkv.backup.location.series import StoredChanges, is_during
 from shardkv.backup.location.series_parts import changes_up_to, last_changes, series_in
 from shardkv.backup.results import OnProgress, Progress
 from shardkv.client.core.watch_cursor import decode_watch_cursor
-from shardkv.errors import ShardKVError, StoreLocked, UnknownKeyspace
+from shardkv.errors import CursorExpired, ShardKVError, StoreLocked, UnknownKeyspace
 from shardkv.topology.view import Topology
 
 S3_REFRESH_INTERVAL_S = 30.0
@@ -273,7 +273,7 @@ def _problems_of(attempt: Callable[[str], None], keyspaces: list[str]) -> dict[s
     def problem_of(name: str) -> str:
         try:
             attempt(name)
-        except (*RETRIED, UnknownKeyspace) as error:
+        except (*RETRIED, UnknownKeyspace, CursorExpired) as error:  # the last two: it was dropped or replaced
             assert isinstance(error, ShardKVError)
             return error.message
         return ""

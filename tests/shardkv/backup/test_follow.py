@@ -18,15 +18,20 @@ import psutil
 import pytest
 
 from shardkv.backup import Differences, list_backups, list_periods, prune_backups, unlock_backups, verify_backups
+from shardkv.backup.following import series_upkeep
+from shardkv.backup.following.series_upkeep import newest_series
+from shardkv.backup.following.series_writer import SeriesWriter
+from shardkv.backup.location.encrypted import EncryptedObjects
+from shardkv.backup.location.key_file import with_key
 from shardkv.backup.location.objects import Directory
 from shardkv.backup.location.repository import open_objects
 from shardkv.backup.location.series import StoredChanges
 from shardkv.backup.times import format_time
 from shardkv.cli.main import main
-from shardkv.errors import InvalidArgument, StorageError, StoreLocked, UnknownKeyspace
+from shardkv.errors import CursorExpired, InvalidArgument, StorageError, StoreLocked, UnknownKeyspace
 from shardkv.limits import MIB, Limits
 from tests.shardkv.backup.make_golden import YEAR_2100, as_json
-from tests.shardkv.backup.world import GOLDEN_CHANGES, cluster, contents, fill, states, wait_only
+from tests.shardkv.backup.world import GOLDEN_CHANGES, cluster, contents, fill, states, wait_only, write_key
 from tests.worlds.cluster import shardkv
 from tests.worlds.following import following, restored
 from tests.worlds.releases import release
@@ -564,3 +569,38 @@ def test_a_signal_during_its_backup_frees_both_locks(world, s3):
         finally:
             process.terminate()
     assert not [name for name in s3.objects if name.endswith("lock")]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("first_release", ["this", "0.8.0"])
+def test_it_continues_its_own_changes_in_an_encrypted_directory(world, tmp_path, monkeypatch, first_release):
+    def readers():
+        changes = StoredChanges(open_objects(with_key(location, key)))
+        return {each.reader for each in newest_series(changes, world.admin.status().cluster_id).values()}
+
+    location, key, ended = tmp_path / "vault", write_key(tmp_path / "key"), Mock(wraps=series_upkeep.end_holds)
+    with monkeypatch.context() as patch:
+        if first_release == "0.8.0":
+            patch.setattr(EncryptedObjects, "_claim_for_follow", lambda self: None, raising=False)
+        with following(world, location, key_file=key):
+            [first] = readers()
+    monkeypatch.setattr(series_upkeep, "end_holds", ended)
+    with following(world, location, key_file=key) as moment:
+        assert not [each for each in moment.reports if "is a copy" in each.notice]
+        if first_release == "0.8.0":
+            until(lambda: ended.called)
+            assert ended.call_args.args[1] == {"default": first}
+    assert (readers() == {first}) == (first_release == "this")
+
+
+@pytest.mark.long
+def test_it_continues_if_a_keyspace_is_replaced_while_its_watch_starts(world, tmp_path, monkeypatch):
+    def watch(writer, real=SeriesWriter.watch):
+        if errors:
+            raise errors.pop()
+        return real(writer)
+
+    errors = [CursorExpired("Its keyspace was replaced.")]
+    monkeypatch.setattr(SeriesWriter, "watch", watch)
+    with following(world, tmp_path) as moment:
+        assert [each for each in moment.reports if "was replaced" in each.problem]
