@@ -8,8 +8,9 @@ from __future__ import annotations
 from operator import attrgetter
 from typing import NamedTuple
 
-from shardkv.errors import InvalidNumber
+from shardkv.errors import InvalidArgument, InvalidNumber, OutOfBounds
 from shardkv.units import LEAST, MOST, format_number, in_range, parse_number
+from shardkv.wire.amounts import Amount, decode_amount, has_bounds
 from shardkv.wire.checks import DELETE, INCR, PUT
 from shardkv.wire.frames import KEEP_TTL
 
@@ -39,6 +40,11 @@ class BufferedWrite(NamedTuple):
         """Whether the row that it leaves depends on the row before."""
         return self.kind == INCR or self.ttl_ms <= KEEP_TTL
 
+    @property
+    def is_bounded(self) -> bool:
+        """Whether it is an addition whose sum has bounds."""
+        return self.kind == INCR and has_bounds(self.value)
+
 
 ABSENT = StoredRow(None, 0, 0)
 DELETION = BufferedWrite(DELETE, b"", 0)
@@ -59,8 +65,16 @@ def applied(key: bytes, row: StoredRow, change: BufferedWrite) -> StoredRow:
 
 
 def combined(key: bytes, earlier: BufferedWrite | None, later: BufferedWrite) -> BufferedWrite:
-    """Return one change with the effect of two. Raises InvalidNumber."""
-    if earlier is None or not later.needs_row:
+    """Return one change with the effect of two. Raises InvalidNumber, and InvalidArgument if there is none."""
+    if earlier is None:
+        return later
+    if earlier.is_bounded and later.kind != INCR:  # T45
+        raise InvalidArgument(
+            f"A transaction cannot put or delete the key {key[:40]!r} after a bounded addition to it, since the commit "
+            "would not check the bounds. The call had no effect.",
+            hint="Use tx.incr instead of tx.add, and check the sum that it returns.",
+        )
+    if not later.needs_row:
         return later
     if earlier.kind == DELETE:
         value, _, ttl_ms = applied(key, ABSENT, later)
@@ -68,20 +82,50 @@ def combined(key: bytes, earlier: BufferedWrite | None, later: BufferedWrite) ->
     ttl_ms = earlier.ttl_ms if later.ttl_ms <= KEEP_TTL else later.ttl_ms
     if later.kind == PUT:
         return BufferedWrite(PUT, later.value, ttl_ms)
-    return BufferedWrite(earlier.kind, sum_of(key, earlier.value, later.value), ttl_ms)
+    if earlier.kind == PUT:
+        return BufferedWrite(PUT, sum_of(key, earlier.value, later.value), ttl_ms)
+    return BufferedWrite(INCR, _total(key, decode_amount(earlier.value), decode_amount(later.value)).encode(), ttl_ms)
+
+
+def _total(key: bytes, first: Amount, second: Amount) -> Amount:
+    """T45: return one addition that fails if either would. The bounds of the first move by the second amount."""
+    by = int(sum_of(key, format_number(first.by), format_number(second.by)))
+    least = second.least if first.least == LEAST else max(second.least, first.least + second.by)
+    most = second.most if first.most == MOST else min(second.most, first.most + second.by)
+    if least > most:
+        raise OutOfBounds(
+            f"No value of the key {key[:40]!r} keeps all additions of the transaction within their bounds.",
+            detail={"key": key, "value": None, "amount": by},
+        )
+    return Amount(by, least, most)
 
 
 def sum_of(key: bytes, text: bytes, amount: bytes) -> bytes:
-    """Add an amount to the value of a key. Raises InvalidNumber."""
+    """Add the value of an INCR row to that of a key. Raises InvalidNumber, or OutOfBounds."""
     number = parse_number(text)
     if number is None:
         raise InvalidNumber(
             f"The value of the key {key[:40]!r} is not an integer from {LEAST} to {MOST}: {text[:40]!r}.",
             hint="Numbers are plain decimal text, such as 42.",
         )
-    if not in_range(total := number + int(amount)):
+    by = _within_bounds(key, number, decode_amount(amount)) if has_bounds(amount) else int(amount)
+    if not in_range(total := number + by):
         raise InvalidNumber(
-            f"The key {key[:40]!r} holds {number}; adding {int(amount)} would leave the range from {LEAST} to {MOST}.",
-            detail={"amount": int(amount)},
+            f"The key {key[:40]!r} holds {number}; adding {by} would leave the range from {LEAST} to {MOST}.",
+            detail={"amount": by},
         )
     return format_number(total)
+
+
+def _within_bounds(key: bytes, number: int, amount: Amount) -> int:
+    """T44: return what to add to a number, or raise OutOfBounds."""
+    by, least, most = amount
+    is_too_low, is_too_high = least != LEAST and number + by < least, most != MOST and number + by > most
+    if is_too_low or is_too_high:
+        bound = f"at least {least}" if is_too_low else f"at most {most}"
+        raise OutOfBounds(
+            f"The key {key[:40]!r} holds {number}; adding {by} would make it {number + by}, but it must be {bound}. "
+            "Nothing was written.",
+            detail={"key": key, "value": number, "amount": by},
+        )
+    return by

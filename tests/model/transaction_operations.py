@@ -9,7 +9,7 @@ from dataclasses import dataclass
 import pytest
 
 from shardkv import AsyncClient, WriteBatch
-from shardkv.errors import InvalidArgument, InvalidNumber, TransactionConflict
+from shardkv.errors import InvalidArgument, InvalidNumber, OutOfBounds, TransactionConflict
 from tests.model.operations import _fill, operation, refused_unless
 
 KEPT = "the TTL that the key had before"
@@ -238,6 +238,31 @@ def transaction__single(c):
     except TransactionConflict:  # a fault or an expiry can cause one, and then nothing may be written
         own = {}
     _committed(c, own)
+
+
+@operation
+def transact__bounded(c):
+    """Additions to one number, each with bounds near its sum, beside a put of another key."""
+    key, other = c.rng.sample(c.keys, 2)
+    before = c.value_of(key)
+    if before is not None and not re.fullmatch(rb"-?\d+", before):
+        c.wrote(key, before := b"7", version=c.call("put", key, b"7"))
+    total, additions, holds = int(before or 0), [], True
+    for by in c.rng.choices(range(-9, 10), k=c.rng.choice([1, 1, 2, 3])):
+        total, least = total + by, total + by + c.rng.choice([-5, -1, 0, 0, 1])
+        bounds = {"at_least": least, "at_most": least + c.rng.choice([0, 5, 9])}
+        bounds = dict(c.rng.sample(sorted(bounds.items()), c.rng.choice([0, 1, 1, 2])))
+        holds &= bounds.get("at_least", total) <= total <= bounds.get("at_most", total)
+        additions.append((by, bounds | c.maybe(home=True)))
+
+    async def add(tx):
+        tx.put(other, b"sold")
+        for by, options in additions:
+            tx.add(key, by, **options)
+
+    with refused_unless(holds, OutOfBounds):
+        c.call("transact", add if isinstance(c.db, AsyncClient) else lambda tx: _blocking(add(tx)))
+        _committed(c, {key: Own(b"%d" % total, None if before is None else KEPT), other: Own(b"sold", None)})
 
 
 def _draw_atomic_batch(c):

@@ -1,7 +1,8 @@
 """A workload of transactions beside plain calls, for the simulation and for real processes, and its checks.
 
 Accounts always sum to 0. Lists only grow, unless a plain put resets one. Slots come and go inside one range. A lease
-expires. The keys belong to a `Book`; after a restore or an accepted loss, the callers continue with a new one.
+expires. A stock is never negative. The keys belong to a `Book`; after a restore or an accepted loss, the callers
+continue with a new one.
 """
 
 import asyncio
@@ -11,12 +12,12 @@ from contextlib import suppress
 from dataclasses import replace
 from itertools import count
 
-from shardkv import ConditionFailed, OutcomeUnknown, TransactionConflict, WriteBatch
+from shardkv import ConditionFailed, OutcomeUnknown, OutOfBounds, TransactionConflict, WriteBatch
 from shardkv.wire.messages import ScanRequest
 from shardkv.wire.scan_many import ScanMany
 from tests.worlds import serializability
 from tests.worlds.linearizability import FOREVER, UNKNOWN, Operation
-from tests.worlds.serializability import Add, Effect
+from tests.worlds.serializability import Add, Below, Effect
 
 SLOTS_START, SLOTS_STOP = b"l~", b"n"
 CALLS = []
@@ -49,7 +50,8 @@ class Book:
         self.slots = keys(b"slot", b"l~a", b"l~b", b"m~a", b"m~b")
         [self.lease] = keys(b"lease", b"u")
         [self.visits] = keys(b"visits", b"c")
-        self.keys = [*self.accounts, *self.lists, *self.slots, self.lease, self.visits]
+        [self.stock] = keys(b"stock", b"s")
+        self.keys = [*self.accounts, *self.lists, *self.slots, self.lease, self.visits, self.stock]
         self.operations = []
 
 
@@ -93,7 +95,7 @@ class Recorded:
 
     def write(self, key, value, **options):
         if isinstance(value, Add):
-            self.tx.add(key, value.amount, **options)
+            self.tx.add(key, value.amount, at_least=value.at_least, **options)
         elif value is None:
             self.tx.delete(key)
         else:
@@ -141,6 +143,10 @@ class Bank:
             self.counts["unknown"] += 1
             self._record(book, reads, writes, started_at, FOREVER)
             raise
+        except OutOfBounds:
+            self.counts["sold out"] += 1
+            self._record(book, reads | {book.stock: Below(-writes[book.stock].amount)}, {}, started_at)
+            return
         self.counts["writes"] += 1
         self._record(book, reads, writes, started_at)
 
@@ -202,6 +208,19 @@ class Bank:
         async def function(run):
             await run.get_each(self.rng.sample(book.lists + book.slots, self.rng.choice([1, 2])))
             run.write(book.visits, Add(next(self._numbers)))
+
+        await self._transact(db, book, function)
+
+    @call
+    async def sell(self, db, book):
+        """Takes from the stock, or adds to it. Some sales read a list or fill a slot, mostly in another shard."""
+        amount, is_home = self.rng.choice([-1, -1, -2, 3]), self.rng.random() < 0.7
+
+        async def function(run):
+            await run.get_each(self.rng.sample(book.lists, self.rng.choice([0, 0, 1])))
+            if self.rng.random() < 0.5:
+                run.write(self.rng.choice(book.slots), self._new_value())
+            run.write(book.stock, Add(amount, at_least=0), home=is_home)
 
         await self._transact(db, book, function)
 

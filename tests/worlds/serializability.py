@@ -11,6 +11,18 @@ STEPS_MAX = 200_000
 @dataclass(frozen=True, slots=True)
 class Add:
     amount: int
+    at_least: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Below:
+    """A read that shows only this much of a number: an addition was refused."""
+
+    bound: int
+
+
+def _shows(value, read):
+    return int(value or 0) < read.bound if isinstance(read, Below) else value == read
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,12 +51,14 @@ class _Keys:
 
     def step(self, state, action, result):
         values = dict(state)
-        if any(values.get(key) != value for key, value in action.reads):
+        if not all(_shows(values.get(key), read) for key, read in action.reads):
             return IMPOSSIBLE
         if not action.writes:
             return state
         for key, value in action.writes:
             values[key] = b"%d" % (int(values.get(key, 0)) + value.amount) if isinstance(value, Add) else value
+            if isinstance(value, Add) and value.at_least is not None and int(values[key]) < value.at_least:
+                return IMPOSSIBLE
         return frozenset(row for row in values.items() if row[1] is not None)
 
     def is_read(self, action, result):

@@ -45,8 +45,11 @@ class FeatureGate:
         """Raise InvalidArgument, with the names of the processes to upgrade, unless a feature is enabled."""
         if self.enabled & feature:
             return
-        names = outdated_processes(self._topology, feature)
-        if not names:
-            raise UnavailableError(f"This process has not enabled {GATED[feature]} yet.")
-        message = f"These processes run a version without {GATED[feature]}: {', '.join(names)}."
-        raise refusal(InvalidArgument, message, upgrade_hint(self._topology, feature), detail={"processes": names})
+        self.require_of_all(feature, GATED[feature])
+        raise UnavailableError(f"This process has not enabled {GATED[feature]} yet.")
+
+    def require_of_all(self, feature: int, name: str) -> None:
+        """Raise the same error if a process lacks a feature now. That is enough for one that stores nothing new."""
+        if names := outdated_processes(self._topology, feature):
+            message = f"These processes run a version without {name}: {', '.join(names)}."
+            raise refusal(InvalidArgument, message, upgrade_hint(self._topology, feature), detail={"processes": names})

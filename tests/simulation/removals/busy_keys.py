@@ -1,7 +1,15 @@
 """The rules for keys that many transactions share, from T42 on: (scenario, finding, edits)."""
 
+from shardkv.transactions import buffered_write
 from shardkv.transactions.attempt import Attempt
 from shardkv.transactions.cluster import ClusterBackend
+from shardkv_node.transactions import home
+from shardkv_node.transactions.additions import AddingWrite
+from shardkv_node.transactions.service import TransactionService
+from tests.simulation.removals.commits import _returns
+
+SOLD = "callers_sell_a_stock", "not sold exactly"
+DROPPED = "sale_is_followed_by_another_write_of_its_stock", "A bound is dropped"
 
 BUSY_KEY_REMOVALS = {
     "T42/used": (
@@ -23,5 +31,16 @@ BUSY_KEY_REMOVALS = {
         "blocks_make_two_reads_beside_writers",
         "never existed",
         (Attempt._repeating_first_read, "self._started_reads > 1 or ", ""),
+    ),
+    "T44/checked": (*SOLD, _returns(buffered_write._within_bounds, "amount.by")),
+    "T44/sequenced": (*SOLD, (AddingWrite.complete, "found[0], amount)", "found[0], amount.split()[0])")),
+    "T45/added": (*DROPPED, (buffered_write._total, "Amount(by, least, most)", "Amount(by)")),
+    "T45/put": (*DROPPED, (buffered_write.combined, "earlier.is_bounded", "False")),
+    "T46/used": ("stock_is_sold_out", "makes another shard write", _returns(home._have_reads, True)),
+    "T46/reads": ("stock_is_sold_out", "hides a conflict", _returns(home._have_reads, False)),
+    "T47": (
+        "node_lacks_appends_and_bounds",
+        "gets no advice",
+        (TransactionService.commit, "needs_busy_keys(whole)", "False"),
     ),
 }
