@@ -14,7 +14,7 @@ from shardkv_node.sizes.shard import ShardSize
 _BUGS = {
     "contents": {
         "kept-ttl": ("has a TTL of", (buffered_write.combined, "= earlier.ttl_ms if", "= 0 if")),
-        "two-adds": ("tx add twice", (buffered_write.combined, "(earlier.kind, sum_of", "(PUT, sum_of")),
+        "two-adds": ("tx add twice", (buffered_write.combined, "(INCR, _total", "(PUT, _total")),
         "open-range": ("a delete_range", (checks.check_bounded, "(start and", "(start is not None and")),
         "size": ("the reported size", (ShardSize.write, "live.add(size, expiry_ms", "live.add(size, 0")),
     },
