@@ -10,6 +10,7 @@ The protocol and its rules, which have the letter T, are in node/shardkv_node/tr
     attempt                    the operations of one run of the function
     overlaps, past_writes      what calls see of each other, if tasks or threads share an attempt
     footprint, buffered_write  what an attempt has read and written, and its limits
+    logs                       the entries that it appends
     backend                    what an attempt needs from a store
     cluster, reads             provide that with requests to a cluster
     marks, reserved_rows, pinned_rows

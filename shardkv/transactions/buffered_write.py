@@ -11,8 +11,10 @@ from typing import NamedTuple
 from shardkv.errors import InvalidArgument, InvalidNumber, OutOfBounds
 from shardkv.units import LEAST, MOST, format_number, in_range, parse_number
 from shardkv.wire.amounts import Amount, decode_amount, has_bounds
+from shardkv.wire.appends import log_of
 from shardkv.wire.checks import DELETE, INCR, PUT
 from shardkv.wire.frames import KEEP_TTL
+from shardkv.wire.transactions import APPEND
 
 UNCOMMITTED = -1
 """The version of a row that the transaction has written."""
@@ -29,7 +31,7 @@ class StoredRow(NamedTuple):
 
 
 class BufferedWrite(NamedTuple):
-    """A PUT, DELETE or INCR, with the value and TTL of such a row of a WRITE."""
+    """A PUT, DELETE, INCR or APPEND, with the value and TTL of such a row of a WRITE."""
 
     kind: int
     value: bytes
@@ -53,9 +55,11 @@ value_of = attrgetter("value")
 
 
 def applied(key: bytes, row: StoredRow, change: BufferedWrite) -> StoredRow:
-    """Return the row after a change. Raises InvalidNumber."""
+    """Return the row after a change. Raises InvalidNumber, and InvalidArgument for an append."""
     if change.kind == DELETE:
         return StoredRow(None, UNCOMMITTED, 0)
+    if change.kind == APPEND:
+        raise _own_entry(key)
     ttl_ms = change.ttl_ms
     if ttl_ms <= KEEP_TTL:
         ttl_ms = KEEP_TTL - ttl_ms if row.value is None else row.ttl_ms
@@ -68,6 +72,8 @@ def combined(key: bytes, earlier: BufferedWrite | None, later: BufferedWrite) ->
     """Return one change with the effect of two. Raises InvalidNumber, and InvalidArgument if there is none."""
     if earlier is None:
         return later
+    if APPEND in (earlier.kind, later.kind):
+        raise _own_entry(key)
     if earlier.is_bounded and later.kind != INCR:  # T45
         raise InvalidArgument(
             f"A transaction cannot put or delete the key {key[:40]!r} after a bounded addition to it, since the commit "
@@ -85,6 +91,14 @@ def combined(key: bytes, earlier: BufferedWrite | None, later: BufferedWrite) ->
     if earlier.kind == PUT:
         return BufferedWrite(PUT, sum_of(key, earlier.value, later.value), ttl_ms)
     return BufferedWrite(INCR, _total(key, decode_amount(earlier.value), decode_amount(later.value)).encode(), ttl_ms)
+
+
+def _own_entry(stand_in: bytes) -> InvalidArgument:
+    return InvalidArgument(
+        f"A transaction cannot read or change the entries that it appends to {log_of(stand_in)[:40]!r}, since they get "
+        "their keys at the commit. The call had no effect.",
+        hint="Read or trim the log before you append to it.",
+    )
 
 
 def _total(key: bytes, first: Amount, second: Amount) -> Amount:

@@ -29,6 +29,7 @@ from shardkv.errors import InvalidArgument
 from shardkv.transactions.attempt import Attempt
 from shardkv.transactions.backend import TransactionSteps
 from shardkv.transactions.buffered_write import ABSENT, BufferedWrite, StoredRow, applied, combined
+from shardkv.transactions.logs import second_home
 
 Runs = Mapping[object, int]
 """For some loops of `db.transaction()`: the number of one run of its block, from 0."""
@@ -76,6 +77,8 @@ class BufferView:
     def write_home(self, key: bytes, change: BufferedWrite) -> None:
         """Buffer a change of the key whose shard is to decide the commit."""
         footprint = self._attempt.footprint
+        if self._attempt.log is not None:
+            raise second_home(self._attempt.log.prefix)
         if footprint.home is not None and footprint.home != key:
             raise InvalidArgument(
                 f"A transaction has one home, and {footprint.home[:40]!r} is named already. The call had no effect.",

@@ -4,7 +4,7 @@
     messages         `Op`, the operations of calls, and their payloads
     transactions, watch, history, snapshot, backup, lock_turns, redis, sizes, hot_keys, scan_many, partitions
                      more payloads, by subject
-    amounts          the bounds of an addition in a commit
+    amounts, appends the bounds of an addition, and the keys of a log, in a commit
     operations       the right, the label and the kind of work of each operation
     reach            the keys and shards that a call names
     hello, features  the handshake, and the features that all processes must know

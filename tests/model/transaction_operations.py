@@ -265,6 +265,44 @@ def transact__bounded(c):
         _committed(c, {key: Own(b"%d" % total, None if before is None else KEPT), other: Own(b"sold", None)})
 
 
+def _log_of(c):
+    return c.prefix + b"{%s}log:" % (c.prefix or b"tag")
+
+
+def _check_and_trim_log(c, entries):
+    """`entries`: key, value and TTL of each. The other operations know only the caller's fixed keys."""
+    log = _log_of(c)
+    for key, value, ttl in entries:
+        assert re.fullmatch(rb"[0-9a-f]{20}", key.removeprefix(log))
+        c.check_new_version(log, int(key.removeprefix(log), 16))
+        c.wrote(key, value, ttl)
+    c.check_everything()
+    for key, _, _ in entries:
+        assert c.call("delete", key)
+        c.wrote(key, None)
+
+
+@operation
+def append(c):
+    value, options = c.value(), c.maybe(ttl=10**6)
+    _check_and_trim_log(c, [(c.call("append", _log_of(c), value, **options), value, options.get("ttl"))])
+
+
+@operation
+def transact__appending(c):
+    """Appends after random commands, which may read the log's range, and write other shards."""
+    seed, entries = c.rng.random(), [(c.value(), c.rng.choice([None, 10**6])) for _ in range(c.rng.choice([1, 3]))]
+
+    async def function(tx):
+        return await Script(c, seed).run(tx), [tx.append(_log_of(c), value, ttl=ttl) for value, ttl in entries]
+
+    own, appended = c.call(
+        "transact", function if isinstance(c.db, AsyncClient) else lambda tx: _blocking(function(tx))
+    )
+    _committed(c, own)
+    _check_and_trim_log(c, [(each.key, *entry) for each, entry in zip(appended, entries, strict=True)])
+
+
 def _draw_atomic_batch(c):
     """Return the changes and options of a batch with conditions on any keys, and whether those hold."""
     conditions = {key: c.condition(key) for key in c.rng.sample(c.keys, c.rng.choice([0, 1, 2]))}

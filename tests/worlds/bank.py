@@ -1,8 +1,8 @@
 """A workload of transactions beside plain calls, for the simulation and for real processes, and its checks.
 
 Accounts always sum to 0. Lists only grow, unless a plain put resets one. Slots come and go inside one range. A lease
-expires. A stock is never negative. The keys belong to a `Book`; after a restore or an accepted loss, the callers
-continue with a new one.
+expires. A stock is never negative. A log is in commit order. The keys belong to a `Book`; after a restore or an
+accepted loss, the callers continue with a new one.
 """
 
 import asyncio
@@ -17,7 +17,7 @@ from shardkv.wire.messages import ScanRequest
 from shardkv.wire.scan_many import ScanMany
 from tests.worlds import serializability
 from tests.worlds.linearizability import FOREVER, UNKNOWN, Operation
-from tests.worlds.serializability import Add, Below, Effect
+from tests.worlds.serializability import Add, Append, Below, Effect
 
 SLOTS_START, SLOTS_STOP = b"l~", b"n"
 CALLS = []
@@ -52,7 +52,12 @@ class Book:
         [self.visits] = keys(b"visits", b"c")
         [self.stock] = keys(b"stock", b"s")
         self.keys = [*self.accounts, *self.lists, *self.slots, self.lease, self.visits, self.stock]
+        self.log = b"h{tx%s}log:" % name
         self.operations = []
+
+    def entries_in(self, rows):
+        """Return the log among these (key, value), as it is recorded."""
+        return tuple(sorted(row for row in rows if row[0].startswith(self.log))) or None
 
 
 class Recorded:
@@ -61,7 +66,7 @@ class Recorded:
     def __init__(self, bank, book, tx, started_at):
         self.book, self.tx, self.reads, self.writes = book, tx, {}, {}
         self.started_at = self.read_at = started_at
-        self._bank = bank
+        self._bank, self._entry = bank, None
 
     async def get(self, *keys):
         rows = await self.tx.get_many(keys)
@@ -87,6 +92,11 @@ class Recorded:
             rows = {key: value async for key, value in self.tx.scan(start, stop, reverse=reverse)}
         await self._saw({key: rows.get(key) for key in self.book.keys if start <= key and (not stop or key < stop)})
 
+    async def scan_log(self):
+        """Some scans end below the stand-ins, which lock the log."""
+        rows = self.tx.scan(stop=self._bank.rng.choice([None, self.book.log + b"8"]), prefix=self.book.log)
+        await self._saw({self.book.log: self.book.entries_in([row async for row in rows])})
+
     async def _saw(self, rows):
         assert all(self.reads.get(key, value) == value for key, value in rows.items()), "A read was not repeatable."
         self.reads |= rows
@@ -96,11 +106,18 @@ class Recorded:
     def write(self, key, value, **options):
         if isinstance(value, Add):
             self.tx.add(key, value.amount, at_least=value.at_least, **options)
+        elif isinstance(value, Append):
+            self._entry = self.tx.append(key, value.value)
         elif value is None:
             self.tx.delete(key)
         else:
             self.tx.put(key, value, **options)
         self.writes[key] = value
+
+    async def commit(self):
+        await self.tx.commit()
+        if self._entry is not None:
+            self.writes[self.book.log] = replace(self.writes[self.book.log], key=self._entry.key)
 
 
 class Bank:
@@ -126,6 +143,7 @@ class Bank:
         values = dict(rows)
         for book in self.books:  # each node judges expiry at its own moment
             reads = {key: values.get(key) for key in book.keys if key != book.lease}
+            reads[book.log] = book.entries_in(values.items())
             self._record(book, reads, {}, started_at, ended_at)
 
     def _record(self, book, reads, writes, started_at, ended_at=None):
@@ -175,7 +193,7 @@ class Bank:
                 if run.reads:
                     self._record(book, run.reads, {}, run.started_at, run.read_at)
             if run.writes:
-                await self._write(book, run.reads, run.writes, tx.commit())
+                await self._write(book, run.reads, run.writes, run.commit())
 
     def _new_value(self):
         return b"%d." % next(self._numbers)
@@ -221,6 +239,21 @@ class Bank:
             if self.rng.random() < 0.5:
                 run.write(self.rng.choice(book.slots), self._new_value())
             run.write(book.stock, Add(amount, at_least=0), home=is_home)
+
+        await self._transact(db, book, function)
+
+    @call
+    async def log_event(self, db, book):
+        """Appends blindly, or after reading the log or a list. Some events change a list or the stock too."""
+
+        async def function(run):
+            if self.rng.random() < 0.3:
+                await run.scan_log()
+            await run.get_each(self.rng.sample(book.lists, self.rng.choice([0, 0, 1])))
+            run.write(book.log, Append(self._new_value()))
+            others = [(book.stock, Add(-1, at_least=0)), (self.rng.choice(book.lists), self._new_value())]
+            for key, value in self.rng.sample(others, self.rng.choice([0, 0, 1])):
+                run.write(key, value)
 
         await self._transact(db, book, function)
 
@@ -347,6 +380,11 @@ class Bank:
         rows = {key: value async for key, value in db.scan(SLOTS_START, SLOTS_STOP)}
         for key in book.slots:
             self._record(book, {key: rows.get(key)}, {}, started_at)
+
+    @call
+    async def plain_scan_of_log(self, db, book):
+        started_at = self.clock()
+        self._record(book, {book.log: book.entries_in([row async for row in db.scan(prefix=book.log)])}, {}, started_at)
 
     @call
     async def plain_write(self, db, book):

@@ -15,6 +15,14 @@ class Add:
 
 
 @dataclass(frozen=True, slots=True)
+class Append:
+    """Adds (key, value) to a log, which counts as one key with a tuple of entries. `key`: None if it is unknown."""
+
+    value: bytes
+    key: bytes | None = None
+
+
+@dataclass(frozen=True, slots=True)
 class Below:
     """A read that shows only this much of a number: an addition was refused."""
 
@@ -27,7 +35,7 @@ def _shows(value, read):
 
 @dataclass(frozen=True, slots=True)
 class Effect:
-    """The action of an operation. Both are (key, value) pairs. None is an absent key; a write may be an `Add`."""
+    """The action of an operation: (key, value) pairs. None is an absent key; a write may be an `Add` or `Append`."""
 
     reads: tuple
     writes: tuple = ()
@@ -47,6 +55,8 @@ class _Keys:
     initial = frozenset()
 
     def prepare(self, operations):
+        logs = (read for each in operations for _, read in each.action.reads if isinstance(read, tuple))
+        self._keys_of_entries = {value: key for log in logs for key, value in log}
         return list(operations)
 
     def step(self, state, action, result):
@@ -56,10 +66,20 @@ class _Keys:
         if not action.writes:
             return state
         for key, value in action.writes:
-            values[key] = b"%d" % (int(values.get(key, 0)) + value.amount) if isinstance(value, Add) else value
-            if isinstance(value, Add) and value.at_least is not None and int(values[key]) < value.at_least:
+            values[key] = self._after(values.get(key), value)
+            if values[key] is IMPOSSIBLE:
                 return IMPOSSIBLE
         return frozenset(row for row in values.items() if row[1] is not None)
+
+    def _after(self, before, write):
+        if isinstance(write, Add):
+            total = int(before or 0) + write.amount
+            return IMPOSSIBLE if write.at_least is not None and total < write.at_least else b"%d" % total
+        if isinstance(write, Append):
+            key = write.key or self._keys_of_entries.get(write.value)
+            is_in_order = not (key and before and before[-1][0]) or before[-1][0] < key
+            return (*(before or ()), (key, write.value)) if is_in_order else IMPOSSIBLE
+        return write
 
     def is_read(self, action, result):
         return not action.writes

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from shardkv.control.balance.load_split import LoadSplit, find_load_split
 from shardkv.topology.documents import TopologyBound
 from shardkv.transport.meter import Meter
+from shardkv.wire.appends import is_stand_in, log_of
 from shardkv.wire.frames import Read, Request, Write, shard_of
 
 KEYS_PER_ROUND = 100
@@ -48,7 +49,10 @@ class RequestSample:
             self._place += _STRIDE
             self._wanted -= 1
             place = self._place % len(request.keys)
-            self._rounds[-1].setdefault(shard_of(request.routes[place]), []).append(bytes(request.keys[place]))
+            key = bytes(request.keys[place])
+            if is_stand_in(key):  # T54: a split there would stop all appends to its log
+                key = log_of(key)
+            self._rounds[-1].setdefault(shard_of(request.routes[place]), []).append(key)
         if self._wanted <= 0:
             self._meter.remove_observer(self._observe)
 

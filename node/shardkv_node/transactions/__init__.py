@@ -4,6 +4,7 @@
     locking                        locks the keys of a part, and checks what it has read
     home                           coordinates a commit
     additions                      lets homes add to one key at the same time
+    appends                        gives the entries of a log their keys
     early_commits                  keeps the keys of a commit locked whose other shards have stored nothing
     parts                          the side of the other shards: PREPARE, FINISH and ASK
     shards, stored                 the unfinished transactions of a shard, in memory and in its hidden rows

@@ -22,7 +22,7 @@ Method = Callable[..., Any]
 
 CALLS = (
     *("put", "get", "exists", "delete", "pop", "incr", "ttl", "expire", "persist"),
-    *("put_many", "batch_put", "get_many", "delete_many", "write"),
+    *("put_many", "batch_put", "get_many", "delete_many", "write", "append"),
     *("scan_many", "count", "delete_range", "partitions", "queue_names", "ping", "status"),
 )
 OPENING_CALLS = ("snapshot", "watch", "subscribe")

@@ -25,7 +25,16 @@ from shardkv.wire.messages import Op, ScanRequest, decode_any
 from shardkv.wire.rows import Gathered
 from shardkv.wire.scan_many import ScanMany
 from shardkv.wire.snapshot import OpenedSnapshot, OpenSnapshot
-from shardkv.wire.transactions import CLIENT_BYTES, OWNER_BYTES, Claimed, ClaimedRows, ClaimKind, ClaimRequest, rows_of
+from shardkv.wire.transactions import (
+    APPEND,
+    CLIENT_BYTES,
+    OWNER_BYTES,
+    Claimed,
+    ClaimedRows,
+    ClaimKind,
+    ClaimRequest,
+    rows_of,
+)
 
 
 class Owners:
@@ -86,7 +95,7 @@ class CommitCall(_EndsWithConflict, WriteCall):
         self._end_after_conflict()
 
     def counts(self) -> tuple[int, int, int]:
-        writes = sum(row[0] in (PUT, DELETE, INCR) for row in rows_of(self.rows))
+        writes = sum(row[0] in (PUT, DELETE, INCR, APPEND) for row in rows_of(self.rows))
         return (writes, 0, 0) if self.state is CallState.DONE else (0, 0, writes) if self.unknown else (0, writes, 0)
 
 

@@ -10,7 +10,16 @@ from types import MappingProxyType
 
 import pytest
 
-from shardkv import AsyncClient, Client, InvalidArgument, InvalidNumber, Overloaded, Table, TransactionConflict
+from shardkv import (
+    AsyncClient,
+    Client,
+    InvalidArgument,
+    InvalidNumber,
+    OutOfBounds,
+    Overloaded,
+    Table,
+    TransactionConflict,
+)
 from shardkv.platform import extras
 from tests.shardkv.client.faces import FACES, open_face
 from tests.worlds.forms import clients_in
@@ -115,6 +124,16 @@ def test_each_attempt_has_a_span_with_its_requests(spans, traced):
     assert operations(children(spans, first)) == ["get", "put", "commit"]
     assert operations(children(spans, second))[0] == "reservation"
     assert not any("PRIVATE" in span.to_json() for span in spans())
+
+
+def test_an_append_has_one_span_and_a_refused_sum_its_cause(spans, traced):
+    traced.append("log:{a}:", "entry")
+    assert operations(spans()) == ["append"]
+    with pytest.raises(OutOfBounds), traced.transaction() as tx:
+        tx.append("log:{a}:", "sold")
+        tx.add("stock", -1, at_least=0)
+    assert operations(spans()) == ["append", "commit", "attempt"]
+    assert [span.attributes["error.type"] for span in spans()[1:]] == ["out_of_bounds"] * 2
 
 
 def test_layers_scans_and_snapshots_have_spans(spans, traced):

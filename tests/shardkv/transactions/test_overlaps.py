@@ -188,7 +188,8 @@ def test_every_call_is_overlapped(db):
         return {prefix + name for prefix, owner in owners.items() for name in dir(type(owner)) if name[0] != "_"}
 
     accessors = {"table", "table.index", "queue", "topic"}
-    assert db.transact(names) - CALLS.keys() - accessors == {"commit", "abort", "require_lock"}  # see below for those
+    apart = {"commit", "abort", "require_lock", "append"}  # see below, and test_logs.py
+    assert db.transact(names) - CALLS.keys() - accessors == apart
 
 
 @pytest.mark.parametrize(

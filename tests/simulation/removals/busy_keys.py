@@ -3,8 +3,12 @@
 from shardkv.transactions import buffered_write
 from shardkv.transactions.attempt import Attempt
 from shardkv.transactions.cluster import ClusterBackend
-from shardkv_node.transactions import home
+from shardkv.transport.guard import Guard
+from shardkv_node.engine.writes import dedupe
+from shardkv_node.shard_changes.request_sample import RequestSample
+from shardkv_node.transactions import appends, home
 from shardkv_node.transactions.additions import AddingWrite
+from shardkv_node.transactions.locking import Locker
 from shardkv_node.transactions.service import TransactionService
 from tests.simulation.removals.commits import _returns
 
@@ -42,5 +46,26 @@ BUSY_KEY_REMOVALS = {
         "node_lacks_appends_and_bounds",
         "gets no advice",
         (TransactionService.commit, "needs_busy_keys(whole)", "False"),
+    ),
+    "T48": ("callers_append_to_one_log", "take turns", (Locker.lock, "locked.stand_ins.union(", "frozenset(")),
+    "T49/record": ("append_is_sent_again", "appends twice", (dedupe.record_of, "write.sent_keys or ", "")),
+    "T49/version": (
+        "append_is_sent_again",
+        "gets the version",
+        (home.Home.commit, "if write.versions is None else", "if True else"),
+    ),
+    "T50": ("callers_append_if_a_log_is_empty", "phantom entry", (appends.stamp, "if may_cover", "if False")),
+    "T51": ("append_has_read_another_shard", "but not the entry", (home._may_commit_early, "locked.stand_ins or ", "")),
+    "T52/empty": (
+        "log_has_an_imported_entry",
+        "lands below",
+        (Locker._check_end_of_log, "if page.keys and", "if False and"),
+    ),
+    "T52/one-shard": ("log_is_split_after_its_end", "wrong shard", _returns(appends.require_one_shard, None)),
+    "T53": ("user_may_write_only_the_stand_ins", "without the right", (Guard._check_commit, " + logs", "")),
+    "T54": (
+        "busy_log_is_sampled_for_a_split",
+        "would be split at",
+        (RequestSample._observe, "is_stand_in(key)", "False"),
     ),
 }

@@ -82,7 +82,11 @@ SHORTCUT_REMOVALS = {
     ),
     "T41/used": (COUNTER, "Additions take turns", _returns(additions.additions_of, "{}")),
     "T41/home": (COUNTER, "Additions conflict", (ClusterBackend.commit, "footprint.home", "None")),
-    "T41/sums": ("addition_is_overtaken", "An addition is lost", (Home._write, "if locked.lock.added:", "if False:")),
+    "T41/sums": (
+        "addition_is_overtaken",
+        "An addition is lost",
+        (Home._write, "if locked.lock.added and", "if False and"),
+    ),
     "T41/expired": (
         "counter_expires_with_a_read_row",
         "counter is back",

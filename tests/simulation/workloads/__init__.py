@@ -18,6 +18,7 @@ archive                         backups, `follow`, `prune` and restores, also en
 bulk_loads                      loads that replace a keyspace, are refused, or are interrupted and resumed
 crowds                          many callers on the same keys or locks; `load` runs them and the ledgers
 races                           rivals that write one key in different ways at once; exactly one wins
+shop                            appends to a log, a reader that tails it, and a stock that is sold exactly
 tables                          programs on one table, and the check of its indexes
 queues, queue_rounds            a producer and workers; no job is lost, finished twice or held twice
 queue_format_1                  a worker of 0.4.0

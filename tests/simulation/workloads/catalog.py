@@ -16,6 +16,7 @@ from tests.simulation.workloads.quotas import Quota
 from tests.simulation.workloads.races import Racers
 from tests.simulation.workloads.redis_commands import RedisCommands
 from tests.simulation.workloads.repeater import Repeater
+from tests.simulation.workloads.shop import Shop
 from tests.simulation.workloads.table_ledger import TableLedger
 from tests.simulation.workloads.topic_ledger import TopicLedger
 from tests.simulation.workloads.users import NarrowUser
@@ -79,6 +80,7 @@ WORKLOADS = {
     "watchers": Workload(lambda story, plan: story.check_watchers().start(), 1, churn_cards=2, storm_cards=2),
     "retries": Workload(_retries, churn_cards=2),
     "races": Workload(lambda story, plan: story.load.add(Racers(story)), churn_cards=1),
+    "shop": Workload(lambda story, plan: story.load.add(Shop(story)), 1, churn_cards=1, storm_cards=1),
     "redis": Workload(_redis, 1, storm_cards=1),
     "tables": Workload(lambda story, plan: story.load.use_a_table(), 1, storm_cards=1),
     "queues": Workload(lambda story, plan: story.load.use_a_queue(), 1, storm_cards=1),

@@ -13,7 +13,7 @@ from tests.simulation.world.program_threads import Event
 from tests.simulation.world.scheduler import rng
 
 _RETURN_OBJECTS = {"scan", "scan_partition", "get_range", "lock", "transaction", "snapshot", "table", "index"}
-_BUFFERED = {"put", "put_many", "delete", "add", "abort"}
+_BUFFERED = {"put", "put_many", "delete", "add", "append", "abort"}
 
 
 class Program:

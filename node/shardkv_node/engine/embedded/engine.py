@@ -275,6 +275,10 @@ class Engine(EngineWriter[Value, In], EngineMaintenance):
         """Return a transaction for a `with` block, or its attempts for a loop; see `shardkv.Client.transaction`."""
         return self._attempts(EngineBackend(self._parts), timeout, on_attempt)
 
+    def append(self, prefix: Text, value: In, *, ttl: Ttl | None = None) -> bytes:
+        """Store `value` at the end of the log `prefix`, and return its key; see `shardkv.Client.append`."""
+        return self.transact(lambda tx: tx.append(prefix, value, ttl=ttl)).key
+
     def _attempts(
         self, backend: EngineBackend, timeout: float | None, on_attempt: OnAttempt | None
     ) -> TransactionLoop[bytes, Value, In]:

@@ -208,7 +208,7 @@ def record_of(write: WriteRequest, number: int, version: int, before: DedupeReco
 
     Requires: `existed` and the values are final.
     """
-    keys = b"".join(map(xxh3_64_digest, write.keys))
+    keys = b"".join(map(xxh3_64_digest, write.sent_keys or write.keys))
     record = DedupeRecord(number, version, len(write.keys), keys=keys, popped=write.popped)
     if write.popped is not None:
         record.popped_until_ms = write.retried_until_ms

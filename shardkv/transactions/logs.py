@@ -1,0 +1,52 @@
+"""The entries that an attempt appends to a log, whose keys are known only after its commit. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Generic
+
+from typing_extensions import TypeVar
+
+from shardkv.errors import InvalidArgument
+from shardkv.wire.appends import stamped
+
+Out = TypeVar("Out", default=bytes, covariant=True)
+
+
+@dataclass(slots=True)
+class PendingLog:
+    """The one log to which an attempt appends."""
+
+    prefix: bytes
+    entries: int = 0
+    version: int | None = None
+    """That of the commit. None: the attempt is not known to have committed."""
+
+
+class Appended(Generic[Out]):
+    """An entry of a log, as `tx.append` returns it."""
+
+    __slots__ = ("_decode_key", "_log", "_stand_in")
+
+    def __init__(self, log: PendingLog, stand_in: bytes, decode_key: Callable[[bytes], Out]) -> None:
+        self._log, self._stand_in, self._decode_key = log, stand_in, decode_key
+
+    @property
+    def key(self) -> Out:
+        """The key of the entry. Raises InvalidArgument unless the attempt that appended it has committed."""
+        if self._log.version is None:
+            raise InvalidArgument(
+                "An entry has a key only after its transaction has committed.",
+                hint="Return the entry from the function, or read its key after the block.",
+            )
+        return self._decode_key(stamped(self._stand_in, self._log.version))
+
+
+def second_home(prefix: bytes) -> InvalidArgument:
+    """Return the error for a transaction that appends to this log, and has another log or home."""
+    return InvalidArgument(
+        f"A transaction that appends to {prefix[:40]!r} has its home there, so it takes no other log and no "
+        "home=True. The call had no effect.",
+        hint="Use one log for each transaction. A counter with the {tag} of the log shares its home without home=True.",
+    )

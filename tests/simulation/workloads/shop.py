@@ -1,0 +1,97 @@
+"""`Shop`: sellers append to one log and take from one stock, while a reader tails the log.
+
+The reader gets each acknowledged entry once, under the key that its writer got. The stock and the logged sales add up.
+"""
+
+import asyncio
+from itertools import count
+
+from shardkv import OutcomeUnknown, OutOfBounds
+from tests.simulation.workloads.ledger import TIMEOUT_S
+from tests.simulation.workloads.programs import Program
+from tests.simulation.world import scheduler
+from tests.simulation.world.scheduler import rng
+
+LOG = b"j{shop}log:"
+SELLERS = 3
+
+
+class Shop:
+    def __init__(self, story):
+        self._story, self._history = story, story.cluster.history
+        self._opened_at = scheduler.peek()
+        self._stock = rng.choice([b"j{shop}stock", b"w-stock"])
+        self._goods = rng.choice([5, 30, 1000])
+        """Each sale adds 1 to the stock's key, up to this."""
+        self._numbers, self._seen, self._is_sold_out = count(), [], False
+        self._acknowledged, self._unknown = {}, set()
+
+    async def run(self, is_over):
+        async def repeat(program, call):
+            while not is_over():
+                await self._story.clients.attempt(call(program.db), what=f"Shop.{call.__name__}")
+                await asyncio.sleep(rng.expovariate(1 / (4 * self._story.load.pause_s)))
+
+        self._reader, sellers = (Program(is_blocking=rng.random() < 0.5, timeout=TIMEOUT_S) for _ in range(2))
+        calls = [(self._reader, self._read), *[(sellers, self._write)] * SELLERS]
+        await asyncio.gather(*(program.start(repeat(program, call)) for program, call in calls))
+
+    async def _write(self, db):
+        way, started_at = rng.choice([self._note, self._sell, self._sell_in_a_block]), scheduler.peek()
+        value = b"%b %d" % (b"note" if way == self._note else b"sale", next(self._numbers))
+        try:
+            key = self._acknowledged[value] = await way(db, value)
+        except OutcomeUnknown:
+            self._unknown.add(value)
+            raise
+        except OutOfBounds:
+            self._is_sold_out = True
+        else:
+            self._history.add_number("default", LOG, int(key.removeprefix(LOG), 16), started_at)
+            self._history.checked_calls += 1
+
+    async def _note(self, db, value):
+        return await db.append(LOG, value)
+
+    async def _buffer_sale(self, tx, value):
+        tx.add(self._stock, at_most=self._goods)
+        if rng.random() < 0.5:
+            tx.put(b"%c-%b" % (rng.choice(b"2np"), value), b"")
+        return tx.append(LOG, value)
+
+    async def _sell(self, db, value):
+        return (await db.transact(self._buffer_sale, value)).key
+
+    async def _sell_in_a_block(self, db, value):
+        async with db.transaction() as tx:
+            entry = await self._buffer_sale(tx, value)
+        return entry.key
+
+    async def _read(self, db):
+        acknowledged, last = [*self._acknowledged.items()], self._seen[-1][0] if self._seen else b""
+        async for row in db.scan(last + b"\0", prefix=LOG):
+            self._seen.append(row)
+        missed = {(key, value) for value, key in acknowledged} - {*self._seen}
+        self._expect(not missed, f"The reader of a log has missed {sorted(missed)[:3]}.")
+        self._story.operations.split_keys[:] = [key + b"\0" for key, _ in self._seen[-1:] * 3]
+
+    async def read_everything(self):
+        await self._reader.start(self._story.clients.attempt(self._check(self._reader.db), what="Shop.check"))
+
+    async def _check(self, db):
+        async def read(tx):
+            return [row async for row in tx.scan(prefix=LOG)], int(await tx.get(self._stock, 0))
+
+        entries, sold = await db.transact(read)
+        await self._read(db)
+        values = [value for _, value in entries]
+        self._expect(self._seen[: len(entries)] == entries, "The reader has not seen the entries that the log has.")
+        self._expect(len({*values}) == len(values), "An entry was appended twice.")
+        self._expect({*values} <= self._acknowledged.keys() | self._unknown, "A refused entry was appended.")
+        sales = sum(value.startswith(b"sale") for value in values)
+        is_exact = sales == sold <= self._goods and (sold == self._goods or not self._is_sold_out)
+        self._expect(is_exact, f"The stock is not sold exactly: {sales} sales, {sold} of {self._goods} taken.")
+
+    def _expect(self, condition, finding):
+        if not condition:
+            self._history.suspect(finding, since=self._opened_at)
