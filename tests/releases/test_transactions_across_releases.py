@@ -2,12 +2,13 @@
 
 import subprocess
 import sys
-from contextlib import closing
+from contextlib import closing, suppress
 
 import pytest
 
+from shardkv import InvalidArgument
 from tests.releases.mixed_cluster import MixedCluster
-from tests.worlds.releases import EIGHTH, FOURTH, SEVENTH, release
+from tests.worlds.releases import EIGHTH, FOURTH, NINTH, SEVENTH, release
 from tests.worlds.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
@@ -96,3 +97,43 @@ def test_old_and_new_clients_transfer_during_an_upgrade(tmp_path, commit, order)
             assert sum(db.get_many(ACCOUNTS).values()) == 400
             drawn = max(number for _, number in db.scan(prefix="drawn:"))
             assert drawn == db.get("shipped") == db.count(prefix="parcel:") == sum(map(int, counts.values()))
+
+
+READ_LOG = """
+import sys
+from shardkv import Client
+
+with Client(sys.argv[1], timeout=90) as db:
+    print(db.count(prefix="log:{a}:"), db.get("stock").decode())
+"""
+
+
+@pytest.mark.parametrize("order", [NODE_FIRST, ["node-2", "router-1", "node-1", "meta"]])
+def test_appends_and_bounds_wait_for_the_last_upgrade(tmp_path, order):
+    def sell(tx, is_home):
+        tx.put_many({f"order:{number}": "paid" for number in range(9)})
+        tx.add("stock", 1, at_most=9, home=is_home)
+
+    def calls_of(db):
+        return [lambda: db.append("log:{a}:", ""), lambda: db.transact(sell, False), lambda: db.transact(sell, True)]
+
+    with closing(MixedCluster(tmp_path, partition="hash", nodes=2, routers=1, config="")) as world:
+        world.commit = NINTH
+        world.start()
+        with world.client(timeout=90) as direct, world.client(timeout=90, direct=False) as routed:
+            for name in order:
+                for call in calls_of(direct) + calls_of(routed):
+                    with pytest.raises(InvalidArgument, match=r"without appends and bounded.* Upgrade and restart"):
+                        call()
+                assert not direct.count()
+                world.upgrade(name)
+            for call in calls_of(direct) + calls_of(routed):
+                until(lambda call=call: succeeds(call))  # the nodes learn of the last upgrade a moment later
+        assert release(NINTH).run(READ_LOG, world.addresses[0]) == "2 4\n"
+
+
+def succeeds(call):
+    with suppress(InvalidArgument):
+        call()
+        return True
+    return False

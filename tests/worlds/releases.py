@@ -36,6 +36,8 @@ SEVENTH = "8965beaf"
 """Version 0.6.0, the last with one node on each machine of `host up`."""
 EIGHTH = "223fe470"
 """Version 0.7.0, the first with Parquet."""
+NINTH = "a6feb13b"
+"""Version 0.8.0, the first with standbys."""
 
 
 @dataclass(frozen=True)
