@@ -229,11 +229,11 @@ def _report(file: str, rows: int, moving: set[str]) -> None:
 
 def _name_other_keyspaces(db: Client[bytes]) -> None:
     try:
-        others = sorted(set(db.status().get("keyspaces", ())) - {db.keyspace})
+        keyspaces = db.status().get("keyspaces", {})
     except ShardKVError as error:
         echo(f"Only keyspace {db.keyspace} was exported. Cannot list the others: {error.message}", err=True)
         return
-    if others:
+    if others := sorted(name for name, each in keyspaces.items() if name != db.keyspace and "is_internal" not in each):
         echo(
             f"Left out {counted(len(others), 'keyspace')}: {', '.join(others)}. Export each with --keyspace.", err=True
         )

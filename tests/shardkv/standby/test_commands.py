@@ -180,3 +180,9 @@ def test_the_log_of_run_says_when_it_is_current_again(capsys, monkeypatch):
         for progress in (moment, moment, notice, moment, moment):
             show(progress)
     assert [line.split()[0] for line in capsys.readouterr().err.splitlines()] == ["Applied", "Copying.", "Applied"]
+
+
+@pytest.mark.long
+def test_an_export_does_not_name_the_keyspace_of_the_positions(s, tmp_path, capsys):
+    assert main(["export", str(tmp_path / "rows.jsonl"), "--router", s.west.addresses[0]]) == 0
+    assert "Left out" not in capsys.readouterr().err
