@@ -12,6 +12,7 @@ from __future__ import annotations
 import os
 import queue
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
@@ -64,6 +65,8 @@ class MetadataRebuild:
         self._outcomes: queue.Queue[Rebuilt | ShardKVError] = queue.Queue()
         self._is_led = False
         """Whether a leader has begun or refused. It may have seen all machines before this one has."""
+        self._led_at = 0.0
+        """When the leader last started a step here, or answered."""
 
     def run(self) -> Rebuilt:
         """Raises ShardKVError, OSError."""
@@ -71,7 +74,6 @@ class MetadataRebuild:
         if not self._describe().is_stopped:
             check_needed(survey.clocks, len(survey.members or self._host.founders), self._lost)
         steps: list[Any] = [
-            self._describe,
             self._stop,
             self._read_nodes,
             self._reset,
@@ -80,14 +82,15 @@ class MetadataRebuild:
             self._start,
             self._end,
         ]
-        with self._link.serving(bind_address(self._host), {step.__name__.lstrip("_"): step for step in steps}):
+        served = {step.__name__.lstrip("_"): partial(self._take_step, step) for step in steps}
+        with self._link.serving(bind_address(self._host), served | {"describe": self._describe}):
             present = self._meet()
             leader = next(iter(founders_among(present)), self._host.address)
             if not self._is_led and leader == self._host.address:
                 self._lead(present)
             elif not self._is_led:
                 self._machine.report(f"{leader} leads the rebuild. If it is interrupted there, repeat it there.")
-            outcome = self._outcomes.get()
+            outcome = self._wait_for_outcome(leader)
         if isinstance(outcome, ShardKVError):
             raise outcome
         if not (outcome.lost or outcome.in_doubt or outcome.damaged):
@@ -121,6 +124,25 @@ class MetadataRebuild:
             return msgspec.convert(self._link.call(address, "describe"), Participant)
         except UnavailableError:
             return None
+
+    def _take_step(self, step: Callable[..., object], *arguments: object) -> object:
+        self._led_at = time.monotonic()
+        return step(*arguments)
+
+    def _wait_for_outcome(self, leader: str) -> Rebuilt | ShardKVError:
+        """Raises DeadlineExceeded once the leader has been silent for the timeout. A whole rebuild may take longer."""
+        self._led_at = time.monotonic()
+        while True:
+            with suppress(queue.Empty):
+                return self._outcomes.get(timeout=POLL_INTERVAL_S)
+            if time.monotonic() > self._led_at + self._timeout_s:
+                raise DeadlineExceeded(
+                    f"The rebuild is unfinished: {leader} leads it, but has not answered for {self._timeout_s:g} s.",
+                    hint="Run `shardkv host rebuild-metadata` again on every machine. If that one is gone, add "
+                    f"`--lost {leader}`.",
+                )
+            if leader != self._host.address and self._ask(leader) is not None:
+                self._led_at = time.monotonic()
 
     def _lead(self, present: list[Participant]) -> None:
         """Take all machines through the steps, and send them the outcome."""

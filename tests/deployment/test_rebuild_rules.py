@@ -1,11 +1,12 @@
 """When `host rebuild-metadata` may begin, and who may call its steps."""
 
 import os
+from types import SimpleNamespace
 from unittest.mock import MagicMock
 
 import pytest
 
-from shardkv.errors import InvalidArgument, UnavailableError
+from shardkv.errors import DeadlineExceeded, InvalidArgument, UnavailableError
 from shardkv.host import files, layout, rebuild, up, upkeep
 from shardkv.host.credentials import credentials_for
 from shardkv.host.files import configuration
@@ -146,3 +147,20 @@ def test_no_command_starts_the_services_on_an_empty_etcd(rebuild_until, monkeypa
         else:
             command()
     assert up._Setup.called != is_empty
+
+
+@pytest.mark.parametrize("answers", [0, 20])
+def test_a_machine_waits_for_the_leader_only_while_that_answers(rebuild_until, monkeypatch, answers):
+    def ask(self, address):
+        clock.now += 100
+        return leader if clock.now <= 100 * answers else None
+
+    clock, leader = SimpleNamespace(now=0), MagicMock()
+    monkeypatch.setattr(rebuild, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    monkeypatch.setattr(rebuild, "POLL_INTERVAL_S", 0)
+    monkeypatch.setattr(rebuild, "founders_among", lambda present: {"leader": "etcd-1"})
+    monkeypatch.setattr(rebuild.MetadataRebuild, "_meet", lambda self: [])
+    monkeypatch.setattr(rebuild.MetadataRebuild, "_ask", ask)
+    with pytest.raises(DeadlineExceeded, match=r"leader.*200 s.*--lost leader"):
+        rebuild.MetadataRebuild(FilesOnly(print, dry_run=False), upkeep.read_host(), [], 200).run()
+    assert clock.now == 100 * answers + 300
