@@ -41,7 +41,12 @@ def new_secret(machine: Machine, host: HostRecord, join_file: Path) -> list[str]
     """Add a new secret to this machine and the join file. Returns the processes that lack it. Raises ShardKVError."""
     join, own = _join_of(host, join_file), read_secrets(SECRET_FILE)
     _check_no_old_access(host)
-    if len(own) == 1:  # otherwise this finishes an interrupted run
+    if len(own) > 1:
+        machine.report(
+            "No new secret was created: this continues an unfinished change, with its secret. If that secret has "
+            "leaked too, finish the change on all machines, and then run this command again."
+        )
+    else:
         ids = _secret_ids(host, own[0], until=lambda ids: all(ids.values()) and not new_secrets(ids))
         if new_secrets(ids):
             raise InvalidArgument("A change of the secret has already started.", hint=_COPY_HINT)

@@ -12,12 +12,12 @@ SILENT = {"node-1": ["old"], "node-3": []}
 ANSWERING = {"node-1": ["old"], "node-3": ["old"]}
 
 
-def start_change(monkeypatch, machine, *statuses):
+def start_change(monkeypatch, machine, *statuses, own=(b"old",)):
     admin = MagicMock()
     admin().__enter__().status.side_effect = [Mock(secret_ids=ids) for ids in statuses]
     monkeypatch.setattr(renewal, "Admin", admin)
     monkeypatch.setattr(renewal, "POLL_INTERVAL_S", 0)
-    monkeypatch.setattr(renewal, "read_secrets", lambda _: (b"old",))
+    monkeypatch.setattr(renewal, "read_secrets", lambda _: own)
     for name in ("_join_of", "replace", "record_text", "_wait_for_new"):
         monkeypatch.setattr(renewal, name, Mock())
     renewal.new_secret(machine, HOST, Mock())
@@ -35,3 +35,10 @@ def test_a_process_that_stays_silent_does(monkeypatch):
     with pytest.raises(UnavailableError, match="older: node-3"):
         start_change(monkeypatch, machine, SILENT)
     assert not machine.write.called
+
+
+def test_an_unfinished_change_keeps_its_secret_and_says_how_to_get_another(monkeypatch):
+    machine = Mock()
+    start_change(monkeypatch, machine, own=(b"old", b"leaked"))
+    assert machine.write.call_args_list[0].args[1].split() == [b"old".hex(), b"leaked".hex()]
+    assert "No new secret was created" in machine.report.call_args.args[0]
