@@ -21,12 +21,25 @@ def test_the_unit_of_follow_takes_an_interval(tmp_path):
     assert "--every 1s" in " ".join(call)
 
 
+def rendered(values, *options):
+    command = ["helm", "template", "kv", CONFIGS / "helm/shardkv", "--set", f"image=shardkv:test,{values}", *options]
+    return subprocess.check_output(command, text=True)
+
+
+@pytest.mark.skipif(not shutil.which("helm"), reason="helm is not installed")
+def test_a_second_pod_of_follow_waits_for_the_lock_on_another_machine():
+    def follow(pods):
+        return rendered(f"backup.location=s3://own,backup.follow=true{pods}", "--show-only", "templates/follow.yaml")
+
+    assert follow("") == follow(",backup.followPods=null")
+    for sign in ("replicas: 2", "--wait-for-lock", "requiredDuringScheduling"):
+        assert sign in follow(",backup.followPods=2") and sign not in follow("")
+    with pytest.raises(subprocess.CalledProcessError):
+        follow(",backup.followPods=two")
+
+
 @pytest.mark.skipif(not shutil.which("helm"), reason="helm is not installed")
 def test_the_chart_runs_the_applier_only_with_a_location():
-    def rendered(values):
-        command = ["helm", "template", "kv", CONFIGS / "helm/shardkv", "--set", f"image=shardkv:test,{values}"]
-        return subprocess.check_output(command, text=True)
-
     follow = "backup.location=s3://own,backup.follow=true,backup.every=1s"
     text = rendered(f"standby.location=s3://other,standby.keySecretName=key,{follow}")
     assert 'command: [shardkv, standby, run, "s3://other"]' in text

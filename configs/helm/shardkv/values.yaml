@@ -74,6 +74,8 @@ backup:
   keep: 14
   # Also store all changes, so that any moment can be restored. A claim must then allow two pods: ReadWriteMany.
   follow: false
+  # With 2, a pod on another machine waits for the lock, and takes over if the first is lost: on S3, after three minutes.
+  followPods: 1
   # The time between two moments of `follow`, such as 1s for a standby. If empty, it is 10s.
   every: ""
   # Read all backups after each new one, so that the next one replaces damaged and archived files.

@@ -1,16 +1,29 @@
 {{- if include "shardkv.isOn" (list "backup.follow" .Values.backup.follow) }}
 {{- $labels := include "shardkv.labels" (list . "follow") }}
+{{- /* With --reuse-values, a release from before this setting lacks it. */}}
+{{- $pods := toString (dig "followPods" 1 .Values.backup) }}
+{{- if not (regexMatch "^[1-9]$" $pods) }}{{ fail (printf "backup.followPods must be from 1 to 9, not %q." $pods) }}{{ end }}
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: {{ .Release.Name }}-follow, labels: {{ $labels }}}
 spec:
   # Only one may hold the lock of the location.
-  replicas: 1
+  replicas: {{ $pods }}
   strategy: {type: Recreate}
   selector: {matchLabels: {{ $labels }}}
   template:
     metadata: {labels: {{ $labels }}}
     spec:
+      {{- if ne $pods "1" }}
+      affinity:
+        podAntiAffinity:
+          {{- $term := printf "{topologyKey: kubernetes.io/hostname, labelSelector: {matchLabels: %s}}" $labels }}
+          {{- if eq .Values.antiAffinity "required" }}
+          requiredDuringSchedulingIgnoredDuringExecution: [{{ $term }}]
+          {{- else }}
+          preferredDuringSchedulingIgnoredDuringExecution: [{weight: 100, podAffinityTerm: {{ $term }}}]
+          {{- end }}
+      {{- end }}
       {{- with .Values.backup.serviceAccountName }}
       serviceAccountName: {{ quote . }}
       {{- end }}
@@ -23,7 +36,7 @@ spec:
         {{- end }}
       containers:
         - name: follow
-          command: [shardkv, backup, follow, {{ required "`backup.follow` needs `backup.location`." .Values.backup.location | quote }}{{ with .Values.backup.every }}, {{ printf "--every=%v" . | quote }}{{ end }}{{ with include "shardkv.backupKeyOption" . }}, {{ . }}{{ end }}]
+          command: [shardkv, backup, follow, {{ required "`backup.follow` needs `backup.location`." .Values.backup.location | quote }}{{ with .Values.backup.every }}, {{ printf "--every=%v" . | quote }}{{ end }}{{ with include "shardkv.backupKeyOption" . }}, {{ . }}{{ end }}{{ if ne $pods "1" }}, --wait-for-lock{{ end }}]
           env:
             {{- include "shardkv.ownerVariables" . | nindent 12 }}
           {{- with .Values.backup.envSecretName }}
