@@ -11,12 +11,15 @@ from shardkv.errors import ShardKVError
 from shardkv.metadata.meta_addresses import registered_metas
 from shardkv.metadata.store import StoreSpec, StoreView
 from shardkv.platform.secret_file import SecretFile
+from shardkv.transport.loop import Tasks
 from shardkv.transport.single_call import call_once
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import AccessState, Op
 
 ANSWER_TIMEOUT_S = 1.0
 CERTIFICATES_CACHE_S = 5.0
+LATE_ANSWER_S = 10.0
+"""A process that misses ANSWER_TIMEOUT_S gets this long in the background. Its answer then counts for as long."""
 
 
 class AccessStates:
@@ -37,6 +40,13 @@ class AccessStates:
         self.secret_problems: dict[str, str] = {}
         """As of the same call."""
         self._fresh_until = 0.0
+        self._tasks = Tasks()
+        self._asked_again: set[str] = set()
+        self._late: dict[str, tuple[float, AccessState]] = {}
+        """By process: its answer in the background, and until when that counts."""
+
+    def close(self) -> None:
+        self._tasks.cancel()
 
     async def wait_for_users(self) -> None:
         """Wait until the routers and nodes enforce the users of the current view."""
@@ -48,9 +58,24 @@ class AccessStates:
             metas = {Identity("meta", name): address for name, address in registered_metas(self._view).items()}
             processes = self._routers_and_nodes() | metas
             states, _ = await asyncio.gather(self._ask_all(processes, 0), self._ask_members())
-            self._take({process.name: state for process, state in zip(processes, states, strict=True)})
+            late = {name: state for name, (until, state) in self._late.items() if monotonic() < until}
+            self._late = {}
+            answers = dict(zip(processes, states, strict=True))
+            self._take({process.name: state or late.get(process.name) for process, state in answers.items()})
+            for process, state in answers.items():
+                if state is None and process.name not in self._asked_again:
+                    self._asked_again.add(process.name)
+                    self._tasks.start(self._ask_again(process, processes[process]))
             self._fresh_until = monotonic() + CERTIFICATES_CACHE_S
         return self._expiries | self._member_expiries
+
+    async def _ask_again(self, process: Identity, address: str) -> None:
+        """The status cannot wait for a busy machine, but a change of the secret must hear from every process."""
+        try:
+            if state := await self._ask(process, address, 0, LATE_ANSWER_S):
+                self._late[process.name] = monotonic() + LATE_ANSWER_S, state
+        finally:
+            self._asked_again.discard(process.name)
 
     def _has_questions(self) -> bool:
         """Without certificates, processes are asked only during a change of the secret."""
@@ -91,16 +116,16 @@ class AccessStates:
         calls = []
         async with asyncio.TaskGroup() as group:
             for process, address in processes.items():
-                calls.append(group.create_task(self._ask(process, address, revision)))
+                calls.append(group.create_task(self._ask(process, address, revision, ANSWER_TIMEOUT_S)))
                 # Routers and nodes leave a metadata process that answers no ping for a second. On a busy machine, the
                 # TLS handshakes with all processes can take that long, so they must not share one turn of the loop.
                 await asyncio.sleep(0)
         return [call.result() for call in calls]
 
-    async def _ask(self, process: Identity, address: str, revision: int) -> AccessState | None:
+    async def _ask(self, process: Identity, address: str, revision: int, timeout_s: float) -> AccessState | None:
         request = AccessState(revision)
         try:
-            reply = await call_once(process, address, Op.ACCESS_STATE, request, me=self._me, timeout_s=ANSWER_TIMEOUT_S)
+            reply = await call_once(process, address, Op.ACCESS_STATE, request, me=self._me, timeout_s=timeout_s)
             return AccessState.decode(reply)
         except ShardKVError:
             return None

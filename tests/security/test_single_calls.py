@@ -35,7 +35,8 @@ async def test_the_handshake_gets_time_of_its_own(world, monkeypatch):
 
 
 async def test_a_certificates_problem_stays_until_its_process_answers(pki, monkeypatch):
-    answers = [raw(AccessState(1, 100, "expired")), DeadlineExceeded("silent"), raw(AccessState(1, 200))]
+    silent = [DeadlineExceeded("silent")] * 2  # it is asked again in the background
+    answers = [raw(AccessState(1, 100, "expired")), *silent, raw(AccessState(1, 200))]
     monkeypatch.setattr(access_states, "call_once", AsyncMock(side_effect=answers))
     states = access_states.AccessStates(view_of_router("unused"), lambda: Identity("meta", "meta", tls=pki.tls()))
     for expiry, problems in [(100, {"router-1": "expired"}), (100, {"router-1": "expired"}), (200, {})]:
@@ -56,3 +57,22 @@ async def test_the_event_loop_serves_others_between_two_handshakes(pki, monkeypa
     view.topology.members = {name: SimpleNamespace(address="unused") for name in ("node-1", "node-2")}
     await access_states.AccessStates(view, lambda: Identity("meta", "meta", tls=pki.tls())).certificates()
     assert events == ["handshake", "other work"] * 3
+
+
+async def test_a_slow_process_is_heard_in_the_next_round_but_a_silent_one_is_not(pki, monkeypatch):
+    async def call_once(*arguments, timeout_s, **options):
+        if timeout_s < answer_s:
+            raise DeadlineExceeded("silent")
+        return raw(AccessState(1, 100, secret_ids=["id"]))
+
+    async def next_round():
+        await states.certificates()
+        await asyncio.sleep(0)
+        return states.secret_ids["router-1"]
+
+    monkeypatch.setattr(access_states, "call_once", call_once)
+    states = access_states.AccessStates(view_of_router("unused"), lambda: Identity("meta", "meta", tls=pki.tls()))
+    answer_s = 3
+    assert [await next_round() for _ in range(3)] == [[], ["id"], ["id"]]
+    answer_s = 1000
+    assert [await next_round() for _ in range(2)] == [["id"], []]
