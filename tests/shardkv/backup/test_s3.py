@@ -6,8 +6,11 @@ from unittest import mock
 import pytest
 
 from shardkv.backup import list_backups, prune_backups, unlock_backups, verify_backups
+from shardkv.backup.location.changes_format import Stored
 from shardkv.backup.location.key_file import KEY_VARIABLE, with_key
 from shardkv.backup.location.repository import open_objects
+from shardkv.backup.location.series import StoredChanges
+from shardkv.backup.location.series_parts import series_in
 from shardkv.errors import StorageError, StoreLocked
 from tests.shardkv.backup.world import Interrupted, contents, fill, killed_at, states, write_key
 from tests.worlds.following import following, restored
@@ -98,3 +101,14 @@ def test_a_wrong_key_is_explained(monkeypatch):
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "wrong")
     with pytest.raises(StorageError, match=r"signature.*AWS_SECRET_ACCESS_KEY"):
         list_backups(f"s3://{BUCKET}/any")
+
+
+def test_a_listing_skips_to_a_part_of_each_series(monkeypatch):
+    monkeypatch.setattr("shardkv.backup.location.s3.PAGE_NAMES", 5)
+    objects, names = open_objects(f"s3://{BUCKET}/Zürich/parts 1"), [f"000001-20270131T020000Z.{n}" for n in (1, 10, 2)]
+    for name in names:
+        for number in range(1, 20):
+            objects.write(Stored(name, number, size=1).name, [b"x"])
+    assert series_in(objects) == names
+    listed = StoredChanges(objects, dict.fromkeys(names, range(8, 15))).series
+    assert listed == {name: [Stored(name, number, size=1) for number in range(8, 15)] for name in names}
