@@ -29,6 +29,7 @@ TWINS = (
     "client/blocking/snapshot.py",
     "client/blocking/traced.py",
     "layers/blocking.py",
+    "queues/blocking/dating.py",
     "queues/blocking/job.py",
     "queues/blocking/keeper.py",
     "queues/blocking/listener.py",

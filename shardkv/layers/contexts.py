@@ -76,6 +76,8 @@ class AttemptContext(_StateKeeper):
     """Keys that a layer has read outside the attempt. If one has another version at the commit, that is a conflict."""
     on_conflict: list[Callable[[], object]] = field(default_factory=list)
     """Called when the attempt has ended with a conflict, whether or not another follows."""
+    preparations: list[Callable[[Any], Any]] = field(default_factory=list)
+    """Called with the raw transaction ahead of `before_commit`. They may make requests; asyncio awaits them."""
     before_commit: list[Callable[[], object]] = field(default_factory=list)
     """Called when the commit starts. They may still write."""
     has_optional_bytes: bool = False

@@ -187,6 +187,10 @@ class QueueKeys:
         """Return the bound between the delayed jobs that are due and the others."""
         return b"%s%014x" % (self.delayed, now_us + 1)
 
+    def rank_prefix(self, ready_key: bytes) -> bytes:
+        """Return the prefix that a ready job shares with those of its priority."""
+        return ready_key[: len(self.ready) + len(b"ff:")]
+
     def after_rank(self, rank: int) -> bytes:
         """Return the end of the ready jobs of this rank."""
         return b"%s%02x;" % (self.ready, rank)

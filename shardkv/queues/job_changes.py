@@ -22,6 +22,7 @@ from shardkv.queues.format import (
     JobHeader,
     QueueKeys,
     StoredJob,
+    decode_job,
     encode_job,
     new_id,
 )
@@ -97,6 +98,16 @@ def put_jobs(
             puts.append((keys.unique_key(unique, unique_while), id if while_exists else keys.place(header, id)))
         changes[id.decode()] = JobChange(versions={}, puts=puts)
     return changes
+
+
+def dated(keys: QueueKeys, key: bytes, value: bytes, now_us: int) -> list[tuple[bytes, bytes]]:
+    """Return the rows that replace that of a new ready job, and give it another time. It keeps its id."""
+    job = decode_job(key, value, 0)
+    header = replace(job.header, since_us=now_us)
+    rows = [(keys.ready_key(header, job.id), encode_job(header, job.inline))]
+    if header.unique_while_waiting:
+        rows.append((keys.unique_key(header.unique_while_waiting, "waiting"), keys.place(header, job.id)))
+    return rows
 
 
 def in_writes(changes: Iterable[JobChange]) -> Iterator[list[JobChange]]:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Any, Generic
 
 from shardkv.errors import InvalidArgument
 from shardkv.layers.aio import AsyncRawTransaction
 from shardkv.layers.coroutines import must_be_awaited
 from shardkv.queues import job_changes
+from shardkv.queues.aio.dating import AsyncJobDating
 from shardkv.queues.aio.job import AsyncQueueJob, require_job_of
 from shardkv.queues.aio.lookups import AsyncQueueLookups
 from shardkv.queues.aio.store import AsyncQueueStore, new_jobs
@@ -56,20 +58,30 @@ class AsyncTransactionQueue(Generic[Payload]):
         """Like `put`, but if a job holds the key `unique`, return its id and add none. Unlike `put`, it reads."""
         check_unique_while(unique_while, unique)
         key = self._keys.unique_key(unique, unique_while)
-        changes = new_jobs(
-            self._keys, [payload], self._codec, delay=delay, priority=priority, unique=unique, unique_while=unique_while
+        create = partial(
+            new_jobs,
+            self._keys,
+            [payload],
+            self._codec,
+            delay=delay,
+            priority=priority,
+            unique=unique,
+            unique_while=unique_while,
         )
-        return await self._tx._in_turn(self._put_unique, key, unique_while, changes)
+        return await self._tx._in_turn(self._put_unique, key, unique_while, create)
 
     async def _put_unique(
-        self, tx: AsyncRawTransaction, key: bytes, scope: UniqueWhile, changes: dict[str, JobChange]
+        self, tx: AsyncRawTransaction, key: bytes, scope: UniqueWhile, create: Callable[[], dict[str, JobChange]]
     ) -> str:
         holder = await holder_for_put(tx, self._outside.db, self._keys, await tx.get(key), scope)
+        changes = create()  # after the read, so that its time is later than that of every commit that it has seen
         return holder or self._buffer(tx, changes)[0]
 
     def _buffer(self, tx: AsyncRawTransaction, changes: dict[str, JobChange]) -> list[str]:
         self._outside.warn_of_eviction()
-        tx.put_many(dict(put for change in changes.values() for put in change.puts))
+        with tx._step_lock:
+            tx.put_many(dict(put for change in changes.values() for put in change.puts))
+            tx._layers.state(AsyncJobDating).note(tx, self._keys, changes)
         for id, change in changes.items():
             self._own_jobs[self.name, id] = [key for key, _ in change.puts]
         return list(changes)

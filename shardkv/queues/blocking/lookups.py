@@ -4,8 +4,12 @@ from __future__ import annotations
 
 from shardkv.queues import job_changes
 from shardkv.queues.blocking.store import QueueStore, wall_us
-from shardkv.queues.format import StoredJob
+from shardkv.queues.format import TIME_LENGTH, StoredJob
 from shardkv.queues.reports import JobState, QueueCounts
+from shardkv.wire.spans import next_prefix
+
+NEARBY_JOBS = 1000
+"""How far behind the time of its id `find` first looks for a job that got the time of its commit (dating.py)."""
 
 
 class QueueLookups:
@@ -32,10 +36,26 @@ class QueueLookups:
         for key, value in (self._db.get_many([*keys.first_keys(id), keys.dead + id])).items():
             if value is not None:
                 return key
+        passed = 0
         for prefix in keys.running, keys.delayed, keys.ready, keys.running, keys.dead + id:
             for key in self._db.scan(prefix=prefix, keys_only=True):
                 if key.endswith(id):
                     return key
+                passed += 1
+                if passed == NEARBY_JOBS and (nearby := self._nearby_key(id)):  # the queue is long
+                    return nearby
+        return None
+
+    def _nearby_key(self, id: bytes) -> bytes | None:
+        """Return the key of a job, if it is among the first ready ones of its priority since the time of its id."""
+        db, ready = self._db, self._keys.ready
+        start: bytes | None = ready
+        while start and (first := list(db.scan(start, prefix=ready, limit=1, keys_only=True))):
+            rank = self._keys.rank_prefix(first[0])
+            for key in db.scan(rank + id[:TIME_LENGTH], prefix=rank, limit=NEARBY_JOBS, keys_only=True):
+                if key.endswith(id):
+                    return key
+            start = next_prefix(rank)
         return None
 
     def _state_of(self, key: bytes) -> JobState:

@@ -8,7 +8,7 @@ from shardkv.queues.aio.queue import AsyncQueue
 from shardkv.queues.aio.store import AsyncQueueStore
 from shardkv.queues.aio.taker import AsyncQueueTaker
 from shardkv.queues.aio.transaction import AsyncTransactionQueue
-from shardkv.queues.blocking import schedules
+from shardkv.queues.blocking import dating, schedules
 from shardkv.queues.blocking.listener import QueueListener
 from shardkv.queues.blocking.moves import QueueMover
 from shardkv.queues.blocking.queue import Queue
@@ -21,6 +21,7 @@ SCENARIO = "workers_share_a_queue"
 RIVALS = "rivals_take_jobs_while_replies_are_lost"
 STEADY = "slow_rounds_on_a_steady_cluster"
 SPANNING = "workers_share_a_queue_that_spans_shards"
+SLOW = "slow_transaction_puts_jobs"
 _VERSIONS = "versions={job.key: job.version}"
 _TRANSACTIONS = AsyncTransactionQueue._finish, TransactionQueue._finish
 
@@ -38,6 +39,12 @@ QUEUE_REMOVALS = {
         SPANNING,
         "of 'jobs', attempt",  # a job has two holders, or one has deleted the payload of the other
         *((each._write, " | versions", "") for each in (AsyncQueueMover, QueueMover)),
+    ),
+    "queue/commit-order": (SLOW, "earlier commit", (dating._may_be_overtaken, "if is_fresh and", "if True or")),
+    "queue/dated-unique": (
+        SLOW,
+        "lost its unique key",
+        (job_changes.dated, "if header.unique_while_waiting", "if False"),
     ),
     "queue/due": (RIVALS, "not handed out", (job_changes.take, "barrier=keys.first_not_due(now_us),", "")),
     "queue/unique": (

@@ -26,6 +26,21 @@ def _use_a_queue(shape):
     return story
 
 
+def slow_transaction_puts_jobs():
+    story = Story(Shape(shards=2))
+    with Client(ROUTERS) as db:
+        queue = db.queue("prices")
+        with db.transaction() as tx:
+            id = tx.queue("prices").put_unique("second", unique="tea", unique_while="waiting")
+            tx.queue("prices").put("third")
+            queue.put("first")
+            scheduler.run(0.01)
+        expect(queue.put("again", unique="tea", unique_while="waiting") == id, "A job has lost its unique key.")
+        order = [job.payload for job in queue.take_many(3)]
+        expect(order == ["first", "second", "third"], f"Jobs start before those of an earlier commit: {order}")
+    return story
+
+
 def rivals_take_jobs_while_replies_are_lost():
     story = Story(Shape(shards=1))
     story.clients.stop()

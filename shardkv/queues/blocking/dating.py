@@ -1,0 +1,68 @@
+"""Generated from queues/aio/dating.py by `python -m tests.make_client`: change that file."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from shardkv.errors import ShardKVError
+from shardkv.layers.blocking import RawTransaction
+from shardkv.queues import job_changes
+from shardkv.queues.blocking.store import wall_us
+from shardkv.queues.format import TIME_LENGTH, QueueKeys
+from shardkv.queues.job_changes import JobChange
+
+FRESH_US = 1000
+"""A job that is committed this soon after its put, without a read in between, costs no request."""
+LOOKUP_TIMEOUT_S = 0.25
+"""Short, because the lookup waits for the locks of other producers. Without an answer, the jobs are dated again."""
+
+
+@dataclass(slots=True)
+class _RankedJobs:
+    """The ready jobs of an attempt in one queue, with one priority."""
+
+    keys: QueueKeys
+    first_put_us: int
+    reads_before: int
+    """The attempt's `_read_count` at its first put."""
+    rows: list[tuple[bytes, bytes]] = field(default_factory=list)
+
+
+class JobDating:
+    """The jobs that one attempt puts."""
+
+    def __init__(self) -> None:
+        self._by_rank: dict[bytes, _RankedJobs] = {}
+
+    def note(self, tx: RawTransaction, keys: QueueKeys, changes: Mapping[str, JobChange]) -> None:
+        """Note the jobs of one put, by id. They have the same priority and delay."""
+        rows = [change.puts[0] for change in changes.values()]
+        if not rows or not rows[0][0].startswith(keys.ready):
+            return
+        if not self._by_rank:
+            tx._layers.preparations.append(self._date_overtaken_jobs)
+        if (rank := keys.rank_prefix(rows[0][0])) not in self._by_rank:
+            self._by_rank[rank] = _RankedJobs(keys, int(next(iter(changes))[:TIME_LENGTH], 16), tx._read_count)
+        self._by_rank[rank].rows += rows
+
+    def _date_overtaken_jobs(self, tx: RawTransaction) -> None:
+        overtaken = [jobs for rank, jobs in [*self._by_rank.items()] if _may_be_overtaken(tx, rank, jobs)]
+        for jobs in overtaken:
+            for now_us, (key, value) in enumerate(jobs.rows, wall_us()):
+                if tx._withdraw(key):  # unless the attempt has cancelled it
+                    tx.put_many(dict(job_changes.dated(jobs.keys, key, value, now_us)))
+
+
+def _may_be_overtaken(tx: RawTransaction, rank: bytes, jobs: _RankedJobs) -> bool:
+    """The lookup is not part of the transaction, or every other put would be a conflict."""
+    db = tx._store
+    is_fresh = tx._read_count == jobs.reads_before and wall_us() - jobs.first_put_us < FRESH_US
+    if is_fresh and not db._layers.is_embedded:
+        return False
+    options: dict[str, Any] = {"timeout": LOOKUP_TIMEOUT_S} if db._layers.takes_timeouts else {}
+    try:
+        return bool(list(db.scan(jobs.rows[0][0], prefix=rank, limit=1, keys_only=True, **options)))
+    except ShardKVError:
+        return True
