@@ -78,7 +78,7 @@ class BulkWrites:
                 continue
             released.append((row_slice, rows))
             if request.deadline is not None:  # rounded, so that the rows of one tick can still be joined
-                left_ms = max(1, int((request.deadline - now) * 1000))
+                left_ms = request.left_ms(now)
                 rows.deadline_ms = left_ms - left_ms % 10 or left_ms
         self._send(peer, released)
 

@@ -18,7 +18,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, cast
 
-from shardkv.errors import InvalidArgument, ShardKVError, ShardUnavailable
+from shardkv.errors import InvalidArgument, OutcomeUnknown, ShardKVError, ShardUnavailable
 from shardkv.topology.coverage import check_progress
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.scatter import DISPENSABLE, missing_shard
@@ -133,7 +133,8 @@ class Ranges:
     ) -> DeleteRangeReply:
         """Delete one step of a range. `view` returns the newest view of the keyspace.
 
-        The detail of every error has the number of keys `deleted` before it.
+        The detail of every error has the number of keys `deleted` before it. If there may be more, the error is
+        OutcomeUnknown.
         """
         if request.number << ATTEMPT_BITS >= 1 << 63:
             raise InvalidArgument(f"The number of a range delete must be below 2^31, got {request.number}.")
@@ -145,6 +146,9 @@ class Ranges:
                 continue
             except ShardKVError as error:
                 error.detail = {**error.detail, "deleted": deletion.deleted}
+                if deletion.lost and not isinstance(error, OutcomeUnknown):
+                    message = f"{error.message} The answer to an earlier part of the delete was lost."
+                    raise OutcomeUnknown(message, detail=error.detail) from None
                 raise
             return DeleteRangeReply(deletion.deleted, frontier, deletion.place)
         return DeleteRangeReply(deletion.deleted, request.start)
@@ -158,7 +162,7 @@ class _Deletion:
     _request: DeleteRange
     _deadline: float | None
     _session: bytes
-    _lost: int = 0
+    lost: int = 0
     """Number of requests to nodes whose outcome is unknown."""
     deleted: int = 0
     """Number of keys deleted so far."""
@@ -251,11 +255,11 @@ class _Deletion:
 
     def _step(self, start: bytes, stop: bytes | None) -> DeleteRange:
         request = self._request
-        number, again = request.number << ATTEMPT_BITS | self._lost, request.again or self._lost > 0
+        number, again = request.number << ATTEMPT_BITS | self.lost, request.again or self.lost > 0
         limit = None if start == stop else self.remaining  # a node refuses a limit of 0
         return DeleteRange(start, stop, limit, self._session, number, again)
 
     def _retry(self, start: bytes, stop: bytes | None) -> DeleteRange:
         """Return a step that supersedes all earlier ones."""
-        self._lost += 1
+        self.lost += 1
         return self._step(start, stop)

@@ -24,6 +24,7 @@ from shardkv.transport.memory_budget import UNLIMITED_BYTES
 from shardkv.transport.meter import Meter
 from shardkv.wire.frames import Call, Request, Write
 from shardkv.wire.messages import Op
+from shardkv.wire.operations import changes_data
 
 CLIENT_SHARE = 4
 """Factor by which the limit on bytes of expected replies is lower for a client than for a router. Otherwise the replies
@@ -168,7 +169,7 @@ class OpenRequests:
     def expired(self, now: float) -> list[tuple[int, ShardKVError]]:
         """Return the ids of the requests past their deadline, each with the error to answer."""
         return [
-            (request_id, _timeout_error(writes=type(request) is Write))
+            (request_id, _timeout_error(writes=changes_data(request)))
             for request_id, (_, deadline, _, request, *_) in self.by_id.items()
             if deadline is not None and deadline < now
         ]

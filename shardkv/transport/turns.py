@@ -56,10 +56,10 @@ class Turns(Generic[T]):
         return [self.pop() for _ in range(len(self._heap))]
 
     def pop_if(self, is_chosen: Callable[[T], bool]) -> list[T]:
-        """Take some items out, in no particular order. The others keep their turns."""
+        """Take some items out, the oldest first. The others keep their turns."""
         chosen = {number: item for _, number, _, _, item in self._heap if is_chosen(item)}
         if chosen:
             self._heap = sorted(entry for entry in self._heap if entry[1] not in chosen)  # a sorted list is a heap
             self.callers.clear()
             self.callers.update((caller, finish) for finish, _, caller, _, _ in self._heap)
-        return [*chosen.values()]
+        return [chosen[number] for number in sorted(chosen)]

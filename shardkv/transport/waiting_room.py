@@ -45,9 +45,6 @@ NEEDED_LATENCIES = 2
 """A request starts only with time for this many turns and latencies of its stage, and for a few checks."""
 NEEDED_SHARE_MAX = 0.5
 """Of the usual timeout. Otherwise a very slow server would start nothing, and never learn that it has caught up."""
-ROUTER_MARGIN_S = 0.25
-ROUTER_MARGIN_SHARE = 0.2
-"""A router gives up shortly before the deadline. A refusal must reach it earlier, or the outcome would be unknown."""
 RETRY_AFTER_S = 0.25
 WAIT_STEP_MS = 20
 """Waits are rounded down to this, since a router joins only requests with the same time left."""
@@ -122,8 +119,6 @@ class WaitingRoom:
         if not connection.peer_retries:  # it has sent no deadline: that is ours, and counts from the start
             connection.set_deadline(request, None)
             deadline = None
-        elif deadline is not None and connection.peer is not None and connection.peer.role == "router":
-            deadline -= min(ROUTER_MARGIN_S, (request.deadline_ms or 0) / 1000 * ROUTER_MARGIN_SHARE)
         if not line.by_caller:
             self.unchecked_rows = 0
             line.choose_order(self._loop.time())
@@ -195,7 +190,7 @@ class WaitingRoom:
             self._refuse(line, late)
 
     def _needed_s(self, line: WaitingLine) -> float:
-        needed_s = 3 * CHECK_S + NEEDED_TURNS * self._tick.lag_s + NEEDED_LATENCIES * line.stage.latency_s
+        needed_s = 2 * CHECK_S + NEEDED_TURNS * self._tick.lag_s + NEEDED_LATENCIES * line.stage.latency_s
         if not line.is_ranked:  # the end of a burst may just fit
             needed_s /= 2
         return min(needed_s, NEEDED_SHARE_MAX * line.usual_s)

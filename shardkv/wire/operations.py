@@ -46,6 +46,8 @@ class OperationKind(NamedTuple):
     """Its name in the metrics and the slow log. None: it is not measured, for example because it waits on purpose."""
     work: Work | None = None
     """The line in which it waits on a server that is behind. None: it goes first."""
+    changes_data: bool = False
+    """Whether it writes or deletes keys. If it has started and gets no answer, it ends in OutcomeUnknown."""
 
 
 OPERATIONS: dict[int, OperationKind] = {
@@ -53,7 +55,9 @@ OPERATIONS: dict[int, OperationKind] = {
     Op.SCAN: OperationKind("read", reach.of_scan, shards_in(ScanRequest), label="scan", work="scans"),
     Op.SCAN_MANY: OperationKind("read", reach.of_scan_many, shards_in(ScanMany), label="scan", work="scans"),
     Op.COUNT: OperationKind("read", reach.of_count, label="count", work="scans"),
-    Op.DELETE_RANGE: OperationKind("write", range_in(DeleteRange), label="delete_range", work="scans"),
+    Op.DELETE_RANGE: OperationKind(
+        "write", range_in(DeleteRange), label="delete_range", work="scans", changes_data=True
+    ),
     Op.DIVIDE: OperationKind("read", range_in(Divide), work="reads"),
     Op.WATCH: OperationKind("read", range_in(WatchRequest), shards_in(WatchRequest), other_right="backup"),
     Op.LOCK_TURN: OperationKind("write", reach.of_lock_turn, work="reads"),
@@ -126,6 +130,11 @@ def routes_of(request: Request) -> list[int]:
     if isinstance(request, Call):
         return operation_of(request).routes(request)
     return request.routes or []
+
+
+def changes_data(request: Request) -> bool:
+    """Return whether a request may write or delete keys."""
+    return operation_of(request).changes_data if isinstance(request, Call) else isinstance(request, Write)
 
 
 def work_of(request: Request) -> Work | None:

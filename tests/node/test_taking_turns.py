@@ -10,6 +10,7 @@ from shardkv_node.reads.long_calls import LongCalls
 from shardkv_node.writes import write_queue
 from shardkv_node.writes.queued_write import QueuedWrite
 from shardkv_node.writes.write_queue import WriteQueue
+from tests.worlds.waiting import async_until
 
 LARGE = bytes(MIB)
 
@@ -144,3 +145,16 @@ async def test_a_short_scan_passes_the_long_ones_of_many_callers():
         [*(("long", 2, {"caller": n}) for n in range(32)), ("short", 1, {"caller": 32, "rows": 10})]
     )
     assert order.index("short") == 1
+
+
+async def test_only_the_late_writes_of_a_queue_are_refused():
+    queue, now = new_queue(), asyncio.get_running_loop().time()
+    lane = new_queue()
+    writes = [WriteRequest(1, [b"%d" % number], PUT, [b""]) for number in range(4)]
+    for write, deadline, caller in zip(writes, [now + 60, now, now, None], [None, None, "bulk", "bulk"], strict=True):
+        lane.add(QueuedWrite(write, deadline, caller))
+    queue.take_back(lane)
+    await async_until(lambda: queue.length == 2)
+    queue.check_invariants()
+    assert [write.error and write.error.code for write in writes] == [None, *2 * ["deadline_exceeded"], None]
+    assert take(queue) == [b"0", b"3"]

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from shardkv.errors import OutcomeUnknown, RemoteProtocolError, ShardUnavailable, WrongShard
+from shardkv.errors import DeadlineExceeded, OutcomeUnknown, RemoteProtocolError, ShardUnavailable, WrongShard
 from shardkv.topology.documents import Partition
 from shardkv.wire.messages import (
     Count,
@@ -147,6 +147,20 @@ async def test_what_was_deleted_before_an_error_is_told(partition: Partition) ->
         with pytest.raises(ShardUnavailable) as away:
             await delete(world)
         assert away.value.detail == {"shard": 2, "node": "node-2", "deleted": 1}
+
+
+async def test_the_refusal_of_one_shard_does_not_hide_the_unknown_outcome_of_another() -> None:
+    one, two = two_nodes(shards := Shards(s1="ab", s2="ef"))
+
+    def lose_the_first_answer(node, connection, request):
+        node.answers = shards.answer
+        connection.fail(request.id, OutcomeUnknown("Lost."))
+
+    one.answers, two.answers = refuse(DeadlineExceeded("Too late.")), lose_the_first_answer
+    async with router_world(one, two, partition="hash") as world:
+        with pytest.raises(OutcomeUnknown) as caught:
+            await delete(world)
+        assert caught.value.detail["deleted"] == 2
 
 
 async def test_a_shard_that_is_refused_is_asked_again_until_it_is_taken() -> None:

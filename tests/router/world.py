@@ -148,6 +148,7 @@ class Node:
     async def start(self) -> None:
         me = Identity("node", self.name, "cluster", 1)
         self.server = Server(self, me=lambda: me)
+        self.server.keeps_margin = True
         self.port = await self.server.listen("127.0.0.1", self.port)
 
     async def stop(self) -> None:

@@ -12,11 +12,13 @@ import asyncio
 from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import compress
+from math import inf
 from typing import NamedTuple
 
 from shardkv.errors import KeyspaceFull, Overloaded, ShardFenced, ShardKVError, StorageError
 from shardkv.topology.documents import SizeLimit
 from shardkv.transport.admission import overloaded
+from shardkv.transport.loop import Alarm
 from shardkv.units import size_text
 from shardkv.wire.transactions import Growth
 from shardkv_node.engine.rows.columns import DELETE, expand_kinds, expand_u64
@@ -58,6 +60,7 @@ class SizeAdmission:
         self._reserve_used = 0
         self._waiting: list[_HeldWrite] = []
         self._waiting_keys: set[bytes] = set()
+        self._alarm = Alarm(self._refuse_late)
         self._opened = asyncio.Event()
         self._waiting_commits = 0
         self._exchanges = 0
@@ -129,13 +132,14 @@ class SizeAdmission:
         wait_s = WAIT_S if item.deadline is None else min(WAIT_S, (item.deadline - now) / 2)
         self._waiting.append(_HeldWrite(now + wait_s, item))
         self._waiting_keys.update(item.write.touched_keys)
+        self._alarm.set(item.deadline or inf)
 
-    async def wait_until_open(self) -> None:
+    async def wait_until_open(self, deadline: float | None) -> None:
         """Let a commit wait for a new exchange, before it takes a lock. Raises Overloaded."""
         exchanges = self._exchanges
         self._waiting_commits += 1
         try:
-            async with asyncio.timeout(WAIT_S):
+            async with asyncio.timeout_at(min(self._loop.time() + WAIT_S, deadline or inf)):
                 while self._exchanges == exchanges:
                     await self._opened.wait()
         except TimeoutError:
@@ -154,8 +158,13 @@ class SizeAdmission:
         if not self.is_closed:
             self.release()
         elif self._waiting:
-            now = self._loop.time()
-            self._refuse(lambda waiter: waiter.until <= now, self._overloaded())
+            self._refuse_late()
+
+    def _refuse_late(self) -> None:
+        """Refuse the writes whose time is over. The alarm does that if an exchange outlasts a deadline."""
+        now = self._loop.time()
+        self._refuse(lambda waiter: waiter.until <= now, self._overloaded())
+        self._alarm.set(min((waiter.item.deadline or inf for waiter in self._waiting), default=inf))
 
     def release(self) -> None:
         opened, self._opened = self._opened, asyncio.Event()

@@ -208,11 +208,11 @@ class SizeService:
 
     # Transactions
 
-    async def wait_for_room(self, tablet: int, size: int) -> None:
+    async def wait_for_room(self, tablet: int, size: int, deadline: float | None) -> None:
         keyspace, _ = self._served[tablet]
         if keyspace.admission.is_closed or keyspace.admission.may_refuse(size):  # Z6, Z9
             keyspace.hurry()
-            await keyspace.admission.wait_until_open()
+            await keyspace.admission.wait_until_open(deadline)
 
     def growth_of(self, tablet: int, keys: Sequence[bytes], kinds: bytes, values: Sequence[bytes]) -> Growth:
         return growth_of(self._served[tablet][1].size, keys, kinds, values)

@@ -22,7 +22,7 @@ class Sizes(Protocol):
     def on_sequenced(self, entries: Sequence[RowsEntry]) -> None:
         """Count the rows of a group, before they are applied."""
 
-    async def wait_for_room(self, tablet: int, size: int) -> None:
+    async def wait_for_room(self, tablet: int, size: int, deadline: float | None) -> None:
         """Wait until a commit with this many bytes may start. Raises Overloaded."""
 
     def growth_of(self, tablet: int, keys: Sequence[bytes], kinds: bytes, values: Sequence[bytes]) -> Growth:

@@ -9,7 +9,8 @@ the limit on unanswered requests of a connection. Otherwise the server would sto
 and reads could not be served.
 
 Invariants: the writes of one caller leave in order; no write is in one group with a write from the other side of a
-barrier; ordinary writes cannot starve bulk callers: for each group without a bulk write, one becomes ordinary.
+barrier; ordinary writes cannot starve bulk callers: for each group without a bulk write, one becomes ordinary. A write
+that is in no group by its deadline is refused then.
 """
 
 from __future__ import annotations
@@ -17,11 +18,13 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Hashable, Sequence
+from math import inf
 from time import monotonic
 
 from shardkv.errors import DeadlineExceeded, Overloaded, ShardFenced
 from shardkv.limits import Limits
 from shardkv.transport.admission import overloaded
+from shardkv.transport.loop import Alarm
 from shardkv.transport.stages import ROW_BYTES
 from shardkv.transport.turns import Turns
 from shardkv_node.writes.queued_write import QueuedWrite
@@ -46,6 +49,9 @@ SHARED_GROUP_BYTES = 128 * 1024
 """The size up to which bulk writes fill a group, for SHARED_FOR_S after an ordinary write has met them. A single write
 may be larger."""
 SHARED_FOR_S = 10.0
+EARLY_S = 0.002
+EARLY_S_PER_WRITE = 1e-5
+"""Writes are refused up to this much before their deadlines, so that a long queue is not searched for each one."""
 
 
 class _Barrier:
@@ -84,6 +90,7 @@ class WriteQueue:
         self._queued_bytes = 0
         self._groups = 0
         self._withdrawn: set[int] = set()
+        self._alarm = Alarm(self._refuse_late)
 
     def rows(self) -> int:
         """Return the size of the waiting writes, as a stage counts it."""
@@ -106,6 +113,7 @@ class WriteQueue:
             self._bulk_bytes += size
         self.length += count
         self._queued_bytes += size
+        self._alarm.set(item.deadline or inf)
 
     def add_first(self, items: Sequence[QueuedWrite]) -> None:
         """Queue writes again that have waited elsewhere, ahead of all others. They are never refused for their size."""
@@ -116,6 +124,7 @@ class WriteQueue:
             self._items.appendleft(item)
             self.length += item.write.count
             self._queued_bytes += item.size
+            self._alarm.set(item.deadline or inf)
 
     def take_back(self, other: WriteQueue) -> None:
         """Move all items of another queue ahead of those here. They are never refused for their size."""
@@ -132,6 +141,8 @@ class WriteQueue:
         self.length += other.length
         self._queued_bytes += other._queued_bytes
         other._items, other.length, other._queued_bytes = deque(), 0, 0
+        self._alarm.set(other._alarm.at)
+        other._alarm.cancel()
 
     def _merge_turns(self, other: WriteQueue) -> None:
         """Move the bulk writes of another queue ahead of those here.
@@ -175,21 +186,39 @@ class WriteQueue:
     def _refuse_withdrawn(self) -> None:
         tablets, self._withdrawn = self._withdrawn, set()
         self._end_turns()
+        for item in self._pop_if(lambda item: not tablets.isdisjoint(item.write.tablets)):
+            item.write.fail(ShardFenced("The node stopped serving the shard while the write waited."))
+
+    def _refuse_late(self) -> None:
+        soon = self._loop.time() + EARLY_S + EARLY_S_PER_WRITE * (len(self._items) + len(self.bulk))
+
+        def is_late(item: QueuedWrite) -> bool:
+            return (item.deadline or inf) <= soon
+
+        late_bulk = self.bulk.pop_if(is_late)  # some of their rows may have time left, and become ordinary
+        self._bulk_bytes -= sum(item.size for item in late_bulk)
+        self._items += late_bulk
+        late = self._pop_if(is_late)
+        self._alarm.set(min((item.deadline or inf for item in self.writes()), default=inf))
+        for item in late:
+            item.write.fail(_too_late())
+
+    def _pop_if(self, is_chosen: Callable[[QueuedWrite], bool]) -> list[QueuedWrite]:
+        """Remove and return some of the ordinary writes. A chosen batch is split, and each write is judged alone."""
         kept = deque[QueuedWrite | _Barrier]()
-        refused = []
+        chosen = []
         for item in self._items:
-            if isinstance(item, _Barrier) or tablets.isdisjoint(item.write.tablets):
+            if isinstance(item, _Barrier) or not is_chosen(item):
                 kept.append(item)
                 continue
             for single in self._split(item):
-                if tablets.isdisjoint(single.write.tablets):
-                    kept.append(single)
-                else:
-                    refused.append(single)
+                if is_chosen(single):
+                    chosen.append(single)
                     self._count_out(single)
+                else:
+                    kept.append(single)
         self._items = kept
-        for item in refused:
-            item.write.fail(ShardFenced("The node stopped serving the shard while the write waited."))
+        return chosen
 
     def take(self) -> list[QueuedWrite]:
         """Take the writes of the next group from the queue. Writes past their deadline fail."""
@@ -221,7 +250,7 @@ class WriteQueue:
             remaining_writes -= self._count_out(item)
             remaining_bytes -= item.size
             if is_late:
-                write.fail(DeadlineExceeded("The deadline passed while the write waited on its node."))
+                write.fail(_too_late())
                 continue
             taken.append(item)
             has_bulk = has_bulk or item.bulk_caller is not None
@@ -326,6 +355,10 @@ class WriteQueue:
             single.size = share
         singles[0].size += rest
         return singles
+
+
+def _too_late() -> DeadlineExceeded:
+    return DeadlineExceeded("The deadline passed while the write waited on its node.")
 
 
 def queued_size(item: QueuedWrite) -> int:

@@ -22,7 +22,6 @@ from shardkv.platform.spill import SpillFile
 from shardkv.transport.admission import overloaded
 from shardkv.transport.memory_budget import Allotment
 from shardkv.transport.server_connection import Incoming, ServerConnection
-from shardkv.transport.waiting_room import ROUTER_MARGIN_S, ROUTER_MARGIN_SHARE
 from shardkv.wire.checks import POP
 from shardkv.wire.frames import Write, encode
 from shardkv.wire.transactions import is_commit
@@ -36,8 +35,6 @@ from shardkv_node.writes.write_frames import is_shared
 POP_KINDS = (POP, bytes((POP,)))
 RETRY_AFTER_S = 0.5
 REVIEW_S = 0.02
-ANSWER_S = 0.1
-"""A spilled write is refused with this much time left, so that its outcome is known."""
 _SLOWED_SHARD = "a slowed shard"
 
 
@@ -51,13 +48,6 @@ class _SpilledWrite:
     obstacle: str
     kept_bytes: int
     """The memory of its keys and rows, which stay."""
-
-    @property
-    def refused_at(self) -> float:
-        margin_s, peer = ANSWER_S, self.connection.peer
-        if peer is not None and peer.role == "router":
-            margin_s += min(ROUTER_MARGIN_S, (self.frame.deadline_ms or 0) / 1000 * ROUTER_MARGIN_SHARE)
-        return (self.deadline or inf) - margin_s
 
 
 class WriteRoom:
@@ -127,7 +117,7 @@ class WriteRoom:
         self._is_scheduled = False
         for write in [*self._spilled]:
             connection, allotment = write.connection, write.allotment
-            if not connection.is_open(write.frame.id) or self._loop.time() >= write.refused_at:
+            if not connection.is_open(write.frame.id) or self._loop.time() + REVIEW_S >= (write.deadline or inf):
                 self._remove(write)
                 connection.fail(write.frame.id, _refusal(write.obstacle))
             elif not allotment.on_turn and self._may_return(write):

@@ -48,8 +48,9 @@ async def test_a_write_that_ran_out_of_time_is_unknown_and_a_read_is_not() -> No
     server, service, client = await serve()
     service.handle = lambda batch: None  # type: ignore[method-assign]
     client.send(Write(1, 0, 0, 30, None, 0, Kind.PUT, [b"k"], [b"v"]), read(2, ms=30))
-    codes = {reply.id: reply.code for reply in [await client.refusal(), await client.refusal()]}
-    assert codes == {1: "outcome_unknown", 2: "deadline_exceeded"}
+    client.send(call(Op.DELETE_RANGE, request_id=3, ms=30), call(Op.COUNT, request_id=4, ms=30))
+    codes = {reply.id: reply.code for reply in [await client.refusal() for _ in range(4)]}
+    assert codes == {1: "outcome_unknown", 2: "deadline_exceeded", 3: "outcome_unknown", 4: "deadline_exceeded"}
     await server.drain(grace_s=0)
 
 

@@ -1,11 +1,11 @@
 """A router answers every row before its deadline, whatever the nodes do, and keeps nothing afterward."""
 
-from shardkv.errors import Draining, Overloaded, ShardFenced, ShardKVError
+from shardkv.errors import Draining, Overloaded, ShardFenced, ShardKVError, TryAgain
 from shardkv.wire.checks import PUT
 from shardkv.wire.frames import Read, Refused, Write
 from shardkv_node.service import NodeService
 from tests.simulation.checks.node_checks import NodeChecks
-from tests.simulation.stage import Stage
+from tests.simulation.stage import Stage, put
 from tests.simulation.story import FOREVER_S, Story, expect
 from tests.simulation.workloads.load import Load
 from tests.simulation.world import network, scheduler
@@ -126,3 +126,41 @@ def nodes_refuse_and_ignore_frames_while_shards_change():
     story.clients.stop()
     _expect_idle_routers(story.cluster)
     return story
+
+
+def _expect_refusals_in_time(stage, send):
+    """`send` gets a key and a timeout. Its writes cannot start, so none may have an unknown outcome, or be applied."""
+    keys = [stage.b + b"%d" % number for number in range(len(TIMEOUTS_S))]
+    for key, timeout_s in zip(keys, TIMEOUTS_S, strict=True):
+        outcome = send(key, int(timeout_s * 1000)).wait()
+        expect(isinstance(outcome, TryAgain), f"A write that has never started is not refused: {outcome!r}")
+    scheduler.run(5)
+    stage.expect_values(dict.fromkeys(keys), "A refused write is applied")
+    return stage.end()
+
+
+def _hang_disk(stage, key):
+    """Let a write to the node of a key wait for its sync, for a few seconds."""
+    disk = stage.cluster.machines[stage.node_of(key)].disk
+    disk.slow_s = 0.01  # the node then syncs in its thread, and keeps answering
+    for _ in range(20):
+        stage.db.put(key, b"0")
+    disk.slow_s, disk.hangs_until = 0, scheduler.peek() + 4
+    stage.db.write(key, b"1")
+    scheduler.run(0.05)
+
+
+def deadlines_pass_in_the_queue_of_a_hung_disk():
+    stage, _ = _stage()
+    _hang_disk(stage, stage.b)
+    return _expect_refusals_in_time(
+        stage, lambda key, ms: stage.db.send(Write(0, 0, 0, ms, rng.randbytes(16), 1, PUT, [key], [key]))
+    )
+
+
+def deadlines_pass_while_a_commit_waits_for_another_node():
+    stage, _ = _stage()
+    _hang_disk(stage, stage.c)
+    return _expect_refusals_in_time(
+        stage, lambda key, ms: stage.db.commit({key: put(b""), stage.c + key: put(b"")}, deadline_ms=ms, home=key)
+    )

@@ -27,8 +27,6 @@ from shardkv_node.writes.queued_write import QueuedWrite
 
 WAIT_S = 1.5
 """How long a commit waits for its turn, and a plain request for a lock in doubt, or without a deadline."""
-ANSWER_MARGIN_S = 0.15
-"""It stops waiting this long before its deadline, so that the router can report a refusal, not an unknown outcome."""
 BRIEF_WAIT_S = 0.01
 """The wait of rows whose frame has those of other clients. The router then sends the refused ones alone."""
 TIMER_ERROR_S = 0.002
@@ -334,10 +332,7 @@ class ClaimTable:
 
     def wait_s(self, deadline: float | None, *, is_brief: bool = False) -> float:
         """Return how long a request with this deadline may wait for claims."""
-        wait_s = WAIT_S
-        if deadline is not None:
-            left_s = deadline - self._loop.time()
-            wait_s = max(left_s - ANSWER_MARGIN_S, left_s / 10)
+        wait_s = WAIT_S if deadline is None else deadline - self._loop.time()
         return min(wait_s, BRIEF_WAIT_S) if is_brief else wait_s
 
     def note_wait(self, tablet: int, started: float) -> None:
