@@ -177,6 +177,10 @@ class Channel:
     def connected(self) -> bool:
         return self._wire is not None
 
+    @property
+    def awaits_replies(self) -> bool:
+        return self._wire is not None and bool(self._wire.pending)
+
     def is_on(self, wire: _ChannelProtocol) -> bool:
         """Return whether `wire` is the connection in use."""
         return self._wire is wire

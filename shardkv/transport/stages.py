@@ -8,6 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from math import inf
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from shardkv.transport.server_connection import Incoming
 
 ROW_BYTES = 64
 """Work is measured in rows. This many bytes of a request count as another one."""
@@ -31,15 +35,24 @@ class Stage:
         """How long its work has recently taken, once started."""
         self.on_room: Callable[[], None] | None = None
         """Set by the waiting room while it has requests for this stage."""
+        self.trials: dict[tuple[object, int], Incoming] = {}
+        """By connection and id: the calls that have passed its line, but may turn out to be long."""
 
     @property
     def is_full(self) -> bool:
         return self.used() >= self.limit
 
+    def amount_of(self, rows: int) -> int:
+        """Return what a request with this many rows adds to `used`."""
+        return rows if self.in_rows else 1
+
     def note_room(self) -> None:
         """Report that `used` has fallen."""
         if self.on_room is not None and not self.is_full:
             self.on_room()
+
+    def set_pace(self, share: float) -> None:
+        """Let load add only this share of the usual time to its work."""
 
     def note_latency(self, seconds: float, weight: float = LATENCY_WEIGHT) -> None:
         self.latency_s += (seconds - self.latency_s) * weight
@@ -57,6 +70,14 @@ class TimedStage(Stage):
         self._least = least
         self._most = most
         self._unloaded_s = 0.0
+        self._share = 1.0
+        self.is_reduced = False
+        """Whether quick work would raise its limit, however small that work is."""
+
+    def set_pace(self, share: float) -> None:
+        self.limit = min(self._most, max(self._least, self.limit * share / self._share))
+        self._share = share
+        self.is_reduced = self.limit < self._most * share
 
     def note_finished(self, amount: float, seconds: float, slack_s: float, *, is_one_request: bool = False) -> None:
         """Report that work took this long while the stage had this amount. Up to `slack_s` of it was load."""
@@ -64,10 +85,13 @@ class TimedStage(Stage):
         # The last request that starts may exceed the limit.
         if amount <= 1.5 * self._least or is_one_request or seconds < self._unloaded_s:
             self._unloaded_s = max(0.0, seconds - slack_s)
-        allowed_s = self._unloaded_s + max(self._unloaded_s, QUEUEING_S)
+        queueing_s = QUEUEING_S * self._share
+        allowed_s = self._unloaded_s + max(self._unloaded_s, queueing_s)
+        fitting = amount * allowed_s / seconds if seconds else inf
         if seconds > allowed_s:
-            self.limit = max(self._least, min(self.limit, amount * allowed_s / seconds))
-        elif self.limit < self._most:
-            is_quick = seconds < QUEUEING_S / 8
-            fitting = 2 * self.limit if is_quick else amount * allowed_s / seconds
+            self.limit = max(self._least, min(self.limit, fitting))
+        else:
+            if seconds < queueing_s / 8:
+                fitting = max(fitting, min(2 * self.limit, self._most * self._share))
             self.limit = min(self._most, max(self.limit, fitting))
+        self.is_reduced = self.limit < self._most * self._share

@@ -1,28 +1,32 @@
 """`WaitingLine`: the requests that wait for one stage, their order, and when each is refused. Time is an argument.
 
-Callers take turns, so a light one passes a heavy one. The requests of one caller keep their order, and wait for as long
-as they can still finish. So a burst that fits into its timeouts sees no refusal.
+Callers take turns, so a light one passes a heavy one. The short requests of a client count as a caller of their own.
+The requests of one caller start in the order of their deadlines, and wait for as long as they can still finish. So a
+burst that fits into its timeouts sees no refusal.
 
 Under a lasting overload that order is the worst: each request would start just before its deadline, and each node
 would refuse another part of a call that needs them all. So while much is refused, requests are *ranked* by their
 deadline on the sender's clock, which all parts of a call share. Those with a good rank then hardly wait on any node.
+
+A turn is no help while long work fills the stage. So a few small requests of callers with nothing in the line *pass*
+it, and start beyond the stage's limit.
 """
 
 from __future__ import annotations
 
-from collections.abc import Hashable
 from heapq import heapify, heappop, heappush
 from itertools import count
 from math import inf
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from shardkv.hybrid_clock import COUNTER_BITS
-from shardkv.transport.stages import Stage
+from shardkv.transport.stages import QUEUEING_S, Stage
 from shardkv.transport.turns import Turns
-from shardkv.wire.frames import Request
+from shardkv.wire.frames import Call, Request
+from shardkv.wire.operations import SHORT_ROWS, is_short
 
 if TYPE_CHECKING:
-    from shardkv.transport.server_connection import Incoming
+    from shardkv.transport.server_connection import Incoming, ServerConnection
 
 RANK_MS = 64
 """Deadlines within this time share a rank, since the parts of a call are not sent in the same millisecond."""
@@ -32,16 +36,45 @@ RANKED_FROM_SHARE = 0.25
 """Share of the recent requests that must have been refused."""
 HALF_LIFE_S = 1.0
 """Of the recent requests."""
-USUAL_DECAY = 0.9
+PASSING_MAX = 128
+"""Of the unanswered requests that have passed a line."""
+PASSING_SHORT_MAX = 8
+PASSING_LONG_MAX = 2
+"""The same for one caller. A call of unknown length may waste a step."""
 
-_Entry = tuple[float, int, float, int, "Incoming"]
-"""The rank, the number of the arrival, the deadline, the rows, and the request."""
+
+class Caller(NamedTuple):
+    """The unit that takes turns."""
+
+    connection: ServerConnection
+    ctx: int
+    """A router names its client there."""
+    is_short: bool
+
+
+class _Entry(NamedTuple):
+    rank: float
+    deadline: float
+    arrival: int
+    rows: int
+    needed_max_s: float
+    """The line's estimate of the time that a request needs is for its slowest work, so each has a bound of its own."""
+    incoming: Incoming
+
+
+def caller_of(connection: ServerConnection, request: Request) -> Caller:
+    return Caller(connection, request.ctx, is_short(request))
 
 
 def rank_of(request: Request) -> float:
     """Return a number from 0 to 1, the same on every node. The lowest starts first."""
     deadline_ms = (request.clock >> COUNTER_BITS) + (request.deadline_ms or 0)
     return deadline_ms // RANK_MS * GOLDEN_RATIO % 1
+
+
+def timeout_of(request: Request) -> float:
+    """Return the seconds that its sender has allowed."""
+    return inf if request.deadline_ms is None else request.deadline_ms / 1000
 
 
 class WaitingLine:
@@ -53,30 +86,68 @@ class WaitingLine:
         """The stage's remaining capacity, until the next turn measures it again."""
         self.rows_left = rows_left
         """What may start in this turn of the event loop."""
-        self.by_caller: dict[Hashable, list[_Entry]] = {}
+        self.by_caller: dict[Caller, list[_Entry]] = {}
         """A heap for each caller that has a place in `_turns`."""
         self.is_ranked = False
-        self._turns = Turns[Hashable]()
+        self._turns = Turns[Caller]()
         self._arrivals = count()
         self._started = self._refused = 0.0
         self._aged_at = 0.0
-        self.usual_s = 0.0
-        """The time that its requests allow: the longest of the recent ones."""
+        self._passing: dict[Caller, dict[int, tuple[float, int]]] = {}
+        """The ids of the requests that have passed, each with the time of that and its rows."""
+        self._passed = 0
+        """Their number, as of `_counted_at` plus those since."""
+        self._counted_at = -inf
 
     def __len__(self) -> int:
         return sum(map(len, self.by_caller.values()))
 
-    def add(self, incoming: Incoming, rows: int, deadline: float | None) -> None:
+    def lets_pass(self, caller: Caller, incoming: Incoming, rows: int, now: float) -> bool:
+        """Return whether a new request starts at once, although the stage may be full."""
+        if self.stage.limit == inf or rows > 2 * SHORT_ROWS or self.by_caller.get(caller):
+            return False
+        if self._passed >= PASSING_MAX and self._counted_at < now:
+            self._count_passed(now)
+        own = self._passing_of(caller, now)
+        if self._passed >= PASSING_MAX or len(own) >= (PASSING_SHORT_MAX if caller.is_short else PASSING_LONG_MAX):
+            return False
+        request = incoming[1]
+        self._passing[caller] = own | {request.id: (now, rows)}
+        self._passed += 1
+        if not caller.is_short and isinstance(request, Call):
+            self.stage.trials[caller.connection, request.id] = incoming
+        return True
+
+    def _passing_of(self, caller: Caller, now: float) -> dict[int, tuple[float, int]]:
+        """Leave out those that take long. They wait for something else, such as a lock, and must block no others."""
+        passed, is_open = self._passing.get(caller, {}), caller.connection.is_open
+        return {number: each for number, each in passed.items() if now - each[0] < QUEUEING_S and is_open(number)}
+
+    def _count_passed(self, now: float) -> None:
+        self._passing = {caller: own for caller in self._passing if (own := self._passing_of(caller, now))}
+        self._passed, self._counted_at = sum(map(len, self._passing.values())), now
+        self.stage.trials = {key: each for key, each in self.stage.trials.items() if each[0].is_open(each[1].id)}
+
+    def renew_credit(self, now: float) -> None:
+        """Measure the stage. The requests that have passed do not count, or many of them would starve the line."""
+        used = self.stage.used()
+        if self._passing:
+            self._count_passed(now)
+            used -= sum(self.stage.amount_of(rows) for own in self._passing.values() for _, rows in own.values())
+        self.credit = self.stage.limit - max(0, used)
+
+    def add(self, caller: Caller, incoming: Incoming, rows: int, deadline: float | None, now: float) -> None:
         """Let a request wait. Without a deadline, it is never refused."""
-        connection, request, _ = incoming
-        caller = connection, request.ctx  # a router names its client there
+        if caller in self._passing:
+            self._passing[caller].pop(incoming[1].id, None)  # it may return from its trial
         heap = self.by_caller.get(caller)
         if heap is None:
             heap = self.by_caller[caller] = []
             self._turns.add(caller, rows, caller)
         deadline = inf if deadline is None else deadline
-        self.usual_s = max(self.usual_s * USUAL_DECAY, (request.deadline_ms or 0) / 1000)
-        heappush(heap, (self._rank(request, deadline), next(self._arrivals), deadline, rows, incoming))
+        needed_max_s = timeout_of(incoming[1]) / 2 if heap else max(0.0, deadline - now) / 4
+        rank = self._rank(incoming[1], deadline)
+        heappush(heap, _Entry(rank, deadline, next(self._arrivals), rows, needed_max_s, incoming))
 
     def _rank(self, request: Request, deadline: float) -> float:
         return rank_of(request) if self.is_ranked and deadline < inf else 0.0
@@ -86,12 +157,12 @@ class WaitingLine:
         while self.by_caller:
             caller = self._turns.pop()
             heap, found = self.by_caller[caller], None
-            while heap and found is None:
-                _, _, deadline, rows, incoming = heappop(heap)
-                if not incoming[0].closed and not self._takes_late(incoming, deadline - now, needed_s, late):
-                    found = incoming, rows
-            if heap:
-                self._turns.add(caller, heap[0][3], caller)
+            while heap and found is None and not caller.connection.closed:
+                entry = heappop(heap)
+                if not self._takes_late(entry, now, needed_s, late):
+                    found = entry.incoming, entry.rows
+            if heap and found is not None:
+                self._turns.add(caller, heap[0].rows, caller)
             else:
                 del self.by_caller[caller]
             if found is not None:
@@ -99,34 +170,33 @@ class WaitingLine:
                 return found
         return None
 
-    def remove_late(self, now: float, needed_s: float, late: list[Incoming]) -> None:
-        """Move the requests that do not have `needed_s` left to `late`, and forget those of closed connections."""
-        soon = now + needed_s
-        for heap in self.by_caller.values():
-            if heap and heap[0][4][0].closed:
+    def remove_late(self, now: float, needed_s: float, late: list[Incoming]) -> float:
+        """Move the requests that do not have `needed_s` left to `late`, and forget those of closed connections.
+
+        Returns the earliest deadline of the others.
+        """
+        soon, earliest = now + needed_s, inf
+        for caller, heap in self.by_caller.items():
+            if caller.connection.closed:
                 heap.clear()
-            kept = [
-                entry
-                for entry in heap
-                if entry[2] > soon or not self._takes_late(entry[4], entry[2] - now, needed_s, late)
-            ]
+            kept = [each for each in heap if each.deadline > soon or not self._takes_late(each, now, needed_s, late)]
             if len(kept) < len(heap):
                 heap[:] = kept
                 heapify(heap)
+            earliest = min(earliest, min((each.deadline for each in heap), default=inf))
         if not any(self.by_caller.values()):
             self.by_caller.clear()
             self._turns = Turns()
         self.choose_order(now)
+        return earliest
 
-    def _takes_late(self, incoming: Incoming, left_s: float, needed_s: float, late: list[Incoming]) -> bool:
+    def _takes_late(self, entry: _Entry, now: float, needed_s: float, late: list[Incoming]) -> bool:
         """Add a request to `late` if it has too little time left. Returns whether it did."""
-        if left_s > needed_s:
-            return False
-        # The estimate is cautious. Until an overload is proven, a short timeout gets its chance.
-        if not self.is_ranked and 2000 * left_s > (incoming[1].deadline_ms or 0):
+        left_s = entry.deadline - now
+        if left_s > min(needed_s, entry.needed_max_s):
             return False
         self._refused += left_s > 0  # otherwise this process was paused
-        late.append(incoming)
+        late.append(entry.incoming)
         return True
 
     def choose_order(self, now: float) -> None:
@@ -139,7 +209,4 @@ class WaitingLine:
         if is_ranked != self.is_ranked:
             self.is_ranked = is_ranked
             for heap in self.by_caller.values():
-                heap[:] = sorted(
-                    (self._rank(incoming[1], deadline), arrival, deadline, rows, incoming)
-                    for _, arrival, deadline, rows, incoming in heap
-                )
+                heap[:] = sorted(each._replace(rank=self._rank(each.incoming[1], each.deadline)) for each in heap)

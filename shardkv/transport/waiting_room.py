@@ -19,13 +19,14 @@ from math import inf
 from typing import TYPE_CHECKING
 
 from shardkv.transport.admission import overloaded
-from shardkv.transport.loop import tick_of
+from shardkv.transport.loop import Alarm, tick_of
 from shardkv.transport.stages import Stage
-from shardkv.transport.waiting_line import WaitingLine
+from shardkv.transport.waiting_line import Caller, WaitingLine, caller_of, timeout_of
+from shardkv.wire.frames import Request
 from shardkv.wire.operations import WORKS, Work, work_of
 
 if TYPE_CHECKING:
-    from shardkv.transport.server_connection import Incoming
+    from shardkv.transport.server_connection import Incoming, ServerConnection
 
 TURN_S = 0.05
 """A commit takes dozens of turns, and a heartbeat must be answered within a few."""
@@ -37,14 +38,15 @@ ALLOWANCE_MIN = 32
 """The least one under load, since turns can also be long for other reasons."""
 ALLOWANCE_MAX = 65_536
 CHECK_S = 0.1
-CHECK_MIN_S = 0.01
-CHECKS_PER_TIMEOUT = 5
-"""Interval at which waiting requests are checked for their deadlines. It is shorter if their timeouts are."""
+"""Longest interval at which waiting requests are checked for their deadlines. The shortest is a tenth of it."""
 NEEDED_TURNS = 10
 NEEDED_LATENCIES = 2
-"""A request starts only with time for this many turns and latencies of its stage, and for a few checks."""
-NEEDED_SHARE_MAX = 0.5
-"""Of the usual timeout. Otherwise a very slow server would start nothing, and never learn that it has caught up."""
+"""A request starts only with time for this many turns and latencies of its stage, and for two checks."""
+HURRIED_BELOW_S = 0.75
+PACE_MIN = 1 / 32
+HURRIED_FOR_S = 10.0
+"""For this long after a light caller has sent a shorter timeout, groups are shorter by the same share, and each
+turn is that share of TURN_S."""
 RETRY_AFTER_S = 0.25
 WAIT_STEP_MS = 20
 """Waits are rounded down to this, since a router joins only requests with the same time left."""
@@ -72,7 +74,10 @@ class WaitingRoom:
         """A server with room to spare may start this many rows without `admit`."""
         self._had_room_to_spare = False
         self._is_turn_scheduled = False
-        self._is_check_scheduled = False
+        self._check_alarm = Alarm(self._check)
+        self._pace = 1.0
+        """The share of their usual lengths that turns and groups may have."""
+        self._hurried_at = -inf
         self._refused = refused
         for work in WORKS:
             self.set_stage(work, Stage(work))
@@ -88,6 +93,30 @@ class WaitingRoom:
         """Whether requests wait for CPU time."""
         return self._was_behind
 
+    @property
+    def is_hurried(self) -> bool:
+        """Whether its turns are shorter than usual, for callers with short timeouts."""
+        return self._pace < 1
+
+    def note_short_timeout(self, connection: ServerConnection, request: Request, now: float) -> None:
+        """Report a request with less than HURRIED_BELOW_S. It could not even wait for the end of a usual turn."""
+        pace = max(PACE_MIN, timeout_of(request) / HURRIED_BELOW_S)
+        if 0.8 * self._pace < pace and (pace > 1.25 * self._pace or now < self._hurried_at + 1):
+            return
+        line = None if connection.has_priority else self._by_work.get(work_of(request))
+        # The last step of a heavy caller's long call has little time left too.
+        if line is not None and not line.by_caller.get(caller_of(connection, request)):
+            self._hurried_at = now
+            self._set_pace(min(pace, self._pace))
+
+    def _set_pace(self, pace: float) -> None:
+        for turn_s, allowed in self._allowances.items():
+            self._allowances[turn_s] = max(ALLOWANCE_MIN, allowed * pace / self._pace)
+        self._pace = pace
+        for stage in self._lines:
+            stage.set_pace(pace)
+        self._schedule_turn()
+
     def admit(self, batch: list[Incoming], now: float) -> list[Incoming]:
         """Return the requests that start now, and keep the others."""
         if self._had_room_to_spare:
@@ -101,10 +130,12 @@ class WaitingRoom:
             if line is not None:
                 rows = connection.rows_of(request)
                 if line.by_caller or line.credit <= 0 or line.rows_left <= 0:
-                    self._add(line, incoming, rows)
-                    continue
+                    caller = caller_of(connection, request)
+                    if not line.lets_pass(caller, incoming, rows, now):
+                        self._add(line, caller, incoming, rows)
+                        continue
                 line.rows_left -= rows
-                line.credit -= rows if line.stage.in_rows else 1
+                line.credit -= line.stage.amount_of(rows)
             admitted.append(incoming)
         return admitted
 
@@ -112,9 +143,11 @@ class WaitingRoom:
         """Keep a request that has had no effect, but turns out to need a full stage. The service gets it again."""
         if stage not in self._lines:
             self._lines[stage] = WaitingLine(stage, IDLE_ROWS)
-        self._add(self._lines[stage], incoming, incoming[0].rows_of(incoming[1]))
+            stage.set_pace(self._pace)
+        connection, request, _ = incoming
+        self._add(self._lines[stage], caller_of(connection, request), incoming, connection.rows_of(request))
 
-    def _add(self, line: WaitingLine, incoming: Incoming, rows: int) -> None:
+    def _add(self, line: WaitingLine, caller: Caller, incoming: Incoming, rows: int) -> None:
         connection, request, deadline = incoming
         if not connection.peer_retries:  # it has sent no deadline: that is ours, and counts from the start
             connection.set_deadline(request, None)
@@ -124,7 +157,8 @@ class WaitingRoom:
             line.choose_order(self._loop.time())
             line.stage.on_room = self._schedule_turn
             self._schedule_turn()
-        line.add(incoming, rows, deadline)
+        line.add(caller, incoming, rows, deadline, self._loop.time())
+        self._schedule_check(inf if deadline is None else deadline)
 
     def _schedule_turn(self) -> None:
         if not self._is_turn_scheduled:
@@ -135,10 +169,12 @@ class WaitingRoom:
     def _turn(self) -> None:
         """Start the waiting requests for which there is room."""
         now = self._loop.time()
+        if self._pace < 1 and now > self._hurried_at + HURRIED_FOR_S:
+            self._set_pace(1.0)
         self._renew_allowance(now)
         batch: list[Incoming] = []
         for stage, line in [*self._lines.items()]:
-            line.credit = stage.limit - stage.used()
+            line.renew_credit(now)
             line.rows_left = self._allowances[_turn_s_of(stage)]
             if line.by_caller:
                 self._take(line, now, batch)
@@ -156,9 +192,6 @@ class WaitingRoom:
         self._had_room_to_spare = not is_waiting and all(map(_has_room_to_spare, self._lines.values()))
         if self._had_room_to_spare:
             self.unchecked_rows = IDLE_ROWS // 2
-        if is_waiting and not self._is_check_scheduled:
-            self._is_check_scheduled = True
-            self._schedule_check()
 
     def _renew_allowance(self, now: float) -> None:
         """Raise an allowance that was used up in a short turn, and lower it after a long one."""
@@ -168,14 +201,15 @@ class WaitingRoom:
         for stage, line in self._lines.items():
             turn_s = _turn_s_of(stage)
             least_left[turn_s] = min(least_left[turn_s], line.rows_left)
-        for turn_s, allowed in self._allowances.items():
-            used = allowed - max(0, least_left[turn_s])
+        for usual_s, allowed in self._allowances.items():
+            used = allowed - max(0, least_left[usual_s])
+            turn_s = TURN_S * self._pace if self.is_hurried else usual_s
             fitting = used * 2 * turn_s / (turn_s + elapsed_s)
             rows = fitting if elapsed_s > turn_s else max(allowed, fitting)
-            if turn_s == STAGED_TURN_S and not used:
+            if usual_s == STAGED_TURN_S and not used:
                 # Nothing has started, so the turn was long for another reason. Smaller groups would only cost more.
                 rows = max(rows, min(allowed, IDLE_ROWS))
-            self._allowances[turn_s] = min(max(rows, ALLOWANCE_MIN if is_busy else IDLE_ROWS), ALLOWANCE_MAX)
+            self._allowances[usual_s] = min(max(rows, ALLOWANCE_MIN if is_busy else IDLE_ROWS), ALLOWANCE_MAX)
 
     def _take(self, line: WaitingLine, now: float, batch: list[Incoming]) -> None:
         """Add the next requests of a line to `batch`."""
@@ -185,33 +219,26 @@ class WaitingRoom:
             incoming, rows = found
             batch.append(_as_started(incoming, now))
             line.rows_left -= rows
-            line.credit -= rows if line.stage.in_rows else 1
+            line.credit -= line.stage.amount_of(rows)
         if late:
             self._refuse(line, late)
 
     def _needed_s(self, line: WaitingLine) -> float:
         needed_s = 2 * CHECK_S + NEEDED_TURNS * self._tick.lag_s + NEEDED_LATENCIES * line.stage.latency_s
-        if not line.is_ranked:  # the end of a burst may just fit
-            needed_s /= 2
-        return min(needed_s, NEEDED_SHARE_MAX * line.usual_s)
+        return needed_s if line.is_ranked else needed_s / 2  # the end of a burst may just fit
 
-    def _schedule_check(self) -> None:
-        timeouts_s = [line.usual_s for line in self._lines.values() if line.by_caller and line.usual_s]
-        interval_s = min(timeouts_s, default=inf) / CHECKS_PER_TIMEOUT
-        self._loop.call_later(min(CHECK_S, max(CHECK_MIN_S, interval_s)), self._check)
+    def _schedule_check(self, deadline: float) -> None:
+        now = self._loop.time()
+        self._check_alarm.set(now + min(CHECK_S, max(CHECK_S / 10, (deadline - now) / 2)))
 
     def _check(self) -> None:
         """Refuse the requests that can no longer finish in time."""
         now = self._loop.time()
-        lines = [line for line in self._lines.values() if line.by_caller]
-        for line in lines:
+        for line in [line for line in self._lines.values() if line.by_caller]:
             late: list[Incoming] = []
-            line.remove_late(now, self._needed_s(line), late)
+            self._schedule_check(line.remove_late(now, self._needed_s(line), late))
             if late:
                 self._refuse(line, late)
-        self._is_check_scheduled = bool(lines)
-        if lines:
-            self._schedule_check()
             self._schedule_turn()  # a stage need not report each way in which it gets room
 
     def _refuse(self, line: WaitingLine, late: list[Incoming]) -> None:

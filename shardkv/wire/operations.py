@@ -25,6 +25,8 @@ OWNER = "owner"
 """The right of peers with the cluster's secret or its Unix socket. It cannot be granted."""
 RENEWAL_BYTES_MAX = 64
 """A longer request inside IN_SNAPSHOT is a read, and need not be decoded to see that."""
+SHORT_ROWS = 64
+"""A request for at most this many rows is short."""
 
 Work = Literal["reads", "writes", "commits", "scans"]
 WORKS: tuple[Work, ...] = get_args(Work)
@@ -146,6 +148,19 @@ def work_of(request: Request) -> Work | None:
     if request.op == _IN_SNAPSHOT and _renews_or_closes(request):
         return None  # or an overload would end the snapshots that are in use, and keep the others
     return OPERATIONS.get(request.op, _UNKNOWN).work
+
+
+def is_short(request: Request) -> bool:
+    """Return whether a request is known to need only a few rows. On a busy server, it passes its caller's others."""
+    if not isinstance(request, Call):
+        return len(request.keys) <= SHORT_ROWS
+    if request.op != Op.SCAN:
+        return operation_of(request).work != "scans"
+    payload: Any = request.payload  # a client has not encoded it yet
+    try:
+        return (payload if isinstance(payload, ScanRequest) else ScanRequest.decode(payload)).limit <= SHORT_ROWS
+    except InvalidArgument:
+        return True  # its handler reports that
 
 
 def _renews_or_closes(call: Call) -> bool:

@@ -118,6 +118,9 @@ class Connection:
     def is_open(self, request_id):
         return True
 
+    def is_overdue(self, request_id, now):
+        return False
+
 
 async def run_calls(calls):
     """Start (name, steps, options of `start`) on one connection. Returns the names in the order of the steps."""

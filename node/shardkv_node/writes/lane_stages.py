@@ -1,7 +1,7 @@
 """`LaneStages`: keeps the queue of each lane as short as it commits quickly. Further writes stay in the waiting room.
 
 Side lanes have stages of their own, so that their writes delay no others. Writes that wait for a claim, or for a shard
-that has stalled, belong to no stage.
+that has stalled, belong to no stage. Nor does a commit while it waits for other nodes.
 """
 
 from __future__ import annotations
@@ -21,10 +21,12 @@ from shardkv_node.writes.write_queue import GROUP_BYTES, queued_size
 ROWS_MIN = 2048
 ROWS_MAX = 4 * GROUP_BYTES // ROW_BYTES
 """Bounds of the length of a queue."""
+COMMITS_DIVISOR = 8
+"""The bounds for commits are this much lower, since most of their work lies outside of their group."""
 TURNS_PER_GROUP = 12
 """A replicated group takes up to about this many turns of the event loop, and a lag delays each."""
 TIMED_FROM_S = 0.02
-"""A quicker group is not measured while its queue may have the full length, since that would change nothing."""
+"""A quicker group is not measured while nothing waits and its limit is not reduced. That would change nothing."""
 
 
 class LaneStages:
@@ -35,6 +37,9 @@ class LaneStages:
         self._tick = tick_of(asyncio.get_running_loop())
         new_stage = partial(TimedStage, "writes", ROWS_MIN, ROWS_MAX, in_rows=True)
         self.main = new_stage(lanes.main.queue.rows)
+        self.commits = TimedStage(
+            "commits", ROWS_MIN // COMMITS_DIVISOR, ROWS_MAX // COMMITS_DIVISOR, self.main.used, in_rows=True
+        )
         self._lagging: TimedStage = new_stage(lambda: self._rows_in(self._lagging))
         self._slowed: TimedStage = new_stage(lambda: self._rows_in(self._slowed))
 
@@ -57,11 +62,17 @@ class LaneStages:
 
     def note_finished(self, lane: Lane, items: Sequence[QueuedWrite]) -> None:
         """Measure the group or the wait that a lane has just ended for these writes."""
-        stage = self.main if lane.key is None else self._stage_of(lane)
-        if stage is None or not items:
+        if not items:
             return
+        if lane.key is None:
+            self._measure(self.main, lane, items)
+            self._measure(self.commits, lane, items)
+        elif (stage := self._stage_of(lane)) is not None:
+            self._measure(stage, lane, items)
+
+    def _measure(self, stage: TimedStage, lane: Lane, items: Sequence[QueuedWrite]) -> None:
         seconds = monotonic() - lane.started_at
-        if seconds > TIMED_FROM_S or stage.latency_s > TIMED_FROM_S or stage.limit < ROWS_MAX:
+        if seconds > TIMED_FROM_S or stage.latency_s > TIMED_FROM_S or stage.is_reduced or stage.on_room is not None:
             rows = sum(map(queued_size, items)) // ROW_BYTES
             is_one_frame = len(items) == 1 and not items[0].patience_of_rows
             lost_s = TURNS_PER_GROUP * max(0.0, self._tick.lag_s - USUAL_LAG_S)

@@ -4,6 +4,8 @@ Reading and refusing a request costs a node CPU time too. At five times its capa
 So while a node reports a lasting overload, it gets only a multiple of what it answers. Those are the requests that it
 would start first, by `rank_of`, so the parts of a call stay together. The others get its `refusal` from the client.
 
+Invariant: it ends with the timeout of the last request that the node has refused, so it cannot outlast a burst.
+
 Source: "Client-Side Throttling" in Beyer and others, "Site Reliability Engineering", 2016.
 """
 
@@ -18,8 +20,6 @@ SENT_SHARE_MIN = 0.05
 """Without answers, the client would not learn that it may send more."""
 ANSWER_WEIGHT = 0.15
 """Weight of the newest answer in the average."""
-LASTS_S = 2.0
-"""After the node's last such refusal."""
 
 
 def asks_for_restraint(refusal: Refused) -> bool:
@@ -30,16 +30,16 @@ def asks_for_restraint(refusal: Refused) -> bool:
 class Restraint:
     """Which requests of one kind a node gets, from its first `refusal` on."""
 
-    def __init__(self, refusal: Refused, now: float) -> None:
+    def __init__(self, refusal: Refused) -> None:
         self.refusal = refusal
-        self._refused_at = now
+        self._ends_at = 0.0
         self._answered_share = 1 / SENT_PER_ANSWER
 
     def has_ended(self, now: float) -> bool:
-        return now > self._refused_at + LASTS_S
+        return now > self._ends_at
 
-    def note_refusal(self, now: float) -> None:
-        self._refused_at = now
+    def note_refusal(self, deadline: float) -> None:
+        self._ends_at = max(self._ends_at, deadline)
 
     def note_answer(self, rank: float) -> None:
         # Ranks are spread evenly, so those that are answered have a mean of half their share.

@@ -5,17 +5,23 @@ import pytest
 from shardkv.hybrid_clock import COUNTER_BITS
 from shardkv.transport.admission import Freshness
 from shardkv.transport.stages import QUEUEING_S, Stage, TimedStage
-from shardkv.transport.waiting_line import RANK_MS, WaitingLine, rank_of
+from shardkv.transport.waiting_line import PASSING_SHORT_MAX, RANK_MS, WaitingLine, caller_of, rank_of
 from shardkv.wire.frames import Read
 
 
 class Connection:
     closed = False
 
+    def __init__(self):
+        self.answered = set()
 
-def add(line, connection, number, *, sent_s=0.0, timeout_s=5.0):
-    read = Read(number, round(sent_s * 1000) << COUNTER_BITS, 0, round(timeout_s * 1000), [b"k"])
-    line.add((connection, read, sent_s + timeout_s), 10, sent_s + timeout_s)
+    def is_open(self, request_id):
+        return request_id not in self.answered
+
+
+def add(line, connection, number, *, sent_s=0.0, timeout_s=5.0, keys=1):
+    read = Read(number, round(sent_s * 1000) << COUNTER_BITS, 0, round(timeout_s * 1000), [b"k"] * keys)
+    line.add(caller_of(connection, read), (connection, read, sent_s + timeout_s), 10, sent_s + timeout_s, sent_s)
     return read
 
 
@@ -40,6 +46,37 @@ def test_a_light_caller_passes_a_heavy_one_whose_requests_keep_their_order(line)
     assert drain(line) == ([0, 99, *range(1, 50)], [])
 
 
+def test_a_short_request_takes_turns_with_the_long_ones_of_its_own_client(line):
+    connection = Connection()
+    for number in range(5):
+        add(line, connection, number, keys=1000)
+    add(line, connection, 99)
+    assert drain(line) == ([0, 99, 1, 2, 3, 4], [])
+
+
+def test_a_short_timeout_is_not_refused_for_the_time_that_others_need(line):
+    line.is_ranked = True
+    add(line, Connection(), 1, timeout_s=30)
+    add(line, Connection(), 2, timeout_s=0.05)
+    assert drain(line, now=0.02, needed_s=5) == ([1, 2], [])
+
+
+def test_a_few_small_requests_of_a_light_caller_pass_a_full_stage():
+    line, light, heavy = WaitingLine(Stage("reads", 1, lambda: 1), 0), Connection(), Connection()
+
+    def passes(connection, number, rows=10):
+        read = Read(number, 0, 0, 50, [b"k"])
+        return line.lets_pass(caller_of(connection, read), (connection, read, 0.05), rows, 0.0)
+
+    add(line, heavy, 1)
+    assert not passes(heavy, 2) and not passes(light, 1, rows=1000)
+    assert all(passes(light, number) for number in range(PASSING_SHORT_MAX)) and not passes(light, 98)
+    light.answered.add(0)
+    assert passes(light, 99)
+    line.renew_credit(0.0)
+    assert line.credit == 1, "they do not count against those that wait"
+
+
 def test_only_what_can_finish_is_started(line):
     connection, closed = Connection(), Connection()
     add(line, connection, 1, sent_s=0)  # past its deadline
@@ -48,7 +85,7 @@ def test_only_what_can_finish_is_started(line):
     add(line, connection, 4, sent_s=6, timeout_s=0.1)  # has never had more time
     add(line, closed, 5, sent_s=6)
     closed.closed = True
-    assert drain(line, now=6, needed_s=0.5) == ([3, 4], [1, 2])
+    assert drain(line, now=6, needed_s=0.5) == ([4, 3], [1, 2])
 
 
 @pytest.mark.parametrize(("now", "is_ranked"), [(4.9, True), (5.1, False)])
@@ -74,6 +111,15 @@ def settled_limit(seconds_for, slack_s=0.0):
 
 def test_a_stage_takes_what_it_finishes_quickly():
     assert settled_limit(lambda amount: amount / 1000) == pytest.approx(1000 * QUEUEING_S, rel=0.1)
+
+
+def test_a_stage_takes_less_while_a_caller_is_in_a_hurry():
+    stage = TimedStage("writes", 1, 10_000, int)
+    stage.set_pace(0.1)
+    assert stage.limit == 1000
+    for _ in range(50):
+        stage.note_finished(stage.limit + 1, stage.limit / 1000, 0)
+    assert stage.limit == pytest.approx(100 * QUEUEING_S, rel=0.1)
 
 
 def test_a_slow_disk_is_no_load_but_a_lagging_loop_is():
