@@ -131,7 +131,7 @@ class AsyncRunner:
             raise_failure(calls)
         except ReadOnly as error:
             if error.detail.get("role") != "frozen":
-                self._transport.look_for_successor()
+                self._transport.look_for_successor(error.detail)
             raise
 
     async def _pages(self, plan: ScanPlan, timeout: float | None) -> AsyncGenerator[Page, None]:

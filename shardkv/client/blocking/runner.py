@@ -123,7 +123,7 @@ class BlockingRunner:
             raise_failure(calls)
         except ReadOnly as error:
             if error.detail.get("role") != "frozen":
-                self._transport.look_for_successor()
+                self._transport.look_for_successor(error.detail)
             raise
 
     def _pages(self, plan: ScanPlan, timeout: float | None) -> Iterator[Page]:

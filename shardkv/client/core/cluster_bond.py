@@ -6,7 +6,8 @@
     its addresses                  if all addresses answer as that one cluster
 
 A client also accepts the standby that has taken the place of its cluster, and then never the earlier one, unless that
-takes over again (Y10 of shardkv/standby/STANDBY.md). Commands and `Admin` do so only for their first connection.
+takes over again (Y10 of shardkv/standby/STANDBY.md). Commands and `Admin` do so only for their first connection. A
+client without an id that has met only a standby accepts the source that this has named when it refused a write.
 
 Only the client compares, so this works with the servers of every release.
 
@@ -18,9 +19,9 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from math import inf
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from shardkv.backoff import backoff_s
 from shardkv.errors import ClusterMismatch, RouterUnavailable, UnavailableError
@@ -57,6 +58,9 @@ class ClusterBond:
         """When it last continued in one, on the monotonic clock."""
         self._lineage: Lineage | None = None
         """That of its cluster. None: it has not connected yet."""
+        self._has_met_writable = False
+        self._source: str | None = None
+        """The source of its standby, from a refusal until the next connection. After that, it may be outdated."""
         self._search_at = -inf
         self._searches = 0
 
@@ -76,6 +80,8 @@ class ClusterBond:
         if not is_serving and is_first_answer and len(answers) > 1:  # it is accepted in the next round
             raise UnavailableError(f"{where} is read-only or a rehearsal, so the other addresses come first.")
         if self._is_own(found, lineage) or self._is_successor(lineage):
+            return
+        if is_serving and self._source is not None and self._source in (found, *lineage.ancestors):
             return
         if found is None:
             raise UnavailableError(f"{where} does not know its cluster yet.")
@@ -112,12 +118,17 @@ class ClusterBond:
         is_later = lineage.term > (self._lineage or UNRELATED).term
         return may_move and is_later and lineage.is_writable and self.cluster_id in lineage.ancestors
 
-    def look_for_successor(self) -> None:
-        """After ReadOnly, give up the connections, so that the next call tries all addresses. Not too often."""
+    def look_for_successor(self, refusal: Mapping[str, Any]) -> None:
+        """Give up the connections, so that the next call tries all addresses. Not too often.
+
+        `refusal`: the `detail` of a ReadOnly.
+        """
         now = time.monotonic()
         if self.cluster_id is not None and not self.keeps_site and now >= self._search_at:
             self._search_at = now + backoff_s(self._searches, initial_s=SEARCH_PAUSE_MIN_S, max_s=SEARCH_PAUSE_MAX_S)
             self._searches += 1
+            if refusal.get("role") == "standby" and not (self.stays or self._has_met_writable):
+                self._source = refusal.get("cluster_id")
             self.left.add(self.cluster_id)
 
     def check_repeats(self, requests: Iterable[object], started: float) -> None:
@@ -138,6 +149,7 @@ class ClusterBond:
         if before == found:
             if self._lineage is None or lineage.term >= self._lineage.term:
                 self._lineage = lineage
+            self._note_entered(lineage)
             self.left.discard(found)
             return
         self.check(address, hello, answers)  # another connection may have decided during the login
@@ -145,8 +157,13 @@ class ClusterBond:
         if self._lineage is not None and before in lineage.ancestors:
             self.moved_at = time.monotonic()
         self._lineage = lineage
+        self._note_entered(lineage)
         self._searches = 0
         self.cluster_id = found
         self.left.add(before)
         self.left.discard(found)
         log.warning("cluster_changed address=%s before=%s now=%s", format_address(*address), before, found)
+
+    def _note_entered(self, lineage: Lineage) -> None:
+        self._has_met_writable |= lineage.is_writable
+        self._source = None
