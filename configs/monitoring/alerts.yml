@@ -229,6 +229,36 @@ groups:
           summary: "The standby lacks the changes of the last {{ $value | humanizeDuration }}."
           description: "Check that `standby run` runs here, and `backup follow` at its source, and read their logs."
 
+      - alert: ShardkvStandbyAgeUnknown
+        expr: min by (job) (shardkv_standby_lag_unknown) == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The standby cannot tell how old its data is."
+          description: "Check that `standby run` runs here, and `backup follow` at its source, and check the clocks."
+
+      - alert: ShardkvStandbyExpiredEarly
+        expr: max by (job) (shardkv_standby_expired_early) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "The clock of the standby was ahead, so it lacks keys that its source still has."
+          description: "See `shardkv cluster status`."
+
+      - alert: ShardkvTwoWritableSites
+        expr: max by (job) (shardkv_other_writable_sites) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "Another site takes writes too, and nothing merges them."
+          description: "Run `shardkv standby stop-writes` on one of them. See `shardkv cluster status`."
+
+      - alert: ShardkvSourceNotTold
+        expr: max by (job) (shardkv_untold_sources) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "This cluster was promoted, but its source may still take writes."
+          description: "Repeat `shardkv standby promote` once the location works. See `shardkv cluster status`."
+
       - alert: ShardkvStandbyNotReady
         expr: max by (job) (shardkv_role{role=~"standby|rehearsal"}) unless on (job) shardkv_standby_lag_seconds
         for: 1h
@@ -243,7 +273,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The cluster is {{ $labels.role }}, and refuses all writes."
-          description: "Its standby was promoted, or a switch was interrupted. See `shardkv cluster status`."
+          description: "Its standby was promoted, an operator has stopped it, or a switch was interrupted. See `shardkv cluster status`."
 
       - alert: ShardkvCertificateExpiring
         expr: min by (job, process) (shardkv_certificate_expiry_timestamp_seconds) - time() < 30 * 86400

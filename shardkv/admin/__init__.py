@@ -33,7 +33,7 @@ from shardkv.control.status.repairs import Repair
 from shardkv.control.status.status import Compaction, Job, Keyspace, Node, Process, Settings, Shard, SiteStatus, Status
 from shardkv.control.status.zone_status import Zone, ZoneSurvival
 from shardkv.metrics import Latency, Pressure, SlowRequest, SlowRequests
-from shardkv.standby.results import Promotion
+from shardkv.standby.results import Promotion, SiteChange, StandbyCheck, StandbyProblem
 from shardkv.topology.documents import PlannedMove
 from shardkv.topology.remedies import Advice, Step, advice_of
 from shardkv.topology.users import Grant
@@ -69,10 +69,13 @@ __all__ = [
     "ReplicaStatus",
     "Settings",
     "Shard",
+    "SiteChange",
     "SiteStatus",
     "SlowRequest",
     "SlowRequests",
     "SnapshotStatus",
+    "StandbyCheck",
+    "StandbyProblem",
     "Status",
     "Step",
     "User",

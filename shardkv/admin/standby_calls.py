@@ -16,8 +16,8 @@ if TYPE_CHECKING:
     from shardkv.backup.location.key_file import KeyFile
     from shardkv.backup.location.repository import Location
     from shardkv.backup.results import OnProgress
-    from shardkv.control.status.status import Job
-    from shardkv.standby.results import Promotion
+    from shardkv.control.status.status import Job, Status
+    from shardkv.standby.results import Promotion, SiteChange, StandbyCheck
     from shardkv.standby.writer import SiteAccess
     from shardkv.topology.role import RoleDocument
 
@@ -26,16 +26,36 @@ class StandbyCalls(BackupCalls):
     """A part of `Admin`. A `location` is one into which another cluster, the source, runs `follow_backup`."""
 
     job: Callable[..., Job]
+    status: Callable[..., Status]
 
-    def create_standby(self, location: Location, *, replace: bool = False, key_file: KeyFile | None = None) -> str:
+    def create_standby(
+        self,
+        location: Location,
+        *,
+        replace: bool = False,
+        key_file: KeyFile | None = None,
+        source_id: str | None = None,
+        accept_no_writable_site: bool = False,
+        on_progress: OnProgress | None = None,
+    ) -> str:
         """Make this cluster a read-only standby, and return the id of its source. `run_standby` then fills it.
 
-        The cluster must have no keys. `replace`: delete all its data instead.
+        The cluster must have no keys. `replace`: delete all its data instead. If it has taken over from another site,
+        that first waits until new moments show a writable source, unless `accept_no_writable_site` is true.
+        `source_id`: the source, if the location has several clusters of which none has replaced the others.
         """
         from shardkv.backup.location.key_file import with_key
-        from shardkv.standby.running import create
+        from shardkv.standby.creating import create
 
-        return create(self._site(None), with_key(location, key_file), replaces=replace)
+        if accept_no_writable_site and not replace:
+            raise InvalidArgument("--accept-no-writable-site is only for --replace.")
+        return create(
+            self._site(on_progress),
+            with_key(location, key_file),
+            replaces=replace,
+            source_id=source_id or "",
+            accepts_no_writable=accept_no_writable_site,
+        )
 
     def run_standby(
         self,
@@ -48,8 +68,9 @@ class StandbyCalls(BackupCalls):
     ) -> None:
         """Copy the keyspaces of the source, and keep applying its changes until `stop`, a `threading.Event`, is set.
 
-        It waits while the cluster is no standby, or another call applies the changes. It reports failures to
-        `on_progress`, and retries. `rate_bytes_s`: for each copy of whole keyspaces.
+        It waits while another call applies the changes. While the cluster is no standby, it watches the other site,
+        and makes this one read-only if that was promoted in its place. It reports failures to `on_progress`, and
+        retries. `rate_bytes_s`: for each copy of whole keyspaces.
         """
         from shardkv.backup.location.key_file import with_key
         from shardkv.standby.running import StandbyRun
@@ -65,28 +86,41 @@ class StandbyCalls(BackupCalls):
         accept_two_writable_sites: bool = False,
         on_progress: OnProgress | None = None,
         key_file: KeyFile | None = None,
+        accept_rehearsal_writes: bool = False,
     ) -> Promotion:
         """Apply the last stored moment, tell the source to become read-only, and take writes.
 
         `location`: by default the one that the standby has read last. `rehearsal`: leave the source alone, and take
         none of its clients. `without_location`: use only the data that the standby has, and do not tell the source.
         `accept_two_writable_sites`: instead make a source writable again, although its standby was promoted.
+        `accept_rehearsal_writes`: make a rehearsal a real promotion, with the source's later changes on top.
+
+        On a promoted cluster that has not told its source, it tells that now.
 
         Raises InvalidArgument if the standby lacks its first copy, or would have half a moment.
         """
         from shardkv.backup.location.key_file import with_key
-        from shardkv.standby.promotion import promote, promote_as_it_is, reopen, standby_role
+        from shardkv.standby.promotion import promote, promote_again, promote_as_it_is, standby_role
+        from shardkv.standby.stopping import reopen
 
         site = self._site(on_progress)
         if accept_two_writable_sites:
-            if rehearsal or without_location or location is not None or key_file is not None:
+            if rehearsal or without_location or accept_rehearsal_writes or location is not None or key_file is not None:
                 raise InvalidArgument("--accept-two-writable-sites takes no location, key or other kind of promotion.")
             return reopen(site)
+        topology = site.cluster.topology()
+        claim = topology.role.promotion
+        if claim is not None and claim.untold and topology.role.is_writable and not (rehearsal or without_location):
+            return promote_again(site, claim, with_key(location or claim.origins[0].location, key_file))
+        if accept_rehearsal_writes and rehearsal:
+            raise InvalidArgument("--accept-rehearsal-writes makes a real promotion, so it takes no --rehearsal.")
+        role = standby_role(topology, accepts_rehearsal=accept_rehearsal_writes)
         if without_location:
-            return promote_as_it_is(site, is_rehearsal=rehearsal)
-        if location is None:
-            location = standby_role(site.cluster.topology()).location
-        return promote(site, with_key(location, key_file), is_rehearsal=rehearsal)
+            return promote_as_it_is(site, role, is_rehearsal=rehearsal)
+        if location is None and not role.location:
+            raise InvalidArgument("This rehearsal has no record of its source.", hint="Pass the location of that.")
+        location = with_key(role.location if location is None else location, key_file)
+        return promote(site, role, location, is_rehearsal=rehearsal)
 
     def switch_standby(
         self,
@@ -105,21 +139,84 @@ class StandbyCalls(BackupCalls):
 
         After an error, the same call continues the switch.
         """
-        from shardkv.backup.location.key_file import KeyedLocation, with_key
-        from shardkv.standby.switching import switch, way_back_of
-
-        def locate(role: RoleDocument) -> tuple[Location, Location]:
-            forward = with_key(role.location if location is None else location, key_file)
-            way_back = way_back_of(role) if back is None else back
-            if isinstance(forward, KeyedLocation) and back_key_file is None:  # the file may be a pipe
-                return forward, KeyedLocation(os.fspath(way_back), forward.key, forward.key_file)
-            return forward, with_key(way_back, back_key_file)
+        from shardkv.standby.switching import switch
 
         if not isinstance(source, StandbyCalls):
             raise InvalidArgument(f"source must be an Admin, got {type(source).__name__}.")
-        return switch(self._site(on_progress), source._site(on_progress), locate)
+        both = _BothLocations(location, back, key_file, back_key_file)
+        return switch(
+            self._site(on_progress), source._site(on_progress), lambda role: (both.forward(role), both.back(role))
+        )
+
+    def check_standby(
+        self,
+        source: Admin | None = None,
+        location: Location | None = None,
+        *,
+        back: Location | None = None,
+        on_progress: OnProgress | None = None,
+        key_file: KeyFile | None = None,
+        back_key_file: KeyFile | None = None,
+    ) -> StandbyCheck:
+        """Try what a promotion and a switch need, and return the problems. It changes nothing.
+
+        The arguments are those of `switch_standby`. Without `source`, it does not try the access to that.
+        """
+        from shardkv.standby.checking import check
+
+        if source is not None and not isinstance(source, StandbyCalls):
+            raise InvalidArgument(f"source must be an Admin, got {type(source).__name__}.")
+        both = _BothLocations(location, back, key_file, back_key_file)
+        return check(self._site(on_progress), None if source is None else source._site(None), both.forward, both.back)
+
+    def stop_writes(self) -> SiteChange:
+        """Make this cluster read-only, and wait until all nodes refuse writes. It deletes nothing."""
+        from shardkv.standby.stopping import stop_writes
+
+        return stop_writes(self._site(None))
+
+    def resume_writes(self) -> SiteChange:
+        """Undo `stop_writes`. Raises InvalidArgument if the cluster is read-only for another reason."""
+        from shardkv.standby.stopping import resume_writes
+
+        return resume_writes(self._site(None))
+
+    def dismiss_site_warnings(self) -> SiteChange:
+        """End the current warnings about other writable sites, and about sources that were not told to stop.
+
+        On a standby, the promotions that it knows of then no longer stop it once it takes writes.
+        """
+        from shardkv.standby.stopping import dismiss
+
+        return dismiss(self._site(None))
 
     def _site(self, on_progress: OnProgress | None, rate_bytes_s: int = 0) -> SiteAccess:
         from shardkv.standby.writer import SiteAccess
 
-        return SiteAccess(self._for_backup(rate_bytes_s, on_progress), self._backup_client, self.job)
+        return SiteAccess(self._for_backup(rate_bytes_s, on_progress), self._backup_client, self.job, self.status)
+
+
+class _BothLocations:
+    """The locations of the source's changes and of the standby's, with their keys. Each key file is read once."""
+
+    def __init__(
+        self, forward: Location | None, back: Location | None, key_file: KeyFile | None, back_key_file: KeyFile | None
+    ) -> None:
+        self._forward, self._back = forward, back
+        self._key_file, self._back_key_file = key_file, back_key_file
+
+    def forward(self, role: RoleDocument) -> Location:
+        from shardkv.backup.location.key_file import with_key
+
+        self._forward = with_key(role.location if self._forward is None else self._forward, self._key_file)
+        return self._forward
+
+    def back(self, role: RoleDocument) -> Location:
+        """Requires: `forward` was called."""
+        from shardkv.backup.location.key_file import KeyedLocation, with_key
+        from shardkv.standby.switching import way_back_of
+
+        back = way_back_of(role) if self._back is None else self._back
+        if isinstance(self._forward, KeyedLocation) and self._back_key_file is None:  # the file may be a pipe
+            return KeyedLocation(os.fspath(back), self._forward.key, self._forward.key_file)
+        return with_key(back, self._back_key_file)

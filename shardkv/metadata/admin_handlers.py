@@ -34,7 +34,7 @@ from shardkv.control.commands.roles import DATA_COMMANDS, check_writer
 from shardkv.control.commands.users import describe_users
 from shardkv.control.recovery.recovery import plan_recovery
 from shardkv.control.state.cluster_state import ClusterState
-from shardkv.control.state.standby import summary_in, summary_request
+from shardkv.control.state.standby import aged_summary_in, summary_request
 from shardkv.control.status.certificate_expiry import expiry_warnings, reload_warnings, renewal_of
 from shardkv.control.status.comparison import Compare, Comparison
 from shardkv.control.status.describe import (
@@ -148,6 +148,7 @@ class AdminHandlers:
 
     def close(self) -> None:
         self._reports.stop()
+        self._access.close()
 
     async def _cluster_state(self, *, reports: bool = True, fresh: bool = False) -> ClusterState:
         await self._service.catch_up()
@@ -280,7 +281,7 @@ class AdminHandlers:
             with suppress(ShardKVError):
                 shard, request = summary_request(topology)
                 node, address = Identity("node", shard.node), topology.nodes[shard.node].address
-                return summary_in(topology, await _call(node, address, Op.SCAN, request, self._me))
+                return aged_summary_in(topology, await _call(node, address, Op.SCAN, request, self._me), wall_ms())
         return None
 
     async def _jobs(self, arguments: dict[str, Any]) -> dict[str, Any]:

@@ -5,13 +5,16 @@ A new field needs a default. tests/shardkv/standby/test_formats.py has a golden 
 
 from __future__ import annotations
 
+from itertools import takewhile
+
 import msgspec
 
 from shardkv.backup.cut import saved_keyspaces
 from shardkv.backup.following.series_writer import cluster_id_of, identity_of
 from shardkv.backup.location.changes_format import Identity, MarkedRole
 from shardkv.errors import StorageError, UnsupportedFormat
-from shardkv.topology.role import SUMMARY_ROW, StandbySummary
+from shardkv.topology.role import SUMMARY_ROW, EarlyExpiry, RoleDocument, StandbySummary
+from shardkv.topology.succession import Origin, Upstream
 from shardkv.topology.view import Topology
 
 FORMAT = 1
@@ -31,6 +34,26 @@ class KeyspacePosition(msgspec.Struct, omit_defaults=True):
     """It may have some of the changes up to this mark."""
     copy: str = ""
     """A restore of this mark may replace it."""
+    revision: int = 0
+    """As in that mark."""
+    expiries: tuple[int, int] | None = None
+    """The first and the last expiry that its keys may have. (0, 0): they have none. None: unknown."""
+    early_ms: int = 0
+    """By how much a clock has expired its keys too early (Y13)."""
+    replicas: int = 0
+    """The number that it should have, if it was copied with fewer since nodes were down."""
+
+    def may_expire_after(self, start_ms: int) -> bool:
+        return self.expiries is None or self.expiries[1] > start_ms
+
+    def may_expire_between(self, start_ms: int, end_ms: int) -> bool:
+        return self.may_expire_after(start_ms) and (self.expiries is None or self.expiries[0] <= end_ms)
+
+    def note_expiries(self, first_ms: int, last_ms: int) -> None:
+        """Widen `expiries`. Those that had passed at the time of its data no longer count."""
+        if self.expiries is not None and last_ms:
+            first, last = self.expiries if self.may_expire_after(self.taken_ms) else (first_ms, last_ms)
+            self.expiries = min(first, first_ms), max(last, last_ms)
 
 
 class Positions(msgspec.Struct, omit_defaults=True):
@@ -49,6 +72,9 @@ class Positions(msgspec.Struct, omit_defaults=True):
     """Those that came from the source."""
     dropped: dict[str, int] = {}
     """The series of deleted keyspaces, with their last times. They do not count for a new keyspace of that name."""
+    revision: int = 0
+    """As in the newest mark."""
+    early: EarlyExpiry | None = None
 
     @classmethod
     def decode(cls, row: bytes | None) -> Positions:
@@ -66,8 +92,34 @@ class Positions(msgspec.Struct, omit_defaults=True):
     def taken_ms(self) -> int:
         return min((each.taken_ms for each in self.keyspaces.values() if each.taken_ms), default=self.source_ms)
 
+    @property
+    def followed(self) -> list[str]:
+        """The keyspaces of the source whose changes its `follow` stores."""
+        chosen = self.source_role.chosen
+        return [name for name in self.existing if chosen is None or name in chosen]
+
+    def upstream(self, own_id: str, role: RoleDocument) -> Upstream:
+        """Return what the standby with this id and role would take over."""
+        source = self.source_role
+        further = source.upstream or Upstream([Origin(source.follows)] if source.follows else [])
+        origins = {role.peer: Origin(role.peer, role.location, source.changes, source.tag)}
+        for origin in takewhile(lambda each: each.cluster_id != own_id, further.origins):  # a switch makes a circle
+            origins.setdefault(origin.cluster_id, origin)
+        term = max(self.term, further.term)
+        ancestors = sorted({*origins, *source.ancestors, *further.ancestors})
+        known = [source.taken_over, further.taken_over, {role.peer: source.term_min} if source.state else {}]
+        # 0.8.0 keeps no terms of ancestors. But theirs were no higher than those of the data that came from them.
+        taken_over = {name: max((each[name] for each in known if name in each), default=term) for name in ancestors}
+        state = "rehearsal" if source.is_rehearsal else source.state
+        settled = [*dict.fromkeys([*further.settled, *source.settled])]
+        return Upstream(
+            [*origins.values()], further.state if len(origins) > 1 else state, term, ancestors, taken_over, settled
+        )
+
     def between(self, topology: Topology) -> list[str]:
         """Return the keyspaces that are not known to be at a whole moment."""
+        if topology.role.is_rehearsal:  # the operator has accepted whatever the test has done to them
+            return [name for name in saved_keyspaces(topology) if name in self.keyspaces and self.keyspaces[name].goal]
         settled = {
             name
             for name, each in self.keyspaces.items()
@@ -83,6 +135,9 @@ class Positions(msgspec.Struct, omit_defaults=True):
             copying,
             self.taken_ms if self.is_complete else 0,
             has_source_yielded=self.source_role.follows == cluster_id_of(topology),
+            upstream=self.upstream(cluster_id_of(topology), topology.role),
+            unfollowed=sorted({*self.existing} - {*self.followed}),
+            early=self.early,
         )
         return {POSITIONS_ROW: msgspec.msgpack.encode(self), SUMMARY_ROW: msgspec.msgpack.encode(summary)}
 

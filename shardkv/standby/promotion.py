@@ -1,7 +1,9 @@
-"""`standby promote`: lets programs write to a standby, or again to a source that it has replaced (Y5 to Y7)."""
+"""`standby promote`: lets programs write to a standby, and tells its source to stop (Y5 to Y7)."""
 
 from __future__ import annotations
 
+import dataclasses
+import os
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -10,34 +12,55 @@ from msgspec.structs import replace
 
 from shardkv.backup.cluster import RETRIED
 from shardkv.backup.following.series_writer import cluster_id_of
-from shardkv.backup.location.promotions import PromotionRecord, write_promotion
+from shardkv.backup.location.objects import Outage
 from shardkv.backup.location.repository import Location
 from shardkv.backup.restoring.states import FOREIGN_TERM_GAP
+from shardkv.backup.results import Progress
 from shardkv.backup.times import format_time
 from shardkv.control.recovery.terms import TERM_GAP, skip_terms
-from shardkv.errors import InvalidArgument, StorageError
-from shardkv.standby.applier import Applier, taking_over
+from shardkv.control.status.role_status import BEHIND_AFTER_S, early_expiry_finding
+from shardkv.errors import DiskFull, InvalidArgument, StorageError
+from shardkv.standby.applier import advising_on_room, taking_over
+from shardkv.standby.expiry import note_early_expiry, read_clocks
 from shardkv.standby.positions import POSITIONS_ROW, Positions
 from shardkv.standby.results import Promotion
-from shardkv.standby.source import StandbySource
-from shardkv.standby.writer import POLL_S, SiteAccess, SoleWriter, displacing
-from shardkv.topology.role import RoleDocument
+from shardkv.standby.source import LastMarks, StandbySource
+from shardkv.standby.telling import TellingResult, note_siblings, tell, tell_untold
+from shardkv.standby.writer import POLL_S, SiteAccess, SoleWriter, displacing, new_keyspace_name
+from shardkv.topology.role import SETTLED_KEPT, RoleDocument
+from shardkv.topology.succession import SUCCESSOR, PromotionClaim, Rival, Upstream, is_taken_over
 from shardkv.topology.view import Topology
+from shardkv.units import time_text
 
 STEP_WAIT_S = 5.0
 """How long a promotion without the location lets a running applier finish its step."""
+GAP_WAIT_S = 5.0
+"""How long a promotion waits for an object that is missing between others."""
+ID_BYTES = 8
 UNTOLD = "The source may still take writes: stop it, or keep all programs away from it."
+_OTHER_WAY = (
+    "To promote the standby with only the data that it has, and without telling the source, pass --without-location."
+)
 
 
-def standby_role(topology: Topology) -> RoleDocument:
-    """Raises InvalidArgument unless the cluster is a standby."""
+def standby_role(topology: Topology, *, accepts_rehearsal: bool = False) -> RoleDocument:
+    """Raises InvalidArgument unless the cluster is a standby, or a rehearsal that is accepted."""
     role = topology.role
+    if role.is_rehearsal and role.state in ("writable", "standby"):
+        if accepts_rehearsal:
+            return role
+        raise InvalidArgument(
+            "This cluster is no standby: it was promoted as a rehearsal.",
+            hint="To take over with the writes of the test, run `shardkv standby promote --accept-rehearsal-writes`. "
+            "To delete them, run `shardkv standby create LOCATION --replace`.",
+        )
     if role.is_writable:
-        what = "was promoted as a rehearsal" if role.is_rehearsal else "already takes writes"
-        raise InvalidArgument(f"This cluster is no standby: it {what}.", hint="See `shardkv cluster status`.")
+        raise InvalidArgument(
+            "This cluster is no standby: it already takes writes.", hint="See `shardkv cluster status`."
+        )
     if not role.is_standby:
         hint = "To take writes here too, run `shardkv standby promote --accept-two-writable-sites`."
-        raise InvalidArgument(role.refusal().message, hint=hint)
+        raise InvalidArgument(role.refusal().message, hint=role.refusal().hint if role.is_stopped_by_hand else hint)
     return role
 
 
@@ -52,67 +75,143 @@ def complete_positions(site: SiteAccess, role: RoleDocument) -> Positions:
     return positions
 
 
-def promote(site: SiteAccess, location: Location, *, is_rehearsal: bool) -> Promotion:
-    topology = site.cluster.topology()
-    role = standby_role(topology)
-    complete_positions(site, role)
+def promote(site: SiteAccess, role: RoleDocument, location: Location, *, is_rehearsal: bool) -> Promotion:
+    """`role`: from `standby_role`."""
+    own_id = cluster_id_of(site.cluster.topology())
+    has_positions = bool(role.keyspace)  # a rehearsal of 0.8.0 has dropped them, so it copies all data again
+    if has_positions:
+        complete_positions(site, role)
+    source = _open_source(site, location, role.peer)
     with _naming_the_other_way():
-        source = StandbySource(site.cluster, location, role.peer)
-        source.last_marks()
-    with taking_over(site, role, source) as applier:
-        with _naming_the_other_way():
-            marks = applier.catch_up()  # first, so that a standby that cannot take over does not stop its source
-        _check_whole(applier.positions, site.cluster.topology())
-        problem = ""
+        first_marks = source.last_marks()
+    role = replace(role, state="standby", peer=source.cluster_id, keyspace=role.keyspace or new_keyspace_name())
+    with advising_on_room(site), taking_over(site, role, source, gap_s=GAP_WAIT_S) as applier:
+        with _naming_the_other_way():  # first, so that a standby that cannot take over does not stop its source
+            marks = applier.catch_up(accepts_gaps=True)
+        positions = applier.positions
+        if not positions.is_complete:
+            raise InvalidArgument(f"{source.where} has no complete copy of the source.", hint="Repeat this later.")
+        _check_whole(positions, site.cluster.topology())
+        claim, telling = None, TellingResult()
         if not is_rehearsal:
-            problem = _tell_source(applier, cluster_id_of(topology))
+            upstream = positions.upstream(own_id, applier.writer.role)
+            claim = _new_claim(applier.writer.role, upstream)
+            telling = tell(own_id, claim, location, upstream)
+            claim = replace(claim, untold=telling.untold)
+            note_siblings(site, telling.siblings)
             with _naming_the_other_way():
-                marks = applier.catch_up()
-        warnings = [f"{problem} {UNTOLD}"] if problem else []
-        warnings += [
-            f"The source was dropping a range of keyspace {name!r}. Drop it again."
-            for name, end in marks.ends.items()
-            if name in applier.positions.keyspaces and source.mark(end.name).dropping
+                marks = applier.catch_up(accepts_gaps=True)
+        warnings = [
+            *_telling_warnings(telling),
+            *_source_warnings(source, first_marks, marks, is_rehearsal=is_rehearsal),
+            *applier.shortfalls(marks),
         ]
-        result = open_standby(applier.writer, applier.positions, is_rehearsal=is_rehearsal)
-    return replace(result, source_is_told=not (is_rehearsal or problem), warnings=[*warnings, *result.warnings])
+        result = open_standby(applier.writer, positions, claim, is_rehearsal=is_rehearsal, age_s=applier.age_s())
+    is_told = not (is_rehearsal or telling.problems)
+    return replace(result, source_is_told=is_told, warnings=[*warnings, *result.warnings])
+
+
+def _open_source(site: SiteAccess, location: Location, cluster_id: str) -> StandbySource:
+    """A wrong or missing key is no reason to do without the location, so that error names no other way."""
+    has_advised = False
+
+    def advise(progress: Progress) -> None:
+        nonlocal has_advised
+        if progress.problem and not has_advised:
+            has_advised = True
+            site.report(
+                warning=f"{progress.problem} Waiting for the location. If it is lost, press Ctrl-C. {_OTHER_WAY}"
+            )
+        site.cluster.on_progress(progress)
+
+    with _naming_the_other_way(Outage):
+        return StandbySource(dataclasses.replace(site.cluster, on_progress=advise), location, cluster_id)
 
 
 @contextmanager
-def _naming_the_other_way() -> Iterator[None]:
+def _naming_the_other_way(kind: type[StorageError] | None = None) -> Iterator[None]:
     try:
         yield
+    except DiskFull:
+        raise
     except (StorageError, InvalidArgument) as error:
-        error.hint = (
-            f"{error.hint} To promote the standby with only the data that it has, pass --without-location.".strip()
-        )
+        if kind is None or isinstance(error, kind):
+            error.hint = f"{error.hint} {_OTHER_WAY}".strip()
         raise
 
 
-def _tell_source(applier: Applier, own_id: str) -> str:
-    """Write the record of Y7. Return why that is not possible, if so."""
-    source, role = applier.source, applier.positions.source_role
-    if not role.tag:
-        return "The source, or its `backup follow`, runs a version without standbys."
-    if role.follows not in ("", own_id):
-        return f"Cluster {source.cluster_id} is only a standby itself. The source of both is cluster {role.follows}."
-    try:
-        write_promotion(source.objects, PromotionRecord(source.cluster_id, own_id, role.changes, role.tag))
-    except StorageError as error:
-        return error.message
-    return ""
+def _new_claim(role: RoleDocument, upstream: Upstream) -> PromotionClaim:
+    origins = upstream.origins
+    term = _opening_term(role, upstream, FOREIGN_TERM_GAP)
+    return PromotionClaim(os.urandom(ID_BYTES).hex(), term, origins, [each.cluster_id for each in origins])
 
 
-def promote_as_it_is(site: SiteAccess, *, is_rehearsal: bool) -> Promotion:
-    role = standby_role(site.cluster.topology())
+def _opening_term(role: RoleDocument, upstream: Upstream, gap: int) -> int:
+    return skip_terms(max(upstream.term, role.term_min, *upstream.taken_over.values()), gap)
+
+
+def _telling_warnings(telling: TellingResult) -> Iterator[str]:
+    retry = " `standby run` keeps trying." if telling.untold else ""
+    for problem in telling.problems:
+        yield f"{problem} {UNTOLD}{retry}"
+    for cluster_id in sorted({each.cluster_id for each in telling.siblings}):
+        yield (
+            f"Cluster {cluster_id} was promoted in the place of the same source before. Both may take writes now, and "
+            "nothing merges them. Run `shardkv standby stop-writes` on one of the two."
+        )
+
+
+def _source_warnings(source: StandbySource, first: LastMarks, last: LastMarks, *, is_rehearsal: bool) -> Iterator[str]:
+    """The clocks are good enough for a warning."""
+    age_s, moment = time.time() - last.taken_ms / 1000, format_time(last.taken_ms)
+    is_recent = 0 <= age_s <= last.stands_s
+    is_alive = last.taken_ms != first.taken_ms or is_recent
+    if last.taken_ms and age_s > max(BEHIND_AFTER_S, last.stands_s):
+        yield (
+            f"The last moment in {source.where} is from {moment}, {time_text(age_s)} ago. This cluster lacks all that "
+            "the source has accepted since."
+        )
+    elif is_alive and not is_rehearsal and last.role.state in ("", "writable", "standby"):
+        yield (
+            f"The source has stored a moment at {moment}, so it may still be running. This cluster never gets the "
+            "writes that it accepts before it stops."
+        )
+
+
+def promote_as_it_is(site: SiteAccess, role: RoleDocument, *, is_rehearsal: bool) -> Promotion:
+    """`role`: from `standby_role`."""
+    if not role.keyspace:
+        hint = "Pass the location of its source instead."
+        raise InvalidArgument("This rehearsal has no record of its source, or of how far it had come.", hint=hint)
     end = time.monotonic() + site.cluster.scaled(STEP_WAIT_S)
     while (positions := complete_positions(site, role)).between(site.cluster.topology()) and time.monotonic() < end:
         time.sleep(POLL_S)
     _check_whole(positions, site.cluster.topology())  # an applier that has its step in memory must not be ended
-    with closing(displacing(site, role)) as writer:
+    with advising_on_room(site), closing(displacing(site, replace(role, state="standby"))) as writer:
         writer.start()
-        result = open_standby(writer, complete_positions(site, role), is_rehearsal=is_rehearsal)
-    return replace(result, warnings=[UNTOLD] * (not is_rehearsal) + result.warnings)
+        positions, claim = complete_positions(site, role), None
+        if not is_rehearsal:
+            upstream = positions.upstream(cluster_id_of(site.cluster.topology()), role)
+            claim = replace(_new_claim(role, upstream), stops=False)
+        result = open_standby(writer, positions, claim, is_rehearsal=is_rehearsal)
+    warnings = [] if is_rehearsal else [f"{UNTOLD} Once its location works, repeat `shardkv standby promote`."]
+    if role.is_rehearsal:
+        warnings.append(f"This cluster lacks all changes of its source after {format_time(positions.taken_ms)}.")
+    return replace(result, warnings=warnings + result.warnings)
+
+
+def promote_again(site: SiteAccess, claim: PromotionClaim, location: Location | None) -> Promotion:
+    """Tell the sources that a promotion has not told. Raises StorageError if that is still not possible."""
+    own_id = cluster_id_of(site.cluster.topology())
+    telling = tell_untold(site, own_id, location)
+    if telling.untold:
+        raise StorageError(
+            " ".join(telling.problems),
+            hint="This cluster takes writes, and `standby run` keeps trying. If the location has moved, pass the new "
+            "one. If the source is gone permanently, run `shardkv standby dismiss`.",
+        )
+    warnings = [*_telling_warnings(telling)]
+    return Promotion(own_id, claim.origins[0].cluster_id, 0, source_is_told=not telling.problems, warnings=warnings)
 
 
 def _check_whole(positions: Positions, topology: Topology) -> None:
@@ -124,28 +223,67 @@ def _check_whole(positions: Positions, topology: Topology) -> None:
 
 
 def open_standby(
-    writer: SoleWriter, positions: Positions, *, is_rehearsal: bool = False, is_switch: bool = False
+    writer: SoleWriter,
+    positions: Positions,
+    claim: PromotionClaim | None = None,
+    *,
+    is_rehearsal: bool = False,
+    is_switch: bool = False,
+    age_s: float | None = None,
 ) -> Promotion:
-    """Allow all writes, with versions above those of the source (Y5). That also ends the writer."""
+    """Allow all writes, with versions above those of the source (Y5). That also ends the writer.
+
+    `age_s`: of its data, if that is known.
+    """
     topology, role = writer.cluster.topology(), writer.role
     _check_whole(positions, topology)
-    writer.drop_stagings()
     own_id = cluster_id_of(topology)
-    ancestors = [] if is_rehearsal else sorted({*positions.source_role.ancestors, role.peer} - {own_id})
+    warnings = [] if is_switch else [*_gaps(positions), *_early_expiry(writer, positions, age_s)]
+    writer.drop_stagings()
+    upstream = positions.upstream(own_id, role)
     # After a loss, the source may have used terms that no mark shows.
-    term = skip_terms(max(positions.term, role.term_min), TERM_GAP if is_switch else FOREIGN_TERM_GAP)
-    opened = replace(writable(role), term_min=term, ancestors=ancestors, is_rehearsal=is_rehearsal)
+    term = _opening_term(role, upstream, TERM_GAP if is_switch else FOREIGN_TERM_GAP)
+    if is_rehearsal:
+        opened = replace(role, state="writable", writer=b"", is_switching=False, ancestors=[], taken_over={})
+    else:
+        opened = replace(
+            writable(role),
+            ancestors=[each for each in upstream.ancestors if each != own_id],
+            taken_over=upstream.taken_over,
+            settled=upstream.settled[-SETTLED_KEPT:],
+        )
+        warnings += [_successor_warning(each) for each in successors(topology.role, upstream)]
+    opened = replace(opened, term_min=term, is_rehearsal=is_rehearsal, promotion=claim)
     # After a switch, the other site must be able to supersede it even before its next mark.
-    writer.role = writer.site.set_role(opened if is_switch else replace(opened, since=role.changes + 1))
-    warnings = [*_unconfirmed(writer.site), *(() if is_switch else _gaps(positions))]
+    writer.role = writer.site.set_role(opened if is_switch else opened.with_new_since())
+    warnings = [*unconfirmed(writer.site), *warnings]
     return Promotion(own_id, role.peer, positions.taken_ms, source_is_told=is_switch, warnings=warnings)
+
+
+def successors(role: RoleDocument, upstream: Upstream) -> list[Rival]:
+    """Return the promotions that would stop a standby once it takes writes."""
+    origins = {each.cluster_id for each in upstream.origins}
+    return [
+        each
+        for each in role.rivals
+        if each.evidence == SUCCESSOR and each.term and each.promotion not in {*role.settled, *upstream.settled}
+        if not is_taken_over(upstream.taken_over, each.cluster_id, each.term) and each.cluster_id not in origins
+    ]
+
+
+def _successor_warning(rival: Rival) -> str:
+    return (
+        f"Cluster {rival.cluster_id} was promoted in the place of this one, so this one may become read-only again. "
+        "If that cluster is not to take the writes, run `shardkv standby promote --accept-two-writable-sites` then."
+    )
 
 
 def writable(role: RoleDocument) -> RoleDocument:
     return replace(role, state="writable", writer=b"", peer="", location="", keyspace="", is_switching=False)
 
 
-def _unconfirmed(site: SiteAccess) -> Iterator[str]:
+def unconfirmed(site: SiteAccess) -> Iterator[str]:
+    """Wait until the nodes know the role. Yield a warning if some do not."""
     try:
         site.confirm_role()
     except RETRIED as error:
@@ -162,15 +300,7 @@ def _gaps(positions: Positions) -> Iterator[str]:
             yield f"Keyspace {name!r} has the data of {times[0]}, although the source still ran at {times[1]}."
 
 
-def reopen(site: SiteAccess) -> Promotion:
-    """Make a cluster writable whose standby was promoted, or that an interrupted command has left frozen."""
-    topology = site.cluster.topology()
-    role = topology.role
-    if role.is_writable or role.is_standby:
-        what = "is a standby" if role.is_standby else "already takes writes"
-        raise InvalidArgument(
-            f"This cluster {what}.", hint="--accept-two-writable-sites is only for a read-only source."
-        )
-    site.set_role(replace(writable(role), since=role.changes + 1))
-    warnings = [f"Cluster {role.peer} may take writes too, and nothing merges them.", *_unconfirmed(site)]
-    return Promotion(cluster_id_of(topology), role.peer, 0, source_is_told=False, warnings=warnings)
+def _early_expiry(writer: SoleWriter, positions: Positions, age_s: float | None) -> Iterator[str]:
+    note_early_expiry(positions, read_clocks(writer.cluster), age_s)
+    if positions.early is not None:
+        yield " ".join(early_expiry_finding(positions.early))

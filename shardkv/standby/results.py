@@ -20,3 +20,36 @@ class Promotion(msgspec.Struct, frozen=True):
     """What the operator should check."""
     pause_ms: int = 0
     """For a switch: how long neither cluster took writes."""
+
+
+class SiteChange(msgspec.Struct, frozen=True):
+    """The result of stopping or resuming writes, or of dismissing warnings."""
+
+    cluster_id: str
+    """The id of the cluster."""
+    is_changed: bool
+    """False: there was nothing to do."""
+    warnings: list[str] = []
+    """What the operator should check."""
+
+
+class StandbyProblem(msgspec.Struct, frozen=True):
+    """Something that would prevent a promotion or a switch, or make it lose data."""
+
+    subject: str
+    """role, location, data, clocks, nodes, room, way back or source."""
+    problem: str
+    """What is wrong."""
+    remedy: str
+    """What to do about it."""
+
+
+class StandbyCheck(msgspec.Struct, frozen=True):
+    """The result of `Admin.check_standby`."""
+
+    problems: list[StandbyProblem]
+    """Empty: all that was checked works."""
+    passed: list[str]
+    """The subjects without a problem."""
+    unchecked: list[str]
+    """The subjects that it could not try: `source` without access to that, and those that depend on a problem."""

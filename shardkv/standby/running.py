@@ -1,4 +1,4 @@
-"""`standby create` makes a cluster a standby, and `standby run` keeps it current."""
+"""`standby run`: keeps a standby current, and watches the other site while its own is no standby."""
 
 from __future__ import annotations
 
@@ -9,10 +9,7 @@ from math import inf
 from msgspec.structs import replace
 
 from shardkv.backoff import backoff_s
-from shardkv.backup.cut import caches_of, saved_keyspaces
 from shardkv.backup.following.follow import Stop
-from shardkv.backup.following.series_writer import cluster_id_of
-from shardkv.backup.location.promotions import withdraw_promotion
 from shardkv.backup.location.repository import Location, open_objects
 from shardkv.errors import (
     AuthError,
@@ -25,10 +22,13 @@ from shardkv.errors import (
     StorageError,
     UnsupportedFormat,
 )
-from shardkv.standby.applier import Applier
+from shardkv.standby.ages import MarkAges
+from shardkv.standby.applier import Applier, advising_on_room
 from shardkv.standby.source import StandbySource
-from shardkv.standby.writer import LEASE_ROW, LEASE_S, RELEASED, SiteAccess, SoleWriter, new_keyspace_name
+from shardkv.standby.watching import OtherSiteWatch
+from shardkv.standby.writer import LEASE_ROW, LEASE_S, RELEASED, SiteAccess, SoleWriter
 from shardkv.topology.role import RoleDocument
+from shardkv.topology.view import Topology
 
 PAUSE_SHARE = 0.1
 PAUSE_MIN_S = 0.2
@@ -37,64 +37,6 @@ WAIT_S = 1.0
 """The same for the role, while there is nothing to apply."""
 RETRY_MAX_S = 10.0
 FINAL_ERRORS = (AuthError, ClientClosed, ClusterMismatch, UnsupportedFormat)
-
-
-def create(site: SiteAccess, location: Location, *, replaces: bool) -> str:
-    """Return the id of the source."""
-    topology = site.cluster.topology()
-    before = topology.role
-    source = StandbySource(site.cluster, location)
-    marks = source.last_marks()
-    if source.cluster_id == cluster_id_of(topology):
-        hint = "Run this command on the other cluster."
-        raise InvalidArgument(f"{source.where} has the changes of this very cluster.", hint=hint)
-    if marks.newest.role is None:
-        hint = "Upgrade it at the source, and start it again."
-        raise InvalidArgument(f"A `backup follow` without standbys has written {source.where}.", hint=hint)
-    if before.is_standby and before.peer == source.cluster_id and not replaces:
-        return source.cluster_id
-    if marks.newest.role.follows == cluster_id_of(topology):  # each would delete the keyspaces that the other lacks
-        hint = "Run this command on the other cluster. To exchange the roles, use `standby switch` there."
-        if not before.is_writable:
-            hint = "Finish the promotion or switch there, and wait until its `backup follow` has stored a moment."
-        raise InvalidArgument(f"{source.where} has the changes of this cluster's own standby.", hint=hint)
-    if not replaces:
-        _check_empty(site)
-    frozen = replace(
-        before, state="frozen", peer=source.cluster_id, location=source.where, keyspace=new_keyspace_name()
-    )
-    has_served = before.state in ("writable", "superseded") and not before.is_rehearsal
-    if has_served and cluster_id_of(topology) in marks.newest.role.ancestors:  # its successor got all its users
-        frozen = replace(frozen, users=sorted(topology.users))
-    with closing(SoleWriter(site, replace(frozen, is_switching=False, since=before.changes + 1))) as writer:
-        writer.start()
-        try:
-            if not replaces:
-                _check_empty(site)  # a program may have written since the first look
-        except InvalidArgument:
-            writer.role = site.set_role(replace(before, changes=writer.role.changes))
-            raise
-        withdraw_promotion(source.objects, source.cluster_id, cluster_id_of(topology))
-        writer.drop_stagings()
-        for name in _keyspaces(site):  # also the empty ones, whose readers would find keys missing
-            writer.drop_keyspace(name)
-        was_source = before.was_source or (replaces and before.is_writable and not before.is_rehearsal)
-        writer.change_role(state="standby", writer=b"", ancestors=[], is_rehearsal=False, was_source=was_source)
-    site.confirm_role()
-    return source.cluster_id
-
-
-def _keyspaces(site: SiteAccess) -> list[str]:
-    topology = site.cluster.topology()
-    return [*saved_keyspaces(topology), *caches_of(topology)]
-
-
-def _check_empty(site: SiteAccess) -> None:
-    for name in _keyspaces(site):
-        with site.client(name) as db:
-            if list(db.scan(keys_only=True, limit=1)):
-                hint = "Check that this is the right cluster. To delete all its data, pass --replace."
-                raise InvalidArgument(f"A standby must start empty, but keyspace {name!r} has data.", hint=hint)
 
 
 class StandbyRun:
@@ -110,19 +52,27 @@ class StandbyRun:
         """When it first saw that writer."""
         self._notice = ""
         self._failures = 0
+        self._watch: OtherSiteWatch | None = None
+        self._ages = MarkAges()
+        self._ages_in = ""
+        """The `keyspace` of the role that they belong to."""
 
     def run(self) -> None:
         self._site.cluster.topology()  # without a cluster or the right key, fail at once
         open_objects(self._location)
         while not self._is_stopped():
             try:
-                role = self._site.cluster.topology().role
+                topology = self._site.cluster.topology()
+                role = topology.role
                 if not role.is_standby:  # Y6
-                    self._wait("This cluster is no standby. Waiting until `standby create` or a switch makes it one.")
-                elif self._is_taken(role):
+                    self._watch_other_site(topology)
+                    continue
+                self._watch = None
+                if self._is_taken(role):
                     self._wait("Another command is applying the changes. Waiting until it ends.")
                 else:
-                    self._apply(role)
+                    with advising_on_room(self._site):
+                        self._apply(role)
             except FINAL_ERRORS:
                 raise
             except (ConditionFailed, ReadOnly):  # another command has taken over
@@ -152,6 +102,17 @@ class StandbyRun:
         self._sleep(backoff_s(self._failures, initial_s=PAUSE_MIN_S, max_s=RETRY_MAX_S))
         self._failures += 1
 
+    def _watch_other_site(self, topology: Topology) -> None:
+        self._tell("This cluster is no standby. Waiting until `standby create` or a switch makes it one.")
+        self._watch = self._watch or OtherSiteWatch(self._site, self._location)
+        self._ages_in = ""
+        self._watch.tell_sources(topology)
+        try:
+            self._watch.read_location(topology)
+        except (StorageError, InvalidArgument) as error:  # even a later format: it has nothing to apply yet
+            self._watch.warn(f"This command would not notice a promotion of the other site. {error}")
+        self._sleep(WAIT_S)
+
     def _is_taken(self, role: RoleDocument) -> bool:
         """A new writer gets time to store its lease."""
         if role.writer in (b"", self._own_id):
@@ -164,7 +125,11 @@ class StandbyRun:
         return lease == role.writer or (is_new and lease != RELEASED + role.writer)
 
     def _apply(self, role: RoleDocument) -> None:
-        source = StandbySource(self._site.cluster, self._location, role.peer)
+        if self._ages_in != role.keyspace:
+            self._ages, self._ages_in = MarkAges(), role.keyspace
+        elif role.writer != self._own_id:
+            self._ages.forget()
+        source = StandbySource(self._site.cluster, self._location, role.peer, self._ages)
         source.last_marks()  # with a wrong location, it must not take the place of another applier
         with closing(SoleWriter(self._site, replace(role, location=source.where))) as writer:
             self._own_id = writer.id
@@ -187,6 +152,7 @@ class StandbyRun:
                 continue
             if marks != reached:
                 reached = marks if applier.advance(marks) else None
+            applier.check_clocks()
             self._failures = 0
             for name, problem in applier.problems.items():
                 self._site.report(problem=f"keyspace {name!r}: {problem}")

@@ -5,10 +5,15 @@ While a standby keeps up, it reads the record of the ends and each new object on
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from math import inf
+from typing import NamedTuple
+
+from msgspec.structs import replace
 
 from shardkv.backup.background import read_ahead
 from shardkv.backup.cluster import Cluster
@@ -16,20 +21,26 @@ from shardkv.backup.location.changes_format import (
     Change,
     ChangesHeader,
     Mark,
+    MarkedRole,
     Stored,
     decode_header,
     decode_object,
 )
 from shardkv.backup.location.ends import SeriesEnd, read_ends
 from shardkv.backup.location.format import DAMAGED, BackupDamage, MissingObject, number_of
+from shardkv.backup.location.objects import Objects
 from shardkv.backup.location.repository import Location, open_objects
 from shardkv.backup.location.series import SMALL_OBJECT_BYTES, list_numbers
 from shardkv.errors import InvalidArgument, StorageError
 from shardkv.limits import MIB
+from shardkv.standby.ages import MarkAges
+from shardkv.standby.arrivals import last_arrived
 
 KEPT_BYTES_MAX = 64 * MIB
 CHUNK_BYTES = MIB // 16
 READ_AHEAD_BYTES = 32 * MIB
+LATE_POLL_SHARE, LATE_POLL_MIN_S = 0.1, 0.5
+"""A missing object is looked for again after this share of the time for which it has been missing."""
 WALKED_MAX = 16
 """Each object names the one before it. To find more than this, a listing is quicker."""
 REACH_OBJECTS = 3000
@@ -42,9 +53,30 @@ class LastMarks:
 
     ends: dict[str, SeriesEnd]
     """By keyspace: that of its newest series. It also has deleted keyspaces."""
+    newest_end: SeriesEnd
     newest: Mark
+    """The mark with the latest list of keyspaces, users and role."""
     taken_ms: int
-    """That of `newest`."""
+    """The time of the latest data. 0: the source is a standby without a complete copy."""
+    late: dict[str, int]
+    """By keyspace: the time of a later moment, which has not arrived."""
+
+    @property
+    def role(self) -> MarkedRole:
+        return self.newest.role or MarkedRole()
+
+    @property
+    def stands_s(self) -> float:
+        """A `follow` that runs stores its next moment within this time."""
+        return (self.newest_end.stored.until_ms - self.newest_end.stored.taken_ms) / 1000
+
+
+class _LateEnd(NamedTuple):
+    """An end whose object was missing."""
+
+    arrived: SeriesEnd | None
+    since: float
+    checked_at: float
 
 
 def stored_as(name: str) -> Stored:
@@ -53,10 +85,28 @@ def stored_as(name: str) -> Stored:
     return stored
 
 
-class StandbySource:
-    """`cluster`: the standby. `cluster_id`: the source; by default the only one. All methods raise StorageError."""
+def stored_clusters(objects: Objects) -> set[str]:
+    """Return the clusters that have moments in a location. Raises StorageError."""
+    found = set()
+    for end in read_ends(objects):
+        with suppress(BackupDamage):  # the ends of 0.8.0 do not name their cluster
+            chunks = () if end.cluster_id else objects.read(end.name)
+            found.add(end.cluster_id or decode_header(iter(chunks), end.name, objects.location)[0].cluster_id)
+    return found
 
-    def __init__(self, cluster: Cluster, location: Location, cluster_id: str = "") -> None:
+
+class StandbySource:
+    """`cluster`: the standby. All methods raise StorageError.
+
+    `cluster_id`: the source; by default the only one, or the one that has replaced the others.
+    """
+
+    def __init__(
+        self, cluster: Cluster, location: Location, cluster_id: str = "", ages: MarkAges | None = None
+    ) -> None:
+        self.ages = ages or MarkAges()
+        self._late: dict[str, _LateEnd] = {}
+        """By the name of that object."""
         self.location = location
         self.objects = open_objects(location, cluster.on_progress)
         self.where = self.objects.location
@@ -73,28 +123,78 @@ class StandbySource:
         """By series: the newest result of `chain`."""
 
     def last_marks(self) -> LastMarks:
-        """Raises InvalidArgument if the location has no moment of the source."""
-        ends = sorted(read_ends(self.objects), key=lambda end: (number_of(end.stored.series), end.last_ms))
-        self._lasting = {end.name for end in ends}
-        for _ in read_ahead(self._try_header, [end.stored for end in ends if end.name not in self._headers], _share):
-            pass
-        ends = [end for end in ends if end.name in self._headers]
-        clusters = sorted({self.header(end.name).cluster_id for end in ends})
-        if len(clusters) == 1:
-            self.cluster_id = self.cluster_id or clusters[0]
-        own = [end for end in ends if self.header(end.name).cluster_id == self.cluster_id]
+        """Return the newest marks that have arrived. Raises InvalidArgument if there is none of the source."""
+        read_at = time.monotonic()
+        recorded = sorted(read_ends(self.objects), key=lambda end: (number_of(end.stored.series), end.last_ms))
+        self.ages.note_ends(recorded, read_at)
+        self._late = {end.name: self._late[end.name] for end in recorded if end.name in self._late}
+        unread = [end for end in recorded if end.name not in self._headers]
+        found = dict(zip(unread, read_ahead(self._arrived, unread, lambda end: _share(end.stored)), strict=True))
+        arrived = {each: end for end in recorded if (each := found.get(end, end)) is not None}
+        self._lasting = {end.name for end in arrived}
+        self.cluster_id = self.cluster_id or self._choose_cluster([*arrived])
+        own = [end for end in arrived if self.header(end.name).cluster_id == self.cluster_id]
         if not own:
-            wanted = f"cluster {self.cluster_id}" if self.cluster_id else "a single cluster"
-            found = f"the moments of {', '.join(clusters)}, not of {wanted}" if clusters else "no stored moment"
-            hint = "Check the location. The source must run `backup follow` into a location of its own."
-            raise InvalidArgument(f"{self.where} has {found}.", hint=hint)
-        newest = max(own, key=lambda end: end.last_ms)
+            raise self._no_source([*arrived])
         by_keyspace = {name: end for end in own for name in self.header(end.name).cursors}
-        return LastMarks(by_keyspace, self.mark(newest.name), newest.last_ms)
+        newest = self._newest(own)
+        existing = self.mark(newest.name).existing
+        current = [end for name, end in by_keyspace.items() if existing is None or name in existing] or [newest]
+        late = {name: arrived[end].data_ms for name, end in by_keyspace.items() if arrived[end] != end}
+        taken_ms = 0 if newest.source_ms == 0 else max(current, key=self._recency).data_ms
+        return LastMarks(by_keyspace, newest, self.mark(newest.name), taken_ms, late)
 
-    def _try_header(self, stored: Stored) -> None:
-        with suppress(BackupDamage):  # `prune` deletes series that have ended. Any other keyspace falls behind
-            self.header(stored.name)
+    def _arrived(self, end: SeriesEnd) -> SeriesEnd | None:
+        """Return an end, or the newest earlier mark if its object is missing, with the header read (Y15)."""
+        now, late = time.monotonic(), self._late.get(end.name)
+        if late is not None and now < late.checked_at + max(LATE_POLL_MIN_S, LATE_POLL_SHARE * (now - late.since)):
+            return late.arrived
+        arrived = None
+        with suppress(BackupDamage):  # that keyspace falls behind
+            with suppress(MissingObject):
+                self.header(end.name)
+                return end
+            if stored := last_arrived(self.objects, end.stored):  # else `prune` has deleted a series that has ended
+                mark = self.mark(stored.name)
+                arrived = replace(end, name=stored.name, backup=mark.backup, quiet_ms=0, source_ms=mark.source_ms)
+        self._late[end.name] = _LateEnd(arrived, now if late is None else late.since, now)
+        return arrived
+
+    def _newest(self, ends: list[SeriesEnd]) -> SeriesEnd:
+        """Order marks by the revision of the metadata (Y12), unless 0.8.0 has written the record."""
+        has_revisions = any(end.cluster_id for end in ends)
+        return max(ends, key=lambda end: (self.mark(end.name).revision * has_revisions, self._recency(end)))
+
+    def _recency(self, end: SeriesEnd) -> tuple[float, int]:
+        """An end that was seen to arrive is later than one that was there before, whatever their times say."""
+        current_at = self.ages.current_at(end.stored)
+        return -inf if current_at is None else current_at, end.last_ms
+
+    def _choose_cluster(self, ends: list[SeriesEnd]) -> str:
+        """A rebuilt site may use the location of the lost cluster. Empty: it is not clear which cluster is meant."""
+        clusters = {self.header(end.name).cluster_id for end in ends}
+        replaced = set()
+        for cluster_id in clusters if len(clusters) > 1 else ():
+            newest = self._newest([end for end in ends if self.header(end.name).cluster_id == cluster_id])
+            role = self.mark(newest.name).role or MarkedRole()
+            replaced |= {*role.ancestors, *(() if role.upstream is None else role.upstream.ancestors)} - {cluster_id}
+        return (clusters - replaced).pop() if len(clusters - replaced) == 1 else ""
+
+    def _no_source(self, ends: list[SeriesEnd]) -> InvalidArgument:
+        clusters = sorted({self.header(end.name).cluster_id for end in ends})
+        wanted = f"cluster {self.cluster_id}" if self.cluster_id else "a single cluster"
+        found = f"the moments of {', '.join(clusters)}, not of {wanted}" if clusters else "no stored moment"
+        hint = "Check the location. The source must run `backup follow` into it."
+        if clusters and not self.cluster_id:
+            hint = (
+                "Choose one with `shardkv standby create LOCATION --source ID`. `cluster status` there prints its id."
+            )
+        return InvalidArgument(f"{self.where} has {found}.", hint=hint)
+
+    def data_ms(self, name: str) -> int:
+        """Return the time of the data of a mark."""
+        source_ms = self.mark(name).source_ms
+        return stored_as(name).taken_ms if source_ms is None else source_ms
 
     def header(self, name: str) -> ChangesHeader:
         if name not in self._headers:

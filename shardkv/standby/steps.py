@@ -6,13 +6,14 @@ Invariant: a step can be repeated from its start, also with a later goal, whatev
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterator
-from itertools import compress, repeat
+from collections.abc import Collection, Iterator
+from itertools import chain, compress, repeat
 from operator import itemgetter, le, not_
 
 from shardkv.backup.location.changes_format import Change, Stored, StoredDrop, Versions
 from shardkv.backup.location.format import BackupDamage
 from shardkv.limits import MIB
+from shardkv.standby.expiry import span_of
 from shardkv.standby.positions import KeyspacePosition
 from shardkv.standby.source import StandbySource, stored_as
 from shardkv.standby.writer import SoleWriter
@@ -24,7 +25,7 @@ OBJECT_COST_BYTES = STEP_BYTES // 1000
 WRITE_ROWS = 5000
 WRITE_BYTES = 8 * MIB
 
-_version_of, _key_of, _value_of = itemgetter(0), itemgetter(1), itemgetter(3)
+_version_of, _key_of, _expiry_of, _value_of = map(itemgetter, range(4))
 
 
 class ApplierStep:
@@ -41,6 +42,8 @@ class ApplierStep:
         self._start = start = stored_as(position.mark)
         self._objects: list[Stored] = []
         self.size = 0
+        self.expiries = 0, 0
+        """The first and the last one that it has written, as `span_of` returns them."""
         least = stored_as(position.goal).number if position.goal else start.number + 1
         if end.number < least:
             raise BackupDamage(f"The changes in {source.where} end before those that this standby has.")
@@ -74,11 +77,15 @@ class ApplierStep:
             if ahead is not None:
                 ahead += compress(changes, map(not_, are_due))
             if len(due) >= WRITE_ROWS or (due and size >= WRITE_BYTES):
-                writer.write(self._keyspace, due.values())
+                self._write(writer, due.values())
                 due, size = {}, 0
         if due:
-            writer.write(self._keyspace, due.values())
+            self._write(writer, due.values())
         return ahead
+
+    def _write(self, writer: SoleWriter, changes: Collection[Change]) -> None:
+        self.expiries = span_of(chain(self.expiries, map(_expiry_of, changes)))
+        writer.write(self._keyspace, changes)
 
     def _new_changes(self) -> Iterator[list[Change]]:
         """The source's shards drop a range at different times. So later changes of it may have to be repeated."""

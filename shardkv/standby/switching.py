@@ -6,26 +6,32 @@
     4. The source becomes a standby at these marks.
     5. The standby takes writes.
 
-Invariant: at most one of them is writable. Before step 4, a failure makes the source writable again. After it, or
-after a kill, the same command continues.
+Invariant: at most one of them is writable. Before step 4, a failure or the timeout makes the source writable again.
+After it, or after a kill, the same command continues.
 """
 
 from __future__ import annotations
 
+import dataclasses
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
+from math import inf
 
 from msgspec.structs import replace
 
+from shardkv.backup.background import BackgroundCall
 from shardkv.backup.cut import saved_keyspaces
 from shardkv.backup.following.series_writer import cluster_id_of
 from shardkv.backup.location.repository import Location
-from shardkv.errors import AuthError, InvalidArgument, ShardKVError, ShardUnavailable
+from shardkv.backup.results import Progress
+from shardkv.control.status.role_status import early_expiry_finding
+from shardkv.errors import AuthError, ConditionFailed, InvalidArgument, ShardKVError, ShardUnavailable
 from shardkv.standby.applier import Applier, note_source, taking_over
 from shardkv.standby.definitions import defined_by
+from shardkv.standby.expiry import compare_clocks, read_clocks
 from shardkv.standby.positions import FORMAT, KeyspacePosition, Positions, own_identity
-from shardkv.standby.promotion import complete_positions, open_standby, standby_role, writable
+from shardkv.standby.promotion import complete_positions, open_standby, standby_role, successors, writable
 from shardkv.standby.results import Promotion
 from shardkv.standby.source import LastMarks, StandbySource
 from shardkv.standby.writer import POLL_S, SiteAccess, SoleWriter, displacing, new_keyspace_name, unfinished_work
@@ -54,14 +60,38 @@ def switch(
         hint = "If a switch to it was interrupted, repeat that one there."
         raise InvalidArgument(f"The source is read-only itself: its role is {theirs.role.state}.", hint=hint)
     location, way_back = locate(role)
-    forward = StandbySource(standby.cluster, location, source_id)
-    back = StandbySource(source.cluster, way_back, own_id)
+    limit = _PauseLimit(standby)
+    forward = StandbySource(dataclasses.replace(standby.cluster, on_progress=limit.report), location, source_id)
+    back = StandbySource(dataclasses.replace(source.cluster, on_progress=limit.report), way_back, own_id)
     for each in (forward, back):
         each.last_marks()
-    with taking_over(standby, role, forward) as applier:
-        frozen_at = _Switch(applier, source, back).hand_over(theirs.role)
+    with taking_over(standby, role, forward, gap_s=standby.cluster.timeout_s) as applier:
+        applier.catch_up()
+        _check_lossless(standby, source, applier.positions)
+        frozen_at = _Switch(applier, source, back, limit).hand_over(theirs.role)
         result = open_standby(applier.writer, applier.positions, is_switch=True)
     return replace(result, pause_ms=round(1000 * (time.monotonic() - frozen_at)))
+
+
+def _check_lossless(standby: SiteAccess, source: SiteAccess, positions: Positions) -> None:
+    """Raise InvalidArgument if a switch would lose keys (Y13), or leave no site writable."""
+    early = positions.early if positions.early is not None and positions.early.is_proven else None
+    early = early or compare_clocks(positions, read_clocks(standby.cluster), read_clocks(source.cluster))
+    if early is not None:
+        fact, remedy = early_expiry_finding(early)
+        raise InvalidArgument(f"A switch could lose keys that this standby has expired. {fact}", hint=remedy)
+    for problem, remedy in stopping_promotions(standby, positions):
+        raise InvalidArgument(problem, hint=remedy)
+
+
+def stopping_promotions(standby: SiteAccess, positions: Positions) -> Iterator[tuple[str, str]]:
+    """Yield a problem and its remedy for each promotion that would stop a standby once it takes writes."""
+    topology = standby.cluster.topology()
+    for rival in successors(topology.role, positions.upstream(cluster_id_of(topology), topology.role)):
+        yield (
+            f"Cluster {rival.cluster_id} was promoted in the place of this one, which would stop it after a switch.",
+            "Make that cluster a standby again. If it is gone, run `shardkv standby dismiss` here.",
+        )
 
 
 def _finish(writer: SoleWriter, location: Location) -> Promotion:
@@ -82,10 +112,53 @@ def way_back_of(role: RoleDocument) -> str:
     return role.followed_into[0]
 
 
+class _PauseLimit:
+    """Bounds the time for which the source is frozen. It needs a thread, since a request to S3 can take minutes."""
+
+    def __init__(self, site: SiteAccess) -> None:
+        self._cluster = site.cluster
+        self._end = inf
+
+    def start(self, reopen: Callable[[], object]) -> None:
+        """Call `reopen` at the timeout, until it succeeds or `cancel` is called."""
+
+        def watch() -> None:
+            while self._end < inf:
+                if self.is_exceeded:
+                    with suppress(ShardKVError):
+                        reopen()
+                        return
+                time.sleep(POLL_S)
+
+        self._end = time.monotonic() + self._cluster.timeout_s
+        BackgroundCall(watch)
+
+    def cancel(self) -> None:
+        self._end = inf
+
+    @property
+    def is_exceeded(self) -> bool:
+        return time.monotonic() > self._end
+
+    def check(self, cause: str = "") -> None:
+        if self.is_exceeded:
+            raise ShardUnavailable(
+                f"The switch would keep writers out for more than {self._cluster.timeout_s:g} s. {cause}".strip(),
+                hint="Run `shardkv standby check`, and repeat the switch. --timeout allows a longer pause.",
+            )
+
+    def report(self, progress: Progress) -> None:
+        """The `on_progress` of a location, which ends its retries."""
+        if progress.problem:
+            self.check(progress.problem)
+        self._cluster.on_progress(progress)
+
+
 class _Switch:
     """Steps 1 to 4."""
 
-    def __init__(self, applier: Applier, source: SiteAccess, back: StandbySource) -> None:
+    def __init__(self, applier: Applier, source: SiteAccess, back: StandbySource, limit: _PauseLimit) -> None:
+        self._limit = limit
         self._applier = applier
         self._ours = applier.writer
         self._source = source
@@ -94,7 +167,6 @@ class _Switch:
     def hand_over(self, role: RoleDocument) -> float:
         """`role`: that of the source. Returns when that was frozen."""
         applier, ours, back = self._applier, self._ours, self._back
-        applier.catch_up()
         ours.site.report(notice="Waiting for a moment from `backup follow` at each site.")
         ours.change_role(is_switching=True)
         try:
@@ -110,22 +182,28 @@ class _Switch:
                 applier.catch_up()
                 ours.site.report(notice="Stopping the writes of the source.")
                 frozen_at = time.monotonic()
+                self._limit.start(lambda: self._reopen(theirs))
                 self._freeze(theirs)
-                _wait_for_marks(theirs, applier.source, applier.catch_up)
-                ours.change_role(since=ours.role.changes + 1)
-                self._give_positions(theirs, _wait_for_marks(ours, back, back.last_marks))
-            except BaseException:
-                self._thaw(theirs)
+                _wait_for_marks(theirs, applier.source, applier.catch_up, self._limit.check)
+                ours.role = ours.site.set_role(ours.role.with_new_since())
+                self._give_positions(theirs, _wait_for_marks(ours, back, back.last_marks, self._limit.check))
+                self._limit.check()
+            except BaseException as error:
+                self._thaw(theirs, error)
                 raise
-            theirs.change_role(
-                state="standby",
-                writer=b"",
-                is_switching=False,
-                was_source=True,
-                is_rehearsal=False,
-                users=ours.role.users,
-            )
+            self._yield(theirs)
         return frozen_at
+
+    def _yield(self, theirs: SoleWriter) -> None:
+        """Step 4. It and `_reopen` both replace the frozen role, so only one of them can succeed."""
+        fields = {"is_switching": False, "was_source": True, "is_rehearsal": False, "promotion": None}
+        try:
+            theirs.change_role(state="standby", writer=b"", users=self._ours.role.users, **fields)
+        except ConditionFailed as error:
+            self._thaw(theirs, error)
+            raise
+        finally:
+            self._limit.cancel()
 
     def _announce_at_source(self, role: RoleDocument) -> SoleWriter:
         try:
@@ -142,16 +220,29 @@ class _Switch:
             raise ShardUnavailable(f"The source is busy. {work}", hint="Repeat the switch after that.")
         theirs.change_role()
 
-    def _thaw(self, theirs: SoleWriter) -> None:
+    def _reopen(self, theirs: SoleWriter) -> RoleDocument:
+        """Return the role of the source. It must not change `theirs`, whose next change of the role has to fail."""
+        role = theirs.cluster.topology().role  # its last change may have had an unknown outcome
+        return self._source.set_role(writable(role)) if role.writer == theirs.id else role
+
+    def _thaw(self, theirs: SoleWriter, cause: BaseException) -> None:
+        """Cancel the switch. Raises the error of the timeout if `cause` may be only a result of that."""
         warning = "The source may be read-only now. Repeat this command, or see `shardkv cluster status` there."
-        with suppress(ShardKVError):
-            role = theirs.cluster.topology().role  # its last change may have had an unknown outcome
-            if role.writer == theirs.id:
-                theirs.role = self._source.set_role(writable(role))
-                self._source.confirm_role()
-                warning = "The switch was cancelled. The source takes writes."
-        self._ours.site.report(warning=warning)
-        self._end_announcement()
+        try:
+            with suppress(ShardKVError):
+                with suppress(ConditionFailed):  # the limit has just reopened it
+                    self._reopen(theirs)
+                theirs.role = theirs.cluster.topology().role
+                if theirs.role.is_writable:
+                    self._source.confirm_role()
+                    warning = "The switch was cancelled. The source takes writes."
+            self._ours.site.report(warning=warning)
+            if not theirs.role.is_standby:
+                self._end_announcement()
+            if isinstance(cause, ShardKVError) and not isinstance(cause, ShardUnavailable):
+                self._limit.check(cause.message)
+        finally:
+            self._limit.cancel()
 
     def _end_announcement(self) -> None:
         with suppress(ShardKVError):
@@ -167,11 +258,22 @@ class _Switch:
             raise ShardUnavailable("The keyspaces or users of the source have changed.", hint="Repeat the switch.")
         for name in positions.existing:
             end = marks.ends[name]
-            positions.keyspaces[name] = KeyspacePosition(end.name, end.last_ms, own_identity(topology, name))
+            positions.keyspaces[name] = KeyspacePosition(
+                end.name,
+                end.data_ms,
+                own_identity(topology, name),
+                revision=self._back.mark(end.name).revision,
+                expiries=self._applier.positions.keyspaces[name].expiries,
+            )
         theirs.write_positions(positions.rows(topology))
 
 
-def _wait_for_marks(writer: SoleWriter, changes: StandbySource, read: Callable[[], LastMarks]) -> LastMarks:
+def _wait_for_marks(
+    writer: SoleWriter,
+    changes: StandbySource,
+    read: Callable[[], LastMarks],
+    check_limit: Callable[[str], None] = lambda cause: None,
+) -> LastMarks:
     """Return marks of all keyspaces whose cuts were taken after the writer's last change of the role."""
 
     def is_new(name: str) -> bool:
@@ -185,9 +287,11 @@ def _wait_for_marks(writer: SoleWriter, changes: StandbySource, read: Callable[[
         marks = read()
         if not (behind := [name for name in names if not is_new(name)]):
             return marks
+        problem = f"{changes.where} gets no new moment of keyspace {behind[0]!r}."
+        check_limit(problem)
         if is_late:
             raise ShardUnavailable(
-                f"{changes.where} gets no new moment of keyspace {behind[0]!r}.",
+                problem,
                 hint="Check that `backup follow` runs there for all keyspaces, and has finished its backup. "
                 "--timeout must be longer than its --every.",
             )

@@ -30,9 +30,9 @@ from shardkv.client.core.retries import SessionPool
 from shardkv.control.commands.restore import stagings
 from shardkv.control.commands.roles import DATA_COMMANDS, role_changed
 from shardkv.control.state.drops import unfinished_drops
-from shardkv.control.status.status import Job
+from shardkv.control.status.status import Job, Status
 from shardkv.errors import ConditionFailed, InvalidArgument, ShardKVError, ShardUnavailable, UnknownOperation
-from shardkv.topology.role import WRITER_BYTES, RoleDocument
+from shardkv.topology.role import AGE_ROW, WRITER_BYTES, RoleDocument, StandbyAge
 from shardkv.topology.view import Topology
 from shardkv.wire.checks import DELETE, PUT
 from shardkv.wire.frames import EXPIRES_AT
@@ -59,6 +59,7 @@ class SiteAccess:
     cluster: Cluster
     client: Callable[[str], Client[bytes]]
     job: Callable[[int], Job]
+    status: Callable[[], Status]
 
     def set_role(self, role: RoleDocument) -> RoleDocument:
         """Store a changed copy of the role, and return the result. Raises ConditionFailed if that was outdated."""
@@ -109,12 +110,14 @@ class SoleWriter:
         self._clients: dict[str, Client[bytes]] = {}
         self.positions = self._new_client(role.keyspace)
         self._has_lease = False
+        self.age_s: Callable[[], float | None] = lambda: None
+        """Returns the age of the standby's data, which it stores with its lease and the positions. For any thread."""
 
     def start(self) -> None:
         """Wait until nothing of an earlier writer can still take effect."""
         self.site.confirm_role()
         wait_usable(self.positions, self.cluster.timeout_s)
-        self.positions.put(LEASE_ROW, self.id, ttl=LEASE_S)  # a position that is on its way is applied before this
+        self.write_positions({LEASE_ROW: self.id})  # a position that is on its way is applied before this
         self._has_lease = True
         BackgroundCall(self._renew)
         self.cluster.retrying(self._check_idle, lambda error: self.site.report(problem=error.message))
@@ -127,7 +130,7 @@ class SoleWriter:
         time.sleep(RENEW_S)
         while self._has_lease:
             try:
-                self.positions.put(LEASE_ROW, self.id, ttl=LEASE_S, timeout=LEASE_S)
+                self.write_positions({LEASE_ROW: self.id}, timeout_s=LEASE_S)
             except ShardKVError:
                 with suppress(ShardKVError):
                     if self._has_lease and self.cluster.topology().role.writer != self.id:
@@ -173,9 +176,13 @@ class SoleWriter:
         )
         db._run([WriteCall(frame, may_cut=True) for frame in frames], None)
 
-    def write_positions(self, rows: dict[bytes, bytes]) -> None:
-        """Write rows with one tag, atomically."""
-        self.positions._run([WriteCall(requests._write(PUT, [*rows], [*rows.values()]))], None)
+    def write_positions(self, rows: dict[bytes, bytes], *, timeout_s: float | None = None) -> None:
+        """Write rows with one tag and the age, atomically. The age and the lease expire."""
+        at_ms, age_s = time.time_ns() // 1_000_000, self.age_s()
+        age = StandbyAge(None if age_s is None else round(1000 * age_s), at_ms)
+        rows = rows | {AGE_ROW: msgspec.msgpack.encode(age)}
+        ttls = [round(1000 * LEASE_S) if key in (LEASE_ROW, AGE_ROW) else 0 for key in rows]
+        self.positions._run([WriteCall(requests._write(PUT, [*rows], [*rows.values()], ttl_ms=ttls))], timeout_s)
 
     def drop_range(self, keyspace: str, start: bytes, stop: bytes | None) -> None:
         """It does not wait for absent replicas, since all later changes wait for it."""

@@ -1,9 +1,9 @@
 """The role of a cluster among sites, and what a standby says about its data. shardkv/standby/STANDBY.md has the rules.
 
     writable -> frozen -> standby -> writable       `standby create` or `switch`; then `promote` or `switch`
-    writable -> superseded -> frozen, or writable   its standby was promoted
+    writable -> superseded -> frozen, or writable   its standby was promoted, or `standby stop-writes`
 
-Both documents are stored formats: a new field needs a default.
+All documents are stored formats: a new field needs a default.
 """
 
 from __future__ import annotations
@@ -13,11 +13,16 @@ from typing import Literal
 import msgspec
 
 from shardkv.errors import ReadOnly
+from shardkv.topology.succession import PromotionClaim, Rival, Upstream, is_taken_over
 from shardkv.wire.messages import Lineage
 
 RoleState = Literal["writable", "frozen", "standby", "superseded"]
 WRITER_BYTES = 12
 SUMMARY_ROW = b"{standby}summary"
+AGE_ROW = SUMMARY_ROW + b" age"
+"""It follows the summary, so one scan reads both."""
+RIVALS_KEPT = 16
+SETTLED_KEPT = 4 * RIVALS_KEPT
 
 
 class RoleDocument(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -29,7 +34,8 @@ class RoleDocument(msgspec.Struct, frozen=True, omit_defaults=True):
     writer: bytes = b""
     """Unless it is writable: how the write ids of the only client that may write start. Empty: there is none."""
     peer: str = ""
-    """Unless it is writable: the id of the cluster that takes the writes instead, or is about to."""
+    """The id of the cluster that takes the writes instead, or is about to. A rehearsal keeps this field and the next
+    two, in case it becomes a real promotion. Empty in a superseded cluster: it was stopped by hand."""
     location: str = ""
     """The location of the peer's changes."""
     keyspace: str = ""
@@ -38,16 +44,52 @@ class RoleDocument(msgspec.Struct, frozen=True, omit_defaults=True):
     """The locations in which `backup follow` has stored this standby."""
     is_switching: bool = False
     since: int = 0
-    """The `changes` from which its marks count. A standby that has seen only earlier ones cannot supersede it."""
+    """The `changes` from which its marks count. By the rule of 0.8.0, a standby that has seen only earlier ones cannot
+    supersede it."""
     term_min: int = 0
     """The term with which it last took over from another cluster."""
     ancestors: list[str] = []
     """The clusters whose place it has taken, also indirectly."""
     is_rehearsal: bool = False
+    """In a standby: it still has the writes of a rehearsal, whose real promotion was interrupted."""
     was_source: bool = False
     """Whether programs may know its id from a time before it became a standby."""
     users: list[str] = []
     """Those that it has in common with a source. As a standby, it removes each one that its source no longer has."""
+    promotion: PromotionClaim | None = None
+    """Its own, unless it has been a standby since. 0.8.0 drops this field and the next ones when it stores a role."""
+    taken_over: dict[str, int] = {}
+    """By ancestor: a term that is at least that of the promotions that this cluster has taken over from."""
+    settled: list[str] = []
+    """The promotions that it was reopened from, or has seen withdrawn."""
+    rivals: list[Rival] = []
+    known_since: tuple[int, int] = (0, 0)
+    """The last `since` that a release after 0.8.0 has set, and the `since_by_old_rule` of that time."""
+
+    @property
+    def since_by_old_rule(self) -> int:
+        """The last `since` that 0.8.0 has set. It has not recorded which promotions it meant to end with that."""
+        known, earlier = self.known_since
+        return earlier if known == self.since else self.since
+
+    def with_new_since(self) -> RoleDocument:
+        """Return the role that ends all promotions of 0.8.0 so far, once it is stored."""
+        since = self.changes + 1
+        return msgspec.structs.replace(self, since=since, known_since=(since, self.since_by_old_rule))
+
+    @property
+    def is_stopped_by_hand(self) -> bool:
+        return self.state == "superseded" and not self.peer
+
+    @property
+    def may_be_superseded(self) -> bool:
+        """Whether it takes writes, or could again without accepting a promotion."""
+        return self.is_writable or self.is_stopped_by_hand or (self.state == "frozen" and self.is_switching)
+
+    @property
+    def current_rivals(self) -> list[Rival]:
+        """The rivals that this cluster has not taken over from."""
+        return [each for each in self.rivals if not is_taken_over(self.taken_over, each.cluster_id, each.term)]
 
     @property
     def is_writable(self) -> bool:
@@ -69,7 +111,9 @@ class RoleDocument(msgspec.Struct, frozen=True, omit_defaults=True):
     def refusal(self, what: str = "writes") -> ReadOnly:
         """Return the error for something that only a writable cluster does."""
         hint = "Connect to that cluster."
-        if self.state == "superseded":
+        if self.is_stopped_by_hand:
+            reason, hint = "an operator has stopped its writes", "To undo that, run `shardkv standby resume-writes`."
+        elif self.state == "superseded":
             reason = f"its standby, cluster {self.peer}, was promoted"
         elif self.is_standby:
             reason = f"it is a standby of cluster {self.peer}"
@@ -92,6 +136,16 @@ class RoleDocument(msgspec.Struct, frozen=True, omit_defaults=True):
 NO_ROLE = RoleDocument()
 
 
+class EarlyExpiry(msgspec.Struct, frozen=True):
+    """The keyspaces in which a standby may have expired keys that its source still has (Y13)."""
+
+    keyspaces: list[str]
+    lead_ms: int
+    """How far the expiry clock was ahead."""
+    is_proven: bool
+    """False: a location that delivers late, or a wrong clock at the source, would look the same."""
+
+
 class StandbySummary(msgspec.Struct, frozen=True):
     """The row SUMMARY_ROW. It changes in one write with the positions."""
 
@@ -105,3 +159,19 @@ class StandbySummary(msgspec.Struct, frozen=True):
     """The source's time of the keyspace that is furthest behind. 0: the first copy is not complete."""
     has_source_yielded: bool = False
     """Whether the source is a standby of this cluster."""
+    upstream: Upstream | None = None
+    """None: 0.8.0 has written or read the summary."""
+    unfollowed: list[str] = []
+    """The keyspaces of the source that its `follow` leaves out."""
+    early: EarlyExpiry | None = None
+    age_ms: int | None = None
+    """Not stored: its reader adds this from AGE_ROW. None: unknown."""
+
+
+class StandbyAge(msgspec.Struct, frozen=True):
+    """The row AGE_ROW. It expires with the lease of the applier."""
+
+    age_ms: int | None
+    """At most this old was the data, by the applier's own count of time (Y12). None: unknown."""
+    at_ms: int
+    """When, by the wall clock of the applier."""

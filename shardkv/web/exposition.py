@@ -250,7 +250,13 @@ def _add_cluster(out: _Families, snapshot: ClusterSample, status: Status) -> Non
     if (site := status.site) is not None:
         out.add("role", {"role": "rehearsal" if site.is_rehearsal else site.role}, 1)
         if site.taken_ms:
-            out.add("standby_lag_seconds", {}, max(0, snapshot.at_ms - site.taken_ms) / 1000)
+            out.add("standby_lag_seconds", {}, max(site.age_ms or 0, snapshot.at_ms - site.taken_ms) / 1000)
+        if site.role == "standby" and site.taken_ms != 0:
+            out.add("standby_lag_unknown", {}, int(site.age_ms is None))
+        if site.role == "standby":
+            out.add("standby_expired_early", {}, len(site.expired_early))
+        out.add("other_writable_sites", {}, len(site.rivals))
+        out.add("untold_sources", {}, len(site.untold))
     if status.last_backup is not None:
         age_s = max(0, snapshot.at_ms - status.last_backup.taken_ms) / 1000
         out.add("last_backup_age_seconds", {}, age_s)

@@ -115,6 +115,10 @@ CLUSTER = {
     "backup_follow_lag_seconds": "How far `backup follow` is behind, accurate to a minute; missing until it has run.",
     "role": "1 for the `role`: writable, standby, frozen, superseded or rehearsal; missing if it was never read-only.",
     "standby_lag_seconds": "Age of the data of a standby; missing until its first copy is complete.",
+    "standby_lag_unknown": "1 if a standby cannot tell the age of its data, so that its lag may be too low.",
+    "standby_expired_early": "Keyspaces in which a standby has expired keys too early, since its clock was ahead.",
+    "other_writable_sites": "Other sites that take writes beside this one, or may.",
+    "untold_sources": "Sources that this promoted standby has not told to stop.",
     "certificate_expiry_timestamp_seconds": "With TLS, the earliest expiry in the certificate chain of each `process`.",
 }
 

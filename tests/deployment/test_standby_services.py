@@ -52,6 +52,8 @@ def test_the_alerts_fire(tmp_path):
     roles = {"well": "standby", "late": "standby", "empty": "standby", "old": "superseded", "new": "writable"}
     series = {f'shardkv_role{{job="{job}",role="{role}"}}': "1x70" for job, role in roles.items()}
     series |= {'shardkv_standby_lag_seconds{job="well"}': "2x70", 'shardkv_standby_lag_seconds{job="late"}': "61x70"}
+    for metric in ("standby_lag_unknown", "standby_expired_early", "other_writable_sites", "untold_sources"):
+        series |= {f'shardkv_{metric}{{job="well"}}': "0x70", f'shardkv_{metric}{{job="{metric}"}}': "1x70"}
     checks = [
         {
             "expr": f'count by (job) (ALERTS{{alertname="Shardkv{alert}", alertstate="firing"}})',
@@ -62,6 +64,10 @@ def test_the_alerts_fire(tmp_path):
             ("StandbyBehind", "1m", "late"),
             ("StandbyNotReady", "65m", "empty"),
             ("ReadOnly", "2m", "old"),
+            ("StandbyAgeUnknown", "3m", "standby_lag_unknown"),
+            ("StandbyExpiredEarly", "1m", "standby_expired_early"),
+            ("TwoWritableSites", "1m", "other_writable_sites"),
+            ("SourceNotTold", "2m", "untold_sources"),
         )
     ]
     inputs = [{"series": name, "values": values} for name, values in series.items()]

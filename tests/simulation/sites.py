@@ -5,6 +5,7 @@ import traceback
 from contextlib import suppress
 
 from shardkv import Admin, Client, OutcomeUnknown, SnapshotLost, TryAgain
+from shardkv.backup.restoring.put_back import wait_usable
 from shardkv.standby.writer import SoleWriter
 from tests.simulation.story import FOREVER_S, SETTINGS, expect
 from tests.simulation.world import scheduler, threads
@@ -15,7 +16,7 @@ from tests.simulation.world.scheduler import note, rng
 ACCOUNTS = [f"account:{number}" for number in range(8)]
 
 
-def start_program(name, run):
+def start_program(name, run, clock=None):
     """Run a function in a process of its own, and return the loop by which to kill or pause it."""
 
     def main():
@@ -24,9 +25,28 @@ def start_program(name, run):
         except Exception:  # noqa: BLE001
             scheduler.found(f"{name} crashed: {traceback.format_exc()}")
 
-    loop = scheduler.Loop(f"{name}-{next(scheduler.serial)}")
+    loop = scheduler.Loop(f"{name}-{next(scheduler.serial)}", clock)
     loop.call_soon(threads.Thread, main)
     return loop
+
+
+def is_refused(kind, call, *arguments, **options):
+    try:
+        call(*arguments, **options)
+    except kind:
+        return True
+    return False
+
+
+def advises(site, words):
+    return any(words in text for text in site.admin.status().advice)
+
+
+def new_keyspace(site, name, **shape):
+    site.admin.create_keyspace(name, **{"shards": 1} | shape)
+    db = site.client(name)
+    wait_usable(db, 5)
+    return db
 
 
 def check_sum(rows, what):
@@ -50,8 +70,8 @@ class SimulatedSite:
     def state(self):
         return self.cluster.topology.role.state
 
-    def new_admin(self):
-        return Admin(self.cluster.addresses, timeout=15)
+    def new_admin(self, timeout=15):
+        return Admin(self.cluster.addresses, timeout=timeout)
 
     def client(self, keyspace="default"):
         return Client(self.cluster.addresses, keyspace=keyspace, timeout=15)
@@ -101,12 +121,13 @@ class SimulatedSite:
 
 
 class Sites:
-    """`is_large`: with three replicas at both sites. `west`: further fields of its shape."""
+    """`is_large`: with three replicas at both sites. `is_small`: with one node. `west`: fields of its shape."""
 
-    def __init__(self, *, is_large=False, applies=True, **west):
+    def __init__(self, *, is_large=False, is_small=False, applies=True, **west):
         replicas = 3 if is_large else 1
-        self.east = SimulatedSite("east", Shape(nodes=3 if is_large else 2, replicas=replicas, shards=3), 0)
-        self.west = SimulatedSite("west", Shape(nodes=4 if is_large else 3, replicas=replicas, **west), 10)
+        east_nodes, west_nodes = (3, 4) if is_large else (1, 1) if is_small else (2, 3)
+        self.east = SimulatedSite("east", Shape(nodes=east_nodes, replicas=replicas, shards=3), 0)
+        self.west = SimulatedSite("west", Shape(**{"nodes": west_nodes, "replicas": replicas} | west), 10)
         self.east.other, self.west.other = self.west, self.east
         self.cluster = self.east.cluster
         self.acknowledged = []
@@ -121,6 +142,16 @@ class Sites:
             self.west.apply()
             self.wait_current(self.west)
 
+    def add_north(self, source):
+        """Return a third cluster, once it is a current standby of `source`."""
+        north = SimulatedSite("north", Shape(nodes=1, replicas=1), 20)
+        north.other = source
+        self.wait(lambda: (source.location / "ends/all").exists())
+        north.admin.create_standby(source.location)
+        north.apply()
+        self.wait_current(north)
+        return north
+
     def wait(self, condition, seconds=40):
         assert scheduler.run(seconds, condition), "The scenario waits in vain."
 
@@ -132,9 +163,9 @@ class Sites:
             scheduler.run(0.3)
         raise AssertionError(f"The standby stays behind: {standby.reports[-2:]} {standby.other.reports[-2:]}")
 
-    def client(self, **options):
-        """That of a program which knows both sites."""
-        addresses = [self.east.cluster.addresses, self.west.cluster.addresses]
+    def client(self, *further, **options):
+        """That of a program which knows both sites, and perhaps further ones."""
+        addresses = [site.cluster.addresses for site in (self.east, self.west, *further)]
         return Client(",".join(addresses), **{"cluster_id": self.east.id, "timeout": 5} | options)
 
     def _repeat(self, name, new_client, call, pause_s):

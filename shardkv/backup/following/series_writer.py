@@ -39,6 +39,7 @@ from shardkv.control.planning.placement import outdated_processes
 from shardkv.control.state.drops import dropped_keys, unfinished_drops
 from shardkv.errors import ShardKVError, ShardUnavailable, StorageError
 from shardkv.limits import MIB
+from shardkv.topology.succession import Origin, Upstream
 from shardkv.topology.tokens import TOKEN_OF
 from shardkv.topology.view import Topology
 from shardkv.wire import watch as wire
@@ -76,15 +77,34 @@ class WriterContext:
     def keep_ms(self) -> int:
         return round(1000 * self.keep_s)
 
-    def role_in(self, topology: Topology) -> MarkedRole:
-        role = topology.role
+    def role_in(self, cut: Cut) -> MarkedRole:
+        topology, role = cut.topology, cut.topology.role
+        upstream = None
+        if cut.summary is not None:
+            upstream = cut.summary.upstream or Upstream([Origin(role.peer, role.location)])
         return MarkedRole(
             role.changes,
             role.ancestors,
             follows=role.peer if role.is_standby else "",
             tag=b"" if outdated_processes(topology, STANDBY) else self.tag,
             chosen=None if self.chosen is None else sorted(self.chosen),
+            state=role.state,
+            is_rehearsal=role.is_rehearsal,
+            successor=role.peer if role.state == "superseded" else "",
+            term_min=role.term_min,
+            taken_over=role.taken_over,
+            settled=role.settled,
+            promotion=role.promotion,
+            upstream=upstream,
         )
+
+
+def _source_ms(cut: Cut) -> int | None:
+    """Return the `source_ms` of a mark. A cluster that is deleting its data to become a standby has no copy either."""
+    role = cut.topology.role
+    if cut.summary is not None:
+        return cut.summary.taken_ms
+    return 0 if role.state == "frozen" and not role.is_switching else None
 
 
 def cluster_id_of(topology: Topology) -> str:
@@ -234,13 +254,15 @@ class SeriesWriter:
             backup=backup,
             first=self.last.number + 1,
             term=cut.term,
-            role=self._context.role_in(cut.topology),
+            role=self._context.role_in(cut),
             keyspaces={self.keyspace: cut.versions(self.keyspace)},
             existing=cut.existing,
             losses=losses_of(cut.topology, self.keyspace),
             definition=cut.topology.keyspace_documents[self.keyspace],
             documents=None if are_stored else documents,
             documents_in=self._documents_in if are_stored else "",
+            revision=cut.topology.revision,
+            source_ms=_source_ms(cut),
         )
         self._catch_up(mark.keyspaces[self.keyspace])
         mark, closed = self._with_drops(mark, cut.topology)
@@ -248,14 +270,21 @@ class SeriesWriter:
         if before is not None and before.keyspaces == mark.keyspaces:
             self._quiet_ms = cut.taken_ms
             has_moved = self.watch().cursor != self._stored_cursor  # as by an expiry; the old one would expire in time
-            if self._end is not None and not has_moved and before == replace(mark, first=before.first):
-                return replace(self._end, quiet_ms=cut.taken_ms)
+            as_before = replace(mark, first=before.first, revision=before.revision, source_ms=before.source_ms)
+            if self._end is not None and not has_moved and before == as_before:
+                return replace(self._end, quiet_ms=cut.taken_ms, source_ms=mark.source_ms)
         self._store(mark, cut.taken_ms, closed)
         self._documents = backup, documents
         self._documents_in = mark.documents_in or self.last.name
         self._mark = replace(mark, drops=[], documents=None, documents_in=self._documents_in)  # as an idle one would be
         self._quiet_ms = 0
-        self._end = SeriesEnd(self.last.name, backup)
+        self._end = SeriesEnd(
+            self.last.name,
+            backup,
+            source_ms=mark.source_ms,
+            cluster_id=self.cluster_id,
+            role_changes=cut.topology.role.changes,
+        )
         return self._end
 
     def _with_drops(self, mark: Mark, topology: Topology) -> tuple[Mark, set[ShardDrop]]:

@@ -4,7 +4,7 @@
     records                       what `create` and `prune` left unfinished
     changes_format, series, ends  the format of stored changes; what they can restore; where they end
     series_parts                  lists only the recent changes, for the commands that keep running
-    promotions                    the record with which a standby stops its source
+    promotions                    the records with which a standby stops its source
     objects                       the interface of a location, and its form for a directory
     s3, s3_address, s3_requests, s3_settings, s3_lease
                                   its form for S3

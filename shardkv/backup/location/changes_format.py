@@ -50,6 +50,7 @@ from shardkv.backup.location.format import ID, BackupDamage, SavedKeyspace
 from shardkv.errors import StorageError, UnsupportedFormat
 from shardkv.limits import DEFAULT_LIMITS, MIB, Limits
 from shardkv.topology.documents import KeyspaceDocument, Loss, Partition, TopologyBound
+from shardkv.topology.succession import PromotionClaim, Upstream
 from shardkv.topology.tokens import TOKEN_OF, has_one_tag, hash_token
 from shardkv.wire.frames import encode
 from shardkv.wire.spans import Span, overlap
@@ -222,6 +223,22 @@ class MarkedRole(msgspec.Struct, frozen=True, omit_defaults=True):
     """Tells the location from its copies. Empty: some nodes are too old to become read-only."""
     chosen: list[str] | None = None
     """The keyspaces that are followed. None: all."""
+    state: str = ""
+    """Empty: 0.8.0 has stored the mark, without this field and the next ones. They are from the `RoleDocument`."""
+    is_rehearsal: bool = False
+    successor: str = ""
+    """If it is superseded: its `peer`."""
+    term_min: int = 0
+    taken_over: dict[str, int] = {}
+    settled: list[str] = []
+    promotion: PromotionClaim | None = None
+    upstream: Upstream | None = None
+    """If it is a standby itself."""
+
+    @property
+    def is_serving(self) -> bool:
+        """Whether it is known to take the writes of programs."""
+        return self.state == "writable" and not self.is_rehearsal
 
 
 class Mark(msgspec.Struct, frozen=True):
@@ -248,6 +265,10 @@ class Mark(msgspec.Struct, frozen=True):
     """Instead, if they are unchanged: the object whose mark has them. `prune` keeps it: its `backup` is the same."""
     role: MarkedRole | None = None
     """As of before the cut. None: before format 3."""
+    revision: int = 0
+    """Of the metadata at the cut. It orders the marks of different series, which clocks cannot. 0: up to 0.8.0."""
+    source_ms: int | None = None
+    """In a standby: the `taken_ms` of its summary, which is the real time of its data."""
 
 
 class ChangesHeader(msgspec.Struct, frozen=True):

@@ -31,7 +31,7 @@ _FIRST_LINE = re.compile(rb"shardkv-ends ([1-9][0-9]{0,5}) ([0-9a-f]{64})\n")
 _FORMAT_1_NAME = re.compile(rf"{ENDS}/{ID}(?:\.part)?")
 
 
-class SeriesEnd(msgspec.Struct, frozen=True):
+class SeriesEnd(msgspec.Struct, frozen=True, omit_defaults=True):
     """The last mark of a series."""
 
     name: str
@@ -40,6 +40,13 @@ class SeriesEnd(msgspec.Struct, frozen=True):
     """As in the mark."""
     quiet_ms: int = 0
     """The keyspace was still unchanged at this time."""
+    source_ms: int | None = None
+    """As in a mark, for the last cut. 0.8.0 stores neither this nor the next fields."""
+    age_ms: int | None = 0
+    """How old the data of that cut was when this record was written, by a monotonic clock. None: unknown."""
+    cluster_id: str = ""
+    role_changes: int = 0
+    """Both as in the object, so that a reader who needs only the role can tell when to fetch it."""
 
     def __post_init__(self) -> None:
         if Stored.parse(self.name) is None:
@@ -54,6 +61,15 @@ class SeriesEnd(msgspec.Struct, frozen=True):
     @property
     def last_ms(self) -> int:
         return max(self.stored.taken_ms, self.quiet_ms)
+
+    @property
+    def data_ms(self) -> int:
+        """The time of the data. 0: it is that of a standby without a complete copy."""
+        return self.last_ms if self.source_ms is None else self.source_ms
+
+    def aged(self, data_at: float | None, now: float) -> SeriesEnd:
+        """Return it with its `age_ms`. `data_at`: when its data was current; None: unknown."""
+        return msgspec.structs.replace(self, age_ms=None if data_at is None else round(1000 * (now - data_at)))
 
 
 def write_ends(objects: Objects, ends: Iterable[SeriesEnd]) -> None:

@@ -1,4 +1,4 @@
-"""`lasting_size`: the size below which no compaction takes a saved shard. Pure.
+"""`lasting_size`: the size below which no compaction takes a saved shard, and `expiry_span`, when it shrinks. Pure.
 
 The tables of a run have no common keys. Each of those keys keeps one row: its own, or a newer one, which may be a
 delete. Newer rows are in the levels above, and in the dump, which also has the changes that `follow` has stored. At
@@ -19,6 +19,8 @@ from shardkv.backup.location.format import SavedShard, SavedTable
 from shardkv.backup.restoring.clipped_dump import SLICE_BYTES_MAX
 from shardkv.backup.restoring.replay import DELETE
 from shardkv.backup.restoring.upload import frames_of
+
+NEVER_MS = 2**62
 
 
 class _EqualRows(NamedTuple):
@@ -77,10 +79,28 @@ def _rows_of_table(table: SavedTable, now_ms: int) -> Iterator[_EqualRows]:
     yield _EqualRows(table.size / max(1, table.count), table.count - gone)
 
 
-def _rows_of_slice(frame: bytes, now_ms: int) -> Iterator[_EqualRows]:
+def expiry_span(saved: SavedShard, dump: Iterable[bytes]) -> tuple[int, int]:
+    """Return bounds of the expiries in a shard that a node has accepted. (0, 0): it has none. Raises StorageError."""
+    times = []
+    for _, table in saved.layout_tables():
+        if table.expiring:  # early releases have not recorded the times
+            times += [table.first_expiry or 1, table.last_expiry or NEVER_MS]
+    for each in map(_decode_slice, frames_of(dump)):
+        expiries = each.rows.expiries
+        found = [expiries] if isinstance(expiries, int) else struct.unpack(f"<{len(expiries) // 8}Q", expiries)
+        if not each.records and any(found):  # the records of write ids expire too
+            times += [min(filter(None, found)), max(found)]
+    return (min(times), max(times)) if times else (0, 0)
+
+
+def _decode_slice(frame: bytes) -> _Slice:
     if not 0 <= zstandard.frame_content_size(frame) <= SLICE_BYTES_MAX:
         raise ValueError("the size of a slice is invalid")
-    rows = msgspec.msgpack.decode(zstandard.decompress(frame), type=_Slice).rows
+    return msgspec.msgpack.decode(zstandard.decompress(frame), type=_Slice)
+
+
+def _rows_of_slice(frame: bytes, now_ms: int) -> Iterator[_EqualRows]:
+    rows = _decode_slice(frame).rows
     count = len(rows.keys)
     kinds = [rows.kinds] * count if isinstance(rows.kinds, int) else rows.kinds
     expiries = [rows.expiries] * count if isinstance(rows.expiries, int) else struct.unpack(f"<{count}Q", rows.expiries)

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from functools import partial, reduce
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -12,14 +13,16 @@ import click
 from shardkv.cli.admin.backup import BackupProgress, key_option, location_argument, rate_option
 from shardkv.cli.admin_options import plain, selected_address, with_admin
 from shardkv.cli.ending_signals import unwinding_on_signals
+from shardkv.cli.main import NOT_FOUND
 from shardkv.cli.options import confirm, json_option, quiet_option, show, yes_option
 from shardkv.cli.terminal import escaped
 from shardkv.platform.system import share_heaps_among_threads
 
 if TYPE_CHECKING:
-    from shardkv.admin import Admin, Promotion
+    from shardkv.admin import Admin, Promotion, SiteChange
     from shardkv.backup.results import Progress
 
+Command = Callable[..., Any]
 PATH = click.Path(readable=False)
 last_location_argument = click.argument("location", type=PATH, required=False)
 
@@ -44,7 +47,8 @@ def standby() -> None:
     """Keep a read-only copy of another cluster, and let it take over. LOCATION is where that cluster, the source, runs
     `backup follow`.
 
-    Run all of these commands on the standby, as its owner or with the right `admin`. docs/standby.md is the guide.
+    Run these commands on the standby, unless one says otherwise, as its owner or with the right `admin`.
+    docs/standby.md is the guide.
 
     \b
     Example:
@@ -58,10 +62,12 @@ def standby() -> None:
 @location_argument
 @key_option
 @click.option("--replace", is_flag=True, help="Delete all data of this cluster first.")
+@click.option("--accept-no-writable-site", is_flag=True, help="With --replace: even if the source takes no writes.")
+@click.option("--source", "source_id", metavar="ID", help="The source, if LOCATION has several clusters.")
 @yes_option
 @json_option()
 @with_admin
-def create(admin: Admin, /, location: str, replace: bool, yes: bool, key_file: str | None) -> None:
+def create(admin: Admin, /, location: str, replace: bool, yes: bool, key_file: str | None, **options: Any) -> None:
     """Make an empty cluster a read-only standby. `run` then fills it.
 
     \b
@@ -70,8 +76,8 @@ def create(admin: Admin, /, location: str, replace: bool, yes: bool, key_file: s
     """
     if replace:
         confirm(f"This deletes all keyspaces of cluster {admin.status().cluster_id} at {selected_address()}.", yes=yes)
-    with unwinding_on_signals():
-        source = admin.create_standby(location, replace=replace, key_file=key_file)
+    with _running() as progress:
+        source = admin.create_standby(location, replace=replace, key_file=key_file, on_progress=progress, **options)
     command = shlex.join(["shardkv", "standby", "run", location, *(["--key-file", key_file] if key_file else [])])
     show({"source": source}, escaped(f"This cluster is now a standby of cluster {source}. Keep `{command}` running."))
 
@@ -86,8 +92,8 @@ def create(admin: Admin, /, location: str, replace: bool, yes: bool, key_file: s
 def run(admin: Admin, /, location: str, quiet: bool, **options: Any) -> None:
     """Copy the keyspaces of the source, and apply its changes until it is stopped. --rate limits only the copies.
 
-    It waits while the cluster is no standby, or another `run` is working. So it can always run, on several machines of
-    both sites.
+    It waits while another `run` is working. While the cluster is no standby, it watches the other site, and stops this
+    one if that was promoted. So keep it running, on several machines of both sites.
 
     \b
     Example:
@@ -105,6 +111,7 @@ def run(admin: Admin, /, location: str, quiet: bool, **options: Any) -> None:
 @click.option(
     "--accept-two-writable-sites", is_flag=True, help="On a source whose standby was promoted: take writes again."
 )
+@click.option("--accept-rehearsal-writes", is_flag=True, help="Make a rehearsal real, with the writes of its test.")
 @json_option()
 @with_admin
 def promote(admin: Admin, /, location: str | None, **options: Any) -> None:
@@ -132,14 +139,34 @@ def promote(admin: Admin, /, location: str | None, **options: Any) -> None:
     _show(result, text)
 
 
+def _switch_options(*, needs_source: bool) -> Callable[[Command], Command]:
+    file = partial(click.option, type=PATH, metavar="FILE")
+    options = [
+        last_location_argument,
+        click.option(
+            "--from", "source", required=needs_source, metavar="ADDRESS", help="A router of the source, or its URL."
+        ),
+        file("--from-secret-file", help="The secret of the source, if it is another one."),
+        file("--from-ca-file", help="The CA of the source, if it is another one."),
+        file("--back", metavar="LOCATION", help="Where this cluster runs `backup follow`, if in several."),
+        key_option,
+        file("--back-key-file", help="The key of that location, if it is another one."),
+    ]
+    return lambda command: reduce(lambda inner, option: option(inner), reversed(options), command)
+
+
+def _source_admin(admin: Admin, source: str, secret_file: str | None, ca_file: str | None) -> Admin:
+    from shardkv.admin import Admin
+    from shardkv.client.core.cluster_bond import ClusterBond
+    from shardkv.client.core.target import to_target
+
+    # SHARDKV_CLUSTER_ID names this cluster. The command itself checks that the other one is its source.
+    target = to_target(source, ca_file=ca_file).with_identity(bond=ClusterBond(stays=True))
+    return Admin(target, secret_file=secret_file, timeout=admin._timeout_s)
+
+
 @standby.command(short_help="Exchange the roles of standby and source.")
-@last_location_argument
-@click.option("--from", "source", required=True, metavar="ADDRESS", help="A router of the source, or its URL.")
-@click.option("--from-secret-file", type=PATH, metavar="FILE", help="The secret of the source, if it is another one.")
-@click.option("--from-ca-file", type=PATH, metavar="FILE", help="The CA of the source, if it is another one.")
-@click.option("--back", type=PATH, metavar="LOCATION", help="Where this cluster runs `backup follow`, if in several.")
-@key_option
-@click.option("--back-key-file", type=PATH, metavar="FILE", help="The key of that location, if it is another one.")
+@_switch_options(needs_source=True)
 @json_option()
 @with_admin
 def switch(
@@ -147,19 +174,14 @@ def switch(
 ) -> None:
     """Let this standby take the writes, and make its source a standby. No write is lost, and nothing is copied.
 
-    Both clusters need a running `backup follow`. If it is interrupted, run it again.
+    Both clusters need a running `backup follow`. If it is interrupted, run it again. If writes would be refused for
+    longer than --timeout, it is cancelled.
 
     \b
     Example:
       shardkv standby switch --from east:7400
     """
-    from shardkv.admin import Admin
-    from shardkv.client.core.cluster_bond import ClusterBond
-    from shardkv.client.core.target import to_target
-
-    # SHARDKV_CLUSTER_ID names this cluster. The switch itself checks that the other one is its source.
-    target = to_target(source, ca_file=from_ca_file).with_identity(bond=ClusterBond(stays=True))
-    with Admin(target, secret_file=from_secret_file, timeout=admin._timeout_s) as other, _running() as progress:
+    with _source_admin(admin, source, from_secret_file, from_ca_file) as other, _running() as progress:
         result = admin.switch_standby(other, on_progress=progress, **options)
     text = f"Cluster {result.cluster_id} now takes writes, and cluster {result.source} is its standby."
     if result.pause_ms:
@@ -167,7 +189,82 @@ def switch(
     _show(result, f"{text}\nCheck that `standby run` runs there.")
 
 
-def _show(result: Promotion, text: str) -> None:
+@standby.command(short_help="Try what a promotion and a switch need.")
+@_switch_options(needs_source=False)
+@json_option()
+@with_admin
+def check(
+    admin: Admin, /, source: str | None, from_secret_file: str | None, from_ca_file: str | None, **options: Any
+) -> int:
+    """Try the keys, both locations, the clocks, the nodes and their room. It changes nothing, and exits with 1 if it
+    finds a problem. Pass the options of `switch` to try the source too.
+
+    \b
+    Example:
+      shardkv standby check
+      shardkv standby check --from east:7400
+    """
+    if source is None and (from_secret_file or from_ca_file):
+        raise click.UsageError("--from-secret-file and --from-ca-file need --from.")
+    other = nullcontext() if source is None else _source_admin(admin, source, from_secret_file, from_ca_file)
+    with other as source_admin, _running() as progress:
+        result = admin.check_standby(source_admin, on_progress=progress, **options)
+    lines = [f"Problem ({each.subject}): {each.problem} {each.remedy}" for each in result.problems]
+    lines += [f"Passed: {', '.join(result.passed)}."] if result.passed else []
+    if result.unchecked:
+        lines.append(f"Not checked: {', '.join(result.unchecked)}." + " For that, pass --from." * bool(result.passed))
+    show(plain(result), "\n".join(map(escaped, lines)))
+    return NOT_FOUND if result.problems else 0
+
+
+@standby.command("stop-writes", short_help="Make this cluster read-only.")
+@json_option()
+@with_admin
+def stop_writes(admin: Admin, /) -> None:
+    """Make any cluster read-only, such as one of two sites that both take writes. It deletes nothing, and
+    `resume-writes` undoes it.
+
+    \b
+    Example:
+      shardkv standby stop-writes
+    """
+    result = admin.stop_writes()
+    state = (
+        "is now read-only. To undo that, run `shardkv standby resume-writes`" if result.is_changed else "was read-only"
+    )
+    _show(result, f"Cluster {result.cluster_id} {state}.")
+
+
+@standby.command("resume-writes", short_help="Undo stop-writes.")
+@json_option()
+@with_admin
+def resume_writes(admin: Admin, /) -> None:
+    """Let a cluster take writes again after `stop-writes`.
+
+    \b
+    Example:
+      shardkv standby resume-writes
+    """
+    result = admin.resume_writes()
+    _show(result, f"Cluster {result.cluster_id} {'now' if result.is_changed else 'already'} takes writes.")
+
+
+@standby.command(short_help="End the warnings about other sites.")
+@json_option()
+@with_admin
+def dismiss(admin: Admin, /) -> None:
+    """End the current warnings of the status about other writable sites, and about a source that was not told to stop.
+    On a standby, the promotions that it knows of then no longer stop it after a switch.
+
+    \b
+    Example:
+      shardkv standby dismiss
+    """
+    result = admin.dismiss_site_warnings()
+    _show(result, "The warnings are dismissed." if result.is_changed else "There is no such warning.")
+
+
+def _show(result: Promotion | SiteChange, text: str) -> None:
     for warning in result.warnings:
         click.echo(escaped(f"Warning: {warning}"), err=True)
     show(plain(result), text)

@@ -19,7 +19,8 @@ from shardkv.errors import ConditionFailed, InvalidArgument, ShardUnavailable
 from shardkv.names import check_name
 from shardkv.topology.documents import KEYSPACES, READ_ONLY_KEY, ROLE_KEY, USERS
 from shardkv.topology.remedies import Step, refusal
-from shardkv.topology.role import RoleDocument
+from shardkv.topology.role import RIVALS_KEPT, SETTLED_KEPT, RoleDocument
+from shardkv.topology.succession import Rival
 from shardkv.topology.users import UserDocument
 from shardkv.topology.view import Topology
 from shardkv.wire.features import STANDBY
@@ -65,8 +66,12 @@ def set_role(cluster: ClusterState, *, role: RoleDocument) -> tuple[MetaTxn, dic
     if role.term_min != before.term_min:  # Y5
         role = replace(role, term_min=max(role.term_min, safe_term(cluster)))
         grant_term(builder, role.term_min)
-    role = replace(
-        role, changes=role.changes + 1, followed_into=before.followed_into if role.keyspace == before.keyspace else []
+    role = replace(  # `note_location` and `note_rival` do not count as changes, so the sender may not have seen them
+        role,
+        changes=role.changes + 1,
+        followed_into=before.followed_into if role.keyspace in ("", before.keyspace) else [],
+        settled=[*dict.fromkeys([*before.settled, *role.settled])][-SETTLED_KEPT:],
+        rivals=[each for each in before.rivals if each.promotion or not role.is_standby],
     )
     if before.keyspace != role.keyspace and before.keyspace in topology.keyspaces:
         builder.put(
@@ -132,6 +137,18 @@ def note_location(topology: Topology, *, location: str) -> MetaTxn:
     if role.keyspace and location not in role.followed_into:
         builder.put(ROLE_KEY, replace(role, followed_into=[*role.followed_into, location][-LOCATIONS_KEPT:]))
     return builder.txn()
+
+
+def note_rival(topology: Topology, *, rival: Rival, has_ended: bool = False) -> MetaTxn:
+    """Add or replace what is known of another cluster (Y11). `has_ended`: remove it, and settle its promotion."""
+    role = topology.role
+    rivals, settled = [each for each in role.rivals if each.key != rival.key], role.settled
+    if not has_ended:
+        rivals.append(rival)
+    elif rival.promotion and rival.promotion not in settled:
+        settled = [*settled, rival.promotion]
+    after = replace(role, changes=role.changes or 1, rivals=rivals[-RIVALS_KEPT:], settled=settled[-SETTLED_KEPT:])
+    return _storing(MetaTxnBuilder(topology), after)
 
 
 def copy_user(topology: Topology, *, name: str, user: UserDocument | None) -> MetaTxn:

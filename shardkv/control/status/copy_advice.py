@@ -7,7 +7,8 @@ from collections.abc import Iterator
 from shardkv.control.shards.node_report import NodeReport
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.state.replica_status import listed
-from shardkv.topology.remedies import Advice, Step, advice
+from shardkv.topology.remedies import Advice, Step, advice, node_addition
+from shardkv.topology.view import Topology
 
 SLOW_SYNC_S = 1.0
 """Syncs that keep taking this long are a problem even if no other disk is faster."""
@@ -24,16 +25,17 @@ def disk_problem(report: NodeReport) -> str:
 def copy_advice(cluster: ClusterState) -> Iterator[Advice]:
     for name, last in sorted(cluster.last_reports.items()):
         if last.report is not None and cluster.is_up(name):
-            yield from _disk_advice(last.report)
+            yield from _disk_advice(last.report, cluster.topology)
             yield from _doubt_advice(last.report)
 
 
-def _disk_advice(report: NodeReport) -> Iterator[Advice]:
+def _disk_advice(report: NodeReport, topology: Topology) -> Iterator[Advice]:
     name, problem = report.name, disk_problem(report)
     if report.disk_full:  # also set for a disk that fails
+        other_way = "delete keys" if topology.role.is_writable else node_addition(topology)
         yield advice(
             f"Node {name} refuses writes. {problem} If its disk is full, ",
-            (Step("free_disk", [name]), ", or delete keys. Otherwise check the disk."),
+            (Step("free_disk", [name]), ", or ", other_way, ". Otherwise check the disk."),
         )
     elif problem and report.replication.slow_sync_s:
         yield advice(f"Node {name} has a slow disk. {problem} Check the disk, and what else uses it.")

@@ -41,7 +41,8 @@ def _warning(cluster: ClusterState, reports: list[NodeReport]) -> Advice | None:
     where = " on another disk." if cluster.topology.by_host_up else " for a node on another disk."
     return advice(
         f"The disk of {', '.join(names)} is nearly full: {size_text(free)} of {size_text(size)} are free, and writes "
-        f"fail below {size_text(reserve)}. shardkv uses {size_text(used)} of it. Delete keys, ",
+        f"fail below {size_text(reserve)}. shardkv uses {size_text(used)} of it. ",
+        "Delete keys, " if cluster.topology.role.is_writable else "",
         (Step("free_disk", names), ", or ", node_addition(cluster.topology), where),
         f" `shardkv cluster history` shows who keeps {size_text(history)} of changes."
         if history > HISTORY_SHARE_MIN * used

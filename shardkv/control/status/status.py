@@ -313,9 +313,10 @@ class SiteStatus(msgspec.Struct, frozen=True):
     """The role of a cluster that is or has been read-only."""
 
     role: RoleState
-    """writable, standby, frozen (within `standby create` or `switch`) or superseded (its standby was promoted)."""
+    """writable, standby, frozen (within `standby create` or `switch`) or superseded (its standby was promoted, or
+    its writes were stopped by hand)."""
     peer: str
-    """The id of the cluster that takes the writes instead. Empty if this one does."""
+    """The id of the cluster that takes the writes instead. Empty if this one does, or was stopped by hand."""
     location: str
     """The location that a standby reads."""
     is_rehearsal: bool
@@ -325,6 +326,15 @@ class SiteStatus(msgspec.Struct, frozen=True):
     standby, or its position cannot be read."""
     copying: list[str]
     """The keyspaces that a standby is copying from a backup."""
+    age_ms: int | None = None
+    """How old the data of a standby is. Wrong clocks cannot make this too low, unlike an age from `taken_ms`. None: it
+    is no standby, or the age is unknown."""
+    rivals: list[str] = []
+    """While it is writable: the ids of other sites that take writes too, or may."""
+    untold: list[str] = []
+    """After its promotion: the ids of the sources that were not told to stop."""
+    expired_early: list[str] = []
+    """The keyspaces in which a standby may have expired keys that its source still has, since its clock was ahead."""
 
 
 class Status(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -1,22 +1,28 @@
 """What a standby gets besides keys, and how its commands end when something is missing."""
 
 import asyncio
+import dataclasses
+import json
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
 
 from shardkv import AsyncClient, InvalidArgument, KeyspaceFull, LeaseLost, LockLost, ReadOnly
-from shardkv.backup.location.changes_format import MarkedRole
+from shardkv.backup.location.key_file import with_key
+from shardkv.backup.location.repository import open_objects
 from shardkv.backup.results import Progress
 from shardkv.cli.admin.standby import StandbyProgress
 from shardkv.cli.main import main
 from shardkv.standby.applier import taking_over
-from shardkv.standby.promotion import _tell_source
+from shardkv.standby.promotion import _source_warnings
 from shardkv.standby.source import StandbySource
 from shardkv.web.exposition import _add_cluster
-from tests.shardkv.backup.world import GOLDEN_CHANGES, cluster, flip
+from tests.shardkv.backup.world import GOLDEN_CHANGES, cluster, flip, write_key
 from tests.worlds.following import following
+from tests.worlds.s3_mock import LOCATION, mock_s3
 from tests.worlds.waiting import until
 
 
@@ -62,6 +68,7 @@ def test_a_standby_is_promoted_and_its_source_stops(s, capsys):
         status,
     )
     assert (metrics["role"], metrics["standby_lag_seconds"]) == (({"role": "standby"}, 1), ({}, 7))
+    assert metrics.keys() >= {"standby_lag_unknown", "standby_expired_early", "other_writable_sites", "untold_sources"}
     assert main(["cluster", "status", "--router", s.west.addresses[0]]) == 0
     assert "standby of cluster" in capsys.readouterr().out
     for world, arguments, reason in [
@@ -71,6 +78,8 @@ def test_a_standby_is_promoted_and_its_source_stops(s, capsys):
         (s.east, ["promote"], "already takes writes"),
         (s.west, ["promote", "--accept-two-writable-sites"], "is a standby"),
         (s.west, ["promote", s.location / "typo"], "--without-location"),
+        (s.west, ["create", s.location, "--accept-no-writable-site"], "only for --replace"),
+        (s.west, ["resume-writes"], "not stopped by hand"),
         (s.west, ["switch", "--from", s.east.addresses[0]], "no way back"),
         (s.west, ["switch", "--from", s.west.addresses[0]], "--from leads to"),
     ]:
@@ -105,7 +114,7 @@ def test_users_sizes_caches_and_keyspaces_follow(s):
     east.set_size("ordered", "1M", cache=True)
     until(lambda: s.catch_up() and sizes(west) == sizes(east))
     assert west.users()[1:] == east.users() and west.users()[0].name == "local"
-    assert not west.promote_standby().warnings
+    assert ["may still be running" in each for each in west.promote_standby().warnings] in ([], [True])
     assert s.west.db.count(prefix="large:") == 9
     with pytest.raises(KeyspaceFull):
         s.west.db.put("more", bytes(5000))
@@ -166,11 +175,85 @@ def test_a_switch_moves_an_asyncio_client_and_ends_locks_jobs_and_caches(s, tmp_
         assert (s.east.db.get("counter"), cache.get("outdated")) == (b"51", None)
 
 
-def test_the_standby_of_a_standby_does_not_claim_to_stop_the_writable_site():
-    applier = Mock()
-    applier.source.cluster_id = "east"
-    applier.positions.source_role = MarkedRole(follows="west", tag=b"tag")
-    assert "cluster west" in _tell_source(applier, "north")
+@pytest.mark.long
+def test_writes_are_stopped_and_resumed_by_hand(s, capsys):
+    assert command(s.east, "stop-writes") == command(s.east, "stop-writes") == 0
+    assert all(map(capsys.readouterr().out.__contains__, ("is now read-only", "was read-only")))
+    with pytest.raises(ReadOnly, match="resume-writes"):
+        s.east.db.put("second", "2")
+    assert command(s.east, "resume-writes", "--json") == 0
+    assert json.loads(capsys.readouterr().out) == {"cluster_id": s.east.id, "is_changed": True, "warnings": []}
+    assert s.east.db.incr("first") == 2
+
+
+@pytest.mark.long
+def test_the_warning_of_a_promotion_without_the_location_can_be_dismissed(s, capsys):
+    assert command(s.west, "promote", "--without-location") == 0
+    assert s.west.admin.status().site.untold == [s.east.id]
+    assert command(s.west, "dismiss") == command(s.west, "dismiss") == 0
+    assert capsys.readouterr().out.endswith("are dismissed.\nThere is no such warning.\n")
+    assert not s.west.admin.status().advice
+    s.moment()
+    assert s.east.db.incr("first") == 2
+
+
+@pytest.mark.long
+def test_the_check_names_each_problem_and_changes_nothing(s, tmp_path, capsys):
+    def subjects(*options):
+        code = command(s.west, "check", "--json", *options)
+        found = json.loads(capsys.readouterr().out)
+        assert code == bool(found["problems"]) and all(each["remedy"] for each in found["problems"])
+        return sorted({each["subject"] for each in found["problems"]})
+
+    def roles():
+        return [world.admin._site(None).cluster.topology().role for world in (s.east, s.west)]
+
+    source = "--from", s.east.addresses[0]
+    assert subjects() == ["data", "way back"]
+    stop = threading.Event()
+    with following(s.west, tmp_path / "from-west"), ThreadPoolExecutor(1) as thread:
+        try:
+            thread.submit(s.west.admin.run_standby, s.location, stop=stop)
+            until(lambda: not subjects(*source), timeout_s=90)
+            before = roles()
+            assert subjects("--from", s.west.addresses[0]) == ["source"]
+            assert subjects("--key-file", write_key(tmp_path / "key")) == ["location", "way back"]
+            assert not list(s.location.glob("promoted/*")) and roles() == before
+            (s.location / "promoted").rmdir()
+            (s.location / "promoted").touch()  # unlike a missing right, this also stops root
+            assert subjects() == ["location"]
+        finally:
+            stop.set()
+    assert command(s.east, "check") == 1 and "Problem (role)" in capsys.readouterr().out
+
+
+@pytest.mark.long
+def test_a_promotion_asks_for_a_missing_key_and_says_at_once_what_it_waits_for(s, tmp_path):
+    with open_objects(with_key(tmp_path / "encrypted", write_key(tmp_path / "key"))).locked():
+        pass
+    with pytest.raises(InvalidArgument, match="--key-file") as refusal:
+        s.west.admin.promote_standby(tmp_path / "encrypted")
+    assert "--without-location" not in str(refusal.value)
+
+    def interrupt(progress):
+        raise KeyboardInterrupt(progress.warning)
+
+    with mock_s3() as server, pytest.raises(KeyboardInterrupt, match=r"Waiting for the location.*--without-location"):
+        server.fault = lambda method, key: 503
+        s.west.admin.promote_standby(LOCATION, on_progress=interrupt)
+
+
+@pytest.mark.long
+def test_a_promotion_warns_of_a_source_that_runs_and_of_an_old_moment(s):
+    site = s.west.admin._site(None)
+    source = StandbySource(site.cluster, s.location)
+    first = source.last_marks()
+    s.moment()
+    [warning] = _source_warnings(source, first, source.last_marks(), is_rehearsal=False)
+    assert "may still be running" in warning
+    old = dataclasses.replace(first, taken_ms=first.taken_ms - 7_200_000)
+    [warning] = _source_warnings(source, old, old, is_rehearsal=False)
+    assert "2.0 h ago" in warning
 
 
 def test_the_log_of_run_says_when_it_is_current_again(capsys, monkeypatch):

@@ -2,23 +2,26 @@
 
 import random
 from contextlib import suppress
+from unittest.mock import Mock
 
 import msgspec
 import pytest
 
 from shardkv.backup.location.key_file import with_key
 from shardkv.backup.location.objects import Directory
-from shardkv.backup.location.promotions import PromotionRecord, _decode, read_promotion, write_promotion
+from shardkv.backup.location.promotions import PromotionRecord, PromotionRecords, _decode
 from shardkv.backup.location.repository import open_objects
 from shardkv.client.core.cluster_bond import ClusterBond
 from shardkv.errors import ShardKVError, StorageError
 from shardkv.standby.positions import Positions
+from shardkv.topology.role import RoleDocument
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Lineage
 from tests.shardkv.backup.world import write_key
 from tests.worlds.s3_mock import LOCATION, mock_s3
 
 GOLDEN_RECORD = b'shardkv-promoted 1\n{"source":"east","standby":"west","changes":3,"tag":"dGFn"}\n'
+GOLDEN_RECORD_WITH_ID = GOLDEN_RECORD.replace(b"}", b',"id":"0a","term":7}').replace(b"west", b"north")
 GOLDEN_POSITIONS = msgspec.msgpack.encode(
     {
         "format": 1,
@@ -37,15 +40,67 @@ GOLDEN_POSITIONS = msgspec.msgpack.encode(
 
 def test_the_golden_copies_are_read_and_written(tmp_path):
     assert msgspec.msgpack.encode(Positions.decode(GOLDEN_POSITIONS)) == GOLDEN_POSITIONS
-    objects, record = Directory(str(tmp_path)), PromotionRecord("east", "west", 3, b"tag")
-    write_promotion(objects, record)
-    assert (tmp_path / "promoted/east").read_bytes() == GOLDEN_RECORD
-    assert (read_promotion(objects, "east"), read_promotion(objects, "north")) == (record, None)
+    old, new = PromotionRecord("east", "west", 3, b"tag"), PromotionRecord("east", "north", 3, b"tag", "0a", 7)
+    (tmp_path / "promoted").mkdir()
+    (tmp_path / "promoted/east").write_bytes(GOLDEN_RECORD)
+    records = PromotionRecords(Directory(str(tmp_path)), "east")
+    records.add(new)
+    assert records.standing == [old, new]
+    assert (tmp_path / "promoted/east").read_bytes() == GOLDEN_RECORD_WITH_ID
+    records.withdraw(new)
+    assert {path.name: path.read_bytes() for path in (tmp_path / "promoted").iterdir()} == {
+        "east": GOLDEN_RECORD,
+        "east.west-3": GOLDEN_RECORD,
+        "east.0a": GOLDEN_RECORD_WITH_ID,
+        "east.0a.withdrawn": GOLDEN_RECORD_WITH_ID,
+    }
+    records.refresh()
+    assert (records.standing, records.withdrawn) == ([old], [new])
+
+
+def test_a_damaged_record_hides_no_other_and_a_late_one_undoes_no_withdrawal(tmp_path):
+    first, second = (PromotionRecord("east", name, 3, b"tag", id, 7) for name, id in (("west", "0a"), ("north", "0b")))
+    records = PromotionRecords(Directory(str(tmp_path)), "east")
+    records.withdraw(second)
+    records.add(first), records.add(second)
+    assert records.standing == [first]
+    (tmp_path / "promoted/east").write_bytes(b"damaged")
+    records = PromotionRecords(Directory(str(tmp_path)), "east")
+    records.refresh()
+    assert records.standing == [first] and "damaged" in records.problem.message
+
+
+def test_the_records_are_listed_only_after_a_change(tmp_path):
+    objects = Mock(wraps=Directory(str(tmp_path)))
+    records = PromotionRecords(objects, "east")
+    for _ in range(5):
+        records.refresh()
+    assert (objects.sizes.call_count, objects.read_whole.call_count) == (1, 5)
+    PromotionRecords(Directory(str(tmp_path)), "east").add(PromotionRecord("east", "west", 3, b"tag", "0a", 7))
+    records.refresh(), records.refresh()
+    assert objects.sizes.call_count == 2 and records.standing
+
+
+def test_the_golden_role_is_read_and_written():
+    origin = {"cluster_id": "east", "location": "/from-east", "changes": 3, "tag": b"tag"}
+    rival = {"cluster_id": "north", "evidence": "sibling", "promotion": "0b", "term": 8, "is_dismissed": True}
+    golden = {
+        "changes": 5,
+        "since": 5,
+        "promotion": {"id": "0a", "term": 7, "origins": [origin], "untold": ["east"], "stops": False},
+        "taken_over": {"east": 2},
+        "settled": ["0c"],
+        "rivals": [rival],
+        "known_since": [5, 1],
+    }
+    role = msgspec.msgpack.decode(msgspec.msgpack.encode(golden), type=RoleDocument)
+    assert msgspec.msgpack.decode(msgspec.msgpack.encode(role)) == golden
+    assert role.since_by_old_rule == 1 and msgspec.structs.replace(role, since=6).since_by_old_rule == 6
 
 
 @pytest.mark.parametrize(
     ("golden", "decode"),
-    [(GOLDEN_POSITIONS, Positions.decode), (GOLDEN_RECORD, lambda data: _decode(data, ""))],
+    [(GOLDEN_POSITIONS, Positions.decode), (GOLDEN_RECORD_WITH_ID, lambda data: _decode(data, ""))],
     ids=["positions", "record"],
 )
 def test_damage_raises_only_storage_errors(golden, decode):
@@ -93,6 +148,29 @@ def test_a_client_follows_a_name_only_to_the_site_that_has_taken_over(cluster_id
     bond = ClusterBond(cluster_id, stays=cluster_id is not None)
     met = "+east -standby -rehearsal -east-rehearsal +promoted -east -reopened +switched-back -promoted"
     assert " ".join("-+"[accepts(bond, each[1:])] + each[1:] for each in met.split()) == met
+
+
+@pytest.mark.parametrize(("cluster_id", "moves"), [(None, True), ("west", False)])
+def test_a_client_accepts_the_source_of_its_standby_only_right_after_a_refusal(cluster_id, moves):
+    refusal = {"role": "standby", "cluster_id": "east"}
+    bond = ClusterBond(cluster_id, stays=cluster_id is not None)
+    assert accepts(bond, "standby")
+    bond.look_for_successor(refusal)
+    assert accepts_among_others(bond, "east") == moves
+
+    bond = ClusterBond()
+    assert accepts(bond, "standby")
+    bond.look_for_successor(refusal)
+    assert accepts(bond, "standby")  # it may be promoted while this connection lasts
+    assert not accepts_among_others(bond, "east")
+
+
+def accepts_among_others(bond, router):
+    cluster_id, lineage = ROUTERS[router]
+    with suppress(ShardKVError):
+        bond.check(("host", 1), Identity("router", "r", cluster_id, lineage=lineage).hello(), {("other", 1): None})
+        return True
+    return False
 
 
 def test_a_command_takes_the_promoted_standby_only_at_its_start():

@@ -239,7 +239,7 @@ def test_prometheus_has_data_for_every_query_of_the_dashboard_and_the_alerts(wor
     for rule in prometheus("rules")["groups"][0]["rules"]:
         prometheus("query", query=rule["query"])
         # This cluster has no TLS and one machine, and is no standby.
-        if not re.search("certificate|machine_loss|standby|shardkv_role", rule["query"]):
+        if not re.search("certificate|machine_loss|standby|shardkv_role|writable_sites|untold", rule["query"]):
             queries += re.sub(r" (>|<|==) ", r" \1 bool ", rule["query"]).split(" or ")  # a result even if all is well
     assert len(queries) > 40
     for query in queries:

@@ -6,21 +6,13 @@ from unittest.mock import patch
 
 from shardkv import DiskFull, InvalidArgument, ReadOnly, TryAgain
 from shardkv.backup.following import follow
-from shardkv.backup.restoring.put_back import wait_usable
 from shardkv.standby import copies, writer
-from tests.simulation.sites import Sites
+from tests.simulation.sites import Sites, new_keyspace
 from tests.simulation.story import expect
 from tests.simulation.world import scheduler
 from tests.simulation.world.scheduler import rng
 
 KEYS = [b"%c-%d" % (letter, number) for letter in b"5gpx" for number in range(8)]
-
-
-def _new_keyspace(site, name, **shape):
-    site.admin.create_keyspace(name, **{"shards": 1} | shape)
-    db = site.client(name)
-    wait_usable(db, 5)
-    return db
 
 
 def _expect_users(site, *names):
@@ -30,7 +22,7 @@ def _expect_users(site, *names):
 
 def applier_has_more_keyspaces_than_clients():
     s = Sites()
-    clients = [s.east.db, _new_keyspace(s.east, "second")]
+    clients = [s.east.db, new_keyspace(s.east, "second")]
     s.wait(lambda: "second" in s.west.cluster.topology.keyspaces)
     with patch.object(writer, "CLIENTS_MAX", 1):
         for number in range(3):
@@ -45,7 +37,7 @@ def ranges_are_dropped_beside_splits_and_merges():
     s = Sites()
     admin = s.east.admin
     for partition in rng.sample(["hash", "range"], 2):
-        db = _new_keyspace(s.east, "busy", shards=4, partition=partition)
+        db = new_keyspace(s.east, "busy", shards=4, partition=partition)
         jobs = []
         for _ in range(20):
             db.put_many({key: rng.randbytes(4) for key in rng.sample(KEYS, 6)}, ttl=rng.choice([None, 1, 1000]))
@@ -111,7 +103,7 @@ def promotion_is_undone_before_the_source_hears_of_it():
     s = Sites()
     s.east.follower.kill()
     s.west.admin.promote_standby()
-    s.west.admin.create_standby(s.east.location, replace=True)
+    s.west.admin.create_standby(s.east.location, replace=True, accept_no_writable_site=True)
     s.east.follow()
     s.wait_current(s.west)
     expect(s.east.state == "writable", "An old record has stopped the source.")
@@ -141,17 +133,17 @@ def clock_of_follow_was_a_day_ahead():
     with patch.object(follow, "take_cut", early_cut):
         scheduler.run(2)
     s.east.admin.remove_user("leaves")
-    _new_keyspace(s.east, "new").put("key", "x")
+    new_keyspace(s.east, "new").put("key", "x")
     scheduler.run(4)
     _expect_users(s.west)
     s.expect_equal(s.west)
     return s
 
 
-def standby_has_no_room_for_a_new_keyspace():
+def standby_has_no_room_for_anew_keyspace():
     s = Sites()
     with patch.object(copies, "restore_choice", side_effect=DiskFull("No room.")):
-        _new_keyspace(s.east, "new").put("key", "x")
+        new_keyspace(s.east, "new").put("key", "x")
         scheduler.run(8)
         age_s = scheduler.wall() - s.west.admin.status().site.taken_ms / 1000
         expect(age_s > 5, "The status hides the lag.")

@@ -9,19 +9,11 @@ from shardkv.backup import prune_backups
 from shardkv.standby import source as standby_source
 from shardkv.standby import steps as standby_steps
 from shardkv.standby.writer import SiteAccess
-from tests.simulation.sites import ACCOUNTS, Sites, check_sum, start_program
+from tests.simulation.sites import ACCOUNTS, Sites, check_sum, is_refused, start_program
 from tests.simulation.story import expect
 from tests.simulation.world import network, scheduler, threads
 from tests.simulation.world.cluster import SPARE
 from tests.simulation.world.scheduler import rng
-
-
-def _is_refused(kind, call, *arguments, **options):
-    try:
-        call(*arguments, **options)
-    except kind:
-        return True
-    return False
 
 
 def _trouble(source):
@@ -142,8 +134,8 @@ def range_is_written_while_its_drop_waits_for_a_shard():
 
 def programs_try_to_change_a_standby():
     s = Sites()
-    expect(_is_refused(ReadOnly, s.west.db.put, "key", "value"), "A program has changed the standby.")
-    expect(_is_refused(ReadOnly, s.west.admin.drop_keyspace, "default"), "A program has changed the standby.")
+    expect(is_refused(ReadOnly, s.west.db.put, "key", "value"), "A program has changed the standby.")
+    expect(is_refused(ReadOnly, s.west.admin.drop_keyspace, "default"), "A program has changed the standby.")
     return s
 
 
@@ -207,7 +199,7 @@ def source_and_applier_are_lost_within_a_moment():
     s.stop_within_a_moment(1)
     s.west.applier.kill()
     s.east.lose()
-    if _is_refused(InvalidArgument, s.west.admin.promote_standby, without_location=True):
+    if is_refused(InvalidArgument, s.west.admin.promote_standby, without_location=True):
         s.west.admin.promote_standby()
     s.expect_receipts(s.west)
     return s
@@ -215,8 +207,8 @@ def source_and_applier_are_lost_within_a_moment():
 
 def standby_is_promoted_before_its_first_copy():
     s = Sites(applies=False)
-    is_refused = _is_refused(InvalidArgument, s.west.admin.promote_standby, without_location=True)
-    expect(is_refused, "An empty standby was promoted.")
+    was_refused = is_refused(InvalidArgument, s.west.admin.promote_standby, without_location=True)
+    expect(was_refused, "An empty standby was promoted.")
     return s
 
 
@@ -239,7 +231,7 @@ def appliers_start_around_a_promotion():
 
     scheduler.run(7)
     SiteAccess.set_role = overtaken
-    expect(not _is_refused(ShardKVError, s.west.admin.promote_standby), "An applier has prevented a promotion.")
+    expect(not is_refused(ShardKVError, s.west.admin.promote_standby), "An applier has prevented a promotion.")
     return s
 
 
@@ -253,7 +245,7 @@ def source_returns_after_a_promotion():
     s.east.come_back()
     s.east.follow()
     scheduler.run(2)
-    expect(s.east.state == "superseded" and _is_refused(ReadOnly, s.east.db.put, "k", "v"), "Both sites take writes.")
+    expect(s.east.state == "superseded" and is_refused(ReadOnly, s.east.db.put, "k", "v"), "Both sites take writes.")
     expect(s.west.state == "writable", "The applier has undone the promotion.")
     if s.east.state == "superseded":
         expect(any(s.west.id in text for text in s.east.admin.status().advice), "The status names no successor.")
@@ -270,7 +262,7 @@ def standby_rehearses_and_is_promoted_from_a_copy():
     scheduler.run(1.5)
     expect(s.east.state == "writable", "A rehearsal has stopped the source.")
     s.east.lose()
-    expect(_is_refused(ShardKVError, s.client(timeout=2).put, "k", "v"), "A program has used a rehearsal.")
+    expect(is_refused(ShardKVError, s.client(timeout=2).put, "k", "v"), "A program has used a rehearsal.")
     s.east.come_back()
     s.east.follow()
     s.west.admin.create_standby(s.east.location, replace=True)
@@ -280,7 +272,7 @@ def standby_rehearses_and_is_promoted_from_a_copy():
     s.west.admin.promote_standby(s.east.location)
     s.east.follow()
     scheduler.run(2)
-    expect(s.east.state == "writable", "A copied record has stopped the source.")
+    expect(s.east.state == "superseded", "Both sites take writes.")
     return s
 
 
@@ -310,7 +302,7 @@ def node_of_the_source_misses_the_freeze():
 
     SiteAccess.set_role = cutting
     s.west.admin.switch_standby(s.east.admin)
-    expect(_is_refused(ReadOnly, s.east.db.put, "key", "x"), "Both sites take writes.")
+    expect(is_refused(ReadOnly, s.east.db.put, "key", "x"), "Both sites take writes.")
     return s
 
 
@@ -350,8 +342,8 @@ def follow_dies_during_a_switch():
     s = Sites()
     s.prepare_switch()
     s.east.cluster.observers.append(lambda _, after: after.role.state == "frozen" and s.west.follower.kill())
-    assert _is_refused(TryAgain, s.west.admin.switch_standby, s.east.admin)
-    expect(not _is_refused(ReadOnly, s.transfer, s.east.db), "No site takes writes.")
+    assert is_refused(TryAgain, s.west.admin.switch_standby, s.east.admin)
+    expect(not is_refused(ReadOnly, s.transfer, s.east.db), "No site takes writes.")
     s.expect_equal(s.west)
     return s
 
@@ -399,5 +391,5 @@ def client_meets_its_old_site_again():
     db.put("key", "east")
     s.east.lose()
     s.west.come_back()  # without its `follow`, it takes writes
-    expect(_is_refused(ShardKVError, db.get, "key"), "A client has returned to its old site.")
+    expect(is_refused(ShardKVError, db.get, "key"), "A client has returned to its old site.")
     return s

@@ -1,0 +1,158 @@
+"""`standby create`: makes a cluster a standby. It never deletes the only site that takes writes unasked (Y14)."""
+
+from __future__ import annotations
+
+import time
+from contextlib import closing
+
+from msgspec.structs import replace
+
+from shardkv.backup.cut import caches_of, saved_keyspaces
+from shardkv.backup.following.series_writer import cluster_id_of
+from shardkv.backup.location.changes_format import MarkedRole
+from shardkv.backup.location.promotions import PromotionRecords
+from shardkv.backup.location.repository import Location
+from shardkv.errors import InvalidArgument
+from shardkv.standby.source import LastMarks, StandbySource
+from shardkv.standby.telling import withdraw_claim, withdraw_from
+from shardkv.standby.writer import SiteAccess, SoleWriter, new_keyspace_name
+from shardkv.topology.role import RoleDocument
+from shardkv.topology.succession import is_taken_over
+
+MARK_POLL_S = 0.2
+NEW_MARKS = 2
+"""The first new mark may be from before `follow` has read the record of a promotion."""
+
+
+def create(
+    site: SiteAccess, location: Location, *, replaces: bool, source_id: str = "", accepts_no_writable: bool = False
+) -> str:
+    """Return the id of the source."""
+    topology = site.cluster.topology()
+    before, own_id = topology.role, cluster_id_of(topology)
+    source = StandbySource(site.cluster, location, source_id)
+    marks = source.last_marks()
+    _check_source(source, marks, own_id)
+    if before.is_standby and before.peer == source.cluster_id and not replaces:
+        return source.cluster_id
+    _check_no_circle(source, marks.role, before, own_id)
+    if not replaces:
+        _check_empty(site)
+    elif _has_taken_over(before) and not accepts_no_writable:
+        marks = _wait_for_writable_source(site, source, before, own_id)
+    frozen = replace(
+        before, state="frozen", peer=source.cluster_id, location=source.where, keyspace=new_keyspace_name()
+    )
+    has_served = before.state in ("writable", "superseded") and not before.is_rehearsal
+    if has_served and own_id in marks.role.ancestors:  # its successor got all its users
+        frozen = replace(frozen, users=sorted(topology.users))
+    with closing(SoleWriter(site, replace(frozen, is_switching=False).with_new_since())) as writer:
+        writer.start()
+        try:
+            if not replaces:
+                _check_empty(site)  # a program may have written since the first look
+        except InvalidArgument:
+            writer.role = site.set_role(replace(before, changes=writer.role.changes))
+            raise
+        _withdraw(site, source, marks.role, before, own_id)
+        writer.drop_stagings()
+        for name in _keyspaces(site):  # also the empty ones, whose readers would find keys missing
+            writer.drop_keyspace(name)
+        writer.change_role(
+            state="standby",
+            writer=b"",
+            ancestors=[],
+            taken_over={},
+            promotion=None,
+            is_rehearsal=False,
+            was_source=before.was_source or (replaces and has_served),
+        )
+    site.confirm_role()
+    return source.cluster_id
+
+
+def _check_source(source: StandbySource, marks: LastMarks, own_id: str) -> None:
+    if source.cluster_id == own_id:
+        hint = "Run this command on the other cluster."
+        raise InvalidArgument(f"{source.where} has the changes of this very cluster.", hint=hint)
+    if marks.newest.role is None:
+        hint = "Upgrade it at the source, and start it again."
+        raise InvalidArgument(f"A `backup follow` without standbys has written {source.where}.", hint=hint)
+
+
+def _check_no_circle(source: StandbySource, theirs: MarkedRole, ours: RoleDocument, own_id: str) -> None:
+    """Each would delete the keyspaces that the other lacks."""
+    further = [] if theirs.upstream is None else [each.cluster_id for each in theirs.upstream.origins]
+    if own_id in (theirs.follows, *further):
+        hint = "Run this command on the other cluster. To exchange the roles, use `standby switch` there."
+        if not ours.is_writable:
+            hint = "Finish the promotion or switch there, and wait until its `backup follow` has stored a moment."
+        raise InvalidArgument(f"{source.where} has the changes of this cluster's own standby.", hint=hint)
+
+
+def _has_taken_over(role: RoleDocument) -> bool:
+    """Whether it has taken another site's place, and none has taken its own."""
+    return role.may_be_superseded and bool(role.ancestors) and not role.is_rehearsal
+
+
+def _wait_for_writable_source(site: SiteAccess, source: StandbySource, ours: RoleDocument, own_id: str) -> LastMarks:
+    """Return new marks that show a writable site. Raises InvalidArgument."""
+    site.report(notice=f"Waiting for a new moment of cluster {source.cluster_id}, to see whether it takes writes.")
+    end = time.monotonic() + site.cluster.timeout_s
+    marks, new_marks = source.last_marks(), 0
+    while new_marks < NEW_MARKS and time.monotonic() < end:
+        time.sleep(MARK_POLL_S)
+        earlier, marks = marks, source.last_marks()
+        new_marks += marks.taken_ms != earlier.taken_ms
+        if new_marks and ours.promotion is not None and ours.promotion.id in marks.role.settled:
+            new_marks = NEW_MARKS  # the record cannot stop it any more
+    is_writable = _takes_writes(source, marks.role, own_id)
+    if new_marks >= NEW_MARKS and is_writable:
+        return marks
+    problem = f"cluster {source.cluster_id} takes no writes"
+    hint = (
+        "To make that cluster the standby, run this command there, with the location of this one. To undo a mistaken "
+        "promotion, first run `shardkv standby promote --accept-two-writable-sites` there."
+    )
+    if is_writable:
+        problem = f"{source.where} gets no new moments of cluster {source.cluster_id}"
+        hint = "If that cluster takes writes, start its `backup follow`. --timeout must be twice its --every, or more."
+    raise InvalidArgument(
+        f"This cluster has taken over, and {problem}. Deleting it could leave no site writable. Nothing was changed.",
+        hint=f"{hint} To delete this cluster's data anyway, pass --accept-no-writable-site.",
+    )
+
+
+def _takes_writes(source: StandbySource, theirs: MarkedRole, own_id: str) -> bool:
+    """Judge the source, or the first source if that is a standby."""
+    if theirs.follows:
+        return theirs.upstream is not None and theirs.upstream.state == "writable"
+    if theirs.state:
+        return theirs.is_serving
+    # The marks of 0.8.0 have no state. But a record stops it with one change of its role, and a second one reopens it.
+    records = PromotionRecords(source.objects, source.cluster_id)
+    records.refresh()
+    return all(theirs.changes - each.changes in (0, 2) for each in records.standing if each.standby == own_id)
+
+
+def _withdraw(site: SiteAccess, source: StandbySource, theirs: MarkedRole, ours: RoleDocument, own_id: str) -> None:
+    """A promotion stands if the new source continues it."""
+    taken_over = theirs.taken_over if theirs.upstream is None else theirs.upstream.taken_over
+    withdraw_from(source.objects, source.cluster_id, own_id, taken_over)
+    claim = ours.promotion
+    if claim is not None and not is_taken_over(taken_over, own_id, claim.term):
+        for warning in withdraw_claim(own_id, claim, ours.followed_into, source.location):
+            site.report(warning=warning)
+
+
+def _keyspaces(site: SiteAccess) -> list[str]:
+    topology = site.cluster.topology()
+    return [*saved_keyspaces(topology), *caches_of(topology)]
+
+
+def _check_empty(site: SiteAccess) -> None:
+    for name in _keyspaces(site):
+        with site.client(name) as db:
+            if list(db.scan(keys_only=True, limit=1)):
+                hint = "Check that this is the right cluster. To delete all its data, pass --replace."
+                raise InvalidArgument(f"A standby must start empty, but keyspace {name!r} has data.", hint=hint)

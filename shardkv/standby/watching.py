@@ -1,0 +1,139 @@
+"""`OtherSiteWatch`: what `standby run` does while its cluster is no standby (Y7 and Y11).
+
+It reads the record of the ends in the other site's location, and fetches a mark only if the role there has changed.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from dataclasses import dataclass
+from math import inf
+
+from msgspec.structs import replace
+
+from shardkv.backup.following.series_writer import cluster_id_of
+from shardkv.backup.following.successor import forget_withdrawn, heed, note_rival
+from shardkv.backup.location.changes_format import MarkedRole
+from shardkv.backup.location.ends import SeriesEnd, read_ends
+from shardkv.backup.location.format import MissingObject
+from shardkv.backup.location.promotions import PromotionRecord, PromotionRecords, is_withdrawn
+from shardkv.backup.location.repository import Location
+from shardkv.standby.source import StandbySource
+from shardkv.standby.telling import note_siblings, siblings_in, tell_untold
+from shardkv.standby.writer import SiteAccess
+from shardkv.topology.role import RoleDocument
+from shardkv.topology.succession import SEEN, Rival, Upstream
+from shardkv.topology.view import Topology
+
+WRITABLE_MOMENTS = 3
+"""A source stores a moment or two before it has read the record of a promotion."""
+TELL_INTERVAL_S = 10.0
+WARNINGS_KEPT = 4
+
+
+@dataclass
+class _OtherSite:
+    role: MarkedRole
+    last_ms: frozenset[int]
+    """The times of its ends."""
+    new_moments: int = 0
+    """How many it was seen to store with this role."""
+
+
+class OtherSiteWatch:
+    """Its methods raise the errors of the cluster and of the location. Create a new one after a time as a standby."""
+
+    def __init__(self, site: SiteAccess, location: Location) -> None:
+        self._site = site
+        self._location = location
+        self._source: StandbySource | None = None
+        self._others: dict[str, _OtherSite] = {}
+        self._records: dict[str, PromotionRecords] = {}
+        self._tell_at = -inf
+        self._warnings: deque[str] = deque(maxlen=WARNINGS_KEPT)
+
+    def tell_sources(self, topology: Topology) -> None:
+        """Write the records that the promotion of this cluster could not."""
+        claim = topology.role.promotion
+        is_owed = claim is not None and claim.stops and claim.untold and topology.role.state != "frozen"
+        if is_owed and time.monotonic() >= self._tell_at:
+            self._tell_at = time.monotonic() + TELL_INTERVAL_S
+            result = tell_untold(self._site, cluster_id_of(topology), self._location)
+            if not result.untold:
+                self._site.report(notice="The source becomes read-only once its `backup follow` reads the location.")
+            self.warn(" ".join(result.problems))
+
+    def read_location(self, topology: Topology) -> None:
+        source = self._source = self._source or StandbySource(self._site.cluster, self._location)
+        own_id, ends = cluster_id_of(topology), read_ends(source.objects)
+        for cluster_id in sorted({end.cluster_id for end in ends} - {"", own_id}):  # 0.8.0 names no cluster
+            other = self._update(source, cluster_id, [end for end in ends if end.cluster_id == cluster_id])
+            if other is not None:
+                role = self._site.cluster.topology().role
+                self._heed_promotion(source, role, own_id, cluster_id, other.role)
+                self._note_state(role, own_id, cluster_id, other)
+                self._read_siblings(source, role, own_id, cluster_id)
+
+    def _update(self, source: StandbySource, cluster_id: str, ends: list[SeriesEnd]) -> _OtherSite | None:
+        """None: its newest mark has not arrived."""
+        newest, last_ms = max(ends, key=lambda end: end.role_changes), frozenset(end.last_ms for end in ends)
+        other = self._others.get(cluster_id)
+        if other is None or other.role.changes != newest.role_changes:
+            try:
+                role = source.mark(newest.name).role or MarkedRole()
+            except MissingObject:
+                return None
+            finally:
+                source.end_round(())
+            other = self._others[cluster_id] = _OtherSite(role, last_ms, new_moments=int(other is not None))
+        other.new_moments += bool(last_ms - other.last_ms)
+        other.last_ms = last_ms
+        return other
+
+    def _heed_promotion(
+        self, source: StandbySource, role: RoleDocument, own_id: str, cluster_id: str, theirs: MarkedRole
+    ) -> None:
+        claim = theirs.promotion
+        origin = None if claim is None else claim.origin(own_id)
+        if claim is None or origin is None or theirs.state == "frozen" or claim.id in role.settled:
+            return
+        record = PromotionRecord.of_claim(claim, cluster_id, origin)
+        if is_withdrawn(source.objects, record):
+            forget_withdrawn(self._site.cluster, role, [record])
+        elif warning := heed(self._site.cluster, role, record, b"", stops=claim.stops):
+            self.warn(warning)
+
+    def _note_state(self, role: RoleDocument, own_id: str, cluster_id: str, other: _OtherSite) -> None:
+        """Only new marks count: the last ones of a lost site show it writable forever."""
+        theirs, known = other.role, [each for each in role.current_rivals if each.cluster_id == cluster_id]
+        if other.new_moments < (WRITABLE_MOMENTS if theirs.is_serving else 1):
+            return
+        for rival in known:
+            if rival.is_writable != theirs.is_serving:
+                note_rival(self._site.cluster, replace(rival, is_writable=theirs.is_serving, is_dismissed=False))
+        is_related = cluster_id in role.ancestors or own_id in theirs.ancestors
+        if theirs.is_serving and role.is_writable and is_related and not (known or role.is_rehearsal):
+            note_rival(self._site.cluster, Rival(cluster_id, SEEN))
+            self.warn(f"Cluster {cluster_id} takes writes too. See `shardkv cluster status`.")
+        claim = role.promotion
+        if claim is not None and cluster_id in claim.untold and own_id in (theirs.follows, theirs.successor):
+            untold = [each for each in claim.untold if each != cluster_id]
+            self._site.set_role(replace(role, promotion=replace(claim, untold=untold)))
+
+    def _read_siblings(self, source: StandbySource, role: RoleDocument, own_id: str, cluster_id: str) -> None:
+        """Notice other standbys of the same source that are promoted, or become standbys again."""
+        origin = None if role.promotion is None else role.promotion.origin(cluster_id)
+        if origin is not None:
+            records = self._records.setdefault(cluster_id, PromotionRecords(source.objects, cluster_id))
+            records.refresh()
+            past = Upstream(ancestors=role.ancestors, taken_over=role.taken_over)
+            siblings = siblings_in(records.standing, own_id, origin, past)
+            note_siblings(self._site, [each for each in siblings if each.promotion not in role.settled])
+            forget_withdrawn(self._site.cluster, role, records.withdrawn)
+
+    def warn(self, warning: str) -> None:
+        """Report a warning, unless it was among the last ones."""
+        if warning and warning not in self._warnings:
+            self._warnings.append(warning)
+            self._site.report(warning=warning)

@@ -1,0 +1,89 @@
+"""What a cluster stores about promotions and other sites (Y7 and Y11 of shardkv/standby/STANDBY.md).
+
+These are parts of its role and of its marks, and so stored formats: a new field needs a default.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import msgspec
+
+
+class Origin(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A cluster whose data a standby has: its source, or a source of that."""
+
+    cluster_id: str
+    location: str = ""
+    """Where it stores its changes. Empty: unknown."""
+    changes: int = 0
+    tag: bytes = b""
+    """Both from the `MarkedRole` of its last known mark. A source of 0.8.0 judges a record by them."""
+
+
+class Upstream(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What a standby takes over with a promotion."""
+
+    origins: list[Origin] = []
+    """Its source comes first."""
+    state: str = ""
+    """The role of the last origin, or `rehearsal`. Empty: unknown."""
+    term: int = 0
+    """The highest store term of the origins."""
+    ancestors: list[str] = []
+    taken_over: dict[str, int] = {}
+    settled: list[str] = []
+    """These three are as in a `RoleDocument`, and include the origins themselves."""
+
+
+class PromotionClaim(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A real promotion, as the promoted cluster keeps it."""
+
+    id: str
+    term: int
+    """Above every `term_min` that the cluster has had before."""
+    origins: list[Origin]
+    """The clusters that it replaces."""
+    untold: list[str] = []
+    """The origins that may have no record of it."""
+    stops: bool = True
+    """False after `--without-location`, until the operator repeats `promote`."""
+    is_dismissed: bool = False
+    """Whether the operator wants no more warnings about `untold`."""
+
+    def origin(self, cluster_id: str) -> Origin | None:
+        return next((each for each in self.origins if each.cluster_id == cluster_id), None)
+
+
+SUCCESSOR = "successor"
+"""Its promotion has replaced this cluster."""
+SIBLING = "sibling"
+"""Its promotion has replaced the same source as that of this cluster."""
+IGNORED = "ignored"
+"""Its promotion names this cluster, but the rule of 0.8.0 applies, and ignores it."""
+SEEN = "seen"
+"""Its marks have shown it writable."""
+
+
+class Rival(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Another cluster that takes writes, or may."""
+
+    cluster_id: str
+    evidence: str
+    """One of the four constants above."""
+    promotion: str = ""
+    """The id of its promotion. Empty for SEEN."""
+    term: int = 0
+    """Of that promotion. 0: it was made by 0.8.0."""
+    is_writable: bool = True
+    """False once its marks have shown it read-only."""
+    is_dismissed: bool = False
+
+    @property
+    def key(self) -> tuple[str, str]:
+        return self.cluster_id, self.promotion
+
+
+def is_taken_over(taken_over: Mapping[str, int], cluster_id: str, term: int) -> bool:
+    """Return whether the promotion with this term is among those that a cluster has taken over from."""
+    return 0 < term <= taken_over.get(cluster_id, 0)
