@@ -18,12 +18,13 @@ import psutil
 from tests.battery.cpu import become_idle
 
 ROOT = Path(__file__).resolve().parents[2]
-SHARES = {"schedules": 10, "scenarios": 2, "interruptions": 1, "model": 3, "properties": 4}
+SHARES = {"schedules": 10, "scenarios": 2, "interruptions": 1, "sites": 2, "model": 3, "properties": 4}
 """Each kind, with its share of the time. Random schedules compare the most for a second of CPU."""
 SIMULATED = {
     "schedules": [],
     "scenarios": ["--scenario=all", "--shuffle"],
     "interruptions": ["--scenario=all/", "--shuffle"],
+    "sites": ["--scenario=operator_runs_three_sites", "--seeds=1000"],
 }
 """The kinds on virtual time, with their options. A busy machine cannot change their results."""
 TURN_CPU_S = 30

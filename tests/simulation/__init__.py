@@ -11,6 +11,7 @@ Left out: TLS, Lua, full socket buffers, worker processes, S3, failed reads, and
     story           all of these together
     transactions    a story with transactions, and the check for a serial order
     sites           two clusters with transfers, of which one is a standby
+    three_sites/    an operator's commands for standbys in random order, with their checks
     plan            what a seed draws
     schedule        the story of that plan; `churn` is its densest kind
     reach           the branches that no seed reaches; `important` lists the states that some seed must

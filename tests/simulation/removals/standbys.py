@@ -1,14 +1,19 @@
 """The rules of shardkv/standby/STANDBY.md, in the form of __init__.py."""
 
 from shardkv.backup import cut
-from shardkv.backup.following.successor import SuccessorWatch
+from shardkv.backup.following import follow, series_writer, successor
+from shardkv.backup.location.promotions import PromotionRecords
 from shardkv.client.core.cluster_bond import ClusterBond
 from shardkv.control.commands import roles
 from shardkv.control.status import role_status
-from shardkv.standby import promotion, running, steps
+from shardkv.standby import copies, creating, expiry, promotion, steps, stopping, switching, telling
+from shardkv.standby.ages import MarkAges
 from shardkv.standby.applier import Applier
+from shardkv.standby.positions import Positions
 from shardkv.standby.running import StandbyRun
+from shardkv.standby.source import StandbySource
 from shardkv.standby.switching import _Switch
+from shardkv.standby.watching import OtherSiteWatch
 from shardkv.standby.writer import SoleWriter
 from shardkv.topology.role import RoleDocument
 from shardkv_node.process import NodeProcess
@@ -20,7 +25,15 @@ _PROGRAMS, _READ = "programs_try_to_change_a_standby", "standby_is_read_within_a
 _HALF, _RETURN = "source_and_applier_are_lost_within_a_moment", "source_returns_after_a_promotion"
 _REHEARSAL, _SWITCH = "standby_rehearses_and_is_promoted_from_a_copy", "sites_switch_there_and_back"
 _SKIP_GAP = "setattr(position, 'mark' if position.mark else 'copy', end.name)"
-_LAST_WAIT = "self._freeze(theirs)\n            _wait_for_marks(theirs, applier.source, applier.catch_up)"
+_LAST_WAIT = (
+    "self._freeze(theirs)\n            _wait_for_marks(theirs, applier.source, applier.catch_up, self._limit.check)"
+)
+_BY_MARKS = "source_sees_a_promotion_only_in_the_changes_of_the_other_site"
+_UNTOLD, _TWO = "promotion_without_the_location_is_repeated", "two_standbys_are_promoted_and_one_is_withdrawn"
+_CHAIN, _CHAIN_AGE = "standby_of_a_standby_is_promoted", "source_of_a_standby_stops_following_its_own_source"
+_CLOCK_AHEAD, _LATE = "clock_of_the_standby_was_ahead", "objects_arrive_late_and_in_any_order"
+_NODE_DOWN, _REAL = "standby_gets_a_keyspace_while_a_node_is_down", "source_is_lost_during_a_rehearsal"
+OLD, ACCEPTED, HIDES, LOW = "An old record", "An accepted promotion", "status hides", "too low"
 _DEMOTE = "self._site.set_role(replace(role, state='standby', keyspace='p', peer='x'))"
 
 STANDBY_REMOVALS = {
@@ -67,23 +80,146 @@ STANDBY_REMOVALS = {
         (promotion.complete_positions, "not positions.is_complete", "False"),
     ),
     "Y6/applier": (_RETURN, "has undone", (StandbyRun.run, "# Y6", f"\n                {_DEMOTE}")),
-    "Y7": (_RETURN, BOTH, (promotion._tell_source, "write_promotion(", "(")),
-    "Y7/old": (_RETURN, "An old record", (SuccessorWatch._yield_if_replaced, "role.since", "0")),
+    "Y7": (_RETURN, BOTH, (telling.tell, "records.add(", "(")),
+    "Y7/lock": (
+        "source_finds_a_record_in_a_copy_while_it_waits_for_the_lock",
+        BOTH,
+        (follow.follow, "holds_lock = False\n        read_records()", "holds_lock = False"),
+    ),
+    "Y7/copy": (_REHEARSAL, BOTH, (successor.judge, "if not record.id:", "if True:")),
+    "Y7/marks": (_BY_MARKS, BOTH, (OtherSiteWatch.read_location, "self._heed_promotion(", "(")),
+    "Y7/owed": (
+        "record_of_a_promotion_can_be_written_only_later",
+        BOTH,
+        (OtherSiteWatch.tell_sources, "if is_owed", "if False"),
+    ),
+    "Y7/untold": (_UNTOLD, "without the location has", (OtherSiteWatch._heed_promotion, "claim.stops", "True")),
+    "Y7/chain": (_CHAIN, BOTH, (promotion._new_claim, "upstream.origins", "upstream.origins[:1]")),
+    "Y7/accepted": (_BY_MARKS, ACCEPTED, (stopping.reopen, "if each.term]", "if False]")),
+    "Y7/unread": (
+        "source_is_reopened_before_it_has_read_a_record",
+        ACCEPTED,
+        (stopping._unread_promotions, "role.followed_into", "()"),
+    ),
+    "Y7/later": (
+        "source_is_reopened_before_its_standby_is_promoted",
+        BOTH,
+        (successor.judge, "role.since_by_old_rule", "role.since"),
+    ),
+    "Y7/taken-over": (
+        "source_takes_over_again_from_its_promoted_standby",
+        OLD,
+        (successor.judge, "is_taken_over(role.taken_over,", "is_taken_over({},"),
+    ),
+    "Y7/mutual": (
+        "both_sites_are_promoted_after_an_interrupted_switch",
+        "stopped each other",
+        (successor.judge, "and is_mutual", "and False"),
+    ),
     "Y7/withdrawn": (
         "promotion_is_undone_before_the_source_hears_of_it",
-        "An old record",
-        (running.create, "withdraw_promotion(", "("),
+        OLD,
+        (creating.create, "_withdraw(", "("),
     ),
-    "Y7/copy": (_REHEARSAL, "A copied record", (SuccessorWatch._yield_if_replaced, "self._context.tag", "record.tag")),
+    "Y7/withdrawn-marks": (
+        "promotion_is_withdrawn_but_its_last_marks_remain",
+        OLD,
+        (creating._withdraw, "ours.followed_into", "[]"),
+    ),
+    "Y7/others": (
+        _TWO,
+        BOTH,
+        (PromotionRecords.withdraw, "each.key != record.key", "False"),
+        (PromotionRecords.refresh, "self._list()", "pass"),
+    ),
     "Y7/rehearsal": (_REHEARSAL, "A rehearsal has", (promotion.promote, "if not is_rehearsal:", "if True:")),
+    "Y7/old-record": ("promotion_of_0_8_0_keeps_its_rule", "An upgrade", (successor.judge, "== tag", "== record.tag")),
+    "Y7/old-reopening": (
+        "reopening_by_0_8_0_keeps_its_rule",
+        "An upgrade",
+        (successor.judge, "role.since_by_old_rule", "0"),
+    ),
+    "Y7/by-hand": ("writes_are_stopped_by_hand", BOTH, (stopping.resume_writes, "role.is_stopped_by_hand", "True")),
     "Y8": (_SWITCH, "is lost", (_Switch.hand_over, _LAST_WAIT, "self._freeze(theirs)")),
-    "Y8/thaw": ("follow_dies_during_a_switch", "No site", (_Switch.hand_over, "self._thaw(theirs)", "")),
-    "Y9": ("applier_stops_unnoticed", "hides the lag", (role_status._standby, "age_s > BEHIND_AFTER_S", "False")),
+    "Y8/thaw": ("follow_dies_during_a_switch", "No site", (_Switch._reopen, "== theirs.id", "is None")),
+    "Y8/timeout": ("location_hangs_during_a_switch", "No site", (_Switch.hand_over, "self._limit.start(", "(")),
+    "Y8/successor": (
+        "promotion_of_a_lost_third_site_would_stop_a_switch",
+        "No site",
+        (switching._check_lossless, "stopping_promotions(standby, positions)", "()"),
+    ),
+    "Y9": ("applier_stops_unnoticed", "hides the lag", (role_status._standby, '"" if is_plausible else remedy', '""')),
     "Y10": ("client_meets_its_old_site_again", "has returned", (ClusterBond._is_successor, "is_later and ", "")),
-    "Y10/rehearsal": (_REHEARSAL, "has used a rehearsal", (promotion.open_standby, "[] if is_rehearsal else ", "")),
+    "Y10/rehearsal": (
+        _REHEARSAL,
+        "has used a rehearsal",
+        (promotion.open_standby, "ancestors=[]", "ancestors=[role.peer]"),
+    ),
+    "Y10/chain": (
+        _CHAIN,
+        "do not move",
+        (Positions.upstream, "{*origins, *source.ancestors, *further.ancestors}", "[role.peer]"),
+    ),
+    "Y10/source": (
+        "client_starts_while_the_source_is_down",
+        "stays",
+        (ClusterBond.look_for_successor, '"standby"', "0"),
+    ),
     "Y10/repeat": (
         "client_loses_its_site_before_an_answer",
         "twice",
         (ClusterBond.check_repeats, "self.moved_at >= started", "False"),
     ),
+    "Y11": (_BY_MARKS, HIDES, (OtherSiteWatch.read_location, "self._note_state(", "(")),
+    "Y11/second": (_TWO, "does not name", (telling.siblings_in, "not is_past(each)", "False")),
+    "Y11/first": (_TWO, HIDES, (OtherSiteWatch.read_location, "self._read_siblings(", "(")),
+    "Y12": ("follow_stops_with_its_clock_ahead", LOW, (role_status._site, "summary.age_ms or 0", "0")),
+    "Y12/first-read": (
+        "follow_stops_with_its_clock_ahead",
+        LOW,
+        (
+            MarkAges.note_ends,
+            "before, self._last =",
+            "self._read_at = self._read_at or read_at\n    before, self._last =",
+        ),
+    ),
+    "Y12/lease": (
+        "clock_of_the_standby_steps_back_after_its_applier_has_died",
+        LOW,
+        (SoleWriter.write_positions, "(LEASE_ROW, AGE_ROW)", "(LEASE_ROW,)"),
+    ),
+    "Y12/keyspace": (
+        "new_keyspace_waits_for_its_backup",
+        LOW,
+        (Applier.advance, "[*positions.followed, *ends]", "ends"),
+        (Applier.advance, "for name in positions.followed)", "for name in ends)"),
+    ),
+    "Y12/chain": (_CHAIN_AGE, LOW, (follow.BackupFollower._store_moment, "cut.data_at", "cut.started")),
+    "Y12/incomplete": (_CHAIN_AGE, "given up", (series_writer._source_ms, "cut.summary.taken_ms", "cut.taken_ms")),
+    "Y12/order": (
+        "keyspace_is_dropped_while_the_clock_of_follow_is_ahead",
+        DIFFERS,
+        (StandbySource._newest, "* has_revisions", "* 0"),
+    ),
+    "Y13": (_CLOCK_AHEAD, "hides lost keys", (expiry.note_early_expiry, "if position.early_ms:", "if False:")),
+    "Y13/switch": (
+        "clock_of_the_standby_is_ahead_during_a_switch",
+        "has lost a key",
+        (switching._check_lossless, "if early is not None:", "if False:"),
+    ),
+    "Y14": (
+        "site_that_has_taken_over_is_told_to_follow_its_stopped_source",
+        "No site",
+        (creating.create, "_has_taken_over(before)", "False"),
+    ),
+    "Y15": (_LATE, "stands still", (StandbySource._arrived, "last_arrived(self.objects, end.stored)", "None")),
+    "Y15/gap": (_LATE, "copies again", (Applier._step, "if whole is None:", "if True:")),
+    "Y16": (
+        _NODE_DOWN,
+        "cannot take over",
+        (copies.possible_replicas, "wanted == 1:\n        return 1", "True:\n        return wanted"),
+    ),
+    "Y16/replicas": (_NODE_DOWN, "too few replicas", (Applier.advance, "self._add_replicas(name)", "")),
+    "Y17": (_REAL, "unasked", (promotion.standby_role, "if accepts_rehearsal:", "if True:")),
+    "Y17/keyspaces": (_REAL, "cannot take over", (Applier._follow_definitions, "own.role.is_rehearsal", "False")),
 }
