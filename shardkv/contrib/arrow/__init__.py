@@ -7,6 +7,7 @@
     doubts         warns of columns that have stayed empty, or have lost digits
     schemas        the names of types
     inference      the schema of a sample
+    sampled        the values that an inferred type accepts
     streams        ends open streams before the program exits
     table_columns  the schema of a table
     exporting      writes a dataset as Parquet, and resumes that

@@ -24,8 +24,11 @@ class FieldNames:
         self._columns = columns
         self._exact = whole.names.union(columns)
         """A field that has a column of its own stands for no other."""
-        self._wanted = {*map(folded, columns)}
-        self._parents = {folded(name.partition(".")[0]) for name in columns if "." in name}
+        self._inferred = whole.inferred
+        """These match only exactly, since a sample gives each spelling its own column."""
+        named = [name for name in columns if name not in whole.inferred]
+        self._wanted = {*map(folded, named)}
+        self._parents = {folded(name.partition(".")[0]) for name in named if "." in name}
         self._spelling = lru_cache(4096)(self._spelling_in)
         self.present: set[str] = set()
         """The columns that a row was seen to have."""
@@ -55,5 +58,6 @@ class FieldNames:
     def _spelling_in(self, names: tuple[str, ...]) -> list[tuple[str, str | None]]:
         """Return the columns that such a row may have, each with its field. None: it may be nested."""
         free = {name: name for name in names if name not in self._exact}
-        found = {column: column if column in names else look_up(free, column) for column in self._columns}
+        columns = [column for column in self._columns if column in names or column not in self._inferred]
+        found = {column: column if column in names else look_up(free, column) for column in columns}
         return [(column, name) for column, name in found.items() if name is not None or "." in column]

@@ -21,6 +21,7 @@ from shardkv.client.blocking.locating import client_at
 from shardkv.client.core.partitions import KeyPartition, scan_of
 from shardkv.contrib.arrow.doubts import warn
 from shardkv.contrib.arrow.reading import NEEDS_ESCAPE, ROW_COLUMNS, from_stored
+from shardkv.contrib.arrow.sampled import EXACT_IN_FLOAT, NOT_FINITE, TIMES
 from shardkv.errors import InvalidArgument
 from shardkv.importing.arrow.manifest import AS_JSON, KEY
 from shardkv.limits import KIB
@@ -34,15 +35,6 @@ ROW_BYTES = 2 * KIB
 DEPTH_MAX = 32
 FIELDS_MAX = 200
 """An object with more names is probably a map, which keeps getting new ones."""
-_DAY = r"\d{4}-\d\d-\d\d"
-_CLOCK = r"\d\d:\d\d:\d\d(\.\d+)?"
-_TIMES = {
-    _DAY: [pa.date32()],
-    f"{_DAY}[T ]{_CLOCK}": [pa.timestamp("us"), pa.timestamp("ns")],
-    rf"{_DAY}[T ]{_CLOCK}(Z|[+-]\d\d(:\d\d)?)": [pa.timestamp("us", "UTC"), pa.timestamp("ns", "UTC")],
-    _CLOCK: [pa.time64("us"), pa.time64("ns")],
-    r"-?P(\d+D|(\d+D)?T[\d.]+S)": [pa.duration("us"), pa.duration("ns")],
-}
 
 
 def sample_of(partitions: list[KeyPartition], rows: int) -> Iterator[tuple[bytes, bytes]]:
@@ -116,11 +108,11 @@ def _type_of(cells: list[Any], depth: int) -> pa.DataType | None:
 
 
 def _is_float(cell: Any) -> bool:
-    return type(cell) is float or (type(cell) is int and abs(cell) <= 2**53) or cell in ("NaN", "Infinity", "-Infinity")
+    return type(cell) is float or (type(cell) is int and abs(cell) <= EXACT_IN_FLOAT) or cell in NOT_FINITE
 
 
 def _type_of_texts(texts: list[str]) -> pa.DataType:
-    for pattern, kinds in _TIMES.items():
+    for pattern, kinds in TIMES.items():
         if texts and all(map(re.compile(pattern).fullmatch, texts)):
             for kind in kinds:
                 with suppress(ValueError, OverflowError):

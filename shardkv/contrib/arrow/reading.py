@@ -28,6 +28,7 @@ from shardkv.client.blocking.locating import client_at
 from shardkv.client.core.partitions import KeyPartition, masked, scan_of, ttl_origin_ms
 from shardkv.contrib.arrow.doubts import ColumnDoubts
 from shardkv.contrib.arrow.field_names import FieldNames, WholeSchema
+from shardkv.contrib.arrow.sampled import sampled_scalar
 from shardkv.contrib.arrow.table_columns import TableRows
 from shardkv.contrib.arrow.texts import duration_ticks, in_json_notation, time_ticks
 from shardkv.errors import InvalidArgument, InvalidRecord
@@ -88,7 +89,7 @@ class PageConverter:
         self._closed_decoders: list[Callable[[bytes], Any]] = []
         self._proving_decoders = self._complete_decoders
         """Those to try first. Their success proves that no null stands for a field with another spelling."""
-        self._check_inferred = _inferred_check(schema, whole)
+        self._check_inferred = _inferred_check(schema, whole, nulls)
         self.doubts = ColumnDoubts(self._fields)
         self._decode_laxly = msgspec.json.Decoder(row_type, strict=False, float_hook=str).decode
         self._lax_fields = [field for field in self._fields if types.is_nested(self._stored[field.name][0])]
@@ -260,11 +261,16 @@ def _converted(untyped: list[Any], stored: pa.DataType, python: Any) -> list[Any
     return cells
 
 
-def _inferred_check(schema: pa.Schema, whole: WholeSchema) -> Callable[[list[bytes]], None] | None:
-    """Return a function that refuses what the sample has not shown: other fields, and texts for numbers."""
+def _inferred_check(
+    schema: pa.Schema, whole: WholeSchema, nulls: tuple[str, ...]
+) -> Callable[[list[bytes]], None] | None:
+    """Return a function that refuses what the sample has not shown: other fields, and other kinds of values."""
     if not whole.inferred:
         return None
-    row_type, _ = _row_type({field.name: _as_sampled(field.type) for field in schema if field.name in whole.inferred})
+    typed = [field for field in schema if field.name in whole.inferred and field.name not in ROW_COLUMNS]
+    row_type, _ = _row_type(
+        {field.name: _as_sampled(field.type, nulls) for field in typed if field.metadata != AS_JSON}
+    )
     decode = msgspec.json.Decoder(row_type).decode
 
     def check(values: list[bytes]) -> None:
@@ -276,12 +282,12 @@ def _inferred_check(schema: pa.Schema, whole: WholeSchema) -> Callable[[list[byt
     return check
 
 
-def _as_sampled(kind: pa.DataType) -> Any:
+def _as_sampled(kind: pa.DataType, nulls: tuple[str, ...] = ()) -> Any:
     if types.is_struct(kind):
         return _row_type({field.name: _as_sampled(field.type) for field in kind}, is_closed=True)[0] | None
     if _is_list(kind):
         return _LIST[_as_sampled(kind.value_type)] | None
-    return {pa.int64(): int | None, pa.bool_(): bool | None}.get(kind, msgspec.Raw)
+    return sampled_scalar(kind, nulls)
 
 
 def _check_exact(untyped: Iterable[Any], stored: pa.DataType) -> None:

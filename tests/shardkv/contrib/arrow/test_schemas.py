@@ -1,8 +1,10 @@
 """Inferred schemas, the names of columns, and the warnings about them."""
 
+import itertools
 import json
 import subprocess
 import sys
+from contextlib import suppress
 from datetime import UTC, date, datetime, time, timedelta
 from unittest import mock
 
@@ -12,6 +14,8 @@ import pytest
 
 from shardkv import InvalidArgument
 from shardkv.contrib.arrow import Dataset, write_arrow
+from shardkv.contrib.arrow.field_names import WholeSchema
+from shardkv.contrib.arrow.inference import infer_schema
 from shardkv.contrib.arrow.reading import PageConverter
 from shardkv.wire.messages import Page
 
@@ -41,6 +45,34 @@ def test_what_the_sample_lacked_is_named_by_its_key(db, later, types):
     with pytest.raises(InvalidArgument, match=f"a}}2.* schema: .*{min(later)}.*types"):
         Dataset(db.partitions(), "infer", sample=1).to_arrow()
     assert len(Dataset(db.partitions(), "infer", sample=1, types=types).to_arrow()) == 2
+
+
+SCALARS = [1, 2**53 + 1, 2**70, 1.5, True, "x", "1.10", "true", "NaN", "2026-03-01", "2026-03-01T00:00:00"]
+SCALARS += ["2026-03-01T00:00:00Z", "09:30:00", "9:30", "PT60S", "1 day"]
+
+
+@pytest.mark.filterwarnings("ignore:No type fits")
+@pytest.mark.parametrize("wrap", [lambda cell: cell, lambda cell: [{"a": cell}]], ids=["plain", "nested"])
+def test_a_later_value_is_read_as_it_would_be_inside_the_sample_or_refused(wrap):
+    def read(sampled, cells):
+        values = [json.dumps({"x": wrap(cell)}).encode() for cell in cells]
+        schema = infer_schema({b"%d" % at: value for at, value in enumerate(values[:sampled])}, []).remove(0)
+        converter = PageConverter(schema, (), None, WholeSchema(frozenset("x"), frozenset("x")))
+        return repr(converter.batch_of(Page([b"a", b"b"], values, None, None), 0).to_pylist()[1])
+
+    accepted = 0
+    for cells in itertools.product(SCALARS, repeat=2):
+        with suppress(InvalidArgument):
+            assert read(1, cells) == read(2, cells), cells
+            accepted += 1
+    assert accepted > 2 * len(SCALARS)
+
+
+def test_an_inferred_column_takes_declared_nulls_but_no_other_spelling(db):
+    rows = [{"n": 1, "kg": 0.5, "day": "2026-03-01"}, {"N": "007", "kg": "NA", "day": "NA"}]
+    db.put_many({f"{{a}}{at}": json.dumps(row) for at, row in enumerate(rows)})
+    found = Dataset(db.partitions(), "infer", sample=1, nulls=["NA"]).select(["n", "kg", "day"]).to_arrow()
+    assert found.to_pylist()[1] == {"n": None, "kg": None, "day": None}
 
 
 def test_an_export_prints_its_schema_and_its_doubts(db, run, url, tmp_path):
