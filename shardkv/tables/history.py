@@ -56,16 +56,25 @@ class TypeHistory(msgspec.Struct, frozen=True, omit_defaults=True):
     """By field of the record: the values that the enums and literals of all types allow. Empty: one allows any."""
     forms: dict[str, tuple[JsonForm, ...]] = {}
     """Likewise, the JSON that the fields of the kind "json" can have."""
+    exact_forms: dict[str, tuple[JsonForm, ...]] = {}
+    """Likewise, where exact forms say more: for fields of the kind "text", which may be bytes, and for some others."""
 
     def with_choices(self, fields: Collection[str], own: Mapping[str, tuple[str | int, ...]]) -> TypeHistory:
         """Return the history that allows the values of a type's fields; itself if it does. Choices only ever widen."""
         changes = _widened(self.choices, fields, own)
         return replace(self, choices=self.choices | changes) if changes else self
 
-    def with_forms(self, fields: Collection[str], own: Mapping[str, tuple[JsonForm, ...]]) -> TypeHistory:
-        """Do what `with_choices` does, for the forms."""
-        changes = _widened(self.forms, fields, own)
-        return replace(self, forms=self.forms | changes) if changes else self
+    def with_forms(
+        self,
+        fields: Collection[str],
+        own: Mapping[str, tuple[JsonForm, ...]],
+        exact: Mapping[str, tuple[JsonForm, ...]],
+    ) -> TypeHistory:
+        """Do what `with_choices` does, for the forms and the exact forms."""
+        changes, exact_changes = _widened(self.forms, fields, own), _widened(self.exact_forms, fields, exact)
+        if not changes and not exact_changes:
+            return self
+        return replace(self, forms=self.forms | changes, exact_forms=self.exact_forms | exact_changes)
 
     def with_type(self, mark: str, fields: Mapping[str, KnownField]) -> TypeHistory:
         """Return the history in which a type has written."""

@@ -26,7 +26,7 @@ from shardkv.tables.definition import (
     untagged,
 )
 from shardkv.tables.field_paths import FieldPath, resolve_path
-from shardkv.tables.forms import JsonForm, forms_of
+from shardkv.tables.forms import TEXT, JsonForm, exact_forms_of, inexact
 from shardkv.tables.history import KnownField, KnownReading, mark_of, type_mark
 from shardkv.tables.keys import NONE, decode_key, encode_column, kind_of
 from shardkv.tables.readings import choices_of, reading_of
@@ -140,9 +140,20 @@ class TableSchema(Generic[Record]):
     @cached_property
     def forms(self) -> dict[str, tuple[JsonForm, ...]]:
         """The forms of the record's own fields whose kind says too little. They are no part of the mark either."""
-        nested = {field.json_name for field in self.codec.fields.values() if field.kind == "json"}
-        fields = {name: field for each in self.shape.objects for name, field in each.fields.items() if name in nested}
-        return {name: forms for name, field in fields.items() if (forms := forms_of(self.record_type, field))}
+        return {name: forms for name, exact in self._exact_forms_of("json").items() if (forms := inexact(exact))}
+
+    @cached_property
+    def exact_forms(self) -> dict[str, tuple[JsonForm, ...]]:
+        """The exact forms that say more than `forms`. A str is a text even if a validator reads it."""
+        fields = self.codec.fields.values()
+        texts = {each.json_name: TEXT for each in fields if each.type and kind_of(each.type) == "text"}
+        found = self._exact_forms_of("json") | self._exact_forms_of("text") | texts
+        return {name: forms for name, forms in found.items() if forms and forms != self.forms.get(name)}
+
+    def _exact_forms_of(self, kind: str) -> dict[str, tuple[JsonForm, ...]]:
+        names = {field.json_name for field in self.codec.fields.values() if field.kind == kind}
+        fields = {name: field for each in self.shape.objects for name, field in each.fields.items() if name in names}
+        return {name: exact_forms_of(self.record_type, field) for name, field in fields.items()}
 
     @cached_property
     def type_mark(self) -> str:

@@ -81,6 +81,7 @@ class _UntypedSchema(TableSchema[bytes]):
         self.paths = {}
         self.choices = {}
         self.forms = {}
+        self.exact_forms = {}
         self.type_mark = ""
         self.removed = frozenset()
         self.drop_unknown = True

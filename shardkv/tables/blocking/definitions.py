@@ -152,7 +152,9 @@ def stored_copy(store: RawStore, table: TableSchema[Any]) -> DefinitionCopy:
     store._layers.state(_Empty).discard(table.name)  # ready indexes need proof that there is no record
     while not ((copy := read_copy(store, table)).version and _is_listed(store, table, copy)):
         history = copy.definition.history.with_type(table.type_mark, table.paths)
-        history = history.with_choices(table.paths, table.choices).with_forms(table.paths, table.forms)
+        history = history.with_choices(table.paths, table.choices).with_forms(
+            table.paths, table.forms, table.exact_forms
+        )
         if copy.definition is table.declared:  # the table has no record that the type could misread
             marks = [table.reading_mark(name, index) for name, index in table.declared.indexes.items()]
             history = history.with_readings({mark: new_reading("alone") for mark in marks if mark})
@@ -185,7 +187,7 @@ def _is_listed(store: RawStore, table: TableSchema[Any], copy: DefinitionCopy) -
     history = copy.definition.history
     if not table.type_mark:
         return True
-    widened = history.with_choices(table.paths, table.choices).with_forms(table.paths, table.forms)
+    widened = history.with_choices(table.paths, table.choices).with_forms(table.paths, table.forms, table.exact_forms)
     if table.type_mark in history.types and widened is history:
         return True
     return (table.name, table.type_mark) in store._layers.state(_Unlisted)

@@ -48,7 +48,9 @@ def draw(rng, depth=0):
 def verdicts(record_type):
     """Return the pairs of (the type reads it, it fits the forms) that occur."""
     schema, rng, found = schema_of(Table("t", record_type, key="id")), random.Random(1), set()
-    forms = msgspec.json.decode(msgspec.json.encode(schema.forms.get("x", ())), type=tuple[JsonForm, ...])
+    forms = msgspec.json.decode(
+        msgspec.json.encode((schema.forms | schema.exact_forms).get("x", ())), type=tuple[JsonForm, ...]
+    )
     for _ in range(400):
         value = draw(rng)
         try:

@@ -44,8 +44,8 @@ SALES = [
 
 
 def without_forms(rows):
-    """Remove the last field of each history, which has a golden copy of its own."""
-    return {key: re.sub(r',"forms":\{.*\]\}', "", value) for key, value in rows.items()}
+    """Remove the last fields of each history, which have golden copies of their own."""
+    return {key: re.sub(r',"(exact_)?forms":\{.*\]\}', "", value) for key, value in rows.items()}
 
 
 def test_format_1_is_read(engine):
@@ -122,7 +122,7 @@ WITH_NOTES = GOLDEN.with_name("format-2-notes.json")
 def test_a_reading_and_its_notes_are_written(engine):
     open_table(engine, Renamed, **UNIQUE).put(Renamed(id=1, email="ann@x"))
     open_table(engine, User, **UNIQUE).put_many([User(id=2, email="bob@x"), User(id=3, email="cy@x")])
-    stored = json.dumps({key.decode(): value.decode() for key, value in engine.scan()})
+    stored = json.dumps(without_forms({key.decode(): value.decode() for key, value in engine.scan()}))
     stored = json.loads(re.sub(r"[\da-f]{16}", "0123456789abcdef", stored))
     assert stored == json.loads(WITH_NOTES.read_text(encoding="utf-8"))
 
@@ -143,7 +143,9 @@ class Ticket:
 def test_the_choices_of_a_type_are_written_beside_its_mark_of_0_5_0(engine):
     open_table(engine, Ticket).migrate()
     stored = re.sub(rb"[\da-f]{16}", b"0123456789abcdef", engine.get("t:!definition"))
-    assert json.loads(stored) == json.loads(GOLDEN.with_name("format-2-choices.json").read_text())
+    definition = json.loads(stored)
+    del definition["history"]["exact_forms"]
+    assert definition == json.loads(GOLDEN.with_name("format-2-choices.json").read_text())
 
 
 @dataclass
@@ -156,6 +158,20 @@ def test_the_forms_of_a_type_are_written(engine):
     open_table(engine, Board).migrate()
     stored = re.sub(rb"[\da-f]{16}", b"0123456789abcdef", engine.get("t:!definition"))
     assert json.loads(stored) == json.loads(GOLDEN.with_name("format-2-forms.json").read_text())
+
+
+@dataclass
+class Upload:
+    id: int
+    name: str
+    data: bytes
+    parts: dict[int, list[bytes]]
+
+
+def test_the_exact_forms_of_a_type_are_written_beside_the_forms_of_0_8_0(engine):
+    open_table(engine, Upload).migrate()
+    stored = re.sub(rb"[\da-f]{16}", b"0123456789abcdef", engine.get("t:!definition"))
+    assert json.loads(stored) == json.loads(GOLDEN.with_name("format-2-exact-forms.json").read_text())
 
 
 @pytest.mark.blocking_only
