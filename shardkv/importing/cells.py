@@ -50,7 +50,9 @@ _AS_IN_JSON = {
 """Texts that `json_of` returns unchanged."""
 _POSTGRES_TIME = re.compile(r"(?P<time>.*\d:\d\d:\d\d(?:\.\d+)?[+-]\d\d)(?P<seconds>:\d\d:\d\d)?", re.ASCII)
 """The offsets that PostgreSQL writes and RFC 3339 lacks: only hours, or with the seconds of a historical zone."""
-_BELOW_MICROSECONDS = re.compile(r":\d\d\.\d{6}0*[1-9]", re.ASCII)
+_BELOW_MICROSECONDS = re.compile(r"\d\.\d{6}0*[1-9]", re.ASCII)
+_MIDNIGHT = re.compile(r"[T ]00:00:00(?:\.0+)?$")
+"""pandas has no dates, and writes them with this time. With a zone, the day would depend on the reader's."""
 _FORMULA = re.compile(r"\s*[=+\-@]|[\t\r]")
 """What a spreadsheet may compute, if a cell starts with it."""
 TEXT_MARK = "'"
@@ -73,7 +75,7 @@ def value_of(text: str, kind: str, *, decimal_comma: bool = False) -> Any:
             if found["seconds"]:  # the JSON of a time cannot hold them
                 return datetime.fromisoformat(text).astimezone(UTC)
             text += ":00"
-        return msgspec.convert(text, _TYPES[kind])
+        return msgspec.convert(_MIDNIGHT.sub("", text) if kind == "date" else text, _TYPES[kind])
     except (ValueError, KeyError, OverflowError, RecursionError, msgspec.DecodeError):
         form = _FORMS[kind]
         raise ValueError(form.replace(".", ",") if decimal_comma and "number" in form else form) from None
@@ -106,6 +108,14 @@ def plain_column(cells: list[Any], kind: str) -> list[Any] | None:
     return None
 
 
+def checked_json(data: msgspec.Raw, kind: str) -> msgspec.Raw:
+    """Return the JSON that a record has for a value of JSON. Raises ValueError with the form that is expected."""
+    if kind == "date" and (text := bytes(data)).startswith(b'"') and b":" in text:
+        return json_of(msgspec.json.decode(text), kind)
+    check_json(data, kind)
+    return data
+
+
 def check_json(data: msgspec.Raw, kind: str) -> None:
     """Raise ValueError with the form that is expected, unless a value of JSON has this kind."""
     try:
@@ -115,7 +125,7 @@ def check_json(data: msgspec.Raw, kind: str) -> None:
 
 
 def loses_digits(text: str) -> bool:
-    """Return whether the text of a time is more precise than the microseconds of a datetime."""
+    """Return whether the text of a time or a duration is more precise than the microseconds of a datetime."""
     return _BELOW_MICROSECONDS.search(text) is not None
 
 

@@ -5,13 +5,17 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
 
-from shardkv.importing.rows import Columns, listed, look_up
+from shardkv.importing.rows import Columns, folded, listed, look_up
 
 
 class ColumnChoice:
-    """Names match as in a key, but only at the top level. Its methods raise ValueError for an ambiguous one."""
+    """Names match as in a key, but only at the top level. Its methods raise ValueError for an ambiguous one.
 
-    def __init__(self, columns: Sequence[str], ignore: Sequence[str]) -> None:
+    `given`: names that need no column, since a folder above the input has their values.
+    """
+
+    def __init__(self, columns: Sequence[str], ignore: Sequence[str], given: Iterable[str] = ()) -> None:
+        self._given = {*map(folded, given)}
         self._columns = columns
         self._ignore = ignore
         self._found: set[str] | None = None
@@ -32,9 +36,16 @@ class ColumnChoice:
     def apply(self, record: Columns) -> Columns:
         return {name: record[name] for name in self.kept(tuple(record))}
 
-    def warnings(self) -> list[str]:
+    def missing(self, option: str = "--columns") -> list[str]:
+        """Return the names of an option that no row has had."""
+        if self._found is None:
+            return []
+        names = self._columns if option == "--columns" else self._ignore
+        return [name for name in names if name not in self._found and folded(name) not in self._given]
+
+    def warnings(self, options: Iterable[str] = ("--columns", "--ignore")) -> list[str]:
         return [
             f"Warning: no row has the column {listed(missing)} of {option}. Check the spelling."
-            for option, names in (("--columns", self._columns), ("--ignore", self._ignore))
-            if self._found is not None and (missing := [name for name in names if name not in self._found])
+            for option in options
+            if (missing := self.missing(option))
         ]

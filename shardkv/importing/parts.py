@@ -12,14 +12,18 @@ from collections.abc import Generator, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from itertools import chain
-from typing import TYPE_CHECKING, BinaryIO, ClassVar
+from tempfile import SpooledTemporaryFile
+from typing import TYPE_CHECKING, BinaryIO, ClassVar, cast
 
 from xxhash import xxh3_128_hexdigest
 
 from shardkv.errors import InvalidArgument
+from shardkv.importing.column_check import ColumnFindings, check_columns, nothing_left_error
 from shardkv.importing.lines import BadRow, Lines
-from shardkv.importing.reader import ImportBatch, ImportReader, ReadOptions, format_of_name
+from shardkv.importing.reader import ColumnReader, ImportBatch, ImportReader, ReadOptions, format_of_name
+from shardkv.importing.rereading import Rereadable
 from shardkv.importing.rows import FolderColumns
+from shardkv.importing.table import DelimitedFile
 from shardkv.importing.tasks import Note
 from shardkv.limits import Limits
 
@@ -56,6 +60,8 @@ class InputFile:
     lacks_manifest: bool = False
     """Whether it was found in a folder that has no manifest of an export."""
     is_below_folder: bool = False
+    columns_above: FolderColumns = field(default_factory=dict)
+    """The columns in the path of the argument itself. Only a table takes them, and only for its fields."""
 
     @contextmanager
     def open(self, *, may_change: bool = False, reads_all: bool = False) -> Iterator[BinaryIO]:
@@ -110,8 +116,9 @@ class InputPart(ABC):
     has_exact_expiries: ClassVar[bool] = True
     """False: they follow the caller's clock, on which programs rely."""
 
-    def __init__(self, name: str, size: int, identity: object) -> None:
+    def __init__(self, name: str, size: int, identity: object, columns_above: FolderColumns | None = None) -> None:
         self.name = name
+        self.columns_above = columns_above or {}
         self.size = size
         self.label = f"{name}, {self.unit}"
         """The words before the number of a row."""
@@ -120,6 +127,22 @@ class InputPart(ABC):
     @abstractmethod
     def batches(self, rules: RowRules, note: Note) -> Batches:
         """Yield the rows. Raises BadRow, or yields it as `bad` with the rows before it."""
+
+    def check_columns(self, rules: RowRules) -> ColumnFindings | None:
+        """Compare --columns with the part's file. None: it has no rows, or can be read only once."""
+        return None
+
+    def check_alone(self, findings: ColumnFindings | None, rules: RowRules, note: Note) -> None:
+        """Act on the findings of a part that can be read only once."""
+        if findings is not None:
+            if not findings.keeps_any:
+                raise nothing_left_error(self.name, findings, rules)
+            for warning in findings.warnings:
+                note(self.named(warning))
+
+    def named(self, note: str) -> str:
+        """Return a note about this part as the user sees it."""
+        return f"{self.name}: {note}"
 
     def bad(self, number: int, why: str, hint: str = "Correct the row.") -> BadRow:
         return BadRow(f"{self.name}, {self.unit} {number}: {why}.", detail={self.unit: number}, hint=hint)
@@ -135,7 +158,9 @@ class TextPart(InputPart):
     has_exact_expiries = False
 
     def __init__(self, file: InputFile, *, is_alone: bool = False) -> None:
-        super().__init__(file.name, file.size, (file.path, file.size, file.modified_ns, file.columns))
+        super().__init__(
+            file.name, file.size, (file.path, file.size, file.modified_ns, file.columns), file.columns_above
+        )
         self.file = file
         self._is_alone = is_alone
         self._offset = 0
@@ -153,11 +178,39 @@ class TextPart(InputPart):
 
     def reader_of(self, stream: BinaryIO, rules: RowRules) -> ImportReader | RecordFile:
         if rules.table is not None:
-            return rules.table.read(stream, self.name, rules.options, self.file.columns)
+            return rules.table.read(stream, self.name, rules.options, self.file.columns, self.columns_above)
         return ImportReader(stream, self.name, rules.options, self.file.columns, rules.limits)
 
-    def batches(self, rules: RowRules, note: Note) -> Batches:
+    def named(self, note: str) -> str:
+        return note if self._is_alone else super().named(note)
+
+    def check_columns(self, rules: RowRules) -> ColumnFindings | None:
+        if self.file.modified_ns is None:
+            return None
+        with self.file.open(may_change=self._is_alone) as stream:
+            return self._check_stream(stream, rules)
+
+    def _check_stream(self, stream: BinaryIO, rules: RowRules) -> ColumnFindings | None:
+        reader = self.reader_of(stream, rules)
+        records = (reader if isinstance(reader, ColumnReader) else reader.reader).records
+        rows = [records.names] if isinstance(records, DelimitedFile) else (columns for columns, _ in records)
+        names = (tuple(dict.fromkeys((*own, *self.file.columns))) for own in rows)
+        return check_columns(self.name, names, rules, self.columns_above, is_header=isinstance(records, DelimitedFile))
+
+    @contextmanager
+    def _open_checked(self, rules: RowRules, note: Note) -> Iterator[BinaryIO]:
         with self.file.open(may_change=self._is_alone, reads_all=True) as stream:
+            if self.file.modified_ns is not None or not rules.options.columns:
+                yield stream
+                return
+            with SpooledTemporaryFile(BATCH_BYTES) as spool:
+                pipe = Rereadable(stream, spool)
+                self.check_alone(self._check_stream(cast(BinaryIO, pipe), rules), rules, note)
+                pipe.rewind()
+                yield cast(BinaryIO, pipe)
+
+    def batches(self, rules: RowRules, note: Note) -> Batches:
+        with self._open_checked(rules, note) as stream:
             reader = self.reader_of(stream, rules)
             if reader.detected:
                 note(f"Detected {reader.detected}.")
@@ -170,4 +223,4 @@ class TextPart(InputPart):
                     yield batch
             finally:  # the notes concern rows that are stored, and may explain an error
                 for text in reader.notes():
-                    note(text if self._is_alone else f"{self.name}: {text}")
+                    note(self.named(text))

@@ -6,7 +6,7 @@ Invariant: a value is stored with the kind that the application reads, or the im
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import repeat
@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from shardkv.errors import InvalidArgument
 from shardkv.importing.blocks import BLOCK_BYTES, RecordBlock
-from shardkv.importing.cells import KINDS, check_json, json_of, loses_digits, plain_column, unmarked
+from shardkv.importing.cells import KINDS, checked_json, json_of, loses_digits, plain_column, unmarked
 from shardkv.importing.column_choice import ColumnChoice
 from shardkv.importing.lines import BadRow
 from shardkv.importing.parts import InputPart
@@ -25,7 +25,7 @@ from shardkv.importing.reader import ColumnReader, ImportBatch, ReadOptions
 from shardkv.importing.rows import Columns, FolderColumns, folded, listed, quoted
 from shardkv.importing.table import DelimitedFile
 from shardkv.tables.definition import TableDefinition, parse_document
-from shardkv.tables.forms import fits
+from shardkv.tables.forms import TEXT, JsonForm, fits
 from shardkv.tables.history import KnownField
 from shardkv.tables.table import schema_of
 from shardkv.tables.untyped import UntypedTable
@@ -55,6 +55,30 @@ def _spelling(name: str) -> str:
     return folded(name).replace(" ", "_")
 
 
+def _field_named(column: str, fields: Mapping[str, KnownField]) -> str | None:
+    if column in fields:
+        return column
+    similar = [name for name, field in fields.items() if _spelling(column) in map(_spelling, (name, *field.aliases))]
+    return similar[0] if len(similar) == 1 else None
+
+
+def _known_forms(definition: TableDefinition, fields: Mapping[str, KnownField]) -> dict[str, tuple[JsonForm, ...]]:
+    """Return the forms of the fields of the kinds "json" and "text". They are empty if the definition cannot tell."""
+    history = definition.history
+    indexed = [field for index in definition.indexes.values() for field in index.fields if not field.path]
+    # 0.8.0 stores no exact forms. But bytes are never a choice, or a part of a key or an index.
+    texts = {field.name for field in (*definition.key, *indexed)} | {
+        name for name, own in history.choices.items() if own
+    }
+    inexact: dict[str, dict[str, tuple[JsonForm, ...]]]
+    inexact = {"json": history.forms, "text": dict.fromkeys(texts, TEXT)}
+    return {
+        name: history.exact_forms.get(name) or inexact[field.kind].get(name, ())
+        for name, field in fields.items()
+        if field.kind in inexact
+    }
+
+
 @dataclass(frozen=True, kw_only=True)
 class CellOptions:
     """The options of `shardkv table import` that turn cells into fields."""
@@ -75,16 +99,31 @@ class RecordRules(msgspec.Struct, frozen=True):
     def table(self) -> UntypedTable:
         return UntypedTable(self.name, self.definition)
 
-    def read(self, file: BinaryIO, name: str, options: ReadOptions, added: FolderColumns) -> RecordFile:
-        return RecordFile(file, name, self, options, added)
+    def read(
+        self, file: BinaryIO, name: str, options: ReadOptions, added: FolderColumns, above: FolderColumns | None = None
+    ) -> RecordFile:
+        return RecordFile(file, name, self, options, added, above or {})
+
+    def fields_named(self, columns: FolderColumns) -> FolderColumns:
+        """Return those columns of folders that are fields of the table."""
+        fields = known_fields(self.definition, self.cells.types)
+        return {column: text for column, text in columns.items() if _field_named(column, fields)}
+
+    def unknown(self, columns: Iterable[str]) -> list[str]:
+        """Return the columns that are no fields of the table. Without a history, any may be one."""
+        fields = known_fields(self.definition, self.cells.types)
+        return [column for column in columns if self.definition.history.types and not _field_named(column, fields)]
 
 
 class _RecordBuilder(ABC):
-    """Turns the cells of a row into a record. Raises BadRow."""
+    """Turns the cells of a row into a record. Raises BadRow.
+
+    `above`: the columns in the folders above the input. Those that are fields take the place of their defaults.
+    """
 
     _unit = "line"
 
-    def __init__(self, rules: RecordRules, options: ReadOptions) -> None:
+    def __init__(self, rules: RecordRules, options: ReadOptions, above: FolderColumns) -> None:
         table = rules.table()
         cells = rules.cells
         history = table.definition.history
@@ -94,7 +133,13 @@ class _RecordBuilder(ABC):
         self._cells = cells
         self._fields = known_fields(table.definition, cells.types)
         self._choices = {field: each for field, each in history.choices.items() if each and field not in cells.types}
-        self._forms = {field: each for field, each in history.forms.items() if each and field not in cells.types}
+        self._known_forms = _known_forms(table.definition, self._fields)
+        self._forms = {
+            field: forms
+            for field, forms in self._known_forms.items()
+            if forms and field not in cells.types and (self._fields[field].kind == "json" or not fits("?", forms))
+        }
+        """The forms that values must be compared with: those of nested fields, and of texts that hold base64."""
         self._warnings: dict[str, str] = {}
         """The first of each field."""
         indexed = [field for index in table.definition.maintained().values() for field in index.fields]
@@ -109,13 +154,20 @@ class _RecordBuilder(ABC):
         """By column. None: it is ignored."""
         self._empty_lines: dict[bool, int] = {}
         """The first line with an empty cell, by whether that is quoted."""
+        self.above = rules.fields_named(above)
+        self._from_folders = {
+            name: (column, text)
+            for column, text in self.above.items()
+            if (name := self._field_for(column, is_text=True))
+        }
+        self._folder_notes: dict[str, str] = {}
 
     @abstractmethod
     def _bad(self, why: str, hint: str = "Correct the line.") -> BadRow:
         """Return an error for the current line or row."""
 
     def notes(self) -> list[str]:
-        return [*self._warnings.values()]
+        return [*self._folder_notes.values(), *self._warnings.values()]
 
     def _add(self, batch: ImportBatch, documents: list[bytes], numbers: Sequence[int]) -> None:
         ids: list[bytes] = []
@@ -155,11 +207,32 @@ class _RecordBuilder(ABC):
                 self._empty_lines.setdefault(column in in_quotes, self._number)
             if (value := self._value(name, cell, is_quoted=column in in_quotes)) is not None:
                 document[name] = value
+        self._add_from_folders([document])
         for name, field in self._fields.items():
             if field.required and document.keys().isdisjoint((name, *field.aliases)):
                 hint = "Give it a value. The table's record type has no default for it."
                 raise self._bad(f"it has no value for the field {name}", hint)
         return msgspec.json.encode(document)
+
+    def _add_from_folders(self, documents: list[dict[str, Any]]) -> None:
+        for name, (column, text) in self._from_folders.items():
+            names = (name, *self._fields[name].aliases)
+            lacking = [each for each in documents if each.keys().isdisjoint(names)]
+            if lacking and (value := self._folder_value(name, column, text)) is not None:
+                for document in lacking:
+                    document[name] = value
+
+    def _folder_value(self, name: str, column: str, text: str | None) -> msgspec.Raw | None:
+        if text is None:
+            return msgspec.Raw(NULL) if self._fields[name].nullable else None
+        folder = quoted(f"{column}={text}")
+        try:
+            value = self._value(name, text, is_quoted=False)
+        except BadRow as error:
+            error.hint = f"That value is from the folder {folder}. Rename it, or pass --ignore {quoted(column)}."
+            raise
+        self._folder_notes[name] = f"Rows without the field {name} get it from the folder {folder}."
+        return value
 
     def _text_of(self, cell: str) -> str:
         return unmarked(cell) if self._cells.spreadsheet else cell
@@ -167,13 +240,8 @@ class _RecordBuilder(ABC):
     def _field_for(self, column: str, *, is_text: bool) -> str | None:
         if folded(column) in self._ignored or (self._chosen and folded(column) not in self._chosen):
             return None
-        if column in self._fields:
-            return column
-        similar = [
-            name for name, field in self._fields.items() if _spelling(column) in map(_spelling, (name, *field.aliases))
-        ]
-        if len(similar) == 1:
-            return similar[0]
+        if (name := _field_named(column, self._fields)) is not None:
+            return name
         if not is_text and not self._has_history:  # JSON has kinds of its own
             return column
         problem = f"the table does not know the field {quoted(column)}"
@@ -197,7 +265,7 @@ class _RecordBuilder(ABC):
             if not isinstance(cell, str):
                 if field.nullable and bytes(cell) == NULL:
                     return cell
-                check_json(data := cell, field.kind)
+                data = checked_json(cell, field.kind)
             elif self._has_value(cell, field, choices, is_quoted=is_quoted):
                 data = json_of(self._text_of(cell), field.kind, decimal_comma=self._cells.decimal_comma)
             else:
@@ -209,14 +277,14 @@ class _RecordBuilder(ABC):
             if isinstance(cell, str) and cell.lstrip(" ") in choices:
                 hint = "If a space follows each delimiter, pass --skip-spaces."
             raise self._wrong_value(name, cell, f"one of {listed(map(str, choices))}", hint)
-        if field.kind in ("json", "datetime") and name not in self._warnings:
+        if (field.kind == "datetime" or name in self._forms) and name not in self._warnings:
             self._note_misreading(name, field.kind, cell if isinstance(cell, str) else bytes(cell).decode(), data)
         return data
 
     def _note_misreading(self, name: str, kind: str, text: str, data: msgspec.Raw) -> None:
         if kind == "datetime" and loses_digits(text):
             problem = "which programs read in microseconds. To keep all digits, use an integer field of nanoseconds"
-        elif kind == "json" and not self._is_readable(name, data):
+        elif kind != "datetime" and not self._is_readable(name, data):
             problem = "which no known record type can read. Correct such lines, and import the file again"
         else:
             return
@@ -227,7 +295,7 @@ class _RecordBuilder(ABC):
 
     def _is_readable(self, name: str, data: msgspec.Raw) -> bool:
         try:
-            return name not in self._forms or fits(msgspec.json.decode(data), self._forms[name])
+            return fits(msgspec.json.decode(data), self._forms[name])
         except (ValueError, RecursionError, msgspec.DecodeError):  # such as a number that no float can hold
             return False
 
@@ -251,15 +319,23 @@ class RecordFile(_RecordBuilder):
     """The records in a CSV, TSV or JSON file. `added`: more cells for each. Raises InvalidArgument for options."""
 
     def __init__(
-        self, file: BinaryIO, name: str, rules: RecordRules, options: ReadOptions, added: FolderColumns
+        self,
+        file: BinaryIO,
+        name: str,
+        rules: RecordRules,
+        options: ReadOptions,
+        added: FolderColumns,
+        above: FolderColumns,
     ) -> None:
-        super().__init__(rules, options)
+        super().__init__(rules, options, above)
         cells = rules.cells
-        needed = [each for each in self._schema.key_names if folded(each) not in map(folded, added)]
+        needed = [
+            each for each in self._schema.key_names if folded(each) not in map(folded, (*added, *self._from_folders))
+        ]
         self.reader = ColumnReader(file, name, options, needed, whole=True, hint=NO_KEY_HINT)
         self.lines = self.reader.lines
         self.detected = self.reader.detected
-        self._choice = ColumnChoice(options.columns, ())
+        self._choice = ColumnChoice(options.columns, (), self.above)
         self._added = {column: text or "" for column, text in added.items()}
         self._delimited = self.reader.records if isinstance(self.reader.records, DelimitedFile) else None
         if self._delimited is None and (cells.quoted_empty or cells.spreadsheet):
@@ -277,7 +353,7 @@ class RecordFile(_RecordBuilder):
         if self._field_names:
             with suppress(ValueError):  # rows may spell a name differently
                 self._choice.kept(tuple(self._field_names))
-        notes = [*self.reader.notes(), *self._warnings.values(), *self._choice.warnings()]
+        notes = [*self.reader.notes(), *super().notes(), *self._choice.warnings()]
         if len(self._empty_lines) < 2 or self._cells.quoted_empty:
             return notes
         return [
@@ -341,11 +417,12 @@ class RecordFile(_RecordBuilder):
             for document in documents:
                 if document[name] is None:
                     del document[name]
+        self._add_from_folders(documents)
         return list(map(msgspec.json.encode, documents))
 
     def _column(self, name: str, cells: list[Any]) -> list[Any]:
         field = self._fields.get(name)
-        has_rules = name in self._choices or self._cells.spreadsheet or self._cells.decimal_comma
+        has_rules = name in self._choices or name in self._forms or self._cells.spreadsheet or self._cells.decimal_comma
         if field is not None and not has_rules and (plain := plain_column(cells, field.kind)):
             return plain
         if self._delimited is None:
@@ -360,7 +437,7 @@ class TypedRecords(_RecordBuilder):
     _unit = "row"
 
     def __init__(self, rules: RecordRules, options: ReadOptions, part: InputPart, as_json: set[str]) -> None:
-        super().__init__(rules, options)
+        super().__init__(rules, options, part.columns_above)
         self._part = part
         self._as_json = as_json
         if rules.cells.quoted_empty or rules.cells.spreadsheet or rules.cells.decimal_comma:
@@ -369,6 +446,14 @@ class TypedRecords(_RecordBuilder):
 
     def _bad(self, why: str, hint: str = "Correct the line.") -> BadRow:
         return self._part.bad(self._number, why, hint.replace("the line", "the row"))
+
+    def field_of(self, column: str) -> tuple[str, tuple[JsonForm, ...]]:
+        """Return the kind and the forms of the field that a column fills. Both are empty if they are unknown."""
+        name = _field_named(column, self._fields)
+        if name is None:
+            return "", ()
+        kind = self._fields[name].kind
+        return kind, self._known_forms.get(name, (JsonForm(kind),))
 
     def batch(self, columns: dict[str, list[Any]], numbers: range) -> ImportBatch:
         self._number = numbers.start

@@ -1,6 +1,6 @@
 """Finds the files below the arguments of an import, checks them, and divides them into parts.
 
-Invariants: only what is below a folder is ever skipped or read as a column, never the argument itself. The order of the
+Invariants: only what is below a folder is ever skipped or adds a column, never the argument itself. The order of the
 parts is that of the arguments, and then of the names.
 """
 
@@ -13,7 +13,7 @@ import stat
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase
 from functools import partial
 from pathlib import PurePosixPath
@@ -21,6 +21,7 @@ from typing import Any, BinaryIO
 from urllib.parse import unquote
 
 from shardkv.errors import InvalidArgument
+from shardkv.importing.column_check import ColumnFindings, nothing_left_error
 from shardkv.importing.decoding import ARROW
 from shardkv.importing.lake_tables import refuse_tables_below, warnings_of_tables_above
 from shardkv.importing.lines import BadRow, Lines
@@ -112,12 +113,13 @@ def is_lone_text(places: Sequence[str], options: ReadOptions) -> bool:
         return (options.format or binary_format(stream)) not in BINARY_FORMATS
 
 
-def open_lone_text(place: str, meter: ImportMeter, *, resume: bool) -> ImportInput:
+def open_lone_text(place: str, rules: RowRules, meter: ImportMeter, *, resume: bool) -> ImportInput:
     """Requires: `is_lone_text`. Raises InvalidArgument."""
     [file] = _files_of(place, ReadOptions(), meter, _FolderMarks())
     if resume and file.modified_ns is None:
         raise InvalidArgument(f"Cannot resume from {file.name}.", hint="Import a regular file, or omit --resume.")
     part = TextPart(file, is_alone=True)
+    _check_columns([part], rules, None, meter)
     return ImportInput([part], None, file.modified_ns is not None, is_in_table=_warn_of_tables([place], meter))
 
 
@@ -152,6 +154,7 @@ def _open_files(places: list[str], rules: RowRules, task_map: TaskMap | None, me
         meter.note("The columns in the names of folders are not stored. They need --key.")
 
     parts = _divide(files, rules, task_map, meter)
+    _check_columns(parts, rules, task_map, meter)
     if task_map is not None and len(parts) == 1 and isinstance(parts[0], TextPart):
         meter.note("One worker reads the whole of a text file. To use more, split it into several files.")
     is_one_export = len(places) == len(marks.exports) == 1 and not any(file.lacks_manifest for file in files)
@@ -181,6 +184,25 @@ def _divide(files: list[InputFile], rules: RowRules, task_map: TaskMap | None, m
         formats = "; ".join(f"{form} in {_some(names)}" for form, names in by_format.items())
         meter.note(f"Warning: the files differ in format: {formats}. To choose, pass --include or --exclude.")
     return [part for number in sorted(divided) for part in divided[number] or ()]
+
+
+def _check_columns(parts: list[InputPart], rules: RowRules, task_map: TaskMap | None, meter: ImportMeter) -> None:
+    """Warn of each file that lacks a column of --columns, and refuse files that have none between them."""
+    if not rules.options.columns:
+        return
+    files = list({part.name: part for part in parts}.values())
+    results = dict(run_tasks(task_map, partial(_findings_of, rules), files))
+    checked = [(part, findings) for number, part in enumerate(files) if (findings := results[number])]
+    if checked and not any(findings.keeps_any for _, findings in checked):
+        part, findings = checked[0]
+        raise nothing_left_error(part.name, findings, rules)
+    for part, findings in checked:
+        for warning in findings.warnings:
+            meter.remark(part.named(warning))
+
+
+def _findings_of(rules: RowRules, part: InputPart) -> ColumnFindings | None:
+    return part.check_columns(rules)
 
 
 def _some(names: list[str]) -> str:
@@ -282,10 +304,14 @@ def _files_of(place: str, options: ReadOptions, meter: ImportMeter, marks: _Fold
                 _refuse_if_never_empty(place)
                 if place.startswith(S3):  # the marker of a prefix
                     raise InvalidArgument(f"{place} has no files to import.")
-            return [InputFile(place, root, *entries[0][1:])]
+            return [InputFile(place, root, *entries[0][1:], columns_above=_columns_above(posixpath.dirname(root)))]
         marks.has_folder = True
         refuse_tables_below(place, [path for path, _, _ in entries])
-        return _files_below(place, root, sorted(entries), options, meter, marks)
+        above = _columns_above(root)
+        return [
+            replace(file, columns_above=above)
+            for file in _files_below(place, root, sorted(entries), options, meter, marks)
+        ]
     except OSError as error:
         raise InvalidArgument(f"Cannot read {error.filename or place}: {error.strerror or error}.") from None
 
@@ -377,6 +403,15 @@ def _exported_names(root: str, folders: list[str], mark: str) -> list[str] | Non
     from shardkv.importing.arrow.inputs import exported_names
 
     return exported_names(folder)
+
+
+def _columns_above(folder: str) -> FolderColumns:
+    """Return the columns in the path of a folder, the innermost last."""
+    columns: FolderColumns = {}
+    for name in folder.split("/"):
+        with suppress(InvalidArgument):  # the user may not be able to rename it
+            columns |= _columns_in(f"{name}/")
+    return columns
 
 
 def _columns_in(path: str) -> FolderColumns:

@@ -75,6 +75,11 @@ class DelimitedFile:
         self._reordered_line = 0
         """The first line that has the header's names in another order."""
 
+    @property
+    def names(self) -> list[str]:
+        """The names of the columns."""
+        return self._names[: self._width]
+
     def _check_header(self) -> int:
         names = list(self._names)
         if not any(names):

@@ -16,8 +16,10 @@ from shardkv.importing.arrow.folders import Folder
 from shardkv.importing.arrow.manifest import MANIFEST, is_exported, read_manifest
 from shardkv.importing.arrow.raw_types import raw_warnings
 from shardkv.importing.arrow.stored_rows import ArrowRows
+from shardkv.importing.column_check import ColumnFindings, check_columns
 from shardkv.importing.lines import BadRow
 from shardkv.importing.parts import BATCH_BYTES, Batches, InputFile, InputPart, RowRules
+from shardkv.importing.rows import FolderColumns
 from shardkv.importing.tasks import Note, TaskMap
 from shardkv.limits import KIB, MIB
 
@@ -105,6 +107,10 @@ def _schema_and_index(schema: pa.Schema, count_rows: Callable[[], int]) -> tuple
     return schema, None
 
 
+def _check_schema(part: InputPart, schema: pa.Schema, added: FolderColumns, rules: RowRules) -> ColumnFindings | None:
+    return check_columns(part.name, [(*schema.names, *added)], rules, part.columns_above, is_header=True)
+
+
 @contextmanager
 def _reading(place: Callable[[], str], form: str = "Parquet") -> Iterator[None]:
     try:
@@ -125,10 +131,18 @@ class ParquetPart(InputPart):
     format = "Parquet"
 
     def __init__(self, file: InputFile, groups: range, rows: range, size: int) -> None:
-        super().__init__(file.name, size, (file.path, file.size, file.modified_ns, file.columns, groups))
+        super().__init__(
+            file.name, size, (file.path, file.size, file.modified_ns, file.columns, groups), file.columns_above
+        )
         self._file = file
         self._groups = groups
         self._rows = rows
+
+    def check_columns(self, rules: RowRules) -> ColumnFindings | None:
+        with self._file.open() as stream, _reading(lambda: self.name):
+            parquet = _open_parquet(stream)
+            schema, _ = _schema_and_index(parquet.schema_arrow, lambda: parquet.metadata.num_rows)
+        return _check_schema(self, schema, self._file.columns, rules)
 
     def batches(self, rules: RowRules, note: Note) -> Batches:
         next_row = self._rows.start
@@ -222,8 +236,14 @@ class ArrowPart(InputPart):
     format = "Arrow"
 
     def __init__(self, file: InputFile) -> None:
-        super().__init__(file.name, file.size, (file.path, file.size, file.modified_ns, file.columns))
+        super().__init__(
+            file.name, file.size, (file.path, file.size, file.modified_ns, file.columns), file.columns_above
+        )
         self._file = file
+
+    def check_columns(self, rules: RowRules) -> ColumnFindings | None:
+        with self._file.open() as stream, _reading(lambda: self.name, self.format):
+            return _check_schema(self, _arrow_schema_and_index(stream)[0], self._file.columns, rules)
 
     def batches(self, rules: RowRules, note: Note) -> Batches:
         with self._file.open() as stream, _reading(lambda: self.name, self.format):
@@ -268,7 +288,10 @@ class FramePart(InputPart):
             raise InvalidArgument(f"{self.name} has no Arrow form: {error}.", hint="Cast that column.") from error
         # pandas adds an unnamed index as a column as soon as rows were filtered out.
         kept = [at for at, name in enumerate(stream.schema.names) if not name.startswith("__index_level_")]
-        rows = ArrowRows(self, pa.schema(map(stream.schema.field, kept)), rules, {})
+        schema = pa.schema(map(stream.schema.field, kept))
+        if rules.options.columns:
+            self.check_alone(_check_schema(self, schema, {}, rules), rules, note)
+        rows = ArrowRows(self, schema, rules, {})
         for warning in raw_warnings(stream.schema, rows.needed):
             note(warning)
         for records in stream:

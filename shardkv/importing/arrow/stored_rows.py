@@ -10,13 +10,14 @@ Without a template, `_expires_at_ms` or `expires_at_ms` is the expiry, and `_ver
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import repeat
 from typing import Any
 
 import msgspec
 import pyarrow as pa
 
+from shardkv.importing.arrow.field_values import FieldValues
 from shardkv.importing.arrow.manifest import AS_JSON, EXPIRY, KEY, VALUE, is_exported
 from shardkv.importing.arrow.stored_values import expanded_bytes, to_objects, to_records
 from shardkv.importing.column_choice import ColumnChoice
@@ -62,17 +63,23 @@ class ArrowRows:
             raise part.bad(
                 first_row, f"two columns have the name {quoted(first_duplicate(schema.names))}", "Rename one."
             )
-        self._choice = ColumnChoice(rules.options.columns, rules.options.ignore)
+        above = rules.table.fields_named(part.columns_above) if rules.table else {}
+        self._choice = ColumnChoice(rules.options.columns, rules.options.ignore, above)
         try:
             self._stored = self._choice.kept((*schema.names, *self._added))
         except ValueError as error:
             raise part.bad(first_row, str(error), "Correct --columns or --ignore.") from None
         self._paths: dict[str, list[str]] = {}
         self._records = None
+        self._field_values: dict[str, FieldValues] = {}
         try:
             if rules.table is not None:
                 as_json = {field.name for field in schema if _holds_json(field)}
                 self._records = TypedRecords(rules.table, rules.options, part, as_json)
+                for name in schema.names:
+                    if name not in as_json:
+                        kind, forms = self._records.field_of(name)
+                        self._field_values[name] = FieldValues(name, forms, is_json=kind == "json")
             elif self._template is None:
                 self._roles = _roles_in(schema, [name for name in self._stored if name not in self._added])
             else:
@@ -111,12 +118,17 @@ class ArrowRows:
 
     def report(self, note: Note) -> None:
         """Pass on the warnings about the rows."""
-        for warning in self.warnings + self._choice.warnings() + (self._records.notes() if self._records else []):
+        doubts = [warning for values in self._field_values.values() for warning in values.warnings()]
+        for warning in (
+            self.warnings + doubts + self._choice.warnings() + (self._records.notes() if self._records else [])
+        ):
             note(f"{self._part.name}: {warning}")
 
     def _convert(self, records: pa.RecordBatch) -> ImportBatch:
         count = len(records)
-        columns = {name: _objects(name, records.column(name)) for name in self.needed}
+        columns = {
+            name: _objects(name, records.column(name), self._field_values.get(name, to_objects)) for name in self.needed
+        }
         if self._records is not None:
             columns |= {name: [text] * count for name, text in self._added.items()}
             return self._records.batch(columns, range(self.next_row, self.next_row + count))
@@ -190,9 +202,9 @@ def _holds_json(field: pa.Field) -> bool:
     return AS_JSON.items() <= (field.metadata or {}).items() or isinstance(field.type, pa.JsonType)
 
 
-def _objects(name: str, column: pa.Array) -> list[Any]:
+def _objects(name: str, column: pa.Array, convert: Callable[[pa.Array], list[Any]]) -> list[Any]:
     try:
-        return to_objects(column)
+        return convert(column)
     except UnicodeError:
         raise ValueError(f"its column {quoted(name)} is not UTF-8 text") from None
     except (ValueError, IndexError) as error:

@@ -52,15 +52,15 @@ def to_objects(column: pa.Array) -> list[Any]:
     elif types.is_decimal(kind):
         objects = [None if each is None else format(each, "f") for each in column.to_pylist()]
     elif types.is_dictionary(kind):
-        objects = _dictionary_values(column)
+        objects = to_objects(decoded(column))
     elif types.is_struct(kind):
         records = to_records([field.name for field in kind], list(map(to_objects, column.flatten())), len(column))
-        objects = _with_nulls(column, records)
+        objects = with_nulls(column, records)
     elif types.is_map(kind):
-        lists = _as_lists(column)
-        objects = _lists(lists, list(zip(*map(to_objects, lists.flatten().flatten()), strict=True)))
-    elif any(test(kind) for test in _LIST):
-        objects = _lists(column, to_objects(column.flatten()))
+        lists = as_lists(column)
+        objects = to_lists(lists, list(zip(*map(to_objects, lists.flatten().flatten()), strict=True)))
+    elif is_list(kind):
+        objects = to_lists(column, to_objects(column.flatten()))
     elif getattr(kind, "extension_name", "") == "arrow.uuid":
         objects = [each and str(each) for each in column.to_pylist()]
     elif getattr(kind, "extension_name", "") == "arrow.json":
@@ -68,6 +68,18 @@ def to_objects(column: pa.Array) -> list[Any]:
     else:
         raise TypeError(f"has the type {kind}, which is not supported")
     return objects
+
+
+def is_list(kind: pa.DataType) -> bool:
+    return any(test(kind) for test in _LIST)
+
+
+def is_text(kind: pa.DataType) -> bool:
+    return any(test(kind) for test in _TEXT)
+
+
+def is_binary(kind: pa.DataType) -> bool:
+    return any(test(kind) for test in _BINARY)
 
 
 def expanded_bytes(column: pa.Array) -> int:
@@ -80,8 +92,8 @@ def expanded_bytes(column: pa.Array) -> int:
     if types.is_struct(kind):
         return sum(map(expanded_bytes, column.flatten()))
     if types.is_map(kind):
-        return expanded_bytes(_as_lists(column))
-    if any(test(kind) for test in _LIST):
+        return expanded_bytes(as_lists(column))
+    if is_list(kind):
         return expanded_bytes(column.flatten())
     if isinstance(column, pa.ExtensionArray):
         return expanded_bytes(column.storage)
@@ -89,7 +101,7 @@ def expanded_bytes(column: pa.Array) -> int:
 
 
 def _has_lengths(kind: pa.DataType) -> bool:
-    return any(test(kind) for test in (*_TEXT, *_BINARY))
+    return is_text(kind) or is_binary(kind)
 
 
 def _lengths(column: pa.Array) -> pa.Array:
@@ -97,7 +109,7 @@ def _lengths(column: pa.Array) -> pa.Array:
     return pc.binary_length(column.cast(pa.large_binary()) if is_view else column)
 
 
-def _as_lists(maps: pa.Array) -> pa.Array:
+def as_lists(maps: pa.Array) -> pa.Array:
     return maps.cast(pa.list_(pa.struct([maps.type.key_field, maps.type.item_field])))
 
 
@@ -153,19 +165,22 @@ def _interval(months: int, days: int, nanoseconds: int) -> str:
     return _duration(days * DAY_NS + nanoseconds)
 
 
-def _dictionary_values(column: pa.Array) -> list[Any]:
+def decoded(column: pa.Array) -> pa.Array:
+    """Return the values of a dictionary column."""
     values = column.dictionary
     if types.is_string_view(values.type):  # as from Polars; `take` does not support views
         values = values.cast(pa.large_string())
-    return to_objects(values.take(column.indices))
+    elif types.is_binary_view(values.type):
+        values = values.cast(pa.large_binary())
+    return values.take(column.indices)
 
 
-def _lists(column: pa.Array, items: list[Any]) -> list[Any]:
+def to_lists(column: pa.Array, items: list[Any]) -> list[Any]:
     ends = accumulate(pc.list_value_length(column).fill_null(0).to_pylist(), initial=0)
-    return _with_nulls(column, (items[start:stop] for start, stop in pairwise(ends)))
+    return with_nulls(column, (items[start:stop] for start, stop in pairwise(ends)))
 
 
-def _with_nulls(column: pa.Array, objects: Iterable[Any]) -> list[Any]:
+def with_nulls(column: pa.Array, objects: Iterable[Any]) -> list[Any]:
     if not column.null_count:
         return list(objects)
     return [each if is_valid else None for each, is_valid in zip(objects, column.is_valid().to_pylist(), strict=True)]

@@ -167,6 +167,8 @@ def import_command(
     that returns in another order.
 
     --columns and --ignore choose among the columns of the top level. The key can also use those that are not stored.
+    If --columns leaves nothing of the input, the import stops before its first row. A name that a header or schema
+    lacks gets a warning at that point.
 
     # Text files
 

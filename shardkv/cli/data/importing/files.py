@@ -87,7 +87,7 @@ def store_files(
             if size is None:  # that message would blame the cluster for a slow pipe
                 cancel_slow_message()
             meter = ImportMeter(stack.enter_context(RowsBar("Importing", size)))
-            found = open_lone_text(files[0], meter, resume=resume)
+            found = open_lone_text(files[0], rules, meter, resume=resume)
         else:
             map_tasks = stack.enter_context(workers)
             meter = ImportMeter(stack.enter_context(_ImportBar("Checking")))

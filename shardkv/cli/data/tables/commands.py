@@ -318,11 +318,24 @@ def import_records(
       shardkv table import orders orders.csv
       shardkv table import cities cities.csv --ignore comment --type 'area=number?'
     \f
+    # Columns and folders
+
+    In Parquet and Arrow, a map fills a dict, and a binary value fills a `str` as UTF-8 text and `bytes` as it is.
+    A time at midnight without a zone fills a date, in any format.
+
+    A folder such as `region=us/` gives the field of that name its value, in place of the default. That includes the
+    folders above FILE.
+
+    If a name in --columns is neither a column nor a field, the import stops before it replaces a record.
+
     # Doubtful values
 
     The import warns you of the first line of each field whose list, mapping or nested record does not fit the types
     that have written to the table, or whose time is rounded to microseconds. Those records are still stored. A null in
     Parquet takes the default of a field that cannot be null.
+
+    A warning also names a column whose numbers lose digits in a float. Until a client newer than 0.8.0 has written or
+    called `migrate()`, the table may not know `str` from `bytes`. Binary values then become base64, with a warning.
     """
     if not all(isinstance(file, str) for file in files):
         raise click.UsageError("A Redis has no records for a table. Name files, folders or s3:// URLs.")

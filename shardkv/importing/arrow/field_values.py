@@ -1,0 +1,184 @@
+"""`FieldValues`: turns an Arrow column into the values of a table's field, as far as the field's forms describe it.
+
+Invariant: where the forms do not show what a value should become, it is what stored_values.py returns, with a warning.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+from decimal import Decimal
+from typing import Any
+
+import msgspec
+import pyarrow as pa
+from pyarrow import types
+
+from shardkv.importing.arrow.stored_values import (
+    as_lists,
+    decoded,
+    is_binary,
+    is_list,
+    is_text,
+    to_lists,
+    to_objects,
+    with_nulls,
+)
+from shardkv.importing.cells import KINDS, json_of, loses_digits
+from shardkv.importing.rows import quoted
+from shardkv.tables.forms import TEXT, JsonForm, all_fit, fits
+
+Forms = tuple[JsonForm, ...]
+
+_TEXTS = {"text", "utf8", "choice"}
+_TIMES = {"datetime", "time", "duration"}
+_DESCRIBE = "If the field has a plain type, call migrate() with this version of shardkv, and import the file again"
+
+
+class FieldValues:
+    """Converts one column. `is_json`: the field has the kind "json", whose parts records.py does not convert."""
+
+    def __init__(self, name: str, forms: Forms, *, is_json: bool) -> None:
+        self._name = name
+        self._forms = forms
+        self._is_json = is_json
+        self._problem = ""
+
+    def __call__(self, column: pa.Array) -> list[Any]:
+        """Return the objects whose JSON is stored. Raises ValueError."""
+        return self._values(column, self._forms)
+
+    def warnings(self) -> list[str]:
+        return [f"Warning: the column {quoted(self._name)} {self._problem}."] if self._problem else []
+
+    def _doubt(self, problem: str) -> None:
+        self._problem = self._problem or problem
+
+    def _values(self, column: pa.Array, forms: Forms) -> list[Any]:
+        kind = column.type
+        if types.is_dictionary(kind):
+            return self._values(decoded(column), forms)
+        if types.is_struct(kind):
+            return self._records(column, [form for form in forms if form.kind == "object"])
+        if types.is_map(kind):
+            return self._maps(as_lists(column), forms)
+        if is_list(kind):
+            items = _union(form.items for form in forms if form.kind == "list")
+            return to_lists(column, self._values(column.flatten(), items))
+        values = to_objects(column)
+        if column.null_count == len(column):
+            return values
+        kinds = {form.meant.kind for form in forms} - {"null"}
+        if is_binary(kind):
+            return self._binary(values, kinds)
+        if len(kinds) == 1 and not kinds & {"list", "object"}:
+            return self._scalars(values, kind, tuple(form.meant for form in forms), *kinds)
+        return values
+
+    def _records(self, column: pa.Array, objects: list[JsonForm]) -> list[Any]:
+        records: list[dict[str, Any]] = [{} for _ in range(len(column))]
+        for field, child in zip(column.type, column.flatten(), strict=True):
+            forms = _forms_of_member(objects, field.name)
+            is_optional = all(field.name in dict(each.fields) and field.name not in each.required for each in objects)
+            takes_default = is_optional and not fits(None, forms)
+            for record, value in zip(records, self._values(child, forms), strict=True):
+                if value is not None or not takes_default:
+                    record[field.name] = value
+        return with_nulls(column, records)
+
+    def _maps(self, lists: pa.Array, forms: Forms) -> list[Any]:
+        keys, items = lists.flatten().flatten()
+        objects = [form for form in forms if form.kind == "object"]
+        if not objects:
+            if not forms and len(keys):
+                self._doubt(f"has maps, which are stored as lists of pairs: its field may not be a dict. {_DESCRIBE}")
+            pairs = _union(form.items for form in forms if form.kind == "list")
+            both = _union(form.items for form in pairs if form.kind == "list")
+            return to_lists(lists, list(zip(self._values(keys, both), self._values(items, both), strict=True)))
+        key_forms = _union(TEXT if form.fields else form.keys for form in objects)
+        names = self._names(self._values(keys, key_forms), key_forms)
+        if any(form.fields for form in objects):  # each key of a map fills another field
+            values = self._members(names, items, objects)
+        else:
+            values = self._values(items, _union(form.items for form in objects))
+        maps = to_lists(lists, list(zip(names, values, strict=True)))
+        return [None if pairs is None else self._mapping(pairs) for pairs in maps]
+
+    def _names(self, keys: list[Any], forms: Forms) -> list[str]:
+        """Return the keys of maps as the names that JSON has for them."""
+        if all(type(key) is str for key in keys):
+            return keys
+        if not forms:
+            self._doubt(f"has maps whose keys are not strings, but its field may read them as strings. {_DESCRIBE}")
+        texts = map(msgspec.json.encode, keys)
+        return [msgspec.json.decode(text) if text.startswith(b'"') else text.decode() for text in texts]
+
+    def _members(self, names: list[str], items: pa.Array, objects: list[JsonForm]) -> list[Any]:
+        places: dict[str, list[int]] = {}
+        for at, name in enumerate(names):
+            places.setdefault(name, []).append(at)
+        values: list[Any] = [None] * len(names)
+        for name, own in places.items():
+            column = pa.concat_arrays([items.slice(at, 1) for at in own])  # `take` does not support views
+            for at, value in zip(own, self._values(column, _forms_of_member(objects, name)), strict=True):
+                values[at] = value
+        return values
+
+    def _mapping(self, pairs: list[tuple[str, Any]]) -> Any:
+        mapping = dict(pairs)
+        if len(mapping) == len(pairs):
+            return mapping
+        self._doubt("has a map with a repeated key, which is stored as a list of pairs. A dict cannot read that")
+        return pairs
+
+    def _binary(self, values: list[bytes | None], kinds: set[str]) -> list[Any]:
+        if kinds & _TEXTS and "bytes" not in kinds:
+            return [None if each is None else each.decode() for each in values]
+        if kinds & _TEXTS or not kinds:
+            self._doubt(f"has binary values, which are stored as base64: its field may be bytes or str. {_DESCRIBE}")
+        elif "bytes" not in kinds:
+            self._doubt("has binary values, which are stored as base64, but its field is not bytes. Cast the column")
+        return values
+
+    def _scalars(self, values: list[Any], source: pa.DataType, forms: Forms, kind: str) -> list[Any]:
+        present = [each for each in values if each is not None]
+        if kind == "number" and not types.is_floating(source) and any(map(_is_rounded, present)):
+            self._doubt("has numbers that lose digits in a float. To keep them, declare the field as Decimal")
+        if kind == "bytes" and not is_text(source):  # the digits of a decimal would pass as base64
+            self._doubt(f"has the type {source}, but its field is bytes. Cast the column")
+        if not self._is_json:
+            return values
+        if kind in _TIMES and any(isinstance(each, str) and loses_digits(each) for each in present):
+            self._doubt("has nanoseconds, but programs read microseconds. To keep them, use an integer field")
+        if kind == "decimal" and types.is_floating(source) and str in map(type, present):
+            self._doubt("has NaN or infinity, which a Decimal of pydantic cannot read. Replace them")
+        if all_fit(present, forms):
+            return values
+        return [each if each is None or fits(each, forms) else self._converted(each, kind) for each in values]
+
+    def _converted(self, value: Any, kind: str) -> Any:
+        """Convert a nested value as records.py would a whole field, such as 7.0 to an integer."""
+        if kind in KINDS and kind != "text":
+            with suppress(ValueError):
+                return json_of(str(value), kind)
+        self._doubt(f"has the value {value!r:.60} where its field needs the kind {kind}. Cast the column")
+        return value
+
+
+def _union(options: Iterable[Forms]) -> Forms:
+    """Return the forms of all options. If one allows every value, so does the result."""
+    found = list(options)
+    return tuple(form for forms in found for form in forms) if all(found) else ()
+
+
+def _forms_of_member(objects: list[JsonForm], name: str) -> Forms:
+    mappings = [each.items for each in objects if not each.fields]
+    return _union(mappings + [forms for each in objects for field, forms in each.fields if field == name])
+
+
+def _is_rounded(value: Any) -> bool:
+    text = str(value)
+    try:
+        return len(text) > 15 and Decimal(text) not in (Decimal(repr(float(text))), Decimal(float(text)))
+    except (ValueError, ArithmeticError):  # it is no number, which gets a message of its own
+        return False
