@@ -49,6 +49,8 @@ _UNFIT = (ValueError, TypeError, ArithmeticError, RecursionError, msgspec.Decode
 _SCALARS = (int, float, bool, Decimal)
 NEEDS_ESCAPE = re.compile(r'["\\\x00-\x1f]')
 """A struct of msgspec allows no such name."""
+_OTHER_TEXT = re.compile(r"^(Invalid enum value|Expected `str` matching regex) .*(?= - at `)")
+"""How msgspec refuses a text that an inferred type does not accept."""
 OTHER_NAMES_MAX = 2_000
 FIRST_ROWS = 16
 """They usually have all names, and listing those of a whole page would cost more than converting it."""
@@ -274,7 +276,10 @@ def _inferred_check(
     decode = msgspec.json.Decoder(row_type).decode
 
     def check(values: list[bytes]) -> None:
-        deque(map(decode, values), 0)
+        try:
+            deque(map(decode, values), 0)
+        except msgspec.ValidationError as error:
+            raise ValueError(_OTHER_TEXT.sub("the sample had no such text", str(error))) from None
         if len(schema) == len(whole.names):  # after `select`, the caller wants no others
             for name in set[str]().union(*map(decode_columns, values)).difference(whole.names, ROW_COLUMNS):
                 raise ValueError(f"the sample lacked its field {name!r}")

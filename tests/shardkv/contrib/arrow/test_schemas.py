@@ -36,12 +36,13 @@ def test_a_snapshot_gets_the_types_that_were_written(db):
     [
         ({"n": 0.5}, {"n": "float64"}),
         ({"n": "007"}, {"n": "int"}),
+        ({"kg": "1.10"}, {"kg": "float64"}),
         ({"new": 1}, {"new": "int"}),
         ({"box": {"new": 1}}, {"box": pa.struct({"new": pa.int8()})}),
     ],
 )
 def test_what_the_sample_lacked_is_named_by_its_key(db, later, types):
-    db.put_many({"{a}1": '{"n": 1, "box": {"kg": 1}}', "{a}2": json.dumps(later)})
+    db.put_many({"{a}1": '{"n": 1, "kg": 1.5, "box": {"kg": 1}}', "{a}2": json.dumps(later)})
     with pytest.raises(InvalidArgument, match=f"a}}2.* schema: .*{min(later)}.*types"):
         Dataset(db.partitions(), "infer", sample=1).to_arrow()
     assert len(Dataset(db.partitions(), "infer", sample=1, types=types).to_arrow()) == 2
