@@ -13,25 +13,27 @@ from tests.simulation.world import scheduler
 from tests.simulation.world.scheduler import rng
 
 LOG = b"j{shop}log:"
-SELLERS = 3
+SELLERS = 4
 
 
 class Shop:
     def __init__(self, story):
         self._story, self._history = story, story.cluster.history
         self._opened_at = scheduler.peek()
-        self._stock = rng.choice([b"j{shop}stock", b"w-stock"])
-        self._goods = rng.choice([5, 30, 1000])
+        self._stock = rng.choice([b"j{shop}stock", b"j{shop}stock", b"w-stock"])
+        self._goods = rng.choice([4, 11, 31, 1000])
         """Each sale adds 1 to the stock's key, up to this."""
         self._numbers, self._seen, self._is_sold_out = count(), [], False
         self._acknowledged, self._unknown = {}, set()
 
     async def run(self, is_over):
         async def repeat(program, call):
+            """The callers wake at the same times, so that their commits meet."""
             while not is_over():
                 await self._story.clients.attempt(call(program.db), what=f"Shop.{call.__name__}")
-                await asyncio.sleep(rng.expovariate(1 / (4 * self._story.load.pause_s)))
+                await asyncio.sleep(period_s - scheduler.peek() % period_s)
 
+        period_s = 6 * self._story.load.pause_s
         self._reader, sellers = (Program(is_blocking=rng.random() < 0.5, timeout=TIMEOUT_S) for _ in range(2))
         calls = [(self._reader, self._read), *[(sellers, self._write)] * SELLERS]
         await asyncio.gather(*(program.start(repeat(program, call)) for program, call in calls))
