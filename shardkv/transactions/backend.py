@@ -53,6 +53,10 @@ class Backend(Protocol):
         """
         ...
 
+    def end_reservation(self) -> TransactionSteps[None]:
+        """Let other writers continue while the attempt does, as if the lease of its reservation had run out."""
+        ...
+
     def release(self) -> TransactionSteps[None]:
         """End an attempt, and its reservation."""
         ...

@@ -26,10 +26,20 @@ BUSY_KEY_REMOVALS = {
         "restored keyspace",
         (ClusterBackend.commit, "footprint.first_id is None and ", ""),
     ),
+    "T42/outdated": (
+        "block_has_read_the_key_in_its_way",
+        "reserves its keys",
+        (Attempt._repeating_commit, "if version is None or", "if True or"),
+    ),
     "T43/used": (
         "blocks_make_one_read_beside_writers",
         "only read of a block conflicts",
         (Attempt.reading, "if self.turns is None", "if True"),
+    ),
+    "T43/ended": (
+        "blocks_make_one_read_beside_writers",
+        "Writers wait",
+        (Attempt._repeating_first_read, "self._started_reads == 1", "False"),
     ),
     "T43/first": (
         "blocks_make_two_reads_beside_writers",

@@ -2,11 +2,12 @@
 
 import asyncio
 from contextlib import suppress
+from functools import partial
 
 from shardkv import Client, TransactionConflict
 from shardkv.backup.restoring.put_back import wait_usable
 from shardkv.wire.frames import Write
-from shardkv.wire.transactions import ClaimKind, ClaimRequest
+from shardkv.wire.transactions import ClaimKind, ClaimRequest, Release
 from tests.simulation.scenarios.early_commits import _run_callers
 from tests.simulation.stage import Stage, keep_adding, put
 from tests.simulation.story import expect
@@ -97,6 +98,27 @@ def read_of_a_waiting_block_becomes_outdated():
     return s.end()
 
 
+def block_has_read_the_key_in_its_way():
+    """If the other commit writes that key, the block fails without a reservation. Otherwise, it waits."""
+    s = Stage()
+    for is_written in True, False:
+        version, requests = s.db.put(s.c, b"old"), []
+        with Client(ROUTERS, timeout=30) as db, suppress(TransactionConflict):
+            db._send = partial(_send_and_note, db._send, requests)
+            with db.transaction() as tx:
+                tx.put_many({s.b: b"", s.c: tx.get(s.c) + b", block"})
+                changes = {s.a: put(b""), s.c if is_written else s.c + b"other": put(b"new")}
+                s.pause_before_commit(0.3, changes, {s.c: version})
+        s.expect_values({s.c: b"new" if is_written else b"old, block"}, "A block has the wrong outcome")
+        expect(not (is_written and any(map(_is_reservation, requests))), "An outdated block reserves its keys.")
+    return s.end()
+
+
+def _send_and_note(send, requests, request, timeout_s):
+    requests.append(request)
+    return send(request, timeout_s)
+
+
 def _keys_that_change_together(s):
     """Return keys with equal values, and the function that stops their writers."""
     keys = [prefix + b"n" for prefix in (s.a, s.b, s.c)]
@@ -114,10 +136,13 @@ def blocks_make_one_read_beside_writers():
         lambda tx: [tx.count(min(keys), max(keys) + b"~")] * 3,
     ]
     with Client(ROUTERS) as db:
+        db._send = partial(_send_and_note, db._send, requests := [])
         for read in reads * 4:
             try:
                 with db.transaction() as tx:
                     values = read(tx)
+                    turns = [each for each in requests if _is_reservation(each) or isinstance(each, Release)]
+                    expect(not any(map(_is_reservation, turns[-1:])), "Writers wait for the rest of a block.")
                 expect(values == values[:1] * 3, f"A block sees a state that never existed: {values}")
             except TransactionConflict as conflict:
                 scheduler.found(f"The only read of a block conflicts: {conflict!r}")
