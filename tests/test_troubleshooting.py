@@ -59,7 +59,7 @@ def is_message_of(quote, name):
 
 
 def test_every_error_has_one_entry():
-    kinds = {kind.__name__ for kind in errors.BY_CODE.values()} | {TlsError.__name__, "RedisError"}
+    kinds = {kind.__name__ for kind in errors.BY_CODE.values()} | {TlsError.__name__, "RedisError", "WritesBlocked"}
     assert sorted(name for names, _ in entries() for name in names) == sorted(kinds - ONLY_BASES)
 
 

@@ -18,6 +18,7 @@ from shardkv.client.core.outcome import ConnectionLost
 from shardkv.client.core.retries import overload_pause_s
 from shardkv.errors import (
     DeadlineExceeded,
+    DiskFull,
     InvalidArgument,
     OutcomeUnknown,
     Overloaded,
@@ -27,6 +28,7 @@ from shardkv.errors import (
     ShardUnavailable,
     UnavailableError,
     UnknownOperation,
+    will_pass,
 )
 from shardkv.limits import DEFAULT_LIMITS, Limits
 from shardkv.topology.documents import CONTROLLER_SETTINGS, USERS
@@ -169,7 +171,7 @@ class Cluster:
         return NodeLink(name, connection, self.timeout_s)
 
     def retrying(self, attempt: Callable[[], T], on_failure: Callable[[ShardKVError], object]) -> T:
-        """Repeat `attempt` while the cluster is unavailable, for up to `timeout_s` after the first failure.
+        """Repeat `attempt` after errors that pass, for up to `timeout_s` after the first one.
 
         An overload may last for any time.
         """
@@ -182,7 +184,9 @@ class Cluster:
                 end = 0.0
                 pause_s = overload_pause_s(error)
                 on_failure(error)
-            except RETRIED as error:
+            except ShardKVError as error:
+                if not will_pass(error) or isinstance(error, DiskFull):  # a restore fills the disk itself
+                    raise
                 end = end or time.monotonic() + self.timeout_s
                 pause_s = min(backoff_s(failures, initial_s=PAUSE_MIN_S, max_s=PAUSE_MAX_S), end - time.monotonic())
                 if pause_s <= 0:

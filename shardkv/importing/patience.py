@@ -7,23 +7,24 @@ import time
 from collections.abc import Callable
 from typing import TypeVar
 
-from shardkv.client.core.partitions import is_outage, waiting_text
+from shardkv.client.core.partitions import waiting_text
 from shardkv.client.core.retries import retry_after_s
-from shardkv.errors import Overloaded, ShardKVError
+from shardkv.errors import Overloaded, ReadOnly, ShardKVError, will_pass
 from shardkv.importing.tasks import Note
 
 T = TypeVar("T")
 
 RETRY_PAUSE_S = 0.2
+SWITCH_FACTOR = 10
+"""A switch of sites may take this many times as long as an outage, before it is cancelled."""
 
 
 class Patience:
-    """`outage_s`: how long to retry the errors that `may_pass`. By default, it waits only for an overload."""
+    """`outage_s`: how long to retry the errors that `will_pass`. By default, it waits only for an overload."""
 
-    def __init__(self, warn: Note, outage_s: float = 0, may_pass: Callable[[ShardKVError], bool] = is_outage) -> None:
+    def __init__(self, warn: Note, outage_s: float = 0) -> None:
         self._warn = warn
         self._outage_s = outage_s
-        self._may_pass = may_pass
         self._give_up_at: float | None = None
         self._was_overloaded = False
 
@@ -45,11 +46,12 @@ class Patience:
             if not self._was_overloaded:
                 self._warn(f"{error.message} Slowing down until the cluster has room.")
             self._was_overloaded = True
-        elif not (self._outage_s and self._may_pass(error)):
+        elif not (self._outage_s and will_pass(error)):
             raise error
         elif self._give_up_at is None:
-            self._give_up_at = time.monotonic() + self._outage_s
-            self._warn(waiting_text(error, self._outage_s))
+            outage_s = self._outage_s * (SWITCH_FACTOR if isinstance(error, ReadOnly) else 1)
+            self._give_up_at = time.monotonic() + outage_s
+            self._warn(waiting_text(error, outage_s))
         elif time.monotonic() >= self._give_up_at:
             raise error
         # The jitter keeps the workers from returning together.

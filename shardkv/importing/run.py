@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, closing, nullcontext
 from dataclasses import dataclass
@@ -20,7 +21,7 @@ from shardkv.importing.progress_files import RESUME_HINT, FinishedParts, Progres
 from shardkv.importing.reader import ImportBatch, ReadOptions
 from shardkv.importing.repeated_keys import ADVICE, KeyLog, RepeatedKeys, Repeats
 from shardkv.importing.sources import ImportInput, open_source
-from shardkv.importing.storing import RecordLoader, store_columns, with_progress
+from shardkv.importing.storing import RecordLoader, check_site, has_lost_site, store_columns, with_progress
 from shardkv.importing.tasks import ImportMeter, ImportProgress, Note, TaskMap
 from shardkv.units import counted
 
@@ -105,8 +106,10 @@ def store_input(
         space = 0 if found.has_unique_keys else keys.space_bytes
         caller = _ImportCaller(db, record, keys) if found.map is None else None
         destination = _PartWriter(db._locator, rules, space, len(parts), size, caller)
+        started_at = time.monotonic()
         try:
             for part, (log, expired) in run_parts(parts, rules, destination, found.map, meter):
+                check_site(db, started_at)
                 if caller is None:
                     keys.take(log, part.label)
                     record.rows[part.id] += log.rows
@@ -122,6 +125,9 @@ def store_input(
                 stored = counted(record.rows.total() + error.detail.get("loaded", 0), "record")
                 way = RESUME_HINT if record.path else " You can import the whole file again."
                 message = f"Stored until then: {stored}.{way}"
+            if has_lost_site(error):
+                record.delete()
+                message = "That cluster may lack the last rows, so repeat the whole import there."
             raise with_progress(error, message) from error
         record.delete()
         repeats = report_repeats()
@@ -165,9 +171,10 @@ class _PartWriter:
         # Half of the space is divided evenly, because files differ in how well they are compressed.
         space = self.space_bytes * (1 / self.parts + (part.size + 1) / (self.size + self.parts)) / 2
         log = caller.keys.local_log(space, part.label) if caller else KeyLog(space)
-        expired = 0
+        expired, started_at = 0, time.monotonic()
         for batch in batches:
             stored = store(batch) if batch.keys else []
+            check_site(db, started_at)
             rows = stored.count(True)
             expired += len(stored) - rows
             log.add(list(compress(batch.keys, stored)), list(compress(batch.lines, stored)))

@@ -8,9 +8,18 @@ from itertools import compress
 from typing import TYPE_CHECKING, Any
 
 from shardkv.client.core.requests import put_columns
-from shardkv.errors import DeadlineExceeded, InvalidArgument, OutcomeUnknown, ShardKVError, UniqueViolation, from_wire
+from shardkv.errors import (
+    ClusterMismatch,
+    InvalidArgument,
+    OutcomeUnknown,
+    ReadOnly,
+    ShardKVError,
+    UniqueViolation,
+    from_wire,
+)
 from shardkv.importing.parts import BATCH_ROWS
 from shardkv.importing.patience import Patience
+from shardkv.importing.progress_files import RESUME_HINT
 from shardkv.importing.reader import ImportBatch
 from shardkv.importing.tasks import Note
 from shardkv.units import TTL_MS_MAX, to_ttl_ms
@@ -23,10 +32,6 @@ if TYPE_CHECKING:
 
 RETRY_S = 30.0
 """How long to retry a failed batch. A crashed node restarts well within this time."""
-
-
-def _may_pass(error: ShardKVError) -> bool:
-    return error.retriable or isinstance(error, OutcomeUnknown | DeadlineExceeded)
 
 
 def store_columns(
@@ -45,7 +50,7 @@ def store_columns(
     Retries for up to RETRY_S, then raises the last error. Storing a row twice is harmless.
     """
     default_ms = to_ttl_ms(ttl)
-    patience = Patience(warn, RETRY_S, _may_pass)
+    patience = Patience(warn, RETRY_S)
     while True:
         now_ms = int(time.time() * 1000)
         is_live = [not expiry or expiry > now_ms for expiry in expiries]
@@ -72,7 +77,7 @@ class RecordLoader:
     def __init__(self, db: Client[Any], table: UntypedTable, warn: Note) -> None:
         self._table = table
         self._load = db.table(table).load
-        self._patience = Patience(warn, RETRY_S, _may_pass)
+        self._patience = Patience(warn, RETRY_S)
         self._step = BATCH_ROWS
         """The records that fit into a transaction. Each call of `load` would find that out again, by failing."""
 
@@ -96,10 +101,28 @@ class RecordLoader:
         return [True] * done
 
 
+def check_site(db: Client[Any], since: float) -> None:
+    """Raise ClusterMismatch if a client has continued in a promoted standby after this monotonic time."""
+    me = db._locator.identity
+    if me is not None and me.bond is not None and me.bond.moved_at >= since:
+        raise ClusterMismatch(
+            f"Cluster {me.bond.cluster_id} has taken over during the import.", detail={"found": me.bond.cluster_id}
+        )
+
+
+def has_lost_site(error: ShardKVError) -> bool:
+    """Return whether a standby has taken over that may lack rows which were acknowledged."""
+    if isinstance(error, ReadOnly):
+        return error.detail.get("role") == "superseded" and bool(error.detail.get("cluster_id"))
+    return isinstance(error, ClusterMismatch)
+
+
 def with_progress(error: ShardKVError, stop_message: str) -> ShardKVError:
     """Return the error with `stop_message` added to its hint.
 
     The hint of OutcomeUnknown is dropped: it is about a single write, and an import can simply be resumed.
     """
     hint = "" if isinstance(error, OutcomeUnknown) else f" {error.hint}"
+    if isinstance(error, ReadOnly) and RESUME_HINT in stop_message:
+        stop_message += " After `standby promote`, omit --resume: the new cluster may lack the last rows."
     return from_wire(error.code, error.message, error.detail, f"{hint} {stop_message}".strip())

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from shardkv.errors import OutcomeUnknown, StorageError, TryAgain
+from shardkv.errors import StorageError, TryAgain, will_pass
 
 
 def is_outage(error: BaseException) -> bool:
-    """Return whether the same call may succeed later, without a change of the program or its data.
+    """Return whether an error passes, or an operator can end it without a change of the program or its data.
 
-    A node refuses writes with a plain StorageError while its flushes fail, and resumes them by itself. The subclasses
-    are no outages: damage, or a format that is too new, stays.
+    The latter are a full keyspace, a read-only cluster, and a disk that fails. The subclasses of StorageError that are
+    no TryAgain stay: damage, or a format that is too new.
     """
-    return isinstance(error, TryAgain | OutcomeUnknown) or type(error) is StorageError
+    return will_pass(error) or isinstance(error, TryAgain) or type(error) is StorageError

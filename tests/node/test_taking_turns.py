@@ -2,6 +2,7 @@
 
 import asyncio
 
+from shardkv.errors import WritesBlocked
 from shardkv.limits import DEFAULT_LIMITS, KIB, MIB
 from shardkv.transport.stages import Stage
 from shardkv_node.engine.rows.columns import PUT
@@ -161,3 +162,10 @@ async def test_only_the_late_writes_of_a_queue_are_refused():
     queue.check_invariants()
     assert [write.error and write.error.code for write in writes] == [None, *2 * ["deadline_exceeded"], None]
     assert take(queue) == [b"0", b"3"]
+
+
+async def test_a_late_write_learns_why_the_store_has_stalled():
+    queue = WriteQueue(DEFAULT_LIMITS, lambda tablet, key: 0, lambda: WritesBlocked("A flush fails."))
+    queue.add(QueuedWrite(write := WriteRequest(1, [b"k"], PUT, [b""]), asyncio.get_running_loop().time()))
+    await async_until(lambda: write.error)
+    assert type(write.error) is WritesBlocked

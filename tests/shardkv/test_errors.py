@@ -5,7 +5,7 @@ import pickle
 import pytest
 
 import shardkv
-from shardkv.errors import BY_CODE, from_wire
+from shardkv.errors import BY_CODE, from_wire, will_pass
 
 
 def test_try_again_catches_exactly_the_temporary_refusals():
@@ -25,3 +25,10 @@ def test_an_error_with_two_bases_keeps_its_code_through_the_wire_and_a_pickle(co
     error = pickle.loads(pickle.dumps(from_wire(code, "No.", {"shard": 1}, "Wait.")))
     assert isinstance(error, shardkv.TryAgain) and isinstance(error, getattr(shardkv, base))
     assert (error.code, error.detail, str(error)) == (code, {"shard": 1}, "No. Wait.")
+
+
+def test_a_failing_flush_is_temporary_and_keeps_the_code_of_a_storage_error():
+    blocked, other = (from_wire("storage", "No.", detail, "") for detail in ({"temporary": True}, {}))
+    assert type(pickle.loads(pickle.dumps(blocked))) is shardkv.WritesBlocked and type(other) is shardkv.StorageError
+    assert isinstance(blocked, shardkv.TryAgain) and (blocked.code, blocked.retriable) == ("storage", False)
+    assert will_pass(blocked) and not will_pass(other)

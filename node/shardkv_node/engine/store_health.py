@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from shardkv.errors import DiskFull, ShardKVError, StorageError, StoreClosed, StorePoisoned
+from shardkv.errors import DiskFull, ShardKVError, StorageError, StoreClosed, StorePoisoned, WritesBlocked
 from shardkv_node.engine.files.vfs import Vfs
 
 _DISK_CHECK_INTERVAL_S = 1.0
@@ -123,11 +123,11 @@ class StoreHealth:
                 else "Free space on this disk; deletes, and then all writes, resume by themselves.",
             )
         if blocker is not None:
-            kind = DiskFull if isinstance(blocker, DiskFull) else StorageError
-            return kind(
-                f"Writes are blocked because a flush or compaction keeps failing: {blocker.message}",
-                hint=f"{blocker.hint} Writes resume by themselves once it succeeds.".lstrip(),
-            )
+            message = f"Writes are blocked because a flush or compaction keeps failing: {blocker.message}"
+            hint = f"{blocker.hint} Writes resume by themselves once it succeeds.".lstrip()
+            if isinstance(blocker, DiskFull):
+                return DiskFull(message, hint=hint)
+            return WritesBlocked(message, detail={"temporary": True}, hint=hint)
         return None
 
     def permanent_refusal(self) -> StorageError | None:

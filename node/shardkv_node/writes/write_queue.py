@@ -21,7 +21,7 @@ from collections.abc import Callable, Hashable, Sequence
 from math import inf
 from time import monotonic
 
-from shardkv.errors import DeadlineExceeded, Overloaded, ShardFenced
+from shardkv.errors import DeadlineExceeded, Overloaded, ShardFenced, ShardKVError, TryAgain
 from shardkv.limits import Limits
 from shardkv.transport.admission import overloaded
 from shardkv.transport.loop import Alarm
@@ -64,9 +64,18 @@ class _Barrier:
 
 
 class WriteQueue:
-    """The waiting writes of one store. `value_bytes`: returns the size of the value of a key in a tablet."""
+    """The waiting writes of one store. `value_bytes`: returns the size of the value of a key in a tablet.
 
-    def __init__(self, limits: Limits, value_bytes: Callable[[int, bytes], int]) -> None:
+    `store_refusal`: returns why the store takes no writes now, if there is such a reason.
+    """
+
+    def __init__(
+        self,
+        limits: Limits,
+        value_bytes: Callable[[int, bytes], int],
+        store_refusal: Callable[[], ShardKVError | None] = lambda: None,
+    ) -> None:
+        self._store_refusal = store_refusal
         self._stalled_writes_max = limits.requests_in_flight_max // STALLED_QUEUE_DIVISOR
         self._stalled_bytes_max = min(limits.bytes_in_flight_max, QUEUED_BYTES_MAX) // STALLED_QUEUE_DIVISOR
         self._group_writes_max = max(1, limits.requests_in_flight_max // GROUP_REQUESTS_DIVISOR)
@@ -200,8 +209,9 @@ class WriteQueue:
         self._items += late_bulk
         late = self._pop_if(is_late)
         self._alarm.set(min((item.deadline or inf for item in self.writes()), default=inf))
+        cause = self._store_refusal() if late else None
         for item in late:
-            item.write.fail(_too_late())
+            item.write.fail(cause if isinstance(cause, TryAgain) else _too_late())
 
     def _pop_if(self, is_chosen: Callable[[QueuedWrite], bool]) -> list[QueuedWrite]:
         """Remove and return some of the ordinary writes. A chosen batch is split, and each write is judged alone."""

@@ -19,12 +19,12 @@ from shardkv.cli.progress import ByteProgress
 from shardkv.cli.terminal import echo
 from shardkv.client.blocking.client import Client
 from shardkv.client.blocking.snapshot import Snapshot
-from shardkv.client.core.partitions import KeyPartition, is_outage
+from shardkv.client.core.partitions import KeyPartition
 from shardkv.contrib.arrow.dataset import Dataset
 from shardkv.contrib.arrow.exporting import ExportPlan, ExportProgress, read_plan, require_empty
 from shardkv.contrib.arrow.inference import INFER
 from shardkv.contrib.arrow.schemas import DECIMAL, type_named
-from shardkv.errors import InvalidArgument, SnapshotLost, TryAgain
+from shardkv.errors import InvalidArgument, SnapshotLost, TryAgain, will_pass
 from shardkv.importing.arrow.folders import Folder, locate
 from shardkv.importing.arrow.manifest import ExportManifest
 from shardkv.limits import MIB
@@ -134,7 +134,7 @@ class ParquetCommand:
         try:
             return self._write(snapshot, planned)
         except BaseException as error:
-            has_ended = isinstance(error, SnapshotLost) and not is_outage(error)
+            has_ended = isinstance(error, SnapshotLost) and not will_pass(error)
             # A row that does not fit would be the same in the next attempt.
             is_useful = not (has_ended or "key" in getattr(error, "detail", ()))
             with suppress(InvalidArgument):  # the folder may be out of reach for now

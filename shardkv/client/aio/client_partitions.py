@@ -18,7 +18,6 @@ from shardkv.client.core.calls import PageCall
 from shardkv.client.core.partitions import (
     DivideCall,
     KeyPartition,
-    is_outage,
     page_calls,
     scan_of,
     waiting_text,
@@ -26,7 +25,7 @@ from shardkv.client.core.partitions import (
 )
 from shardkv.client.core.retries import retry_after_s
 from shardkv.client.core.scan import ScanPlan, pairs_of
-from shardkv.errors import InvalidArgument, Overloaded, ShardKVError, SnapshotLost, TryAgain
+from shardkv.errors import InvalidArgument, Overloaded, ShardKVError, SnapshotLost, TryAgain, will_pass
 from shardkv.units import to_timeout_s
 from shardkv.wire.checks import to_bounds
 from shardkv.wire.messages import Page, ScanRequest
@@ -105,7 +104,7 @@ class AsyncClientPartitions(AsyncClientBase[Out, Value, In]):
             except ShardKVError as error:
                 if isinstance(error, Overloaded) and timeout is None and give_up_at is not None:
                     give_up_at = time.monotonic() + patience_s
-                if not is_outage(error) or time.monotonic() >= (give_up_at or started_at + patience_s):
+                if not will_pass(error) or time.monotonic() >= (give_up_at or started_at + patience_s):
                     raise
                 if give_up_at is None:
                     give_up_at = started_at + patience_s

@@ -203,11 +203,6 @@ def ttl_origin_ms(partition: KeyPartition, page: Page, asked_ms: int) -> int:
     return page.time_ms if earliest_ms - CLOCKS_AGREE_MS <= page.time_ms <= own_ms + CLOCKS_AGREE_MS else own_ms
 
 
-def is_outage(error: ShardKVError) -> bool:
-    """Whether a read may succeed later. A node that is out of reach may still have its part of a snapshot."""
-    return isinstance(error, TryAgain) or (isinstance(error, SnapshotLost) and "node" in error.detail)
-
-
 def waiting_text(outage: ShardKVError, seconds: float) -> str:
     reason = f"Node {outage.detail['node']} is out of reach." if isinstance(outage, SnapshotLost) else outage.message
     return f"{reason} Retrying for up to {seconds:g} s."
