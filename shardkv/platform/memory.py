@@ -31,6 +31,8 @@ def node_memory_bytes(known_nodes: int = 1, proc: Path = Path("/proc")) -> int:
     others = _other_nodes(proc)
     machine_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     shares = [machine_bytes // max(known_nodes, 1 + len(others))]
+    if total := re.search(r"(?m)^MemTotal:\s*(\d+) kB", _read(proc / "meminfo")):  # lxcfs shows a hidden limit there
+        shares.append(int(total[1]) * 1024 // (1 + len(others)))
     groups_of_others = [_memory_group(process)[1] for process in others]
     for group, limit_bytes in _group_limits(proc / "self"):
         sharing = sum(other.is_relative_to(group) and ".." not in other.parts for other in groups_of_others)
@@ -72,9 +74,15 @@ def _memory_group(process: Path) -> tuple[str, PurePosixPath]:
 
 
 def _group_limits(process: Path) -> Iterator[tuple[PurePosixPath, int]]:
-    """Yield the memory limits of the control group of a process, and of those above it that are visible."""
+    """Yield the memory limits of the control group of a process, and of those above it.
+
+    Version 2 does not show the limits above a namespace. Version 1 reports the lowest one for the topmost group.
+    """
     kind, own = _memory_group(process)
     for root, mount_point in _mounts(process, kind):
+        hidden = re.search(r"(?m)^hierarchical_memory_limit (\d+)", _read(mount_point / "memory.stat"))
+        if hidden and own.is_relative_to(root):
+            yield PurePosixPath(root), int(hidden[1])
         for group in (own, *own.parents):
             if not group.is_relative_to(root):
                 break

@@ -28,9 +28,11 @@ log = logging.getLogger(__name__)
 PIECE_BYTES = 64 * KIB
 SPACE_BYTES_MAX = 1024 * MIB
 """More than the default limits let a process with ample memory hold."""
-FILES_MAX = 256
+FILES_MAX = 4096
+DESCRIPTORS_DIVISOR = 8
+"""Spills take at most this fraction of the descriptors. A slow reader may need one, as its connection does."""
 RESERVE_DIVISOR = 4
-"""This fraction of both is only for replication, which can neither wait for room nor be refused."""
+"""This fraction of the bytes and files is only for replication, which can neither wait for room nor be refused."""
 FREE_DESCRIPTORS_MIN = 256
 """Connections and tables may use nearly all descriptors, and a store fails without one for its next log."""
 FREE_BYTES_MIN = 512 * MIB
@@ -57,7 +59,11 @@ class SpillSpace:
             log.warning("spill_directory_missing tried=%r hint=%r", self._candidates, hint)
             self._paused_until = inf
             return None
-        bytes_max, files_max = SPACE_BYTES_MAX, FILES_MAX
+        descriptors = os.sysconf("SC_OPEN_MAX")
+        bytes_max, files_max = (
+            SPACE_BYTES_MAX,
+            min(FILES_MAX, max(descriptors // DESCRIPTORS_DIVISOR, FREE_DESCRIPTORS_MIN)),
+        )
         if not may_use_reserve:
             bytes_max -= bytes_max // RESERVE_DIVISOR
             files_max -= files_max // RESERVE_DIVISOR
@@ -69,7 +75,7 @@ class SpillSpace:
                 return None
             with tempfile.TemporaryFile(buffering=0, dir=self._directory) as file:
                 # A new descriptor has the lowest free number.
-                if 0 < os.sysconf("SC_OPEN_MAX") - file.fileno() < FREE_DESCRIPTORS_MIN:
+                if 0 < descriptors - file.fileno() < FREE_DESCRIPTORS_MIN:
                     return None
                 descriptor = os.dup(file.fileno())
         except OSError as error:

@@ -10,7 +10,7 @@ Incoming connections:
     old_access                    the address and socket that a router keeps after an adoption
     admission, open_requests, waiting_calls, turns
                                   limits, deadlines and fairness
-    memory_budget, connection_memory, frame_gate, reply_queue
+    memory_budget, connection_memory, frame_gate, reply_queue, socket_buffers
                                   room for large requests and replies
     waiting_room, waiting_line, stages
                                   when a request starts, and what is refused under overload

@@ -67,6 +67,15 @@ def test_each_limit_is_divided_among_the_nodes_below_it(tmp_path, version):
     assert machine.share() == 4000
 
 
+def test_a_limit_above_the_namespace_counts_where_version_1_or_lxcfs_shows_it(tmp_path):
+    machine = Machine(tmp_path, 1, "/one")
+    machine.limit("", "hierarchical_memory_limit 80000", "memory.stat")
+    machine.add(5_000_001, BY_HAND, "/two")
+    assert machine.share() == 40_000
+    (machine.proc / "meminfo").write_text("MemTotal:       20 kB\nMemFree:        10 kB\n")
+    assert machine.share() == 10 * 1024
+
+
 def test_the_limit_that_only_throttles_counts_too(tmp_path):
     machine = Machine(tmp_path, 2, "/one")
     machine.limit("one", 6000)

@@ -1,0 +1,60 @@
+"""`SocketBuffers`: keeps the kernel's buffers for the clients of a server within a part of its memory.
+
+Control groups of version 2 count these buffers against the limit of a process, and cannot reclaim them. Left alone, the
+kernel takes 4 MiB for each peer that reads slowly, and 6 MiB for each one whose requests the server does not read yet.
+
+So each client gets an equal share. For replies, that bounds only what is not sent yet, which costs a long link no
+speed. A bound on received data does, since it ends the growth of the window. So that waits for a real shortage.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Collection
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from shardkv.limits import KIB, MIB
+
+if TYPE_CHECKING:
+    from shardkv.transport.server_connection import ServerConnection
+
+SHARE_BYTES_MAX = 8 * MIB
+"""With this share for each direction, the kernel's own limits are lower, and no option is set."""
+UNSENT_BYTES_MIN = 4 * KIB
+RECEIVED_BYTES_MIN = 128 * KIB
+"""What Linux starts with. With less, it would drop data that it has already invited."""
+
+
+class SocketBuffers:
+    """The shares of the clients of one server."""
+
+    def __init__(self) -> None:
+        self._unsent_bytes = self._received_bytes = SHARE_BYTES_MAX
+
+    def fit(self, connections: Collection[ServerConnection], budget_bytes: int, *, has_waited: bool) -> None:
+        """Divide a budget again. `has_waited`: requests have had to wait for memory, and so stayed in their sockets."""
+        share_bytes = budget_bytes // 2 >> len(connections).bit_length()  # it changes only when their number doubles
+        unsent_bytes = min(max(share_bytes, UNSENT_BYTES_MIN), SHARE_BYTES_MAX)
+        is_short = has_waited or share_bytes < 2 * RECEIVED_BYTES_MIN
+        received_bytes = max(unsent_bytes, RECEIVED_BYTES_MIN) if is_short else SHARE_BYTES_MAX
+        has_shrunk = unsent_bytes < self._unsent_bytes or received_bytes < self._received_bytes
+        self._unsent_bytes, self._received_bytes = unsent_bytes, received_bytes
+        for connection in connections if has_shrunk else ():
+            if connection.peer is not None and connection.peer.role == "client":
+                self.limit(connection)
+
+    def limit(self, connection: ServerConnection) -> None:
+        """Give the connection of a client its share."""
+        sock = connection.socket if self._unsent_bytes < SHARE_BYTES_MAX else None
+        if sock is None:
+            return
+        with suppress(OSError):  # it is closed, or the system lacks an option
+            is_tcp = sock.family in (socket.AF_INET, socket.AF_INET6)
+            # The kernel doubles these two sizes.
+            if self._unsent_bytes < RECEIVED_BYTES_MIN and not is_tcp:
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, self._unsent_bytes // 2)
+            if self._received_bytes < SHARE_BYTES_MAX and is_tcp:
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, self._received_bytes // 2)
+            if hasattr(socket, "TCP_NOTSENT_LOWAT") and is_tcp:
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, self._unsent_bytes)

@@ -1,0 +1,44 @@
+"""The kernel's buffers for clients follow the memory of a server. tests/surroundings/ has them on a real kernel."""
+
+import socket
+from types import SimpleNamespace
+
+import pytest
+
+from shardkv.limits import KIB, MIB
+from shardkv.transport.socket_buffers import SocketBuffers
+from tests.worlds.echo_server import serve
+from tests.worlds.waiting import async_until
+
+UNSENT, RECEIVED = (socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT), (socket.SOL_SOCKET, socket.SO_RCVBUF)
+
+
+def options_set(connections, budget_bytes, *, role="client", has_waited=False):
+    found = {}
+    sock = SimpleNamespace(family=socket.AF_INET, setsockopt=lambda *option: found.update({option[:2]: option[2]}))
+    connection = SimpleNamespace(socket=sock, peer=SimpleNamespace(role=role))
+    SocketBuffers().fit([connection] * connections, budget_bytes, has_waited=has_waited)
+    return found
+
+
+@pytest.mark.parametrize(
+    ("connections", "budget_mib", "options", "expected"),
+    [
+        (10, 1024, {}, {}),
+        (100, 256, {}, {UNSENT: MIB}),
+        (100, 256, {"has_waited": True}, {UNSENT: MIB, RECEIVED: MIB // 2}),
+        (1000, 32, {}, {UNSENT: 16 * KIB, RECEIVED: 64 * KIB}),
+        (1000, 32, {"role": "node"}, {}),
+    ],
+)
+def test_only_a_shortage_limits_the_window(connections, budget_mib, options, expected):
+    assert options_set(connections, budget_mib * MIB, **options) == expected
+
+
+async def test_a_server_limits_the_socket_of_a_client_that_is_connected_already():
+    server, _, _ = await serve()
+    (connection,) = server.connections
+    server.limit_memory(MIB)
+    server.schedule_load_check()
+    await async_until(lambda: connection.socket.getsockopt(*UNSENT) == 128 * KIB)
+    await server.drain(grace_s=0)
