@@ -14,6 +14,7 @@ from shardkv_node.writes.write_queue import WriteQueue
 from tests.worlds.waiting import async_until
 
 LARGE = bytes(MIB)
+OVERDUE = 2
 
 
 def new_queue():
@@ -120,7 +121,10 @@ class Connection:
         return True
 
     def is_overdue(self, request_id, now):
-        return False
+        return request_id == OVERDUE
+
+    def fail(self, request_id, error):
+        self.error = error
 
 
 async def run_calls(calls):
@@ -137,6 +141,15 @@ async def run_calls(calls):
     while len(order) < sum(count for _, count, _ in calls):
         await asyncio.sleep(0)
     return order
+
+
+async def test_a_long_call_past_its_deadline_leaves_its_steps_to_others():
+    steps, connection = LongCalls(lambda: 0, print, Stage("disk")), Connection()
+    calls = {1: iter([None] * 5), OVERDUE: iter([None] * 5)}
+    for request_id, call in calls.items():
+        steps.start(connection, request_id, call)
+    await async_until(lambda: not steps._is_running)
+    assert [len([*call]) for call in calls.values()] == [0, 5] and connection.error.code == "deadline_exceeded"
 
 
 async def test_long_calls_of_one_caller_share_its_turns():

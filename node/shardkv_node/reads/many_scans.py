@@ -182,13 +182,12 @@ class ManyScans:
 
         def read_step() -> list[Page] | None:
             tablets[:] = self._ownership.tablets_of(request.shards)
-            is_ready = self._store.ready_to_scan(tablets) and not self._gate.is_full
+            is_ready = self._store.ready_to_scan(tablets)
             return builder.read_step(tablets, partial(self._mark, request)) if is_ready else None
 
         while True:
             pages = yield from self._disk.steps(read_step, deadline)
-            if self._gate.is_full:
-                self._gate.wait_for_room(incoming)
+            if self._gate.may_delay and self._gate.delays(incoming, tablets):
                 return
             if pages is None:
                 yield None

@@ -11,7 +11,7 @@ Two things can hold them back (P7 and P14 of replication/REPLICATION.md):
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from operator import itemgetter
 from typing import Any
@@ -25,13 +25,30 @@ from shardkv.transport.stages import Stage
 from shardkv.wire.frames import LARGE_BYTES, Answer, Request, Values, Written
 from shardkv_node.writes.committer import Committer
 
-_Held = tuple[Incoming, Answer | Values | Written, int, set[int]]
-"""A request, its reply, the size of the values in that, and its replicated tablets."""
+_Held = tuple[Incoming, Answer | Values | Written, int, set[int], "_HeldBytes"]
+"""A request, its reply, the size of the values in that, its replicated tablets, and where that size is counted."""
 _tablets_of = itemgetter(3)
 SMALL_BYTES_MAX = 8 * MIB
 """Of the held replies that are too small for an allotment."""
 RESUMED_READS = 256
 """Number of waiting reads that start in one turn. Their sizes are unknown, so some may have to wait again."""
+
+
+class _HeldBytes:
+    """The size of some held replies. While it is too large, further such reads stay in the waiting room."""
+
+    def __init__(self, bytes_max: int) -> None:
+        self._bytes, self._bytes_max = 0, bytes_max
+        self._small_bytes = 0
+        self.is_full = False
+        self.stage = Stage("reads", RESUMED_READS, lambda: RESUMED_READS * self.is_full)
+
+    def add(self, size: int) -> None:
+        """Count a reply, or with a negative size its end."""
+        self._bytes += size
+        if abs(size) <= LARGE_BYTES:
+            self._small_bytes += size
+        self.is_full = self._bytes > self._bytes_max or self._small_bytes > SMALL_BYTES_MAX
 
 
 class ReadGate:
@@ -46,12 +63,11 @@ class ReadGate:
         self._tick = tick_of(asyncio.get_running_loop())
         self._round: list[_Held] = []
         """The replies of this tick."""
-        self._held_bytes, self._held_bytes_max = 0, limits.output_bytes_max // 2
-        self._small_bytes = 0
-        """The part of them that has no allotment."""
-        self.is_full = False
-        """Whether the held replies use so much memory that further reads must `wait_for_room`."""
-        self._stage = Stage("reads", RESUMED_READS, lambda: RESUMED_READS * self.is_full)
+        self._usual = _HeldBytes(limits.output_bytes_max // 2)
+        self._lagging = _HeldBytes(limits.output_bytes_max // 2)
+        """The replies that need a lagging follower must not take the room of the others (O8)."""
+        self.may_delay = False
+        """Whether either is full, so that a read has to ask `delays`."""
         self.leased_reads = 0
         self.confirmed_reads = 0
         """The numbers of replies for replicated shards that a lease has covered, and that needed a round trip."""
@@ -71,8 +87,16 @@ class ReadGate:
         limits = self._committer.read_limits
         self._committer.after_group(call, min(limits.keys() & tablets, key=limits.__getitem__))
 
-    def wait_for_room(self, incoming: Incoming) -> None:
-        incoming[0].wait_for_stage(incoming[1], incoming[2], self._stage)
+    def delays(self, incoming: Incoming, tablets: Iterable[int | None]) -> bool:
+        """Return a read of these tablets to the waiting room if there is no room for its reply, and say so."""
+        held = self._held_bytes_for(tablets)
+        if held.is_full:
+            incoming[0].wait_for_stage(incoming[1], incoming[2], held.stage)
+        return held.is_full
+
+    def _held_bytes_for(self, tablets: Iterable[int | None]) -> _HeldBytes:
+        lagging = self._committer.lanes.lagging
+        return self._lagging if lagging and not lagging.keys().isdisjoint(tablets) else self._usual
 
     def answer_read(self, incoming: Incoming, reply: Values, tablets: Collection[int]) -> None:
         """Answer a read with what was just read from these tablets."""
@@ -119,13 +143,12 @@ class ReadGate:
             return
         if not self._round:
             self._tick.defer(self._confirm)
-        self._round.append((incoming, reply, size, replicated))
+        held = self._held_bytes_for(replicated)
+        self._round.append((incoming, reply, size, replicated, held))
         if size > LARGE_BYTES:
             incoming[0].memory.count_reply(incoming[1].id, size)
-        else:
-            self._small_bytes += size
-        self._held_bytes += size
-        self.is_full = self._held_bytes > self._held_bytes_max or self._small_bytes > SMALL_BYTES_MAX
+        held.add(size)
+        self.may_delay |= held.is_full
 
     def _confirm(self) -> None:
         held, self._round = self._round, []
@@ -136,13 +159,12 @@ class ReadGate:
             self._committer.replicas.confirm(tablets, partial(self._release, replies))
 
     def _release(self, replies: list[_Held], confirmed: bool) -> None:  # noqa: FBT001 - a callback
-        for (connection, request, deadline), reply, size, _ in replies:
-            self._held_bytes -= size
-            if size <= LARGE_BYTES:
-                self._small_bytes -= size
+        for (connection, request, deadline), reply, size, _, held in replies:
+            held.add(-size)
             if not confirmed:
                 connection.fail(request.id, ShardFenced("The other replicas of the shard did not confirm the read."))
             elif connection.writable or not connection.postpone(request, deadline):
                 connection.answer(reply)
-        self.is_full = self._held_bytes > self._held_bytes_max or self._small_bytes > SMALL_BYTES_MAX
-        self._stage.note_room()
+        self.may_delay = self._usual.is_full or self._lagging.is_full
+        self._usual.stage.note_room()
+        self._lagging.stage.note_room()
