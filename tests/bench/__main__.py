@@ -76,7 +76,7 @@ def main(arguments: list[str] | None = None) -> int:
     )
     options = parser.parse_args(arguments)
     output = options.output.resolve()
-    effort = Effort(options.scale, options.rounds, output)
+    effort = Effort(options.scale, options.rounds)
     if unknown := [start for start in options.sections if not any(name.startswith(start) for name in names)]:
         parser.error(f"No section starts with {unknown[0]}. Choose from {', '.join(names)}.")
     if effort.scale <= 0 or effort.rounds <= 0:

@@ -2,8 +2,7 @@
 
 import time
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field
-from pathlib import Path
+from dataclasses import dataclass
 from statistics import median
 from typing import TypeVar
 
@@ -16,15 +15,10 @@ Result = TypeVar("Result")
 
 @dataclass(frozen=True)
 class Effort:
-    """The size of a run, and the page that gets its figures. The defaults are those of the manual."""
+    """The size of a run. The defaults are those of the manual."""
 
     scale: float = 1
     rounds: int = 3
-    page: Path = field(default=PAGE, compare=False)
-
-    def chart_path(self, name: str) -> Path:
-        """Return a file beside the page. A copy of the page has its own charts, even in the manual's folder."""
-        return self.page.with_name(name if self.page == PAGE else f"{self.page.stem}-{name}")
 
     def scaled(self, count: int, least: int = 1) -> int:
         return max(least, round(count * self.scale))

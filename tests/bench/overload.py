@@ -1,19 +1,20 @@
-"""Useful calls against offered ones. Needs root: the nodes get a CPU quota, so that one program can overload them.
+"""Useful calls at five times the peak. Needs root: the nodes get a CPU quota, so that one program can overload them.
 
-`python -m tests.bench.overload KIND...` tries some kinds, and only prints their figures.
+`python -m tests.bench.overload KIND...` makes one run for each kind that it is given, and only prints their figures.
 """
 
-import asyncio
 import logging
+import multiprocessing
 import sys
+import time
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import AsyncExitStack, ExitStack
-from urllib.parse import quote
+from contextlib import AsyncExitStack, ExitStack, contextmanager
+from dataclasses import dataclass
 
 import uvloop
 
-from shardkv import AsyncClient, Client
+from shardkv import AsyncClient, Client, ShardKVError
 from shardkv.units import DEFAULT_TIMEOUT_S
 from tests.bench.figures import Effort, rounded, table
 from tests.bench.stores import networked
@@ -22,54 +23,124 @@ from tests.worlds.control_groups import ControlGroup
 
 CORES = 0.1
 CLIENTS = 8
-CALLERS = 32
-FACTORS = (1, 2, 5)
-SECONDS = 10
+CALLERS = (32, 128, 512, 2048, 8192)
+GAIN_MIN = 1.1
+"""The search for the peak ends when four times the callers gain less."""
+FACTOR = 5
+SECONDS = 8
+LIGHT_TIMEOUT_S = 0.25
+MEMTABLE_BYTES = 1 << 20
+"""So small that each run of writes has flushes, although the nodes are slow."""
 KINDS = {**flood.KINDS, "mix": flood.mix}
-WRITES = ("put", "put_many", "transaction")
-COLORS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9", "#888888", "#000000")
-WIDTH, HEIGHT, MARGIN = 420, 260, 45
 
 
-async def measure(address, call, seconds):
-    """Return the peak, the useful share of it at each factor, all outcomes, and those after the overload."""
+@dataclass
+class Run:
+    kind: str
+    peak: float
+    offered: float
+    useful: float
+    """All three are calls per second."""
+    outcomes: Counter
+    """Those of the whole overload."""
+    light: Counter
+    later: Counter
+    flushes: int = 0
+
+
+async def find_peak(callers, seconds):
+    """Return the highest rate of callers that wait for their answers. More of them make larger groups."""
+    peak = 0
+    for count in CALLERS:
+        rate = await callers.peak(count, seconds)
+        is_last = rate < GAIN_MIN * peak or 4 * count / max(rate, 1) > DEFAULT_TIMEOUT_S
+        peak = max(peak, rate)
+        if is_last:
+            break
+    return peak
+
+
+def scan_lightly(address, pipe):
+    """Make short scans in a process of their own, from one message until the next. Send their outcomes back."""
+    logging.disable(logging.WARNING)
+    with Client(address, timeout=60) as db:
+        for _ in range(30):
+            db.get(flood.key())
+        while pipe.recv():
+            outcomes = Counter()
+            while not pipe.poll(0.05):
+                try:
+                    list(db.scan(flood.key(), limit=10, timeout=LIGHT_TIMEOUT_S))
+                    outcomes["done"] += 1
+                except ShardKVError as error:
+                    outcomes[type(error).__name__] += 1
+            pipe.recv()
+            pipe.send(outcomes)
+
+
+@contextmanager
+def light_caller(address):
+    """Give a context manager, which makes short scans during its block and counts their outcomes."""
+    pipe, theirs = multiprocessing.Pipe()
+    process = multiprocessing.get_context("fork").Process(target=scan_lightly, args=(address, theirs), daemon=True)
+    process.start()
+
+    @contextmanager
+    def scanning():
+        pipe.send(1)
+        yield (outcomes := Counter())
+        pipe.send(1)
+        outcomes.update(pipe.recv())
+
+    try:
+        yield scanning
+    finally:
+        process.kill()
+        process.join()
+
+
+async def measure(address, kind, seconds, scanning):
     async with AsyncExitStack() as stack:
         clients = [await stack.enter_async_context(AsyncClient(address)) for _ in range(CLIENTS)]
         await flood.connect_to_nodes(clients)
-        callers = flood.Flood(clients, call)
-        peak = await callers.peak(CALLERS, seconds / 2)
-        shares = []
-        for factor in FACTORS:
-            measured_s = seconds if factor > 1 else seconds / 4
-            await callers.offer(factor * peak, measured_s / 2)  # the queues fill
-            outcomes = await callers.offer(factor * peak, measured_s)
-            shares.append(outcomes["done"] / measured_s / peak)
-        await callers.offer(peak / 3, DEFAULT_TIMEOUT_S)
-        later = flood.Flood(clients, call)
-        await later.offer(peak / 3, 1)
-        await asyncio.gather(callers.finish(), later.finish())
-    return peak, shares, callers.outcomes, later.outcomes
+        peak = await find_peak(flood.Flood(clients, KINDS[kind]), seconds / 4)
+        callers, later = flood.Flood(clients, KINDS[kind]), flood.Flood(clients, KINDS[kind])
+        with scanning() as light:
+            await callers.offer(FACTOR * peak, min(seconds, DEFAULT_TIMEOUT_S))  # the queues fill
+            started_at, started = time.monotonic(), callers.started
+            done = (await callers.offer(FACTOR * peak, seconds))["done"]
+            measured_s = time.monotonic() - started_at
+        await callers.finish()
+        await later.offer(peak / 3, seconds / 8)
+        await later.finish()
+    offered = (callers.started - started) / measured_s
+    return Run(kind, peak, offered, done / measured_s, callers.outcomes, light, later.outcomes)
 
 
 def measure_kinds(kinds, seconds):
-    """Return the results by kind, and how often replicas have changed their roles."""
-    results = {}
+    """Return a run for each kind, and how often replicas have changed their roles."""
+    runs = []
     logging.getLogger("shardkv").setLevel(logging.ERROR)
-    with ExitStack() as stack, networked() as store, Client(store.address, timeout=60) as db:
+    with ExitStack() as stack:
+        store = stack.enter_context(networked(config=f"[engine]\nmemtable_bytes_max = {MEMTABLE_BYTES}\n"))
+        scanning = stack.enter_context(light_caller(store.address))
+        db = stack.enter_context(Client(store.address, timeout=60))
         db.put_many({b"user:%06d" % number: flood.VALUE for number in range(flood.ROWS)})
         changes_before = role_changes(db)
         groups = [stack.enter_context(ControlGroup(cores=1)) for _ in store.pids[1:-1]]
         for group, pid in zip(groups, store.pids[1:-1], strict=True):
-            group.add(pid)
+            group.add_with_children(pid)
         for kind in kinds:
             store.admin.compact()  # or one kind would pay for the writes of the last
+            flushes_before = flushes(db)
             for group in groups:
                 group.limit_cpu(CORES)
-            results[kind] = uvloop.run(measure(store.address, KINDS[kind], seconds))
-            print(kind, *results[kind], flush=True)
+            runs.append(uvloop.run(measure(store.address, kind, seconds, scanning)))
             for group in groups:
                 group.limit_cpu(0)
-        return results, role_changes(db) - changes_before
+            runs[-1].flushes = flushes(db) - flushes_before
+            print(runs[-1], flush=True)
+        return runs, role_changes(db) - changes_before
 
 
 def role_changes(db):
@@ -77,51 +148,48 @@ def role_changes(db):
     return sum(node["replication"][name] for node in nodes for name in ("takeovers", "handovers", "isr_shrinks"))
 
 
-def chart(shares_by_kind):
-    """Return an SVG document with a line for each kind."""
-    top = int(max(map(max, shares_by_kind.values()))) + 1
+def flushes(db):
+    return sum(node["engine"]["flushes"] for node in db.status()["nodes"].values())
 
-    def place(factor, share):
-        return round(MARGIN + WIDTH * factor / FACTORS[-1]), round(MARGIN + HEIGHT * (1 - share / top))
 
-    size = f'width="{WIDTH + 4 * MARGIN}" height="{HEIGHT + 2 * MARGIN}"'
-    bottom = MARGIN + HEIGHT
-    elements = [
-        f'<svg xmlns="http://www.w3.org/2000/svg" {size} font-family="sans-serif" font-size="12">',
-        '<rect width="100%" height="100%" fill="white"/>',
-        f'<text x="{MARGIN}" y="{MARGIN - 16}">useful calls, as a multiple of the peak</text>',
-        f'<text x="{MARGIN}" y="{bottom + 36}">offered calls, as a multiple of the peak</text>',
+def row_of(runs):
+    """Summarize all runs of one kind."""
+
+    def span(values, text):
+        return " to ".join(dict.fromkeys([text(min(values)), text(max(values))]))
+
+    outcomes, light = (sum((getattr(run, name) for run in runs), Counter()) for name in ("outcomes", "light"))
+    return [
+        runs[0].kind,
+        str(len(runs)),
+        span([run.peak for run in runs], rounded),
+        span([run.offered / run.peak for run in runs], "{:.1f}".format),
+        span([run.useful / run.peak for run in runs], "{:.0%}".format),
+        f"{outcomes['OutcomeUnknown']:,} of {outcomes.total() - outcomes['done']:,}",
+        f"{light['done']:,} of {light.total():,}",
+        str(sum(run.flushes for run in runs)),
     ]
-    for share in range(top + 1):
-        x, y = place(0, share)
-        elements.append(f'<path d="M{x} {y}h{WIDTH}" stroke="#ddd"/><text x="{x - 16}" y="{y + 4}">{share}</text>')
-    for factor in FACTORS:
-        elements.append(f'<text x="{place(factor, 0)[0] - 3}" y="{bottom + 16}">{factor}</text>')
-    for number, (kind, shares) in enumerate(shares_by_kind.items()):
-        points = " ".join(f"{x},{y}" for x, y in map(place, (0, *FACTORS), (0, *shares)))
-        color = COLORS[number]
-        elements.append(f'<polyline points="{points}" fill="none" stroke="{color}" stroke-width="2"/>')
-        elements.append(f'<text x="{WIDTH + MARGIN + 20}" y="{MARGIN + 20 * number}" fill="{color}">{kind}</text>')
-    return "\n".join([*elements, "</svg>\n"])
+
+
+def describe(runs, seconds, changes):
+    yield f"""Four nodes with {CORES:.0%} of a core each, three replicas, memtables of {MEMTABLE_BYTES >> 20} MiB, TLS
+        and a login. The peak is the best rate of up to {CALLERS[-1]:,} callers that wait for their answers. Then
+        {CLIENTS} asyncio clients try to start {FACTOR} times that many calls, measured for {seconds} s after the queues
+        have filled. Batches have 100 keys, and scans 50 rows. Another program scans ten rows from all nodes, with a
+        timeout of {LIGHT_TIMEOUT_S} s. The table has all runs."""
+    header = ["", "runs", "peak per second", "offered, times the peak", "useful, of the peak"]
+    header += ["failures with an unknown outcome", "successful short scans", "flushes"]
+    kinds = dict.fromkeys(run.kind for run in runs)
+    yield table(header, [row_of([run for run in runs if run.kind == kind]) for kind in kinds])
+    later = sum((run.later for run in runs), Counter())
+    yield f"""Once the last call of an overload had ended, {later["done"]:,} of {later.total():,} further calls
+        succeeded. Replicas that fell out of sync or changed their primary: {changes}."""
 
 
 def useful_calls(effort: Effort) -> Iterator[str]:
     seconds = effort.scaled(SECONDS)
-    results, changes = measure_kinds(KINDS, seconds)
-    chart_path = effort.chart_path("overload.svg")
-    chart_path.write_text(chart({kind: result[1] for kind, result in results.items()}))
-    writes = sum((results[kind][2] for kind in WRITES), Counter())
-    later = sum((result[3] for result in results.values()), Counter())
-    yield f"""Four nodes with {CORES:.0%} of a core each, three replicas, TLS and a login. The peak is the rate of
-        {CALLERS} callers that wait for their answers. Then {CLIENTS} asyncio clients start calls at a multiple of that
-        rate, measured for {seconds} s after the queues have filled. Batches have 100 keys, and scans 50 rows. More
-        load also means larger groups, so some kinds exceed their peak."""
-    yield f"![Useful calls against offered ones]({quote(chart_path.name)})"
-    rows = [[kind, rounded(peak), *(f"{each:.0%}" for each in shares)] for kind, (peak, shares, *_) in results.items()]
-    yield table(["useful calls, against the peak", "peak per second", *(f"offered {n}x" for n in FACTORS)], rows)
-    yield f"""Of {writes.total() - writes["done"]:,} failed writes outside the mix, {writes["OutcomeUnknown"]:,} ended
-        in `OutcomeUnknown`. One timeout after the overloads, {later["done"]:,} of {later.total():,} calls succeeded.
-        Replicas that fell out of sync or changed their primary: {changes}."""
+    runs, changes = measure_kinds([*KINDS] * effort.rounds, seconds)
+    yield from describe(runs, seconds, changes)
 
 
 if __name__ == "__main__":

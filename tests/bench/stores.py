@@ -96,20 +96,21 @@ def launched(*options: str) -> Iterator[BenchStore]:
 
 
 @contextmanager
-def networked(nodes: int = 4, *, secure: bool = True, shards: int = 16) -> Iterator[BenchStore]:
+def networked(nodes: int = 4, *, secure: bool = True, shards: int = 16, config: str = "") -> Iterator[BenchStore]:
     """Run three replicas over TCP, as on several machines. `cluster up --secure` would use no TLS between nodes.
 
     `secure`: TLS on all connections, and the user `bench`, who may monitor, and write to the keyspace `default`.
+    `config`: more sections for the configuration file.
     """
     with scratch() as directory, ExitStack() as stack:
-        pki, config, pids = Pki(directory / "tls"), directory / "config.toml", []
+        pki, path, pids = Pki(directory / "tls"), directory / "config.toml", []
         text = pki.config() if secure else pki.config(mode="", users=False)
         text = text.replace("[cluster]\n", "[cluster]\nreplicas = 3\n")
-        config.write_text(text)
+        path.write_text(f"{text}\n{config}")
 
         def start(role: str, *options: str) -> str:
             port = kept_port()
-            command = shardkv(role, "run", f"--config={config}", f"--port={port}", *options)
+            command = shardkv(role, "run", f"--config={path}", f"--port={port}", *options)
             pids.append(stack.enter_context(cluster_servers._running(command, directory, (HOST, port))))
             return f"{HOST}:{port}"
 

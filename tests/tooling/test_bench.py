@@ -59,16 +59,12 @@ def test_a_trial_does_not_reach_the_manual_by_a_relative_path(monkeypatch):
         bench.main(["--scale=0.5", "--output=docs/performance.md"])
 
 
-@pytest.mark.parametrize("scale", [1, 0.5])
-def test_a_copy_of_the_page_gets_a_chart_of_its_own(scale, tmp_path, monkeypatch):
-    results = dict.fromkeys(overload.KINDS, (100, [1, 2, 3], Counter(), Counter()))
-    monkeypatch.setattr(overload, "measure_kinds", lambda *_: (results, 0))
-    published = Effort().chart_path("overload.svg")
-    before = published.read_bytes()
-    assert bench.main(["overload", f"--scale={scale}", f"--output={tmp_path}/a trial.md"]) == 0
-    assert published.read_bytes() == before
-    assert "(a%20trial-overload.svg)" in (tmp_path / "a trial.md").read_text("utf-8")
-    assert (tmp_path / "a trial-overload.svg").read_text().count("<polyline") == len(results)
+def test_the_overload_reports_all_runs_together(tmp_path, monkeypatch):
+    outcomes = Counter(done=5, Overloaded=9, OutcomeUnknown=1)
+    runs = [overload.Run("put", 100, 500, useful, outcomes, Counter(done=2), Counter(), 3) for useful in (80, 40)]
+    monkeypatch.setattr(overload, "measure_kinds", lambda *_: (runs, 0))
+    assert bench.main(["overload", f"--output={tmp_path}/page.md"]) == 0
+    assert "| put | 2 | 100 | 5.0 | 40% to 80% | 2 of 20 | 4 of 4 | 6 |" in (tmp_path / "page.md").read_text("utf-8")
 
 
 @pytest.mark.long

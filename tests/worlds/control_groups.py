@@ -18,6 +18,7 @@ from contextlib import suppress
 from itertools import count
 from pathlib import Path
 
+import psutil
 import pytest
 
 from tests.worlds.waiting import until
@@ -66,6 +67,10 @@ class ControlGroup:
         """Move a running process in. The memory that it already has stays charged to its former group."""
         for directory in set(self._directories.values()):
             (directory / "cgroup.procs").write_text(str(pid))
+
+    def add_with_children(self, pid: int) -> None:
+        for process in (psutil.Process(pid), *psutil.Process(pid).children(recursive=True)):
+            self.add(process.pid)
 
     def limit_memory(self, memory_bytes: int) -> None:
         """Set the limit, which swap does not extend."""

@@ -52,6 +52,7 @@ class Flood:
         self._clients = clients
         self._call = call
         self._tasks = set()
+        self.started = 0
         self.outcomes = Counter()
 
     async def _call_once(self):
@@ -79,6 +80,7 @@ class Flood:
         while (passed_s := time.monotonic() - started_at) < seconds:
             while sent < passed_s * rate:
                 sent += 1
+                self.started += 1
                 self._tasks.add(task := asyncio.ensure_future(self._call_once()))
                 task.add_done_callback(self._tasks.discard)
             await asyncio.sleep(0.02)
