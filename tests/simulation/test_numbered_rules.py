@@ -16,6 +16,7 @@ from tests.simulation.removals import REMOVALS
         ("transactions/TRANSACTIONS.md", "T"),
         ("replication/REPLICATION.md", "PSL"),
         ("../../shardkv/standby/STANDBY.md", "Y"),
+        ("../../shardkv/transport/OVERLOAD.md", "O"),
     ],
 )
 def test_the_documented_rules_are_the_removed_ones(document, letters):

@@ -59,10 +59,10 @@ WAITING_REMOVALS = {
         NOT_FOUND,
         (dialer.Dialer.connect, "self._has_several_routers and not self.patient", "False"),
     ),
-    "turns/direct": (
+    "O10/direct": (
         "put_beside_bulk_writers_on_replicas",
         BEHIND_BULK,
         (write_frames.Writing.submit, "elif connection.is_bulk or", "elif False and"),
     ),
-    "turns/routed": ("put_beside_bulk_writers_through_a_router", BEHIND_BULK, (Forwarder.place, " | WANT_TURN", "")),
+    "O10/routed": ("put_beside_bulk_writers_through_a_router", BEHIND_BULK, (Forwarder.place, " | WANT_TURN", "")),
 }

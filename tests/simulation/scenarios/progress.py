@@ -132,10 +132,11 @@ HEAVY = {
 class _Program:
     """A process with some clients. `calls` has those that it has started."""
 
-    def __init__(self, s, timeout_s, clients=1):
+    def __init__(self, s, timeout_s, clients=1, **options):
         self.timeout_s, self.calls, self._tasks = timeout_s, [], []
         self._loop = scheduler.Loop(f"program-{next(scheduler.serial)}")
-        self.clients = [AsyncClient(ROUTERS, timeout=timeout_s, direct=rng.random() < 0.5) for _ in range(clients)]
+        options = {"direct": rng.random() < 0.5} | options
+        self.clients = [AsyncClient(ROUTERS, timeout=timeout_s, **options) for _ in range(clients)]
         for db in self.clients:
             self.start(self._connect(db, [s.a, s.b, s.c]))
         self.finish()
@@ -242,7 +243,8 @@ def _expect_true_errors(s, calls):
         expect(written in allowed, f"A {call.kind} with the error {call.error!r} wrote {written} of {whole} keys.")
 
 
-def _mix(heavy_kinds, timeouts_s, slowness):
+def _mix(heavy_kinds, timeouts_s, slowness, quick_kinds=(*QUICK,), **options):
+    """`options`: those of all clients. By default, each program draws whether it talks to the nodes directly."""
     invariants.is_enabled = False  # with hundreds of locks, they would take most of the time
     for module, name, small in SMALL_LIMITS:
         replace_constant(name, getattr(module, name), small)
@@ -254,14 +256,14 @@ def _mix(heavy_kinds, timeouts_s, slowness):
         assert s.db.commit(dict.fromkeys(_orders(prefix, ORDERS), put(b"x"))).succeeds
     slow = rng.choice([name for name in s.cluster.nodes if name not in s.shard_of(s.a).holders])
     beside = next((prefix for prefix in (s.b, s.c) if slow in s.shard_of(prefix).holders), s.b)
-    quick = [_Program(s, timeout_s) for timeout_s in (rng.choice(TIMEOUTS_S[:2]), rng.choice(TIMEOUTS_S))]
-    heavy = [_Program(s, rng.choice(timeouts_s), rng.choice([1, 1, 4, 24])) for _ in range(2)]
+    quick = [_Program(s, timeout_s, **options) for timeout_s in (rng.choice(TIMEOUTS_S[:2]), rng.choice(TIMEOUTS_S))]
+    heavy = [_Program(s, rng.choice(timeouts_s), rng.choice([1, 1, 4, 24]), **options) for _ in range(2)]
     _let_work_take_time()
     note(f"DREW {replicas} replicas; {slow} {slowness}")
     is_running = [True]
     _slow_down(s, slow, slowness, is_running)
     for program in quick:
-        _keep_calling(program, [*QUICK], [s.a], is_running)
+        _keep_calling(program, quick_kinds, [s.a], is_running)
     run(0.3)
     for program in heavy:
         kind = rng.choice(heavy_kinds)
@@ -295,8 +297,12 @@ def quick_writes_beside_large_ones():
     return _mix(["put_many", "commit"], [5], "is well")
 
 
+def quick_reads_beside_large_ones():
+    return _mix(["get_many"], [5], "is well", direct=False)
+
+
 def quick_calls_beside_commits_with_a_slow_node():
-    return _mix(["commit across"], [30], "stutters")
+    return _mix(["commit across"], [30], "stutters", ["commit"])  # too large to pass a full stage
 
 
 def calls_after_a_burst_with_short_timeouts():

@@ -1,0 +1,39 @@
+"""The rules of OVERLOAD.md, removed by edits of the real code. waiting.py has O10."""
+
+from shardkv.client.core.restraint import Restraint
+from shardkv.transport.frame_connection import FrameConnection
+from shardkv.transport.waiting_line import WaitingLine
+from shardkv.transport.waiting_room import WaitingRoom
+from shardkv_node.transactions.home import Home
+from shardkv_node.writes.write_queue import WriteQueue
+
+FLOOD, HUNG = "flood_of_reads_that_need_every_node", "deadlines_pass_in_the_queue_of_a_hung_disk"
+READS, SPARING = "quick_reads_beside_large_ones", "client_spares_an_overloaded_node_and_no_other"
+UNSTARTED, LATE, QUICK = "has never started", "Quick calls time out", "uick call"
+
+_COUNTS_AS_LOAD = (
+    Home._prepare,
+    "answer = await call",
+    "stage = self._context.committer.stages.commits\n"
+    "        stage.used = lambda: float('inf')\n"
+    "        answer = await call\n"
+    "        stage.used = self._context.committer.stages.main.used",
+)
+
+OVERLOAD_REMOVALS = {
+    "O1": (FLOOD, "costs more than the excess", (WaitingRoom.admit, "if line is not None:", "if False:")),
+    "O2": ("short_scans_beside_a_report", QUICK, (WaitingLine.lets_pass, "if self.stage.limit == inf", "if True")),
+    "O3": ("quick_writes_beside_large_ones", LATE, (WaitingRoom.note_short_timeout, "if line is not None", "if False")),
+    "O4": (READS, LATE, (FrameConnection.collect, "rows_max = inf", "pass")),
+    "O5": (READS, "is refused", (WaitingLine._takes_late, "entry.needed_max_s", "inf")),
+    "O6": (SPARING, "must refuse", (WaitingLine._rank, "rank_of(request) if", "0.0 if")),
+    "O7": (SPARING, "must refuse", (Restraint.admits, "return ", "return True or ")),
+    "O8": ("quick_calls_beside_commits_with_a_slow_node", QUICK, _COUNTS_AS_LOAD),
+    "O9/queue": (HUNG, UNSTARTED, (WriteQueue.add, "self._alarm.set(", "(")),
+    "O9/margin": (HUNG, UNSTARTED, (FrameConnection.collect, "and self._server.keeps_margin", "and False")),
+    "O9/commit": (
+        "deadlines_pass_while_a_commit_waits_for_another_node",
+        UNSTARTED,
+        (Home._send_prepare, "min(patience_s, left_s)", "patience_s"),
+    ),
+}
