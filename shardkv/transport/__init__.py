@@ -20,6 +20,7 @@ Incoming connections:
 Outgoing connections, and what both directions share:
 
     channel, dial, overlap        a connection that reconnects, and how it is opened
+    restraint                     keeps back what an overloaded node would only refuse
     single_call                   one request on a connection of its own
     port_states                   whether the ports of a machine can be reached
     tls, tls_transport, chains    encryption and certificates

@@ -71,17 +71,22 @@ class TimedStage(Stage):
         self._most = most
         self._unloaded_s = 0.0
         self._share = 1.0
+        self._is_measured = False
         self.is_reduced = False
         """Whether quick work would raise its limit, however small that work is."""
 
     def set_pace(self, share: float) -> None:
-        self.limit = min(self._most, max(self._least, self.limit * share / self._share))
+        if not self._is_measured:
+            self.limit = max(self._least, self._most * share)
+        elif share < self._share:  # only its work can show that it takes more again
+            self.limit = max(self._least, self.limit * share / self._share)
         self._share = share
         self.is_reduced = self.limit < self._most * share
 
     def note_finished(self, amount: float, seconds: float, slack_s: float, *, is_one_request: bool = False) -> None:
         """Report that work took this long while the stage had this amount. Up to `slack_s` of it was load."""
         self.note_latency(seconds)
+        self._is_measured = True
         # The last request that starts may exceed the limit.
         if amount <= 1.5 * self._least or is_one_request or seconds < self._unloaded_s:
             self._unloaded_s = max(0.0, seconds - slack_s)

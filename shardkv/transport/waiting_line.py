@@ -20,7 +20,7 @@ from math import inf
 from typing import TYPE_CHECKING, NamedTuple
 
 from shardkv.hybrid_clock import COUNTER_BITS
-from shardkv.transport.stages import QUEUEING_S, Stage
+from shardkv.transport.stages import Stage
 from shardkv.transport.turns import Turns
 from shardkv.wire.frames import Call, Request
 from shardkv.wire.operations import SHORT_ROWS, is_short
@@ -37,7 +37,7 @@ RANKED_FROM_SHARE = 0.25
 HALF_LIFE_S = 1.0
 """Of the recent requests."""
 PASSING_MAX = 128
-"""Of the unanswered requests that have passed a line."""
+"""Of the unanswered requests that have passed a line. In a stage of rows, they also add at most half of its limit."""
 PASSING_SHORT_MAX = 8
 PASSING_LONG_MAX = 2
 """The same for one caller. A call of unknown length may waste a step."""
@@ -93,10 +93,10 @@ class WaitingLine:
         self._arrivals = count()
         self._started = self._refused = 0.0
         self._aged_at = 0.0
-        self._passing: dict[Caller, dict[int, tuple[float, int]]] = {}
-        """The ids of the requests that have passed, each with the time of that and its rows."""
-        self._passed = 0
-        """Their number, as of `_counted_at` plus those since."""
+        self._passing: dict[Caller, dict[int, int]] = {}
+        """The rows of the requests that have passed, by their ids."""
+        self._passed = self._passed_rows = 0
+        """Their totals, as of `_counted_at` plus those since."""
         self._counted_at = -inf
 
     def __len__(self) -> int:
@@ -106,35 +106,41 @@ class WaitingLine:
         """Return whether a new request starts at once, although the stage may be full."""
         if self.stage.limit == inf or rows > 2 * SHORT_ROWS or self.by_caller.get(caller):
             return False
-        if self._passed >= PASSING_MAX and self._counted_at < now:
+        if self._has_enough_passed and self._counted_at < now:
             self._count_passed(now)
-        own = self._passing_of(caller, now)
-        if self._passed >= PASSING_MAX or len(own) >= (PASSING_SHORT_MAX if caller.is_short else PASSING_LONG_MAX):
+        own = self._passing_of(caller)
+        if self._has_enough_passed or len(own) >= (PASSING_SHORT_MAX if caller.is_short else PASSING_LONG_MAX):
+            return False
+        if own and self.stage.in_rows and (sum(own.values()) + rows) * 2 * PASSING_SHORT_MAX > self.stage.limit:
             return False
         request = incoming[1]
-        self._passing[caller] = own | {request.id: (now, rows)}
+        self._passing[caller] = own | {request.id: rows}
         self._passed += 1
+        self._passed_rows += rows
         if not caller.is_short and isinstance(request, Call):
             self.stage.trials[caller.connection, request.id] = incoming
         return True
 
-    def _passing_of(self, caller: Caller, now: float) -> dict[int, tuple[float, int]]:
-        """Leave out those that take long. They wait for something else, such as a lock, and must block no others."""
-        passed, is_open = self._passing.get(caller, {}), caller.connection.is_open
-        return {number: each for number, each in passed.items() if now - each[0] < QUEUEING_S and is_open(number)}
+    @property
+    def _has_enough_passed(self) -> bool:
+        return self._passed >= PASSING_MAX or (self.stage.in_rows and 2 * self._passed_rows >= self.stage.limit)
+
+    def _passing_of(self, caller: Caller) -> dict[int, int]:
+        is_open = caller.connection.is_open
+        return {number: rows for number, rows in self._passing.get(caller, {}).items() if is_open(number)}
 
     def _count_passed(self, now: float) -> None:
-        self._passing = {caller: own for caller in self._passing if (own := self._passing_of(caller, now))}
+        self._passing = {caller: own for caller in self._passing if (own := self._passing_of(caller))}
         self._passed, self._counted_at = sum(map(len, self._passing.values())), now
+        self._passed_rows = sum(sum(own.values()) for own in self._passing.values())
         self.stage.trials = {key: each for key, each in self.stage.trials.items() if each[0].is_open(each[1].id)}
 
     def renew_credit(self, now: float) -> None:
         """Measure the stage. The requests that have passed do not count, or many of them would starve the line."""
-        used = self.stage.used()
         if self._passing:
             self._count_passed(now)
-            used -= sum(self.stage.amount_of(rows) for own in self._passing.values() for _, rows in own.values())
-        self.credit = self.stage.limit - max(0, used)
+        passed = self._passed_rows if self.stage.in_rows else self._passed
+        self.credit = self.stage.limit - max(0, self.stage.used() - passed)
 
     def add(self, caller: Caller, incoming: Incoming, rows: int, deadline: float | None, now: float) -> None:
         """Let a request wait. Without a deadline, it is never refused."""

@@ -77,7 +77,7 @@ class WaitingRoom:
         self._check_alarm = Alarm(self._check)
         self._pace = 1.0
         """The share of their usual lengths that turns and groups may have."""
-        self._hurried_at = -inf
+        self._hurried_at = self._paced_at = self._hurry_fails_until = -inf
         self._refused = refused
         for work in WORKS:
             self.set_stage(work, Stage(work))
@@ -101,6 +101,8 @@ class WaitingRoom:
     def note_short_timeout(self, connection: ServerConnection, request: Request, now: float) -> None:
         """Report a request with less than HURRIED_BELOW_S. It could not even wait for the end of a usual turn."""
         pace = max(PACE_MIN, timeout_of(request) / HURRIED_BELOW_S)
+        if now < self._hurry_fails_until:
+            return
         if 0.8 * self._pace < pace and (pace > 1.25 * self._pace or now < self._hurried_at + 1):
             return
         line = None if connection.has_priority else self._by_work.get(work_of(request))
@@ -112,10 +114,20 @@ class WaitingRoom:
     def _set_pace(self, pace: float) -> None:
         for turn_s, allowed in self._allowances.items():
             self._allowances[turn_s] = max(ALLOWANCE_MIN, allowed * pace / self._pace)
+        if not self.is_hurried:
+            self._paced_at = self._loop.time()
         self._pace = pace
         for stage in self._lines:
             stage.set_pace(pace)
         self._schedule_turn()
+
+    def _review_hurry(self, now: float) -> None:
+        """End the hurry once it is not needed. Pause it while the loop lags anyway, as under a CPU quota."""
+        shortest_s = self._pace * HURRIED_BELOW_S
+        if now > self._paced_at + HURRIED_FOR_S / 5 and self._tick.lag_s > max(TURN_S / 2, shortest_s / 8):
+            self._hurry_fails_until = now + HURRIED_FOR_S
+        if now < self._hurry_fails_until or now > self._hurried_at + HURRIED_FOR_S:
+            self._set_pace(1.0)
 
     def admit(self, batch: list[Incoming], now: float) -> list[Incoming]:
         """Return the requests that start now, and keep the others."""
@@ -169,8 +181,8 @@ class WaitingRoom:
     def _turn(self) -> None:
         """Start the waiting requests for which there is room."""
         now = self._loop.time()
-        if self._pace < 1 and now > self._hurried_at + HURRIED_FOR_S:
-            self._set_pace(1.0)
+        if self.is_hurried:
+            self._review_hurry(now)
         self._renew_allowance(now)
         batch: list[Incoming] = []
         for stage, line in [*self._lines.items()]:

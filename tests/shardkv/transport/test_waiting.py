@@ -1,5 +1,7 @@
 """The rules of stages and waiting lines, without time. tests/simulation/scenarios/overload.py has them in a cluster."""
 
+from collections import Counter
+
 import pytest
 
 from shardkv.hybrid_clock import COUNTER_BITS
@@ -77,6 +79,15 @@ def test_a_few_small_requests_of_a_light_caller_pass_a_full_stage():
     assert line.credit == 1, "they do not count against those that wait"
 
 
+def test_the_writes_that_pass_add_little_to_their_stage_however_long_they_take():
+    line, connections = WaitingLine(Stage("writes", 1600, in_rows=True), 0), [Connection() for _ in range(30)]
+    passed = Counter()
+    for number in range(300):
+        connection, read = connections[number // 10], Read(number, 0, 0, 50, [b"k"])
+        passed[connection] += line.lets_pass(caller_of(connection, read), (connection, read, None), 50, number)
+    assert max(passed.values()) == 2 and 50 * passed.total() == 800
+
+
 def test_only_what_can_finish_is_started(line):
     connection, closed = Connection(), Connection()
     add(line, connection, 1, sent_s=0)  # past its deadline
@@ -119,7 +130,8 @@ def test_a_stage_takes_less_while_a_caller_is_in_a_hurry():
     assert stage.limit == 1000
     for _ in range(50):
         stage.note_finished(stage.limit + 1, stage.limit / 1000, 0)
-    assert stage.limit == pytest.approx(100 * QUEUEING_S, rel=0.1)
+    stage.set_pace(1)
+    assert stage.limit == pytest.approx(100 * QUEUEING_S, rel=0.1), "the end of a hurry proves nothing"
 
 
 def test_a_slow_disk_is_no_load_but_a_lagging_loop_is():

@@ -1,7 +1,7 @@
 """The rules of OVERLOAD.md, removed by edits of the real code. waiting.py has O10."""
 
-from shardkv.client.core.restraint import Restraint
 from shardkv.transport.frame_connection import FrameConnection
+from shardkv.transport.restraint import Restraint
 from shardkv.transport.waiting_line import WaitingLine
 from shardkv.transport.waiting_room import WaitingRoom
 from shardkv_node.transactions.home import Home
@@ -28,6 +28,7 @@ OVERLOAD_REMOVALS = {
     "O5": (READS, "is refused", (WaitingLine._takes_late, "entry.needed_max_s", "inf")),
     "O6": (SPARING, "must refuse", (WaitingLine._rank, "rank_of(request) if", "0.0 if")),
     "O7": (SPARING, "must refuse", (Restraint.admits, "return ", "return True or ")),
+    "O7/router": ("router_spares_an_overloaded_node", "must refuse", (Restraint.admits, "return ", "return True or ")),
     "O8": ("quick_calls_beside_commits_with_a_slow_node", QUICK, _COUNTS_AS_LOAD),
     "O9/queue": (HUNG, UNSTARTED, (WriteQueue.add, "self._alarm.set(", "(")),
     "O9/margin": (HUNG, UNSTARTED, (FrameConnection.collect, "and self._server.keeps_margin", "and False")),

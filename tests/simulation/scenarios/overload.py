@@ -108,6 +108,19 @@ def client_spares_an_overloaded_node_and_no_other():
     return s.end()
 
 
+def router_spares_an_overloaded_node():
+    s = Stage()
+    restore = _let_requests_take_time()
+    outcomes, flood = _offer(lambda db, _: db.count(prefix=s.a), 6 / REQUEST_S, 8, direct=False)
+    s.story.wait(flood.done, 15)
+    counts = Counter(outcomes.values())
+    refusals = sum(each.refused["scans"] for each in s.admin.status().pressure.values())
+    expect(counts[None] > 0.6 * 8 / REQUEST_S, f"A router keeps back too much: {counts}")
+    expect(refusals < 0.6 * counts[Overloaded], f"A node must refuse {refusals} itself: {counts}")
+    restore()
+    return s.end()
+
+
 def refused_writes_and_commits_have_no_effect():
     # An idle node starts a burst at once. Rows are very slow here, so one of the usual size would silence it for
     # seconds, and it would lose its shards like a frozen node.

@@ -1,0 +1,81 @@
+"""`Restraint`: a client or router keeps back the requests that an overloaded node would only refuse.
+
+Reading and refusing a request costs a node CPU time too. At five times its capacity, little would be left for the work.
+So while a node reports a lasting overload, it gets only a multiple of what it answers. Those are the requests that it
+would start first, by `rank_of`, so the parts of a call stay together. The others get its `refusal` from the sender.
+
+Invariant: it ends with the timeout of the last request that the node has refused, so it cannot outlast a burst.
+
+Source: "Client-Side Throttling" in Beyer and others, "Site Reliability Engineering", 2016.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+from shardkv.errors import Overloaded, ShardKVError
+from shardkv.transport.channel import Channel, sender_clock
+from shardkv.transport.waiting_line import rank_of
+from shardkv.wire.frames import Refused, Reply, Request, Write
+from shardkv.wire.operations import Work, is_short, work_of
+
+SENT_PER_ANSWER = 1.6
+"""The node must still refuse enough to keep its requests ranked."""
+SENT_SHARE_MIN = 0.05
+"""Without answers, the sender would not learn that it may send more."""
+ANSWER_WEIGHT = 0.15
+"""Weight of the newest answer in the average."""
+
+
+def asks_for_restraint(refusal: Refused) -> bool:
+    """Return whether a server has long had too many requests of this kind, whichever their shards."""
+    return refusal.code == Overloaded.code and refusal.detail.get("lasting") is True
+
+
+class Restraint:
+    """Which requests of one kind a node gets, from its first `refusal` on."""
+
+    def __init__(self, refusal: Refused) -> None:
+        self.refusal = refusal
+        self._ends_at = 0.0
+        self._answered_share = 1 / SENT_PER_ANSWER
+
+    def has_ended(self, now: float) -> bool:
+        return now > self._ends_at
+
+    def note_refusal(self, deadline: float) -> None:
+        self._ends_at = max(self._ends_at, deadline)
+
+    def note_answer(self, rank: float) -> None:
+        # Ranks are spread evenly, so those that are answered have a mean of half their share.
+        self._answered_share += (2 * rank - self._answered_share) * ANSWER_WEIGHT
+
+    def admits(self, rank: float) -> bool:
+        return rank < max(SENT_SHARE_MIN, SENT_PER_ANSWER * self._answered_share)
+
+
+class Restraints(dict[tuple[Channel, int, Work | None, bool], Restraint]):
+    """The restraints of one sender: by node, caller, kind of work, and whether the requests are short."""
+
+    def refusal_of(self, channel: Channel, request: Request) -> Refused | None:
+        """Return the refusal of an overloaded node, if this request would only get it too."""
+        now = asyncio.get_running_loop().time()
+        key = channel, request.ctx, work_of(request), is_short(request)
+        for ended in [key for key, each in self.items() if each.has_ended(now)]:
+            del self[ended]
+        restraint = self.get(key)
+        if restraint is None or (type(request) is Write and request.again):  # that asks for an unknown outcome
+            return None
+        if not channel.awaits_replies:  # the node may have nothing to do
+            return None
+        request.clock = sender_clock()
+        return None if restraint.admits(rank_of(request)) else restraint.refusal
+
+    def note_reply(self, channel: Channel, request: Request, reply: Reply | ShardKVError, deadline: float) -> None:
+        key = channel, request.ctx, work_of(request), is_short(request)
+        if isinstance(reply, Refused):
+            # A router also passes on the refusals of one node, and calls for the others must not suffer.
+            if channel.remote is not None and channel.remote.role == "node" and asks_for_restraint(reply):
+                self.setdefault(key, Restraint(reply)).note_refusal(deadline)
+        elif key in self and not isinstance(reply, ShardKVError):
+            self[key].note_answer(rank_of(request))
