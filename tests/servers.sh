@@ -7,6 +7,7 @@
 set -eu
 cd "$(dirname -- "$0")/.."
 conda_prefix="$PWD/.venv/servers/conda" npm_prefix="$PWD/.venv/servers/npm"
+guest_prefix="$PWD/.venv/servers/guest"
 PATH="$PATH:$conda_prefix/bin"
 debian="" conda=""
 
@@ -29,6 +30,13 @@ install_from_conda_forge() {
     has micromamba && micromamba $action --yes --quiet --prefix "$conda_prefix" --override-channels -c conda-forge $conda
 }
 
+unpack_guest() ( # the kernel and the shell of tests/worlds/guest.py, which this machine must not boot
+    kernel=$(apt-cache depends linux-image-amd64 | awk '/Depends: linux-image/ { print $2 }')
+    mkdir -p "$guest_prefix" && cd "$guest_prefix" && apt-get download -qq "$kernel" busybox-static &&
+        dpkg -x busybox-static*.deb . && dpkg --fsys-tarfile linux-image*.deb |
+        tar -x --wildcards './boot/vmlinuz*' '*/fs/*' '*/virtio*' '*/net/9p/*' '*/crc*' && rm ./*.deb
+)
+
 # Each line names a program, and the package that has it.
 from_debian cc "gcc libc6-dev" # for the compiled modules
 from_debian etcd etcd-server
@@ -43,6 +51,7 @@ if [ "${1:-}" = --long ]; then
     from_debian mkfs.ext4 e2fsprogs
     from_debian npm npm
     from_debian prometheus-redis-exporter prometheus-redis-exporter
+    from_debian qemu-system-x86_64 qemu-system-x86
     from_debian sysctl procps
     from_debian systemd-nspawn systemd-container
     from_conda_forge actionlint actionlint
@@ -56,4 +65,7 @@ fi
 if [ "${1:-}" = --long ] && [ ! -d "$npm_prefix/node_modules" ]; then
     libraries="ioredis redis redlock@4 rate-limiter-flexible rate-limit-redis"
     npm install --silent --prefix "$npm_prefix" $libraries || report " $libraries" npm
+fi
+if [ "${1:-}" = --long ] && has qemu-system-x86_64 && [ ! -d "$guest_prefix/boot" ]; then
+    unpack_guest 2>/dev/null || report " linux-image-amd64 busybox-static" apt-get
 fi
