@@ -18,6 +18,8 @@ from math import inf
 from time import monotonic
 from typing import Any
 
+import msgspec
+
 from shardkv.errors import DeadlineExceeded, OutcomeUnknown, ShardKVError
 from shardkv.limits import Limits
 from shardkv.transport.memory_budget import UNLIMITED_BYTES
@@ -43,6 +45,26 @@ ASIDE_FACTOR = 15
 _SMALL_CALLS = frozenset((int(Op.CLAIM), int(Op.RELEASE)))
 
 
+class OpenRequest(msgspec.Struct, eq=False, gc=False):
+    """A request from when it was read until it is answered."""
+
+    request: Request
+    size: int
+    """In bytes."""
+    deadline: float | None
+    """When its sender stops waiting, as a `loop.time()`."""
+    has_small_reply: bool
+    read_at: float
+    """On the monotonic clock."""
+    late_s: float
+    """How much longer than usual it took to get here."""
+    is_aside: bool = False
+    """Whether it has left its slot to the next one."""
+
+    def is_overdue(self, now: float) -> bool:
+        return self.deadline is not None and self.deadline < now
+
+
 class OpenRequests:
     """Open requests are limited in number and size, and in the expected size of their replies: a few bytes can request
     megabytes."""
@@ -50,8 +72,7 @@ class OpenRequests:
     def __init__(self, limits: Limits, meter: Meter) -> None:
         self._meter = meter
         self._limits = limits
-        self.by_id: dict[int, tuple[int, float | None, bool, Request, float, float]] = {}
-        """The size in bytes, the deadline, whether its reply is small, the request, when it was read, and how late."""
+        self.by_id: dict[int, OpenRequest] = {}
         self.late: set[int] = set()
         self.waiting: set[int] = set()
         self.bytes = 0
@@ -59,7 +80,7 @@ class OpenRequests:
         """BULK_BYTES for a client. A router is never a bulk caller: it marks the writes of those."""
         self._small = 0
         """Number of open requests with small replies: writes, claims and releases."""
-        self._aside: set[int] = set()
+        self._aside = 0
         self._large_aside = 0
         """Number of requests that are set aside and may have large replies."""
         self._finished = 0
@@ -87,40 +108,37 @@ class OpenRequests:
     def start(self, request: Request, size: int, deadline: float | None, late_s: float = 0.0) -> None:
         """Open a request of `size` bytes, which took `late_s` longer than usual to get here."""
         is_small = type(request) is Write or (type(request) is Call and request.op in _SMALL_CALLS)
-        self.by_id[request.id] = (size, deadline, is_small, request, monotonic(), late_s)
+        self.by_id[request.id] = OpenRequest(request, size, deadline, is_small, monotonic(), late_s)
         self.bytes += size
         if is_small:
             self._small += 1
 
     def finish(self, reply: Any, size: int) -> bool:
         """Close the request that a reply of `size` bytes answers. Returns whether it was open."""
-        request = self.by_id.pop(reply.id, None)
-        if request is None:
+        opened = self.by_id.pop(reply.id, None)
+        if opened is None:
             self.late.discard(reply.id)
             was_waiting = reply.id in self.waiting
             self.waiting.discard(reply.id)
             return was_waiting
-        self.bytes -= request[0]
-        if request[2]:
+        self.bytes -= opened.size
+        if opened.has_small_reply:
             self._small -= 1
-        if reply.id in self._aside:
-            self._aside.remove(reply.id)
-            self._large_aside -= not request[2]
+        if opened.is_aside:
+            self._end_aside(opened)
         else:
             self._finished += 1
         self._reply_bytes_seen += (size - self._reply_bytes_seen) >> 3
         self._reply_bytes_usual += (size - self._reply_bytes_usual) >> 3
-        self._meter.record(request[3], reply, request[4], request[5])
+        self._meter.record(opened.request, reply, opened.read_at, opened.late_s)
         return True
 
     def let_wait(self, request_id: int) -> None:
         """Turn an open call into a waiting one."""
-        if (request := self.by_id.pop(request_id, None)) is not None:
-            self.bytes -= request[0]
+        self.return_to_slot(request_id)
+        if (opened := self.by_id.pop(request_id, None)) is not None:
+            self.bytes -= opened.size
             self.waiting.add(request_id)
-            if request_id in self._aside:
-                self._aside.remove(request_id)
-                self._large_aside -= 1
 
     def start_stall_check(self) -> None:
         """Start to count the answers. Call `set_aside_if_stalled` after STALL_S."""
@@ -129,22 +147,28 @@ class OpenRequests:
     def set_aside_if_stalled(self) -> None:
         """Set the open requests aside, oldest first, if too few were answered since `start_stall_check`."""
         self.checks_for_stall = False
-        in_slots = len(self.by_id) - len(self._aside)
-        room = min(in_slots, self._aside_max - len(self._aside))
+        in_slots = len(self.by_id) - self._aside
+        room = min(in_slots, self._aside_max - self._aside)
         if room > 0 and (self._finished - self._finished_at_check) * STALL_DIVISOR < in_slots:
-            for request_id in [each for each in self.by_id if each not in self._aside][:room]:
+            for request_id in [number for number, each in self.by_id.items() if not each.is_aside][:room]:
                 self.set_aside(request_id)
 
     def set_aside(self, request_id: int) -> None:
         """Give the slot of a request to the next one, unless too many are set aside."""
-        if request_id in self.by_id and request_id not in self._aside and len(self._aside) < self._aside_max:
-            self._aside.add(request_id)
-            self._large_aside += not self.by_id[request_id][2]
+        opened = self.by_id.get(request_id)
+        if opened is not None and not opened.is_aside and self._aside < self._aside_max:
+            opened.is_aside = True
+            self._aside += 1
+            self._large_aside += not opened.has_small_reply
 
     def return_to_slot(self, request_id: int) -> None:
-        if request_id in self._aside:
-            self._aside.remove(request_id)
-            self._large_aside -= not self.by_id[request_id][2]
+        if (opened := self.by_id.get(request_id)) is not None and opened.is_aside:
+            self._end_aside(opened)
+
+    def _end_aside(self, opened: OpenRequest) -> None:
+        opened.is_aside = False
+        self._aside -= 1
+        self._large_aside -= not opened.has_small_reply
 
     def ignore_reply_sizes(self) -> None:
         """Stop limiting the expected replies, for a service that finds room for each one before it builds it."""
@@ -161,7 +185,7 @@ class OpenRequests:
         large_in_slots = count - self._small - large_aside
         reply_bytes = large_in_slots * self._reply_bytes_usual + large_aside * self._reply_bytes_seen
         return (
-            (count - len(self._aside)) * scale >= self._count_max
+            (count - self._aside) * scale >= self._count_max
             or self.bytes * scale >= self._limits.bytes_in_flight_max
             or reply_bytes * scale >= self._reply_bytes_max
         )
@@ -169,16 +193,15 @@ class OpenRequests:
     def expired(self, now: float) -> list[tuple[int, ShardKVError]]:
         """Return the ids of the requests past their deadline, each with the error to answer."""
         return [
-            (request_id, _timeout_error(writes=changes_data(request)))
-            for request_id, (_, deadline, _, request, *_) in self.by_id.items()
-            if deadline is not None and deadline < now
+            (request_id, _timeout_error(writes=changes_data(opened.request)))
+            for request_id, opened in self.by_id.items()
+            if opened.is_overdue(now)
         ]
 
     def clear(self) -> None:
         """Forget all open requests and release their memory."""
         self.by_id.clear()
-        self._aside.clear()
-        self.bytes = self._small = self._large_aside = 0
+        self.bytes = self._small = self._aside = self._large_aside = 0
 
 
 def _timeout_error(*, writes: bool) -> ShardKVError:

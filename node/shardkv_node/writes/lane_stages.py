@@ -64,18 +64,12 @@ class LaneStages:
         """Measure the group or the wait that a lane has just ended for these writes."""
         if not items:
             return
-        if lane.key is None:
-            self._measure(self.main, lane, items)
-            self._measure(self.commits, lane, items)
-        elif (stage := self._stage_of(lane)) is not None:
-            self._measure(stage, lane, items)
-
-    def _measure(self, stage: TimedStage, lane: Lane, items: Sequence[QueuedWrite]) -> None:
         seconds = monotonic() - lane.started_at
-        if seconds > TIMED_FROM_S or stage.latency_s > TIMED_FROM_S or stage.is_reduced or stage.on_room is not None:
-            rows = sum(map(queued_size, items)) // ROW_BYTES
-            is_one_frame = len(items) == 1 and not items[0].patience_of_rows
-            lost_s = TURNS_PER_GROUP * max(0.0, self._tick.lag_s - USUAL_LAG_S)
-            stage.note_finished(rows, seconds, lost_s, is_one_request=is_one_frame)
-        if stage.on_room is not None:
-            stage.on_room()
+        for stage in (self.main, self.commits) if lane.key is None else filter(None, [self._stage_of(lane)]):
+            if seconds > TIMED_FROM_S or stage.latency_s > TIMED_FROM_S or stage.is_reduced or stage.on_room:
+                rows = sum(map(queued_size, items)) // ROW_BYTES
+                is_one_frame = len(items) == 1 and not items[0].patience_of_rows
+                lost_s = TURNS_PER_GROUP * max(0.0, self._tick.lag_s - USUAL_LAG_S)
+                stage.note_finished(rows, seconds, lost_s, is_one_request=is_one_frame)
+            if stage.on_room is not None:
+                stage.on_room()
