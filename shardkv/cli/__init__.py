@@ -5,6 +5,7 @@
     data                            the commands that read and write keys
     admin                           the commands that start, inspect and change a cluster
     terminal, progress              safe output of stored bytes; progress bars
+    screen                          shortens output to the size of a terminal
     closed_streams, ending_signals  closed standard streams; cleaning up at a signal
 
 Invariants: a module is loaded only when its command is called, so `shardkv --help` stays fast. With --json, stdout has

@@ -236,6 +236,7 @@ def _print(text: str) -> None:
 @router_options
 @config_option
 @click.option("--watch", "keep_watching", is_flag=True, help="Refresh every 2 seconds until Ctrl-C.")
+@click.option("--all", "shows_all", is_flag=True, help="On a terminal, list all nodes of a large cluster too.")
 @json_option("Print the status as a JSON object; with --watch, one per line.")
 @click.pass_context
 def status(
@@ -244,6 +245,7 @@ def status(
     config_file: str | None,
     router: str | None,
     keep_watching: bool,
+    shows_all: bool,
 ) -> int:
     """Show the state of every process, the data on each node, the running jobs, and what to do next if there is a
     problem. Exits with 3 if a process or a member of etcd is not ready, or a shard is not fully replicated.
@@ -257,6 +259,9 @@ def status(
       shardkv cluster status --data-dir /tmp/one --json
       shardkv cluster status --router 10.0.0.5:7400
     \f
+    On a terminal, a cluster of more than ten nodes gets a summary with its problems, unless the whole status fits on
+    the screen. Piped output is always complete.
+
     # Columns of the status
 
     A node's `shards` are those of which it is the primary. `in-sync changes` counts how often it has marked a follower
@@ -292,6 +297,7 @@ def status(
     If no metadata process answers, the cluster counts as degraded, because the shards cannot be checked.
     """
     import json
+    import shutil
 
     from shardkv.cli.admin.cluster_status import cluster_text, serves
 
@@ -303,7 +309,8 @@ def status(
         else:
             if keep_watching:
                 click.clear()
-            click.echo(cluster_text(report))
+            may_summarize = not shows_all and sys.stdout is not None and sys.stdout.isatty()
+            click.echo(cluster_text(report, shutil.get_terminal_size() if may_summarize else None))
         code = 0 if serves(report) else UNAVAILABLE
         if not keep_watching:
             return code

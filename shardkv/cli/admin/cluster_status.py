@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import os
 import time
+from collections import Counter
 from typing import Any
 
 from shardkv.cli.admin.backup_status import backup_lines
 from shardkv.cli.admin.keyspace_sizes import size_tables
 from shardkv.cli.admin_options import plain, size_text, time_text
+from shardkv.cli.screen import fitted, rows_on
 from shardkv.metrics import duration_text
 from shardkv.platform.this_machine import for_sudo, is_host
 from shardkv.units import counted, table
@@ -17,6 +20,8 @@ TIMEOUT_S = 6.0
 ROUTER_TIMEOUT_S = 5.0
 ROLES = {"meta", "router"}
 """A cluster needs at least one process of each role to serve."""
+LISTED_NODES_MAX = 10
+"""A cluster with up to this many nodes is always shown in full, even if that scrolls."""
 LEASES = {
     True: "Read leases are on, so the freshness of reads depends on clocks.",
     False: "Read leases are off, so the freshness of reads depends on no clock.",
@@ -147,20 +152,58 @@ def _replicated(cluster: dict[str, Any]) -> list[dict[str, Any]]:
     return [each for each in cluster["keyspaces"] if each["replicas"] > 1 and each["state"] == SERVING]
 
 
-def cluster_text(status: dict[str, Any]) -> str:
+def cluster_text(status: dict[str, Any], screen: os.terminal_size | None = None) -> str:
+    """Format the status. If that of a large cluster would not fit on `screen`, return its summary and problems."""
+    text = "\n\n".join(_paragraphs(status, _details(status)))
+    cluster = status["cluster"]
+    if screen is None or cluster is None or len(cluster["nodes"]) <= LISTED_NODES_MAX:
+        return text
+    return text if rows_on(screen, text) < screen.lines else fitted(screen, _paragraphs(status, _summary(status)))
+
+
+def _details(status: dict[str, Any]) -> list[str]:
     cluster = status["cluster"]
     parts = [_processes(status)] if "processes" in status else ["\n".join([_headline(status), *_id_line(cluster)])]
     if cluster is not None:
         shown = {process["name"] for process in status.get("processes", ())}
         parts += _others([process for process in cluster["processes"] if process["name"] not in shown])
         parts += [_nodes(cluster), *_disks(cluster), *_snapshots(cluster), *_watches(cluster), *_replicas(cluster)]
-        parts += [*_machines(cluster), *_zones(cluster)]
-        parts += [*size_tables(cluster["keyspaces"]), *cluster.get("notes", ()), *_jobs(cluster), *_repairs(cluster)]
+        parts += [*_machines(cluster), *_zones(cluster), *size_tables(cluster["keyspaces"])]
+    return parts
+
+
+def _summary(status: dict[str, Any]) -> list[str]:
+    """Return the totals, and only the processes and nodes that need attention."""
+    cluster = status["cluster"]
+    nodes = [node for node in cluster["nodes"] if node["state"] != "removed" or node.get("replicas")]
+    states = ", ".join(f"{count:,} {state}" for state, count in Counter(node["state"] for node in nodes).most_common())
+    shards = counted(sum(each["shards"] for each in _in_use(cluster)), "shard")
+    totals = (
+        f"{counted(len(nodes), 'node')}: {states}. {shards}, {size_text(sum(node['bytes'] or 0 for node in nodes))}."
+    )
+    headline = _local_headline(status) if "processes" in status else _headline(status)
+    parts = [f"{headline}\n{totals} To see all, pass --all."]
+    troubled = [node for node in nodes if node["state"] != SERVING or _node(node)[-1] != "-"]
+    listed = {node["name"] for node in troubled}
+    states_by_name = {each["name"]: each["state"] for each in (*cluster["processes"], *status.get("processes", ()))}
+    if others := [each for each in states_by_name.items() if each[1] != SERVING and each[0] not in listed]:
+        parts.append(table(("process", "state"), others))
+    if troubled:
+        rows = [(node["name"], node["host"] or "-", node["state"], _node(node)[-1]) for node in troubled]
+        parts.append(table(("node", "host", "state", "problems"), rows))
+    return [*parts, *_machines(cluster)[1:], *_zones(cluster)[1:]]
+
+
+def _paragraphs(status: dict[str, Any], first: list[str]) -> list[str]:
+    """Add the work in progress and the advice to the first paragraphs."""
+    cluster, parts = status["cluster"], [*first]
+    if cluster is not None:
+        parts += [*cluster.get("notes", ()), *_jobs(cluster), *_repairs(cluster)]
         parts += [*backup_lines(cluster, time.time()), *_advice(cluster)]
     hung = [each["name"] for each in status.get("processes", ()) if each["state"] == "not answering"]
     if cluster is None and hung:  # no metadata process gives advice
         parts.append(f"What to do next:\n  {hung[0]} does not answer. Run `shardkv cluster restart {hung[0]}`.")
-    return for_sudo("\n\n".join(parts))
+    return [*map(for_sudo, parts)]
 
 
 def _id_line(status: dict[str, Any]) -> list[str]:

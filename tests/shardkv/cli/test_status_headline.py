@@ -1,12 +1,15 @@
 """The first line of `cluster status` tells an outage from a lost spare copy."""
 
+import os
 import signal
+import sys
 
 import pytest
 
 from shardkv.admin import Keyspace, Node, Status
 from shardkv.cli.admin.cluster_status import cluster_text, serves
 from shardkv.cli.admin_options import plain
+from shardkv.cli.main import main
 from shardkv.control.status.status import Process
 from tests.worlds.cluster import cluster_world
 from tests.worlds.waiting import until
@@ -31,6 +34,34 @@ def test_the_headline_says_only_what_is_known(complete, unavailable, router, say
     status = Status("id", 1, [Node("n", "serving", "active")], keyspaces, [], processes=processes, seen_by="m")
     assert cluster_text({"cluster": plain(status)}).splitlines()[0] == f"The cluster {says}"
     assert serves({"cluster": plain(status)}) == says.startswith("is serving")
+
+
+def status_of(count, down):
+    nodes = [Node(f"node-{at}", "down" if at < down else "serving", "active") for at in range(count)]
+    processes = [Process("m", "meta", "m:1", "serving"), Process("r", "router", "r:1", "not answering")]
+    cluster = plain(
+        Status("id", 1, nodes, [Keyspace("a", "hash", "serving", 400)], [], processes=processes, seen_by="m")
+    )
+    return {"cluster": cluster | {"advice": [f"Start node-{at}. " + "It is down. " * 9 for at in range(down)]}}
+
+
+@pytest.mark.parametrize("down", [1, 60])
+def test_the_problems_of_a_large_cluster_fit_on_a_screen(down):
+    screen = os.terminal_size((80, 24))
+    text = cluster_text(status_of(100, down), screen)
+    assert sum(1 + (len(line) - 1) // 80 if line else 1 for line in text.splitlines()) < 24
+    assert f"{down} down" in text and "400 shards" in text and "not answering" in text and "Start node-0." in text
+    assert "node-99" not in text and ("more lines" in text) == (down > 1)
+    assert cluster_text(status_of(10, down), screen) == cluster_text(status_of(10, down))
+
+
+@pytest.mark.parametrize(("is_terminal", "words"), [(True, []), (True, ["--all"]), (False, [])])
+def test_only_a_terminal_gets_the_summary(monkeypatch, capsys, is_terminal, words):
+    monkeypatch.setattr("shardkv.cli.admin.cluster._status", lambda *arguments: status_of(100, 1))
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: is_terminal)
+    monkeypatch.setenv("LINES", "24")
+    main(["cluster", "status", *words])
+    assert ("node-99" in capsys.readouterr().out) == (bool(words) or not is_terminal)
 
 
 @pytest.mark.long
