@@ -2,7 +2,8 @@
 
     shardkv[s]://[USER:PASSWORD@]HOST[:PORT][,HOST[:PORT]...][/KEYSPACE][?OPTION=VALUE[&OPTION=VALUE...]]
 
-Invariant: no message repeats any part of an invalid URL, since a mistake can put the password anywhere in it.
+Invariant: no message repeats any part of an invalid URL but the name of an option, since a mistake can put the
+password anywhere in it.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The options after the `?` of a URL. Those that change the types of results, such as `codec`, belong in the program.
 
-Invariant: no message repeats a part of the URL; see target.py.
+Invariant: no message repeats a part of the URL, except a word that is shaped like an option's name; see target.py.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ def _count(value: str) -> int:
 URL_OPTIONS: dict[str, tuple[Callable[[str], object], str]] = {
     "ca_file": (_text, "a path"),
     "cluster_id": (_text, "the id that `shardkv cluster status` prints"),
-    "timeout": (_timeout, "a time greater than 0, such as 2.5 or 1m"),
+    "timeout": (_timeout, "a time greater than 0, such as 2.5, 500ms or 1m"),
     "direct": (_flag, "true or false"),
     "retry_writes": (_flag, "true or false"),
     "connections_max": (_count, "an integer greater than 0"),
@@ -57,7 +57,11 @@ def parse_options(query: str) -> dict[str, Any]:
     for pair in re.split(r"&(?=\w+=)", query) if query else ():  # any other & is a part of a path
         name, _, value = pair.partition("=")
         if name not in URL_OPTIONS:
-            raise InvalidArgument("The URL has an unknown option.", hint=f"Use {', '.join(URL_OPTIONS)}.")
+            named = f" {name}" if re.match(r"[a-zA-Z][a-z_-]{0,29}=", pair) else ""
+            raise InvalidArgument(
+                f"The URL has an unknown option{named}.",
+                hint=f"Use {', '.join(URL_OPTIONS)}. Pass any other setting as an argument of the client.",
+            )
         if name in options:
             raise InvalidArgument(f"The URL has the option {name} twice.")
         parse, accepted = URL_OPTIONS[name]

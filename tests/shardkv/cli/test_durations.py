@@ -39,7 +39,7 @@ def test_a_duration_is_the_sum_of_its_parts():
         assert SECONDS(f"{hours:g}h{minutes:g} min {seconds}s") == SECONDS(str(total)) == SECONDS(total) == total
 
 
-@pytest.mark.parametrize("text", ["", "h", "1h30", "1M", "5ms", "-1h", "1,5h", "nan", "-1", "2d", "9" * 500 + "s"])
+@pytest.mark.parametrize("text", ["", "h", "1h30", "1M", "5us", "-1h", "1,5h", "nan", "-1", "2d", "9" * 500 + "s"])
 def test_what_is_unclear_or_out_of_bounds_is_refused(text):
     with pytest.raises(click.BadParameter):
         SecondsType(click.FloatRange(0, 86_400))(text)

@@ -21,11 +21,10 @@ def test_a_url_replaces_defaults_but_no_argument(kind, router):
     assert (Admin(url)._timeout_s, Admin(url, timeout=30.0)._timeout_s) == (60, 30)
 
 
-def test_only_the_blocking_client_limits_its_connections(router):
+def test_both_clients_take_a_url_with_a_limit_of_connections(router):
     url = f"shardkv://{router.address}?connections_max=4"
     assert Client(url)._transport._nodes._size == 4
-    with pytest.raises(InvalidArgument, match="Only the blocking client"):
-        AsyncClient(url)
+    assert AsyncClient(url)._transport.addresses == router.address
 
 
 def test_a_command_takes_the_timeout_of_its_url(run, router):
@@ -51,6 +50,15 @@ def test_a_bad_option_is_refused_without_repeating_it(query):
     with pytest.raises(InvalidArgument) as refused:
         parse_options(query)
     assert "SECRET" not in str(refused.value)
+
+
+def test_a_timeout_may_be_in_milliseconds():
+    assert parse_options("timeout=500ms") == {"timeout": 0.5}
+
+
+def test_an_unknown_option_is_named():
+    with pytest.raises(InvalidArgument, match=r"unknown option socket_timeout\. Use .*timeout"):
+        parse_options("direct=1&socket_timeout=2")
 
 
 def test_random_paths_survive_among_other_options():
