@@ -74,6 +74,11 @@ class Dataset:
     ) -> None:
         if isinstance(partitions, Snapshot):
             partitions = partitions.partitions()
+        if not isinstance(partitions, Iterable):
+            raise InvalidArgument(
+                f"A dataset takes partitions or a snapshot, got {type(partitions).__name__}.",
+                hint="Pass db.partitions(), or the snapshot of a blocking client.",
+            )
         self.partitions = [partitions] if isinstance(partitions, KeyPartition) else list(partitions)
         if not all(isinstance(each, KeyPartition) for each in self.partitions):
             raise InvalidArgument("A dataset takes the result of db.partitions() or snapshot.partitions().")

@@ -20,7 +20,7 @@ import pyarrow as pa
 from shardkv.client.blocking.locating import client_at
 from shardkv.client.core.partitions import KeyPartition, scan_of
 from shardkv.contrib.arrow.doubts import warn
-from shardkv.contrib.arrow.reading import NEEDS_ESCAPE, ROW_COLUMNS, from_stored
+from shardkv.contrib.arrow.reading import NEEDS_ESCAPE, ROW_COLUMNS, from_stored, refuse_msgpack
 from shardkv.contrib.arrow.sampled import EXACT_IN_FLOAT, NOT_FINITE, TIMES
 from shardkv.errors import InvalidArgument
 from shardkv.importing.arrow.manifest import AS_JSON, KEY
@@ -72,6 +72,7 @@ def _record(key: bytes, value: bytes) -> dict[str, Any]:
     try:
         return msgspec.json.decode(value, type=dict[str, Any])
     except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
+        refuse_msgpack(key, value)
         raise InvalidArgument(
             f"Cannot infer a schema from the row with the key {key[:200]!r}: {error}.",
             detail={"key": key},

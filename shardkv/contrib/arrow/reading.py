@@ -145,6 +145,8 @@ class PageConverter:
         except _UNFIT as error:
             if len(page.keys) == 1:
                 reason = f"it {error.message}" if isinstance(error, InvalidRecord) else f"{error!s:.300}"
+                if page.values and isinstance(error, msgspec.DecodeError | UnicodeError):
+                    refuse_msgpack(page.keys[0], page.values[0])
                 raise InvalidArgument(
                     f"The row with the key {page.keys[0][:200]!r} does not fit the schema: {reason.rstrip('.')}.",
                     detail={"key": page.keys[0]},
@@ -246,6 +248,19 @@ class PageConverter:
         elif is_loose and field.name in self._loose:
             cells = _converted(cells, stored, python)
         return from_stored(pa.array(cells, stored), field.type)
+
+
+def refuse_msgpack(key: bytes, value: bytes) -> None:
+    """Raise InvalidArgument if a value that is not JSON is a record of the codec "msgpack"."""
+    try:
+        msgspec.msgpack.decode(value, type=dict)
+    except (ValueError, TypeError, RecursionError, msgspec.DecodeError):
+        return
+    raise InvalidArgument(
+        f"The row with the key {key[:200]!r} holds MessagePack, but columns are read only from JSON.",
+        detail={"key": key},
+        hint='Write the rows with codec="json", or omit the schema and decode the column _value.',
+    ) from None
 
 
 def _converted(untyped: list[Any], stored: pa.DataType, python: Any) -> list[Any]:

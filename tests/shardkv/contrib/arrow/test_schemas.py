@@ -8,6 +8,7 @@ from contextlib import suppress
 from datetime import UTC, date, datetime, time, timedelta
 from unittest import mock
 
+import msgspec
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
@@ -74,6 +75,15 @@ def test_an_inferred_column_takes_declared_nulls_but_no_other_spelling(db):
     db.put_many({f"{{a}}{at}": json.dumps(row) for at, row in enumerate(rows)})
     found = Dataset(db.partitions(), "infer", sample=1, nulls=["NA"]).select(["n", "kg", "day"]).to_arrow()
     assert found.to_pylist()[1] == {"n": None, "kg": None, "day": None}
+
+
+def test_a_client_and_the_codec_msgpack_are_named_as_the_cause(db):
+    with pytest.raises(InvalidArgument, match=r"got Client. Pass db.partitions\(\)"):
+        Dataset(db, "infer")
+    db.put("a", msgspec.msgpack.encode({"n": 1}))
+    for schema in ("infer", {"n": "int"}):
+        with pytest.raises(InvalidArgument, match="holds MessagePack"):
+            Dataset(db.partitions(), schema).to_arrow()
 
 
 def test_an_export_prints_its_schema_and_its_doubts(db, run, url, tmp_path):
