@@ -270,8 +270,8 @@ def test_export_and_import_warn_of_migrations_that_would_run_again(items, comman
     assert "unfinished migrations euros" in command("import", "items", "-", stdin=exported.out).err
     items.drop()
     items.migrate()
-    assert "each named migration will run" in command("import", "items", "-", stdin=exported.out).err
-    items.migrate(name="cents")  # as both advise
+    assert "migration" not in command("import", "items", "-", stdin=exported.out).err
+    items.migrate(name="cents")  # as the export advises
     assert items.migrate(pytest.fail, name="cents") == 0 and list(items.scan()) == STORED
 
 

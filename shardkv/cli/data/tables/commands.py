@@ -351,18 +351,12 @@ def import_records(
 
 
 def _warn_of_migrations(db: Client[bytes], stored: UntypedTable) -> None:
-    """A file does not show which migrations its records have passed, and a dropped table has forgotten their names."""
+    """A file does not show which migrations its records have passed."""
     migrations = named_migrations(db, stored.name)
     if unfinished := [name for name, is_finished in migrations.items() if not is_finished]:
         echo(
             f"Warning: the unfinished migrations {', '.join(unfinished)} will also run on imported records, even if "
             "these have passed them.",
-            err=True,
-        )
-    elif not migrations and not db.table(stored).page(limit=1, on_invalid=bool).items:
-        echo(
-            "Warning: the table is empty and has no finished migration, so each named migration will run on these "
-            f"records. If they have passed one, {SKIP_MIGRATION}",
             err=True,
         )
 
