@@ -74,10 +74,12 @@ def test_the_tutorial_prints_what_it_shows(world: ClusterWorld, tmp_path: Path) 
 
 def run_the_example(address: str, directory: Path) -> None:
     (code,) = re.findall(r"^```python\n(.*?)^```", README, re.M | re.S)
-    assert len([line for line in code.splitlines() if line]) == 10
+    assert len([line for line in code.splitlines() if line]) == 11
     shown = re.findall(r"(?m)^print\(.*  # (.*)$", code)
-    code = code.replace("127.0.0.1:7400", address) + AFTER_THE_EXAMPLE
-    done = subprocess.run([sys.executable, "-c", code], cwd=directory, capture_output=True, text=True, check=True)
+    code = code.replace("127.0.0.1:7400", address).replace("db.close()", f"{AFTER_THE_EXAMPLE}db.close()")
+    command = [sys.executable, "-W", "error", "-c", code]
+    done = subprocess.run(command, cwd=directory, capture_output=True, text=True, check=True)
+    assert "ResourceWarning" not in done.stderr
     assert done.stdout.splitlines() == [*shown, "40 25 [{'refunded': 'order:2026-03-15'}]"]
 
 
