@@ -21,6 +21,7 @@ from shardkv.importing.column_choice import ColumnChoice
 from shardkv.importing.rows import (
     EXPIRY_DIGITS_MAX,
     NUMBER_CHARACTERS_MAX,
+    ROW_NUMBER,
     STORED_NAMES,
     Columns,
     FolderColumns,
@@ -51,6 +52,8 @@ class RecordBlock:
     """The number of bytes up to the end of each."""
     texts: list[bytes] | None = None
     """The JSON text of each; None for a file of columns."""
+    first_row: int = 1
+    """The number of the first record in its file, if the key needs that."""
 
     @cached_property
     def names(self) -> set[str]:
@@ -144,6 +147,11 @@ def templated_rows(template: KeyTemplate, choice: ColumnChoice, block: RecordBlo
 
 def _formatted(block: RecordBlock, name: str, spec: str) -> Iterable[str]:
     """Return the text that a column adds to each key."""
+    if name == ROW_NUMBER:
+        numbers = range(block.first_row, block.first_row + len(block.records))
+        if not spec or spec[-1] in "dxXob":
+            return map(format, numbers, repeat(spec))
+        return [format_column(name, {name: str(number)}, spec) for number in numbers]
     spelled = look_up({each: each for each in block.names}, name)
     fields: list[Any] = block.records
     for step in name.split(".") if spelled is None else [spelled]:

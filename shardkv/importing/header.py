@@ -45,9 +45,10 @@ def find_header(
             first = first_seen.setdefault((choice, *names), index)  # the lines above a repeated header are rows
             known = {form for name in map(folded, names) for form in (name, name.removesuffix("_b64"))}
             if wanted <= known and _is_title(sample[indexes.start : index], choice, len(names), len(wanted)):
-                if len(names) > 1 or set(names) == set(needed):
+                if len(names) > 1 or (needed and set(names) == set(needed)):
                     return HeaderPlace(first, choice, complete=True)
-                lone = lone or HeaderPlace(first, choice, complete=True)  # may be the title "City" above "city;country"
+                if names:  # it may be the title "City" above "city;country"
+                    lone = lone or HeaderPlace(first, choice, complete=True)
     return lone or widest
 
 

@@ -163,17 +163,17 @@ class TextPart(InputPart):
         )
         self.file = file
         self._is_alone = is_alone
-        self._offset = 0
+        self._offset = self._rows_before = 0
         self.format = (format_of_name(file.name) or "").removesuffix("l").upper() or "text"
         if is_alone:
             self.label = self.unit
 
-    def resume_at(self, offset: int, digest: str, rules: RowRules) -> bool:
-        """Skip the text before the `position` of an earlier batch. Returns False if that text has changed."""
+    def resume_at(self, offset: int, digest: str, rows: int, rules: RowRules) -> bool:
+        """Skip the `rows` before the `position` of an earlier batch. Returns False if their text has changed."""
         with self.file.open(may_change=True, reads_all=True) as stream:
             lines = Lines(stream, self.name, rules.options.encoding)
             is_same = lines.skip(offset) and lines.digest() == digest
-        self._offset = offset if is_same else 0
+        self._offset, self._rows_before = (offset, rows) if is_same else (0, 0)
         return is_same
 
     def reader_of(self, stream: BinaryIO, rules: RowRules) -> ImportReader | RecordFile:
@@ -215,6 +215,8 @@ class TextPart(InputPart):
             if reader.detected:
                 note(f"Detected {reader.detected}.")
             reader.lines.skip(self._offset)
+            if isinstance(reader, ImportReader):
+                reader.rows_read = self._rows_before
             try:
                 for batch in chain([ImportBatch()], reader.batches(BATCH_ROWS, BATCH_BYTES)):
                     batch.done = stream.tell() if self.size else 0

@@ -123,8 +123,8 @@ class FinishedParts(ProgressFile):
         return remaining
 
     def _resume_inside(self, part: InputPart, position: _TextPosition, rules: RowRules) -> None:
-        place = position.offset, position.digest
-        if isinstance(part, TextPart) and part.file.path == position.path and part.resume_at(*place, rules):
+        place, rows = (position.offset, position.digest), position.rows + position.expired
+        if isinstance(part, TextPart) and part.file.path == position.path and part.resume_at(*place, rows, rules):
             self.rows[part.id] = position.rows
             self.expired[part.id] = position.expired
             self.reach(part, place)
@@ -198,7 +198,7 @@ class ImportCheckpoint(ProgressFile):
         if contents.get("options") != json.loads(json.dumps(self._options)):
             problem = f"The unfinished import of {part.name} was started with {_options_text(contents.get('options'))}."
             raise InvalidArgument(problem, hint=OPTIONS_HINT)
-        if not part.resume_at(offset, digest, rules):
+        if not part.resume_at(offset, digest, rows, rules):
             raise InvalidArgument(
                 f"{part.name} has changed since the import stopped, in the part that was already imported.",
                 hint="Omit --resume to import the whole file again.",

@@ -21,6 +21,7 @@ from shardkv.importing.json_records import array_block, array_records, line_bloc
 from shardkv.importing.key_notations import SAMPLE_ROWS
 from shardkv.importing.lines import BadRow, Lines
 from shardkv.importing.rows import (
+    ROW_NUMBER,
     Columns,
     FolderColumns,
     ImportRow,
@@ -152,7 +153,7 @@ class ImportBatch:
 
 
 class ImportReader(ColumnReader):
-    """The rows of a file. To resume, call `lines.skip` before iterating.
+    """The rows of a file. To resume, call `lines.skip` and set `rows_read` before iterating.
 
     Raises BadRow, and InvalidArgument for invalid options.
     """
@@ -167,6 +168,7 @@ class ImportReader(ColumnReader):
     ) -> None:
         """`added`: more columns for rows that are stored whole."""
         self._added = added if added and options.key is not None else {}
+        self.rows_read = 0
         self._limits = limits
         self._warnings: list[str] = []
         self._template = template = None if options.key is None else KeyTemplate(options.key)
@@ -184,6 +186,9 @@ class ImportReader(ColumnReader):
             if self._added:
                 text = with_columns(text.encode(), columns, self._added).decode()
                 columns = {name: value or "" for name, value in self._added.items()} | columns
+            self.rows_read += 1
+            if self._template is not None and self._template.counts_rows:
+                columns = columns | {ROW_NUMBER: str(self.rows_read)}
             try:
                 if self._choice and self._template is None:
                     columns = self._choice.apply(columns)
@@ -248,6 +253,7 @@ class ImportReader(ColumnReader):
             return False
         if self._added:
             block.add_columns(self._added)
+        block.first_row = self.rows_read + 1
         keys, values, expiries = self._to_rows(block)
         key_sizes, value_sizes = list(map(len, keys)), list(map(len, values))
         check_sizes(len(self._prefix) + min(key_sizes), 0, self._limits)
@@ -262,6 +268,7 @@ class ImportReader(ColumnReader):
         batch.lines += block.lines[:count]
         batch.size += sizes[count - 1]
         self.lines.take(block.ends[count - 1])
+        self.rows_read += count
         return True
 
 

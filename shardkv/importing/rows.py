@@ -30,6 +30,8 @@ COLUMNS_MAX = 500_000
 EXPIRY_DIGITS_MAX = 18
 NUMBER_CHARACTERS_MAX = 1000
 STORED_NAMES = {"key", "key_b64", "value", "value_b64", "expires_at_ms"}
+ROW_NUMBER = "row()"
+"""In a key template: the number of the row in its file, from 1. Headers and skipped lines do not count."""
 _NUMBER_STARTS = set("-0123456789")
 
 Columns = dict[str, Any]
@@ -166,7 +168,8 @@ class KeyTemplate:
                 )
         self.parts = [(literal, name, spec or "") for literal, name, spec, _ in parts]
         """Literal text, the column that follows it, if any, and the format of that column."""
-        self.names = [name for _, name, _ in self.parts if name]
+        self.names = [name for _, name, _ in self.parts if name and name != ROW_NUMBER]
+        self.counts_rows = any(name == ROW_NUMBER for _, name, _ in self.parts)
         self.padded = {(name, spec): PaddedColumn(spec) for _, name, spec in self.parts if name and is_padded(spec)}
         """By name and format: the padded columns that have not had a warning yet."""
 

@@ -27,7 +27,7 @@ from shardkv.importing.lake_tables import refuse_tables_below, warnings_of_table
 from shardkv.importing.lines import BadRow, Lines
 from shardkv.importing.parts import BATCH_BYTES, BATCH_ROWS, S3, InputFile, InputPart, RowRules, TextPart
 from shardkv.importing.reader import TEXT_OPTIONS, ReadOptions
-from shardkv.importing.rows import FolderColumns, KeyTemplate, listed
+from shardkv.importing.rows import ROW_NUMBER, FolderColumns, KeyTemplate, listed
 from shardkv.importing.tasks import ImportMeter, TaskMap, run_tasks
 from shardkv.limits import MIB
 from shardkv.units import counted
@@ -81,8 +81,7 @@ def open_source(
 ) -> ImportInput:
     """`source`: one or more paths or URLs, or a DataFrame. Raises InvalidArgument."""
     options = rules.options
-    if options.key is not None:
-        KeyTemplate(options.key)
+    counts_rows = options.key is not None and KeyTemplate(options.key).counts_rows
     if isinstance(source, str | os.PathLike):
         source = [source]
     if isinstance(source, list | tuple) and all(isinstance(each, str | os.PathLike) for each in source):
@@ -92,6 +91,11 @@ def open_source(
 
         _refuse_patterns(options)
         found = ImportInput(*frame_parts(source, task_map))
+    if counts_rows and len({part.name for part in found.parts}) > 1:
+        raise InvalidArgument(
+            f"{ROW_NUMBER} starts at 1 in each file or partition, so their rows would replace each other.",
+            hint="Import one at a time, each with its own --prefix.",
+        )
     if resume and not found.can_resume:
         raise InvalidArgument("Cannot resume from a pipe or a DataFrame.", hint="Import files, or omit --resume.")
     unfit = [name for name in TEXT_OPTIONS if getattr(options, name)]

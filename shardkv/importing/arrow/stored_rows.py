@@ -26,6 +26,7 @@ from shardkv.importing.parts import BATCH_BYTES, BATCH_ROWS, InputPart, RowRules
 from shardkv.importing.reader import ImportBatch
 from shardkv.importing.records import TypedRecords
 from shardkv.importing.rows import (
+    ROW_NUMBER,
     FolderColumns,
     KeyTemplate,
     check_sizes,
@@ -181,8 +182,8 @@ class ArrowRows:
             pieces.append(repeat(literal, len(records)))
             if name is None:
                 continue
-            top, *below = self._paths[name]
-            fields = columns[top]
+            top, *below = self._paths.get(name, [name])
+            fields = list(range(self.next_row, self.next_row + len(records))) if name == ROW_NUMBER else columns[top]
             if below:
                 column = records.column(top)
                 for step in below:

@@ -1,0 +1,40 @@
+"""--key can use the number of the row."""
+
+import json
+
+import pyarrow as pa
+import pytest
+
+from shardkv.importing import parts
+from shardkv.importing.arrow import inputs
+from tests.shardkv.cli.importing_world import write
+
+ROWS = [{"word": word, "n": "1"} for word in "abcdefg"]
+CSV = "\nword;n\na;1\n\nb;1\nc;1\nd;1\ne;1\nf;1\ng;1\n"
+EXPECTED = {f"log:{number:02}": row for number, row in enumerate(ROWS, 1)}
+KEY = "--key", "log:{row():02d}"
+
+
+@pytest.mark.parametrize("data", [CSV, json.dumps(ROWS), pa.Table.from_pylist(ROWS)], ids=["csv", "json", "parquet"])
+def test_rows_are_numbered_across_batches_and_parts(importer, monkeypatch, data):
+    monkeypatch.setattr(parts, "BATCH_ROWS", 3)
+    monkeypatch.setattr(inputs, "PART_ROWS", 2)
+    importer(write("a", data, row_group_size=2), *KEY)
+    assert importer.rows() == EXPECTED
+
+
+@pytest.mark.parametrize("place", ["in/a.csv", "in"])
+def test_a_resumed_import_continues_to_count(importer, monkeypatch, place):
+    monkeypatch.setattr(parts, "BATCH_ROWS", 2)
+    write("in/a.csv", CSV.replace("f;1", "f"))
+    assert "--resume" in importer.refused(place, *KEY)
+    write("in/a.csv", CSV)
+    importer(place, *KEY, "--resume")
+    assert "Resuming after 4 rows" in importer.messages and importer.rows() == EXPECTED
+
+
+def test_a_single_column_is_numbered_but_not_several_files(importer):
+    files = write("a.csv", "word\na\n"), write("b.csv", "word\nb\n")
+    assert "--prefix" in importer.refused(*files, "--key", "row()") and not importer.rows()
+    importer("a.csv", "--key", "row()")
+    assert importer.rows() == {"1": {"word": "a"}}
