@@ -5,6 +5,7 @@
     views           access to stored bytes, whatever codec the program uses
     eviction        warns of a keyspace that evicts
     coroutines      detects a missing `await` in a transaction
+    traced_call     the span that covers the current code, or that keeps background work silent
     outages         the errors that a worker waits out
 
 A layer uses nothing else of a store, and never guesses its kind from its methods. To give layers a new capability, add

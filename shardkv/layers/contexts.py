@@ -64,6 +64,8 @@ class StoreContext(_StateKeeper):
     """It has `_ask_lock_position`."""
     evicts: Callable[[], bool] = field(default=lambda: False)
     """Returns whether its keyspace is known to evict. It makes no request."""
+    trace_parent: Callable[[], str] = field(default=str)
+    """Returns the W3C `traceparent` of the current span; empty without tracing."""
     lock_wakeups: LockWakeups | None = None
     key_bytes_max: int = DEFAULT_LIMITS.key_bytes_max
 

@@ -1,4 +1,4 @@
-"""The stored format of a queue, number 3. Pure.
+"""The stored format of a queue, number 4. Pure.
 
 Each key of a queue starts with `queue:{NAME}:`, so all are in one shard of a hash keyspace, and one grant covers them.
 
@@ -44,6 +44,9 @@ That is why only `payload:ID`, which they delete, proves that a unique job exist
 Format 2, of 0.5.0, lacks `unique:waiting:`, the notes, and the eleventh field of the header, which is written only if
 it is set. Its workers leave `unique:waiting:` behind, and would delete a `unique:` key that names a newer job. So the
 two kinds of unique keys have separate rows, and only the waiting key of the job proves that it still waits.
+
+Format 3, of 0.6.0 to 0.8.0, lacks the twelfth field, which is also written only if it is set. Its workers run such a
+job, and drop the field if they rewrite it.
 """
 
 from __future__ import annotations
@@ -96,6 +99,8 @@ class JobHeader(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The key with which it was put, if any."""
     unique_while_waiting: str = ""
     """The same with `unique_while="waiting"`. Any rewrite of the job clears it, since the job has been taken then."""
+    trace: str = ""
+    """The W3C `traceparent` of the span in which it was put, if its client had `tracing`."""
 
 
 class ScheduleNotes(msgspec.Struct, array_like=True):
@@ -246,7 +251,7 @@ _decode_header = msgspec.json.Decoder(JobHeader).decode
 
 
 def encode_job(header: JobHeader, inline: bytes) -> bytes:
-    fields = header if header.unique_while_waiting else astuple(header)[:-1]
+    fields = header if header.trace else astuple(header)[: -1 if header.unique_while_waiting else -2]
     return b"%s\n%s" % (_encode_header(fields), inline)
 
 
@@ -291,7 +296,7 @@ def _not_a_job(key: bytes) -> UnsupportedFormat:
 
 def _unsupported(key: bytes, what: str) -> UnsupportedFormat:
     return UnsupportedFormat(
-        f"The key {key.decode(errors='backslashreplace')!r} holds no {what} in formats 1 to 3.",
+        f"The key {key.decode(errors='backslashreplace')!r} holds no {what} in formats 1 to 4.",
         detail={"key": key},
         hint="If a newer shardkv wrote it, upgrade this program. Otherwise, delete the key.",
     )

@@ -65,6 +65,7 @@ def put_jobs(
     unique: str = "",
     unique_while: UniqueWhile = "exists",
     is_tracked: bool = False,
+    trace: str = "",
 ) -> dict[str, JobChange]:
     """Return the changes that create jobs, by id. Their times are a microsecond apart, which keeps their order.
 
@@ -90,6 +91,7 @@ def put_jobs(
             error="",
             unique=while_exists,
             unique_while_waiting="" if while_exists else unique,
+            trace=trace,
         )
         puts = [(key_of(header, id), encode_job(header, b"" if is_separate else data))]
         if is_separate:

@@ -14,7 +14,7 @@ from typing import Any
 
 from shardkv.client.aio.opening import opening
 from shardkv.client.core.calls import ClientCall
-from shardkv.client.core.spans import ClientSpans, is_covered
+from shardkv.client.core.spans import ClientSpans, is_covered, trace_parent, without_spans
 from shardkv.client.core.tracing import note_retry
 from shardkv.errors import TransactionConflict
 
@@ -28,12 +28,20 @@ CALLS = (
 OPENING_CALLS = ("snapshot", "watch", "subscribe")
 LAYER_CALLS = (
     *("get", "get_many", "page", "count", "put", "put_many", "update", "delete", "load"),
-    *("take", "take_many", "finish_many", "counts", "find", "cancel", "jobs"),
+    *("add_index", "add_indexes", "drop_index", "upgrade", "verify", "migrate", "drop", "_batch"),
+    *("put_periodic", "finish_many", "counts", "find", "id_of", "cancel", "jobs"),
+    *("purge", "purge_waiting", "retry_dead", "purge_dead"),
     *("publish", "publish_many"),
 )
+TAKES = ("take", "take_many", "take_any")
+JOB_CALLS = ("finish", "fail", "release", "extend")
+LOCK_CALLS = ("acquire", "extend", "release", "__aexit__", "_extend_if_due")
+OPERATIONS = {"_batch": "scan", "__aexit__": "release", "_extend_if_due": "extend"}
+"""The names of the spans of methods that a program does not call by name."""
 
 
-def trace_client(client: object, spans: ClientSpans) -> None:
+def trace_client(client: Any, spans: ClientSpans) -> None:
+    client._layers.trace_parent = trace_parent
     _trace(client, "client", spans)
 
 
@@ -83,8 +91,38 @@ def _requests(name: str, method: Method) -> Method:
 
 def _group(name: str, method: Method) -> Method:
     async def traced(self: Any, /, *args: Any, **kwargs: Any) -> Any:
-        with self._spans.group(name, self._traced_collection):
+        if is_covered():
             return await method(self, *args, **kwargs)
+        with self._spans.group(name):
+            return await method(self, *args, **kwargs)
+
+    return traced
+
+
+def _layer_call(name: str, method: Method) -> Method:
+    """Wrap a call whose requests may fail although it succeeds, such as the attempts to take a lock."""
+
+    async def traced(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if is_covered():
+            return await method(self, *args, **kwargs)
+        # Of all layers, only a lock has a name that is a key.
+        arguments = {"key": self.name} if hasattr(type(self), "fence") else {}
+        with self._spans.call(OPERATIONS.get(name, name), arguments, self._traced_collection):
+            return await method(self, *args, **kwargs)
+
+    return traced
+
+
+def _take(name: str, method: Method) -> Method:
+    take = _layer_call(name, method)
+
+    async def traced(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if is_covered():  # the outer call traces the jobs
+            return await method(self, *args, **kwargs)
+        result = await take(self, *args, **kwargs)
+        for job in result if isinstance(result, list) else filter(None, [result]):
+            _trace(job, "job", self._spans, job.queue)
+        return result
 
     return traced
 
@@ -95,7 +133,9 @@ def _accessor(name: str, method: Method) -> Method:
     def traced(self: Any, /, *args: Any, **kwargs: Any) -> Any:
         result = method(self, *args, **kwargs)
         if name == "transaction":
-            return _trace(result, "attempts", self._spans)
+            return result if is_covered() else _trace(result, "attempts", self._spans)
+        if name == "lock":
+            return _trace(result, "lock", self._spans)
         if name == "topic":  # its name is more like a key: programs have one for each user
             return _trace(result, "layer", self._spans)
         return _trace(result, "layer", self._spans, result.name if name == "queue" else result._table.name)
@@ -103,10 +143,17 @@ def _accessor(name: str, method: Method) -> Method:
     return traced
 
 
+def _silent(name: str, method: Method) -> Method:
+    async def traced(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        with without_spans():
+            return await method(self, *args, **kwargs)
+
+    return traced
+
+
 def _enter_attempt(name: str, method: Method) -> Method:
     async def traced(self: Any) -> Any:
-        span = self._spans.group("attempt")
-        span.span.set_attribute("shardkv.attempt", self._runs + 1)
+        span = self._spans.attempt(self._runs + 1)
         try:
             tx = await method(self)
         except BaseException as error:
@@ -121,7 +168,9 @@ def _enter_attempt(name: str, method: Method) -> Method:
 def _leave_attempt(name: str, method: Method) -> Method:
     async def traced(self: Any, kind: object, error: BaseException | None, traceback: object) -> Any:
         try:
-            return await method(self, kind, error, traceback)
+            is_repeated = await method(self, kind, error, traceback)
+            self._attempt_span.can_fail = error is not None and not is_repeated
+            return is_repeated
         except BaseException as later_error:
             error = later_error
             raise
@@ -131,13 +180,55 @@ def _leave_attempt(name: str, method: Method) -> Method:
     return traced
 
 
+def _job_span(name: str, method: Method) -> Method:
+    def traced(self: Any, job: Any) -> Any:
+        return _start_job(_trace(job, "job", self._spans, job.queue))
+
+    return traced
+
+
+def _start_job(job: Any) -> Any:
+    return job._spans.job(job.queue, job.id, job.attempt, job._stored.header.trace)
+
+
+def _enter_job(name: str, method: Method) -> Method:
+    async def traced(self: Any) -> Any:
+        result = await method(self)
+        self._block_span = _start_job(self)
+        return result
+
+    return traced
+
+
+def _leave_job(name: str, method: Method) -> Method:
+    async def traced(self: Any, kind: object, error: BaseException | None, traceback: object) -> Any:
+        try:
+            with without_spans():
+                return await method(self, kind, error, traceback)
+        except BaseException as later_error:
+            error = later_error
+            raise
+        finally:
+            self._block_span.end(error)
+
+    return traced
+
+
 _WRAPPERS: dict[str, dict[str, Callable[[str, Method], Method]]] = {
     "client": {
         **dict.fromkeys(CALLS + OPENING_CALLS, _call),
         **dict.fromkeys(("_run", "_run_one"), _requests),
-        **dict.fromkeys(("transaction", "table", "queue", "topic"), _accessor),
+        **dict.fromkeys(("transaction", "table", "queue", "topic", "lock"), _accessor),
         "transact": _group,
+        "_ask_lock_position": _silent,
     },
-    "layer": {**dict.fromkeys(LAYER_CALLS, _group), "index": _accessor},
+    "layer": {
+        **dict.fromkeys(LAYER_CALLS, _layer_call),
+        **dict.fromkeys(TAKES, _take),
+        "index": _accessor,
+        "_job_span": _job_span,
+    },
+    "job": {**dict.fromkeys(JOB_CALLS, _layer_call), "__aenter__": _enter_job, "__aexit__": _leave_job},
+    "lock": dict.fromkeys(LOCK_CALLS, _layer_call),
     "attempts": {"__aenter__": _enter_attempt, "__aexit__": _leave_attempt},
 }

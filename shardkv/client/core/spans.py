@@ -7,16 +7,19 @@ Invariant: keys and values appear only on request. That includes the messages of
 
 from __future__ import annotations
 
-from collections.abc import KeysView, Mapping, Sequence, ValuesView
+from collections.abc import Iterator, KeysView, Mapping, Sequence, ValuesView
+from contextlib import contextmanager
+from contextvars import ContextVar
 from itertools import islice
 from typing import Any, Self
 
 from opentelemetry import context, trace
+from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from shardkv.client.core.calls import ClientCall, PageCall, ReadCall, RowsCall
-from shardkv.client.core.tracing import TRACED_CALL
 from shardkv.client.core.transaction_calls import ClaimCall, CommitCall
 from shardkv.errors import ShardKVError
+from shardkv.layers.traced_call import SILENCE, TRACED_CALL
 from shardkv.transport.address import Address
 from shardkv.version import __version__
 from shardkv.write_batch import WriteBatch
@@ -30,6 +33,10 @@ CAUSE_DETAILS = ("shard", "node", "behind", "retry_after_ms", "in_doubt", "is_go
 _TEXTS = (str, bytes, bytearray, memoryview)
 _COLLECTIONS = (list, tuple, set, frozenset, KeysView, ValuesView)
 """Reading these has no effect. An iterator must be left to the call."""
+_CALL_OF_OPERATION = {"divide": "partitions"}
+"""The operations of the wire whose calls have other names."""
+_W3C = TraceContextTextMapPropagator()
+_ATTEMPT: ContextVar[CallSpan | None] = ContextVar("shardkv_traced_attempt", default=None)
 
 
 class ClientSpans:
@@ -46,8 +53,8 @@ class ClientSpans:
         if port:
             self._common["server.port"] = port
 
-    def call(self, operation: str, arguments: Mapping[str, Any]) -> CallSpan:
-        """Start the span of a call, which covers all its requests."""
+    def call(self, operation: str, arguments: Mapping[str, Any], collection: str | None = None) -> CallSpan:
+        """Start the span of a call, which covers all its requests. `collection`: its table or queue."""
         if isinstance(pairs := arguments.get("mapping"), Mapping):
             arguments = {"keys": pairs.keys(), "values": pairs.values()}
         elif isinstance(batch := arguments.get("batch"), WriteBatch):
@@ -59,6 +66,8 @@ class ClientSpans:
             for name in self._shown
             if arguments.get(name) is not None and (name in VALUE_ARGUMENTS or _has_only_keys(name, arguments[name]))
         }
+        if collection is not None:
+            attributes["db.collection.name"] = collection
         keys = arguments.get("keys", arguments.get("ranges"))
         if isinstance(keys, _COLLECTIONS) and len(keys) > 1:
             attributes["db.operation.batch.size"] = len(keys)
@@ -66,18 +75,37 @@ class ClientSpans:
 
     def request(self, call: ClientCall) -> CallSpan:
         """Start the span of a request outside a call of the client: of a scan, a snapshot or a transaction."""
+        span = self._request(call)
+        attempt = _ATTEMPT.get()
+        span.can_fail = attempt is None or not attempt.is_open  # only its attempt knows whether another follows
+        return span
+
+    def _request(self, call: ClientCall) -> CallSpan:
         if isinstance(call, RowsCall):
             operation = "get" if isinstance(call, ReadCall) else "commit" if isinstance(call, CommitCall) else "write"
             return self.call(operation, {"keys": call.rows.keys})
         if isinstance(call, PageCall):
             return self.call("scan", {"start": call.scan.start, "stop": call.scan.stop})
         kind = call._message.kind if isinstance(call, ClaimCall) else call.op
-        return self.call(kind.name.lower(), {})
+        return self.call(_CALL_OF_OPERATION.get(kind.name.lower(), kind.name.lower()), {})
 
-    def group(self, operation: str, collection: str | None = None) -> CallSpan:
-        """Start a span whose calls have their own spans, such as that of a transaction or of a table's call."""
-        attributes = {} if collection is None else {"db.collection.name": collection}
-        return CallSpan(self, self._start(operation, attributes, trace.SpanKind.INTERNAL), covers_requests=False)
+    def group(self, operation: str) -> CallSpan:
+        """Start a span whose calls have their own spans, such as that of a transaction."""
+        return CallSpan(self, self._start(operation, {}, trace.SpanKind.INTERNAL), covers_requests=False)
+
+    def attempt(self, number: int) -> CallSpan:
+        """Start the span of an attempt of a transaction."""
+        span = self.group("attempt")
+        span.span.set_attribute("shardkv.attempt", number)
+        _ATTEMPT.set(span)
+        return span
+
+    def job(self, queue: str, id: str, attempt: int, trace_parent: str) -> CallSpan:
+        """Start the span of one run of a job. It links to `trace_parent`, the span in which the job was put."""
+        put = trace.get_current_span(_W3C.extract({"traceparent": trace_parent}, context.Context())).get_span_context()
+        attributes = {"db.collection.name": queue, "messaging.message.id": id, "shardkv.attempt": attempt}
+        span = self._start("process", attributes, trace.SpanKind.CONSUMER, [trace.Link(put)] if put.is_valid else ())
+        return CallSpan(self, span, covers_requests=False)
 
     def cause(self, error: BaseException) -> dict[str, Any]:
         """Return the attributes for the cause of a failure or a retry."""
@@ -91,10 +119,14 @@ class ClientSpans:
             attributes["shardkv.error.key"] = _text(error.detail["key"])
         return attributes
 
-    def _start(self, operation: str, attributes: dict[str, Any], kind: trace.SpanKind) -> trace.Span:
+    def _start(
+        self, operation: str, attributes: dict[str, Any], kind: trace.SpanKind, links: Sequence[trace.Link] = ()
+    ) -> trace.Span:
+        if context.get_value(context._SUPPRESS_INSTRUMENTATION_KEY):
+            return trace.NonRecordingSpan(trace.get_current_span().get_span_context())
         target = attributes.get("db.collection.name", self._keyspace)
         attributes = {**self._common, "db.operation.name": operation, **attributes}
-        return self._tracer.start_span(f"{operation} {target}", kind=kind, attributes=attributes)
+        return self._tracer.start_span(f"{operation} {target}", kind=kind, attributes=attributes, links=links)
 
 
 class CallSpan:
@@ -103,6 +135,8 @@ class CallSpan:
     def __init__(self, spans: ClientSpans, span: trace.Span, *, covers_requests: bool) -> None:
         self.span = span
         self.is_open = True
+        self.can_fail = True
+        """False: an error gives it attributes, but not the status, since the program's call may still succeed."""
         self._spans = spans
         self._outer_call = TRACED_CALL.set(self if covers_requests else None)
         self._outer_context = context.attach(trace.set_span_in_context(span))
@@ -120,14 +154,31 @@ class CallSpan:
         self.is_open = False
         if isinstance(error, Exception):  # a cancellation is no failure
             self.span.set_attributes(self._spans.cause(error))
-            description = _text(error) if self._spans.shows_values else None
-            self.span.set_status(trace.Status(trace.StatusCode.ERROR, description))
+            if self.can_fail:
+                description = _text(error) if self._spans.shows_values else None
+                self.span.set_status(trace.Status(trace.StatusCode.ERROR, description))
         self.span.end()
         try:
             TRACED_CALL.reset(self._outer_call)
         except ValueError:  # FastAPI enters and leaves a blocking dependency in two contexts, and drops both
             return
         context.detach(self._outer_context)
+
+
+def trace_parent() -> str:
+    """Return the W3C `traceparent` of the current span; empty if there is none."""
+    carrier: dict[str, str] = {}
+    _W3C.inject(carrier)
+    return carrier.get("traceparent", "")
+
+
+@contextmanager
+def without_spans() -> Iterator[None]:
+    outer = TRACED_CALL.set(SILENCE)
+    try:
+        yield
+    finally:
+        TRACED_CALL.reset(outer)
 
 
 def is_covered() -> bool:

@@ -2,21 +2,8 @@
 
 from __future__ import annotations
 
-from contextvars import ContextVar
-from typing import Protocol
-
 from shardkv.errors import InvalidArgument, ShardKVError
-
-
-class RetryListener(Protocol):
-    is_open: bool
-    """False once the call has ended. A task that the call has started may outlast it."""
-
-    def on_retry(self, cause: ShardKVError) -> None: ...
-
-
-TRACED_CALL: ContextVar[RetryListener | None] = ContextVar("shardkv_traced_call", default=None)
-"""The span that covers the requests of the current code."""
+from shardkv.layers.traced_call import TRACED_CALL
 
 
 def note_retry(cause: ShardKVError) -> None:

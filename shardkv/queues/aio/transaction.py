@@ -49,7 +49,7 @@ class AsyncTransactionQueue(Generic[Payload]):
 
     def put_many(self, payloads: Iterable[Payload], *, delay: Ttl = 0, priority: int = 0) -> list[str]:
         """Buffer a job for each payload, and return their ids."""
-        return self._buffer(self._tx, new_jobs(self._keys, payloads, self._codec, delay=delay, priority=priority))
+        return self._buffer(self._tx, new_jobs(self._outside, payloads, self._codec, delay=delay, priority=priority))
 
     @must_be_awaited  # asyncio only
     async def put_unique(
@@ -60,7 +60,7 @@ class AsyncTransactionQueue(Generic[Payload]):
         key = self._keys.unique_key(unique, unique_while)
         create = partial(
             new_jobs,
-            self._keys,
+            self._outside,
             [payload],
             self._codec,
             delay=delay,

@@ -294,12 +294,13 @@ class AsyncQueueWorker:
         """Return what the handler has raised."""
         raised: BaseException | None = None
         try:
-            result = self._handler(job)
-            if inspect.isawaitable(result):
-                await result  # asyncio only
-                # Client: self._stop_for(_needs_asyncio())
-                # Client: raised = _NotAwaited()
-            elif not self._has_warned:  # asyncio only
+            with self._queues[0]._job_span(job):
+                result = self._handler(job)
+                if inspect.isawaitable(result):
+                    await result  # asyncio only
+                    # Client: self._stop_for(_needs_asyncio())
+                    # Client: raised = _NotAwaited()
+            if not self._has_warned and not inspect.isawaitable(result):  # asyncio only
                 self._has_warned = True  # asyncio only
                 log.warning("handler_blocks_the_event_loop queue=%r hint='Use async def.'", job.queue)  # asyncio only
         except GeneratorExit:

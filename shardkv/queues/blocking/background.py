@@ -8,6 +8,8 @@ import sys
 import threading
 from collections.abc import Callable
 
+from shardkv.layers.traced_call import SILENCE, TRACED_CALL
+
 
 class Wakeup:
     """An event that one thread waits for."""
@@ -27,7 +29,11 @@ def new_turn_lock() -> threading.Lock:
 
 
 def spawn(work: Callable[[], None], name: str) -> None:
-    threading.Thread(target=work, name=name, daemon=True).start()
+    def run() -> None:
+        TRACED_CALL.set(SILENCE)
+        work()
+
+    threading.Thread(target=run, name=name, daemon=True).start()
 
 
 def current_owner() -> object:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any, Generic, get_args
 from weakref import WeakValueDictionary
 
@@ -96,6 +96,10 @@ class Queue(Generic[Payload]):
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name!r}>"
 
+    def _job_span(self, job: QueueJob[Any]) -> AbstractContextManager[object]:
+        """Return the span of a handler's run. Only the queue of a client with `tracing` has one."""
+        return nullcontext()
+
     # Producers
 
     def put(
@@ -121,7 +125,13 @@ class Queue(Generic[Payload]):
             return (self.put_many([payload], delay=delay, priority=priority))[0]
         self._keys.unique_key(unique)  # refuses an empty one, which would mean none below
         changes = new_jobs(
-            self._keys, [payload], self._codec, delay=delay, priority=priority, unique=unique, unique_while=unique_while
+            self._store,
+            [payload],
+            self._codec,
+            delay=delay,
+            priority=priority,
+            unique=unique,
+            unique_while=unique_while,
         )
         self._store.warn_of_eviction()
         id = self._store.put_unique(*changes.popitem(), unique, unique_while)
@@ -133,7 +143,7 @@ class Queue(Generic[Payload]):
 
         Not atomic. If it fails, the error's `detail["ids"]` has the ids of the first jobs, which were certainly added.
         """
-        changes = new_jobs(self._keys, payloads, self._codec, delay=delay, priority=priority)
+        changes = new_jobs(self._store, payloads, self._codec, delay=delay, priority=priority)
         self._store.warn_of_eviction()
         ids, added = list(changes), 0
         for group in job_changes.in_writes(changes.values()):

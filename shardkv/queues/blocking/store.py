@@ -40,7 +40,7 @@ def names_of_queues(db: RawStore) -> list[str]:
 
 
 def new_jobs(
-    keys: QueueKeys,
+    store: QueueStore,
     payloads: Iterable[object],
     codec: CheckedCodec | None,
     *,
@@ -52,7 +52,7 @@ def new_jobs(
     """Return the changes that create jobs now, by id."""
     listed = to_list(payloads, "payloads")
     return put_jobs(
-        keys,
+        store.keys,
         listed,
         codec,
         delay=delay,
@@ -61,6 +61,7 @@ def new_jobs(
         unique_while=unique_while,
         now_us=wall_us(),
         random_bytes=os.urandom(5),
+        trace=store.db._layers.trace_parent(),
     )
 
 

@@ -46,7 +46,7 @@ class TransactionQueue(Generic[Payload]):
 
     def put_many(self, payloads: Iterable[Payload], *, delay: Ttl = 0, priority: int = 0) -> list[str]:
         """Buffer a job for each payload, and return their ids."""
-        return self._buffer(self._tx, new_jobs(self._keys, payloads, self._codec, delay=delay, priority=priority))
+        return self._buffer(self._tx, new_jobs(self._outside, payloads, self._codec, delay=delay, priority=priority))
 
     def put_unique(
         self, payload: Payload, *, unique: str, delay: Ttl = 0, priority: int = 0, unique_while: UniqueWhile = "exists"
@@ -56,7 +56,7 @@ class TransactionQueue(Generic[Payload]):
         key = self._keys.unique_key(unique, unique_while)
         create = partial(
             new_jobs,
-            self._keys,
+            self._outside,
             [payload],
             self._codec,
             delay=delay,

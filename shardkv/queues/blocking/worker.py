@@ -276,10 +276,11 @@ class QueueWorker:
         """Return what the handler has raised."""
         raised: BaseException | None = None
         try:
-            result = self._handler(job)
-            if inspect.isawaitable(result):
-                self._stop_for(_needs_asyncio())
-                raised = _NotAwaited()
+            with self._queues[0]._job_span(job):
+                result = self._handler(job)
+                if inspect.isawaitable(result):
+                    self._stop_for(_needs_asyncio())
+                    raised = _NotAwaited()
         except GeneratorExit:
             raise
         except BaseException as error:  # noqa: BLE001 - also a cancellation, or `sys.exit` in the handler

@@ -5,6 +5,8 @@ import contextvars
 import inspect
 import subprocess
 import sys
+import threading
+from contextlib import suppress
 from dataclasses import dataclass
 from types import MappingProxyType
 
@@ -15,6 +17,7 @@ from shardkv import (
     Client,
     InvalidArgument,
     InvalidNumber,
+    LockHeld,
     OutOfBounds,
     Overloaded,
     Table,
@@ -120,7 +123,7 @@ def test_each_attempt_has_a_span_with_its_requests(spans, traced):
     first, second = children(spans, call)
     assert operations([call, first, second]) == ["transact", "attempt", "attempt"]
     assert (first.attributes["error.type"], second.attributes["shardkv.attempt"]) == ("transaction_conflict", 2)
-    assert call.status.is_unset and second.status.is_unset
+    assert all(span.status.is_unset for span in spans())
     assert operations(children(spans, first)) == ["get", "put", "commit"]
     assert operations(children(spans, second))[0] == "reservation"
     assert not any("PRIVATE" in span.to_json() for span in spans())
@@ -154,6 +157,66 @@ def test_layers_scans_and_snapshots_have_spans(spans, traced):
         traced.queue("mail").take().finish()
     assert {"watch", "subscribe", "take"} <= {*operations(spans())}
     assert not any("PRIVATE" in span.to_json() for span in spans())
+
+
+def test_a_call_of_a_layer_is_one_span_with_its_name(spans, traced):
+    users = traced.table(Table("users", User, key="name", indexes={"city": "city"}))
+    users.put(User("ann", "Oslo"))
+    users.migrate()
+    assert len([*users.scan()]) == len([*users.index("city").scan()]) == 1
+    assert [span.name for span in spans()] == ["put users", "migrate users", "scan users", "scan users"]
+    with traced.snapshot() as snapshot:
+        snapshot.partitions()
+        assert operations(spans())[-1] == "partitions"
+
+
+def test_the_wait_for_a_lock_is_one_span_and_only_its_failure_an_error(spans, traced):
+    traced.lock("report", ttl=0.3).acquire()
+    with traced.lock("report", ttl=60):
+        pass
+    assert operations(spans()) == ["acquire", "acquire", "release"]
+    assert all(span.status.is_unset for span in spans())
+    traced.lock("report", ttl=60).acquire()
+    with pytest.raises(LockHeld):
+        traced.lock("report", ttl=60, wait=0).acquire()
+    assert not spans()[-1].status.is_ok
+
+
+@pytest.mark.parametrize("in_block", [False, True])
+def test_a_job_has_a_span_that_links_to_its_put(spans, traced, in_block):
+    def handle(job):
+        traced.incr("runs")
+        if job.attempt == 1:
+            raise KeyError(job.payload)
+        stop.set()
+
+    stop, queue = threading.Event(), traced.queue("mail", backoff=0.001)
+    traced.transact(lambda tx: tx.queue("mail").put("ann"))
+    (request,) = children(spans)
+    before = len(spans())
+    while in_block and not stop.is_set():
+        with suppress(KeyError), queue.take(wait=60) as job:
+            handle(job)
+    if not in_block:
+        queue.work(handle, stop=stop)
+    assert [name for name in operations(spans()[before:]) if name != "take"] == ["incr", "process"] * 2
+    runs = [span for span in spans() if span.name == "process mail"]
+    assert [(span.status.is_ok, operations(children(spans, span))) for span in runs] == [
+        (False, ["incr"]),
+        (True, ["incr"]),
+    ]
+    assert [link.context.trace_id for span in runs for link in span.links] == [request.context.trace_id] * 2
+
+
+def test_suppressed_instrumentation_has_no_spans(spans, router):
+    from opentelemetry import context
+
+    token = context.attach(context.set_value(context._SUPPRESS_INSTRUMENTATION_KEY, True))
+    with Client(router.address, tracing=True, timeout=60) as db:
+        db.put("a", "1")
+        context.detach(token)
+        db.get("a")
+    assert operations(spans()) == ["get"]
 
 
 def test_a_block_may_end_in_another_context(spans, shared_cluster, caplog):

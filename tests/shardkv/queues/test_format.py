@@ -5,6 +5,7 @@ import math
 import random
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from shardkv import Periodic, UnsupportedFormat
@@ -32,6 +33,16 @@ def new_rows(payloads, *, delay=0, priority=0):
     random_bytes = bytes.fromhex("3f9a01c2d7")
     options = {"delay": delay, "priority": priority, "now_us": NOW_US, "random_bytes": random_bytes}
     return [(*change.puts[0], 1) for change in job_changes.put_jobs(KEYS, payloads, None, **options).values()]
+
+
+def test_the_golden_copy_of_format_4_is_written_and_works_also_for_format_3(db):
+    [row] = golden(4)
+    job = decode_job(row["key"].encode(), row["value"].encode(), 1)
+    assert job.header.trace and encode_job(job.header, job.inline).decode() == row["value"]
+    header_3 = msgspec.defstruct("Header", format.JobHeader.__struct_fields__[:11], array_like=True)
+    assert msgspec.json.decode(row["value"].partition("\n")[0], type=header_3).format == 1
+    load(db, 4)
+    assert db.queue("mail").take().payload == "traced"
 
 
 def test_the_golden_copy_of_format_3_still_works(db):
