@@ -3,6 +3,7 @@
 from shardkv.transactions import buffered_write
 from shardkv.transactions.attempt import Attempt
 from shardkv.transactions.cluster import ClusterBackend
+from shardkv.transactions.retries import Retries
 from shardkv.transport.guard import Guard
 from shardkv_node.engine.writes import dedupe
 from shardkv_node.shard_changes.request_sample import RequestSample
@@ -12,6 +13,7 @@ from shardkv_node.transactions.locking import Locker
 from shardkv_node.transactions.service import TransactionService
 from tests.simulation.removals.commits import _returns
 
+OUTDATED = "first_read_of_a_block_is_outdated"
 SOLD = "callers_sell_a_stock", "not sold exactly"
 DROPPED = "sale_is_followed_by_another_write_of_its_stock", "A bound is dropped"
 
@@ -36,6 +38,9 @@ BUSY_KEY_REMOVALS = {
         "only read of a block conflicts",
         (Attempt.reading, "if self.turns is None", "if True"),
     ),
+    "T43/unreserved": (OUTDATED, "keeps writers out", (Retries.wait_for_turn, "may_skip and is_early", "False")),
+    "T43/repeats": (OUTDATED, "too often", (Attempt._repeating_first_read, "conflicts <= UNRESERVED_READS", "True")),
+    "T43/slow": (OUTDATED, "starves", (Retries.wait_for_turn, "may_skip and is_early", "may_skip")),
     "T43/ended": (
         "blocks_make_one_read_beside_writers",
         "Writers wait",

@@ -3,10 +3,13 @@
 import asyncio
 from contextlib import suppress
 from functools import partial
+from itertools import product
+from math import inf
 
 from shardkv import Client, TransactionConflict
 from shardkv.backup.restoring.put_back import wait_usable
-from shardkv.wire.frames import Write
+from shardkv.transactions import attempt
+from shardkv.wire.frames import WANT_NO_VALUES, Read, Write
 from shardkv.wire.transactions import ClaimKind, ClaimRequest, Release
 from tests.simulation.scenarios.early_commits import _run_callers
 from tests.simulation.stage import Stage, keep_adding, put
@@ -119,6 +122,37 @@ def _send_and_note(send, requests, request, timeout_s):
     return send(request, timeout_s)
 
 
+def _count_reservations(s, outdated_reads, read_s):
+    """Run a block whose only read takes `read_s`, and is outdated before its check up to that many times."""
+
+    def send_after_a_write(request, timeout_s):
+        if isinstance(request, Read) and request.want & WANT_NO_VALUES and len(versions) < outdated_reads:
+            versions.append(s.db.put(s.a, b""))
+            scheduler.run(read_s)
+        return send(request, timeout_s)
+
+    s.db.commit({s.a: put(b""), s.b: put(b"")}).wait()
+    with Client(ROUTERS, timeout=5) as db:
+        requests, versions = [], []
+        send, db._send = partial(_send_and_note, db._send, requests), send_after_a_write
+        try:
+            with db.transaction() as tx:
+                tx.get_many([s.a, s.b])
+        except TransactionConflict as conflict:
+            scheduler.found(f"The only read of a block starves: {conflict!r}")
+    assert versions
+    return sum(map(_is_reservation, requests)), len(versions)
+
+
+def first_read_of_a_block_is_outdated():
+    """A few times, always, and always during a slow read."""
+    s = Stage()
+    expect(_count_reservations(s, 3, 0) == (0, 3), "A read that needs only a few repeats keeps writers out.")
+    expect(_count_reservations(s, inf, 0)[1] < 12, "A read is repeated too often before it reserves its keys.")
+    _count_reservations(s, inf, 1)
+    return s.end()
+
+
 def _keys_that_change_together(s):
     """Return keys with equal values, and the function that stops their writers."""
     keys = [prefix + b"n" for prefix in (s.a, s.b, s.c)]
@@ -137,7 +171,8 @@ def blocks_make_one_read_beside_writers():
     ]
     with Client(ROUTERS) as db:
         db._send = partial(_send_and_note, db._send, requests := [])
-        for read in reads * 4:
+        for repeats, read in product([0, 0, 0, attempt.UNRESERVED_READS], reads):
+            attempt.UNRESERVED_READS = repeats
             try:
                 with db.transaction() as tx:
                     values = read(tx)
@@ -153,6 +188,7 @@ def blocks_make_one_read_beside_writers():
 def blocks_make_two_reads_beside_writers():
     """The second one starts after the first, beside it, or while that waits for its turn."""
     s = Stage()
+    attempt.UNRESERVED_READS = rng.choice([0, 1])
     keys, stop = _keys_that_change_together(s)
 
     async def get_later(tx):
