@@ -11,6 +11,7 @@ from shardkv_node.transactions import appends, home
 from shardkv_node.transactions.additions import AddingWrite
 from shardkv_node.transactions.locking import Locker
 from shardkv_node.transactions.service import TransactionService
+from shardkv_router.snapshots import Snapshots
 from tests.simulation.removals.commits import _returns
 
 OUTDATED = "first_read_of_a_block_is_outdated"
@@ -78,6 +79,7 @@ BUSY_KEY_REMOVALS = {
     ),
     "T52/one-shard": ("log_is_split_after_its_end", "wrong shard", _returns(appends.require_one_shard, None)),
     "T53": ("user_may_write_only_the_stand_ins", "without the right", (Guard._check_commit, " + logs", "")),
+    "Y4/log": ("log_is_tailed_on_a_standby", "has missed an entry", (Snapshots._whole_moment, "[keyspace]", "[]")),
     "T54": (
         "busy_log_is_sampled_for_a_split",
         "would be split at",

@@ -1,8 +1,10 @@
-"""A log through a switch of sites, and through a promotion that loses its last entries."""
+"""A log on a standby, through a switch of sites, and through a promotion that loses its last entries."""
 
+import time
 from contextlib import suppress
 
 from shardkv import OutcomeUnknown, TryAgain
+from shardkv.standby.writer import SoleWriter
 from tests.simulation.sites import Sites
 from tests.simulation.story import expect
 from tests.simulation.world.scheduler import rng, run
@@ -32,6 +34,36 @@ def _raise_versions(site):
             site.faults.kill(node, 0.1)
         run(1)
         site.admin.wait_ready(timeout=30)
+
+
+def log_is_tailed_on_a_standby():
+    """The applier writes the later entry of a moment first. A plain scan skips the earlier one, unlike a snapshot."""
+    s = Sites()
+    write, paused = SoleWriter.write, []
+
+    def write_last_first(writer, keyspace, changes):
+        SoleWriter.write = write
+        *earlier, last = sorted(changes, key=lambda change: change[1])
+        write(writer, keyspace, [last])
+        paused.append(True)
+        time.sleep(2)
+        write(writer, keyspace, earlier)
+
+    SoleWriter.write = write_last_first
+    keys = [entry.key for entry in s.east.db.transact(lambda tx: [tx.append(LOG, b""), tx.append(LOG, b"")])]
+    s.wait(lambda: paused)
+    assert _after(s.west.db, b"") == keys[1:]
+    seen = [b""]
+    for _ in range(2):
+        with s.west.db.snapshot(prefix=LOG) as snapshot:
+            seen += _after(snapshot, seen[-1])
+        keys += _append(s.east.db, 2)
+        s.wait_current(s.west)
+    s.east.lose()
+    s.west.admin.promote_standby()
+    keys += _append(s.west.db, 2)
+    expect(seen[1:] + _after(s.west.db, seen[-1]) == keys, "The reader of a standby has missed an entry.")
+    return s
 
 
 def log_is_tailed_through_switches():
