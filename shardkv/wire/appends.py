@@ -48,5 +48,5 @@ def key_in_the_way(prefix: bytes, key: bytes) -> InvalidArgument:
         f"The key {key[:80]!r} sorts after the next entry of the log {prefix[:40]!r}. Nothing was written.",
         detail={"key": key},
         hint="If it is no entry of this log, delete it, or give the log another prefix. "
-        "If the log was imported from another cluster, continue it under a new prefix.",
+        "If the log was imported or copied, continue it under a new prefix.",
     )
