@@ -7,11 +7,12 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from shardkv.errors import ShardKVError
-from shardkv.layers.blocking import RawTransaction
+from shardkv.layers.blocking import RawStore, RawTransaction
 from shardkv.queues import job_changes
 from shardkv.queues.blocking.store import wall_us
 from shardkv.queues.format import TIME_LENGTH, QueueKeys
 from shardkv.queues.job_changes import JobChange
+from shardkv.wire.spans import next_prefix
 
 FRESH_US = 1000
 """A job that is committed this soon after its put, without a read in between, costs no request."""
@@ -48,21 +49,27 @@ class JobDating:
         self._by_rank[rank].rows += rows
 
     def _date_overtaken_jobs(self, tx: RawTransaction) -> None:
-        overtaken = [jobs for rank, jobs in [*self._by_rank.items()] if _may_be_overtaken(tx, rank, jobs)]
-        for jobs in overtaken:
+        slow = {rank: jobs for rank, jobs in self._by_rank.items() if not _are_fresh(tx, jobs)}
+        for jobs in _overtaken(tx._store, slow) if slow else ():
             for now_us, (key, value) in enumerate(jobs.rows, wall_us()):
                 if tx._withdraw(key):  # unless the attempt has cancelled it
                     tx.put_many(dict(job_changes.dated(jobs.keys, key, value, now_us)))
 
 
-def _may_be_overtaken(tx: RawTransaction, rank: bytes, jobs: _RankedJobs) -> bool:
-    """The lookup is not part of the transaction, or every other put would be a conflict."""
-    db = tx._store
+def _are_fresh(tx: RawTransaction, jobs: _RankedJobs) -> bool:
     is_fresh = tx._read_count == jobs.reads_before and wall_us() - jobs.first_put_us < FRESH_US
-    if is_fresh and not db._layers.is_embedded:
-        return False
+    return is_fresh and not tx._store._layers.is_embedded
+
+
+def _overtaken(db: RawStore, by_rank: Mapping[bytes, _RankedJobs]) -> list[_RankedJobs]:
+    """Return the jobs that may have a later one in their queue, with one lookup for all queues and priorities.
+
+    The lookup is not part of the transaction, or every other put would be a conflict.
+    """
+    by_range = {(jobs.rows[0][0], next_prefix(rank)): jobs for rank, jobs in by_rank.items()}
     options: dict[str, Any] = {"timeout": LOOKUP_TIMEOUT_S} if db._layers.takes_timeouts else {}
     try:
-        return bool(list(db.scan(jobs.rows[0][0], prefix=rank, limit=1, keys_only=True, **options)))
+        later = db.scan_many(by_range, limit=1, keys_only=True, **options)
     except ShardKVError:
-        return True
+        return [*by_range.values()]
+    return [jobs for span, jobs in by_range.items() if later[span]]

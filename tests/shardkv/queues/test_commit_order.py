@@ -83,7 +83,7 @@ def test_only_a_slow_commit_looks_for_later_jobs_and_needs_no_answer(connect, qu
         raise DeadlineExceeded("Locked.")
 
     db, scans = connect(), []
-    monkeypatch.setattr(type(db), "scan", scan)
+    monkeypatch.setattr(type(db), "scan_many", scan)
     with db.transaction() as tx:
         tx.get("price")
         quick = tx.queue("q").put_unique("quick", unique="a")
@@ -92,6 +92,21 @@ def test_only_a_slow_commit_looks_for_later_jobs_and_needs_no_answer(connect, qu
     slow = db.transact(lambda tx: tx.queue("q").put("slow"))
     monkeypatch.undo()
     assert len(scans) == 1 and has_time_of_id(db, quick) and not has_time_of_id(db, slow)
+
+
+@pytest.mark.blocking_only
+def test_one_lookup_serves_all_queues_of_a_transaction(connect, slow_commits, monkeypatch):
+    def counting(method):
+        return lambda *arguments, **options: lookups.append(method) or method(*arguments, **options)
+
+    db, lookups = connect(), []
+    with db.transaction() as tx:
+        ids = [tx.queue(f"q{number}").put("second") for number in range(30)]
+        db.queue("q7").put("first")
+        for name in "scan", "scan_many":
+            monkeypatch.setattr(type(db), name, counting(getattr(type(db), name)))
+    assert len(lookups) == 1
+    assert [id for id in ids if not has_time_of_id(db, id)] == [ids[7]]
 
 
 @pytest.mark.blocking_only

@@ -40,7 +40,7 @@ QUEUE_REMOVALS = {
         "of 'jobs', attempt",  # a job has two holders, or one has deleted the payload of the other
         *((each._write, " | versions", "") for each in (AsyncQueueMover, QueueMover)),
     ),
-    "queue/commit-order": (SLOW, "earlier commit", (dating._may_be_overtaken, "if is_fresh and", "if True or")),
+    "queue/commit-order": (SLOW, "earlier commit", (dating._are_fresh, "return is_fresh and", "return True or")),
     "queue/dated-unique": (
         SLOW,
         "lost its unique key",
