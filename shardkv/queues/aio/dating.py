@@ -1,8 +1,9 @@
 """Keeps the jobs of a transaction behind those of earlier commits.
 
 The key of a ready job has the time of its put. If a later job is queued by the time of the commit, the attempt's jobs
-of that priority get the time of the commit instead. Their ids stay, and then no longer lead to their keys, which makes
-`find` slower, above all in 0.8.0. So no other job is dated again.
+of that priority get the time of the commit instead. So do jobs whose keys are not in the order of their puts, because
+the clock is coarse or was set back. Their ids stay, and then no longer lead to their keys, which makes `find` slower,
+above all in 0.8.0. So no other job is dated again.
 """
 
 from __future__ import annotations
@@ -48,14 +49,21 @@ class AsyncJobDating:
         if not rows or not rows[0][0].startswith(keys.ready):
             return
         if not self._by_rank:
-            tx._layers.preparations.append(self._date_overtaken_jobs)
+            tx._layers.preparations.append(self._date_misplaced_jobs)
         if (rank := keys.rank_prefix(rows[0][0])) not in self._by_rank:
             self._by_rank[rank] = _RankedJobs(keys, int(next(iter(changes))[:TIME_LENGTH], 16), tx._read_count)
         self._by_rank[rank].rows += rows
 
-    async def _date_overtaken_jobs(self, tx: AsyncRawTransaction) -> None:
-        slow = {rank: jobs for rank, jobs in self._by_rank.items() if not _are_fresh(tx, jobs)}
-        for jobs in await _overtaken(tx._store, slow) if slow else ():
+    async def _date_misplaced_jobs(self, tx: AsyncRawTransaction) -> None:
+        misplaced, slow = [], {}
+        for rank, jobs in self._by_rank.items():
+            if jobs.rows != sorted(jobs.rows):
+                misplaced.append(jobs)
+            elif not _are_fresh(tx, jobs):
+                slow[rank] = jobs
+        if slow:
+            misplaced += await _overtaken(tx._store, slow)
+        for jobs in misplaced:
             for now_us, (key, value) in enumerate(jobs.rows, wall_us()):
                 if tx._withdraw(key):  # unless the attempt has cancelled it
                     tx.put_many(dict(job_changes.dated(jobs.keys, key, value, now_us)))

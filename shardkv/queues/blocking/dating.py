@@ -43,14 +43,21 @@ class JobDating:
         if not rows or not rows[0][0].startswith(keys.ready):
             return
         if not self._by_rank:
-            tx._layers.preparations.append(self._date_overtaken_jobs)
+            tx._layers.preparations.append(self._date_misplaced_jobs)
         if (rank := keys.rank_prefix(rows[0][0])) not in self._by_rank:
             self._by_rank[rank] = _RankedJobs(keys, int(next(iter(changes))[:TIME_LENGTH], 16), tx._read_count)
         self._by_rank[rank].rows += rows
 
-    def _date_overtaken_jobs(self, tx: RawTransaction) -> None:
-        slow = {rank: jobs for rank, jobs in self._by_rank.items() if not _are_fresh(tx, jobs)}
-        for jobs in _overtaken(tx._store, slow) if slow else ():
+    def _date_misplaced_jobs(self, tx: RawTransaction) -> None:
+        misplaced, slow = [], {}
+        for rank, jobs in self._by_rank.items():
+            if jobs.rows != sorted(jobs.rows):
+                misplaced.append(jobs)
+            elif not _are_fresh(tx, jobs):
+                slow[rank] = jobs
+        if slow:
+            misplaced += _overtaken(tx._store, slow)
+        for jobs in misplaced:
             for now_us, (key, value) in enumerate(jobs.rows, wall_us()):
                 if tx._withdraw(key):  # unless the attempt has cancelled it
                     tx.put_many(dict(job_changes.dated(jobs.keys, key, value, now_us)))

@@ -1,6 +1,7 @@
 """The jobs of a transaction are queued behind those of earlier commits."""
 
 import time
+from itertools import count
 
 import pytest
 
@@ -69,6 +70,16 @@ def test_a_job_with_a_new_time_keeps_its_unique_key(db, slow_commits, unique_whi
     assert not has_time_of_id(db, id)
     assert queue.put("again", unique="a", unique_while=unique_while) == id
     assert db.transact(lambda tx: tx.queue("q").cancel(unique="a")) and queue.cancel(first) and not db.count()
+
+
+@pytest.mark.parametrize("step_us", [0, -1000], ids=["stands", "goes back"])
+def test_jobs_keep_the_order_of_their_puts_whatever_the_clock_does(db, monkeypatch, step_us):
+    with db.transaction() as tx, monkeypatch.context() as patches:
+        set_limit(patches, "store.wall_us", count(time.time_ns() // 1000, step_us).__next__)
+        tx.queue("q").put_many(range(3))
+        tx.queue("q").put_unique(3, unique="a")
+        tx.queue("q").put(4)
+    assert payloads(db.queue("q")) == [*range(5)]
 
 
 def test_a_job_that_nothing_has_overtaken_keeps_its_time(db, slow_commits):
