@@ -23,7 +23,7 @@ class MarkAges:
     def __init__(self) -> None:
         self._read_at: float | None = None
         self._last: dict[str, tuple[int, int]] = {}
-        """By series: the number and time of its end at the last read."""
+        """By series: the number and time of the latest end so far. A copy of a location may go back for a moment."""
         self._current_at: dict[str, list[tuple[int, float]]] = {}
         """By series: the numbers of marks, each with a time at which it was still the state of its keyspace."""
         self._keyspaces: dict[str, float | None] = {}
@@ -32,16 +32,18 @@ class MarkAges:
 
     def note_ends(self, ends: Iterable[SeriesEnd], read_at: float) -> None:
         """`read_at`: when the read began."""
-        before, self._last = self._last, {}
+        recorded = set()
         for end in ends:
             series, number = end.stored[:2]
-            self._last[series] = number, end.last_ms
-            is_new = self._last[series] > before.get(series, (0, 0))
+            recorded.add(series)
+            is_new = (number, end.last_ms) > self._last.get(series, (0, 0))
+            if is_new:
+                self._last[series] = number, end.last_ms
             if is_new and self._read_at is not None and end.age_ms is not None:
                 earlier = [each for each in self._current_at.get(series, ()) if each[0] < number]
                 earlier = earlier[::2] if len(earlier) >= ENDS_KEPT else earlier
                 self._current_at[series] = [*earlier, (number, self._read_at - end.age_ms / 1000)]
-        self._current_at = {series: times for series, times in self._current_at.items() if series in self._last}
+        self._current_at = {series: times for series, times in self._current_at.items() if series in recorded}
         self._read_at = read_at
 
     def current_at(self, mark: Stored) -> float | None:

@@ -21,6 +21,7 @@ from shardkv.backup.location.ends import SeriesEnd
 from shardkv.backup.location.format import BackupDamage, MissingObject
 from shardkv.backup.times import format_time
 from shardkv.control.commands.roles import role_changed
+from shardkv.control.status.role_status import HELD
 from shardkv.errors import DiskFull, InvalidArgument, ShardKVError, StorageError
 from shardkv.standby.arrivals import before_gap, last_whole
 from shardkv.standby.copies import KeyspaceCopy, possible_replicas
@@ -132,12 +133,16 @@ class Applier:
                 break
             elif all(map(self._must_wait, self._behind)):
                 time.sleep(GAP_POLL_S / 5)
+        if self.positions.is_held and not accepts_gaps:
+            raise StorageError(HELD, hint="Wait until it is a standby with a complete copy again.")
         return marks
 
     def shortfalls(self, marks: LastMarks) -> Iterator[str]:
         """Yield what an operator should know after `catch_up`."""
-        if not marks.taken_ms:
-            yield "The source is a standby without a complete copy, so its latest changes were not applied."
+        if self.positions.is_held:
+            yield HELD
+        elif marks.role.is_rehearsal:
+            yield "The source is a rehearsal. This cluster has the writes of its test, and replaces no other site."
         for name in sorted(self._behind & self.problems.keys()):
             yield f"Keyspace {name!r} has not reached its last stored moment. {self.problems[name]}"
         for name, position in sorted(self.positions.keyspaces.items()):
@@ -165,7 +170,8 @@ class Applier:
             self._check_identity(name)
             self._add_replicas(name)
         before_ms = positions.source_ms
-        if marks.taken_ms and not self._are_outdated(marks):
+        positions.is_held = self._must_hold(marks)
+        if not positions.is_held and not self._are_outdated(marks):
             self._follow_definitions(marks, copying)
         ends = self._ends_to_reach(marks)
         for name in [*positions.followed, *ends]:  # a new keyspace counts as behind until it is copied (Y9)
@@ -184,9 +190,15 @@ class Applier:
         self.source.end_round(each.mark for each in positions.keyspaces.values())
         return not (self._behind or self._copies)
 
+    def _must_hold(self, marks: LastMarks) -> bool:
+        """Whole data of an earlier time is worth more than a part of the newest, or than the writes of a test (Y17)."""
+        before = self.positions.source_role
+        has_started_rehearsal = marks.role.is_rehearsal and bool(before.follows) and not before.is_rehearsal
+        return has_started_rehearsal or not marks.taken_ms
+
     def _ends_to_reach(self, marks: LastMarks) -> dict[str, SeriesEnd]:
         positions = self.positions
-        if not marks.taken_ms:  # whole data of an earlier time is worth more than a part of the newest
+        if positions.is_held:
             unfinished = {name: each for name, each in positions.keyspaces.items() if each.goal}
             return {name: SeriesEnd(each.goal, "", source_ms=each.taken_ms) for name, each in unfinished.items()}
         return {

@@ -8,20 +8,21 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 
+from shardkv.backup.cluster import Cluster
 from shardkv.backup.cut import saved_keyspaces
 from shardkv.backup.following.series_writer import cluster_id_of
 from shardkv.backup.location.objects import Objects
 from shardkv.backup.location.promotions import PROMOTED, PromotionRecords
 from shardkv.backup.location.repository import Location
 from shardkv.control.state.standby import CLOCK_TOLERANCE_MS
-from shardkv.control.status.role_status import BEHIND_AFTER_S, early_expiry_finding
+from shardkv.control.status.role_status import BEHIND_AFTER_S, HELD, early_expiry_finding
 from shardkv.errors import ShardKVError, StorageError
 from shardkv.standby.expiry import compare_clocks, read_clocks
 from shardkv.standby.positions import POSITIONS_ROW, Positions
 from shardkv.standby.promotion import standby_role
 from shardkv.standby.results import StandbyCheck, StandbyProblem
 from shardkv.standby.source import LastMarks, StandbySource
-from shardkv.standby.switching import stopping_promotions
+from shardkv.standby.switching import open_way_back, stopping_promotions, topology_of_source
 from shardkv.standby.telling import impatient, location_of, siblings_in
 from shardkv.standby.writer import SiteAccess
 from shardkv.topology.role import RoleDocument
@@ -81,11 +82,11 @@ class _Checks:
     def _positions(self) -> Positions:
         return Positions.decode(self._site.read_row(self._role, POSITIONS_ROW))
 
-    def _open(self, location: Location, cluster_id: str) -> StandbySource:
-        return StandbySource(dataclasses.replace(self._site.cluster, on_progress=impatient()), location, cluster_id)
+    def _impatient_cluster(self) -> Cluster:
+        return dataclasses.replace(self._site.cluster, on_progress=impatient())
 
     def location(self, location: Location) -> Problems:
-        source = self._open(location, self._role.peer)
+        source = StandbySource(self._impatient_cluster(), location, self._role.peer)
         marks = source.last_marks()
         if not marks.role.tag:
             yield "Some processes of the source are too old to stop for a promotion.", "Upgrade them."
@@ -107,7 +108,8 @@ class _Checks:
                 remedy = f"Let this site list, read and write {origin.location or 'its location'}. {error.hint}"
                 yield f"A promotion could not stop cluster {origin.cluster_id}. {error.message}", remedy.strip()
                 continue
-            for sibling in siblings_in(records.standing, self._own_id, origin, upstream):
+            standing = [each for each in records.standing if each.id not in upstream.settled]
+            for sibling in siblings_in(standing, self._own_id, origin, upstream):
                 yield (
                     f"Cluster {sibling.cluster_id} was already promoted in the place of cluster {origin.cluster_id}.",
                     "Make one of the two a standby of the other, with `shardkv standby create LOCATION --replace`.",
@@ -122,6 +124,8 @@ class _Checks:
             yield "The age of the standby's data is unknown.", remedy
         elif site.age_ms > 1000 * BEHIND_AFTER_S:
             yield f"The standby's data is {time_text(site.age_ms / 1000)} old.", f"{remedy} Check the clocks too."
+        if self._positions().is_held:
+            yield HELD, "Wait until that is a standby with a complete copy again, or follow the first source instead."
         if site is not None and site.taken_ms and site.copying:
             yield f"It is copying {', '.join(site.copying)} again, which a promotion would wait for.", "Let it finish."
         yield from stopping_promotions(self._site, self._positions())
@@ -164,7 +168,7 @@ class _Checks:
                 yield f"Node {node.name} has {sizes[0]} free, but a new copy of a keyspace may need {sizes[1]}.", remedy
 
     def way_back(self, location: Location) -> Problems:
-        back = self._open(location, self._own_id)
+        back = open_way_back(self._impatient_cluster(), location, self._own_id)
         marks = self._new_marks(back)
         remedy = f"Run `shardkv backup follow {back.where} --every 1s` here."
         if marks is None:
@@ -183,7 +187,7 @@ class _Checks:
         return None
 
     def source(self, source: SiteAccess) -> Problems:
-        topology = source.cluster.topology()
+        topology = topology_of_source(source)
         if cluster_id_of(topology) != self._role.peer:
             problem = f"This is a standby of cluster {self._role.peer}, but --from leads to {cluster_id_of(topology)}."
             yield problem, "Pass a router of the source."

@@ -10,7 +10,6 @@ from msgspec.structs import replace
 from shardkv.backup.cut import caches_of, saved_keyspaces
 from shardkv.backup.following.series_writer import cluster_id_of
 from shardkv.backup.location.changes_format import MarkedRole
-from shardkv.backup.location.promotions import PromotionRecords
 from shardkv.backup.location.repository import Location
 from shardkv.errors import InvalidArgument
 from shardkv.standby.source import LastMarks, StandbySource
@@ -38,10 +37,17 @@ def create(
     _check_no_circle(source, marks.role, before, own_id)
     if not replaces:
         _check_empty(site)
-    elif _has_taken_over(before) and not accepts_no_writable:
-        marks = _wait_for_writable_source(site, source, before, own_id)
+    elif not accepts_no_writable:
+        _check_no_own_rehearsal(source, marks.role, before, own_id)
+        if _has_taken_over(before):
+            marks = _wait_for_writable_source(site, source, before)
     frozen = replace(
-        before, state="frozen", peer=source.cluster_id, location=source.where, keyspace=new_keyspace_name()
+        before,
+        state="frozen",
+        peer=source.cluster_id,
+        location=source.where,
+        keyspace=new_keyspace_name(),
+        rehearsed_source="",
     )
     has_served = before.state in ("writable", "superseded") and not before.is_rehearsal
     if has_served and own_id in marks.role.ancestors:  # its successor got all its users
@@ -90,23 +96,35 @@ def _check_no_circle(source: StandbySource, theirs: MarkedRole, ours: RoleDocume
         raise InvalidArgument(f"{source.where} has the changes of this cluster's own standby.", hint=hint)
 
 
+def _check_no_own_rehearsal(source: StandbySource, theirs: MarkedRole, ours: RoleDocument, own_id: str) -> None:
+    """The command that ends a rehearsal must not delete its source, if it is typed at the wrong site."""
+    if theirs.is_rehearsal and own_id in theirs.taken_over and ours.may_be_superseded and not ours.is_rehearsal:
+        raise InvalidArgument(
+            f"{source.where} has the changes of a rehearsal of this very cluster. Deleting this one would leave no "
+            "site for its programs. Nothing was changed.",
+            hint=f"To end the rehearsal, run this command on cluster {source.cluster_id}, with the location of this "
+            "one. To delete this cluster's data anyway, pass --accept-no-writable-site.",
+        )
+
+
 def _has_taken_over(role: RoleDocument) -> bool:
     """Whether it has taken another site's place, and none has taken its own."""
     return role.may_be_superseded and bool(role.ancestors) and not role.is_rehearsal
 
 
-def _wait_for_writable_source(site: SiteAccess, source: StandbySource, ours: RoleDocument, own_id: str) -> LastMarks:
+def _wait_for_writable_source(site: SiteAccess, source: StandbySource, ours: RoleDocument) -> LastMarks:
     """Return new marks that show a writable site. Raises InvalidArgument."""
     site.report(notice=f"Waiting for a new moment of cluster {source.cluster_id}, to see whether it takes writes.")
     end = time.monotonic() + site.cluster.timeout_s
     marks, new_marks = source.last_marks(), 0
-    while new_marks < NEW_MARKS and time.monotonic() < end:
+    while new_marks < NEW_MARKS and marks.role.state and time.monotonic() < end:
         time.sleep(MARK_POLL_S)
         earlier, marks = marks, source.last_marks()
         new_marks += marks.taken_ms != earlier.taken_ms
         if new_marks and ours.promotion is not None and ours.promotion.id in marks.role.settled:
             new_marks = NEW_MARKS  # the record cannot stop it any more
-    is_writable = _takes_writes(source, marks.role, own_id)
+    theirs = marks.role  # if the source is a standby itself, its first source counts
+    is_writable = theirs.is_serving or (theirs.upstream is not None and theirs.upstream.state == "writable")
     if new_marks >= NEW_MARKS and is_writable:
         return marks
     problem = f"cluster {source.cluster_id} takes no writes"
@@ -114,25 +132,16 @@ def _wait_for_writable_source(site: SiteAccess, source: StandbySource, ours: Rol
         "To make that cluster the standby, run this command there, with the location of this one. To undo a mistaken "
         "promotion, first run `shardkv standby promote --accept-two-writable-sites` there."
     )
-    if is_writable:
+    if not theirs.state:
+        problem = f"the `backup follow` of cluster {source.cluster_id} is too old to show whether that takes writes"
+        hint = "Upgrade it, or check that with `shardkv cluster status` there."
+    elif is_writable:
         problem = f"{source.where} gets no new moments of cluster {source.cluster_id}"
         hint = "If that cluster takes writes, start its `backup follow`. --timeout must be twice its --every, or more."
     raise InvalidArgument(
         f"This cluster has taken over, and {problem}. Deleting it could leave no site writable. Nothing was changed.",
         hint=f"{hint} To delete this cluster's data anyway, pass --accept-no-writable-site.",
     )
-
-
-def _takes_writes(source: StandbySource, theirs: MarkedRole, own_id: str) -> bool:
-    """Judge the source, or the first source if that is a standby."""
-    if theirs.follows:
-        return theirs.upstream is not None and theirs.upstream.state == "writable"
-    if theirs.state:
-        return theirs.is_serving
-    # The marks of 0.8.0 have no state. But a record stops it with one change of its role, and a second one reopens it.
-    records = PromotionRecords(source.objects, source.cluster_id)
-    records.refresh()
-    return all(theirs.changes - each.changes in (0, 2) for each in records.standing if each.standby == own_id)
 
 
 def _withdraw(site: SiteAccess, source: StandbySource, theirs: MarkedRole, ours: RoleDocument, own_id: str) -> None:

@@ -75,6 +75,8 @@ class Positions(msgspec.Struct, omit_defaults=True):
     revision: int = 0
     """As in the newest mark."""
     early: EarlyExpiry | None = None
+    is_held: bool = False
+    """Whether it keeps its data, since its source is a standby that is rehearsing or has no complete copy."""
 
     @classmethod
     def decode(cls, row: bytes | None) -> Positions:
@@ -138,6 +140,7 @@ class Positions(msgspec.Struct, omit_defaults=True):
             upstream=self.upstream(cluster_id_of(topology), topology.role),
             unfollowed=sorted({*self.existing} - {*self.followed}),
             early=self.early,
+            is_held=self.is_held,
         )
         return {POSITIONS_ROW: msgspec.msgpack.encode(self), SUMMARY_ROW: msgspec.msgpack.encode(summary)}
 

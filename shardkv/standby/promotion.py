@@ -28,7 +28,7 @@ from shardkv.standby.source import LastMarks, StandbySource
 from shardkv.standby.telling import TellingResult, note_siblings, tell, tell_untold
 from shardkv.standby.writer import POLL_S, SiteAccess, SoleWriter, displacing, new_keyspace_name
 from shardkv.topology.role import SETTLED_KEPT, RoleDocument
-from shardkv.topology.succession import SUCCESSOR, PromotionClaim, Rival, Upstream, is_taken_over
+from shardkv.topology.succession import PromotionClaim, Rival, Upstream
 from shardkv.topology.view import Topology
 from shardkv.units import time_text
 
@@ -98,16 +98,16 @@ def promote(site: SiteAccess, role: RoleDocument, location: Location, *, is_rehe
             claim = _new_claim(applier.writer.role, upstream)
             telling = tell(own_id, claim, location, upstream)
             claim = replace(claim, untold=telling.untold)
-            note_siblings(site, telling.siblings)
+            note_siblings(site, telling.siblings, upstream.settled)
             with _naming_the_other_way():
                 marks = applier.catch_up(accepts_gaps=True)
         warnings = [
-            *_telling_warnings(telling),
             *_source_warnings(source, first_marks, marks, is_rehearsal=is_rehearsal),
             *applier.shortfalls(marks),
         ]
         result = open_standby(applier.writer, positions, claim, is_rehearsal=is_rehearsal, age_s=applier.age_s())
     is_told = not (is_rehearsal or telling.problems)
+    warnings[:0] = _telling_warnings(telling, is_owed=applier.writer.role.promotion is not None)
     return replace(result, source_is_told=is_told, warnings=[*warnings, *result.warnings])
 
 
@@ -143,15 +143,17 @@ def _naming_the_other_way(kind: type[StorageError] | None = None) -> Iterator[No
 def _new_claim(role: RoleDocument, upstream: Upstream) -> PromotionClaim:
     origins = upstream.origins
     term = _opening_term(role, upstream, FOREIGN_TERM_GAP)
-    return PromotionClaim(os.urandom(ID_BYTES).hex(), term, origins, [each.cluster_id for each in origins])
+    ids = [each.cluster_id for each in origins]
+    return PromotionClaim(os.urandom(ID_BYTES).hex(), term, origins, untold=ids, unseen=ids[-1:])
 
 
 def _opening_term(role: RoleDocument, upstream: Upstream, gap: int) -> int:
     return skip_terms(max(upstream.term, role.term_min, *upstream.taken_over.values()), gap)
 
 
-def _telling_warnings(telling: TellingResult) -> Iterator[str]:
-    retry = " `standby run` keeps trying." if telling.untold else ""
+def _telling_warnings(telling: TellingResult, *, is_owed: bool) -> Iterator[str]:
+    """`is_owed`: whether the role has the promotion. Servers of 0.8.0 do not store that."""
+    retry = " `standby run` keeps trying." if telling.untold and is_owed else ""
     for problem in telling.problems:
         yield f"{problem} {UNTOLD}{retry}"
     for cluster_id in sorted({each.cluster_id for each in telling.siblings}):
@@ -194,7 +196,8 @@ def promote_as_it_is(site: SiteAccess, role: RoleDocument, *, is_rehearsal: bool
             upstream = positions.upstream(cluster_id_of(site.cluster.topology()), role)
             claim = replace(_new_claim(role, upstream), stops=False)
         result = open_standby(writer, positions, claim, is_rehearsal=is_rehearsal)
-    warnings = [] if is_rehearsal else [f"{UNTOLD} Once its location works, repeat `shardkv standby promote`."]
+    again = "" if writer.role.promotion is None else " Once its location works, repeat `shardkv standby promote`."
+    warnings = [] if is_rehearsal else [UNTOLD + again]
     if role.is_rehearsal:
         warnings.append(f"This cluster lacks all changes of its source after {format_time(positions.taken_ms)}.")
     return replace(result, warnings=warnings + result.warnings)
@@ -210,7 +213,7 @@ def promote_again(site: SiteAccess, claim: PromotionClaim, location: Location | 
             hint="This cluster takes writes, and `standby run` keeps trying. If the location has moved, pass the new "
             "one. If the source is gone permanently, run `shardkv standby dismiss`.",
         )
-    warnings = [*_telling_warnings(telling)]
+    warnings = [*_telling_warnings(telling, is_owed=True)]
     return Promotion(own_id, claim.origins[0].cluster_id, 0, source_is_told=not telling.problems, warnings=warnings)
 
 
@@ -243,32 +246,20 @@ def open_standby(
     upstream = positions.upstream(own_id, role)
     # After a loss, the source may have used terms that no mark shows.
     term = _opening_term(role, upstream, TERM_GAP if is_switch else FOREIGN_TERM_GAP)
-    if is_rehearsal:
-        opened = replace(role, state="writable", writer=b"", is_switching=False, ancestors=[], taken_over={})
-    else:
-        opened = replace(
-            writable(role),
-            ancestors=[each for each in upstream.ancestors if each != own_id],
-            taken_over=upstream.taken_over,
-            settled=upstream.settled[-SETTLED_KEPT:],
-        )
-        warnings += [_successor_warning(each) for each in successors(topology.role, upstream)]
-    opened = replace(opened, term_min=term, is_rehearsal=is_rehearsal, promotion=claim)
+    opened = replace(
+        writable(replace(role, rehearsed_source=role.peer if is_rehearsal else "")),
+        term_min=term,
+        ancestors=[] if is_rehearsal else [each for each in upstream.ancestors if each != own_id],
+        is_rehearsal=is_rehearsal,
+        promotion=claim,
+        taken_over=upstream.taken_over,
+        settled=upstream.settled[-SETTLED_KEPT:],
+    )
+    warnings += [_successor_warning(each) for each in topology.role.successors(upstream)]
     # After a switch, the other site must be able to supersede it even before its next mark.
     writer.role = writer.site.set_role(opened if is_switch else opened.with_new_since())
     warnings = [*unconfirmed(writer.site), *warnings]
     return Promotion(own_id, role.peer, positions.taken_ms, source_is_told=is_switch, warnings=warnings)
-
-
-def successors(role: RoleDocument, upstream: Upstream) -> list[Rival]:
-    """Return the promotions that would stop a standby once it takes writes."""
-    origins = {each.cluster_id for each in upstream.origins}
-    return [
-        each
-        for each in role.rivals
-        if each.evidence == SUCCESSOR and each.term and each.promotion not in {*role.settled, *upstream.settled}
-        if not is_taken_over(upstream.taken_over, each.cluster_id, each.term) and each.cluster_id not in origins
-    ]
 
 
 def _successor_warning(rival: Rival) -> str:
@@ -279,7 +270,9 @@ def _successor_warning(rival: Rival) -> str:
 
 
 def writable(role: RoleDocument) -> RoleDocument:
-    return replace(role, state="writable", writer=b"", peer="", location="", keyspace="", is_switching=False)
+    """A rehearsal keeps its positions (Y17)."""
+    role = replace(role, state="writable", writer=b"", peer=role.rehearsed_source, is_switching=False)
+    return role if role.rehearsed_source else replace(role, location="", keyspace="")
 
 
 def unconfirmed(site: SiteAccess) -> Iterator[str]:

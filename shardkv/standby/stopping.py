@@ -24,7 +24,14 @@ def stop_writes(site: SiteAccess) -> SiteChange:
     if may_take_writes:
         site.set_role(replace(role, state="superseded", peer="", writer=b"", is_switching=False))
     site.confirm_role()
-    return SiteChange(cluster_id_of(topology), may_take_writes)
+    claim = role.promotion
+    told = [] if claim is None else [each.cluster_id for each in claim.origins if each.cluster_id not in claim.untold]
+    warnings = [
+        f"The promotion of this cluster still stops cluster {each}. If that is to take the writes, and is read-only, "
+        "run `shardkv standby promote --accept-two-writable-sites` there."
+        for each in told
+    ]
+    return SiteChange(cluster_id_of(topology), may_take_writes, warnings)
 
 
 def resume_writes(site: SiteAccess) -> SiteChange:
@@ -60,7 +67,7 @@ def reopen(site: SiteAccess) -> Promotion:
     else:
         opened = opened.with_new_since()
     site.set_role(opened)
-    others = sorted({role.peer, *(each.cluster_id for each in accepted)} - {""})
+    others = sorted({role.peer, *(each.cluster_id for each in accepted)} - {"", role.rehearsed_source})
     return Promotion(own_id, role.peer, 0, source_is_told=False, warnings=[*_two_sites(others), *unconfirmed(site)])
 
 
@@ -90,7 +97,7 @@ def dismiss(site: SiteAccess) -> SiteChange:
     rivals = [each for each in role.current_rivals if role.is_standby or not each.is_dismissed]
     for rival in rivals:
         note_rival(site.cluster, replace(rival, is_dismissed=True), has_ended=role.is_standby)
-    has_untold = claim is not None and bool(claim.untold) and not claim.is_dismissed
-    if claim is not None and has_untold:
+    has_sources = claim is not None and bool(claim.untold or claim.unseen) and not claim.is_dismissed
+    if claim is not None and has_sources:
         site.set_role(replace(role, promotion=replace(claim, is_dismissed=True)))
-    return SiteChange(cluster_id_of(topology), bool(rivals) or has_untold)
+    return SiteChange(cluster_id_of(topology), bool(rivals) or has_sources)

@@ -21,31 +21,40 @@ from math import inf
 from msgspec.structs import replace
 
 from shardkv.backup.background import BackgroundCall
+from shardkv.backup.cluster import Cluster
 from shardkv.backup.cut import saved_keyspaces
 from shardkv.backup.following.series_writer import cluster_id_of
 from shardkv.backup.location.repository import Location
 from shardkv.backup.results import Progress
 from shardkv.control.status.role_status import early_expiry_finding
-from shardkv.errors import AuthError, ConditionFailed, InvalidArgument, ShardKVError, ShardUnavailable
+from shardkv.errors import (
+    AuthError,
+    ConditionFailed,
+    InvalidArgument,
+    RouterUnavailable,
+    ShardKVError,
+    ShardUnavailable,
+)
 from shardkv.standby.applier import Applier, note_source, taking_over
 from shardkv.standby.definitions import defined_by
 from shardkv.standby.expiry import compare_clocks, read_clocks
 from shardkv.standby.positions import FORMAT, KeyspacePosition, Positions, own_identity
-from shardkv.standby.promotion import complete_positions, open_standby, standby_role, successors, writable
+from shardkv.standby.promotion import complete_positions, open_standby, standby_role, writable
 from shardkv.standby.results import Promotion
 from shardkv.standby.source import LastMarks, StandbySource
 from shardkv.standby.writer import POLL_S, SiteAccess, SoleWriter, displacing, new_keyspace_name, unfinished_work
 from shardkv.topology.role import RoleDocument
+from shardkv.topology.view import Topology
 
 
 def switch(
     standby: SiteAccess, source: SiteAccess, locate: Callable[[RoleDocument], tuple[Location, Location]]
 ) -> Promotion:
     """`locate`: returns the locations of the source's changes and of the standby's, given the standby's role."""
-    ours, theirs = standby.cluster.topology(), source.cluster.topology()
+    ours, theirs = standby.cluster.topology(), topology_of_source(source)
     own_id, source_id = cluster_id_of(ours), cluster_id_of(theirs)
     has_yielded = theirs.role.is_standby and theirs.role.peer == own_id
-    if has_yielded and ours.role.is_writable:
+    if has_yielded and ours.role.is_writable and not ours.role.is_rehearsal:
         return Promotion(own_id, source_id, 0, source_is_told=True)
     role = standby_role(ours)
     if role.peer != source_id:
@@ -58,11 +67,13 @@ def switch(
     is_frozen_for_us = theirs.role.state == "frozen" and theirs.role.is_switching and theirs.role.peer == own_id
     if not (theirs.role.is_writable or is_frozen_for_us):
         hint = "If a switch to it was interrupted, repeat that one there."
+        if theirs.role.is_stopped_by_hand:
+            hint = "Run `shardkv standby resume-writes` there first."
         raise InvalidArgument(f"The source is read-only itself: its role is {theirs.role.state}.", hint=hint)
     location, way_back = locate(role)
     limit = _PauseLimit(standby)
     forward = StandbySource(dataclasses.replace(standby.cluster, on_progress=limit.report), location, source_id)
-    back = StandbySource(dataclasses.replace(source.cluster, on_progress=limit.report), way_back, own_id)
+    back = open_way_back(dataclasses.replace(source.cluster, on_progress=limit.report), way_back, own_id)
     for each in (forward, back):
         each.last_marks()
     with taking_over(standby, role, forward, gap_s=standby.cluster.timeout_s) as applier:
@@ -70,7 +81,27 @@ def switch(
         _check_lossless(standby, source, applier.positions)
         frozen_at = _Switch(applier, source, back, limit).hand_over(theirs.role)
         result = open_standby(applier.writer, applier.positions, is_switch=True)
-    return replace(result, pause_ms=round(1000 * (time.monotonic() - frozen_at)))
+    claim = theirs.role.promotion
+    untold = [] if claim is None or claim.is_dismissed else [each for each in claim.untold if each != own_id]
+    warnings = [f"Cluster {each} was never told to stop. If it still runs, stop its writes." for each in untold]
+    return replace(result, pause_ms=round(1000 * (time.monotonic() - frozen_at)), warnings=result.warnings + warnings)
+
+
+def topology_of_source(source: SiteAccess) -> Topology:
+    try:
+        return source.cluster.topology()
+    except RouterUnavailable as error:  # its own hint is to start a cluster
+        error.hint = "Check --from. If the source is lost, run `shardkv standby promote` instead."
+        raise
+
+
+def open_way_back(cluster: Cluster, location: Location, own_id: str) -> StandbySource:
+    try:
+        return StandbySource(cluster, location, own_id)
+    except InvalidArgument as error:
+        if "encrypted" in error.message:
+            error.hint = f"If this location has another key, pass that with --back-key-file. {error.hint}"
+        raise
 
 
 def _check_lossless(standby: SiteAccess, source: SiteAccess, positions: Positions) -> None:
@@ -87,7 +118,7 @@ def _check_lossless(standby: SiteAccess, source: SiteAccess, positions: Position
 def stopping_promotions(standby: SiteAccess, positions: Positions) -> Iterator[tuple[str, str]]:
     """Yield a problem and its remedy for each promotion that would stop a standby once it takes writes."""
     topology = standby.cluster.topology()
-    for rival in successors(topology.role, positions.upstream(cluster_id_of(topology), topology.role)):
+    for rival in topology.role.successors(positions.upstream(cluster_id_of(topology), topology.role)):
         yield (
             f"Cluster {rival.cluster_id} was promoted in the place of this one, which would stop it after a switch.",
             "Make that cluster a standby again. If it is gone, run `shardkv standby dismiss` here.",
@@ -175,6 +206,7 @@ class _Switch:
             self._end_announcement()
             raise
         role = replace(role, is_switching=True, peer=back.cluster_id, location=back.where, keyspace=new_keyspace_name())
+        role = replace(role, rehearsed_source="")
         with closing(self._announce_at_source(role)) as theirs:
             try:
                 theirs.start()

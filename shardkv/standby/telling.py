@@ -32,7 +32,7 @@ def impatient(seconds: float = PATIENCE_S) -> OnProgress:
 
     def give_up(progress: Progress) -> None:
         if progress.problem and time.monotonic() > end:
-            raise Outage(progress.problem)
+            raise Outage(progress.problem, hint="Check the server of this location, and the network to it.")
 
     return give_up
 
@@ -122,13 +122,15 @@ def tell_untold(site: SiteAccess, own_id: str, given: Location | None) -> Tellin
     if not claim.stops:  # first, so that `run` and the marks continue if this fails
         role = site.set_role(replace(role, promotion=(claim := replace(claim, stops=True, is_dismissed=False))))
     result = tell(own_id, claim, given, Upstream(ancestors=role.ancestors, taken_over=role.taken_over))
-    note_siblings(site, result.siblings)
+    note_siblings(site, result.siblings, role.settled)
     if result.untold != claim.untold:
         site.set_role(replace(role, promotion=replace(claim, untold=result.untold)))
     return result
 
 
-def note_siblings(site: SiteAccess, siblings: list[Rival]) -> None:
+def note_siblings(site: SiteAccess, siblings: list[Rival], settled: list[str]) -> None:
+    """`settled`: the promotions that the operator has accepted at the source. They need no alert."""
+    siblings = [each for each in siblings if each.promotion not in settled]
     known = {each.key for each in site.cluster.topology().role.rivals} if siblings else set()
     for rival in siblings:
         if rival.key not in known:

@@ -29,6 +29,8 @@ from shardkv.topology.view import Topology
 WRITABLE_MOMENTS = 3
 """A source stores a moment or two before it has read the record of a promotion."""
 TELL_INTERVAL_S = 10.0
+UPSTREAM_INTERVAL_S = 10.0
+"""How often it fetches a mark of a standby of a third site, whose source may change without its role."""
 WARNINGS_KEPT = 4
 
 
@@ -37,8 +39,12 @@ class _OtherSite:
     role: MarkedRole
     last_ms: frozenset[int]
     """The times of its ends."""
+    data_ms: int
+    fetched_at: float
     new_moments: int = 0
     """How many it was seen to store with this role."""
+    has_new_data: bool = False
+    """Whether the time of its data has changed since the last read."""
 
 
 class OtherSiteWatch:
@@ -56,7 +62,8 @@ class OtherSiteWatch:
     def tell_sources(self, topology: Topology) -> None:
         """Write the records that the promotion of this cluster could not."""
         claim = topology.role.promotion
-        is_owed = claim is not None and claim.stops and claim.untold and topology.role.state != "frozen"
+        is_given_up = topology.role.state == "frozen" or topology.role.is_stopped_by_hand
+        is_owed = claim is not None and claim.stops and claim.untold and not is_given_up
         if is_owed and time.monotonic() >= self._tell_at:
             self._tell_at = time.monotonic() + TELL_INTERVAL_S
             result = tell_untold(self._site, cluster_id_of(topology), self._location)
@@ -67,28 +74,40 @@ class OtherSiteWatch:
     def read_location(self, topology: Topology) -> None:
         source = self._source = self._source or StandbySource(self._site.cluster, self._location)
         own_id, ends = cluster_id_of(topology), read_ends(source.objects)
+        if {end.cluster_id for end in ends} == {own_id}:
+            self.warn(f"{source.where} has the changes of this very cluster. Pass the location of the other site.")
         for cluster_id in sorted({end.cluster_id for end in ends} - {"", own_id}):  # 0.8.0 names no cluster
-            other = self._update(source, cluster_id, [end for end in ends if end.cluster_id == cluster_id])
+            other = self._update(source, own_id, cluster_id, [end for end in ends if end.cluster_id == cluster_id])
             if other is not None:
                 role = self._site.cluster.topology().role
                 self._heed_promotion(source, role, own_id, cluster_id, other.role)
                 self._note_state(role, own_id, cluster_id, other)
+                self._note_third_site(role, own_id, cluster_id, other)
                 self._read_siblings(source, role, own_id, cluster_id)
 
-    def _update(self, source: StandbySource, cluster_id: str, ends: list[SeriesEnd]) -> _OtherSite | None:
+    def _update(self, source: StandbySource, own_id: str, cluster_id: str, ends: list[SeriesEnd]) -> _OtherSite | None:
         """None: its newest mark has not arrived."""
         newest, last_ms = max(ends, key=lambda end: end.role_changes), frozenset(end.last_ms for end in ends)
         other = self._others.get(cluster_id)
-        if other is None or other.role.changes != newest.role_changes:
+        now, data_ms = time.monotonic(), max(end.data_ms for end in ends)
+        is_due = (
+            other is not None
+            and other.role.follows not in ("", own_id)
+            and now > other.fetched_at + UPSTREAM_INTERVAL_S
+        )
+        if other is None or other.role.changes != newest.role_changes or is_due:
             try:
                 role = source.mark(newest.name).role or MarkedRole()
             except MissingObject:
                 return None
             finally:
                 source.end_round(())
-            other = self._others[cluster_id] = _OtherSite(role, last_ms, new_moments=int(other is not None))
+            other = self._others[cluster_id] = _OtherSite(
+                role, last_ms, data_ms, now, new_moments=int(other is not None)
+            )
         other.new_moments += bool(last_ms - other.last_ms)
-        other.last_ms = last_ms
+        other.has_new_data = data_ms != other.data_ms
+        other.last_ms, other.data_ms = last_ms, data_ms
         return other
 
     def _heed_promotion(
@@ -96,7 +115,8 @@ class OtherSiteWatch:
     ) -> None:
         claim = theirs.promotion
         origin = None if claim is None else claim.origin(own_id)
-        if claim is None or origin is None or theirs.state == "frozen" or claim.id in role.settled:
+        is_given_up = theirs.state == "frozen" or (theirs.state == "superseded" and not theirs.successor)
+        if claim is None or origin is None or is_given_up or claim.id in role.settled:
             return
         record = PromotionRecord.of_claim(claim, cluster_id, origin)
         if is_withdrawn(source.objects, record):
@@ -117,9 +137,31 @@ class OtherSiteWatch:
             note_rival(self._site.cluster, Rival(cluster_id, SEEN))
             self.warn(f"Cluster {cluster_id} takes writes too. See `shardkv cluster status`.")
         claim = role.promotion
-        if claim is not None and cluster_id in claim.untold and own_id in (theirs.follows, theirs.successor):
-            untold = [each for each in claim.untold if each != cluster_id]
-            self._site.set_role(replace(role, promotion=replace(claim, untold=untold)))
+        if claim is not None and not theirs.is_serving:
+            is_told = own_id in (theirs.follows, theirs.successor)
+            untold = [each for each in claim.untold if each != cluster_id or not is_told]
+            after = replace(claim, untold=untold, unseen=[each for each in claim.unseen if each != cluster_id])
+            if after != claim:
+                self._site.set_role(replace(role, promotion=after))
+
+    def _note_third_site(self, role: RoleDocument, own_id: str, cluster_id: str, other: _OtherSite) -> None:
+        """A source that this cluster has replaced may have handed its writes to a third site before it was told."""
+        upstream = other.role.upstream
+        if upstream is None or not (upstream.origins and other.has_new_data and cluster_id in role.ancestors):
+            return
+        third, is_writable = upstream.origins[-1].cluster_id, upstream.state == "writable"
+        known = [each for each in role.current_rivals if each.cluster_id == third]
+        if (
+            is_writable
+            and role.is_writable
+            and not known
+            and own_id not in [each.cluster_id for each in upstream.origins]
+        ):
+            note_rival(self._site.cluster, Rival(third, SEEN))
+            self.warn(f"Cluster {third} takes writes too. See `shardkv cluster status`.")
+        for rival in known:
+            if rival.evidence == SEEN and rival.is_writable != is_writable:
+                note_rival(self._site.cluster, replace(rival, is_writable=is_writable, is_dismissed=False))
 
     def _read_siblings(self, source: StandbySource, role: RoleDocument, own_id: str, cluster_id: str) -> None:
         """Notice other standbys of the same source that are promoted, or become standbys again."""
@@ -129,7 +171,7 @@ class OtherSiteWatch:
             records.refresh()
             past = Upstream(ancestors=role.ancestors, taken_over=role.taken_over)
             siblings = siblings_in(records.standing, own_id, origin, past)
-            note_siblings(self._site, [each for each in siblings if each.promotion not in role.settled])
+            note_siblings(self._site, siblings, role.settled)
             forget_withdrawn(self._site.cluster, role, records.withdrawn)
 
     def warn(self, warning: str) -> None:

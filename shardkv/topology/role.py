@@ -13,7 +13,7 @@ from typing import Literal
 import msgspec
 
 from shardkv.errors import ReadOnly
-from shardkv.topology.succession import PromotionClaim, Rival, Upstream, is_taken_over
+from shardkv.topology.succession import SUCCESSOR, PromotionClaim, Rival, Upstream, is_taken_over
 from shardkv.wire.messages import Lineage
 
 RoleState = Literal["writable", "frozen", "standby", "superseded"]
@@ -63,6 +63,8 @@ class RoleDocument(msgspec.Struct, frozen=True, omit_defaults=True):
     settled: list[str] = []
     """The promotions that it was reopened from, or has seen withdrawn."""
     rivals: list[Rival] = []
+    rehearsed_source: str = ""
+    """The `peer` of a rehearsal that still has its positions. That field changes if its writes are stopped."""
     known_since: tuple[int, int] = (0, 0)
     """The last `since` that a release after 0.8.0 has set, and the `since_by_old_rule` of that time."""
 
@@ -90,6 +92,16 @@ class RoleDocument(msgspec.Struct, frozen=True, omit_defaults=True):
     def current_rivals(self) -> list[Rival]:
         """The rivals that this cluster has not taken over from."""
         return [each for each in self.rivals if not is_taken_over(self.taken_over, each.cluster_id, each.term)]
+
+    def successors(self, upstream: Upstream) -> list[Rival]:
+        """Return the promotions that would stop a standby once it takes writes."""
+        origins, settled = {each.cluster_id for each in upstream.origins}, {*self.settled, *upstream.settled}
+        return [
+            each
+            for each in self.rivals
+            if each.evidence == SUCCESSOR and each.term and each.promotion not in settled
+            if not is_taken_over(upstream.taken_over, each.cluster_id, each.term) and each.cluster_id not in origins
+        ]
 
     @property
     def is_writable(self) -> bool:
@@ -164,6 +176,8 @@ class StandbySummary(msgspec.Struct, frozen=True):
     unfollowed: list[str] = []
     """The keyspaces of the source that its `follow` leaves out."""
     early: EarlyExpiry | None = None
+    is_held: bool = False
+    """As in the positions."""
     age_ms: int | None = None
     """Not stored: its reader adds this from AGE_ROW. None: unknown."""
 

@@ -49,7 +49,9 @@ class PromotionClaim(msgspec.Struct, frozen=True, omit_defaults=True):
     stops: bool = True
     """False after `--without-location`, until the operator repeats `promote`."""
     is_dismissed: bool = False
-    """Whether the operator wants no more warnings about `untold`."""
+    """Whether the operator wants no more warnings about `untold` and `unseen`."""
+    unseen: list[str] = []
+    """The first source, until a new mark has shown it read-only."""
 
     def origin(self, cluster_id: str) -> Origin | None:
         return next((each for each in self.origins if each.cluster_id == cluster_id), None)

@@ -76,7 +76,7 @@ def test_a_new_promotion_stops_a_source_of_0_8_0_and_its_upgrade_keeps_it_reopen
         stand_by(west, east)
         assert west.admin.promote_standby().source_is_told
         until(lambda: not takes_writes(east), timeout_s=WAIT_S)
-        with pytest.raises(InvalidArgument, match="takes no writes"):
+        with pytest.raises(InvalidArgument, match="too old to show"):
             west.admin.create_standby(east.location, replace=True)
         east.admin.promote_standby(accept_two_writable_sites=True)
     with following(east, east.location) as moment:

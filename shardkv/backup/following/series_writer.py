@@ -268,10 +268,11 @@ class SeriesWriter:
         mark, closed = self._with_drops(mark, cut.topology)
         before = self._mark
         if before is not None and before.keyspaces == mark.keyspaces:
+            has_clock_fallen = cut.taken_ms < max(self._quiet_ms, self.last.taken_ms)  # an end could not show this cut
             self._quiet_ms = cut.taken_ms
             has_moved = self.watch().cursor != self._stored_cursor  # as by an expiry; the old one would expire in time
             as_before = replace(mark, first=before.first, revision=before.revision, source_ms=before.source_ms)
-            if self._end is not None and not has_moved and before == as_before:
+            if self._end is not None and not has_moved and not has_clock_fallen and before == as_before:
                 return replace(self._end, quiet_ms=cut.taken_ms, source_ms=mark.source_ms)
         self._store(mark, cut.taken_ms, closed)
         self._documents = backup, documents

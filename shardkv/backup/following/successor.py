@@ -73,7 +73,8 @@ def heed(cluster: Cluster, role: RoleDocument, record: PromotionRecord, tag: byt
             note_rival(cluster, known, has_ended=True)
         return ""
     try:
-        if known is None:  # first, so that `--accept-two-writable-sites` knows what it accepts
+        has_room = len(role.rivals) < RIVALS_KEPT or (verdict == "stops" and stops and role.may_be_superseded)
+        if known is None and has_room:  # first, so that `--accept-two-writable-sites` knows what it accepts
             note_rival(cluster, rival)
             role = cluster.topology().role
             verdict = judge(role, record, tag)

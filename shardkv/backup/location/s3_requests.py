@@ -109,6 +109,8 @@ class Requests:
             explained = self._explained(error, action, f"{self.location}/{name}")
             if self._settings.own_variables and "AWS_" in explained.hint:
                 explained.hint += f" For this location, put {self._address.variable_prefix} before such a name."
+            elif "NoSuchBucket" in str(error):
+                explained.hint += f" If it is on another server, set {self._address.variable_prefix}AWS_ENDPOINT_URL."
             raise explained from error
 
     def retrying(self, action: str, name: str, call: Callable[[], T], *, patience_s: float | None = None) -> T:

@@ -75,7 +75,10 @@ def create(admin: Admin, /, location: str, replace: bool, yes: bool, key_file: s
       shardkv standby create s3://west/from-east
     """
     if replace:
-        confirm(f"This deletes all keyspaces of cluster {admin.status().cluster_id} at {selected_address()}.", yes=yes)
+        status = admin.status()
+        is_serving = status.site is None or (status.site.role == "writable" and not status.site.is_rehearsal)
+        which = f"cluster {status.cluster_id} at {selected_address()}{', which takes writes' * is_serving}"
+        confirm(f"This deletes all keyspaces of {which}.", yes=yes)
     with _running() as progress:
         source = admin.create_standby(location, replace=replace, key_file=key_file, on_progress=progress, **options)
     command = shlex.join(["shardkv", "standby", "run", location, *(["--key-file", key_file] if key_file else [])])
@@ -131,11 +134,10 @@ def promote(admin: Admin, /, location: str | None, **options: Any) -> None:
     if result.taken_ms:
         text += f" It has the data of its source up to {format_time(result.taken_ms)}."
     if result.source_is_told:
-        text += "\nThe source becomes read-only once its `backup follow` reads the location."
+        text += "\nThe source becomes read-only once its `backup follow` reads the location, and no earlier."
     if options["rehearsal"]:
-        text += (
-            "\nThis is a rehearsal, and the source continues. End it with `shardkv standby create LOCATION --replace`."
-        )
+        text += "\nThis is a rehearsal, and the source continues. To end it, run `shardkv standby create LOCATION "
+        text += "--replace` on this cluster, with the location of the source."
     _show(result, text)
 
 

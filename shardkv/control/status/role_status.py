@@ -17,6 +17,7 @@ from shardkv.units import time_text
 
 BEHIND_AFTER_S = 60
 NAMES_SHOWN = 5
+HELD = "Its source is rehearsing, or has no complete copy. So this cluster keeps the data that it had before."
 _RECREATE = "`shardkv standby create LOCATION --replace` deletes its data, and makes it a standby."
 _REOPEN = "`shardkv standby promote --accept-two-writable-sites`"
 _EVIDENCE = {
@@ -39,7 +40,9 @@ def with_role(status: Status, role: RoleDocument, summary: StandbySummary | None
     if role.is_switching and summary is not None and summary.has_source_yielded:  # each is a current standby
         text = "Neither this cluster nor its source takes writes. If `standby switch` was interrupted, repeat it here."
         return with_advice(replace(status, site=replace(site, role="frozen")), [Advice(text)])
-    findings = [_standby(site, now_ms), *_standby_risks(role, summary)] if role.is_standby else [*_other(role, site)]
+    findings = (
+        [_standby(site, now_ms), *_standby_risks(role, site, summary)] if role.is_standby else [*_other(role, site)]
+    )
     status = replace(status, site=site, notes=[*(fact for fact, remedy in findings if not remedy), *status.notes])
     return with_advice(status, [Advice(f"{fact} {remedy}") for fact, remedy in findings if remedy])
 
@@ -60,11 +63,14 @@ def _site(role: RoleDocument, summary: StandbySummary | None, now_ms: int) -> Si
     site = SiteStatus(role.state, role.peer, role.location, role.is_rehearsal, None, [])
     if summary is None:
         return site
+    upstream = summary.upstream
+    successors = role.successors(upstream) if upstream is not None and upstream.state == "writable" else []
     is_known = summary.age_ms is not None and summary.taken_ms
     return replace(
         site,
         taken_ms=summary.taken_ms,
         copying=summary.copying,
+        rivals=sorted({each.cluster_id for each in successors if each.is_writable}),
         age_ms=max(summary.age_ms or 0, now_ms - summary.taken_ms) if is_known else None,
         expired_early=summary.early.keyspaces if summary.early is not None and summary.early.is_proven else [],
     )
@@ -95,15 +101,27 @@ def _standby(site: SiteStatus, now_ms: int) -> Finding:
     apparent = f"it is {time_text(max(0, apparent_ms) / 1000)} old"
     if apparent_ms < -CLOCK_TOLERANCE_MS:
         apparent = f"it is from {time_text(-apparent_ms / 1000)} in the future"
-    return f"{fact} The age of its data is unknown. By the clocks, {apparent}.", "" if is_plausible else remedy
+    fact += f" The age of its data is unknown. By the clocks, {apparent}."
+    return (f"{fact} {remedy}", "") if is_plausible else (fact, remedy)
 
 
-def _standby_risks(role: RoleDocument, summary: StandbySummary | None) -> Iterator[Finding]:
+def _standby_risks(role: RoleDocument, site: SiteStatus, summary: StandbySummary | None) -> Iterator[Finding]:
     if role.is_rehearsal:
         command = "`shardkv standby promote --accept-rehearsal-writes`"
         yield "It still has the writes of a rehearsal.", f"Repeat {command}. Otherwise, {_RECREATE}"
     if summary is None:
         return
+    for rival in site.rivals:
+        yield (
+            f"Cluster {rival} was promoted in the place of this one, and both it and the source take writes.",
+            "Run `shardkv standby stop-writes` on one of the two. If one is gone, run `shardkv standby dismiss` here.",
+        )
+    if summary.is_held:
+        yield HELD, ""
+    elif summary.upstream is not None and summary.upstream.state == "rehearsal":
+        yield "Its source is a rehearsal, so it has the writes of a test.", ""
+    if summary.upstream is not None and summary.upstream.state == "frozen" and role.is_switching:
+        yield "Its source is frozen for a switch. If `standby switch` was interrupted, repeat it here.", ""
     if summary.unfollowed:
         yield f"It does not get {_listed(summary.unfollowed)}, which `backup follow` leaves out at its source.", ""
     if summary.early is not None:
@@ -155,6 +173,10 @@ def _second_sites(role: RoleDocument, site: SiteStatus) -> Iterator[Finding]:
     for rival in _active_rivals(role):
         remedy = f"Nothing merges them. Run `shardkv standby stop-writes` on one of the two. {dismiss}"
         yield _EVIDENCE.get(rival.evidence, _EVIDENCE[SEEN]).format(rival.cluster_id), remedy
+    claim = role.promotion
+    for source in [] if claim is None or claim.is_dismissed else sorted({*claim.unseen} - {*site.untold, *site.rivals}):
+        fact = f"This cluster has replaced cluster {source}, which has not been seen to stop."
+        yield f"{fact} If that runs without its `backup follow`, it takes writes. {dismiss}", ""
     for source in site.untold:
         yield (
             f"This cluster was promoted, but cluster {source} was not told to stop, and may still take writes.",

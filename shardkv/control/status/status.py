@@ -330,7 +330,7 @@ class SiteStatus(msgspec.Struct, frozen=True):
     """How old the data of a standby is. Wrong clocks cannot make this too low, unlike an age from `taken_ms`. None: it
     is no standby, or the age is unknown."""
     rivals: list[str] = []
-    """While it is writable: the ids of other sites that take writes too, or may."""
+    """The ids of other sites that take writes, or may, beside this cluster or its source."""
     untold: list[str] = []
     """After its promotion: the ids of the sources that were not told to stop."""
     expired_early: list[str] = []

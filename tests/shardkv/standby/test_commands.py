@@ -22,6 +22,7 @@ from shardkv.standby.source import StandbySource
 from shardkv.web.exposition import _add_cluster
 from tests.shardkv.backup.world import GOLDEN_CHANGES, cluster, flip, write_key
 from tests.worlds.following import following
+from tests.worlds.ports import free_port
 from tests.worlds.s3_mock import LOCATION, mock_s3
 from tests.worlds.waiting import until
 
@@ -85,6 +86,8 @@ def test_a_standby_is_promoted_and_its_source_stops(s, capsys):
     ]:
         assert command(world, *arguments) == 2
         assert reason in capsys.readouterr().err
+    assert command(s.west, "switch", "--from", f"127.0.0.1:{free_port()}", "--timeout=0.2")
+    assert "standby promote" in capsys.readouterr().err
     assert command(s.west, "promote") == 0
     assert "up to 20" in capsys.readouterr().out
     assert s.west.db.incr("second") == 3

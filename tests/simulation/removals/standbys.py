@@ -148,12 +148,12 @@ STANDBY_REMOVALS = {
         "No site",
         (switching._check_lossless, "stopping_promotions(standby, positions)", "()"),
     ),
-    "Y9": ("applier_stops_unnoticed", "hides the lag", (role_status._standby, '"" if is_plausible else remedy', '""')),
+    "Y9": ("applier_stops_unnoticed", "hides the lag", (role_status._standby, "if is_plausible", "if True")),
     "Y10": ("client_meets_its_old_site_again", "has returned", (ClusterBond._is_successor, "is_later and ", "")),
     "Y10/rehearsal": (
         _REHEARSAL,
         "has used a rehearsal",
-        (promotion.open_standby, "ancestors=[]", "ancestors=[role.peer]"),
+        (promotion.open_standby, "ancestors=[] if is_rehearsal else ", "ancestors="),
     ),
     "Y10/chain": (
         _CHAIN,
@@ -177,11 +177,7 @@ STANDBY_REMOVALS = {
     "Y12/first-read": (
         "follow_stops_with_its_clock_ahead",
         LOW,
-        (
-            MarkAges.note_ends,
-            "before, self._last =",
-            "self._read_at = self._read_at or read_at\n    before, self._last =",
-        ),
+        (MarkAges.note_ends, "recorded = set()", "recorded, self._read_at = set(), self._read_at or read_at"),
     ),
     "Y12/lease": (
         "clock_of_the_standby_steps_back_after_its_applier_has_died",
@@ -212,6 +208,11 @@ STANDBY_REMOVALS = {
         "No site",
         (creating.create, "_has_taken_over(before)", "False"),
     ),
+    "Y14/rehearsal": (
+        "rehearsal_is_ended_at_the_wrong_site",
+        "No site",
+        (creating.create, "_check_no_own_rehearsal(", "("),
+    ),
     "Y15": (_LATE, "stands still", (StandbySource._arrived, "last_arrived(self.objects, end.stored)", "None")),
     "Y15/gap": (_LATE, "copies again", (Applier._step, "if whole is None:", "if True:")),
     "Y16": (
@@ -222,4 +223,14 @@ STANDBY_REMOVALS = {
     "Y16/replicas": (_NODE_DOWN, "too few replicas", (Applier.advance, "self._add_replicas(name)", "")),
     "Y17": (_REAL, "unasked", (promotion.standby_role, "if accepts_rehearsal:", "if True:")),
     "Y17/keyspaces": (_REAL, "cannot take over", (Applier._follow_definitions, "own.role.is_rehearsal", "False")),
+    "Y17/chain": (
+        "source_of_a_standby_rehearses",
+        "writes of a test",
+        (Applier._must_hold, "has_started_rehearsal or ", ""),
+    ),
+    "Y11/third": (
+        "source_switches_to_a_third_site_before_it_is_told",
+        HIDES,
+        (OtherSiteWatch.read_location, "self._note_third_site(", "("),
+    ),
 }

@@ -279,6 +279,33 @@ def site_that_has_taken_over_is_told_to_follow_its_stopped_source():
     return s
 
 
+def rehearsal_is_ended_at_the_wrong_site():
+    s = Sites(is_small=True)
+    s.prepare_switch()
+    s.west.admin.promote_standby(rehearsal=True)
+    scheduler.run(2)
+    is_refused(InvalidArgument, s.east.admin.create_standby, s.west.location, replace=True)
+    expect(s.east.state == "writable", "No site takes writes.")
+    return s
+
+
+def source_is_told_but_runs_without_follow():
+    def is_noted():
+        return any("not been seen to stop" in note for note in s.west.admin.status().notes)
+
+    s = Sites(is_small=True)
+    s.east.follower.kill()
+    s.west.admin.promote_standby()
+    start_program("run", lambda: s.east.new_admin().run_standby(s.east.location, on_progress=s.east._note))
+    scheduler.run(3)
+    expect(is_noted(), "The status hides that two sites take writes.")
+    expect(any("this very cluster" in text for text in s.east.reports), "`run` watches its own cluster in silence.")
+    s.east.follow()
+    _expect_stopped(s.east)
+    expect(not is_noted(), "The warning has outlasted its cause.")
+    return s
+
+
 def location_hangs_during_a_switch():
     s = Sites(is_small=True)
     s.prepare_switch()
@@ -307,4 +334,89 @@ def client_starts_while_the_source_is_down():
     s.east.come_back()
     refusals = [is_refused(ReadOnly, db.put, "key", "x") for _ in range(2)]
     expect(not refusals[-1], "A client stays at the standby.")
+    return s
+
+
+def former_source_rehearses_and_is_stopped_by_hand():
+    s = Sites(is_small=True)
+    s.prepare_switch()
+    s.west.admin.promote_standby()
+    _expect_stopped(s.east)
+    s.east.admin.create_standby(s.west.location, replace=True)
+    s.wait_current(s.east)
+    s.east.admin.promote_standby(rehearsal=True)
+    _expect_writable(s.east, "An old record has stopped a rehearsal.")
+    db = s.east.client()
+    db.put("tested", "x")
+    s.east.admin.stop_writes(), s.east.admin.resume_writes()
+    s.east.admin.promote_standby(without_location=True, accept_rehearsal_writes=True)
+    expect(db.get("tested") and s.east.admin.status().site.untold == [s.west.id], "It has lost its positions.")
+    return s
+
+
+def source_switches_to_a_third_site_before_it_is_told():
+    s = Sites(is_small=True)
+    north = s.add_north(s.east)
+    s.prepare_switch()
+    north.admin.promote_standby(without_location=True)
+    s.west.admin.switch_standby(s.east.admin)
+    north.admin.promote_standby()
+    scheduler.run(15)
+    for site, other in ((north, s.west), (s.east, north)):
+        expect(site.admin.status().site.rivals == [other.id], "The status hides that two sites take writes.")
+    s.west.admin.stop_writes()
+    scheduler.run(15)
+    expect(not north.admin.status().advice, "The warning has outlasted its cause.")
+    return s
+
+
+def follow_cannot_renew_its_lock():
+    s = Sites(is_small=True)
+    s.east.follower.kill()
+    has_failed, locked = [], Directory.locked
+
+    def check():
+        if has_failed:
+            raise StorageError("The lock cannot be renewed.")
+
+    @contextmanager
+    def failing(directory, *name):
+        with locked(directory, *name):
+            yield check
+
+    with patch.object(Directory, "locked", failing):
+        s.east.follow()
+        s.wait_current(s.west)
+        has_failed.append(True)
+        s.west.admin.promote_standby()
+        _expect_stopped(s.east)
+    return s
+
+
+def operator_chooses_the_source_before_it_is_told():
+    s = Sites(is_small=True)
+    s.prepare_switch()
+    s.east.applier.kill()
+    with _records_fail():
+        s.west.admin.promote_standby()
+        s.west.admin.stop_writes()
+        scheduler.run(2)
+    s.east.apply()
+    scheduler.run(12)
+    _expect_writable(s.east, "No site takes writes.")
+    return s
+
+
+def mistaken_promotion_is_lost_with_its_site():
+    s = Sites(is_small=True)
+    s.west.admin.promote_standby()
+    s.west.lose()
+    _expect_stopped(s.east)
+    s.east.admin.promote_standby(accept_two_writable_sites=True)
+    north = s.add_north(s.east)
+    subjects = [each.subject for each in north.admin.check_standby().problems]
+    expect("location" not in subjects, "The check fails for a promotion that the operator has accepted.")
+    north.admin.promote_standby()
+    scheduler.run(3)
+    expect(not north.admin.status().site.rivals, "An accepted promotion raises an alert.")
     return s

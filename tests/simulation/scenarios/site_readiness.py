@@ -268,3 +268,48 @@ def rebuilt_site_reuses_its_location():
     chosen = third.admin.create_standby(s.east.location, replace=True, source_id=s.east.id)
     expect(chosen == s.east.id, "The choice of a source is ignored.")
     return s
+
+
+def source_of_a_standby_rehearses():
+    s = Sites(is_small=True)
+    s.west.follow()
+    north = s.add_north(s.west)
+    s.west.admin.promote_standby(rehearsal=True)
+    s.west.db.put("tested", "x")
+    started_at = scheduler.peek()
+    scheduler.run(10)
+    expect(north.db.get("tested") is None, "A standby has the writes of a test.")
+    _expect_age(north, started_at)
+    north.follow()
+    s.wait(lambda: (north.location / "ends/all").exists())
+    expect(is_refused(ShardKVError, north.admin.switch_standby, s.west.admin), "A switch has lost a key.")
+    north.admin.promote_standby()
+    scheduler.run(2)
+    expect(s.east.state == "superseded", "Both sites take writes.")
+    return s
+
+
+def record_of_the_ends_goes_back_for_a_moment():
+    s = Sites(is_small=True)
+    s.east.follower.clock.offset_s = 3600
+    scheduler.run(2)
+    ends = s.east.location / "ends/all"
+    earlier = ends.read_bytes()
+    scheduler.run(2)
+    s.east.follower.kill()
+    stopped_at, last = scheduler.peek(), ends.read_bytes()
+    scheduler.run(12)
+    for record in (earlier, last):
+        ends.write_bytes(record)
+        scheduler.run(1.5)
+    _expect_age(s.west, stopped_at)
+    return s
+
+
+def clock_of_follow_is_corrected_while_nothing_is_written():
+    s = Sites(is_small=True)
+    for offset_s in (3600, 0):
+        s.east.follower.clock.offset_s = offset_s
+        scheduler.run(8)
+    expect(s.west.admin.status().site.age_ms < 3000, "The age of a current standby is too high.")
+    return s

@@ -140,7 +140,7 @@ def clock_of_follow_was_a_day_ahead():
     return s
 
 
-def standby_has_no_room_for_anew_keyspace():
+def standby_has_no_room_for_a_new_keyspace():
     s = Sites()
     with patch.object(copies, "restore_choice", side_effect=DiskFull("No room.")):
         new_keyspace(s.east, "new").put("key", "x")

@@ -28,6 +28,8 @@ class SeenPromotion:
     """The ids that it may replace."""
     source: str
     started_at: float
+    had_copies: bool
+    """Whether a location had a copy when it started. Its source may read another one than it does."""
     opened_at: float | None = None
     locations: dict = field(default_factory=dict)
     """Those with its record, each with the id that this names, and when it got there."""
@@ -40,6 +42,8 @@ class SeenPromotion:
     open_for: set = field(default_factory=set)
     """The sites that it need no longer stop."""
     stopped: set = field(default_factory=set)
+    was_copied: bool = False
+    """Whether a location was copied while it stood. The withdrawal may not reach both."""
 
 
 class PromotionLedger:
@@ -48,8 +52,7 @@ class PromotionLedger:
         self.running = None
         """The promotion whose command runs."""
         self.has_copies = False
-        """Whether a location was copied. A copy does not get the withdrawal of a record that it has."""
-        self._standby_since = {}
+        self._standby_since, self._role_at = {}, {}
         write = Directory.write
 
         def noting(directory, name, chunks):
@@ -81,7 +84,7 @@ class PromotionLedger:
 
     def start_promotion(self, site, *, is_old=False, stops=True):
         others = {each.id for each in self.sites} - {site.id}  # its marks may show any earlier chain
-        self.running = SeenPromotion(site, is_old, stops, others, site.role.peer, scheduler.peek())
+        self.running = SeenPromotion(site, is_old, stops, others, site.role.peer, scheduler.peek(), self.has_copies)
         self.promotions.append(self.running)
 
     def _note_record(self, location, record):
@@ -94,6 +97,8 @@ class PromotionLedger:
 
     def note_copy(self, original, copy):
         self.has_copies = True
+        for promotion in [each for each in self.promotions if not each.withdrawn_at]:
+            promotion.was_copied = True
         for promotion in [each for each in self.promotions if not each.is_old]:  # a copy ends the rule of 0.8.0
             for location, source in [key for key in promotion.locations if is_same(key[0], original)]:
                 promotion.locations[os.path.abspath(copy), source] = promotion.locations[location, source]
@@ -108,6 +113,8 @@ class PromotionLedger:
 
     def note_acceptance(self, site, *, is_old=False):
         """Before `--accept-two-writable-sites` or `dismiss`."""
+        if site.role.is_writable:  # it is refused, or accepts nothing
+            return
         for promotion in self.promotions:
             promotion.open_for.add(site)
         if is_old:  # the rule of 0.8.0 also ignores later promotions, until they have seen a new mark
@@ -123,6 +130,7 @@ class PromotionLedger:
     def _observe(self, site, before, after):
         if after.changes != before.changes + 1:
             return
+        self._role_at[site] = scheduler.peek()
         note(f"ROLE {site} {after.state} {self.site_of(after.peer) or ''}")
         if after.state == "superseded" and after.peer and (before.state, before.peer) != (after.state, after.peer):
             expect(before.state != "frozen" or before.is_switching, f"A promotion has interrupted `create` at {site}.")
@@ -146,7 +154,7 @@ class PromotionLedger:
                 promotion.open_for.add(site)
             since = self._standby_since.get(site, 0)
             is_seen = promotion.opened_at is not None and promotion.opened_at + NOTICE_S < since
-            is_current = site.is_current_copy and not (role.is_rehearsal or promotion.undone_at)
+            is_current = site.is_current_copy and not promotion.undone_at
             if promotion.standby is source and is_seen and is_current:
                 promotion.ended_for.add(site)
 
@@ -163,7 +171,7 @@ class PromotionLedger:
 
     def _stands(self, promotion):
         is_withdrawn = promotion.withdrawn_at is not None and scheduler.peek() > promotion.withdrawn_at + 1
-        return self.has_copies or not is_withdrawn
+        return promotion.was_copied or promotion.had_copies or not is_withdrawn
 
     def check_one_writable(self):
         """Check 1."""
@@ -176,6 +184,17 @@ class PromotionLedger:
                 if is_due and site.role.is_writable and standby.is_serving:
                     are_both = site.takes_writes() and standby.takes_writes()
                     expect(not are_both, f"Both sites take writes: {site} and {standby}, after {promotion}")
+
+    def check_two_are_reported(self):
+        """A `run` that reads the moments of a second writable site puts that into its status."""
+        for site in [each for each in self.sites if each.is_serving and each.applier and not each.has_dismissed]:
+            for other in [each for each in self.sites if each.is_serving and each.follower and each.id != site.id]:
+                is_related = other.id in site.role.ancestors or site.id in other.role.ancestors
+                since = max(max(each.changed_at, self._role_at.get(each, 0)) for each in (site, other))
+                if is_related and is_same(site.reads, other.location) and scheduler.peek() > since + 2 * NOTICE_S:
+                    is_named = other.id in site.admin.status().site.rivals if site.role.changes else False
+                    expect(is_named, f"The status of {site} hides that {other} takes writes too.")
+                    scheduler.reached("two writable sites are reported")
 
     def _has_seen(self, site, promotion):
         now, standby = scheduler.peek(), promotion.standby

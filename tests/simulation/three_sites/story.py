@@ -90,6 +90,7 @@ class ThreeSites:
             self._step()
             scheduler.run(rng.choice([0.1, 1, 1, NOTICE_S + 1]))
             self.ledger.check_one_writable()
+            self.ledger.check_two_are_reported()
             for site in self.sites:
                 self.log.check_age(site, may_hide=self.late.was_late and self.has_wrong_clock)
 
@@ -185,7 +186,7 @@ class ThreeSites:
         site = self._pick("superseded", "rehearsal", "frozen", *["writable", "standby"] * (rng.random() < 0.5))
         source = rng.choice([each for each in self.sites if each is not site and not each.is_clone])
         accepts, warnings = rng.random() < 0.25, []
-        has_taken_over = site.is_serving and site.role.ancestors
+        has_taken_over = site.is_serving and (site.role.ancestors or source.role.rehearsed_source == site.id)
         was_settled = not self.late.was_late and all(
             scheduler.peek() > each.changed_at + NOTICE_S for each in self.sites
         )
@@ -225,6 +226,7 @@ class ThreeSites:
 
     def dismiss(self):
         site = self._pick("writable", "standby")
+        site.has_dismissed = True
         if site.role.is_standby:
             self.ledger.note_acceptance(site)
         self.command("dismiss", site, lambda admin: admin.dismiss_site_warnings())
