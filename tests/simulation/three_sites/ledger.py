@@ -198,7 +198,7 @@ class PromotionLedger:
 
     def _has_seen(self, site, promotion):
         now, standby = scheduler.peek(), promotion.standby
-        if site.is_lost or site.has_old_rule or now < site.changed_at + NOTICE_S:
+        if site.is_lost or site.has_old_rule or now < max(site.changed_at, self._role_at.get(site, 0)) + NOTICE_S:
             return False
         if promotion.is_old and (self.has_copies or site.role.changes > 1):
             return False

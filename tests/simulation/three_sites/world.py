@@ -13,6 +13,7 @@ from shardkv.metadata import service
 from tests.simulation.sites import SimulatedSite, start_program
 from tests.simulation.world import scheduler
 from tests.simulation.world.cluster import SPARE
+from tests.simulation.world.faults import Faults
 from tests.simulation.world.scheduler import note, rng
 
 LATE_S_MAX = 4
@@ -77,7 +78,10 @@ class OperatedSite(SimulatedSite):
         self.is_lost = True
 
     def come_back(self):
-        super().come_back()
+        """It is not ready while a copy is unfinished, which only its `run` can change."""
+        self.faults.heal()
+        self.faults = Faults(self.cluster)
+        scheduler.run(3)
         self.is_lost, self.changed_at = False, scheduler.peek()
 
     def copy_of_location(self):
