@@ -24,8 +24,11 @@ CHANGE_NOTHING = {
     "history",  # `free_history` runs it
     "watch_compaction",  # `compact` runs it
 }
-NEED_TWO_CLUSTERS = {"create_standby", "promote_standby", "run_standby", "switch_standby"}
-"""scenarios/standbys.py runs them, also under random faults."""
+NEED_TWO_CLUSTERS = {
+    *["create_standby", "promote_standby", "run_standby", "switch_standby", "check_standby"],
+    *["stop_writes", "resume_writes", "dismiss_site_warnings"],
+}
+"""three_sites/ runs them in random order, beside faults."""
 
 
 def test_every_method_of_admin_that_changes_a_cluster_is_simulated():
