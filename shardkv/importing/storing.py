@@ -106,7 +106,8 @@ def check_site(db: Client[Any], since: float) -> None:
     me = db._locator.identity
     if me is not None and me.bond is not None and me.bond.moved_at >= since:
         raise ClusterMismatch(
-            f"Cluster {me.bond.cluster_id} has taken over during the import.", detail={"found": me.bond.cluster_id}
+            f"Cluster {me.bond.cluster_id} has taken over during the import.",
+            detail={"found": me.bond.cluster_id, "has_taken_over": True},
         )
 
 
@@ -114,7 +115,7 @@ def has_lost_site(error: ShardKVError) -> bool:
     """Return whether a standby has taken over that may lack rows which were acknowledged."""
     if isinstance(error, ReadOnly):
         return error.detail.get("role") == "superseded" and bool(error.detail.get("cluster_id"))
-    return isinstance(error, ClusterMismatch)
+    return isinstance(error, ClusterMismatch) and error.detail.get("has_taken_over") is True
 
 
 def with_progress(error: ShardKVError, stop_message: str) -> ShardKVError:

@@ -95,10 +95,11 @@ class ClusterBond:
             problem = f"{where} leads to a rehearsal in cluster {found}."
         # A standby may be promoted in a moment.
         if clusters.isdisjoint((None, self.cluster_id)) and lineage.is_writable:
+            successor = {"has_taken_over": True} if is_serving and self.cluster_id in lineage.ancestors else {}
             raise ClusterMismatch(
                 problem,
                 hint="Check the addresses. If that cluster is the right one, start again, with its id if you pass one.",
-                detail={"expected": self.cluster_id, "found": found},
+                detail={"expected": self.cluster_id, "found": found, **successor},
             )
         self.warn_once(address, problem)
         raise UnavailableError(problem)

@@ -62,3 +62,9 @@ def test_it_ends_if_its_client_has_followed_a_promoted_standby(run_import, impor
     bond = importer.db._locator.identity.bond
     with pytest.raises(ClusterMismatch, match="repeat the whole import"):
         run_import(lambda: monkeypatch.setattr(bond, "moved_at", time.monotonic()))
+
+
+def test_it_keeps_its_progress_if_an_unrelated_cluster_answers(run_import):
+    with pytest.raises(ClusterMismatch) as caught:
+        run_import(ClusterMismatch("Another one answers.", detail={"expected": "east", "found": "other"}))
+    assert "repeat the whole import" not in str(caught.value) and Path("progress").exists()
