@@ -20,6 +20,7 @@ from shardkv.errors import (
     ReadOnly,
     ShardKVError,
     StorageError,
+    UnknownKeyspace,
     UnsupportedFormat,
 )
 from shardkv.standby.ages import MarkAges
@@ -120,7 +121,12 @@ class StandbyRun:
         if role.writer != self._other_id:
             self._other_id = role.writer
             self._other_since = time.monotonic()
-        lease = self._site.read_row(role, LEASE_ROW)
+        try:
+            lease = self._site.read_row(role, LEASE_ROW, WAIT_S)
+        except UnknownKeyspace:
+            if self._site.cluster.topology().role.keyspace == role.keyspace:
+                raise
+            return True  # a promotion or switch has just dropped it, and the next look at the role shows that
         is_new = time.monotonic() < self._other_since + LEASE_S
         return lease == role.writer or (is_new and lease != RELEASED + role.writer)
 

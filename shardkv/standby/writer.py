@@ -72,9 +72,10 @@ class SiteAccess:
         """Wait until all nodes that can take a write know the role."""
         self.cluster.change("confirm_role")
 
-    def read_row(self, role: RoleDocument, key: bytes) -> bytes | None:
+    def read_row(self, role: RoleDocument, key: bytes, wait_s: float | None = None) -> bytes | None:
+        """`wait_s`: for a keyspace that is new; by default the timeout."""
         with self.client(role.keyspace) as db:
-            wait_usable(db, self.cluster.timeout_s)
+            wait_usable(db, wait_s or self.cluster.timeout_s)
             return db.get(key)
 
     def report(self, **fields: Any) -> None:

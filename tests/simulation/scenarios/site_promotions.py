@@ -6,6 +6,7 @@ from unittest.mock import patch
 
 from shardkv import InvalidArgument, ReadOnly, StorageError, StoreLocked, TryAgain
 from shardkv.backup.location.objects import Directory
+from shardkv.standby.writer import LEASE_ROW, SiteAccess
 from tests.simulation.sites import Sites, advises, is_refused, start_program
 from tests.simulation.story import expect
 from tests.simulation.three_sites import old_release
@@ -419,4 +420,25 @@ def mistaken_promotion_is_lost_with_its_site():
     north.admin.promote_standby()
     scheduler.run(3)
     expect(not north.admin.status().site.rivals, "An accepted promotion raises an alert.")
+    return s
+
+
+def standby_is_promoted_while_its_run_reads_the_lease():
+    s = Sites(is_small=True)
+    read_row = SiteAccess.read_row
+
+    def late(site, role, key, *wait_s):
+        if key == LEASE_ROW:
+            while s.west.state == "standby":
+                threads.sleep(0.1)
+            threads.sleep(1)
+        return read_row(site, role, key, *wait_s)
+
+    s.west.applier.kill()
+    with patch.object(SiteAccess, "read_row", late):
+        s.west.apply()
+        scheduler.run(0.5)
+        s.west.admin.promote_standby()
+        scheduler.run(6)
+    expect(any("is no standby" in text for text in s.west.reports), "`run` waits for positions that are gone.")
     return s
