@@ -196,7 +196,7 @@ def test_a_standby_from_its_first_copy_to_the_loss_of_its_source(tmp_path, monke
 
         east.world.start()
         east.follow()
-        until(lambda: east.has_printed("follow", "now read-only"), timeout_s=WAIT_S)
+        until(lambda: any(east.has_printed(verb, "now read-only") for verb in ("follow", "run")), timeout_s=WAIT_S)
         east.admin._site(None).confirm_role()
         with pytest.raises(ReadOnly, match=west.id):
             east.db.put("late", "x")

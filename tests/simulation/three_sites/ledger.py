@@ -181,7 +181,7 @@ class PromotionLedger:
                 continue
             for site in self.sites:
                 is_due = site is not standby and site not in promotion.open_for and self._has_seen(site, promotion)
-                if is_due and site.role.is_writable and standby.is_serving:
+                if is_due and site.is_serving and standby.is_serving:
                     are_both = site.takes_writes() and standby.takes_writes()
                     expect(not are_both, f"Both sites take writes: {site} and {standby}, after {promotion}")
 
