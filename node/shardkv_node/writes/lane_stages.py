@@ -37,8 +37,9 @@ class LaneStages:
         self._tick = tick_of(asyncio.get_running_loop())
         new_stage = partial(TimedStage, "writes", ROWS_MIN, ROWS_MAX, in_rows=True)
         self.main = new_stage(lanes.main.queue.rows)
-        bounds = ROWS_MIN // COMMITS_DIVISOR, ROWS_MAX // COMMITS_DIVISOR
-        self.commits = TimedStage("commits", *bounds, lanes.main.queue.ordinary_rows, in_rows=True)
+        self.commits = TimedStage(
+            "commits", ROWS_MIN // COMMITS_DIVISOR, ROWS_MAX // COMMITS_DIVISOR, self.main.used, in_rows=True
+        )
         self._lagging: TimedStage = new_stage(lambda: self._rows_in(self._lagging))
         self._slowed: TimedStage = new_stage(lambda: self._rows_in(self._slowed))
 
