@@ -29,6 +29,38 @@ async def test_a_page_has_the_rows_of_all_shards_in_order(partition: str, revers
         assert len(one.asked) == asked, "a hash scan asks each node once"
 
 
+def node_with(name: str, keys: list[bytes]) -> Node:
+    def answer(node: Node, connection: ServerConnection, request: Request) -> None:
+        scan = ScanRequest.decode(request.payload)
+        rows = sorted(keys, reverse=scan.reverse)[: scan.limit]
+        frontier = frontier_after(rows[-1], reverse=scan.reverse) if len(rows) == scan.limit else None
+        connection.reply(request.id, Page(rows, rows, frontier, [shard for shard, _ in scan.shards]))
+
+    return Node(name, answer)
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+@pytest.mark.parametrize(
+    ("owners", "start", "limit", "limits"),
+    [
+        ("0123", b"", 20, [[11], [11], [11], [11]]),
+        ("0" * 14 + "123" + "0" * 14, b"", 20, [[11, 20], [11], [11], [11]]),
+        ("0123", b"{", 20, [[20], [20], [20], [20]]),
+        ("0123", b"", 201, [[201], [201], [201], [201]]),
+    ],
+    ids=["even", "skewed", "tag", "long"],
+)
+async def test_each_node_is_asked_for_its_share_of_a_short_page_and_the_page_is_full(
+    owners: str, start: bytes, limit: int, limits: list[list[int]], reverse: bool
+) -> None:
+    rows = {b"|%04d" % number: int(owner) for number, owner in enumerate(owners * 60)}
+    nodes = [node_with(f"node-{place}", [key for key in rows if rows[key] == place]) for place in range(4)]
+    async with router_world(*nodes, partition="hash", shards=4) as world:
+        page = await world.page(start=start, limit=limit, reverse=reverse)
+    assert page.keys == sorted(rows, reverse=reverse)[:limit]
+    assert [[ScanRequest.decode(request.payload).limit for request in node.asked] for node in nodes] == limits
+
+
 async def test_healthy_nodes_make_no_pages_while_one_is_away() -> None:
     one, two = Node("node-1"), Node("node-2")
     async with router_world(one, two, partition="hash") as world:

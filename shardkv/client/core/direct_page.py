@@ -15,13 +15,11 @@ from shardkv.client.core.outcome import Outcome
 from shardkv.errors import RemoteProtocolError, ShardKVError
 from shardkv.topology.coverage import check_page, with_epochs
 from shardkv.topology.documents import ShardDocument
-from shardkv.topology.pages import largest_share, node_page_bytes, page_for, shards_by_node
+from shardkv.topology.pages import SHORT_PAGE_ROWS, node_page_bytes, node_page_rows, page_for, shards_by_node
 from shardkv.topology.view import KeyspaceView
 from shardkv.wire.frames import RawAnswer, Request, Values, Written
 from shardkv.wire.messages import Op, Page, ScanRequest, raw
 
-SHORT_PAGE_ROWS = 200
-"""The nodes send more rows than the page has. Beyond this limit, a router spares the client's network."""
 NODES_MAX = 8
 """A blocking client needs a connection to each node, in each thread. With more nodes, that gains too little."""
 
@@ -66,7 +64,10 @@ class DirectPage(msgspec.Struct, eq=False):
 
 
 def direct_page(call: PageCall, view: KeyspaceView) -> DirectPage | None:
-    """Split the next request of a call by node. Returns None if a router should merge the page."""
+    """Split the next request of a call by node. Returns None if a router should merge the page.
+
+    The nodes send more rows than the page has, so for a long page a router spares the client's network.
+    """
     scan = call.scan
     if view.partition != "hash" or scan.limit > SHORT_PAGE_ROWS:
         return None
@@ -74,13 +75,11 @@ def direct_page(call: PageCall, view: KeyspaceView) -> DirectPage | None:
     if len(by_node) > NODES_MAX:
         return None
     page_bytes = node_page_bytes(scan.page_bytes, len(by_node))
-    # Keys with one tag are on one node. If the first page falls short for that reason, the next asks each for all rows.
-    is_spread = call.is_first and b"{" not in scan.start
     parts = []
     for node, shards in by_node.items():
         request = msgspec.structs.replace(scan, page_bytes=page_bytes, shards=with_epochs(shards))
-        if is_spread:
-            request.limit = largest_share(scan.limit, len(shards) / len(view.shards))
+        if call.is_first:
+            request.limit = node_page_rows(scan, len(shards) / len(view.shards))
         parts.append(NodeScan(node, call_frame(Op.SCAN, request), shards))
     call.went_to_nodes = True
     return DirectPage(scan, parts)

@@ -4,12 +4,13 @@ import pytest
 
 from shardkv.client.core.calls import CallState, PageCall, complete
 from shardkv.client.core.direct import left_for_router, page_of_all_nodes
-from shardkv.client.core.direct_page import NODES_MAX, SHORT_PAGE_ROWS
+from shardkv.client.core.direct_page import NODES_MAX
 from shardkv.client.core.outcome import ConnectionLost
 from shardkv.client.core.scan import ScanPlan
 from shardkv.client.core.snapshot_calls import SnapshotPage
 from shardkv.errors import BatchTooLarge, RemoteProtocolError, StaleEpoch
 from shardkv.topology.documents import ShardDocument
+from shardkv.topology.pages import SHORT_PAGE_ROWS
 from shardkv.topology.scatter import Routes
 from shardkv.topology.view import KeyspaceView
 from shardkv.wire.messages import Page, ScanRequest
