@@ -9,6 +9,8 @@ from shardkv_node.engine.rows.columns import PUT
 from shardkv_node.engine.writes.write_request import WriteRequest
 from shardkv_node.reads.long_calls import LongCalls
 from shardkv_node.writes import write_queue
+from shardkv_node.writes.lane_stages import LaneStages
+from shardkv_node.writes.lanes import Lanes
 from shardkv_node.writes.queued_write import QueuedWrite
 from shardkv_node.writes.write_queue import WriteQueue
 from tests.worlds.waiting import async_until
@@ -36,6 +38,13 @@ async def test_a_bulk_caller_alone_gets_full_groups_and_is_not_refused():
     queue = new_queue()
     add(queue, b"bulk", caller="loader", value=bytes(64 * KIB), times=1200)
     assert len(take(queue)) * 64 * KIB > 0.95 * write_queue.GROUP_BYTES
+
+
+async def test_bulk_writes_leave_room_for_commits():
+    lanes = Lanes(new_queue)
+    stages = LaneStages(lanes)
+    add(lanes.main.queue, b"bulk", caller="loader", times=16)
+    assert stages.main.used() and not stages.commits.is_full
 
 
 async def test_an_ordinary_write_passes_bulk_writes_and_makes_their_groups_small():

@@ -37,11 +37,15 @@ class LaneStages:
         self._tick = tick_of(asyncio.get_running_loop())
         new_stage = partial(TimedStage, "writes", ROWS_MIN, ROWS_MAX, in_rows=True)
         self.main = new_stage(lanes.main.queue.rows)
-        self.commits = TimedStage(
-            "commits", ROWS_MIN // COMMITS_DIVISOR, ROWS_MAX // COMMITS_DIVISOR, self.main.used, in_rows=True
-        )
+        bounds = ROWS_MIN // COMMITS_DIVISOR, ROWS_MAX // COMMITS_DIVISOR
+        self.commits = TimedStage("commits", *bounds, self._rows_before_commits, in_rows=True)
         self._lagging: TimedStage = new_stage(lambda: self._rows_in(self._lagging))
         self._slowed: TimedStage = new_stage(lambda: self._rows_in(self._slowed))
+
+    def _rows_before_commits(self) -> float:
+        """Commits pass bulk writes, so those slow them down, but never fill their stage."""
+        queue = self._lanes.main.queue
+        return min(queue.rows(), queue.ordinary_rows() + self.commits.limit / 2)
 
     def _stage_of(self, lane: Lane) -> TimedStage | None:
         """Return the stage of a side lane."""

@@ -105,6 +105,10 @@ class WriteQueue:
         """Return the size of the waiting writes, as a stage counts it."""
         return self._queued_bytes // ROW_BYTES
 
+    def ordinary_rows(self) -> int:
+        """Return the size of the waiting writes that a commit would queue behind. It goes ahead of bulk writes."""
+        return (self._queued_bytes - self._bulk_bytes) // ROW_BYTES
+
     def add(self, item: QueuedWrite) -> None:
         """Queue a write or a batch. Raises Overloaded."""
         if not self.length:
