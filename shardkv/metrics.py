@@ -137,7 +137,7 @@ class SlowRequest(msgspec.Struct, frozen=True):
     """The names of the nodes that served these shards."""
     spent_s: dict[str, float]
     """Seconds by cause, largest first. The causes are paused, network, sync, stall, lock, commit, replicas, node and
-    work; docs/command-line.md explains them."""
+    work; docs/cli-cluster.md explains them."""
     error: str = ""
     """The code of its error, if any."""
 

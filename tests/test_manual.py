@@ -4,6 +4,7 @@ import builtins
 import collections.abc
 import dataclasses
 import re
+import tomllib
 import typing
 
 import click
@@ -56,8 +57,18 @@ def test_every_configuration_key_has_a_meaning():
     assert [key for comment, key in keys if not has_meaning(comment.replace("#", ""))] == []
 
 
+def test_the_reference_gives_the_default_of_every_configuration_key():
+    _, *parts = re.split(r"(?m)^## (\w+)$", (DOCS / "configuration.md").read_text(encoding="utf-8"))
+    sections = dict(zip(parts[::2], parts[1::2], strict=True))
+    shown = {name: re.findall(r"(?m)^\| `(\w+)` \| `(.*?)`.* \| \S.* \|$", text) for name, text in sections.items()}
+    shown = {name: tomllib.loads("\n".join(map(" = ".join, rows))) for name, rows in shown.items()}
+    sample = (ROOT / "configs" / "one-machine.toml").read_text(encoding="utf-8")
+    assert shown == tomllib.loads(re.sub(r"(?m)^# (\w+ = \S+)$", r"\1", sample))
+
+
 def test_the_reference_of_admin_explains_the_types_that_it_names():
-    page = pages()[DOCS / "admin.md"]
+    texts = pages()
+    page = texts[DOCS / "admin.md"] + texts[DOCS / "admin-results.md"]
     signatures = re.findall(r"(?s)```python\n(.*?)```", page)
     field_types = re.findall(r"(?m)^\| `\w+` \| `(.*?)` \|", page)
     named = set(re.findall(r"\b[A-Z]\w+", " ".join(signatures + field_types)))

@@ -2,7 +2,7 @@
 
 A location is a directory or `s3://bucket/prefix`. All data passes through the process that runs the command. The nodes
 only pin and install shards, in `shardkv_node.backup`. So only that process encrypts, or sees a key.
-BACKUP.md has the exact behavior of each command.
+docs/backup-rules.md has the exact behavior of each command.
 
     results, times        what the functions return, and the times that users pass
     location              the stored formats, and access to them

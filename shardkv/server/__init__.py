@@ -6,6 +6,7 @@
 
 Invariant: a `Config` is always valid. Its keys are public: add, but never remove or rename.
 
-A new setting is a field in config.py, with a default. Describe it in configs/one-machine.toml;
-tests/shardkv/test_config.py compares the two. The server that accepts connections is in `shardkv.transport`.
+A new setting is a field in config.py, with a default. Describe it in configs/one-machine.toml, from which
+`python -m tests.make_reference` writes docs/configuration.md. The server that accepts connections is in
+`shardkv.transport`.
 """

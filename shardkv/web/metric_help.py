@@ -183,7 +183,7 @@ metrics of requests.
   oldest wait, it checks 8 priorities beyond those of the counted jobs. Beyond these limits, the page shows `≥`, and
   `queue_capped` is 1.
 
-[`shardkv queue`](command-line.md#shardkv-queue) has no such limits.
+[`shardkv queue`](cli-queue.md) has no such limits.
 
 If a shard is unavailable, its queues show `unknown` and have `queue_up 0`, and `queue_survey_failed` is 1. Those that
 the previous survey did not find are missing.

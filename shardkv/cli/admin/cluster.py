@@ -250,7 +250,7 @@ def status(
     """Show the state of every process, the data on each node, the running jobs, and what to do next if there is a
     problem. Exits with 3 if a process or a member of etcd is not ready, or a shard is not fully replicated.
 
-    docs/command-line.md explains the columns, problems and states.
+    docs/cli-cluster.md explains the columns, problems and states.
 
     \b
     Example:
@@ -449,7 +449,7 @@ def logs(
 ) -> None:
     """Print the last lines of the logs of all processes, or of the process NAME.
 
-    docs/command-line.md lists the events that are worth searching for.
+    docs/cli-cluster.md lists the events that are worth searching for.
 
     \b
     Example:

@@ -100,7 +100,7 @@ def slow(admin: Admin, limit: int) -> None:
     are never recorded.
 
     Each router and node keeps its last 100, and adds at most 10 per second. An entry names up to eight shards.
-    docs/command-line.md explains the parts of its time.
+    docs/cli-cluster.md explains the parts of its time.
 
     \b
     Example:

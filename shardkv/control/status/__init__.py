@@ -28,7 +28,7 @@ To add a field to the status:
   2. If only a node knows the value, first add it to `NodeReport` in ../shards/node_report.py, with a default, and set
      it in the node's shard_changes/shard_reporter.py. A report may be missing, or come from an older node.
   3. `Admin` and --json now have it. If people need it, show it in shardkv/cli/admin/cluster_status.py or `shardkv.web`.
-  4. Test it in tests/shardkv/control/, and run `python -m tests.make_reference`, which updates docs/admin.md.
+  4. Test it in tests/shardkv/control/, and run `python -m tests.make_reference`, which updates docs/admin-results.md.
 """
 
 from shardkv.moved_classes import forwarder

@@ -1,4 +1,4 @@
-"""Random Redis commands, wrong ones too. They avoid exactly the differences that REDIS.md lists."""
+"""Random Redis commands, wrong ones too. They avoid exactly the differences that docs/redis-details.md lists."""
 
 from __future__ import annotations
 

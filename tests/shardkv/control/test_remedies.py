@@ -133,5 +133,6 @@ def test_only_a_node_of_the_launcher_is_advised_its_commands(address, is_added, 
 
 
 def test_the_manual_lists_every_action():
-    manual = (Path(__file__).parents[3] / "docs" / "admin.md").read_text().partition("# Step\n")[2].partition("\n#")[0]
+    page = (Path(__file__).parents[3] / "docs" / "admin-results.md").read_text()
+    manual = page.partition("# Step\n")[2].partition("\n#")[0]
     assert [action for action in sorted(ACTIONS) if f"`{action}`" not in manual] == []

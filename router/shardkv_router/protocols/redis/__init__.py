@@ -35,5 +35,5 @@ To add a command on keys:
   3. Add it to `ON_KEYS` in tests/router/protocols/commands.py. From there, test_command_table.py checks those flags,
      and test_same_as_redis.py compares it with a real Redis, but is skipped without `redis-server`. Also add it to
      tests/security/test_every_right.py.
-  4. List it in docs/redis.md, and any difference from Redis in REDIS.md.
+  4. List it in docs/redis.md, and any difference from Redis in docs/redis-details.md.
 """

@@ -1,4 +1,4 @@
-"""Random Lua scripts and JSON texts. They avoid exactly the differences that docs/redis.md and REDIS.md list."""
+"""Random Lua scripts and JSON texts. They avoid exactly the differences that docs/redis*.md list."""
 
 from __future__ import annotations
 
