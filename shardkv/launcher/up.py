@@ -258,7 +258,7 @@ def _wait_until_ready(
 ) -> HealthReport | None:
     """Wait until all processes serve, or no further one has for `ready_timeout_ms`. Returns None after a stop signal.
 
-    Unless that timeout is set, the wait also continues while a node makes progress with opening its store.
+    Unless that timeout is set, the wait also continues while nodes open their stores or register.
     Raises LaunchError if the processes that serve are not enough for a cluster and none was `adopted`.
     """
     from shardkv.launcher.readiness import check_health
