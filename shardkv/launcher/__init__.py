@@ -7,6 +7,7 @@
     supervisor, processes, readiness  keep the processes running
     start_deadline                    how long to wait for a start
     running_cluster                   `cluster status`, `restart` and `down`, from another process
+    replacement                       `cluster restart launcher`
     handover                          gives the processes to systemd, for `host up --adopt`
 
 Invariants: a data directory has at most one launcher. A recorded process id is never trusted: only a process that was

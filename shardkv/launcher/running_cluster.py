@@ -49,7 +49,7 @@ def cluster_status(layout: ClusterPaths, *, memory: bool = True) -> dict[str, An
     """
     from shardkv.launcher.readiness import HealthReport, Registered, check_health
 
-    cluster, file = _files(layout)
+    cluster, file = cluster_files(layout)
     launcher = launcher_pid(layout)
     launched = is_locked(layout.lock)
     elsewhere = launched and launcher is None
@@ -125,7 +125,7 @@ def _state(record: ProcessRecord, pid: int, problem: str | None, *, launched: bo
     return record.state if record.state in ("starting", "failed") else "not answering"
 
 
-def _files(layout: ClusterPaths) -> tuple[ClusterFile, ProcessesFile]:
+def cluster_files(layout: ClusterPaths) -> tuple[ClusterFile, ProcessesFile]:
     cluster = read_state(layout.cluster_file, ClusterFile)
     processes = read_state(layout.processes_file, ProcessesFile)
     if cluster is None or processes is None:
@@ -198,7 +198,7 @@ def restart_one(
     It is killed if it does not stop within `grace_s`, or within HUNG_GRACE_S if it does not answer. Raises LaunchError.
     `patient`: as for `restart_rolling`.
     """
-    _files(layout)
+    cluster_files(layout)
     _check_launcher(layout)
     started, records = time.monotonic(), {record.name: record for record in _records(layout)}
     if name not in records:
@@ -233,7 +233,7 @@ def _check_launcher(layout: ClusterPaths) -> None:
             f"The cluster in {layout.directory} has no running launcher to restart its processes.",
             hint="Start one with `shardkv cluster up`; it adopts the running processes.",
         )
-    if not _files(layout)[0].sockets:
+    if not cluster_files(layout)[0].sockets:
         raise LaunchError(
             "Nothing was restarted: this cluster was started by the first release, and its upgrade needs a full stop.",
             hint="Run `shardkv cluster down`, then `shardkv cluster up`.",
@@ -315,10 +315,10 @@ def stop_cluster(layout: ClusterPaths, *, grace_s: float) -> list[str]:
     `grace_s`: time for the processes of each role to stop before they are killed. Raises LaunchError.
     """
     if is_adopted(layout.cluster_file):
-        _files(layout)  # which says so
+        cluster_files(layout)  # which says so
     names = {record.name for record in find_running(layout)}
     if reachable_launcher(layout) is None and not names:
-        _files(layout)
+        cluster_files(layout)
     remaining = stop_processes(layout, grace_s)
     with suppress(StorageError):
         _record_stopped(layout)

@@ -2,8 +2,6 @@
 
 import base64
 import json
-import os
-import signal
 import subprocess
 from contextlib import contextmanager
 
@@ -40,12 +38,11 @@ class LaunchedCluster:
         self.directory = directory
         self.port = free_port()
         self.address = f"127.0.0.1:{self.port}"
-        self._options = ""
 
     def up(self, options, *, shards=4, config="[engine]\nmemtable_bytes_max = 65536\n"):
-        self._options = f"{options} --routers 2 --shards {shards} --port {self.port} --config small.toml"
+        options = f"{options} --routers 2 --shards {shards} --port {self.port} --config small.toml"
         (self.directory / "small.toml").write_text(config)
-        self.run(f"cluster up --detach {self._options}")
+        self.run(f"cluster up --detach {options}")
 
     def run(self, line, *, code=0, input=None):
         """Run `shardkv`, and return its output; if it is to fail, its errors."""
@@ -82,9 +79,11 @@ class LaunchedCluster:
         """Take the steps of docs/upgrading.md that follow the installation."""
         self.run("cluster restart --rolling")
         assert self.versions() == {__version__}
-        os.kill(self.status()["launcher_pid"], signal.SIGKILL)
-        self.run(f"cluster up --detach {self._options}")
-        assert self.status()["launcher_version"] == __version__
+        before = self.status()
+        self.run("cluster restart launcher")
+        after = self.status()
+        assert after["launcher_version"] == __version__ and after["launcher_pid"] != before["launcher_pid"]
+        assert [each["pid"] for each in after["processes"]] == [each["pid"] for each in before["processes"]]
 
     def add_user(self, right):
         """Return the arguments with which a client logs in as a new user."""

@@ -363,8 +363,8 @@ def restart(*, name: str | None, rolling: bool, data_dir: str | None, config_fil
     """Restart the process NAME of the cluster on this machine. It is killed if it hangs.
 
     --rolling restarts all of them one at a time: nodes, routers, then the metadata process. Calls wait, within their
-    timeout. To apply new options or a new configuration, restart the launcher instead: `shardkv cluster down`, then
-    `up`.
+    timeout. The NAME `launcher` replaces the launcher, while the cluster serves. To apply new options, run
+    `shardkv cluster down`, then `up`.
 
     Without --timeout, it waits longer while a node makes progress with opening a large store.
 
@@ -382,6 +382,13 @@ def restart(*, name: str | None, rolling: bool, data_dir: str | None, config_fil
     In a rolling restart, each process waits until all others serve, and all replicas are in sync. A scan may have to
     wait for several nodes in a row. With `cluster up --routers 2`, clients always have a router.
 
+    # Replacing the launcher
+
+    The new launcher has the options, user and environment of the old one, and restarts no process. It runs in the
+    background, even if the old one had a terminal. If a systemd unit runs the launcher, systemd starts the new one
+    from that unit, which needs `KillMode=process` and `Restart=always`. The command refuses to replace the launcher
+    with which a container would end.
+
     # New options without a full stop
 
     Kill the launcher with `kill -9`, which leaves the other processes running, and run `up`. It restarts only the
@@ -392,17 +399,21 @@ def restart(*, name: str | None, rolling: bool, data_dir: str | None, config_fil
             "Pass --rolling to restart one process at a time, or the name of one process. To restart all at once, "
             "run `shardkv cluster down`, then `up`."
         )
-    from shardkv.launcher.running_cluster import restart_one, restart_rolling
+    from shardkv.launcher.replacement import replace_launcher
+    from shardkv.launcher.running_cluster import Restarted, restart_one, restart_rolling
 
     (config, layout), rows = _layout(data_dir, config_file), []
     grace_s = config.launcher.stop_grace_ms / 1000
     patient = click.get_current_context().get_parameter_source("timeout") is click.core.ParameterSource.DEFAULT
     with message_when_slow(f"Restarting {name or 'the cluster'} in {layout.directory} ..."):
-        for one in (
-            restart_rolling(layout, timeout_s=timeout, patient=patient)
-            if name is None
-            else [restart_one(layout, name, timeout_s=timeout, grace_s=grace_s, patient=patient)]
-        ):
+        restarted: Iterable[Restarted]
+        if name is None:
+            restarted = restart_rolling(layout, timeout_s=timeout, patient=patient)
+        elif name == "launcher":
+            restarted = [replace_launcher(layout, timeout_s=timeout)]
+        else:
+            restarted = [restart_one(layout, name, timeout_s=timeout, grace_s=grace_s, patient=patient)]
+        for one in restarted:
             rows.append({"name": one.name, "pid": one.pid, "seconds": round(one.seconds, 3)})
             if not wants_json():
                 cancel_slow_message()

@@ -1,0 +1,249 @@
+"""`cluster restart launcher`: replaces the launcher while its processes keep serving.
+
+The old launcher is killed, because every release stops its cluster on any other signal. The new one gets its options
+from the running processes, and its user and environment from the old one.
+
+Invariant: the old launcher is killed only if the new one would adopt every process, and its end stops none.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import subprocess
+import time
+from contextlib import suppress
+from itertools import pairwise
+from pathlib import Path
+
+import psutil
+
+from shardkv.errors import InvalidArgument, LaunchError
+from shardkv.launcher.plan import ClusterPlan, make_plan, process_specs
+from shardkv.launcher.processes import RunningProcess, command_of, find_running, wait_for_end
+from shardkv.launcher.running_cluster import POLL_INTERVAL_S, Restarted, cluster_files, launcher_pid, reachable_launcher
+from shardkv.launcher.state import ClusterFile, ClusterPaths, ProcessesFile, ProcessRecord, as_text
+from shardkv.launcher.supervisor import KILL_WAIT_S
+from shardkv.launcher.up import PARENT_VARIABLE
+from shardkv.platform.data_directory import holds_lock, is_locked
+from shardkv.platform.system import birth_of
+from shardkv.server.config import load_config
+
+FLAGS = {
+    "cluster.bind": "--bind",
+    "cluster.port": "--port",
+    "cluster.routers": "--routers",
+    "cluster.secure": "--secure",
+    "cluster.insecure": "--insecure",
+    "cluster.web": "--web",
+    "cluster.web_port": "--web-port",
+    "engine.memtable_bytes_max": "--memtable-bytes",
+    "engine.durability": "--durability",
+    "router.lua": "--lua",
+}
+"""The options of `cluster up` that the commands of its processes depend on, and that the cluster does not remember."""
+START_TIMEOUT_MAX_S = 86_400
+RESTARTS_AFTER_KILL = ("always", "on-failure", "on-abnormal", "on-abort")
+
+Options = dict[str, str | int | bool | None]
+
+
+def replace_launcher(layout: ClusterPaths, *, timeout_s: float) -> Restarted:
+    """Replace the launcher, or start one for processes that have none. Raises ShardKVError."""
+    if not timeout_s > 0:
+        raise InvalidArgument(f"The timeout is {timeout_s:g} s.", hint="Pass more than 0.")
+    started = time.monotonic()
+    cluster, file = cluster_files(layout)
+    old_pid, running = reachable_launcher(layout), find_running(layout)
+    if not running:
+        raise LaunchError(f"No process of the cluster in {layout.directory} runs.", hint="Run `shardkv cluster up`.")
+    config_file, options = _options_of(cluster, file)
+    try:
+        model = psutil.Process(old_pid or running[0].pid)
+        unit = _restarting_unit(model)
+        if old_pid is not None:
+            _check_parent(model)
+            if unit:
+                options = _passed_to(model, options)
+        shardkv = _Program(running[0].command[0], model, layout)
+    except psutil.Error as error:
+        raise LaunchError(f"Cannot inspect the launcher: {error}.", hint="Repeat the command as its user.") from error
+    config = load_config(config_file, options)
+    _check_adoption(make_plan(config, layout, cluster, config_file, file, sockets=Path(cluster.sockets)), running)
+    if problem := shardkv.run("--version"):
+        raise LaunchError(f"Nothing was changed: a new launcher cannot start. {problem}")
+
+    if old_pid is not None:
+        _kill(layout, old_pid)
+    if unit:
+        return Restarted("launcher", _wait_for_unit(layout, unit, old_pid, timeout_s), time.monotonic() - started)
+    arguments = [*_arguments(layout, config_file, options), f"--timeout={min(timeout_s, START_TIMEOUT_MAX_S)}"]
+    problem = shardkv.run("cluster", "up", "--existing", "--detach", *arguments)
+    pid = launcher_pid(layout)
+    if pid is None:  # the exit code also reports a process that does not serve
+        raise LaunchError(
+            f"The cluster keeps running, but its new launcher has not started. {problem}",
+            hint="Correct that, and repeat the command.",
+        )
+    return Restarted("launcher", pid, time.monotonic() - started)
+
+
+def _options_of(cluster: ClusterFile, file: ProcessesFile) -> tuple[str | None, Options]:
+    """Return the configuration file and the options of the last launcher.
+
+    Its own command line would not do: options such as --read-leases would undo what was changed since.
+    """
+    words = [word for record in file.processes if record.role in ("node", "router") for word in record.command]
+    values = dict(pairwise(words))
+    options: Options = {
+        "cluster.bind": file.bind,
+        "cluster.port": cluster.port,
+        "cluster.routers": sum(record.role == "router" for record in file.processes),
+        "cluster.web": True if file.web_port else None,
+        "cluster.web_port": file.web_port,
+    }
+    for key in ("cluster.secure", "cluster.insecure", "router.lua"):
+        options[key] = True if FLAGS[key] in words else None
+    for key in ("engine.memtable_bytes_max", "engine.durability"):
+        options[key] = values.get(FLAGS[key])
+    return values.get("--config"), options
+
+
+def _passed_to(launcher: psutil.Process, options: Options) -> Options:
+    """Return the options that its unit will pass again. It takes the others from the configuration."""
+    words = ["--secure", *launcher.cmdline()]  # the cluster remembers that one
+    return {key: value for key, value in options.items() if any(word.startswith(FLAGS[key]) for word in words)}
+
+
+def _arguments(layout: ClusterPaths, config_file: str | None, options: Options) -> list[str]:
+    arguments = [f"--data-dir={layout.directory}"]
+    if config_file is not None:
+        arguments.append(f"--config={config_file}")
+    for key, value in options.items():
+        if value is not None:
+            arguments.append(FLAGS[key] if value is True else f"{FLAGS[key]}={value}")
+    return arguments
+
+
+def _check_adoption(plan: ClusterPlan, running: list[ProcessRecord]) -> None:
+    """Raise LaunchError if a launcher with this plan would stop some of the processes."""
+    planned = {spec.name: [*map(as_text, spec.command[1:])] for spec in process_specs(plan)}
+    if stopped := sorted(record.name for record in running if record.command[1:] != planned.get(record.name)):
+        raise LaunchError(
+            f"Nothing was changed: a new launcher would stop {', '.join(stopped)}, to start them with other options.",
+            hint=f"If you have edited {plan.config_file or 'the configuration'}, undo that. Or run "
+            "`shardkv cluster down`, then `up`.",
+        )
+
+
+def _check_parent(launcher: psutil.Process) -> None:
+    """Raise LaunchError if the cluster lives only as long as this launcher."""
+    parent_command = " ".join(command_of(launcher.ppid()))
+    ends_container = launcher.ppid() == 1 and re.search(r"cluster up|run_cluster\.sh", parent_command)
+    if launcher.pid == 1 or (ends_container and "--detach" not in launcher.cmdline()):
+        raise LaunchError("Nothing was changed: the container ends with its launcher.", hint="Restart the container.")
+    if PARENT_VARIABLE in launcher.environ():
+        raise LaunchError("Nothing was changed: this cluster belongs to the program that has started it.")
+
+
+def _restarting_unit(launcher: psutil.Process) -> str:
+    """Return the systemd unit that restarts the launcher, or "". Raises LaunchError if it would stop the cluster."""
+    unit, properties = _unit_around(launcher.pid)
+    is_main = properties.get("MainPID") == str(launcher.pid)
+    is_wrapped = properties.get("MainPID") == str(launcher.ppid()) and "--detach" not in launcher.cmdline()
+    if not (is_main or is_wrapped or properties.get("SubState") == "auto-restart"):
+        return ""
+    if properties["KillMode"] not in ("process", "none") or properties["Restart"] not in RESTARTS_AFTER_KILL:
+        raise LaunchError(
+            f"Nothing was changed: {unit} would stop the cluster with its launcher, or would not restart that.",
+            hint=f"Give it KillMode=process and Restart=always with `systemctl edit {unit}`, and repeat the command.",
+        )
+    return unit
+
+
+def _unit_around(pid: int) -> tuple[str, dict[str, str]]:
+    """Return the service whose control group has this process, and its properties. Both are empty if there is none."""
+    with suppress(OSError):
+        found = re.search(r"(?m)^.*/([^/\n]+\.service)$", Path(f"/proc/{pid}/cgroup").read_text())
+        if found is not None:
+            user = re.search(r"/user@(\d+)\.service/", found[0])
+            manager = [] if user is None else ["--user"]
+            if user is not None and int(user[1]) != os.geteuid():
+                manager.append(f"--machine={user[1]}@")
+            command = ["systemctl", *manager, "show", "--property=MainPID,SubState,KillMode,Restart", "--", found[1]]
+            done = subprocess.run(command, capture_output=True, text=True, check=False)
+            if done.returncode and os.path.isdir("/run/systemd/system"):
+                raise LaunchError(f"Nothing was changed: cannot inspect {found[1]}. {done.stderr.strip()}")
+            return found[1], dict(re.findall(r"(?m)^(\w+)=(.*)$", done.stdout))
+    return "", {}
+
+
+class _Program:
+    """`shardkv`, with the user, environment and working directory of a process. Raises psutil.Error."""
+
+    def __init__(self, python: str, model: psutil.Process, layout: ClusterPaths) -> None:
+        self._python = python
+        self._environment = model.environ()
+        self._user, self._group = model.uids().real, model.gids().real
+        self._groups: list[int] = []
+        with suppress(OSError):
+            status = Path(f"/proc/{model.pid}/status").read_text(errors="replace")
+            self._groups = [int(group) for line in re.findall(r"(?m)^Groups:(.*)", status) for group in line.split()]
+        directory = model.cwd()
+        self._directory = directory if os.access(directory, os.X_OK) else layout.directory
+
+    def run(self, *arguments: str) -> str:
+        """Run a command, and return its errors if it fails; otherwise an empty string."""
+        is_other = self._user != os.geteuid()
+        try:
+            done = subprocess.run(
+                [self._python, "-P", "-m", "shardkv", *arguments],
+                stdin=subprocess.DEVNULL,
+                capture_output=True,
+                text=True,
+                errors="replace",
+                cwd=self._directory,
+                env=self._environment,
+                user=self._user if is_other else None,
+                group=self._group if is_other else None,
+                extra_groups=self._groups if is_other else None,
+                start_new_session=True,  # Ctrl-C must not leave the cluster without a launcher
+                check=False,
+            )
+        except OSError as error:
+            return f"{self._python}: {error.strerror}."
+        if not done.returncode:
+            return ""
+        return done.stderr.strip().removeprefix("Error: ") or f"It has exited with code {done.returncode}."
+
+
+def _kill(layout: ClusterPaths, pid: int) -> None:
+    """Kill the launcher, and wait until its lock is free."""
+    with suppress(ProcessLookupError):
+        launcher = RunningProcess(pid, birth_of(pid) or "")
+        if holds_lock(pid, layout.lock):
+            launcher.send(signal.SIGKILL)
+        end = time.monotonic() + KILL_WAIT_S
+        while not launcher.ended() and time.monotonic() < end:
+            wait_for_end([launcher], end - time.monotonic())
+        launcher.release()
+        # A child between fork and exec may still have the lock.
+        while is_locked(layout.lock) and launcher_pid(layout) is None and time.monotonic() < end:
+            time.sleep(POLL_INTERVAL_S)
+
+
+def _wait_for_unit(layout: ClusterPaths, unit: str, old_pid: int | None, timeout_s: float) -> int:
+    """Wait until systemd has started a launcher, and that has recorded the processes. Return its pid."""
+    end = time.monotonic() + timeout_s
+    while time.monotonic() < end:
+        pid = launcher_pid(layout)
+        # A launcher writes its pid into the lock first, and the processes once it has adopted them.
+        has_adopted = layout.processes_file.stat().st_mtime_ns >= layout.lock.stat().st_mtime_ns
+        if pid is not None and pid != old_pid and has_adopted:
+            return pid
+        time.sleep(POLL_INTERVAL_S)
+    raise LaunchError(
+        f"The cluster keeps running, but {unit} has not started a new launcher within {timeout_s:g} s.",
+        hint=f"See `journalctl -u {unit}`.",
+    )
