@@ -17,7 +17,7 @@ import pytest
 
 from shardkv import Admin, Client
 from tests.worlds.cluster import ClusterWorld, _has_ended, cluster_world
-from tests.worlds.documents import DOCUMENTS, ROOT, console_steps
+from tests.worlds.documents import DOCUMENTS, ROOT, console_steps, matches
 from tests.worlds.ports import kept_port
 from tests.worlds.waiting import until
 
@@ -85,6 +85,29 @@ def run_the_example(address: str, directory: Path) -> None:
 
 def test_the_example_of_the_readme_runs(world: ClusterWorld, tmp_path: Path) -> None:
     run_the_example(world.address, tmp_path)
+
+
+@pytest.mark.long
+def test_the_example_survives_the_lost_node_that_the_readme_shows(tmp_path: Path) -> None:
+    steps = list(console_steps(README.partition("\n## ")[0]))
+    environment = {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+    environment.pop("SHARDKV_ROUTER", None)
+
+    def run(script: str) -> str:
+        command = ["bash", "-ec", script]
+        done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=100)
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout
+
+    port = kept_port()
+    try:
+        run(f"shardkv cluster up --detach --port {port}")
+        run_the_example(f"127.0.0.1:{port}", tmp_path)
+        printed = run("\n".join(command for command, _ in steps))
+    finally:
+        run("shardkv cluster down")
+    assert matches("\n".join(output for _, output in steps), printed), printed
+    assert "killed by signal 9" in (tmp_path / "shardkv-data" / "logs" / "launcher.log").read_text()
 
 
 @contextmanager

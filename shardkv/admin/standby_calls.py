@@ -95,7 +95,7 @@ class StandbyCalls(BackupCalls):
         `accept_two_writable_sites`: instead make a source writable again, although its standby was promoted.
         `accept_rehearsal_writes`: make a rehearsal a real promotion, with the source's later changes on top.
 
-        On a promoted cluster that has not told its source, it tells that now.
+        On a promoted cluster that has not notified its source yet, it does so now.
 
         Raises InvalidArgument if the standby lacks its first copy, or would have half a moment.
         """
@@ -182,7 +182,7 @@ class StandbyCalls(BackupCalls):
         return resume_writes(self._site(None))
 
     def dismiss_site_warnings(self) -> SiteChange:
-        """End the current warnings about other writable sites, and about sources that were not told to stop.
+        """End the current warnings about other writable sites, and about sources that were not notified.
 
         On a standby, the promotions that it knows of then no longer stop it once it takes writes.
         """

@@ -255,7 +255,7 @@ def resume_writes(admin: Admin, /) -> None:
 @json_option()
 @with_admin
 def dismiss(admin: Admin, /) -> None:
-    """End the current warnings of the status about other writable sites, and about a source that was not told to stop.
+    """End the current warnings of the status about other writable sites, and about a source that was not notified.
     On a standby, the promotions that it knows of then no longer stop it after a switch.
 
     \b

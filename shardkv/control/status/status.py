@@ -332,7 +332,7 @@ class SiteStatus(msgspec.Struct, frozen=True):
     rivals: list[str] = []
     """The ids of other sites that take writes, or may, beside this cluster or its source."""
     untold: list[str] = []
-    """After its promotion: the ids of the sources that were not told to stop."""
+    """After its promotion: the ids of the sources that it has not notified yet, and that may still take writes."""
     expired_early: list[str] = []
     """The keyspaces in which a standby may have expired keys that its source still has, since its clock was ahead."""
 

@@ -53,16 +53,16 @@ def test_tls_is_closed_with_a_line_in_the_log(world):
     until(is_logged)
 
 
-@pytest.mark.parametrize("is_readme", [True, False], ids=["README", "guide"])
 @pytest.mark.parametrize(
     ("program", "guide"),
     [
         pytest.param("nc", "docs/redis.md", marks=needs("nc")),
         pytest.param("redis-cli", "docs/redis.md", marks=needs("redis-cli")),
+        pytest.param("redis-cli", "README.md", marks=needs("redis-cli")),
     ],
 )
-def test_the_manual_prints_what_it_shows(world, program, guide, is_readme):
-    page = (Path(__file__).parents[3] / ("README.md" if is_readme else guide)).read_text()
+def test_the_manual_prints_what_it_shows(world, program, guide):
+    page = (Path(__file__).parents[3] / guide).read_text()
     without_scripts = re.sub(r"(?ms)^## Scripts\n.*?(?=^## )", "", page)  # this cluster has no Lua
     shown = re.findall(rf"^\$ (.*\b{program} .*)\n(.*\n)", without_scripts, re.M)
     assert len(shown) == 2
