@@ -46,7 +46,7 @@ class TabletReport(msgspec.Struct, frozen=True, array_like=True):
     end: tuple[int, int] | None = None
     """The epoch and version at the end of its log. None: it does not use the replication log."""
     data_end: tuple[int, int] | None = None
-    """The same without empty batches that may not have committed. None: as `end`."""
+    """The same without pending first batches of epochs. None: as `end`."""
 
 
 class ChangeReport(msgspec.Struct, frozen=True):

@@ -34,7 +34,10 @@ def follower_is_rolled_back_while_heartbeats_only_list_its_shard(s):
     s.c.disk.take_snapshot()
     s.write(s.a)
     s.wait(1)
+    s.connect("ABM", "CM")  # or its request for a probe would reveal it
     s.c.roll_back(0.01)
+    s.wait(0.3)
+    s.connect("ABCM")
     s.wait(3)
     assert s.shard.replica_on("C").since > 1
 
@@ -112,6 +115,52 @@ def primary_forgets_an_empty_batch_that_only_a_learner_has_applied(s):
     s.connect("ABCM")
     s.wait(3)
     assert s.shard.isr == ["A", "B", "C"]
+
+
+def rolled_back_primary_starts_twice(s):
+    """Its first start logs an empty batch. That must not replace the committed ones, which the learner has applied."""
+    s.wait(0.5)
+    s.connect("ABC")
+    s.a.disk.take_snapshot()
+    s.appoint(s.a, "AB", 0.8)
+    s.a.roll_back(0.01)
+    s.restart(s.b)  # which forgets what is committed
+    s.connect("AM")
+    s.wait(0.7)
+    s.restart(s.a)
+    s.wait(0.7)
+    s.connect("AM", "BM")
+    s.wait(0.3)
+    s.connect("ABM")
+    while s.b.state.replicas[1].chain.end.epoch < 3:
+        assert s.now < 60
+        s.wait(0.0005)
+    s.cuts.add(("B", "A"))
+    s.wait(0.1)
+    s.connect("ACM")
+    s.wait(1)
+    s.connect("ABCM")
+    s.wait(10)
+    assert s.shard.isr == ["A", "B", "C"]
+    assert not any(node.core.status()["lost"] for node in s.nodes.values())
+
+
+def member_is_rolled_back_to_a_write_that_was_replaced(s):
+    """The write never committed, so it must not replace the empty batches of the epoch that went on without it."""
+    s.wait(0.5)
+    s.connect()
+    s.write(s.a)
+    s.a.disk.take_snapshot()
+    s.connect("BC")
+    s.appoint(s.b, "BC", 0.5)
+    s.connect("ABC")
+    s.wait(0.8)
+    s.put(f"{SHARDS}1", replicas.with_isr(s.shard, "AB"))
+    s.a.roll_back(0.01)
+    s.restart(s.b)
+    s.connect("ABM")
+    s.wait(3)
+    assert s.checks.values == {b"a": 1}
 
 
 def member_is_rolled_back_to_an_empty_batch_that_was_replaced(s):
@@ -252,7 +301,7 @@ def one_disk_is_slow(s):
 def syncs_block_the_loop(s):
     s.c.slow_disk = 1.4
     s.c.disk.blocking_sync_s = 2
-    s.wait(3)
+    s.wait(4)  # the sync that confirms it takes twice as long if it starts a segment
     assert s.c.state.disk.problem
 
 

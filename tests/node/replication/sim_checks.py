@@ -3,7 +3,7 @@
 from collections import Counter
 
 from shardkv.control.shards.node_steps import label_on
-from shardkv_node.replication.log.records import NO_ROWS, ORIGIN, Position, decode_rows
+from shardkv_node.replication.log.records import ORIGIN, Position, decode_rows
 from shardkv_node.replication.log.stream import StreamReader
 
 
@@ -14,8 +14,6 @@ class Checks:
         """The last committed position of each shard."""
         self.previous = {}
         """By (shard, position) of each committed batch."""
-        self.empty = set()
-        """Those without rows."""
         self.values, self.versions = Counter(), Counter()
         """Of the last committed write of each key."""
         self.seen, self.seen_at_ms = Counter(), Counter()
@@ -25,9 +23,7 @@ class Checks:
         shard = batch.link.shard
         if (shard, batch.position) in self.previous:
             return
-        if batch.group.record.rows == NO_ROWS:
-            self.empty.add((shard, batch.position))
-        assert batch.link.previous in self._valid_ends(shard), "the committed history has a gap or a branch"
+        assert batch.link.previous == self.ends.get(shard, ORIGIN), "the committed history has a gap or a branch"
         assert batch.position.version > batch.link.previous.version, "versions do not rise"
         self.previous[shard, batch.position], self.ends[shard] = batch.link.previous, batch.position
         for entry in decode_rows(batch.group.record.rows):
@@ -37,13 +33,6 @@ class Checks:
         self._check_shard(document)
         if document.epoch == batch.position.epoch:
             assert len(document.isr) >= document.min_isr, "a commit reached too few disks"
-
-    def _valid_ends(self, shard):
-        """Where a log with all committed rows may end. After a rollback, P17 does not save every empty batch."""
-        ends = [self.ends.get(shard, ORIGIN)]
-        while self.sim.is_in_doubt and (shard, ends[-1]) in self.empty:
-            ends.append(self.previous[shard, ends[-1]])
-        return ends
 
     def on_row(self, entry):
         (key,) = entry.keys
@@ -79,14 +68,13 @@ class Checks:
         return [nodes[each.node] for each in shard.replicas if each.in_sync and nodes[each.node].disk.id == each.disk]
 
     def _check_shard(self, shard):
-        members, ends = self.members(shard), self._valid_ends(shard.id)
+        members, end = self.members(shard), self.ends.get(shard.id, ORIGIN)
         assert members, "no member of the ISR is left"
         assert shard.node in shard.isr
-        for node in [each for each in members if not each.has_forgotten] if ORIGIN not in ends else ():
+        for node in [each for each in members if not each.has_forgotten] if end != ORIGIN else ():
             chains = node.disk.chains_of(shard.id)
             if chains or shard.isr != [node.name]:
-                is_complete = any(_has(node, chain, end) for chain in chains for end in ends)
-                assert is_complete, "a member of the ISR lacks a committed batch"
+                assert any(_has(node, chain, end) for chain in chains), "a member of the ISR lacks a committed batch"
 
     def has_converged(self):
         for shard in self.sim.topology.shards.values():

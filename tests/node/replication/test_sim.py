@@ -79,38 +79,22 @@ def test_a_missing_rule_is_noticed(rule, monkeypatch):
         Storm(seed).run()
 
 
-def with_the_last_member_given_up():
-    """The gap in P17: a rolled-back primary starts twice, and replaces an empty batch that C has applied."""
+def test_a_real_loss_is_reported_and_recover_saves_what_remains():
     world = Scenario()
     world.wait(0.5)
     world.connect("ABC")
-    world.a.disk.take_snapshot()
+    for node in world.a, world.b:
+        node.disk.take_snapshot()
+    world.write(world.a)
     world.appoint(world.a, "AB", 0.8)
-    world.a.roll_back(0.01)
-    world.restart(world.b)
-    world.connect("AM")
-    world.wait(0.7)
-    world.restart(world.a)
-    world.wait(0.7)
-    world.connect("AM", "BM")
-    world.wait(0.3)
-    world.connect("ABM")
-    while world.b.state.replicas[1].chain.end.epoch < 3:
-        assert world.now < 60
-        world.wait(0.0005)
-    world.cuts.add(("B", "A"))
-    world.wait(0.1)
-    world.connect("ACM")
+    for node in world.a, world.b:
+        node.roll_back(0.01)
+    world.connect("ACM", "BCM")
     world.wait(1)
     world.connect("ABCM")
     world.wait(10)
-    return world
-
-
-def test_recover_saves_all_rows_after_the_last_member_was_given_up():
-    world = with_the_last_member_given_up()
     (member,) = world.shard.isr
-    assert world.nodes[member].state.replicas[1].lost
+    assert world.nodes[member].core.status()["lost"] == [1]
     copies = []
     for name, node in world.nodes.items():
         replica = node.state.replicas[1]
@@ -121,7 +105,7 @@ def test_recover_saves_all_rows_after_the_last_member_was_given_up():
     world.put(f"{SHARDS}1", document)
     world.wait(2)
     world.heal()
-    assert world.checks.values
+    assert world.checks.values == {b"a": 2}
 
 
 def test_shards_of_one_group_have_their_own_outcomes():

@@ -13,7 +13,7 @@ from shardkv.control.state.keyspaces import desired_state
 from shardkv_node.replication.core.messages import OWED, Append
 from shardkv_node.replication.core.state import Leader, LocalReplica, NodeState
 from shardkv_node.replication.log.chain import Chain
-from shardkv_node.replication.log.records import NO_ROWS, Position
+from shardkv_node.replication.log.records import Position
 
 
 def has_forgotten(append: Append) -> bool:
@@ -28,14 +28,14 @@ def is_foreign(chain: Chain, position: Position) -> bool:
     return not chain.has_applied(position) and position.epoch >= min(chain.epoch_ends)
 
 
-def rows_after(chain: Chain, previous: Position) -> Position | None:
-    """Return the last batch with rows that a batch after `previous` would supersede, if there is one (P17)."""
+def kept_after(chain: Chain, previous: Position) -> Position | None:
+    """Return the last batch that may have committed, if a batch after `previous` would supersede it (P17)."""
     superseded = islice(chain.pending, chain.count_through(previous), None)
-    return max((batch.position for batch in superseded if batch.group.record.rows != NO_ROWS), default=None)
+    return max((batch.position for batch in superseded if not batch.is_first), default=None)
 
 
 def is_obsolete(chain: Chain, position: Position) -> bool:
-    """Return whether a later epoch has served without the batch at this position, so that it never committed."""
+    """Return whether the members of a later epoch accepted a log without this position, so that it never committed."""
     return position.epoch < chain.data_end.epoch
 
 

@@ -32,6 +32,11 @@ class Batch(msgspec.Struct, eq=False, gc=False):
     link: Link
     group: LoggedGroup
 
+    @property
+    def is_first(self) -> bool:
+        """Whether it is the empty first batch of its epoch. A primary logs that before any replica has seen its log."""
+        return self.link.previous.epoch != self.link.epoch and self.group.record.rows == NO_ROWS
+
 
 class Chain:
     """The batches of one tablet. *Pending* ones are logged, but not applied to the engine yet."""
@@ -68,9 +73,9 @@ class Chain:
 
     @property
     def data_end(self) -> Position:
-        """The end without pending empty batches. A primary logs one before any replica has confirmed its log."""
-        with_rows = (batch.position for batch in reversed(self.pending) if batch.group.record.rows != NO_ROWS)
-        return next(with_rows, self.applied)
+        """The end without pending first batches: the last position that may have committed (P23)."""
+        later = (batch.position for batch in reversed(self.pending) if not batch.is_first)
+        return next(later, self.applied)
 
     def checkpoint(self, last_version: int = 0) -> TabletPosition:
         """`last_version`: of the tablet. A restart may lower it within its group, so it is not stored itself."""
