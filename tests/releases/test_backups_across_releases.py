@@ -9,7 +9,7 @@ from tests.releases.launched_cluster import old_cluster
 from tests.releases.mixed_cluster import MixedCluster
 from tests.shardkv.backup.world import cluster, contents, fill
 from tests.worlds.following import following
-from tests.worlds.releases import EIGHTH, FIFTH, FOURTH, SIXTH, THIRD, release
+from tests.worlds.releases import EIGHTH, FIFTH, FOURTH, NINTH, SIXTH, THIRD, release
 from tests.worlds.replicated import finish
 from tests.worlds.waiting import until
 
@@ -23,7 +23,7 @@ with Admin(sys.argv[1], timeout=60) as admin:
 """
 
 
-@pytest.mark.parametrize("commit", [THIRD, FOURTH, FIFTH, SIXTH, EIGHTH])
+@pytest.mark.parametrize("commit", [THIRD, FOURTH, FIFTH, SIXTH, EIGHTH, NINTH])
 def test_a_backup_that_a_release_has_made_restores_exactly(tmp_path, commit):
     keys = [b"key-%05d" % number for number in range(300)]
     with old_cluster(commit, tmp_path) as old, Client(old.address, timeout=60) as db:

@@ -63,7 +63,7 @@ ROUTER_FIRST = ["router-1", "node-2", "meta", "node-1"]
 
 @pytest.mark.parametrize(
     ("commit", "order"),
-    [(FOURTH, NODE_FIRST), (FOURTH, ROUTER_FIRST), (SEVENTH, ROUTER_FIRST), (EIGHTH, NODE_FIRST)],
+    [(FOURTH, NODE_FIRST), (FOURTH, ROUTER_FIRST), (SEVENTH, ROUTER_FIRST), (EIGHTH, NODE_FIRST), (NINTH, NODE_FIRST)],
 )
 def test_old_and_new_clients_transfer_during_an_upgrade(tmp_path, commit, order):
     with closing(MixedCluster(tmp_path, partition="hash", nodes=2, routers=1, config="")) as world:

@@ -7,6 +7,8 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
+from shardkv.backup.location.changes_format import Mark, MarkedRole
+from shardkv.backup.location.ends import SeriesEnd
 from shardkv.backup.location.key_file import with_key
 from shardkv.backup.location.objects import Directory
 from shardkv.backup.location.promotions import PromotionRecord, PromotionRecords, _decode
@@ -14,7 +16,7 @@ from shardkv.backup.location.repository import open_objects
 from shardkv.client.core.cluster_bond import ClusterBond
 from shardkv.errors import ShardKVError, StorageError
 from shardkv.standby.positions import Positions
-from shardkv.topology.role import RoleDocument
+from shardkv.topology.role import RoleDocument, StandbyAge, StandbySummary
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Lineage
 from tests.shardkv.backup.world import write_key
@@ -96,6 +98,55 @@ def test_the_golden_role_is_read_and_written():
     role = msgspec.msgpack.decode(msgspec.msgpack.encode(golden), type=RoleDocument)
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(role)) == golden
     assert role.since_by_old_rule == 1 and msgspec.structs.replace(role, since=6).since_by_old_rule == 6
+
+
+GOLDEN_UPSTREAM = {
+    "origins": [{"cluster_id": "east"}],
+    "state": "writable",
+    "term": 9,
+    "ancestors": ["east"],
+    "taken_over": {"east": 2},
+    "settled": ["0c"],
+}
+GOLDEN_EARLY = {"keyspaces": ["default"], "lead_ms": 6000, "is_proven": True}
+FIELDS_AFTER_0_8_0 = {
+    Positions: {
+        "format": 1,
+        "keyspaces": {"default": {"revision": 3, "expiries": [4, 5], "early_ms": 6000, "replicas": 3}},
+        "revision": 4,
+        "early": GOLDEN_EARLY,
+        "is_held": True,
+    },
+    StandbySummary: {"upstream": GOLDEN_UPSTREAM, "unfollowed": ["logs"], "early": GOLDEN_EARLY, "is_held": True},
+    StandbyAge: {"age_ms": 700, "at_ms": 8},
+    MarkedRole: {
+        "changes": 3,
+        "state": "superseded",
+        "is_rehearsal": True,
+        "successor": "west",
+        "term_min": 7,
+        "taken_over": {"north": 2},
+        "settled": ["0c"],
+        "promotion": {"id": "0a", "term": 7, "origins": [], "is_dismissed": True, "unseen": ["north"]},
+        "upstream": GOLDEN_UPSTREAM,
+    },
+    Mark: {"backup": "000001-20270131T120000Z", "first": 1, "term": 2, "keyspaces": {}, "revision": 4, "source_ms": 5},
+    SeriesEnd: {
+        "name": "changes/000001-20270131T120000Z.3/000000002-1798711477385-1798711482885.1082",
+        "backup": "000001-20270131T120000Z",
+        "source_ms": 5,
+        "age_ms": 700,
+        "cluster_id": "east",
+        "role_changes": 3,
+    },
+}
+
+
+@pytest.mark.parametrize("kind", FIELDS_AFTER_0_8_0, ids=lambda kind: kind.__name__)
+def test_the_golden_fields_that_0_8_0_ignores_are_read_and_written(kind):
+    golden = FIELDS_AFTER_0_8_0[kind]
+    written = msgspec.json.decode(msgspec.json.encode(msgspec.convert(golden, kind)))
+    assert {name: written.get(name) for name in golden} == golden
 
 
 @pytest.mark.parametrize(

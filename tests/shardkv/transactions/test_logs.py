@@ -28,6 +28,12 @@ def test_entries_are_in_the_order_of_their_commits(db):
     assert db.ttl(entries[1].key) <= 600 < db.ttl(entries[0].key)
 
 
+def test_the_stored_key_of_an_entry_has_the_version_of_its_commit_and_its_number(db):
+    entries = db.transact(lambda tx: [tx.append(LOG, number) for number in range(11)])
+    _, version = db.get(entries[10].key, with_version=True)
+    assert entries[10].key == b"log:{a}:%016x000a" % version
+
+
 def test_a_transaction_that_fails_appends_nothing(db):
     with pytest.raises(OutOfBounds), db.transaction() as tx:
         entry = tx.append(LOG, "sold")
