@@ -18,6 +18,7 @@ Without I/O:
     table           `Table`, a program's declaration
     untyped         a table as its stored definition declares it, for `shardkv table`
     checks          compares a record with the indexes
+    write_plan      what a stored definition means for the writes of a declaration
     kept_fields     decides which unknown fields a put keeps
     queries         the range of a query, and its page tokens
     misreads        a client's memory of the records that it reads differently than an index

@@ -17,12 +17,11 @@ from uuid import UUID
 import msgspec
 
 from shardkv.errors import InvalidArgument
-from shardkv.tables.definition import IndexDefinition, KeyField, join_columns
+from shardkv.tables.definition import IndexDefinition, KeyField, decode_document, join_columns
 from shardkv.tables.keys import NONE, encode_column
 from shardkv.tables.schema import TableSchema
 
 _COLUMN_TYPES = {"datetime": list[datetime | None], "date": list[date | None], "uuid": list[UUID | None]}
-_decode_document = msgspec.json.Decoder(dict[str, Any]).decode
 
 
 def id_column(table: TableSchema[Any], keys: Sequence[tuple[Any, ...]]) -> list[bytes]:
@@ -43,7 +42,7 @@ def position_columns(
     if any(field.path for field in fields):
         return None
     try:
-        documents = [*map(_decode_document, values)] if fields else []
+        documents = [*map(decode_document, values)] if fields else []
         parts = {field: _parts_in(field, documents) for field in fields}
     except (InvalidArgument, KeyError, ValueError, RecursionError, msgspec.DecodeError):
         return None

@@ -7,13 +7,14 @@ newer code has added, even on fields that its own record type lacks.
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from datetime import date, datetime
 from decimal import Decimal
 from enum import Enum
+from functools import lru_cache
 from itertools import product, repeat
-from operator import add
+from operator import add, itemgetter
 from typing import Any, Literal
 from uuid import UUID
 
@@ -38,6 +39,9 @@ order. Writers write two entries for "both". With "moved", spread ones are left 
 
 _TYPE_IN_STRING: dict[str, type] = {"number": Decimal, "datetime": datetime, "date": date, "uuid": UUID}
 """By kind: the type that a JSON string stands for."""
+
+decode_document = msgspec.json.Decoder(dict[str, Any]).decode
+"""Naming the type in each call would cost more than decoding a small record."""
 
 _PROGRESS = re.compile(rb"!(progress\.|builder\.|migration\.~?)[\w./-]{1,100}")
 _NOTE = re.compile(rb"([\da-f]{16})~[\da-f]{16}\{\d+\}")
@@ -68,7 +72,7 @@ class KeyField(msgspec.Struct, frozen=True, omit_defaults=True):
         try:
             if isinstance(value, str) and self.kind in _TYPE_IN_STRING:
                 value = msgspec.convert(value, _TYPE_IN_STRING[self.kind])
-            return self.part_of(value)
+            return self.part_of(value) if self.folded else encode_part(value, self.kind)
         except (InvalidArgument, msgspec.ValidationError) as error:
             raise InvalidArgument(f"The field {self.describe()} cannot be indexed: {error}") from None
 
@@ -140,6 +144,14 @@ class IndexDefinition(msgspec.Struct, frozen=True):
         """Return the key of an entry without the tag of its record. It is the same in every layout."""
         return entry if self.tag or not entry.endswith(b"}") else entry[: entry.rfind(b"{")]
 
+    def positions_of(self, entries: list[bytes]) -> list[bytes]:
+        """Return `position_of` each entry."""
+        if self.tag:
+            return entries
+        positions = [*map(itemgetter(0), map(bytes.rpartition, entries, repeat(b"{")))]
+        all_have_tags = all(positions) and all(map(bytes.endswith, entries, repeat(b"}")))
+        return positions if all_have_tags else [*map(self.position_of, entries)]
+
     def describe(self) -> str:
         return "unique " * self.unique + describe(self.fields, tag=self.tag)
 
@@ -207,7 +219,7 @@ def parse_migration(data: bytes, key: bytes) -> MigrationProgress:
 def parse_document(data: bytes) -> dict[str, Any]:
     """Return the JSON object of a record. Raises InvalidArgument."""
     try:
-        return msgspec.json.decode(data, type=dict[str, Any])
+        return decode_document(data)
     except (ValueError, RecursionError, msgspec.DecodeError) as error:
         raise InvalidArgument(f"The record is not a JSON object: {error}.") from None
 
@@ -299,23 +311,23 @@ class TableKeys:
         name, colon, _ = entry[len(self.entries[0]) :].partition(b":")
         return name.decode(errors="replace") if colon and entry.endswith((b"#", b"#}")) else None
 
-    def positions(self, name: str, index: IndexDefinition, parts: Sequence[list[str]], record_id: bytes) -> list[bytes]:
+    def positions(self, name: str, index: IndexDefinition, parts: Iterable[list[str]], record_id: bytes) -> list[bytes]:
         """Return a record's positions in an index, given the parts for each field.
 
         In a unique index, equal values have the same position, unless one is None.
         """
-        return [self.position(name, index, values, record_id) for values in product(*parts)]
-
-    def position(self, name: str, index: IndexDefinition, parts: Sequence[str], record_id: bytes) -> bytes:
-        """Return the position for one part of each field."""
-        key = self.index_prefix(name) + join_parts(parts, tag=index.tag)
-        return key if index.unique and NONE not in parts else key + untagged(record_id)
+        template = _template(self.index_prefix(name), len(index.fields), tag=index.tag)
+        positions = []
+        for values in product(*parts):
+            key = (template % values).encode()
+            positions.append(key if index.unique and NONE not in values else key + untagged(record_id))
+        return positions
 
     def position_column(
         self, name: str, index: IndexDefinition, columns: Sequence[list[str]], record_ids: Sequence[bytes]
     ) -> list[bytes]:
-        """Return `position` for many records, given a column of parts for each field."""
-        heads = join_columns(columns, tag=index.tag, prefix=self.index_prefix(name).decode())
+        """Return the one position of each of many records, given a column of parts for each field."""
+        heads = join_columns(columns, tag=index.tag, prefix=self.index_prefix(name))
         tails = map(bytes.translate, record_ids, repeat(None), repeat(b"{}"))
         if index.unique:
             return [head if is_exclusive(index, head) else head + tail for head, tail in zip(heads, tails, strict=True)]
@@ -325,7 +337,7 @@ class TableKeys:
         self, name: str, index: IndexDefinition, record_id: bytes, document: dict[str, Any]
     ) -> list[bytes]:
         """Return the positions for a record's JSON object. Raises InvalidArgument."""
-        return self.positions(name, index, [field.parts_in(document) for field in index.fields], record_id)
+        return self.positions(name, index, map(KeyField.parts_in, index.fields, repeat(document)), record_id)
 
     def positions_if_any(self, name: str, index: IndexDefinition, record_id: bytes, data: bytes | None) -> list[bytes]:
         """Return the positions for a stored value. It may be missing, or damaged by a plain write."""
@@ -339,7 +351,10 @@ class TableKeys:
             return positions
         # A key without a tag has the token of the same text as a tag.
         tag = record_id[: record_id.find(b"}") + 1] or b"{%s%s}" % (self.prefix, record_id)
-        local = [position if is_exclusive(index, position) else position + tag for position in positions]
+        if index.unique:
+            local = [position if is_exclusive(index, position) else position + tag for position in positions]
+        else:
+            local = [*map(add, positions, repeat(tag))]
         return positions + local if index.layout == "both" else local
 
     def entries_if_any(
@@ -347,14 +362,19 @@ class TableKeys:
     ) -> dict[bytes, str]:
         """Return the entries that a stored value should have, with their indexes. It may be missing or damaged."""
         entries: dict[bytes, str] = {}
+        if data is None or not indexes:
+            return entries
         try:
-            document = None if data is None or not indexes else parse_document(data)
+            document = parse_document(data)
         except InvalidArgument:
             return entries
-        for name, index in indexes.items() if document is not None else ():
-            with suppress(InvalidArgument):
-                positions = self.positions_in(name, index, record_id, document or {})
-                entries |= dict.fromkeys(self.entries_at(index, positions, record_id), name)
+        for name, index in indexes.items():
+            try:
+                positions = self.positions_in(name, index, record_id, document)
+            except InvalidArgument:
+                continue
+            for entry in self.entries_at(index, positions, record_id):
+                entries[entry] = name
         return entries
 
 
@@ -370,10 +390,16 @@ def join_parts(parts: Sequence[str], *, tag: bool) -> bytes:
     return END.join([*parts, ""]).encode()
 
 
-def join_columns(columns: Sequence[list[str]], *, tag: bool, prefix: str = "") -> list[bytes]:
-    """Return `join_parts` of each row, after a prefix that has no "%"."""
-    template = prefix + join_parts(["%s"] * len(columns), tag=tag).decode()
+def join_columns(columns: Sequence[list[str]], *, tag: bool, prefix: bytes = b"") -> list[bytes]:
+    """Return `join_parts` of each row, after a prefix."""
+    template = _template(prefix, len(columns), tag=tag)
     return [*map(str.encode, map(template.__mod__, zip(*columns, strict=True)))]
+
+
+@lru_cache(maxsize=1024)
+def _template(prefix: bytes, count: int, *, tag: bool) -> str:
+    """Return the format for `%` that joins `count` parts after a prefix."""
+    return (prefix.replace(b"%", b"%%") + join_parts(["%s"] * count, tag=tag)).decode()
 
 
 def id_pattern(definition: TableDefinition) -> re.Pattern[bytes]:

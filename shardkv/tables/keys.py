@@ -62,6 +62,8 @@ _ESCAPES = {code: f"%{code:02X}" for code in range(ord("%") + 1)} | {code: f"|{c
 """Each escape sorts where the character that it replaces does."""
 _NEEDS_CARE = re.compile(r"[\x00-%{|}\ud800-\udfff]")
 _LENGTH_LETTERS = [chr(ord("a") - 1 + length) for length in range(SHORT_DIGITS_MAX + 1)]
+_TIME_ENDINGS = {len("2027-01-31T09:00:00") + given: ".000000Z"[given:] for given in range(len(".000000Z"))}
+"""By the length of a time in JSON, without its "Z": what its part adds."""
 _tzinfo_of = attrgetter("tzinfo")
 _ESCAPED = re.compile(r"[%|]([0-9A-F]{2})")
 
@@ -135,7 +137,7 @@ def encode_column(values: Sequence[Any], kind: str) -> list[str]:
         return [*map(add, map(_LENGTH_LETTERS.__getitem__, map(len, digits)), digits)]
     if kind == "datetime" and types == {datetime} and all(map(is_, map(_tzinfo_of, values), repeat(UTC))):
         texts = msgspec.json.encode(values).decode()[len('["') : -len('Z"]')].split('Z","')
-        return [text + ".000000Z"[len(text) - len("2027-01-31T09:00:00") :] for text in texts]
+        return [*map(add, texts, map(_TIME_ENDINGS.__getitem__, map(len, texts)))]
     return [encode_part(value, kind) for value in values]
 
 

@@ -10,6 +10,7 @@ import base64
 import zlib
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import repeat
 from operator import attrgetter
 from typing import Any, Generic, NamedTuple
 
@@ -125,6 +126,11 @@ class FoundRecord(NamedTuple):
     record_id: bytes
     outcome: Any
     """The record, or the InvalidRecord to raise when its turn comes."""
+
+
+def found_records(positions: list[bytes], record_ids: list[bytes], outcomes: list[Any]) -> list[FoundRecord]:
+    """Return a `FoundRecord` for each row of these columns. Its own constructor would be a Python call for each."""
+    return [*map(tuple.__new__, repeat(FoundRecord), zip(positions, record_ids, outcomes, strict=True))]
 
 
 QueryBatch = tuple[list[FoundRecord], TableQuery | None]

@@ -373,10 +373,10 @@ class TableSchema(Generic[Record]):
         index = self.declared.indexes[name]
         try:
             if name in self._plain_fields:  # the usual index, which a page asks about for each record
-                values = [field.part_of(getattr(record, each)) for field, each in self._plain_fields[name]]
-                return {self.keys.position(name, index, values, record_id)}
-            paths = zip(index.fields, self._index_paths[name], strict=True)
-            parts = [[*map(field.part_of, path.values_in(record))] for field, path in paths]
+                parts = [[field.part_of(getattr(record, each))] for field, each in self._plain_fields[name]]
+            else:
+                paths = zip(index.fields, self._index_paths[name], strict=True)
+                parts = [[*map(field.part_of, path.values_in(record))] for field, path in paths]
         except (InvalidArgument, AttributeError, TypeError):
             return None
         return {*self.keys.positions(name, index, parts, record_id)}

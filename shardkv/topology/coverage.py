@@ -6,21 +6,25 @@ Routers and direct clients both use them, so a scan is never silently incomplete
 from __future__ import annotations
 
 from collections.abc import Sequence
+from operator import attrgetter
 
 from shardkv.errors import InvalidArgument, RemoteProtocolError
 from shardkv.topology.documents import ShardDocument
 from shardkv.wire.messages import Page, ScanRequest
 
+_id_of = attrgetter("id")
+_id_and_epoch_of = attrgetter("id", "epoch")
+
 
 def with_epochs(shards: Sequence[ShardDocument]) -> list[tuple[int, int]]:
     """Return the `shards` field of a request to their node."""
-    return [(shard.id, shard.epoch) for shard in shards]
+    return [*map(_id_and_epoch_of, shards)]
 
 
 def check_page(page: Page, scan: ScanRequest, shards: Sequence[ShardDocument]) -> None:
     """Check the page that the node of `shards` returned. Raises RemoteProtocolError, InvalidArgument."""
     node = shards[0].node
-    if page.shards != [shard.id for shard in shards]:
+    if page.shards != [*map(_id_of, shards)]:
         requested = with_epochs(shards)
         raise RemoteProtocolError(f"Node {node} was queried for shards {requested} but answered for {page.shards}.")
     if scan.with_versions and len(page.versions or ()) < len(page.keys):

@@ -23,8 +23,8 @@ class Backend(Protocol):
     write_bytes_max: int | None
     """The limit for the keys and values that an attempt writes. None: there is none."""
 
-    def read(self, keys: list[bytes]) -> TransactionSteps[list[StoredRow]]:
-        """Return the row of each key. The rows of several keys may be outdated until `verify` has checked them all."""
+    def read(self, keys: list[bytes], *, confirmed: bool = False) -> TransactionSteps[list[StoredRow]]:
+        """Return the row of each key. Unless `confirmed`, the rows of several keys may be outdated until `verify`."""
         ...
 
     def page(self, scan: ScanRequest) -> TransactionSteps[Page]:

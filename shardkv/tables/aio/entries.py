@@ -84,7 +84,7 @@ class AsyncTableEntries:
         client = cast(AsyncRawClient, self._store)
         page = await client._follow(query.start, query.stop, follow, limit=count, reverse=query.reverse)
         record_ids = page.values or []
-        positions = [*map(index.position_of, page.keys)]
+        positions = index.positions_of(page.keys)
         rest = None
         if page.frontier is not None:
             rest = query.after(positions[-1]) if positions else query.from_frontier(page.frontier)

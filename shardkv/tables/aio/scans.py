@@ -5,12 +5,17 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable
+from itertools import islice, repeat
+from operator import attrgetter
 
 from shardkv.errors import InvalidArgument, InvalidRecord
 from shardkv.layers.contexts import AttemptContext, LazyScan
 from shardkv.tables.queries import BATCH_ROWS_MAX, FoundRecord, QueryBatch, TableQuery
 from shardkv.tables.records import Record
 from shardkv.tables.reports import OnInvalid
+
+_id_of = attrgetter("record_id")
+_outcome_of = attrgetter("outcome")
 
 
 class AsyncTableScan(AsyncIterator[Record], LazyScan):
@@ -79,6 +84,21 @@ class AsyncTableScan(AsyncIterator[Record], LazyScan):
                 self._left -= 1
         return outcome
 
+    async def _take_all(self) -> list[Record]:
+        """Return all remaining records, with no Python call for a valid one. Requires a limit, and a single caller."""
+        records: list[Record] = []
+        while self._left and await self._has_more():
+            taken = [*islice(self._found, self._left)]
+            outcomes = [*map(_outcome_of, taken)]
+            if any(map(isinstance, outcomes, repeat(InvalidRecord))):
+                return records + [record async for record in self]
+            records += outcomes
+            self._found = deque(islice(self._found, len(taken), None))
+            self._left -= len(taken)
+            self._position = taken[-1].position
+            self._first_position = self._first_position or taken[0].position
+        return records
+
     def _will_read(self, context: AttemptContext) -> bool:
         has_enough = self._left is not None and self._left <= len(self._found)
         return getattr(self._source, "_layers", None) is context and self._rest is not None and not has_enough
@@ -94,9 +114,17 @@ class AsyncTableScan(AsyncIterator[Record], LazyScan):
             read = read or self._reader()
             batch, self._rest = await read(self._rest, min(self._rows, BATCH_ROWS_MAX))
             self._rows = min(4 * self._rows, BATCH_ROWS_MAX)  # many records may have expired
-            for found in batch:
-                if self._seen is None or found.record_id not in self._seen:
-                    self._found.append(found)
-                if self._seen is not None:
-                    self._seen.add(found.record_id)
+            self._found += batch if self._seen is None else _unseen(batch, self._seen)
         return bool(self._found)
+
+
+def _unseen(batch: list[FoundRecord], seen: set[bytes]) -> list[FoundRecord]:
+    """Return the first occurrence of each record whose id is not in `seen`, and add the ids to it."""
+    ids = {*map(_id_of, batch)}
+    if len(ids) < len(batch) or not ids.isdisjoint(seen):
+        first: dict[bytes, FoundRecord] = {}
+        for found in batch:
+            first.setdefault(found.record_id, found)
+        batch = [found for found in first.values() if found.record_id not in seen]
+    seen |= ids
+    return batch

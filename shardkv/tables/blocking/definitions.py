@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
-from weakref import WeakSet
+from weakref import WeakKeyDictionary, WeakSet
 
 from msgspec.structs import replace
 
@@ -21,6 +21,7 @@ from shardkv.tables.definition import TableDefinition, encode_definition, parse_
 from shardkv.tables.fences import all_fences, fence_beside, fence_prefix
 from shardkv.tables.history import KnownReading, ReadingState
 from shardkv.tables.schema import TableSchema
+from shardkv.tables.write_plan import WritePlan, plan_writes
 from shardkv.write_batch import WriteBatch
 
 STAMP_BYTES = 8
@@ -45,6 +46,15 @@ class DefinitionCopy(NamedTuple):
     the one that it has used."""
     agreed: set[str]
     """The marks of the readings that are alone and whose last notes are compared, or that a client may not check."""
+    plans: WeakKeyDictionary[TableSchema[Any], WritePlan]
+
+    def plan_for(self, table: TableSchema[Any]) -> WritePlan:
+        """Return the plan for the writes of a declaration."""
+        return self.plans.get(table) or self.plans.setdefault(table, plan_writes(table, self.definition))
+
+
+def _new_copy(definition: TableDefinition, data: bytes, version: int) -> DefinitionCopy:
+    return DefinitionCopy(definition, data, version, WeakSet(), {}, set(), WeakKeyDictionary())
 
 
 class _Copies(dict[str, DefinitionCopy]):
@@ -115,10 +125,10 @@ def read_copy(store: RawStore, table: TableSchema[Any]) -> DefinitionCopy:
         row = store.get(key, with_version=True) if has_records else None  # the first write may have come between
     if row is None:
         definition = _without_definition(table) if has_records else table.declared
-        return keep_copy(store, table, DefinitionCopy(definition, b"", 0, WeakSet(), {}, set()))
+        return keep_copy(store, table, _new_copy(definition, b"", 0))
     copy = copy_in(store, table)
     if copy is None or (copy.data, copy.version) != row:
-        copy = DefinitionCopy(parse_definition(row[0], key), *row, WeakSet(), {}, set())
+        copy = _new_copy(parse_definition(row[0], key), *row)
     copy.guards[key] = copy.version, time.monotonic()
     store._layers.state(_Formats)[table.name] = copy.definition.format
     store._layers.state(_Empty).discard(table.name)
@@ -184,13 +194,7 @@ def _had_format_1(store: RawStore, table: TableSchema[Any], copy: DefinitionCopy
 
 
 def _is_listed(store: RawStore, table: TableSchema[Any], copy: DefinitionCopy) -> bool:
-    history = copy.definition.history
-    if not table.type_mark:
-        return True
-    widened = history.with_choices(table.paths, table.choices).with_forms(table.paths, table.forms, table.exact_forms)
-    if table.type_mark in history.types and widened is history:
-        return True
-    return (table.name, table.type_mark) in store._layers.state(_Unlisted)
+    return copy.plan_for(table).is_listed or (table.name, table.type_mark) in store._layers.state(_Unlisted)
 
 
 def replace_definition(
@@ -248,13 +252,20 @@ def guard_beside(store: RawStore, table: TableSchema[Any], copy: DefinitionCopy,
     return fence_beside(table.keys.prefix, key), copy.definition.stamp.encode()
 
 
-def definition_for_writes(tx: RawTransaction, table: TableSchema[Any], record_id: bytes) -> DefinitionCopy:
-    """Return the definition by which an attempt writes, this record first. It commits only if that is current."""
+def definition_for_writes(
+    tx: RawTransaction, table: TableSchema[Any], record_id: bytes, *, is_alone: bool = True
+) -> DefinitionCopy:
+    """Return the definition by which an attempt writes, this record first. It commits only if that is current.
+
+    `is_alone`: the caller's next read is of this record only. A guard that is due then shares that request.
+    """
     store = tx._store
-    copy: DefinitionCopy | None = tx._layers.state(_Copies).get(table.name)
+    copies = tx._layers.state(_Copies)
+    copy: DefinitionCopy | None = copies.get(table.name)
     if copy is None:
-        copy, guard, version = _guarded_copy(store, table, table.keys.prefix + record_id)
-        tx._layers.state(_Copies)[table.name] = copy
+        key = table.keys.prefix + record_id
+        copy, guard, version = _guarded_copy(store, table, key, tx if is_alone else None)
+        copies[table.name] = copy
         tx._layers.required_versions[guard] = version
         tx._layers.on_conflict.append(partial(copy.guards.pop, guard, None))
     else:  # this may be a second type in one transaction
@@ -262,13 +273,19 @@ def definition_for_writes(tx: RawTransaction, table: TableSchema[Any], record_id
             table.require_key(copy.definition)
         if not _is_listed(store, table, copy) and not _is_listed(store, table, copy_in(store, table) or copy):
             stored_copy(store, table)
-    _warn_of_unenforced(store, table, copy.definition)
+    for name in copy.plan_for(table).unenforced:
+        _warn_of_unenforced(store, table, name)
     warn_of_eviction(store._layers, log, "table", table.name)
     return copy
 
 
-def _guarded_copy(store: RawStore, table: TableSchema[Any], key: bytes) -> tuple[DefinitionCopy, bytes, int]:
-    """Return a copy for a write of this key, a guard, and the version that the guard must have."""
+def _guarded_copy(
+    store: RawStore, table: TableSchema[Any], key: bytes, reader: RawTransaction | None
+) -> tuple[DefinitionCopy, bytes, int]:
+    """Return a copy for a write of this key, a guard, and the version that the guard must have.
+
+    `reader`: the attempt that is about to read the key.
+    """
     copy = known_copy(store, table)
     if not copy.version or not _is_listed(store, table, copy):
         copy = stored_copy(store, table)
@@ -279,7 +296,9 @@ def _guarded_copy(store: RawStore, table: TableSchema[Any], key: bytes) -> tuple
             return copy, guard, version
         row = None
         with suppress(AuthError):
-            row = store.get(guard, with_version=True)
+            if reader is not None:
+                row = reader._read_beside(key, guard)
+            row = row or store.get(guard, with_version=True)
         if row is not None and row[0] == value:
             copy.guards[guard] = row[1], time.monotonic()
             return copy, guard, row[1]
@@ -289,11 +308,9 @@ def _guarded_copy(store: RawStore, table: TableSchema[Any], key: bytes) -> tuple
         copy = latest
 
 
-def _warn_of_unenforced(store: RawStore, table: TableSchema[Any], stored: TableDefinition) -> None:
+def _warn_of_unenforced(store: RawStore, table: TableSchema[Any], name: str) -> None:
     """Log, once for each client, that a program relies on a unique index that writes do not check."""
-    for name, index in table.declared.indexes.items():
-        if index.unique and not (name in stored.indexes and stored.indexes[name].is_like(index)):
-            warned = store._layers.state(_Warned)
-            if (table.name, name) not in warned:
-                warned.add((table.name, name))
-                log.warning("The unique index %s of the table %s is not enforced: see add_index.", name, table.name)
+    warned = store._layers.state(_Warned)
+    if (table.name, name) not in warned:
+        warned.add((table.name, name))
+        log.warning("The unique index %s of the table %s is not enforced: see add_index.", name, table.name)

@@ -9,6 +9,7 @@ import pytest
 
 from shardkv import InvalidArgument, InvalidRecord, KeyTooLarge, Table, UniqueViolation
 from shardkv.tables.blocking import writes
+from shardkv.tables.definition import IndexDefinition
 from tests.shardkv.tables.shop import ORDERS, Order, day
 from tests.shardkv.tables.users import UNIQUE, User, Validated, open_table
 
@@ -117,3 +118,10 @@ def test_an_iterator_may_change_a_record_after_it_has_yielded_it(engine, call, c
     table = open_table(engine, Row)
     getattr(table, call)(rows())
     assert list(table.scan()) == [Row(number, [*range(number + 1)]) for number in range(count)]
+
+
+@pytest.mark.parametrize("tag", [False, True])
+@pytest.mark.parametrize("last", [b"t:!i:b#{t:b#}", b"t:!i:b#", b"t:!i:b#}", b"t:!i:{b#}c#"])
+def test_the_positions_of_a_page_are_those_of_its_entries(tag, last):
+    index, entries = IndexDefinition((), unique=False, tag=tag), [b"t:!i:a#{t:a#}", last]
+    assert index.positions_of(entries) == [*map(index.position_of, entries)]

@@ -149,6 +149,19 @@ def test_a_guard_is_read_again_in_case_a_new_keyspace_repeats_its_version(old, n
 
 
 @pytest.mark.blocking_only
+def test_a_fence_that_is_due_shares_the_request_for_the_record(old, monkeypatch):
+    orders = old.table(BARE)
+    orders.put(Order("ann", 1))
+    monkeypatch.setattr(definitions, "GUARD_KEPT_S", 0)
+    calls, run_one = [], old._run_one
+    monkeypatch.setattr(old, "_run_one", lambda call, timeout: calls.append(call) or run_one(call, timeout))
+    orders.put(Order("ann", 2))
+    assert orders.update("ann", 2, state="paid").state == "paid"
+    assert orders.delete("ann", 2)
+    assert len(calls) == 3 * len(["read", "commit"])
+
+
+@pytest.mark.blocking_only
 def test_a_table_from_an_engine_works_without_fences_until_its_upgrade(engine, old, new):
     engine.table(BARE).put(Order("ann", 1))
     old.put_many(dict(engine.scan()))

@@ -17,7 +17,7 @@ from shardkv.transactions.marks import OldKeys
 from shardkv.transactions.pinned_rows import PinnedRequest
 from shardkv.transactions.reserved_rows import ReservedRows
 from shardkv.wire.checks import PUT
-from shardkv.wire.frames import WANT_NO_VALUES, encode
+from shardkv.wire.frames import WANT_NO_VALUES, WANT_UNCONFIRMED, encode
 from shardkv.wire.messages import ScanRequest
 from shardkv.wire.snapshot import OpenSnapshot
 from shardkv.wire.transactions import ClaimedRows, ClaimKind, ClaimRequest, fit_into_frame
@@ -89,6 +89,30 @@ def db(shared_cluster):
 def busy_keys(monkeypatch):
     """No read is old, so each needs a check."""
     monkeypatch.setattr(OldKeys, "cover", lambda self, footprint: False)
+
+
+def test_a_row_beside_a_read_is_not_protected_but_that_read_is(db, shared_cluster):
+    db.put_many({"key": 1, "other": 1})
+    seen = []
+
+    def read_both(tx):
+        other, _ = tx._read_beside(b"key", b"other")
+        seen.append((tx.get("key"), other))
+        assert tx._read_beside(b"key", b"other") is None
+        with shared_cluster.client(keyspace=db.keyspace, codec="json") as rival, ThreadPoolExecutor(1) as outside:
+            outside.submit(rival.put, "key" if len(seen) == 1 else "other", 2).result()
+        tx.put("result", 0)
+
+    db.transact(read_both)
+    assert seen == [(1, b"1"), (2, b"1")]
+
+
+def test_a_read_with_a_row_beside_it_is_confirmed_and_checks_the_earlier_ones(db, busy_keys, monkeypatch):
+    monkeypatch.setattr(OldKeys, "are_likely", False)
+    db.put_many({"first": 1, "key": 1, "other": 1})
+    db.transact(lambda tx: (tx.get("first"), tx._read_beside(b"key", b"other")))
+    assert [each.keys for each in db.sent] == [[b"first"], [b"key", b"other"], [b"first"]]
+    assert not any(each.want & WANT_UNCONFIRMED for each in db.sent)
 
 
 def checked_keys(requests):
