@@ -14,6 +14,8 @@ class RetryListener(Protocol):
 
     def on_retry(self, cause: ShardKVError) -> None: ...
 
+    def on_detour(self, node: str) -> None: ...
+
 
 TRACED_CALL: ContextVar[RetryListener | None] = ContextVar("shardkv_traced_call", default=None)
 """The span that covers the requests of the current code."""
@@ -23,6 +25,9 @@ class _Silence:
     is_open = True
 
     def on_retry(self, cause: ShardKVError) -> None:
+        pass
+
+    def on_detour(self, node: str) -> None:
         pass
 
 

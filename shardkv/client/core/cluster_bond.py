@@ -49,6 +49,8 @@ class ClusterBond:
         self.stays = stays
         """Whether the client must never continue in another cluster."""
         self.folder = folder
+        self.router: Address | None = None
+        """The address of its newest connection to a router."""
         self.left: set[str] = set()
         """The clusters that the client has used before. Their processes may still run."""
         self._warned: set[tuple[Address, str]] = set()
@@ -150,7 +152,7 @@ class ClusterBond:
         if before == found:
             if self._lineage is None or lineage.term >= self._lineage.term:
                 self._lineage = lineage
-            self._note_entered(lineage)
+            self._note_entered(address, lineage)
             self.left.discard(found)
             return
         self.check(address, hello, answers)  # another connection may have decided during the login
@@ -158,13 +160,14 @@ class ClusterBond:
         if self._lineage is not None and before in lineage.ancestors:
             self.moved_at = time.monotonic()
         self._lineage = lineage
-        self._note_entered(lineage)
+        self._note_entered(address, lineage)
         self._searches = 0
         self.cluster_id = found
         self.left.add(before)
         self.left.discard(found)
         log.warning("cluster_changed address=%s before=%s now=%s", format_address(*address), before, found)
 
-    def _note_entered(self, lineage: Lineage) -> None:
+    def _note_entered(self, address: Address, lineage: Lineage) -> None:
+        self.router = address
         self._has_met_writable |= lineage.is_writable
         self._source = None

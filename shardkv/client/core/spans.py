@@ -17,10 +17,10 @@ from opentelemetry import context, trace
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from shardkv.client.core.calls import ClientCall, PageCall, ReadCall, RowsCall
+from shardkv.client.core.target import Target
 from shardkv.client.core.transaction_calls import ClaimCall, CommitCall
 from shardkv.errors import ShardKVError
 from shardkv.layers.traced_call import SILENCE, TRACED_CALL
-from shardkv.transport.address import Address
 from shardkv.version import __version__
 from shardkv.write_batch import WriteBatch
 
@@ -42,16 +42,20 @@ _ATTEMPT: ContextVar[CallSpan | None] = ContextVar("shardkv_traced_attempt", def
 class ClientSpans:
     """Creates the spans of one client."""
 
-    def __init__(self, addresses: Sequence[Address], keyspace: str, tracing: object) -> None:
+    def __init__(self, target: Target, keyspace: str, tracing: object) -> None:
         self._tracer = trace.get_tracer("shardkv", __version__)
         self._keyspace = keyspace
         self.shows_values = tracing == "values"
         self._shows_keys = tracing in ("keys", "values")
         self._shown = KEY_ARGUMENTS * self._shows_keys + VALUE_ARGUMENTS * self.shows_values
-        host, port = addresses[0]  # it stands for the cluster, since one call may reach many of its processes
-        self._common: dict[str, Any] = {"db.system.name": "shardkv", "db.namespace": keyspace, "server.address": host}
-        if port:
-            self._common["server.port"] = port
+        self._target = target
+        self._common = {"db.system.name": "shardkv", "db.namespace": keyspace}
+
+    def server(self) -> dict[str, Any]:
+        """Return the attributes of the router in use. It stands for the cluster, since a call may reach many nodes."""
+        bond = self._target.me.bond
+        host, port = bond.router if bond is not None and bond.router is not None else self._target.addresses[0]
+        return {"server.address": host, "server.port": port} if port else {"server.address": host}
 
     def call(self, operation: str, arguments: Mapping[str, Any], collection: str | None = None) -> CallSpan:
         """Start the span of a call, which covers all its requests. `collection`: its table or queue."""
@@ -125,7 +129,7 @@ class ClientSpans:
         if context.get_value(context._SUPPRESS_INSTRUMENTATION_KEY):
             return trace.NonRecordingSpan(trace.get_current_span().get_span_context())
         target = attributes.get("db.collection.name", self._keyspace)
-        attributes = {**self._common, "db.operation.name": operation, **attributes}
+        attributes = {**self._common, **self.server(), "db.operation.name": operation, **attributes}
         return self._tracer.start_span(f"{operation} {target}", kind=kind, attributes=attributes, links=links)
 
 
@@ -138,6 +142,7 @@ class CallSpan:
         self.can_fail = True
         """False: an error gives it attributes, but not the status, since the program's call may still succeed."""
         self._spans = spans
+        self._detours: set[str] = set()
         self._outer_call = TRACED_CALL.set(self if covers_requests else None)
         self._outer_context = context.attach(trace.set_span_in_context(span))
 
@@ -150,8 +155,14 @@ class CallSpan:
     def on_retry(self, cause: ShardKVError) -> None:
         self.span.add_event("shardkv.retry", self._spans.cause(cause))
 
+    def on_detour(self, node: str) -> None:
+        if node not in self._detours:  # a call may have many requests, and a span keeps few events
+            self._detours.add(node)
+            self.span.add_event("shardkv.detour", {"shardkv.node": node})
+
     def end(self, error: BaseException | None) -> None:
         self.is_open = False
+        self.span.set_attributes(self._spans.server())  # the call may have connected to another router
         if isinstance(error, Exception):  # a cancellation is no failure
             self.span.set_attributes(self._spans.cause(error))
             if self.can_fail:

@@ -1,4 +1,4 @@
-"""What every client knows of tracing: its argument, and where to report a retry. It imports no OpenTelemetry."""
+"""What every client knows of tracing: its argument, and where to report events. It imports no OpenTelemetry."""
 
 from __future__ import annotations
 
@@ -11,6 +11,13 @@ def note_retry(cause: ShardKVError) -> None:
     call = TRACED_CALL.get()
     if call is not None and call.is_open:
         call.on_retry(cause)
+
+
+def note_detour(node: str) -> None:
+    """Report to the span of the current call that a request goes through a router, for lack of a connection to `node`."""
+    call = TRACED_CALL.get()
+    if call is not None and call.is_open:
+        call.on_detour(node)
 
 
 def wants_tracing(tracing: object) -> bool:

@@ -18,14 +18,19 @@ from shardkv import (
     InvalidArgument,
     InvalidNumber,
     LockHeld,
+    OutcomeUnknown,
     OutOfBounds,
     Overloaded,
     Table,
     TransactionConflict,
+    TryAgain,
 )
 from shardkv.platform import extras
-from tests.shardkv.client.faces import FACES, open_face
+from tests.shardkv.client.dict_router import DictRouter
+from tests.shardkv.client.faces import DIRECT_FACES, FACES, open_face
+from tests.worlds.cluster import cluster_world
 from tests.worlds.forms import clients_in
+from tests.worlds.waiting import until
 
 
 @dataclass
@@ -84,6 +89,40 @@ def test_a_call_has_one_span_with_its_retries(spans, router, face):
     }
     cause = {"error.type": "overloaded", "db.response.status_code": "overloaded", "shardkv.error.retry_after_ms": 1}
     assert [(event.name, dict(event.attributes)) for event in span.events] == [("shardkv.retry", cause)]
+
+
+@pytest.mark.parametrize("face", FACES)
+def test_a_span_names_the_router_in_use(spans, router, face):
+    with DictRouter() as other, open_face(face, [router.address, other.address], tracing=True, timeout=60) as db:
+        for running, stopped in (other, router), (router, other):
+            stopped.stop()
+            db.get("a")
+            assert spans()[-1].attributes["server.port"] == running.port
+            stopped.listen()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("face", DIRECT_FACES)
+def test_a_call_that_waits_for_a_killed_node_names_it(spans, tmp_path, face):
+    def events_of(call):
+        with suppress(TryAgain, OutcomeUnknown):
+            call()
+        return [(event.name, dict(event.attributes)) for event in spans()[-1].events]
+
+    detour = ("shardkv.detour", {"shardkv.node": "node-1"})
+    with cluster_world(tmp_path, "--nodes", "1") as world, open_face(face, world.address, tracing=True) as db:
+        until(lambda: detour in events_of(lambda: db.get("a")))  # it has the routes, and starts to connect
+        until(lambda: events_of(lambda: db.put("a", "1")) == [])
+        world.kill("launcher")  # or it would restart the node
+        world.kill("node-1")
+        assert events_of(lambda: db.put("a", "2", timeout=0.2))  # a retry, if it still finds the old connection
+        for call in (
+            lambda: db.put("a", "2", timeout=0.2),
+            lambda: db.put_many({"a": "2", "b": "2"}, timeout=0.2),
+            lambda: db.count(prefix="{a}", timeout=0.2),
+            lambda: [*db.scan(limit=5, timeout=0.2)],
+        ):
+            assert events_of(call).count(detour) == 1
 
 
 @pytest.mark.parametrize(("tracing", "shown"), [(True, []), ("keys", ["KEY"]), ("values", ["KEY", "VALUE"])])
