@@ -4,7 +4,8 @@
     replica_calls, size_calls, user_calls, backup_calls, history_calls, hot_key_calls
                       its other methods
     admin_connection  sends a request, and retries it
-    read_leases       the option --read-leases, and the warnings of the commands that change that setting
+    read_leases       the warnings of the commands that change that setting
+    switches          the options --read-leases and --gather-primaries
 
 Invariant: each change has a token, and the cluster applies it at most once, so a retry is always safe.
 

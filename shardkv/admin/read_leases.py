@@ -1,20 +1,10 @@
-"""Turns read leases on or off for the commands that have an option for it, and says where that has no effect."""
+"""Says where a change of the setting `read_leases` has no effect."""
 
 from __future__ import annotations
-
-from collections.abc import Callable
 
 from shardkv.admin.admin import Admin
 from shardkv.control.status.read_leases import lease_notes, unknown_nodes
 from shardkv.errors import ShardKVError
-
-
-def set_read_leases(admin: Admin, report: Callable[[str], object], *, is_on: bool) -> None:
-    """Change the setting, unless it has this value. Raises ShardKVError."""
-    if admin.settings().read_leases != is_on:
-        admin.change_settings(read_leases=is_on)
-    for warning in lease_warnings(admin, is_on=is_on):
-        report(warning)
 
 
 def lease_warnings(admin: Admin, *, is_on: bool) -> list[str]:

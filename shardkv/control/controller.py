@@ -19,6 +19,7 @@ import msgspec
 from shardkv.control.balance.balancer import Balancer
 from shardkv.control.balance.split_merge import AutoSplitMerge
 from shardkv.control.commands import restore
+from shardkv.control.jobs.gathering import Gathering
 from shardkv.control.jobs.healing import Healer
 from shardkv.control.jobs.job_steps import JobRun
 from shardkv.control.jobs.link_handovers import LinkHandovers
@@ -51,6 +52,7 @@ class Controller:
     _progress: dict[str, tuple[object, int]] = field(default_factory=dict)
     """By change: the last reported progress, and since when it has not changed."""
     _auto_split_merge: AutoSplitMerge = field(default_factory=AutoSplitMerge)
+    _gathering: Gathering = field(default_factory=Gathering)
     _healer: Healer = field(default_factory=Healer)
     _link_handovers: LinkHandovers = field(default_factory=LinkHandovers)
     _balancer: Balancer = field(default_factory=Balancer)
@@ -94,6 +96,7 @@ class Controller:
             lambda: [self._link_handovers.txn(cluster)],
             lambda: [self._balancer.txn(cluster, wall_ms)],
             lambda: [self._run_job(cluster, job, wall_ms) for job in jobs if job.id not in self._balancer.waiting],
+            lambda: [self._gathering.txn(cluster)],
             lambda: self._healer.txns(cluster, wall_ms, self._link_handovers.avoided),
             lambda: [self._auto_split_merge.txn(cluster, wall_ms)],
             lambda: [_delete_old_jobs(topology, wall_ms)],

@@ -31,7 +31,7 @@ import psutil
 from msgspec.structs import replace
 
 from shardkv.admin import Admin
-from shardkv.admin.read_leases import set_read_leases
+from shardkv.admin.switches import set_switch
 from shardkv.control.status.old_access_uses import OldAccessReport, uses_text
 from shardkv.errors import DeadlineExceeded, InvalidArgument, LaunchError, OutcomeUnknown, ShardKVError, TryAgain
 from shardkv.host import services
@@ -219,9 +219,10 @@ class Adoption:
                 removed = {node.name for node in admin.nodes() if node.wish == "removed" and not node.replicas}
             if kept := sorted({*old.nodes} - removed):
                 raise LaunchError(f"The cluster still needs {', '.join(kept)}.", hint="See `shardkv cluster status`.")
-        if old.read_leases is not None and machine.will(f"set read_leases={str(old.read_leases).lower()}"):
-            with admin_of(host) as admin:
-                set_read_leases(admin, machine.report, is_on=old.read_leases)
+        for name, is_on in old.switches.items():
+            if machine.will(f"set {name}={str(is_on).lower()}"):
+                with admin_of(host) as admin:
+                    set_switch(admin, name, machine.report, is_on=is_on)
         services.uninstall(machine, old.services)
         for node in old.nodes:
             if machine.will(f"delete {self._paths.data_of(node)}"):

@@ -2,7 +2,8 @@
 
 python -m shardkv.host.helm_hooks STEP RELEASE FIRST_POD PODS ROUTERS [NODES_PER_POD]
 
-The steps `check` and `finish` run before and after it. `leases-on` or `leases-off` applies the value `readLeases`.
+The steps `check` and `finish` run before and after it. `leases-on` or `leases-off` applies the value `readLeases`,
+and `gather-on` or `gather-off` the value `gatherPrimaries`.
 `install` runs after an installation with several nodes in a pod. `widen` takes the place of `finish` if an upgrade
 raises their number.
 """
@@ -14,13 +15,15 @@ import sys
 import time
 
 from shardkv.admin import Admin, Status
-from shardkv.admin.read_leases import set_read_leases
+from shardkv.admin.switches import set_switch
 from shardkv.errors import DeadlineExceeded, InvalidArgument, OutcomeUnknown, UnavailableError
 from shardkv.server.startup import EXIT_OK, guarded
 from shardkv.version import __version__
 
 TIMEOUT_S = 1800.0
 POLL_INTERVAL_S = 1.0
+SWITCHES = {"leases": "read_leases", "gather": "gather_primaries"}
+"""The settings, by the first word of their steps."""
 
 
 def check(admin: Admin, nodes: set[str]) -> None:
@@ -72,12 +75,12 @@ def finish(admin: Admin, nodes: set[str], routers: set[str], *, per_pod: int = 1
         print(f"{name} was removed from the cluster, so it stays idle.")
 
 
-def apply_leases(admin: Admin, *, is_on: bool) -> None:
-    """Change the setting `read_leases`, as soon as the cluster runs and its metadata pods know it."""
+def apply_switch(admin: Admin, name: str, *, is_on: bool) -> None:
+    """Change a setting, as soon as the cluster runs and its pods know it."""
     end = time.monotonic() + TIMEOUT_S
     while True:
         try:
-            set_read_leases(admin, print, is_on=is_on)
+            set_switch(admin, name, print, is_on=is_on)
             return
         except (UnavailableError, DeadlineExceeded, OutcomeUnknown, InvalidArgument) as error:
             if time.monotonic() > end:
@@ -105,8 +108,8 @@ def main(step: str, release: str, first: int, pods: int, routers: int, per_pod: 
     with Admin() as admin:
         if step == "check":
             check(admin, nodes)
-        elif step in ("leases-on", "leases-off"):
-            apply_leases(admin, is_on=step == "leases-on")
+        elif name := SWITCHES.get(step.partition("-")[0]):
+            apply_switch(admin, name, is_on=step.endswith("-on"))
         else:
             finish(admin, nodes, router_names, per_pod=per_pod, step=step)
     return EXIT_OK

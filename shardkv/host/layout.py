@@ -84,7 +84,14 @@ class OldCluster(msgspec.Struct, frozen=True, kw_only=True):
     launcher_unit: str = ""
     """The unit that starts its launcher at boot, if there is one."""
     read_leases: bool | None = None
-    """What the adoption sets at its end. None: the cluster keeps its setting."""
+    gather_primaries: bool | None = None
+    """None, in both: the cluster keeps its setting."""
+
+    @property
+    def switches(self) -> dict[str, bool]:
+        """The cluster settings that the adoption changes at its end."""
+        options = {"read_leases": self.read_leases, "gather_primaries": self.gather_primaries}
+        return {name: is_on for name, is_on in options.items() if is_on is not None}
 
     @property
     def services(self) -> dict[str, str]:

@@ -41,7 +41,14 @@ class HostUpRequest:
     """The data directory of a cluster of `cluster up`."""
     skipped_checks: tuple[str, ...] = ()
     read_leases: bool | None = None
-    """None: keep the cluster's setting."""
+    gather_primaries: bool | None = None
+    """None, in both: keep the cluster's setting."""
+
+    @property
+    def switches(self) -> dict[str, bool]:
+        """The cluster settings that the options choose."""
+        options = {"read_leases": self.read_leases, "gather_primaries": self.gather_primaries}
+        return {name: is_on for name, is_on in options.items() if is_on is not None}
 
 
 def starting_point(request: HostUpRequest) -> tuple[HostRecord, JoinFile | None]:
@@ -56,8 +63,9 @@ def starting_point(request: HostUpRequest) -> tuple[HostRecord, JoinFile | None]
         join = heritage.put_into(new_join_file(peers, origin="adopted"))
     elif request.peers and host is None:
         join = new_join_file(request.peers, request.shards, "machines" if request.capacity else "")
-        if request.read_leases:  # any of the founders may be the one that creates the cluster
-            join = msgspec.structs.replace(join, settings={"cluster": {"read_leases": True}})
+        if turned_on := [name for name, is_on in request.switches.items() if is_on]:
+            # Any of the founders may be the one that creates the cluster.
+            join = msgspec.structs.replace(join, settings={"cluster": dict.fromkeys(turned_on, True)})
     if host is None:
         if join is None:
             raise InvalidArgument(
@@ -82,8 +90,8 @@ def starting_point(request: HostUpRequest) -> tuple[HostRecord, JoinFile | None]
         host = _as_heir(host, join, heritage)
     if host.old is not None:
         _check_old(host, host.old, request)
-        if host.is_adopting and request.read_leases is not None:
-            old = msgspec.structs.replace(host.old, read_leases=request.read_leases)
+        if host.is_adopting and request.switches:
+            old = msgspec.structs.replace(host.old, **request.switches)
             host = msgspec.structs.replace(host, old=old)
     if request.zone is not None:
         host = msgspec.structs.replace(host, zone=request.zone)
@@ -109,7 +117,7 @@ def _heritage(request: HostUpRequest, host: HostRecord | None) -> Heritage | Non
 
 def _as_heir(host: HostRecord, join: JoinFile | None, heritage: Heritage) -> HostRecord:
     """Return the record of the adopting machine. Raises InvalidArgument if the others have got other settings."""
-    old = msgspec.structs.replace(heritage.old, read_leases=host.old.read_leases if host.old else None)
+    old = msgspec.structs.replace(heritage.old, **(host.old.switches if host.old else {}))
     given = own_credentials(join, [host.address])
     ca = heritage.ca.certificate if heritage.ca else heritage.certificates.get("ca.pem", given["ca.pem"])
     promised = (host.origin, host.port, host.settings, given["secret"].strip(), given["ca.pem"])

@@ -16,7 +16,7 @@ from pathlib import Path
 import msgspec
 
 from shardkv.admin import Admin, Node
-from shardkv.admin.read_leases import set_read_leases
+from shardkv.admin.switches import set_switch
 from shardkv.errors import InvalidArgument, ShardKVError, UnavailableError
 from shardkv.host import files, layout, services
 from shardkv.host.adoption import Adoption
@@ -171,7 +171,8 @@ class _Setup:
         missing = [each for each in host.founders if each != host.address and each not in survey.clocks]
         problems = self._problems(host, missing)
         if request.dry_run or not problems:
-            self._set_read_leases(host)
+            for name, is_on in request.switches.items():
+                self._set_switch(host, name, is_on=is_on)
             host = self._enroll(role)
             self._install(host)
             host = self._start(host, missing)
@@ -229,23 +230,20 @@ class _Setup:
         """Whether a metadata process listens. None does before the cluster exists."""
         return any(listens(address, layout.META_PORT) for address in self._survey.clocks)
 
-    def _set_read_leases(self, host: HostRecord) -> None:
-        """Apply the option to a running cluster. A new one gets it from the join file. Raises InvalidArgument."""
-        is_on = self._request.read_leases
-        if is_on is None:
-            return
-        setting = f"read_leases={str(is_on).lower()}"
-        initial = host.settings.get("cluster", {}).get("read_leases", False)
+    def _set_switch(self, host: HostRecord, name: str, *, is_on: bool) -> None:
+        """Apply an option to a running cluster. A new one gets it from the join file. Raises InvalidArgument."""
+        setting = f"{name}={str(is_on).lower()}"
+        initial = host.settings.get("cluster", {}).get(name, False)
         if host.is_adopting:
             self._report(f"The adoption will set {setting}.")
         elif self._has_metadata():
             with self._admin() as admin:
-                if admin.settings().read_leases == is_on or self._machine.will(f"set {setting}"):
-                    set_read_leases(admin, self._report, is_on=is_on)
+                if getattr(admin.settings(), name) == is_on or self._machine.will(f"set {setting}"):
+                    set_switch(admin, name, self._report, is_on=is_on)
         elif host.origin == "adopted" or is_on != initial:
-            later = f"shardkv host up {host.address} --{'' if is_on else 'no-'}read-leases"
+            later = f"shardkv host up {host.address} --{'' if is_on else 'no-'}{name.replace('_', '-')}"
             raise InvalidArgument(
-                "Read leases can be chosen only by the command that writes the join file, or while the cluster runs.",
+                f"{name} can be chosen only by the command that writes the join file, or while the cluster runs.",
                 hint=f"Omit the option. Unless that command had it, run `{later}` once the cluster is ready.",
             )
         else:

@@ -20,6 +20,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from shardkv.control.controller import Controller
+from shardkv.control.jobs.gathering import ends_gathering
 from shardkv.control.shards.node_report import NodeReport
 from shardkv.control.state.job_documents import ENDED
 from shardkv.control.state.keyspaces import awaited_report
@@ -152,6 +153,8 @@ BUSY_ROUND_S = 1.0
 """Interval of polls and rounds while jobs or changes are in progress."""
 IDLE_ROUND_S = 5.0
 """The same interval otherwise; well below `ControllerSettings.away_ms`."""
+GATHERED_POLL_S = 0.75
+"""Interval of polls while the primaries are gathered. Nodes measure their load each second, and no peak is missed."""
 
 
 def new_controller() -> Controller:
@@ -213,6 +216,8 @@ class ControlLoop:
             elif report.name not in missing_peers:
                 missing_peers.add(report.name)
                 self._changed.set()
+            if self._view.topology.gathering.is_gathered and ends_gathering(self._view.topology, report):
+                self._changed.set()
             if carried_out.get(report.name) != report.revision:
                 carried_out[report.name] = report.revision
                 self._changed.set()
@@ -224,6 +229,8 @@ class ControlLoop:
                 poll_s = interval_s = self._round_s(topology)
                 if poll_s is not None and topology.unfinished_keyspaces and not _is_moving_shards(topology):
                     poll_s = max(poll_s, IDLE_ROUND_S)  # they need no sizes, only the awaited reports
+                if poll_s is not None and topology.gathering.is_gathered:
+                    poll_s = min(poll_s, GATHERED_POLL_S)
                 if interval_s is not None and not missing_peers.isdisjoint(topology.members):
                     interval_s = min(interval_s, BUSY_ROUND_S)
                 revision, dropped = awaited_report(topology)

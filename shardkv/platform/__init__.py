@@ -5,6 +5,7 @@
                         directories, their locks and small files, and full disks
     secret_file         follows the file with the cluster's secret
     no_wait             reads that do not wait for the disk
+    control_groups      finds those of a process, and its CPU quota
     memory              a node's share of the memory of its machine and control groups
     spill               temporary files for large data that waits
     forks, interpreter  notice a fork; start another Python process

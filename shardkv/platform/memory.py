@@ -15,6 +15,7 @@ from contextlib import suppress
 from pathlib import Path, PurePosixPath
 
 from shardkv.errors import ConfigError
+from shardkv.platform.control_groups import group_of, mounts, read_text
 
 REQUEST_VARIABLE = "SHARDKV_NODE_MEMORY_BYTES"
 """The Helm chart passes the memory request in it. Unlike a limit, a request does not show in the control group."""
@@ -31,9 +32,9 @@ def node_memory_bytes(known_nodes: int = 1, proc: Path = Path("/proc")) -> int:
     others = _other_nodes(proc)
     machine_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     shares = [machine_bytes // max(known_nodes, 1 + len(others))]
-    if total := re.search(r"(?m)^MemTotal:\s*(\d+) kB", _read(proc / "meminfo")):  # lxcfs shows a hidden limit there
+    if total := re.search(r"(?m)^MemTotal:\s*(\d+) kB", read_text(proc / "meminfo")):  # lxcfs shows a hidden limit
         shares.append(int(total[1]) * 1024 // (1 + len(others)))
-    groups_of_others = [_memory_group(process)[1] for process in others]
+    groups_of_others = [group_of(process, "memory")[1] for process in others]
     for group, limit_bytes in _group_limits(proc / "self"):
         sharing = sum(other.is_relative_to(group) and ".." not in other.parts for other in groups_of_others)
         shares.append(limit_bytes // (1 + sharing))
@@ -53,24 +54,12 @@ def _other_nodes(proc: Path) -> list[Path]:
     parents: dict[str, str] = {}
     with suppress(OSError):
         for pid in filter(str.isdecimal, os.listdir(proc)):
-            if _NODE_COMMAND.search(_read(proc / pid / "cmdline")):
-                parent = re.search(r"(?m)^PPid:\s*(\d+)", _read(proc / pid / "status"))
+            if _NODE_COMMAND.search(read_text(proc / pid / "cmdline")):
+                parent = re.search(r"(?m)^PPid:\s*(\d+)", read_text(proc / pid / "status"))
                 parents[pid] = parent[1] if parent else ""
     # A wrapper such as sudo or tini has the command of its child among its arguments.
     wrappers = set(parents.values())
     return [proc / pid for pid in parents.keys() - wrappers - {str(os.getpid())}]
-
-
-def _memory_group(process: Path) -> tuple[str, PurePosixPath]:
-    """Return the type of file system and the control group that limit the memory of a process."""
-    unified = ""
-    for line in _read(process / "cgroup").splitlines():
-        controllers, _, group = line.partition(":")[2].partition(":")
-        if "memory" in controllers.split(","):
-            return "cgroup", PurePosixPath(group)
-        if not controllers:
-            unified = group
-    return "cgroup2", PurePosixPath(unified)
 
 
 def _group_limits(process: Path) -> Iterator[tuple[PurePosixPath, int]]:
@@ -78,36 +67,15 @@ def _group_limits(process: Path) -> Iterator[tuple[PurePosixPath, int]]:
 
     Version 2 does not show the limits above a namespace. Version 1 reports the lowest one for the topmost group.
     """
-    kind, own = _memory_group(process)
-    for root, mount_point in _mounts(process, kind):
-        hidden = re.search(r"(?m)^hierarchical_memory_limit (\d+)", _read(mount_point / "memory.stat"))
+    kind, own = group_of(process, "memory")
+    for root, mount_point in mounts(process, kind):
+        hidden = re.search(r"(?m)^hierarchical_memory_limit (\d+)", read_text(mount_point / "memory.stat"))
         if hidden and own.is_relative_to(root):
             yield PurePosixPath(root), int(hidden[1])
         for group in (own, *own.parents):
             if not group.is_relative_to(root):
                 break
             for name in _LIMIT_FILES[kind]:
-                text = _read(mount_point / group.relative_to(root) / name).strip()
+                text = read_text(mount_point / group.relative_to(root) / name).strip()
                 if text.isdecimal():  # "max" means no limit
                     yield group, int(text)
-
-
-def _mounts(process: Path, kind: str) -> Iterator[tuple[str, Path]]:
-    """Yield the mounts of this type: the group at the top of each, and its directory. A container sees only a part."""
-    for line in _read(process / "mountinfo").splitlines():
-        mount, _, source = line.partition(" - ")
-        if source.startswith(f"{kind} "):
-            root, mount_point = map(_unescape, mount.split(" ")[3:5])
-            yield root, Path(mount_point)
-
-
-def _unescape(field: str) -> str:
-    return re.sub(r"\\([0-7]{3})", lambda found: chr(int(found[1], 8)), field)
-
-
-def _read(path: Path) -> str:
-    """Return the text of a file; empty if the system lacks or hides it, or its process has exited."""
-    try:
-        return os.fsdecode(path.read_bytes())
-    except OSError:
-        return ""

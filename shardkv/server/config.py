@@ -71,7 +71,8 @@ class ClusterSection(msgspec.Struct, frozen=True, kw_only=True):
     web_port: Port = 7480
     zone: str = ""
     read_leases: bool = False
-    """The value with which the cluster setting of this name starts."""
+    gather_primaries: bool = False
+    """The values with which the cluster settings of these two names start."""
 
 
 class MetadataSection(msgspec.Struct, frozen=True, kw_only=True):

@@ -62,9 +62,10 @@ def test_the_image_has_every_extra():
 
 @needs("helm")
 @pytest.mark.long
-def test_a_job_applies_read_leases_only_if_they_are_set():
-    for value, steps in {"true": ["leases-on"], "False": ["leases-off"], "null": [], "": []}.items():
-        rendered = render("--set", f"readLeases={value}")
+@pytest.mark.parametrize(("name", "step"), [("readLeases", "leases"), ("gatherPrimaries", "gather")])
+def test_a_job_applies_a_setting_only_if_it_is_set(name, step):
+    for value, steps in {"true": [f"{step}-on"], "False": [f"{step}-off"], "null": [], "": []}.items():
+        rendered = render("--set", f"{name}={value}")
         assert rendered.returncode == 0, rendered.stderr
-        assert re.findall(r"helm_hooks, (leases-\w+)", rendered.stdout) == steps
-    assert "readLeases must be true or false" in render("--set", "readLeases=500").stderr
+        assert re.findall(r"helm_hooks, (\w+-o\w+)", rendered.stdout) == steps
+    assert f"{name} must be true or false" in render("--set", f"{name}=500").stderr

@@ -10,6 +10,9 @@ shards: 32
 # true makes reads much cheaper, but their freshness then depends on clocks: see "Read leases" in docs/replication.md.
 # Each installation and upgrade applies true or false, without restarts. "" keeps the cluster's setting, initially false.
 readLeases: ""
+# true keeps the primaries on few nodes until one is busy: see "Gathered primaries" in docs/replication.md. It is applied
+# like readLeases.
+gatherPrimaries: ""
 # "required": two node pods, or two metadata pods, never share a machine. "preferred": they may, as on a test cluster.
 # Change it in a separate upgrade. To use more cores of a machine, raise nodes.perPod instead.
 antiAffinity: required

@@ -20,6 +20,7 @@ from shardkv.control.balance.load_split import LoadSplit
 from shardkv.control.shards.node_report import NodeReport, ShardReport
 from shardkv.errors import ShardKVError, StorageError
 from shardkv.metrics import Latency
+from shardkv.platform.control_groups import cpu_quota
 from shardkv.topology.documents import TopologyBound
 from shardkv.topology.view import KeyspaceView
 from shardkv.transport.loop import Tasks
@@ -49,6 +50,9 @@ MEAN_S = 15.0
 """About how far back the mean load reaches: long enough that a burst moves no shard."""
 SAMPLED_BUSY_MIN = 0.1
 """Requests are only sampled while the node uses this share of a core, or `split_busy_share` if that is less."""
+FULL_LOAD_DISK_READS_S = 500
+"""Disk reads per second that count as much as a whole core. Far below what an SSD can do: the point is that the cache
+is too small for the reads, while those of the followers are unused."""
 JUDGED_SHARDS = 3
 """The busiest shards, for which the report says whether a split would divide their load."""
 
@@ -98,6 +102,9 @@ class ShardReporter:
         self._busy = _Mean(covered_s=MEAN_S)  # the work of starting is no load
         self._cpu_s = thread_time()
         self._cpu_at = monotonic()
+        self._disk_reads = context.disk.fetcher.pieces
+        self._load: float | None = None
+        self._mean_load = _Mean()
         self._sample: RequestSample | None = None
         self._load_splits: dict[int, LoadSplit] = {}
         self._latency: Callable[[], Latency | None] = lambda: None
@@ -132,6 +139,7 @@ class ShardReporter:
         cpu_s = thread_time()
         if now > self._cpu_at:
             self._busy.add(cpu_s - self._cpu_s, now - self._cpu_at)
+            self._measure_load(cpu_s - self._cpu_s, now - self._cpu_at)
         self._cpu_s = cpu_s
         self._cpu_at = now
         self._load_splits = {}
@@ -144,6 +152,15 @@ class ShardReporter:
             if (keyspace := self._keyspace_of(shard)) is not None:
                 self._load_splits[shard] = self._sample.judge(shard, keyspace.token_of)
         self._sample.start_round()
+
+    def _measure_load(self, cpu_s: float, seconds: float) -> None:
+        before, self._disk_reads = self._disk_reads, self._context.disk.fetcher.pieces
+        if not self._context.views.newest.settings.gather_primaries:
+            self._load, self._mean_load = None, _Mean()
+            return
+        loaded_s = max(cpu_s / min(1.0, cpu_quota()), (self._disk_reads - before) / FULL_LOAD_DISK_READS_S)
+        self._load = loaded_s / seconds
+        self._mean_load.add(loaded_s, seconds)
 
     def _measure_shards(self) -> None:
         served = self._ownership.request_counts()
@@ -239,6 +256,8 @@ class ShardReporter:
             locks_in_doubt=len(ages),
             in_doubt_s=max(ages, default=0.0),
             busy=min(1.0, self._busy.rate),
+            load=self._load,
+            mean_load=None if self._load is None else self._mean_load.rate,
             evicted_keys=dict(self.evicted_keys),
             slowdowns=self.slowdowns,
             damaged=self._damaged_shards(),

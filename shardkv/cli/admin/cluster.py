@@ -104,6 +104,11 @@ def cluster() -> None:
     default=None,
     help="Faster replicated reads that depend on clocks. The cluster remembers it.  [default: off]",
 )
+@click.option(
+    "--gather-primaries/--no-gather-primaries",
+    default=None,
+    help="Keep the primaries on few nodes until one is busy. The cluster remembers it.  [default: off]",
+)
 @click.option("--routers", type=int, help="Number of routers, which share the port.  [default: 1]")
 @shape_options
 @_data_dir
@@ -136,6 +141,7 @@ def up(
     existing: bool,
     detach: bool,
     read_leases: bool | None,
+    gather_primaries: bool | None,
     **cluster_options: Any,
 ) -> int:
     """Start a cluster, or restart a stopped one. Processes that still run are adopted.
@@ -173,12 +179,14 @@ def up(
         check_existing(ClusterPaths(config.cluster.data_dir))
     if warning := lua_warning(config):
         click.echo(warning, err=True)
+    switches = {"read_leases": read_leases, "gather_primaries": gather_primaries}
     if detach:
         from shardkv.launcher.detached import run_detached
 
         with message_when_slow(f"Starting the cluster in {Path(config.cluster.data_dir).resolve()} ..."):
             text, serving = run_detached(config, config_file=config_file)
-            serving &= _set_read_leases(config, is_on=read_leases)
+            for name, is_on in switches.items():
+                serving &= _set_switch(config, name, is_on=is_on)
         if wants_json():
             from shardkv.launcher.running_cluster import cluster_status
 
@@ -188,7 +196,8 @@ def up(
     from shardkv.launcher.up import run_cluster, summary
 
     def show_summary(started: Started) -> None:
-        _set_read_leases(config, is_on=read_leases)
+        for name, is_on in switches.items():
+            _set_switch(config, name, is_on=is_on)
         _print(f"{summary(started)}\nCtrl-C stops the cluster.")
 
     run_cluster(config, config_file=config_file, report=_print, on_ready=show_summary)
@@ -200,12 +209,12 @@ def up(
     return 0
 
 
-def _set_read_leases(config: Config, *, is_on: bool | None) -> bool:
+def _set_switch(config: Config, name: str, *, is_on: bool | None) -> bool:
     """Apply the option, if given, to the cluster that has just started. Returns False after reporting a failure."""
     if is_on is None:
         return True
     from shardkv.admin import Admin
-    from shardkv.admin.read_leases import set_read_leases
+    from shardkv.admin.switches import set_switch
     from shardkv.errors import ShardKVError
     from shardkv.launcher.running_cluster import cluster_status
     from shardkv.launcher.state import ClusterPaths
@@ -216,10 +225,10 @@ def _set_read_leases(config: Config, *, is_on: bool | None) -> bool:
 
     try:
         with Admin(cluster_status(ClusterPaths(config.cluster.data_dir))["meta_address"]) as admin:
-            set_read_leases(admin, warn, is_on=is_on)
+            set_switch(admin, name, warn, is_on=is_on)
     except ShardKVError as error:
-        command = f"shardkv cluster settings read_leases={str(is_on).lower()}"
-        warn(f"The cluster runs, but setting read leases failed: {error.message} Run `{command}`.")
+        command = f"shardkv cluster settings {name}={str(is_on).lower()}"
+        warn(f"The cluster runs, but setting {name} failed: {error.message} Run `{command}`.")
         return False
     return True
 

@@ -27,6 +27,11 @@ LEASES = {
     False: "Read leases are off, so the freshness of reads depends on no clock.",
     None: "It is not known whether the nodes use read leases.",
 }
+GATHERING = {
+    True: "\nThe primaries are gathered on few nodes, until one is busy.",
+    False: "\nThe primaries are spread, until all nodes are calm.",
+    None: "",
+}
 VERDICTS = {
     "survived": "The cluster survives the loss of any one {}.",
     "unknown": "It is not known whether the cluster survives the loss of any one {}:",
@@ -391,7 +396,7 @@ def _replicas(cluster: dict[str, Any]) -> list[str]:
     return [
         table(("node", "replicas", "primary of", "takeovers", "in-sync changes"), nodes),
         table(("keyspace", "replicas", "fully replicated", "sharing a host", "behind"), keyspaces),
-        LEASES[cluster.get("reads_depend_on_clocks")],
+        LEASES[cluster.get("reads_depend_on_clocks")] + GATHERING[cluster.get("primaries_gathered")],
     ]
 
 

@@ -102,6 +102,11 @@ _skip_option = click.option(
     default=None,
     help="Faster replicated reads that depend on clocks. The cluster remembers it.  [default: off]",
 )
+@click.option(
+    "--gather-primaries/--no-gather-primaries",
+    default=None,
+    help="Keep the primaries on few nodes until one is busy. The cluster remembers it.  [default: off]",
+)
 @click.option("--dry-run", is_flag=True, help="Only check the machine, and list the changes.")
 @click.option(
     "--timeout",
@@ -218,7 +223,15 @@ def check(address: str | None, **options: Any) -> int:
             raise click.UsageError("This machine is not set up. Pass its ADDRESS, with --peers or --join.")
         address = own.address
     request = _request(
-        address, **options, shards=None, zone=None, read_leases=None, dry_run=True, timeout=1, skipped=()
+        address,
+        **options,
+        shards=None,
+        zone=None,
+        read_leases=None,
+        gather_primaries=None,
+        dry_run=True,
+        timeout=1,
+        skipped=(),
     )
     echo(f"Checking {request.address} ...", err=True)
     findings = host_check(request)
@@ -247,6 +260,7 @@ def _request(
     shards: int | None,
     zone: str | None,
     read_leases: bool | None,
+    gather_primaries: bool | None,
     dry_run: bool,
     timeout: float,
     skipped: tuple[str, ...],
@@ -268,6 +282,7 @@ def _request(
         skipped_checks=skipped,
         zone=None if zone is None else check_zone(zone),
         read_leases=read_leases,
+        gather_primaries=gather_primaries,
         adopts=None if adopt is None else parse_directory(adopt),
         capacity=Capacity(
             nodes=nodes,

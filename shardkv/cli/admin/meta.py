@@ -144,7 +144,11 @@ def run(store: str | None, data_dir: str | None, **given: Any) -> None:
             store=parse_store(config.metadata.store, config.metadata),
             data_dir=Path(expand_home(data_dir)) if data_dir is not None else None,
             initial=initial,
-            read_leases=cluster.read_leases if "cluster.read_leases" in config.given else None,
+            switches={
+                name: getattr(cluster, name)
+                for name in ("read_leases", "gather_primaries")
+                if f"cluster.{name}" in config.given
+            },
             founding=founding,
             existing=given["existing"],
             lease_s=config.metadata.lease_ms / 1000,

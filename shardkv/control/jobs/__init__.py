@@ -7,7 +7,8 @@ A job is a stored task, such as "remove node-3". It has nothing to do with the j
     drop_steps                      the next step of a job that drops a range
     colocation                      brings two shards together before their merge
     replica_count, replica_backlog  changes the number of replicas of a keyspace
-    healing                         replaces the replicas of absent nodes
+    healing                         replaces the replicas of absent nodes, and spreads or gathers the primaries
+    gathering                       decides which of these two is due
     link_handovers                  takes the primaries off the ends of a broken link
     job_waits                       says why a job makes no progress
 

@@ -1,12 +1,13 @@
 """What the controller does after a failure: it replaces the replicas of absent nodes, and spreads the primaries again.
 
+While gathering.py says so, it gathers the primaries instead.
 The nodes fail over and catch up by themselves. Nothing here is needed to keep a shard available.
 """
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import chain, groupby, islice
@@ -14,10 +15,11 @@ from itertools import chain, groupby, islice
 from msgspec.structs import replace
 
 from shardkv.control.planning.draft import NODE_OPS_MIN
+from shardkv.control.planning.gatherers import Candidates, choose_gatherers
 from shardkv.control.planning.planner import plan_drain
 from shardkv.control.planning.sites import NodeSite
 from shardkv.control.shards.meta_txn import FULL_COMPARES, MetaTxnBuilder
-from shardkv.control.state.balance_holds import kept_primaries
+from shardkv.control.state.balance_holds import kept_primaries, pinned_shards, shards_of
 from shardkv.control.state.busy_shards import has_busy_node
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.state.job_documents import ENDED, removals, submit_job
@@ -36,6 +38,8 @@ STEADY_MS = 3_000
 """Time for which a node must have been running and in sync before it gets primaries."""
 HOLD_MS = 600_000
 """Time for which a failed or cancelled repair is not repeated, and a shard that a user moved keeps its primary."""
+HURRY_MS = 5_000
+"""Time after a gathering in which the spread relieves a busy node, and so comes before pauses and automatic moves."""
 REPAIR_MOVES_MAX = 1_000
 """Moves per job. The next job continues."""
 
@@ -56,9 +60,18 @@ class Healer:
     """By keyspace and node: the replicated shards in `_seen` that it leads, or is about to."""
     _spread_from: int = 0
     """The position among the shards at which the next search for handovers starts."""
+    _was_gathered: bool = False
+    _hurry_until_ms: int | None = None
+    _gatherers: list[str] = field(default_factory=list)
+    _groups: set[Candidates] = field(default_factory=set)
+    """The groups for which `_gatherers` were chosen."""
 
     def txns(self, cluster: ClusterState, wall_ms: int, avoided: Collection[str] = ()) -> list[MetaTxn | None]:
         """`avoided`: nodes that get no primaries."""
+        if cluster.is_gathered != self._was_gathered:
+            self._was_gathered, self._gatherers, self._groups = cluster.is_gathered, [], set()
+            self._hurry_until_ms = None if cluster.is_gathered else cluster.now_ms + HURRY_MS
+            self._check_at_ms = self._spread_at_ms = None
         if self._check_at_ms is not None and cluster.now_ms < self._check_at_ms:
             return []
         self._check_at_ms = cluster.now_ms + CHECK_INTERVAL_MS
@@ -83,13 +96,33 @@ class Healer:
         self._spread_at_ms = cluster.now_ms + SPREAD_MS_PER_SHARD * min(len(topology.shards), SPREAD_SHARDS_MAX)
         self._update(topology.shards)
         steady = self._steady_nodes(cluster).difference(avoided) if cluster.settings.auto_spread else set()
-        pinned = {shard for job in topology.jobs.values() for shard in _pinned_by(job, wall_ms)}
-        txn = spread_primaries(cluster, steady, pinned | kept_primaries(topology, wall_ms), part, self._led)
+        is_hurried = self._hurry_until_ms is not None and cluster.now_ms < self._hurry_until_ms
+        if is_hurried:
+            part, pinned = slice(0, len(topology.shards)), _placed_by_hand(cluster, wall_ms)
+        else:
+            pinned = {shard for job in topology.jobs.values() for shard in _pinned_by(job, wall_ms)}
+            pinned |= kept_primaries(topology, wall_ms)
+        gatherers = self._choose_gatherers(cluster, steady) if cluster.is_gathered else None
+        txn = spread_primaries(cluster, steady, pinned, part, self._led, gatherers=gatherers, is_hurried=is_hurried)
         if txn is not None and len(txn.compares) >= FULL_COMPARES:
             self._spread_at_ms = None
+            if is_hurried:
+                self._check_at_ms = None
         else:
             self._spread_from = part.stop if part.stop < len(topology.shards) else 0
         return txn
+
+    def _choose_gatherers(self, cluster: ClusterState, steady: set[str]) -> list[str]:
+        damaged = _damaged_replicas(cluster)
+        shards = (shard for view in cluster.topology.keyspaces.values() for shard in view.shards if shard.replicated)
+        groups = {_candidates(shard, steady, damaged.get(shard.id, ())) for shard in shards} - {frozenset()}
+        if groups != self._groups:
+            led = sum(self._led.values(), Counter[str]())
+            # A new controller starts from the nodes that lead now, so it changes nothing that is as good as its choice.
+            before = self._gatherers or sorted(led, key=lambda name: (-led[name], name))
+            sites = defaultdict(NodeSite, cluster.sites)
+            self._gatherers, self._groups = choose_gatherers(groups, before, led, sites), groups
+        return self._gatherers
 
     def _update(self, shards: ShardMap) -> None:
         for number in shards.changed_since(self._seen):
@@ -199,12 +232,22 @@ def _pinned_by(job: JobDocument, wall_ms: int) -> list[int]:
     return [*named, *(move.shard for move in job.moves)]
 
 
+def _placed_by_hand(cluster: ClusterState, wall_ms: int) -> set[int]:
+    """The shards that stay even on a busy node. A drain or rebalance may take hours, and needs no certain primary."""
+    topology = cluster.topology
+    relied_on = {shard for job in topology.jobs.values() if _pinned_by(job, wall_ms) for shard in shards_of(job)}
+    return relied_on | (pinned_shards(topology) if cluster.settings.auto_balance else set())
+
+
 def spread_primaries(
     cluster: ClusterState,
     steady: Collection[str],
     pinned: Collection[int],
     part: slice,
     led_now: Mapping[str, Counter[str]],
+    *,
+    gatherers: Sequence[str] | None = None,
+    is_hurried: bool = False,
 ) -> MetaTxn | None:
     """Request handovers to `steady` nodes, and withdraw those that cannot succeed. Quiet shards go first.
 
@@ -213,6 +256,7 @@ def spread_primaries(
     A damaged replica gets no shard, and gives its own away: it can follow, but would soon refuse writes.
     `part`: the shards to look at, by their position among those of all keyspaces.
     `led_now`: the number of primaries by keyspace and node.
+    `gatherers`: hand the shards of all other nodes to these instead. `is_hurried`: busy shards go first.
     """
     builder = MetaTxnBuilder(cluster.topology)
     views = cluster.topology.keyspaces
@@ -222,22 +266,37 @@ def spread_primaries(
     due = islice(chain.from_iterable(view.shards for view in views.values()), part.start, part.stop)
     for name, shards in groupby((shard for shard in due if shard.replicated), key=lambda shard: shard.keyspace):
         led = primaries[name]
-        for shard in sorted(shards, key=loads.of):
+        for shard in sorted(shards, key=loads.of, reverse=is_hurried):
             if shard.successor:
                 is_ready = shard.successor in shard.isr and not cluster.is_unreachable(shard.successor)
                 if is_ready and not cluster.is_unfit_to_lead(shard, shard.successor):
                     continue
                 successor = ""
-            elif (
-                shard.id in pinned
-                or shard.id in cluster.reserved
-                or not (successor := _choose_successor(shard, steady, damaged.get(shard.id, ()), led, overall, loads))
-            ):
+            elif shard.id in pinned or shard.id in cluster.reserved:
                 continue
+            else:
+                unfit = damaged.get(shard.id, ())
+                if gatherers is None:
+                    successor = _choose_successor(shard, steady, unfit, led, overall, loads)
+                else:
+                    successor = _choose_gatherer(shard, _candidates(shard, steady, unfit), gatherers)
+                if not successor:
+                    continue
             builder.put_shard(replace(shard, successor=successor))
             if builder.is_full:
                 return builder.txn()
     return builder.txn() if builder else None
+
+
+def _candidates(shard: ShardDocument, steady: Collection[str], damaged: Collection[str]) -> Candidates:
+    """The nodes that may lead a shard. Its primary need not be steady: to a new controller, no node is."""
+    return frozenset(name for name in shard.isr if (name in steady or name == shard.node) and name not in damaged)
+
+
+def _choose_gatherer(shard: ShardDocument, candidates: Candidates, gatherers: Sequence[str]) -> str:
+    """Return the follower that should lead a shard; empty if its primary is a gatherer, or none can take it."""
+    able = [name for name in gatherers if name in candidates]
+    return able[0] if able and shard.node not in able else ""
 
 
 def _damaged_replicas(cluster: ClusterState) -> dict[int, list[str]]:

@@ -6,6 +6,7 @@
     draft                           a plan in the making, with the checks that every move must pass
     urgent_moves, size_moves, peer_moves, load_moves
                                     the moves for each goal
+    gatherers                       the nodes on which primaries gather
     planner                         the plans that previews, jobs and the automatic balance all use
 
 Invariants: no move goes to a node without room. Balancing never gathers the copies of a shard in fewer zones or on

@@ -207,3 +207,8 @@ class NodeReport(msgspec.Struct, frozen=True):
     disk_snapshot_bytes: int | None = None
     open_snapshots: list[SnapshotReport] = []
     """0.6.0 sends neither of these two."""
+    load: float | None = None
+    """The share of its core or CPU quota that its event loop used in the last second, or its disk reads as such a
+    share, whichever is higher. Only measured with the setting `gather_primaries`."""
+    mean_load: float | None = None
+    """`load` over about the last 15 seconds."""

@@ -7,6 +7,7 @@
     features                       keeps a feature off until every process knows it
     replica_status, spread_advice  which replicas are behind or badly spread, and the remedy
     shard_sizes                    the sizes at which shards are split and merged
+    gathering                      whether the primaries belong on few nodes now
     links                          which running nodes cannot reach each other
     busy_shards, balance_holds     what automatic balance should move, and what it must leave alone
 

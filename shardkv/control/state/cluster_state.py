@@ -16,6 +16,7 @@ from functools import cached_property
 from shardkv.control.planning.planner import ShardLoad, plan_rebalance
 from shardkv.control.planning.sites import NodeSite, site_of
 from shardkv.control.shards.node_report import NodeReport, ReplicationReport, ShardReport
+from shardkv.control.state.gathering import is_gathered
 from shardkv.control.state.keyspaces import desired_state
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import ControllerSettings, JobDocument, PlannedMove, ShardDocument
@@ -94,11 +95,14 @@ class ClusterState:
     """Whether the moves of an added or removed node were planned in this tick. The next such plan must know them."""
     hosts: dict[str, str] = field(init=False)
     """The host of each node."""
+    is_gathered: bool = field(init=False)
+    """Whether the primaries belong on few nodes now."""
     _held: set[int] | None = field(init=False, default=None)
     _sites: dict[str, NodeSite] | None = field(init=False, default=None)
 
     def __post_init__(self) -> None:
         self.hosts = {name: node.host for name, node in self.topology.nodes.items()}
+        self.is_gathered = is_gathered(self.topology)
         changing = self.topology.shards.changing
         self.reserved = {*changing, *self.topology.shards.in_doubt}
         participants = {
@@ -222,12 +226,16 @@ class ClusterState:
         return self.is_damaged(shard, node) and not all(self.is_damaged(shard, each) for each in self.in_sync(shard))
 
     def load_of(self, shard: ShardDocument) -> ShardLoad:
-        """Return the size and load of a shard; a moving copy counts for its target."""
+        """Return the size and load of a shard; a moving copy counts for its target.
+
+        Gathered primaries are uneven on purpose. Their load counts as 0, so that no plan evens it out.
+        """
         report = self.report_of(shard) or self.last_measured.get(shard.id) or ShardReport(shard.id, 0)
         change = shard.change
         target = change.target if change is not None else ""
         followers = tuple([each.node for each in shard.replicas if each.node not in (shard.node, target)])
-        load = ShardLoad(shard.id, shard.node, report.bytes, report.steady_ops_s, followers, report.stored_bytes)
+        ops_s = 0.0 if self.is_gathered and shard.replicated else report.steady_ops_s
+        load = ShardLoad(shard.id, shard.node, report.bytes, ops_s, followers, report.stored_bytes)
         return load.moved(change.leaving or shard.node, target) if change is not None and target else load
 
     def loads(self, *, planned: bool = False) -> list[ShardLoad]:

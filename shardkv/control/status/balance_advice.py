@@ -10,9 +10,12 @@ from shardkv.control.balance.load_split import ONE_KEY
 from shardkv.control.state.balance_holds import pinned_nodes, pinned_shards
 from shardkv.control.state.busy_shards import BusyShard, busy_shards
 from shardkv.control.state.cluster_state import ClusterState
+from shardkv.control.state.gathering import unable_to_gather
 from shardkv.control.state.replica_status import listed
 from shardkv.control.status.shard_count_advice import shard_count_advice, shard_count_notes
 from shardkv.topology.remedies import Advice, Step, advice
+from shardkv.topology.view import Topology
+from shardkv.units import time_text
 
 
 def balance_advice(cluster: ClusterState) -> Iterator[Advice]:
@@ -39,6 +42,16 @@ def balance_notes(cluster: ClusterState) -> list[str]:
     if pinned:
         notes.append(f"Automatic balance leaves alone {' and '.join(pinned)} until you {Step('rebalance')}.")
     return notes
+
+
+def gathering_notes(topology: Topology) -> Iterator[str]:
+    """Say why the primaries are spread in spite of the setting."""
+    if not topology.settings.gather_primaries:
+        return
+    if names := unable_to_gather(topology):
+        yield f"The setting gather_primaries has no effect until you upgrade {', '.join(names)}."
+    elif not topology.gathering.is_gathered and (calm_ms := topology.gathering.calm_ms):
+        yield f"A node was busy. The primaries gather again once all nodes were calm for {time_text(calm_ms / 1000)}."
 
 
 def _has_much_data(cluster: ClusterState) -> bool:

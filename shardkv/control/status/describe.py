@@ -22,7 +22,7 @@ from shardkv.control.state.replica_status import (
     is_fully_replicated,
 )
 from shardkv.control.status.advice import advise
-from shardkv.control.status.balance_advice import balance_notes
+from shardkv.control.status.balance_advice import balance_notes, gathering_notes
 from shardkv.control.status.copy_advice import disk_problem
 from shardkv.control.status.damage_advice import damaged_shards
 from shardkv.control.status.job_progress import job_progress, resized_shards
@@ -168,7 +168,8 @@ def describe_nodes(cluster: ClusterState) -> list[Node]:
     names = {*topology.nodes, *topology.wanted, *owned}
     nodes = [_describe_node(cluster, name, owned.get(name, [])) for name in sorted(names, key=lambda n: (len(n), n))]
     reports = [last.report for name, last in cluster.last_reports.items() if last.report and cluster.is_up(name)]
-    slow = slow_nodes({node.name: node.latency for node in nodes if node.latency is not None})
+    latencies = {node.name: node.latency for node in nodes if node.latency is not None}
+    slow = slow_nodes(latencies, is_gathered=cluster.is_gathered)
     waiting = {report.name for report in reports if report.replication.slow_links}  # for a slow follower
     slow = {name: reason for name, reason in slow.items() if name not in waiting} | slow_links(reports)
     slow |= link_problems(cluster)
@@ -263,11 +264,13 @@ def describe_status(
             *repair_notes(cluster),
             *log_notes(cluster),
             *balance_notes(cluster),
+            *gathering_notes(topology),
             *name_notes(nodes),
             *slowdown_notes(cluster),
             *lease_notes(nodes, is_on=cluster.settings.read_leases),
         ],
         reads_depend_on_clocks=depends_on_clocks(nodes, is_on=cluster.settings.read_leases),
+        primaries_gathered=cluster.is_gathered if cluster.settings.gather_primaries else None,
         pinned_shards=sorted(pinned_shards(topology)),
         pinned_nodes=sorted(pinned_nodes(topology)),
         zone_survival=describe_zones(cluster, processes, store_problem),

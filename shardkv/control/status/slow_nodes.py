@@ -19,10 +19,10 @@ SLOW_REQUESTS_MIN = 5
 """Fewer slow requests may be chance."""
 
 
-def slow_nodes(latencies: Mapping[str, Latency]) -> dict[str, str]:
-    """Return the slow nodes by name, each with the reason as a sentence."""
+def slow_nodes(latencies: Mapping[str, Latency], *, is_gathered: bool = False) -> dict[str, str]:
+    """Return the slow nodes by name, each with the reason as a sentence. `is_gathered`: whether the primaries are."""
     reasons = {
-        name: _reason(own, [latency for other, latency in latencies.items() if other != name])
+        name: _reason(own, [latency for other, latency in latencies.items() if other != name], is_gathered=is_gathered)
         for name, own in latencies.items()
         if own.paused_s or own.slow_requests
     }
@@ -45,11 +45,13 @@ def slow_links(reports: Iterable[NodeReport]) -> dict[str, str]:
     return {name: f"{reason} Check its network." for name, reason in (reasons | sick).items()}
 
 
-def _reason(own: Latency, others: list[Latency]) -> str:
+def _reason(own: Latency, others: list[Latency], *, is_gathered: bool) -> str:
     paused_max_s = min(FACTOR * _median(other.paused_s for other in others), PAUSED_SHARE_MAX * own.window_s)
     if own.paused_s >= max(PAUSED_MIN_S, paused_max_s):
         return f"Its process was paused for {own.paused_s:.1f} of the last {own.window_s:.0f} s."
     usual_s = _median(other.p99_s for other in others if other.p99_s is not None)
+    if is_gathered and not usual_s:  # it serves all requests, so there is no node to compare it with
+        return ""
     if own.slow_requests >= SLOW_REQUESTS_MIN and (own.p99_s or 0) > max(SLOW_S, FACTOR * usual_s):
         comparison = f", against {duration_text(usual_s)} on the other nodes" if usual_s else ""
         return f"Its p99 latency is {duration_text(own.p99_s)}{comparison}."

@@ -408,6 +408,8 @@ class Status(msgspec.Struct, frozen=True, omit_defaults=True):
     None if there is no old access, or if one of its routers does not report."""
     reads_depend_on_clocks: bool | None = None
     """Whether read leases are on for any node. They matter only in replicated keyspaces. None: unknown."""
+    primaries_gathered: bool | None = None
+    """Whether the primaries are kept on few nodes now. None: the setting `gather_primaries` is off."""
 
 
 Settings = ControllerSettings

@@ -28,6 +28,29 @@ def test_requests_are_sampled_whenever_the_node_may_count_as_busy(monkeypatch, s
     assert (meter.observer is not None) == is_sampled
 
 
+@pytest.mark.parametrize(
+    ("gathers", "quota", "cpu_s", "disk_reads", "load"),
+    [(True, 8, 0.9, 0, 0.9), (True, 0.25, 0.2, 0, 0.8), (True, 1, 0.1, 400, 0.8), (False, 1, 0.9, 400, None)],
+)
+def test_the_load_shows_one_second_of_cpu_time_or_disk_reads(monkeypatch, gathers, quota, cpu_s, disk_reads, load):
+    now_s = used_s = 0.0
+    monkeypatch.setattr(shard_reporter, "monotonic", lambda: now_s)
+    monkeypatch.setattr(shard_reporter, "thread_time", lambda: used_s)
+    monkeypatch.setattr(shard_reporter, "cpu_quota", lambda: quota)
+    context = MagicMock()
+    context.disk.fetcher.pieces = 0
+    context.ownership.request_counts.return_value = {}
+    context.views.newest.settings = ControllerSettings(gather_primaries=gathers)
+    reporter = shard_reporter.ShardReporter(context, MagicMock(), dict)
+    reporter.attach(Meter(str))
+    now_s = 60.0
+    reporter.measure()
+    now_s, used_s, context.disk.fetcher.pieces = 61.0, cpu_s, disk_reads
+    reporter.measure()
+    report = reporter.report()
+    assert (report.load, report.mean_load) == pytest.approx((load, load and load / shard_reporter.MEAN_S))
+
+
 def test_the_middle_key_follows_the_size_at_once(monkeypatch):
     monkeypatch.setattr(shard_reporter, "monotonic", lambda: 100.0)
     context = MagicMock()

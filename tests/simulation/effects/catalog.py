@@ -20,7 +20,7 @@ def run_audit(story, number):
     rounds, place = divmod(number, len(DECK))
     kind = DECK[place]
     note(f"AUDIT {kind.__name__}")
-    story.admin.change_settings(**SETTINGS)
+    story.admin.change_settings(**SETTINGS, gather_primaries=False)
     if not scheduler.run(JOB_S_MAX, lambda: all(job.ended_ms for job in story.cluster.topology.jobs.values())):
         return
     check_effects(kind(story, turn=rounds * DECK.count(kind) + DECK[:place].count(kind)))

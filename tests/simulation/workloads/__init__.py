@@ -31,6 +31,7 @@ stale_readers                   reads with old routes after a failover; none may
 watchers                        programs that watch keys, and the check of their events
 operations                      the operator's commands. Add each new one here
 balance                         zones, unequal disks, automatic moves, and the check of the placement
+gathering                       load that spreads gathered primaries, and the check that handovers end
 following, safekeeping          the operator's backups, and the checks of what they restore
 operator                        follows the advice of the cluster until it is ready
 """

@@ -67,6 +67,7 @@ def _replace_threads_and_sockets():
     importlib.import_module("shardkv_node.runtime.node_context").ThreadPoolExecutor = threads.Pool
     importlib.import_module("shardkv_node.engine.log.writer").threading = threads
     importlib.import_module("shardkv_node.shard_changes.shard_reporter").thread_time = lambda: 0.0
+    importlib.import_module("shardkv_node.shard_changes.shard_reporter").cpu_quota = lambda: 1.0
     importlib.import_module("shardkv_node.process").find_slowdowns = lambda path: []  # they differ between machines
     importlib.import_module("shardkv_node.process").node_memory_bytes = lambda neighbors: 1 << 36
     service.open_store = store.open_store

@@ -2,11 +2,13 @@
 {{- $hooks := dict "check" "pre-upgrade,pre-rollback" "finish" "post-upgrade,post-rollback" }}
 {{- $perPod := int (include "shardkv.nodesPerPod" .) }}
 {{- if gt $perPod 1 }}{{ $_ := set $hooks "install" "post-install" }}{{ end }}
-{{- $leases := lower (toString .Values.readLeases) }}
-{{- if has $leases (list "true" "false") }}
-{{- $_ := set $hooks (ternary "leases-on" "leases-off" (eq $leases "true")) "post-install,post-upgrade,post-rollback" }}
-{{- else if not (has $leases (list "" "<nil>")) }}
-{{- fail "readLeases must be true or false" }}
+{{- range $name, $step := dict "readLeases" "leases" "gatherPrimaries" "gather" }}
+{{- $value := lower (toString (index $.Values $name)) }}
+{{- if has $value (list "true" "false") }}
+{{- $_ := set $hooks (printf "%s-%s" $step (ternary "on" "off" (eq $value "true"))) "post-install,post-upgrade,post-rollback" }}
+{{- else if not (has $value (list "" "<nil>")) }}
+{{- fail (printf "%s must be true or false" $name) }}
+{{- end }}
 {{- end }}
 {{- /* The check needs a running cluster. An upgrade that drops no node skips it, since it may be the repair. */}}
 {{- with lookup "apps/v1" "StatefulSet" .Release.Namespace (printf "%s-node" .Release.Name) }}
