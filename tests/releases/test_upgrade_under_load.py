@@ -1,7 +1,7 @@
 """Secured, replicated clusters are upgraded in place, under load.
 
 0.3.0 has transactions, watchers and `backup follow`. 0.4.0 has a table, a queue and Celery's workers.
-The last release gets both loads, and then read leases and a standby.
+0.7.0 gets both loads, and then read leases and a standby. 0.8.0 has both already, and switches sites afterward.
 With UPGRADE_MB=2000, the first test upgrades that much data at the default sizes.
 """
 
@@ -13,19 +13,19 @@ import shutil
 import signal
 import subprocess
 import time
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from datetime import UTC, datetime, timedelta
-from urllib.parse import quote
+from urllib.parse import quote, urlencode
 
 import pytest
 import redis
 
-from shardkv import Admin, Client, LockHeld, __version__
+from shardkv import Admin, AuthError, Client, LockHeld, ReadOnly, UnknownKeyspace, __version__
 from tests.releases import upgrade_load
 from tests.releases.launched_cluster import LaunchedCluster, old_cluster, scrape
 from tests.shardkv.contrib.celery_world import CeleryWorld
 from tests.worlds.ports import free_port
-from tests.worlds.releases import EIGHTH, FIFTH, FOURTH, ROOT, SEVENTH, SIXTH, release
+from tests.worlds.releases import EIGHTH, FIFTH, FOURTH, NINTH, ROOT, SEVENTH, SIXTH, release
 from tests.worlds.waiting import until
 from tests.worlds.web import total
 
@@ -287,3 +287,119 @@ def test_no_order_job_or_task_is_lost_or_doubled(tmp_path, version):
             assert not re.findall(".*(?:Traceback|ERROR|task_may_run_again).*", workers.log(name))
         cluster.run("cluster verify")
     check_logs(tmp_path)
+
+
+class Site:
+    """A cluster of 0.8.0 with read leases, and with the two commands that docs/standby.md runs at each site."""
+
+    def __init__(self, stack, directory, other):
+        directory.mkdir()
+        self.web_port = free_port()
+        options = f"--replicas 3 --secure --web-port {self.web_port}"
+        self.cluster = stack.enter_context(old_cluster(NINTH, directory, options))
+        self.cluster.run("cluster settings read_leases=true")
+        self.data = directory / "shardkv-data"
+        self._location = directory.with_name(f"from-{directory.name}")
+        self._other = other
+        self._commands = {}
+        self._stack = stack
+
+    def start_follow(self):
+        self._start(f"backup follow {self._location} --every 1 --quiet")
+        until((self._location / "ends/all").exists, timeout_s=120)
+
+    def start_run(self):
+        self._start(f"standby run ../from-{self._other} --quiet")
+
+    def _start(self, line):
+        self._commands[line] = self._stack.enter_context(ended(self.cluster.start(line)))
+
+    def upgrade(self):
+        self.cluster.installation.upgrade()
+        self.cluster.restart_as_documented()
+        self.check_commands()
+        for line, command in self._commands.items():
+            command.terminate()
+            command.wait()
+            self._start(line)
+
+    def check_commands(self):
+        assert [line for line, command in self._commands.items() if command.poll() is not None] == []
+
+    def wait_for_leased_reads(self, db, login):
+        def leased_reads():
+            db.get_many(upgrade_load.ACCOUNTS)
+            return total(scrape(self.web_port, login), "leased_reads_total")
+
+        until(leased_reads, timeout_s=120)
+
+
+def url_of(login, *sites, **options):
+    addresses = ",".join(site.cluster.address for site in sites)
+    query = urlencode({"ca_file": login["ca_file"], **options})
+    return f"shardkvs://{login['user']}:{quote(login['password'], safe='')}@{addresses}/default?{query}"
+
+
+def wait_for_copy(db, copy):
+    """Wait until a standby has a write that its source gets now. It may not even know the user yet."""
+
+    def has_arrived():
+        with suppress(AuthError, UnknownKeyspace):
+            return copy.get("probe") == str(probe).encode()
+
+    probe = db.incr("probe")
+    until(has_arrived, timeout_s=120)
+
+
+@pytest.mark.parametrize("first", ["standby", "source"])
+def test_two_sites_are_upgraded_one_after_the_other_and_then_switch(tmp_path, first):
+    """All loads are clients of 0.8.0."""
+    python = release(NINTH).python
+    with ExitStack() as stack:
+        east, west = Site(stack, tmp_path / "east", "west"), Site(stack, tmp_path / "west", "east")
+        (tmp_path / "cas.pem").write_text("".join((site.data / "tls/ca.pem").read_text() for site in (east, west)))
+        login = east.cluster.add_user("admin") | {"ca_file": str(tmp_path / "cas.pem")}
+        east_id = json.loads((east.data / "node-1/node.json").read_text())["cluster_id"]
+        both = url_of(login, east, west, cluster_id=east_id)
+        db, copy = (stack.enter_context(Client(url_of(login, site), timeout=60)) for site in (east, west))
+        east.start_run()  # first: it shows no progress, and must have loaded its modules before the installation
+        east.start_follow()
+        west.cluster.run("standby create ../from-east")
+        west.start_run()
+        load = stack.enter_context(running_load(python, both, "{}", "0.1"))
+        shop = stack.enter_context(running_load(python, both, "--orders", "east"))
+        wait_for_copy(db, copy)
+        west.start_follow()
+        reader = stack.enter_context(running_load(python, url_of(login, west), "--standby"))
+        east.wait_for_leased_reads(db, login)
+
+        for site in (west, east) if first == "standby" else (east, west):
+            site.upgrade()
+            check_standby(db, copy)
+        east.wait_for_leased_reads(db, login)
+        finish(reader), finish(load)
+        reports = {"east": json.loads(finish(shop))}
+        db.append("log:{a}:", "only upgraded servers take this")
+        db.queue("mail").put("waits through the switch")
+        expected = dict(db.scan())
+
+        west.cluster.run(
+            f"standby switch --from {east.cluster.address} --timeout 120"
+            f" --from-secret-file {east.data}/run/secret --from-ca-file {east.data}/tls/ca.pem"
+        )
+        assert dict(copy.scan()) == expected
+        with pytest.raises(ReadOnly):
+            db.put("probe", "0")
+        with copy.queue("mail").take() as job:
+            assert job.payload == "waits through the switch"
+        with running_load(python, both, "--orders", "west") as shop:
+            reports["west"] = json.loads(finish(shop))
+        print(reports)
+        upgrade_load.check_orders(copy, reports)
+        until(lambda: dict(db.scan()) == dict(copy.scan()), timeout_s=120)
+        west.wait_for_leased_reads(copy, login)
+        for site in (east, west):
+            site.check_commands()
+            site.cluster.run("cluster verify")
+    for site in (east, west):
+        check_logs(site.cluster.directory)

@@ -2,6 +2,8 @@
 
     PYTHON -I upgrade_load.py ADDRESS LOGIN_AS_JSON PAUSE_S    writes, transfers and watchers; from 0.3.0 on
     PYTHON -I upgrade_load.py URL --shop NAME                  a table, a queue and Celery's tasks; from 0.4.0 on
+    PYTHON -I upgrade_load.py URL --orders NAME                the same without Celery
+    PYTHON -I upgrade_load.py URL --standby                    reads of the first load's rows on a standby
 
 It prints a line once all its parts have made progress. Any error of a call is a failure.
 """
@@ -150,21 +152,15 @@ def ship_next(db):
     return job is not None
 
 
-class ShopLoad(RepeatedCalls):
-    """One of several programs that share a table, a queue, and workers with the tasks of `celery_app.py`."""
+class OrderLoad(RepeatedCalls):
+    """One of several programs that share a table and a queue."""
 
     warm_up = 2
 
     def __init__(self, url, shop):
-        from celery import Celery
-
-        from shardkv.contrib.celery import register
-
         super().__init__(url, {}, pause_s=0.5)
-        register()
         self.shop = shop
-        self.app = Celery(broker=url, backend=url, set_as_current=False)
-        self.app.conf.update(json.loads(os.environ["TEST_SETTINGS"]))
+        self.calls = {"orders": self.place, "takes": self.ship}
 
     def place(self, db, name, number):
         order = Order(self.shop, number, f"{self.shop}-{number}")
@@ -180,6 +176,26 @@ class ShopLoad(RepeatedCalls):
     def ship(self, db, name, number):
         ship_next(db)
 
+    def run(self):
+        """At the end, print what was acknowledged, for `check_orders`."""
+        self.repeat_until_stdin_closes(self.calls)
+        print(json.dumps({"version": shardkv.__version__, **self.acknowledged, "slowest_s": self.slowest_s}))
+
+
+class ShopLoad(OrderLoad):
+    """The programs also share workers with the tasks of `celery_app.py`."""
+
+    def __init__(self, url, shop):
+        from celery import Celery
+
+        from shardkv.contrib.celery import register
+
+        super().__init__(url, shop)
+        register()
+        self.app = Celery(broker=url, backend=url, set_as_current=False)
+        self.app.conf.update(json.loads(os.environ["TEST_SETTINGS"]))
+        self.calls |= {"tasks": self.send_task, "chords": self.send_chord}
+
     def send_task(self, db, name, number):
         self.app.send_task("note", [f"{self.shop}:{number}"], countdown=number % 2 / 10).get(WAIT_S)
 
@@ -189,15 +205,22 @@ class ShopLoad(RepeatedCalls):
         header = [self.app.signature("add", (number, each)) for each in range(3)]
         assert chord(header, app=self.app)(self.app.signature("total")).get(WAIT_S) == 3 * number + 3
 
+
+class StandbyLoad(RepeatedCalls):
+    """A reader of the counter of `UpgradeLoad`, which must never go back."""
+
+    writes = 0
+
+    def read(self, db, name, number):
+        before, self.writes = self.writes, int(db.get("writes"))
+        assert self.writes >= before
+
     def run(self):
-        """At the end, print what was acknowledged, for `check_shops`."""
-        calls = {"orders": self.place, "takes": self.ship, "tasks": self.send_task, "chords": self.send_chord}
-        self.repeat_until_stdin_closes(calls)
-        print(json.dumps({"version": shardkv.__version__, **self.acknowledged, "slowest_s": self.slowest_s}))
+        self.repeat_until_stdin_closes({"reads": self.read})
 
 
-def check_shops(db, reports):
-    """Ship the remaining orders, and compare the keyspace with what each `ShopLoad` has printed, by its name."""
+def check_orders(db, reports):
+    """Ship the remaining orders, and compare the keyspace with what each `OrderLoad` has printed, by its name."""
     shipping = db.queue("shipping")
     while ship_next(db) or (counts := shipping.counts()).ready + counts.delayed:
         pass
@@ -213,6 +236,11 @@ def check_shops(db, reports):
         found = sorted(orders.index(name).scan(), key=lambda order: (order.shop, order.number))
         assert found == expected, f"the index {name} differs from the records"
     assert orders.verify().ok
+
+
+def check_shops(db, reports):
+    """Do the same for each `ShopLoad`, and check its tasks."""
+    check_orders(db, reports)
     runs = {f"runs:{shop}:{number}": 1 for shop, report in reports.items() for number in range(report["tasks"])}
     runs["runs:total"] = sum(report["chords"] for report in reports.values())
     assert {key.decode(): int(count) for key, count in db.scan(prefix="runs:")} == runs, "a task did not run once"
@@ -233,5 +261,9 @@ if __name__ == "__main__":
     threading.excepthook = fail
     if sys.argv[2] == "--shop":
         ShopLoad(sys.argv[1], sys.argv[3]).run()
+    elif sys.argv[2] == "--orders":
+        OrderLoad(sys.argv[1], sys.argv[3]).run()
+    elif sys.argv[2] == "--standby":
+        StandbyLoad(sys.argv[1], {}, pause_s=0.1).run()
     else:
         UpgradeLoad(sys.argv[1], json.loads(sys.argv[2]), float(sys.argv[3])).run()
