@@ -23,3 +23,7 @@ def test_only_new_progress_extends_the_wait(tmp_path, monkeypatch):
     assert fixed.has_passed()
     assert not has_passed(75, "Error: out of memory")
     assert has_passed(85, "store_opening tables=500 of=32000")
+
+
+def test_a_node_logs_its_registration_as_the_launcher_expects(shared_cluster):
+    assert start_deadline.REGISTERED_EVENT in (shared_cluster.data_dir / "logs" / "node-1.log").read_bytes()
