@@ -13,6 +13,7 @@ from shardkv.errors import (
     InvalidArgument,
     OutcomeUnknown,
     ReadOnly,
+    RouterUnavailable,
     ShardKVError,
     UniqueViolation,
     from_wire,
@@ -124,6 +125,6 @@ def with_progress(error: ShardKVError, stop_message: str) -> ShardKVError:
     The hint of OutcomeUnknown is dropped: it is about a single write, and an import can simply be resumed.
     """
     hint = "" if isinstance(error, OutcomeUnknown) else f" {error.hint}"
-    if isinstance(error, ReadOnly) and RESUME_HINT in stop_message:
+    if isinstance(error, ReadOnly | RouterUnavailable) and RESUME_HINT in stop_message:
         stop_message += " After `standby promote`, omit --resume: the new cluster may lack the last rows."
     return from_wire(error.code, error.message, error.detail, f"{hint} {stop_message}".strip())

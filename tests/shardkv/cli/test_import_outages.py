@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from shardkv import Client, ClusterMismatch, KeyspaceFull, ReadOnly, WritesBlocked
-from shardkv.importing import import_files, parts, patience
+from shardkv import Client, ClusterMismatch, KeyspaceFull, ReadOnly, RouterUnavailable, WritesBlocked
+from shardkv.importing import import_files, parts, patience, storing
 from tests.shardkv.cli.importing_world import write
 
 ROWS = 3
@@ -50,6 +50,12 @@ def test_it_ends_at_once_if_an_operator_must_act_and_can_be_resumed(run_import, 
     with pytest.raises(type(last), match=r"1 row.+To continue"):
         run_import(read_only("frozen"), last)
     assert Path("progress").exists()
+
+
+def test_it_warns_of_a_promotion_if_its_cluster_is_dead(run_import, monkeypatch):
+    monkeypatch.setattr(storing, "RETRY_S", 0)
+    with pytest.raises(RouterUnavailable, match=r"To continue.+After `standby promote`, omit --resume"):
+        run_import(RouterUnavailable("No router answers."))
 
 
 def test_it_starts_over_after_a_promotion(run_import):

@@ -157,6 +157,9 @@ def import_command(
     If a row cannot be stored exactly as it is, the import stops and names its file and row. Rows stored until then
     stay, except with --bulk.
 
+    An import waits while a flush fails or a switch of sites is in progress. After a switch, it ends, and --resume
+    continues it. After `standby promote`, run it again without --resume: the new cluster may lack the last rows.
+
     Beside "key" and "value", a row can have "expires_at_ms", a time in milliseconds since 1970. Expired rows are
     skipped. --ttl counts from the write of each row, and with --bulk from the start of the load.
 
