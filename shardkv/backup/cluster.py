@@ -37,6 +37,7 @@ from shardkv.wire.frames import Call, payload_of
 from shardkv.wire.messages import Op, raw
 
 RETRIED = (UnavailableError, RoutingError, DeadlineExceeded, OutcomeUnknown)
+"""The errors of a node that does not answer, or no longer serves a shard."""
 CONNECT_TIMEOUT_S = 3.0
 STEP_TIMEOUT_S = 5.0
 """A node that is silent for this long has probably lost its shards to others."""
@@ -47,6 +48,11 @@ PAUSE_MIN_S, PAUSE_MAX_S = 0.02, 1.0
 UPGRADE_HINT = "Upgrade all processes of the cluster."
 
 T = TypeVar("T")
+
+
+def is_worth_retrying(error: ShardKVError) -> bool:
+    """A full disk is not, since a restore fills the disk itself, and a backup keeps its files."""
+    return will_pass(error) and not isinstance(error, DiskFull)
 
 
 class Connection(Protocol):
@@ -185,7 +191,7 @@ class Cluster:
                 pause_s = overload_pause_s(error)
                 on_failure(error)
             except ShardKVError as error:
-                if not will_pass(error) or isinstance(error, DiskFull):  # a restore fills the disk itself
+                if not is_worth_retrying(error):
                     raise
                 end = end or time.monotonic() + self.timeout_s
                 pause_s = min(backoff_s(failures, initial_s=PAUSE_MIN_S, max_s=PAUSE_MAX_S), end - time.monotonic())
