@@ -3,10 +3,9 @@
 Ordinary writes are first come, first served. Those of bulk callers take turns, and fill up the groups. While there are
 both, groups are small, since an ordinary write waits for the group in flight.
 
-The ordinary writes have a bounded size; bulk writes are bounded by the limits of their connections. If the queue makes
-no progress for STALLED_AFTER_S, the last writes are refused, before they had any effect, until it is much shorter than
-the limit on unanswered requests of a connection. Otherwise the server would stop reading the connections of routers,
-and reads could not be served.
+`LaneStages` keeps the queue short. If it makes no progress for STALLED_AFTER_S, the last writes are refused, before
+they had any effect, until it is much shorter than the limit on unanswered requests of a connection. Otherwise the
+server would stop reading the connections of routers, and reads could not be served.
 
 Invariants: the writes of one caller leave in order; no write is in one group with a write from the other side of a
 barrier; ordinary writes cannot starve bulk callers: for each group without a bulk write, one becomes ordinary. A write
@@ -29,8 +28,6 @@ from shardkv.transport.stages import ROW_BYTES
 from shardkv.transport.turns import Turns
 from shardkv_node.writes.queued_write import QueuedWrite
 
-QUEUED_BYTES_MAX = 64 * 1024 * 1024
-"""Maximum size of the ordinary writes. Further ones are refused."""
 WRITE_BYTES = 512
 OPERATION_BYTES = 64
 """Approximate memory for a queued write and for each of its operations, in addition to keys and values."""
@@ -77,7 +74,7 @@ class WriteQueue:
     ) -> None:
         self._store_refusal = store_refusal
         self._stalled_writes_max = limits.requests_in_flight_max // STALLED_QUEUE_DIVISOR
-        self._stalled_bytes_max = min(limits.bytes_in_flight_max, QUEUED_BYTES_MAX) // STALLED_QUEUE_DIVISOR
+        self._stalled_bytes_max = limits.bytes_in_flight_max // STALLED_QUEUE_DIVISOR
         self._group_writes_max = max(1, limits.requests_in_flight_max // GROUP_REQUESTS_DIVISOR)
         self._backlogged_since = 0.0
         self._backlogged_group = -1
@@ -116,7 +113,7 @@ class WriteQueue:
         item.size = size = queued_size(item)
         count = item.write.count
         if self._queued_bytes >= self._stalled_bytes_max or self.length + count > self._stalled_writes_max:
-            self._check_backlog(size, is_bulk=item.bulk_caller is not None)
+            self._check_backlog()
         if item.bulk_caller is None:
             self._items.append(item)
             if self._bulk_bytes:
@@ -298,11 +295,10 @@ class WriteQueue:
         """Time without progress after which writes are refused."""
         return STALLED_AFTER_S * (BULK_PATIENCE if self._bulk_bytes else 1)
 
-    def _check_backlog(self, size: int, *, is_bulk: bool) -> None:
-        """Raise Overloaded if the long queue is stalled, or has no room for `size` more bytes."""
+    def _check_backlog(self) -> None:
+        """Raise Overloaded if the long queue is stalled."""
         stalled_s = self._stalled_s()
-        is_full = not is_bulk and self._queued_bytes - self._bulk_bytes + size > QUEUED_BYTES_MAX
-        if stalled_s >= self._patience_s or is_full:
+        if stalled_s >= self._patience_s:
             raise self._overloaded(stalled_s)
         if not self._shed_scheduled:
             self._shed_scheduled = True
