@@ -30,8 +30,9 @@ from shardkv.topology.machines import host_in
 from shardkv.topology.view import Topology
 from shardkv.transport.channel import Channel
 from shardkv.transport.loop import until_first
+from shardkv.transport.open_request import OpenRequest
 from shardkv.transport.server import Server
-from shardkv.transport.server_connection import Incoming, ServerConnection
+from shardkv.transport.server_connection import ServerConnection
 from shardkv.transport.systemd import report_start
 from shardkv.wire.frames import Call, Reply, payload_of
 from shardkv.wire.hello import WAITS_FOR_CLOCK, Identity
@@ -150,9 +151,9 @@ class ClockCheck:
         await listen_inside(server, settings.bind, settings.port, settings.advertise, settings.socket)
         return server
 
-    def handle(self, batch: list[Incoming]) -> None:
-        for connection, request, _ in batch:
-            connection.fail(request.id, UnavailableError(self._reason))
+    def handle(self, batch: list[OpenRequest]) -> None:
+        for opened in batch:
+            opened.fail(UnavailableError(self._reason))
 
     def on_closed(self, connection: ServerConnection) -> None:
         """It keeps nothing for a connection."""

@@ -20,8 +20,8 @@ from shardkv.topology.view import KeyspaceView, Topology
 from shardkv.transactions.footprint import contains
 from shardkv.transport.loop import Tasks
 from shardkv.transport.meter import CONFLICTS
+from shardkv.transport.open_request import OpenRequest
 from shardkv.transport.server import Server, reply_with
-from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.frames import Answer, Call, Read, Refused, Request, Write, shard_of
 from shardkv.wire.hot_keys import CALL_BYTES, KeyLoad, KeySample, SampleReply, SampleRequest
 from shardkv.wire.messages import Kind, Page
@@ -46,11 +46,11 @@ class HotKeyService:
         self._running = 0
         self._answering = Tasks()
 
-    def handle(self, connection: ServerConnection, call: Call, deadline: float | None) -> None:
+    def handle(self, opened: OpenRequest, call: Call) -> None:
         request = SampleRequest.decode(call.payload)
-        readable = self._server().guard.readable_prefixes(connection.handshake, request.keyspace)
+        readable = self._server().guard.readable_prefixes(opened.connection.handshake, request.keyspace)
         window = _Window(request, self._topology().keyspace(request.keyspace), readable)
-        self._answering.start(reply_with(connection, call.id, self._sample(window, request.window_ms / 1000)))
+        self._answering.start(reply_with(opened, self._sample(window, request.window_ms / 1000)))
 
     async def _sample(self, window: _Window, seconds: float) -> SampleReply:
         if self._running >= SAMPLES_MAX:

@@ -9,9 +9,9 @@ import xxhash
 from shardkv.errors import InvalidArgument
 from shardkv.limits import Limits
 from shardkv.locks.queues import LockQueues
-from shardkv.transport.server_connection import ServerConnection
+from shardkv.transport.open_request import OpenRequest
 from shardkv.wire.checks import check_keys
-from shardkv.wire.frames import Answer, Call, shard_of
+from shardkv.wire.frames import Call, shard_of
 from shardkv.wire.lock_turns import LockTurn
 from shardkv_node.disk_reads import DiskReads
 from shardkv_node.engine.store import Store
@@ -30,21 +30,19 @@ class LockPositions:
         self._limits = limits
         self._queues = LockQueues()
 
-    def handle(self, connection: ServerConnection, call: Call, deadline: float | None) -> None:
+    def handle(self, opened: OpenRequest, call: Call) -> None:
         request = LockTurn.decode(call.payload)
         check_keys([request.key], self._limits)
         if call.route is None:
             raise InvalidArgument("A request to a node must name its shard.", hint="Send it to a router.")
-        answering = self._answer(connection, call, request, call.route, deadline)
-        self._steps.run(connection, call.id, answering, caller=call.ctx)
+        answering = self._answer(opened, request, call.route)
+        self._steps.run(opened, answering, caller=call.ctx)
 
-    def _answer(
-        self, connection: ServerConnection, call: Call, request: LockTurn, route: int, deadline: float | None
-    ) -> Stepped:
+    def _answer(self, opened: OpenRequest, request: LockTurn, route: int) -> Stepped:
         def version() -> int:
             return self._store.tablets.find(self._ownership.period_at(route).tablet).version_of(request.key)
 
-        is_free = not (yield from self._disk.steps(version, deadline))
+        is_free = not (yield from self._disk.steps(version, opened.deadline))
         lock = shard_of(route), xxhash.xxh3_128_intdigest(request.key)  # a key may have 64 KiB
         position = 0
         if request.waited_ms is None:
@@ -53,4 +51,4 @@ class LockPositions:
             position = self._queues.ask(
                 lock, request.waiter, request.waited_ms / 1000, is_free=is_free, now=monotonic()
             )
-        connection.answer(Answer(call.id, 0, position))
+        opened.reply(position)

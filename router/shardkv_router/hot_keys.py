@@ -13,8 +13,8 @@ from msgspec.structs import replace
 from shardkv.errors import ShardKVError, ShardUnavailable, UnknownOperation
 from shardkv.topology.view import Topology
 from shardkv.transport.loop import Tasks
+from shardkv.transport.open_request import OpenRequest
 from shardkv.transport.server import Server, reply_with
-from shardkv.transport.server_connection import ServerConnection
 from shardkv.transport.single_call import call_once
 from shardkv.wire.frames import Call
 from shardkv.wire.hello import Identity
@@ -33,14 +33,14 @@ class KeySampler:
         self._topology = topology
         self._answering = Tasks()
 
-    def handle(self, connection: ServerConnection, call: Call, deadline: float | None) -> None:
+    def handle(self, opened: OpenRequest, call: Call) -> None:
         request, server = SampleRequest.decode(call.payload), self._server()
-        readable = server.guard.readable_prefixes(connection.handshake, request.keyspace)
+        readable = server.guard.readable_prefixes(opened.connection.handshake, request.keyspace)
         shards = self._topology().keyspace(request.keyspace).shards_between(request.start, request.stop)
         nodes = sorted({shard.node for shard in shards})
         bytes_max = min(ANSWER_BYTES_MAX, server.limits.values_bytes_max // 2) // max(1, len(nodes))
         request = replace(request, prefixes=[*readable], bytes_max=bytes_max)
-        self._answering.start(reply_with(connection, call.id, self._sample(request, nodes)))
+        self._answering.start(reply_with(opened, self._sample(request, nodes)))
 
     async def _sample(self, request: SampleRequest, nodes: list[str]) -> SampleReply:
         joined = SampleReply([], seconds=0.0, threshold=0.0, is_restricted=b"" not in (request.prefixes or ()))

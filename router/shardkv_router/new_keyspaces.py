@@ -17,7 +17,7 @@ from shardkv.metadata.client import MetaClient
 from shardkv.topology.documents import KEYSPACES
 from shardkv.topology.view import Topology
 from shardkv.transport.loop import Tasks
-from shardkv.transport.server_connection import Incoming
+from shardkv.transport.open_request import OpenRequest
 
 WAIT_S = 2.0
 """Longest wait, if the metadata is silent. A request also keeps half of its time, so that it gets its refusal."""
@@ -25,7 +25,7 @@ WAIT_S = 2.0
 
 @dataclass(slots=True, eq=False)
 class _Held:
-    incoming: Incoming
+    opened: OpenRequest
     keyspace: str
     revision: int | None = None
     """Of the keyspace's document, after the request came; 0: there is none. None: it was not read yet."""
@@ -34,22 +34,23 @@ class _Held:
 class NewKeyspaces:
     """`resume` gets the requests that have waited. Call `update` after all others that follow the topology."""
 
-    def __init__(self, meta: MetaClient, resume: Callable[[list[Incoming]], None]) -> None:
+    def __init__(self, meta: MetaClient, resume: Callable[[list[OpenRequest]], None]) -> None:
         self._meta = meta
         self._resume = resume
         self._loop = asyncio.get_running_loop()
         self._topology = Topology()
-        self._held: dict[_Held, asyncio.TimerHandle] = {}
+        self._held: dict[_Held, None] = {}
         self._tasks = Tasks()
         self._is_reading = False
 
-    def hold(self, incoming: Incoming, keyspace: str) -> bool:
+    def hold(self, opened: OpenRequest, keyspace: str) -> bool:
         """Let a request wait. Returns False if there is no metadata to wait for."""
         if not self._meta.connected:
             return False
-        held, (_, _, deadline) = _Held(incoming, keyspace), incoming
+        held, deadline = _Held(opened, keyspace), opened.deadline
         wait_s = WAIT_S if deadline is None else min(WAIT_S, (deadline - self._loop.time()) / 2)
-        self._held[held] = self._loop.call_later(wait_s, self._release, [held])
+        self._held[held] = None
+        opened.wait(lambda: self._release([held]), wait_s)
         if not self._is_reading:
             self._is_reading = True
             self._tasks.start(self._read_revisions())
@@ -88,6 +89,7 @@ class NewKeyspaces:
 
     def _release(self, due: list[_Held]) -> None:
         for held in due:
-            self._held.pop(held).cancel()
+            del self._held[held]
+            held.opened.resume()
         if due:
-            self._resume([held.incoming for held in due])
+            self._resume([held.opened for held in due])

@@ -10,32 +10,32 @@ import asyncio
 from contextvars import ContextVar
 
 from shardkv.errors import ShardKVError
+from shardkv.transport.open_request import OpenRequest
 from shardkv.transport.server import CallPostponed
-from shardkv.transport.server_connection import Incoming
 from shardkv.wire.frames import Reply
 
 
 class PageRoom:
     """`nodes`: how many may send a page for the call."""
 
-    __slots__ = ("_allotted_bytes", "_incoming", "_nodes", "_received_bytes", "has_skipped")
+    __slots__ = ("_allotted_bytes", "_nodes", "_opened", "_received_bytes", "has_skipped")
 
-    def __init__(self, incoming: Incoming, nodes: int) -> None:
-        self._incoming = incoming
+    def __init__(self, opened: OpenRequest, nodes: int) -> None:
+        self._opened = opened
         self._nodes = nodes
         self._received_bytes = self._allotted_bytes = 0
         self.has_skipped = False
 
     def takes(self, size: int) -> bool:
         """Take room for a page, and with the first one for those of the other nodes. Returns whether there is any."""
-        connection, call, deadline = self._incoming
+        connection, call = self._opened.connection, self._opened.request
         self._received_bytes += size
         if self._received_bytes > self._allotted_bytes and not self.has_skipped:
             expected_bytes = min(size * self._nodes + size // 2, connection.limits.frame_bytes_max)
             self._allotted_bytes = max(self._received_bytes, expected_bytes)
             if not connection.memory.take_for_reply(call.id, self._allotted_bytes, is_on_its_way=True):
                 self.has_skipped = True
-                connection.wait_for_memory(call, deadline, self._allotted_bytes)
+                self._opened.wait_for_memory(self._allotted_bytes)
         return not self.has_skipped
 
 

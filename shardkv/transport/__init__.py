@@ -8,6 +8,7 @@ Incoming connections:
     server_handshake, guard, passwords
                                   who the peer is, and what it may do
     old_access                    the address and socket that a router keeps after an adoption
+    open_request                  what a service gets for each request, and how that waits
     admission, open_requests, waiting_calls, turns
                                   limits, deadlines and fairness
     memory_budget, connection_memory, frame_gate, reply_queue, socket_buffers

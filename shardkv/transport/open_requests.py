@@ -9,24 +9,26 @@ A watch is *waiting* instead of open: it can be answered, but has no deadline an
 Open requests may wait too: for a transaction whose commit is behind them on the same connection, or for a frozen node
 that later requests do not need. So if a connection is at its limit and hardly anything is answered, its open requests
 are *set aside*: they keep their deadline and their share of memory, but leave their slots to the next ones. So are
-those that wait to start, in the waiting room or for memory.
+those that `OpenRequest.wait`.
 """
 
 from __future__ import annotations
 
 from math import inf
 from time import monotonic
-from typing import Any
-
-import msgspec
+from typing import TYPE_CHECKING, Any
 
 from shardkv.errors import DeadlineExceeded, OutcomeUnknown, ShardKVError
 from shardkv.limits import Limits
 from shardkv.transport.memory_budget import UNLIMITED_BYTES
 from shardkv.transport.meter import Meter
+from shardkv.transport.open_request import OpenRequest
 from shardkv.wire.frames import Call, Request, Write
 from shardkv.wire.messages import Op
 from shardkv.wire.operations import changes_data
+
+if TYPE_CHECKING:
+    from shardkv.transport.server_connection import ServerConnection
 
 CLIENT_SHARE = 4
 """Factor by which the limit on bytes of expected replies is lower for a client than for a router. Otherwise the replies
@@ -43,26 +45,6 @@ ASIDE_FACTOR = 15
 """Maximum number of requests that are set aside, as a multiple of the limit on open ones."""
 
 _SMALL_CALLS = frozenset((int(Op.CLAIM), int(Op.RELEASE)))
-
-
-class OpenRequest(msgspec.Struct, eq=False, gc=False):
-    """A request from when it was read until it is answered."""
-
-    request: Request
-    size: int
-    """In bytes."""
-    deadline: float | None
-    """When its sender stops waiting, as a `loop.time()`."""
-    has_small_reply: bool
-    read_at: float
-    """On the monotonic clock."""
-    late_s: float
-    """How much longer than usual it took to get here."""
-    is_aside: bool = False
-    """Whether it has left its slot to the next one."""
-
-    def is_overdue(self, now: float) -> bool:
-        return self.deadline is not None and self.deadline < now
 
 
 class OpenRequests:
@@ -105,13 +87,18 @@ class OpenRequests:
         if ordered:
             self._count_max, self._aside_max = 1, 0
 
-    def start(self, request: Request, size: int, deadline: float | None, late_s: float = 0.0) -> None:
+    def start(
+        self, connection: ServerConnection, request: Request, size: int, deadline: float | None, late_s: float = 0.0
+    ) -> OpenRequest:
         """Open a request of `size` bytes, which took `late_s` longer than usual to get here."""
         is_small = type(request) is Write or (type(request) is Call and request.op in _SMALL_CALLS)
-        self.by_id[request.id] = OpenRequest(request, size, deadline, is_small, monotonic(), late_s)
+        self.by_id[request.id] = opened = OpenRequest(
+            connection, request, deadline, size, is_small, monotonic(), late_s
+        )
         self.bytes += size
         if is_small:
             self._small += 1
+        return opened
 
     def finish(self, reply: Any, size: int) -> bool:
         """Close the request that a reply of `size` bytes answers. Returns whether it was open."""
@@ -121,11 +108,12 @@ class OpenRequests:
             was_waiting = reply.id in self.waiting
             self.waiting.discard(reply.id)
             return was_waiting
+        opened.is_open = False
         self.bytes -= opened.size
         if opened.has_small_reply:
             self._small -= 1
         if opened.is_aside:
-            self._end_aside(opened)
+            self.return_to_slot(opened)
         else:
             self._finished += 1
         self._reply_bytes_seen += (size - self._reply_bytes_seen) >> 3
@@ -135,8 +123,9 @@ class OpenRequests:
 
     def let_wait(self, request_id: int) -> None:
         """Turn an open call into a waiting one."""
-        self.return_to_slot(request_id)
         if (opened := self.by_id.pop(request_id, None)) is not None:
+            self.return_to_slot(opened)
+            opened.is_open = False
             self.bytes -= opened.size
             self.waiting.add(request_id)
 
@@ -150,25 +139,21 @@ class OpenRequests:
         in_slots = len(self.by_id) - self._aside
         room = min(in_slots, self._aside_max - self._aside)
         if room > 0 and (self._finished - self._finished_at_check) * STALL_DIVISOR < in_slots:
-            for request_id in [number for number, each in self.by_id.items() if not each.is_aside][:room]:
-                self.set_aside(request_id)
+            for opened in [each for each in self.by_id.values() if not each.is_aside][:room]:
+                self.set_aside(opened)
 
-    def set_aside(self, request_id: int) -> None:
+    def set_aside(self, opened: OpenRequest) -> None:
         """Give the slot of a request to the next one, unless too many are set aside."""
-        opened = self.by_id.get(request_id)
-        if opened is not None and not opened.is_aside and self._aside < self._aside_max:
+        if opened.is_open and not opened.is_aside and self._aside < self._aside_max:
             opened.is_aside = True
             self._aside += 1
             self._large_aside += not opened.has_small_reply
 
-    def return_to_slot(self, request_id: int) -> None:
-        if (opened := self.by_id.get(request_id)) is not None and opened.is_aside:
-            self._end_aside(opened)
-
-    def _end_aside(self, opened: OpenRequest) -> None:
-        opened.is_aside = False
-        self._aside -= 1
-        self._large_aside -= not opened.has_small_reply
+    def return_to_slot(self, opened: OpenRequest) -> None:
+        if opened.is_aside:
+            opened.is_aside = False
+            self._aside -= 1
+            self._large_aside -= not opened.has_small_reply
 
     def ignore_reply_sizes(self) -> None:
         """Stop limiting the expected replies, for a service that finds room for each one before it builds it."""
@@ -191,15 +176,20 @@ class OpenRequests:
         )
 
     def expired(self, now: float) -> list[tuple[int, ShardKVError]]:
-        """Return the ids of the requests past their deadline, each with the error to answer."""
+        """Return the ids of the requests past their deadline, each with the error to answer.
+
+        Those with a timer are left to it, since it can tell their senders that they have had no effect.
+        """
         return [
             (request_id, _timeout_error(writes=changes_data(opened.request)))
             for request_id, opened in self.by_id.items()
-            if opened.is_overdue(now)
+            if opened.is_overdue(now - opened.margin_s) and opened.timer is None
         ]
 
     def clear(self) -> None:
         """Forget all open requests and release their memory."""
+        for opened in self.by_id.values():
+            opened.is_open = opened.is_aside = False
         self.by_id.clear()
         self.bytes = self._small = self._aside = self._large_aside = 0
 

@@ -12,6 +12,7 @@ from __future__ import annotations
 import socket
 from collections.abc import Collection
 from contextlib import suppress
+from math import inf
 from typing import TYPE_CHECKING
 
 from shardkv.limits import KIB, MIB
@@ -24,6 +25,8 @@ SHARE_BYTES_MAX = 8 * MIB
 UNSENT_BYTES_MIN = 4 * KIB
 RECEIVED_BYTES_MIN = 128 * KIB
 """What Linux starts with. With less, it would drop data that it has already invited."""
+SHORT_FOR_S = 60.0
+"""How long a wait for memory counts as a shortage. A socket that was bounded then stays so until it is closed."""
 
 
 class SocketBuffers:
@@ -31,12 +34,16 @@ class SocketBuffers:
 
     def __init__(self) -> None:
         self._unsent_bytes = self._received_bytes = SHARE_BYTES_MAX
+        self._waits = 0
+        self._short_until = -inf
 
-    def fit(self, connections: Collection[ServerConnection], budget_bytes: int, *, has_waited: bool) -> None:
-        """Divide a budget again. `has_waited`: requests have had to wait for memory, and so stayed in their sockets."""
+    def fit(self, connections: Collection[ServerConnection], budget_bytes: int, waits: int, now: float) -> None:
+        """Divide a budget again. `waits`: how many requests have waited for memory so far, and so in their sockets."""
+        if waits > self._waits:
+            self._waits, self._short_until = waits, now + SHORT_FOR_S
         share_bytes = budget_bytes // 2 >> len(connections).bit_length()  # it changes only when their number doubles
         unsent_bytes = min(max(share_bytes, UNSENT_BYTES_MIN), SHARE_BYTES_MAX)
-        is_short = has_waited or share_bytes < 2 * RECEIVED_BYTES_MIN
+        is_short = now < self._short_until or share_bytes < 2 * RECEIVED_BYTES_MIN
         received_bytes = max(unsent_bytes, RECEIVED_BYTES_MIN) if is_short else SHARE_BYTES_MAX
         has_shrunk = unsent_bytes < self._unsent_bytes or received_bytes < self._received_bytes
         self._unsent_bytes, self._received_bytes = unsent_bytes, received_bytes

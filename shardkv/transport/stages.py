@@ -8,10 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from math import inf
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from shardkv.transport.server_connection import Incoming
 
 ROW_BYTES = 64
 """Work is measured in rows. This many bytes of a request count as another one."""
@@ -35,8 +31,6 @@ class Stage:
         """How long its work has recently taken, once started."""
         self.on_room: Callable[[], None] | None = None
         """Set by the waiting room while it has requests for this stage."""
-        self.trials: dict[tuple[object, int], Incoming] = {}
-        """By connection and id: the calls that have passed its line, but may turn out to be long."""
 
     @property
     def is_full(self) -> bool:

@@ -20,13 +20,14 @@ from math import inf
 from typing import TYPE_CHECKING, NamedTuple
 
 from shardkv.hybrid_clock import COUNTER_BITS
+from shardkv.transport.open_request import OpenRequest
 from shardkv.transport.stages import Stage
 from shardkv.transport.turns import Turns
 from shardkv.wire.frames import Call, Request
 from shardkv.wire.operations import SHORT_ROWS, is_short
 
 if TYPE_CHECKING:
-    from shardkv.transport.server_connection import Incoming, ServerConnection
+    from shardkv.transport.server_connection import ServerConnection
 
 RANK_MS = 64
 """Deadlines within this time share a rank, since the parts of a call are not sent in the same millisecond."""
@@ -59,7 +60,7 @@ class _Entry(NamedTuple):
     rows: int
     needed_max_s: float
     """The line's estimate of the time that a request needs is for its slowest work, so each has a bound of its own."""
-    incoming: Incoming
+    opened: OpenRequest
 
 
 def caller_of(connection: ServerConnection, request: Request) -> Caller:
@@ -93,8 +94,8 @@ class WaitingLine:
         self._arrivals = count()
         self._started = self._refused = 0.0
         self._aged_at = 0.0
-        self._passing: dict[Caller, dict[int, int]] = {}
-        """The rows of the requests that have passed, by their ids."""
+        self._passing: dict[Caller, dict[OpenRequest, int]] = {}
+        """The requests that have passed, with their rows."""
         self._passed = self._passed_rows = 0
         """Their totals, as of `_counted_at` plus those since."""
         self._counted_at = -inf
@@ -102,7 +103,7 @@ class WaitingLine:
     def __len__(self) -> int:
         return sum(map(len, self.by_caller.values()))
 
-    def lets_pass(self, caller: Caller, incoming: Incoming, rows: int, now: float) -> bool:
+    def lets_pass(self, caller: Caller, opened: OpenRequest, rows: int, now: float) -> bool:
         """Return whether a new request starts at once, although the stage may be full."""
         if self.stage.limit == inf or rows > 2 * SHORT_ROWS or self.by_caller.get(caller):
             return False
@@ -113,27 +114,23 @@ class WaitingLine:
             return False
         if own and self.stage.in_rows and (sum(own.values()) + rows) * 2 * PASSING_SHORT_MAX > self.stage.limit:
             return False
-        request = incoming[1]
-        self._passing[caller] = own | {request.id: rows}
+        self._passing[caller] = own | {opened: rows}
         self._passed += 1
         self._passed_rows += rows
-        if not caller.is_short and isinstance(request, Call):
-            self.stage.trials[caller.connection, request.id] = incoming
+        opened.is_on_trial = not caller.is_short and isinstance(opened.request, Call)
         return True
 
     @property
     def _has_enough_passed(self) -> bool:
         return self._passed >= PASSING_MAX or (self.stage.in_rows and 2 * self._passed_rows >= self.stage.limit)
 
-    def _passing_of(self, caller: Caller) -> dict[int, int]:
-        is_open = caller.connection.is_open
-        return {number: rows for number, rows in self._passing.get(caller, {}).items() if is_open(number)}
+    def _passing_of(self, caller: Caller) -> dict[OpenRequest, int]:
+        return {opened: rows for opened, rows in self._passing.get(caller, {}).items() if opened.is_open}
 
     def _count_passed(self, now: float) -> None:
         self._passing = {caller: own for caller in self._passing if (own := self._passing_of(caller))}
         self._passed, self._counted_at = sum(map(len, self._passing.values())), now
         self._passed_rows = sum(sum(own.values()) for own in self._passing.values())
-        self.stage.trials = {key: each for key, each in self.stage.trials.items() if each[0].is_open(each[1].id)}
 
     def renew_credit(self, now: float) -> None:
         """Measure the stage. The requests that have passed do not count, or many of them would starve the line."""
@@ -142,23 +139,23 @@ class WaitingLine:
         passed = self._passed_rows if self.stage.in_rows else self._passed
         self.credit = self.stage.limit - max(0, self.stage.used() - passed)
 
-    def add(self, caller: Caller, incoming: Incoming, rows: int, deadline: float | None, now: float) -> None:
+    def add(self, caller: Caller, opened: OpenRequest, rows: int, now: float) -> None:
         """Let a request wait. Without a deadline, it is never refused."""
         if caller in self._passing:
-            self._passing[caller].pop(incoming[1].id, None)  # it may return from its trial
+            self._passing[caller].pop(opened, None)  # it may return from its trial
         heap = self.by_caller.get(caller)
         if heap is None:
             heap = self.by_caller[caller] = []
             self._turns.add(caller, rows, caller)
-        deadline = inf if deadline is None else deadline
-        needed_max_s = timeout_of(incoming[1]) / 2 if heap else max(0.0, deadline - now) / 4
-        rank = self._rank(incoming[1], deadline)
-        heappush(heap, _Entry(rank, deadline, next(self._arrivals), rows, needed_max_s, incoming))
+        deadline = inf if opened.deadline is None else opened.deadline
+        needed_max_s = timeout_of(opened.request) / 2 if heap else max(0.0, deadline - now) / 4
+        rank = self._rank(opened.request, deadline)
+        heappush(heap, _Entry(rank, deadline, next(self._arrivals), rows, needed_max_s, opened))
 
     def _rank(self, request: Request, deadline: float) -> float:
         return rank_of(request) if self.is_ranked and deadline < inf else 0.0
 
-    def pop(self, now: float, needed_s: float, late: list[Incoming]) -> tuple[Incoming, int] | None:
+    def pop(self, now: float, needed_s: float, late: list[OpenRequest]) -> tuple[OpenRequest, int] | None:
         """Return the next request that has `needed_s` left, with its rows. Those before it go to `late`."""
         while self.by_caller:
             caller = self._turns.pop()
@@ -166,7 +163,7 @@ class WaitingLine:
             while heap and found is None and not caller.connection.closed:
                 entry = heappop(heap)
                 if not self._takes_late(entry, now, needed_s, late):
-                    found = entry.incoming, entry.rows
+                    found = entry.opened, entry.rows
             if heap and found is not None:
                 self._turns.add(caller, heap[0].rows, caller)
             else:
@@ -176,7 +173,7 @@ class WaitingLine:
                 return found
         return None
 
-    def remove_late(self, now: float, needed_s: float, late: list[Incoming]) -> float:
+    def remove_late(self, now: float, needed_s: float, late: list[OpenRequest]) -> float:
         """Move the requests that do not have `needed_s` left to `late`, and forget those of closed connections.
 
         Returns the earliest deadline of the others.
@@ -196,13 +193,13 @@ class WaitingLine:
         self.choose_order(now)
         return earliest
 
-    def _takes_late(self, entry: _Entry, now: float, needed_s: float, late: list[Incoming]) -> bool:
+    def _takes_late(self, entry: _Entry, now: float, needed_s: float, late: list[OpenRequest]) -> bool:
         """Add a request to `late` if it has too little time left. Returns whether it did."""
         left_s = entry.deadline - now
         if left_s > min(needed_s, entry.needed_max_s):
             return False
         self._refused += left_s > 0  # otherwise this process was paused
-        late.append(entry.incoming)
+        late.append(entry.opened)
         return True
 
     def choose_order(self, now: float) -> None:
@@ -215,4 +212,4 @@ class WaitingLine:
         if is_ranked != self.is_ranked:
             self.is_ranked = is_ranked
             for heap in self.by_caller.values():
-                heap[:] = sorted(each._replace(rank=self._rank(each.incoming[1], each.deadline)) for each in heap)
+                heap[:] = sorted(each._replace(rank=self._rank(each.opened.request, each.deadline)) for each in heap)

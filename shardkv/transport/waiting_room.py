@@ -20,13 +20,14 @@ from typing import TYPE_CHECKING
 
 from shardkv.transport.admission import overloaded
 from shardkv.transport.loop import Alarm, tick_of
+from shardkv.transport.open_request import OpenRequest
 from shardkv.transport.stages import Stage
 from shardkv.transport.waiting_line import Caller, WaitingLine, caller_of, timeout_of
 from shardkv.wire.frames import Request
 from shardkv.wire.operations import WORKS, Work, work_of
 
 if TYPE_CHECKING:
-    from shardkv.transport.server_connection import Incoming, ServerConnection
+    from shardkv.transport.server_connection import ServerConnection
 
 TURN_S = 0.05
 """A commit takes dozens of turns, and a heartbeat must be answered within a few."""
@@ -58,7 +59,9 @@ class WaitingRoom:
     `name` returns that of the process. `refused` counts the refusals, by the name of their stage.
     """
 
-    def __init__(self, start: Callable[[list[Incoming]], None], name: Callable[[], str], refused: Counter[str]) -> None:
+    def __init__(
+        self, start: Callable[[list[OpenRequest]], None], name: Callable[[], str], refused: Counter[str]
+    ) -> None:
         self._start = start
         self._name = name
         self._loop = asyncio.get_running_loop()
@@ -129,48 +132,46 @@ class WaitingRoom:
         if now < self._hurry_fails_until or now > self._hurried_at + HURRIED_FOR_S:
             self._set_pace(1.0)
 
-    def admit(self, batch: list[Incoming], now: float) -> list[Incoming]:
+    def admit(self, batch: list[OpenRequest], now: float) -> list[OpenRequest]:
         """Return the requests that start now, and keep the others."""
         if self._had_room_to_spare:
             self._schedule_turn()  # more unchecked rows cost less than checking each request
         elif now - self._turned_at > CHECK_S:
             self._schedule_turn()  # the allowance and the credits may be from a time with less load
         admitted = []
-        for incoming in batch:
-            connection, request, _ = incoming
+        for opened in batch:
+            connection, request = opened.connection, opened.request
             line = None if connection.has_priority else self._by_work.get(work_of(request))
             if line is not None:
-                rows = connection.rows_of(request)
+                rows = opened.rows
                 if line.by_caller or line.credit <= 0 or line.rows_left <= 0:
                     caller = caller_of(connection, request)
-                    if not line.lets_pass(caller, incoming, rows, now):
-                        self._add(line, caller, incoming, rows)
+                    if not line.lets_pass(caller, opened, rows, now):
+                        self._add(line, caller, opened, rows)
                         continue
                 line.rows_left -= rows
                 line.credit -= line.stage.amount_of(rows)
-            admitted.append(incoming)
+            admitted.append(opened)
         return admitted
 
-    def take_back(self, incoming: Incoming, stage: Stage) -> None:
+    def take_back(self, opened: OpenRequest, stage: Stage) -> None:
         """Keep a request that has had no effect, but turns out to need a full stage. The service gets it again."""
         if stage not in self._lines:
             self._lines[stage] = WaitingLine(stage, IDLE_ROWS)
             stage.set_pace(self._pace)
-        connection, request, _ = incoming
-        self._add(self._lines[stage], caller_of(connection, request), incoming, connection.rows_of(request))
+        self._add(self._lines[stage], caller_of(opened.connection, opened.request), opened, opened.rows)
 
-    def _add(self, line: WaitingLine, caller: Caller, incoming: Incoming, rows: int) -> None:
-        connection, request, deadline = incoming
-        if not connection.peer_retries:  # it has sent no deadline: that is ours, and counts from the start
-            connection.set_deadline(request, None)
-            deadline = None
+    def _add(self, line: WaitingLine, caller: Caller, opened: OpenRequest, rows: int) -> None:
+        if not opened.connection.peer_retries:  # it has sent no deadline: that is ours, and counts from the start
+            opened.deadline = None
+        opened.wait(None)
         if not line.by_caller:
             self.unchecked_rows = 0
             line.choose_order(self._loop.time())
             line.stage.on_room = self._schedule_turn
             self._schedule_turn()
-        line.add(caller, incoming, rows, deadline, self._loop.time())
-        self._schedule_check(inf if deadline is None else deadline)
+        line.add(caller, opened, rows, self._loop.time())
+        self._schedule_check(inf if opened.deadline is None else opened.deadline)
 
     def _schedule_turn(self) -> None:
         if not self._is_turn_scheduled:
@@ -184,7 +185,7 @@ class WaitingRoom:
         if self.is_hurried:
             self._review_hurry(now)
         self._renew_allowance(now)
-        batch: list[Incoming] = []
+        batch: list[OpenRequest] = []
         for stage, line in [*self._lines.items()]:
             line.renew_credit(now)
             line.rows_left = self._allowances[_turn_s_of(stage)]
@@ -223,13 +224,14 @@ class WaitingRoom:
                 rows = max(rows, min(allowed, IDLE_ROWS))
             self._allowances[usual_s] = min(max(rows, ALLOWANCE_MIN if is_busy else IDLE_ROWS), ALLOWANCE_MAX)
 
-    def _take(self, line: WaitingLine, now: float, batch: list[Incoming]) -> None:
+    def _take(self, line: WaitingLine, now: float, batch: list[OpenRequest]) -> None:
         """Add the next requests of a line to `batch`."""
         needed_s = self._needed_s(line)
-        late: list[Incoming] = []
+        late: list[OpenRequest] = []
         while line.credit > 0 and line.rows_left > 0 and (found := line.pop(now, needed_s, late)):
-            incoming, rows = found
-            batch.append(_as_started(incoming, now))
+            opened, rows = found
+            _end_wait(opened, now)
+            batch.append(opened)
             line.rows_left -= rows
             line.credit -= line.stage.amount_of(rows)
         if late:
@@ -247,13 +249,13 @@ class WaitingRoom:
         """Refuse the requests that can no longer finish in time."""
         now = self._loop.time()
         for line in [line for line in self._lines.values() if line.by_caller]:
-            late: list[Incoming] = []
+            late: list[OpenRequest] = []
             self._schedule_check(line.remove_late(now, self._needed_s(line), late))
             if late:
                 self._refuse(line, late)
             self._schedule_turn()  # a stage need not report each way in which it gets room
 
-    def _refuse(self, line: WaitingLine, late: list[Incoming]) -> None:
+    def _refuse(self, line: WaitingLine, late: list[OpenRequest]) -> None:
         stage = line.stage.name
         message = f"{self._name()} has more {stage} than it can finish in time, so it did not start this request."
         refusal = overloaded(message, retry_after_s=RETRY_AFTER_S)
@@ -261,8 +263,8 @@ class WaitingRoom:
         if line.is_ranked and line in self._by_work.values():  # the other lines concern only some shards or rows
             refusal.detail["lasting"] = True
         self._refused[stage] += len(late)
-        for connection, request, _ in late:
-            connection.fail(request.id, refusal)
+        for opened in late:
+            opened.fail(refusal)
 
 
 def _has_room_to_spare(line: WaitingLine) -> bool:
@@ -273,15 +275,14 @@ def _turn_s_of(stage: Stage) -> float:
     return TURN_S if stage.limit == inf else STAGED_TURN_S
 
 
-def _as_started(incoming: Incoming, now: float) -> Incoming:
-    """Return a request with the time that it has after its wait, which a router passes on."""
-    connection, request, deadline = incoming
-    if deadline is None or request.deadline_ms is None:
-        return incoming
-    if connection.peer_retries:
-        waited_ms = request.deadline_ms - int((deadline - now) * 1000)
+def _end_wait(opened: OpenRequest, now: float) -> None:
+    """Resume a request with the time that it has left, which a router passes on."""
+    opened.resume()
+    request = opened.request
+    if request.deadline_ms is None:
+        return
+    if opened.deadline is None:
+        opened.deadline = now + request.deadline_ms / 1000
+    else:
+        waited_ms = request.deadline_ms - int((opened.deadline - now) * 1000)
         request.deadline_ms -= max(0, waited_ms - waited_ms % WAIT_STEP_MS)
-        return incoming
-    deadline = now + request.deadline_ms / 1000
-    connection.set_deadline(request, deadline)
-    return connection, request, deadline

@@ -6,8 +6,9 @@ import asyncio
 import threading
 
 from shardkv.errors import ShardKVError
+from shardkv.transport.open_request import OpenRequest
 from shardkv.transport.server import Server
-from shardkv.transport.server_connection import Incoming, ServerConnection
+from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.frames import Call, Read, Values, Write, Written
 from shardkv.wire.hello import Identity
 
@@ -40,8 +41,9 @@ class SmallServer:
         await self._stop.wait()
         await server.drain(grace_s=0)
 
-    def handle(self, batch: list[Incoming]) -> None:
-        for connection, request, _ in batch:
+    def handle(self, batch: list[OpenRequest]) -> None:
+        for opened in batch:
+            connection, request = opened.connection, opened.request
             if self._hangs_up:
                 connection.abort("hung_up")
             elif self._refusal is not None:

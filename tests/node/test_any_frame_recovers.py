@@ -12,6 +12,7 @@ import pytest
 
 from shardkv.errors import ShardKVError
 from shardkv.limits import DEFAULT_LIMITS
+from shardkv.transport.open_request import OpenRequest
 from shardkv.wire.frames import Refused, Write, decode_request, encode, refused, route_of
 from shardkv_node.engine.store import Store
 from shardkv_node.ownership import Ownership
@@ -37,9 +38,6 @@ class Caller:
 
     def __init__(self) -> None:
         self.answers: list[Any] = []
-
-    def reserve_reply(self, *_: object) -> bool:
-        return True
 
     def answer(self, reply: Any) -> None:
         self.answers.append(reply)
@@ -90,7 +88,7 @@ async def send_all(store: Store, chance: random.Random) -> int:
     service = NodeService(store, ownership, committer, DEFAULT_LIMITS)
     for sent in range(0, FRAMES, 5):
         frames = [decode_request(encode(any_write(chance))) for _ in range(5)]
-        service.handle([(caller, frame, None) for frame in frames])  # type: ignore[misc]
+        service.handle([OpenRequest(caller, frame, None) for frame in frames])
         while len(caller.answers) < sent + 5:
             await asyncio.sleep(0)
     assert not errors

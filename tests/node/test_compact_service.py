@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from types import SimpleNamespace
-from typing import Any
 
 import msgspec
 
@@ -16,15 +15,11 @@ from tests.node.committer_world import new_world, turn
 
 async def test_a_run_freezes_the_memtables_once_although_writes_continue() -> None:
     world, replies = new_world("os"), list[CompactReply]()
-    connection: Any = SimpleNamespace(
-        handshake=SimpleNamespace(trusted=True), reply=lambda request, reply: replies.append(reply)
-    )
+    opened = SimpleNamespace(reply=replies.append)
     service = CompactService(world.store)
 
     def request() -> CompactReply:
-        service.handle(
-            connection, Call(1, 0, 0, None, Op.COMPACT, msgspec.Raw(msgspec.msgpack.encode(Compact("run")))), None
-        )
+        service.handle(opened, Call(1, 0, 0, None, Op.COMPACT, msgspec.Raw(msgspec.msgpack.encode(Compact("run")))))
         return replies[-1]
 
     world.put(b"before")

@@ -5,6 +5,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from shardkv.transport.open_request import OpenRequest
 from shardkv.transport.stages import Stage
 from shardkv_node.reads.long_calls import LongCalls
 from shardkv_node.sizes.service import SizeService
@@ -47,7 +48,7 @@ async def test_long_calls_beside_other_requests(step_s, rest_s, monkeypatch):
     calls = LongCalls(lambda: 1, print, Stage("disk"))
     with monkeypatch.context() as patch:
         patch.setattr(asyncio, "get_running_loop", lambda: loop)
-        calls.start(Mock(closed=False), 1, call())
+        calls.start(OpenRequest(Mock(closed=False), Mock(), None), call())
         step, waiting = loop.call_soon.call_args.args
         step(waiting)
     loop.call_later.assert_called_once_with(rest_s, step)

@@ -216,7 +216,7 @@ async def test_rows_beside_those_of_a_shard_that_is_served_in_a_moment_wait_no_l
         )
         if served:
             service: Any = world.node._server.service
-            while len(service._held_requests._held) < 3:
+            while len(service._held) < 3:
                 await asyncio.sleep(0.001)
             ownership.serve(99, 1, ownership.tablet_of(2, 1))
             ownership.settle([])

@@ -4,7 +4,9 @@ import asyncio
 
 from shardkv.errors import WritesBlocked
 from shardkv.limits import DEFAULT_LIMITS, KIB, MIB
+from shardkv.transport.open_request import OpenRequest
 from shardkv.transport.stages import Stage
+from shardkv.wire.frames import Read
 from shardkv_node.engine.rows.columns import PUT
 from shardkv_node.engine.writes.write_request import WriteRequest
 from shardkv_node.reads.long_calls import LongCalls
@@ -16,7 +18,7 @@ from shardkv_node.writes.write_queue import WriteQueue
 from tests.worlds.waiting import async_until
 
 LARGE = bytes(MIB)
-OVERDUE = 2
+READ = Read(1, 0, 0, None, [b"k"])
 
 
 def new_queue():
@@ -126,12 +128,6 @@ async def test_a_stalled_queue_refuses_bulk_writes_first_but_not_soon(monkeypatc
 class Connection:
     closed = False
 
-    def is_open(self, request_id):
-        return True
-
-    def is_overdue(self, request_id, now):
-        return request_id == OVERDUE
-
     def fail(self, request_id, error):
         self.error = error
 
@@ -146,7 +142,7 @@ async def run_calls(calls):
             yield None
 
     for name, count, options in calls:
-        steps.start(connection, 1, call(name, count), **options)
+        steps.start(OpenRequest(connection, READ, None), call(name, count), **options)
     while len(order) < sum(count for _, count, _ in calls):
         await asyncio.sleep(0)
     return order
@@ -154,9 +150,9 @@ async def run_calls(calls):
 
 async def test_a_long_call_past_its_deadline_leaves_its_steps_to_others():
     steps, connection = LongCalls(lambda: 0, print, Stage("disk")), Connection()
-    calls = {1: iter([None] * 5), OVERDUE: iter([None] * 5)}
-    for request_id, call in calls.items():
-        steps.start(connection, request_id, call)
+    calls = {None: iter([None] * 5), 0.0: iter([None] * 5)}
+    for deadline, call in calls.items():
+        steps.start(OpenRequest(connection, READ, deadline), call)
     await async_until(lambda: not steps._is_running)
     assert [len([*call]) for call in calls.values()] == [0, 5] and connection.error.code == "deadline_exceeded"
 

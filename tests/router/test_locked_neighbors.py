@@ -36,7 +36,7 @@ async def test_only_the_client_with_the_locked_key_waits_and_it_waits_in_line(wa
     ownership.serve(1, 1, tablet)
     committer = Committer(store, on_fatal=lambda error: None)
     service = NodeService(store, ownership, committer, Limits())
-    node = Node("node-1", lambda _, connection, request: service.handle([(connection, request, None)]))
+    node = Node("node-1", lambda _, connection, request: service.handle([connection._requests.by_id[request.id]]))
     committer.claims.restore(lock := Claim(Purpose.LOCK, tablet, exclusive={b"a-locked"}))
     try:
         async with router_world(node, shards=1) as world:

@@ -21,8 +21,9 @@ from shardkv.topology.documents import (
     encode_document,
 )
 from shardkv.topology.view import KeyspaceView, Topology
+from shardkv.transport.open_request import OpenRequest
 from shardkv.transport.server import Server
-from shardkv.transport.server_connection import Incoming, ServerConnection
+from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.frames import (
     EPOCH_BITS,
     WANT_VERSIONS,
@@ -169,8 +170,9 @@ class Node:
             for route, key in zip(request.routes, request.keys, strict=True)
         ]
 
-    def handle(self, batch: list[Incoming]) -> None:
-        for connection, request, _ in batch:
+    def handle(self, batch: list[OpenRequest]) -> None:
+        for opened in batch:
+            connection, request = opened.connection, opened.request
             self.connection = connection
             self.asked.append(request)
             self.answers(self, connection, request)

@@ -8,8 +8,9 @@ from collections.abc import AsyncIterator
 
 from shardkv.limits import Limits
 from shardkv.transport.channel import Channel
+from shardkv.transport.open_request import OpenRequest
 from shardkv.transport.server import Server, handle_each, unknown_operation
-from shardkv.transport.server_connection import Incoming, ServerConnection
+from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.frames import (
     Call,
     FrameDecoder,
@@ -38,22 +39,23 @@ class Echo:
         self.held: list[tuple[ServerConnection, int]] = []
         self.closed = 0
 
-    def handle(self, batch: list[Incoming]) -> None:
-        for connection, request, deadline in batch:
+    def handle(self, batch: list[OpenRequest]) -> None:
+        for opened in batch:
+            connection, request = opened.connection, opened.request
             if isinstance(request, Read):
                 connection.answer(Values(request.id, 0, list(request.keys)))
             else:
-                handle_each([(connection, request, deadline)], self.on_call)
+                handle_each([opened], self.on_call)
 
-    def on_call(self, connection: ServerConnection, call: Call, deadline: float | None) -> None:
+    def on_call(self, opened: OpenRequest, call: Call) -> None:
         if call.op == Op.COUNT:
-            connection.reply(call.id, call.payload)
+            opened.reply(call.payload)
         elif call.op == Op.META_READ:
-            self.held.append((connection, call.id))
+            self.held.append((opened.connection, call.id))
         elif call.op == Op.SCAN:
-            connection.reply(call.id, b"x" * 200_000)
+            opened.reply(b"x" * 200_000)
         elif call.op == Op.DELETE_RANGE:
-            connection.reply(call.id, 1 << 64)
+            opened.reply(1 << 64)
         elif call.op == Op.STATUS:
             raise ZeroDivisionError
         else:

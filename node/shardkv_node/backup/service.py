@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 from shardkv.errors import InvalidArgument
 from shardkv.limits import MIB
 from shardkv.transport.loop import Tasks
+from shardkv.transport.open_request import OpenRequest
 from shardkv.transport.server import Handler, reply_with
 from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire import backup as wire
@@ -55,8 +56,8 @@ class BackupService:
         }
         self.handlers: dict[Op, Handler] = {op: partial(self._on_request, answer) for op, answer in answers.items()}
 
-    def _on_request(self, answer: _Answer, connection: ServerConnection, call: Call, deadline: float | None) -> None:
-        self._tasks.start(reply_with(connection, call.id, self._run(answer, connection, call)))
+    def _on_request(self, answer: _Answer, opened: OpenRequest, call: Call) -> None:
+        self._tasks.start(reply_with(opened, self._run(answer, opened.connection, call)))
 
     async def _run(self, answer: _Answer, connection: ServerConnection, call: Call) -> Any:
         if connection in self._running:

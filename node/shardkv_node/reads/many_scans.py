@@ -18,7 +18,7 @@ from shardkv.topology.bounds import documents_of
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.view import Topology
 from shardkv.transactions.footprint import span_of
-from shardkv.transport.server_connection import Incoming, ServerConnection
+from shardkv.transport.open_request import OpenRequest
 from shardkv.wire.frames import Call
 from shardkv.wire.messages import Page
 from shardkv.wire.scan_many import ManyPages, ScanMany
@@ -160,22 +160,22 @@ class ManyScans:
         self._disk = disk
         self._marks = MarkReader(store, ownership, claims)
 
-    def handle(self, connection: ServerConnection, call: Call, deadline: float | None) -> None:
+    def handle(self, opened: OpenRequest, call: Call) -> None:
         request = ScanMany.decode(call.payload)
         request.check(self._limits)
         if request.for_transaction:
             self._topology().role.check_transactions()
         shards = checked_shards(request)
         self._ownership.tablets_of(request.shards)
-        if connection.postpone(call, deadline):
+        if opened.wait_for_reader():
             return
-        builder = PagesBuilder(self._store, request, documents_of(self._topology(), shards), deadline)
-        answering = self._answer((connection, call, deadline), request, builder)
+        builder = PagesBuilder(self._store, request, documents_of(self._topology(), shards), opened.deadline)
+        answering = self._answer(opened, request, builder)
         rows = sum(SEEK_ROWS + limit for _, _, limit in request.ranges)
-        self._steps.start(connection, call.id, answering, caller=call.ctx, rows=rows)
+        self._steps.start(opened, answering, caller=call.ctx, rows=rows)
 
-    def _answer(self, incoming: Incoming, request: ScanMany, builder: PagesBuilder) -> Stepped:
-        deadline = incoming[2]
+    def _answer(self, opened: OpenRequest, request: ScanMany, builder: PagesBuilder) -> Stepped:
+        deadline = opened.deadline
         wait: LockWait | None = None
         tablets: list[int] = []
         is_one_step = True
@@ -187,7 +187,7 @@ class ManyScans:
 
         while True:
             pages = yield from self._disk.steps(read_step, deadline)
-            if self._gate.may_delay and self._gate.delays(incoming, tablets):
+            if self._gate.may_delay and self._gate.delays(opened, tablets):
                 return
             if pages is None:
                 yield None
@@ -203,7 +203,7 @@ class ManyScans:
                     yield lock
                     continue
             is_complete = builder.add(pages)
-            if not incoming[0].reserve_reply(incoming[1], deadline, builder.bytes):
+            if not opened.reserve_reply(builder.bytes):
                 return
             if is_complete:
                 break
@@ -211,7 +211,7 @@ class ManyScans:
             yield None
         answer = builder.answer()
         answer.is_moment = is_one_step
-        self._gate.answer_call(incoming, answer, tablets, builder.bytes, by_lease=True)
+        self._gate.answer_call(opened, answer, tablets, builder.bytes, by_lease=True)
 
     def _mark(self, request: ScanMany, number: int, page: Page) -> None:
         """Add what a transaction needs (T37, T38) to the page of a range."""

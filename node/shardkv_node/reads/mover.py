@@ -12,7 +12,7 @@ from functools import partial
 from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.limits import MIB, Limits
 from shardkv.topology.view import Topology
-from shardkv.transport.server_connection import Incoming
+from shardkv.transport.open_request import OpenRequest
 from shardkv.wire.checks import check_keys
 from shardkv.wire.frames import LARGE_BYTES, Write, Written, encode, shard_of
 from shardkv.wire.moves import Moved, RowMove, move_of
@@ -75,13 +75,13 @@ class Mover:
         self._chosen: dict[_Scope, set[bytes]] = {}
         """The keys that writes in progress move."""
 
-    def handle(self, incoming: Incoming, frame: Write) -> None:
+    def handle(self, opened: OpenRequest, frame: Write) -> None:
         """Start a move. Requires: the frame was checked, and its rows have one route."""
         move = move_of(frame)
         route = (frame.routes or [0])[0]
         tablet = self._ownership.tablet_at(route)
         self._require_one_shard(move, shard_of(route))
-        self._steps.run(incoming[0], frame.id, self._move(incoming, frame, move, route, tablet), caller=frame.ctx)
+        self._steps.run(opened, self._move(opened, frame, move, route, tablet), caller=frame.ctx)
 
     def _require_one_shard(self, move: RowMove, shard_id: int) -> None:
         """M4."""
@@ -94,8 +94,8 @@ class Mover:
                 hint="Keys with the same {tag} share a shard.",
             )
 
-    def _move(self, incoming: Incoming, frame: Write, move: RowMove, route: int, tablet: int) -> Stepped:
-        deadline = incoming[2]
+    def _move(self, opened: OpenRequest, frame: Write, move: RowMove, route: int, tablet: int) -> Stepped:
+        deadline = opened.deadline
         scope = tablet, move.start
         choice = _Choice(Moved([], []))
         moved = choice.moved
@@ -115,7 +115,7 @@ class Mover:
             limit = move.limit - len(moved.keys) + len(self._chosen.get(scope, ()))
             page = yield from self._ranges.page(route, start, move.stop, limit, deadline, has_rows=True)
             self._choose(choice, page, move.limit, self._chosen.get(scope, ()))
-            if choice.size > LARGE_BYTES and not incoming[0].reserve_reply(frame, deadline, COPIES * choice.size):
+            if choice.size > LARGE_BYTES and not opened.reserve_reply(COPIES * choice.size):
                 return
             start = None if moved.has_more else page.frontier
             if start is not None:
@@ -123,9 +123,9 @@ class Mover:
 
         # A retry is always written, so that an earlier copy which is still in flight finds its record (M3).
         if moved.keys or choice.skipped or frame.again or len(frame.keys) > 1 or frame.expected != [None]:
-            self._submit(incoming, frame, self._write_of(frame, move, choice, tablet), choice, scope)
+            self._submit(opened, frame, self._write_of(frame, move, choice, tablet), choice, scope)
         else:
-            self._gate.answer_write(incoming, _written(frame, moved), [tablet])
+            self._gate.answer_write(opened, _written(frame, moved), [tablet])
 
     def _choose(self, choice: _Choice, page: ScanPage, limit: int, chosen: Collection[bytes]) -> None:
         """Add the rows of a page that no other move has chosen, up to the limits."""
@@ -178,28 +178,28 @@ class Mover:
             write.is_whole = True  # M3
         return write
 
-    def _submit(self, incoming: Incoming, frame: Write, write: WriteRequest, choice: _Choice, scope: _Scope) -> None:
-        write.done = partial(self._answer, incoming, frame, choice.moved, scope)
+    def _submit(self, opened: OpenRequest, frame: Write, write: WriteRequest, choice: _Choice, scope: _Scope) -> None:
+        write.done = partial(self._answer, opened, frame, choice.moved, scope)
         self._ownership.count((frame.routes or [])[:1] * len(write.keys))
         try:
-            self._committer.submit(QueuedWrite(write, incoming[2]))
+            self._committer.submit(QueuedWrite(write, opened.deadline))
         except ShardKVError as error:
             raise to_reported_error(error) from None
         if keys := choice.moved.keys:
             self._chosen.setdefault(scope, set()).update(keys)
 
-    def _answer(self, incoming: Incoming, frame: Write, moved: Moved, scope: _Scope, write: WriteRequest) -> None:
+    def _answer(self, opened: OpenRequest, frame: Write, moved: Moved, scope: _Scope, write: WriteRequest) -> None:
         chosen = self._chosen.get(scope, set())
         chosen.difference_update(moved.keys)
         if not chosen:
             self._chosen.pop(scope, None)
         if write.error is not None:
-            incoming[0].fail(frame.id, to_reported_error(write.error))
+            opened.fail(to_reported_error(write.error))
         elif write.is_repeat:
-            incoming[0].answer(_written(frame, Moved([], [], moved.peeked, has_more=True, is_repeat=True)))
+            opened.connection.answer(_written(frame, Moved([], [], moved.peeked, has_more=True, is_repeat=True)))
         else:
             moved.version = write.version
-            incoming[0].answer(_written(frame, moved))
+            opened.connection.answer(_written(frame, moved))
 
 
 def _written(frame: Write, moved: Moved) -> Written:

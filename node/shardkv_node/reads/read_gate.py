@@ -20,12 +20,12 @@ from shardkv.errors import ShardFenced
 from shardkv.hybrid_clock import latest_sent_ms
 from shardkv.limits import MIB, Limits
 from shardkv.transport.loop import tick_of
-from shardkv.transport.server_connection import Incoming
+from shardkv.transport.open_request import OpenRequest
 from shardkv.transport.stages import Stage
 from shardkv.wire.frames import LARGE_BYTES, Answer, Request, Values, Written
 from shardkv_node.writes.committer import Committer
 
-_Held = tuple[Incoming, Answer | Values | Written, int, set[int], "_HeldBytes"]
+_Held = tuple[OpenRequest, Answer | Values | Written, int, set[int], "_HeldBytes"]
 """A request, its reply, the size of the values in that, its replicated tablets, and where that size is counted."""
 _tablets_of = itemgetter(3)
 SMALL_BYTES_MAX = 8 * MIB
@@ -55,7 +55,11 @@ class ReadGate:
     """The held replies of one node. `repeat`: handles requests again."""
 
     def __init__(
-        self, committer: Committer, time_ms: Callable[[], int], limits: Limits, repeat: Callable[[list[Incoming]], None]
+        self,
+        committer: Committer,
+        time_ms: Callable[[], int],
+        limits: Limits,
+        repeat: Callable[[list[OpenRequest]], None],
     ) -> None:
         self._committer = committer
         self._time_ms = time_ms
@@ -87,46 +91,46 @@ class ReadGate:
         limits = self._committer.read_limits
         self._committer.after_group(call, min(limits.keys() & tablets, key=limits.__getitem__))
 
-    def delays(self, incoming: Incoming, tablets: Iterable[int | None]) -> bool:
+    def delays(self, opened: OpenRequest, tablets: Iterable[int | None]) -> bool:
         """Return a read of these tablets to the waiting room if there is no room for its reply, and say so."""
         held = self._held_bytes_for(tablets)
         if held.is_full:
-            incoming[0].wait_for_stage(incoming[1], incoming[2], held.stage)
+            opened.wait_for_stage(held.stage)
         return held.is_full
 
     def _held_bytes_for(self, tablets: Iterable[int | None]) -> _HeldBytes:
         lagging = self._committer.lanes.lagging
         return self._lagging if lagging and not lagging.keys().isdisjoint(tablets) else self._usual
 
-    def answer_read(self, incoming: Incoming, reply: Values, tablets: Collection[int]) -> None:
+    def answer_read(self, opened: OpenRequest, reply: Values, tablets: Collection[int]) -> None:
         """Answer a read with what was just read from these tablets."""
         if self.is_too_early(tablets):
-            self._after_group(partial(self._repeat, [incoming]), tablets)
-        elif self.is_leased(incoming[1], tablets):
-            incoming[0].answer(reply)
+            self._after_group(partial(self._repeat, [opened]), tablets)
+        elif self.is_leased(opened.request, tablets):
+            opened.connection.answer(reply)
         else:
-            self._send(incoming, reply, sum(map(len, filter(None, reply.values))), tablets)
+            self._send(opened, reply, sum(map(len, filter(None, reply.values))), tablets)
 
     def answer_call(
-        self, incoming: Incoming, payload: Any, tablets: Collection[int], size: int = 0, *, by_lease: bool = False
+        self, opened: OpenRequest, payload: Any, tablets: Collection[int], size: int = 0, *, by_lease: bool = False
     ) -> None:
         """Answer a call, after a round trip to the followers that starts later than this call.
 
         `by_lease`: read leases may replace that. Requires: the tablets are still served, and none of its steps was too
         early.
         """
-        reply = Answer(incoming[1].id, 0, payload)
-        if by_lease and self.is_leased(incoming[1], tablets):
-            incoming[0].answer(reply)
+        reply = Answer(opened.request.id, 0, payload)
+        if by_lease and self.is_leased(opened.request, tablets):
+            opened.connection.answer(reply)
         else:
-            self._send(incoming, reply, size, tablets)
+            self._send(opened, reply, size, tablets)
 
-    def answer_write(self, incoming: Incoming, reply: Written, tablets: Collection[int]) -> None:
+    def answer_write(self, opened: OpenRequest, reply: Written, tablets: Collection[int]) -> None:
         """Answer a write that has only read, and found nothing to change. Requires the same as `answer_call`."""
-        if self.is_leased(incoming[1], tablets):
-            incoming[0].answer(reply)
+        if self.is_leased(opened.request, tablets):
+            opened.connection.answer(reply)
         else:
-            self._send(incoming, reply, 0, tablets)
+            self._send(opened, reply, 0, tablets)
 
     def is_leased(self, request: Request, tablets: Collection[int]) -> bool:
         """Return whether leases confirm what was just read from these tablets. If so, the read counts as leased."""
@@ -136,17 +140,17 @@ class ReadGate:
         self.leased_reads += 1
         return True
 
-    def _send(self, incoming: Incoming, reply: Answer | Values | Written, size: int, tablets: Collection[int]) -> None:
+    def _send(self, opened: OpenRequest, reply: Answer | Values | Written, size: int, tablets: Collection[int]) -> None:
         replicated = self._committer.replicated.intersection(tablets)
         if not replicated:
-            incoming[0].answer(reply)
+            opened.connection.answer(reply)
             return
         if not self._round:
             self._tick.defer(self._confirm)
         held = self._held_bytes_for(replicated)
-        self._round.append((incoming, reply, size, replicated, held))
+        self._round.append((opened, reply, size, replicated, held))
         if size > LARGE_BYTES:
-            incoming[0].memory.count_reply(incoming[1].id, size)
+            opened.connection.memory.count_reply(opened.request.id, size)
         held.add(size)
         self.may_delay |= held.is_full
 
@@ -159,12 +163,12 @@ class ReadGate:
             self._committer.replicas.confirm(tablets, partial(self._release, replies))
 
     def _release(self, replies: list[_Held], confirmed: bool) -> None:  # noqa: FBT001 - a callback
-        for (connection, request, deadline), reply, size, _, held in replies:
+        for opened, reply, size, _, held in replies:
             held.add(-size)
             if not confirmed:
-                connection.fail(request.id, ShardFenced("The other replicas of the shard did not confirm the read."))
-            elif connection.writable or not connection.postpone(request, deadline):
-                connection.answer(reply)
+                opened.fail(ShardFenced("The other replicas of the shard did not confirm the read."))
+            elif not opened.wait_for_reader():
+                opened.connection.answer(reply)
         self.may_delay = self._usual.is_full or self._lagging.is_full
         self._usual.stage.note_room()
         self._lagging.stage.note_room()

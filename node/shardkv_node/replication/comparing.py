@@ -19,8 +19,8 @@ from msgspec.structs import replace
 from shardkv.control.status.comparison import Compare, Comparison, ReplicaDigest, compared
 from shardkv.errors import ShardKVError, ShardUnavailable
 from shardkv.transport.loop import Tasks
+from shardkv.transport.open_request import OpenRequest
 from shardkv.transport.server import Handler, reply_with
-from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.frames import Call, Message
 from shardkv.wire.messages import Name, Op
 from shardkv_node.disk_reads import DiskReads
@@ -132,8 +132,8 @@ class Comparer:
 
     # The primary
 
-    def _on_compare(self, connection: ServerConnection, call: Call, deadline: float | None) -> None:
-        self._answering.start(reply_with(connection, call.id, self._progress_of(Compare.decode(call.payload))))
+    def _on_compare(self, opened: OpenRequest, call: Call) -> None:
+        self._answering.start(reply_with(opened, self._progress_of(Compare.decode(call.payload))))
 
     async def _progress_of(self, request: Compare) -> Comparison:
         task = self._runs[request.run][0] if request.run in self._runs else asyncio.create_task(self._compare(request))
@@ -194,9 +194,9 @@ class Comparer:
 
     # Each member
 
-    def _on_step(self, connection: ServerConnection, call: Call, deadline: float | None) -> None:
-        peer_name(connection)
-        self._answering.start(reply_with(connection, call.id, self._take_step(CompareStep.decode(call.payload))))
+    def _on_step(self, opened: OpenRequest, call: Call) -> None:
+        peer_name(opened.connection)
+        self._answering.start(reply_with(opened, self._take_step(CompareStep.decode(call.payload))))
 
     async def _take_step(self, step: CompareStep) -> CompareProgress:
         if step.position is not None and step.run not in self._hashings:

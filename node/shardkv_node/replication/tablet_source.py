@@ -22,6 +22,7 @@ import msgspec
 
 from shardkv.errors import ShardUnavailable
 from shardkv.transport.loop import Tasks
+from shardkv.transport.open_request import OpenRequest
 from shardkv.transport.server import Handler, reply_with
 from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.frames import Call, Message, encode
@@ -96,14 +97,13 @@ class TabletSource:
     def _on_request(
         self,
         answer: Callable[[ServerConnection, Call], Awaitable[Any]],
-        connection: ServerConnection,
+        opened: OpenRequest,
         call: Call,
-        deadline: float | None,
     ) -> None:
-        peer_name(connection)
-        if connection in self._pins:
-            self._pins[connection][1].advanced_at = monotonic()
-        self._answering.start(reply_with(connection, call.id, answer(connection, call)))
+        peer_name(opened.connection)
+        if opened.connection in self._pins:
+            self._pins[opened.connection][1].advanced_at = monotonic()
+        self._answering.start(reply_with(opened, answer(opened.connection, call)))
 
     def on_view(self) -> None:
         """Follow the view that the node has just carried out. A learner that hangs would never end its pin."""

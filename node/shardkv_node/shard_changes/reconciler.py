@@ -42,8 +42,8 @@ from shardkv.topology.documents import ShardDocument
 from shardkv.topology.history import ends_eviction, history_of
 from shardkv.topology.view import Topology
 from shardkv.transport.loop import Tasks, until_first
+from shardkv.transport.open_request import OpenRequest
 from shardkv.transport.server import reply_with
-from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.frames import Call
 from shardkv_node.replication.links import peer_name
 from shardkv_node.replication.replication import Replication
@@ -395,14 +395,14 @@ class Reconciler:
             else:
                 self._tasks[step.change.id] = SplitMergeTask(self._context, step)
 
-    def on_change_step(self, connection: ServerConnection, call: Call, deadline: float | None) -> None:
+    def on_change_step(self, opened: OpenRequest, call: Call) -> None:
         """Answer the primary of a change in which this node takes part."""
-        sender, request = peer_name(connection), ChangeStep.decode(call.payload)
+        sender, request = peer_name(opened.connection), ChangeStep.decode(call.payload)
         task = self._tasks.get(request.change)
         if isinstance(task, ReplicaChange) and task.step.source == sender:
-            self._answering.start(reply_with(connection, call.id, task.answer(request)))
+            self._answering.start(reply_with(opened, task.answer(request)))
         else:
-            connection.reply(call.id, ChangeReady(ready=False))
+            opened.reply(ChangeReady(ready=False))
 
     # Reports
 

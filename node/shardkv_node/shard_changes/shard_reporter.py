@@ -25,8 +25,8 @@ from shardkv.topology.documents import TopologyBound
 from shardkv.topology.view import KeyspaceView
 from shardkv.transport.loop import Tasks
 from shardkv.transport.meter import Meter
+from shardkv.transport.open_request import OpenRequest
 from shardkv.transport.server import reply_with
-from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.frames import Call, route_of, shard_of
 from shardkv.wire.messages import ReportRequest
 from shardkv_node.engine.tablets.size import size_of
@@ -217,10 +217,10 @@ class ShardReporter:
         document = topology.shards.get(shard)
         return topology.keyspaces.get(document.keyspace) if document is not None else None
 
-    def answer(self, connection: ServerConnection, request: Call) -> None:
+    def answer(self, opened: OpenRequest, request: Call) -> None:
         """Answer a STATUS request that has a `ReportRequest`."""
         answer = self._awaited_report(ReportRequest.decode(request.payload))
-        self._waiting.start(reply_with(connection, request.id, answer))
+        self._waiting.start(reply_with(opened, answer))
 
     async def _awaited_report(self, request: ReportRequest) -> dict[str, Any]:
         with suppress(TimeoutError):

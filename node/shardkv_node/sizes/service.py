@@ -16,7 +16,7 @@ from itertools import repeat
 from shardkv.errors import mark_final
 from shardkv.topology.documents import KeyspaceDocument
 from shardkv.topology.view import Topology
-from shardkv.transport.server_connection import ServerConnection
+from shardkv.transport.open_request import OpenRequest
 from shardkv.wire.frames import Call
 from shardkv.wire.sizes import ExchangedSizes, ExchangeSizes
 from shardkv.wire.transactions import Growth
@@ -242,14 +242,14 @@ class SizeService:
     def _on_evicted(self, keyspace: str, count: int) -> None:
         self.evictions[keyspace] += count
 
-    def answer(self, connection: ServerConnection, call: Call, deadline: float | None) -> None:
+    def answer(self, opened: OpenRequest, call: Call) -> None:
         """Answer EXCHANGE_SIZES."""
-        sender, request = peer_name(connection), ExchangeSizes.decode(call.payload)
+        sender, request = peer_name(opened.connection), ExchangeSizes.decode(call.payload)
         keyspace = self._keyspaces.get(request.keyspace)
         if keyspace is None:
-            connection.reply(call.id, ExchangedSizes([]))
+            opened.reply(ExchangedSizes([]))
         else:
-            keyspace.answer(sender, request, partial(connection.reply, call.id))
+            keyspace.answer(sender, request, partial(opened.connection.reply, call.id))
 
     def live_bytes(self, tablet: int) -> int | None:
         """Return the size of a served shard. None: its keyspace has no limit, or it is not counted yet."""

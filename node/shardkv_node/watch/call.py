@@ -14,8 +14,8 @@ from functools import partial
 from math import inf
 
 from shardkv.errors import CursorExpired, InvalidArgument, ShardKVError
+from shardkv.transport.open_request import OpenRequest
 from shardkv.transport.server import internal_error
-from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.frames import route_of
 from shardkv.wire.messages import ShardProblem
 from shardkv.wire.spans import Span, contains
@@ -93,19 +93,18 @@ class WatchCall:
     """A call. `wake` starts it, and it ends by calling `send` once, unless its connection is lost."""
 
     __slots__ = (
-        "_around", "_connection", "_draft", "_id", "_is_due", "_is_running", "_lock_wait", "_misses", "_pages",
+        "_around", "_draft", "_is_due", "_is_running", "_lock_wait", "_misses", "_opened", "_pages",
         "_places", "_request", "_timer", "keys",
     )  # fmt: skip
 
     def __init__(
         self,
         around: Surroundings,
-        connection: ServerConnection,
-        request_id: int,
+        opened: OpenRequest,
         request: WatchRequest,
         send: Callable[[WatchAnswer | ShardKVError], None],
     ) -> None:
-        self._around, self._connection, self._id, self._request = around, connection, request_id, request
+        self._around, self._opened, self._request = around, opened, request
         self.keys = request.start, request.stop
         pairs = zip(request.shards or (), request.parts, strict=True)
         places = [_Place(self, shard[0], route_of(*shard), part) for shard, part in pairs]
@@ -125,7 +124,7 @@ class WatchCall:
         """Read again."""
         if not self._is_running:
             self._stop_waiting()
-            self._around.steps.start(self._connection, self._id, self._run())
+            self._around.steps.start(self._opened, self._run())
 
     def release(self) -> None:
         """Read again, and then answer in any case."""
@@ -150,7 +149,7 @@ class WatchCall:
         replies, bytes_max = self._around.replies, min(max(1, self._request.page_bytes), PAGE_BYTES_MAX)
         self._draft.size = self._draft.size if self._pages else 0
         try:
-            while self._pages or replies.has_room(self._connection):
+            while self._pages or replies.has_room(self._opened.connection):
                 found, pending, step_ends = _WatchRound(), deque(self._places), self._draft.size + STEP_BYTES
                 pending.rotate(random.randint(0, len(pending)))  # a busy shard must not always fill the answer
                 while pending and self._draft.size < min(bytes_max, step_ends):
@@ -175,7 +174,7 @@ class WatchCall:
             raise
         else:
             self._is_running = False
-            replies.wait_for_room(self._connection, self.wake)
+            replies.wait_for_room(self._opened.connection, self.wake)
 
     def _visit(self, pending: deque[_Place], found: _WatchRound, bytes_max: int) -> bool:
         """Read one page for the first pending part. Returns False if that needs another step."""

@@ -8,6 +8,7 @@ from functools import partial
 
 from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.transport.loop import Tasks
+from shardkv.transport.open_request import OpenRequest
 from shardkv.transport.server import reply_with
 from shardkv.transport.server_connection import ServerConnection
 from shardkv.transport.waiting_calls import WaitingCalls
@@ -39,8 +40,8 @@ class WatchService:
         self._calls = WaitingCalls[WatchCall](context.limits)
         store.writer.history.is_locked = committer.claims.is_locked
 
-    def handle(self, connection: ServerConnection, call: Call, deadline: float | None) -> None:
-        request, rights = WatchRequest.decode(call.payload), connection.handshake.rights
+    def handle(self, opened: OpenRequest, call: Call) -> None:
+        request, rights = WatchRequest.decode(call.payload), opened.connection.handshake.rights
         check_watch(request, self._context.limits)
         if request.shards is None or len(request.shards) != len(request.parts) or (rights and rights.user):
             raise InvalidArgument("Only a router can send a watch to a node.", hint="Send it to a router.")
@@ -50,11 +51,11 @@ class WatchService:
                 f"Node {self._context.me().name} keeps no history for watches.",
                 hint="Set history_bytes in [node] above 0, and restart the node.",
             )
-        waiting = WatchCall(self._around, connection, call.id, request, partial(self._calls.reply, connection, call.id))
-        self._calls.add(connection, call, waiting)
+        waiting = WatchCall(self._around, opened, request, partial(self._calls.reply, opened.connection, call.id))
+        self._calls.add(opened.connection, call, waiting)
         waiting.wake()
 
-    def handle_history(self, connection: ServerConnection, call: Call, deadline: float | None) -> None:
+    def handle_history(self, opened: OpenRequest, call: Call) -> None:
         """Answer one of HISTORY_OPS."""
         answers = {
             Op.LIST_HISTORY: self._list,
@@ -62,7 +63,7 @@ class WatchService:
             Op.LIMIT_HISTORY: self._limit,
             Op.CONFIRM_HISTORY: self._confirm,
         }
-        self._tasks.start(reply_with(connection, call.id, answers[Op(call.op)](call)))
+        self._tasks.start(reply_with(opened, answers[Op(call.op)](call)))
 
     async def _list(self, call: Call) -> ListedHistory:
         period = self._context.ownership.period_at(ListHistory.decode(call.payload).route)

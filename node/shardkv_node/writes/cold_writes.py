@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from itertools import repeat
 
-from shardkv.transport.server_connection import Incoming
+from shardkv.transport.open_request import OpenRequest
 from shardkv.wire.checks import DELETE, PUT
 from shardkv.wire.frames import WANT_EXISTED, Write
 from shardkv_node.disk_reads import DiskReads, Lookup
@@ -35,7 +35,7 @@ class ColdWrites:
         ownership: Ownership,
         committer: Committer,
         disk: DiskReads,
-        repeat: Callable[[Incoming], None],
+        repeat: Callable[[OpenRequest], None],
     ) -> None:
         self._tablets = store.catalog.tablets
         self._watched = store.writer.history.recorded
@@ -44,18 +44,18 @@ class ColdWrites:
         self._disk = disk
         self._repeat = repeat
 
-    def hold_if_cold(self, incoming: Incoming, frame: Write) -> bool:
+    def hold_if_cold(self, opened: OpenRequest, frame: Write) -> bool:
         """Take over a frame that needs the disk or a long step, and return whether it did. It must be checked."""
         if self._disk.are_in_memory(self._lookups(frame)):
             return False
-        if not self._disk.puts_off(incoming, frame, is_shared=is_shared(incoming[0], frame)):
-            self._disk.start(self._fetch(incoming, frame))
+        if not self._disk.puts_off(opened, frame, is_shared=is_shared(opened.connection, frame)):
+            self._disk.start(self._fetch(opened, frame))
         return True
 
-    async def _fetch(self, incoming: Incoming, frame: Write) -> None:
+    async def _fetch(self, opened: OpenRequest, frame: Write) -> None:
         lookups = self._lookups(frame, takes_notes=len(frame.keys) > 1)
-        if await self._disk.wait_for(incoming, frame, lookups, is_shared=is_shared(incoming[0], frame)):
-            self._repeat(incoming)
+        if await self._disk.wait_for(opened, frame, lookups, is_shared=is_shared(opened.connection, frame)):
+            self._repeat(opened)
 
     def _lookups(self, frame: Write, *, takes_notes: bool = False) -> Iterator[Lookup]:
         """Yield the lookups that the frame's writes may make. Every write passes here, and most need none."""

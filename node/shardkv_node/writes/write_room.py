@@ -13,7 +13,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from math import inf
 
 import msgspec
 
@@ -21,7 +20,8 @@ from shardkv.errors import Overloaded, StorageError
 from shardkv.platform.spill import SpillFile
 from shardkv.transport.admission import overloaded
 from shardkv.transport.memory_budget import Allotment
-from shardkv.transport.server_connection import Incoming, ServerConnection
+from shardkv.transport.open_request import OpenRequest
+from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.checks import POP
 from shardkv.wire.frames import Write, encode
 from shardkv.wire.transactions import is_commit
@@ -40,12 +40,10 @@ _SLOWED_SHARD = "a slowed shard"
 
 @dataclass(slots=True, eq=False)
 class _SpilledWrite:
-    connection: ServerConnection
+    opened: OpenRequest
     frame: Write
-    deadline: float | None
     allotment: Allotment
     values: SpillFile
-    obstacle: str
     kept_bytes: int
     """The memory of its keys and rows, which stay."""
 
@@ -54,7 +52,7 @@ class WriteRoom:
     """Its methods require frames whose rows have routes. `handle` gets the writes that return from a spill."""
 
     def __init__(
-        self, store: Store, ownership: Ownership, committer: Committer, handle: Callable[[list[Incoming]], None]
+        self, store: Store, ownership: Ownership, committer: Committer, handle: Callable[[list[OpenRequest]], None]
     ) -> None:
         self._store = store
         self._ownership = ownership
@@ -65,16 +63,17 @@ class WriteRoom:
         self._returning: Write | None = None
         self._is_scheduled = False
 
-    def reserve_pop(self, connection: ServerConnection, frame: Write, deadline: float | None) -> bool:
+    def reserve_pop(self, opened: OpenRequest, frame: Write) -> bool:
         """Take room for the present value of the key, as `reserve_reply` does."""
         size = 0
         if (tablet := self._ownership.tablets.get((frame.routes or [0])[0])) is not None:
             with suppress(StorageError):  # the write meets it again, and may leave it to a healthy replica
                 size = self._store.value_bytes(tablet, frame.keys[0])
-        return connection.reserve_reply(frame, deadline, size) and self.admits(connection, frame, deadline)
+        return opened.reserve_reply(size) and self.admits(opened, frame)
 
-    def admits(self, connection: ServerConnection, frame: Write, deadline: float | None) -> bool:
+    def admits(self, opened: OpenRequest, frame: Write) -> bool:
         """Keep a write that has to wait out of the way. False: it is spilled. Raises Overloaded."""
+        connection = opened.connection
         if frame.id not in connection.memory.frames and frame.id not in connection.memory.replies:
             return True
         obstacle = self._obstacle_of(connection, frame)
@@ -83,15 +82,15 @@ class WriteRoom:
         is_next = frame is self._returning or not self._spilled
         if is_next and connection.may_stall(frame.id):
             return True
-        if self._spill(connection, frame, deadline, obstacle):
+        if self._spill(opened, frame, obstacle):
             return False
         may_refuse = obstacle != _SLOWED_SHARD and connection.peer is not None and connection.peer.may_be_put_off
         if not connection.may_stall(frame.id) and may_refuse:
             raise _refusal(obstacle)
         return True
 
-    def _spill(self, connection: ServerConnection, frame: Write, deadline: float | None, obstacle: str) -> bool:
-        allotment = connection.memory.frames.get(frame.id)
+    def _spill(self, opened: OpenRequest, frame: Write, obstacle: str) -> bool:
+        allotment = opened.connection.memory.frames.get(frame.id)
         if allotment is None or allotment.pool.spill_space is None or frame is self._returning:
             return False
         kept_bytes = max(0, allotment.size - sum(map(len, frame.values)))
@@ -103,8 +102,10 @@ class WriteRoom:
             return False
         frame.values = [b""] * len(frame.values)
         allotment.release()
-        connection.memory.spilled_bytes += len(values)
-        self._spilled[_SpilledWrite(connection, frame, deadline, allotment, values, obstacle, kept_bytes)] = None
+        opened.connection.memory.spilled_bytes += len(values)
+        write = _SpilledWrite(opened, frame, allotment, values, kept_bytes)
+        self._spilled[write] = None
+        opened.wait(partial(self._refuse, write, _refusal(obstacle)))
         self._schedule_review()
         return True
 
@@ -116,17 +117,16 @@ class WriteRoom:
     def _review(self) -> None:
         self._is_scheduled = False
         for write in [*self._spilled]:
-            connection, allotment = write.connection, write.allotment
-            if not connection.is_open(write.frame.id) or self._loop.time() + REVIEW_S >= (write.deadline or inf):
+            connection, allotment = write.opened.connection, write.allotment
+            if connection.closed:
                 self._remove(write)
-                connection.fail(write.frame.id, _refusal(write.obstacle))
             elif not allotment.on_turn and self._may_return(write):
                 allotment.pool.wait(allotment, len(write.values), connection, partial(self._on_turn, write))
         self._schedule_review()
 
     def _may_return(self, write: _SpilledWrite) -> bool:
         is_next = write is next(iter(self._spilled)) and write.allotment.pool.fits_aside(len(write.values))
-        return is_next or not self._obstacle_of(write.connection, write.frame)
+        return is_next or not self._obstacle_of(write.opened.connection, write.frame)
 
     def _on_turn(self, write: _SpilledWrite) -> None:
         write.allotment.release()
@@ -136,16 +136,21 @@ class WriteRoom:
         try:
             write.frame.values = msgspec.msgpack.decode(bytes(write.values))
         except StorageError as error:
-            write.connection.fail(write.frame.id, error)
+            write.opened.fail(error)
             return
         write.allotment.pool.resize(write.allotment, len(write.values) + write.kept_bytes)
         self._returning = write.frame
-        self._handle([(write.connection, write.frame, write.deadline)])
+        self._handle([write.opened])
         self._returning = None
+
+    def _refuse(self, write: _SpilledWrite, refusal: Overloaded) -> None:
+        self._remove(write)
+        write.opened.fail(refusal)
 
     def _remove(self, write: _SpilledWrite) -> None:
         del self._spilled[write]
-        write.connection.memory.spilled_bytes -= len(write.values)
+        write.opened.resume()
+        write.opened.connection.memory.spilled_bytes -= len(write.values)
 
     def _obstacle_of(self, connection: ServerConnection, frame: Write) -> str:
         """Return what a write would wait for, or ""."""

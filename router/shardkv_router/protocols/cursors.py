@@ -17,7 +17,7 @@ from xxhash import xxh3_64_intdigest
 
 from shardkv.errors import ShardKVError
 from shardkv.topology.view import Topology
-from shardkv.transport.server_connection import ServerConnection
+from shardkv.transport.open_request import OpenRequest
 from shardkv.transport.single_call import call_once
 from shardkv.wire.frames import Call
 from shardkv.wire.hello import Identity
@@ -69,10 +69,10 @@ class Cursors:
             self._used.add(keyspace, cursor, position)
         return position
 
-    def answer(self, connection: ServerConnection, request: Call, deadline: float | None) -> None:
+    def answer(self, opened: OpenRequest, request: Call) -> None:
         """Answer the CURSOR call of another router."""
         wanted = CursorRequest.decode(request.payload)
-        connection.reply(request.id, self.find(wanted.keyspace, wanted.cursor))
+        opened.reply(self.find(wanted.keyspace, wanted.cursor))
 
     async def fetch(self, topology: Topology, keyspace: str, cursor: int) -> bytes | None:
         """Return the position of another router's cursor; None if that router does not know it or does not answer."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import cast
 
-from shardkv.transport.server_connection import Incoming
+from shardkv.transport.open_request import OpenRequest
 from shardkv.wire.messages import Context
 from shardkv_router.protocols.backend import ProtocolBackend
 from shardkv_router.protocols.login import PeerLogin
@@ -35,10 +35,9 @@ class Errand(TextConnection):
         self._advance(None)
         self.resume()
 
-    def collect(self, batch: list[Incoming], now: float, wall: int) -> int:
+    def collect(self, batch: list[OpenRequest], now: float, wall: int) -> int:
         rows = 0
-        batch += self._postponed
-        self._postponed = []
+        batch += self._take_postponed()
         while self._unsent:
             rows += self._start(self._unsent.popleft(), batch, now)
         self.is_queued = False

@@ -34,8 +34,8 @@ from shardkv.errors import (
 from shardkv.hybrid_clock import COUNTER_BITS
 from shardkv.transport.admission import ConnectionLoad
 from shardkv.transport.frame_connection import FrameConnection
+from shardkv.transport.open_request import OpenRequest
 from shardkv.transport.server import Server
-from shardkv.transport.server_connection import Incoming
 from shardkv.wire.checks import CHECK, INCR
 from shardkv.wire.frames import (
     KEEP_TTL,
@@ -146,7 +146,7 @@ class WireV1Connection(FrameConnection):
             self._server.schedule_load_check()
         self._adjust_reading()
 
-    def collect(self, batch: list[Incoming], now: float, wall: int) -> int:
+    def collect(self, batch: list[OpenRequest], now: float, wall: int) -> int:
         rows = super().collect(batch, now, wall)
         if self._untranslated and not self._bodies:
             self.is_queued = self._translate_some()

@@ -29,7 +29,11 @@ async def held_frames(commands):
     frames, redis = [], redis_server()
     redis.connection_ids = iter(range(99))
     redis.backend.topology, redis.backend.write_ids = Topology(), WriteIds()
-    server = Server(SimpleNamespace(handle=frames.extend, on_closed=lambda _: None), me=lambda: Identity("router", "r"))
+
+    def handle(batch):
+        frames.extend((opened.connection, opened.request) for opened in batch)
+
+    server = Server(SimpleNamespace(handle=handle, on_closed=lambda _: None), me=lambda: Identity("router", "r"))
     server.new_connection = partial(Recognizer, redis.backend, redis)
     port = await server.listen("127.0.0.1", 0)
     peers = [await asyncio.open_connection("127.0.0.1", port) for _ in commands]
@@ -39,7 +43,7 @@ async def held_frames(commands):
     server.tick._sparse = False  # or the first command would be served before the others are read
     for (_, writer), command in zip(peers, commands, strict=True):
         writer.write(pack(command))
-    await async_until(lambda: sum(len(frame.keys) for _, frame, _ in frames) == len(commands))
+    await async_until(lambda: sum(len(frame.keys) for _, frame in frames) == len(commands))
     try:
         yield peers, frames
     finally:
@@ -50,7 +54,7 @@ async def held_frames(commands):
 
 async def test_gets_share_one_frame_and_sets_with_any_expiry_another():
     commands = ["GET a", "get b", "SET c 1", "SET d 2 EX 3", "set e 3 px 40", "SETEX f 5 4"]
-    async with held_frames(commands) as (peers, [(crowd, read, _), (_, write, _)]):
+    async with held_frames(commands) as (peers, [(crowd, read), (_, write)]):
         assert sorted(read.keys) == [b"a", b"b"]
         rows = sorted(zip(write.keys, write.values, write.ttl_ms, strict=True))
         assert rows == [(b"c", b"1", 0), (b"d", b"2", 3000), (b"e", b"3", 40), (b"f", b"4", 5000)]
@@ -67,7 +71,7 @@ async def test_gets_share_one_frame_and_sets_with_any_expiry_another():
 )
 async def test_a_refused_command_runs_again_alone_before_those_behind_it(error, reply):
     async with held_frames(["SET a 1", "SET b 2"]) as (peers, frames):
-        crowd, write, _ = frames.pop()
+        crowd, write = frames.pop()
         (reader, writer), (other, _) = peers
         writer.write(pack("ECHO next"))
         await async_until(lambda: any(each._session.buffer for each in crowd._server.connections))
@@ -77,7 +81,7 @@ async def test_a_refused_command_runs_again_alone_before_those_behind_it(error, 
         crowd.answer(Written(write.id, 0, places=[], problems=[problem([place], error("No."))]))
         if reply is None:
             await async_until(lambda: frames)
-            connection, again, _ = frames.pop()
+            connection, again = frames.pop()
             assert connection is not crowd and again.keys == [b"a"]
             connection.answer(Written(again.id, 0))
         assert (await reader.readline()).startswith(reply or b"+OK")

@@ -11,9 +11,9 @@ from tests.worlds.echo_server import Echo
 
 
 class Busy(Echo):
-    def on_call(self, peer, call, deadline):
+    def on_call(self, opened, call):
         time.sleep(0.2)  # blocks its event loop
-        peer.reply(call.id, {"nodes": []})
+        opened.reply({"nodes": []})
 
 
 async def test_a_request_is_answered_although_it_silences_each_peer(monkeypatch):

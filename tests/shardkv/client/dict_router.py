@@ -13,8 +13,9 @@ from typing import Any
 
 from shardkv.errors import ConditionFailed, InvalidArgument, ShardKVError, UnknownKeyspace
 from shardkv.limits import DEFAULT_LIMITS, Limits
+from shardkv.transport.open_request import OpenRequest
 from shardkv.transport.server import Server, unknown_operation
-from shardkv.transport.server_connection import Incoming, ServerConnection
+from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.checks import check_keys, check_values
 from shardkv.wire.frames import (
     WANT_VERSIONS,
@@ -127,8 +128,9 @@ class DictRouter:
 
     # Service
 
-    def handle(self, batch: list[Incoming]) -> None:
-        for connection, request, _ in batch:
+    def handle(self, batch: list[OpenRequest]) -> None:
+        for opened in batch:
+            connection, request = opened.connection, opened.request
             try:
                 self.take(connection, request)
             except ShardKVError as error:

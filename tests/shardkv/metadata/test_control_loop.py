@@ -27,8 +27,9 @@ from shardkv.topology.documents import (
     encode_document,
 )
 from shardkv.topology.view import Topology
+from shardkv.transport.open_request import OpenRequest
 from shardkv.transport.server import Server, handle_each
-from shardkv.transport.server_connection import Incoming, ServerConnection
+from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.frames import Call
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import ADMIN_BYTES_MAX, MetaCompare, MetaPut, MetaTxn, Op, ReportRequest, decode_any, raw
@@ -205,16 +206,16 @@ class FakeNode:
         self.payloads: list[Any] = []
         self.server = Server(self, me=lambda: Identity("node", name, "c1", 3))
 
-    def handle(self, batch: list[Incoming]) -> None:
+    def handle(self, batch: list[OpenRequest]) -> None:
         handle_each(batch, self._on_call)
 
-    def _on_call(self, connection: ServerConnection, request: Call, deadline: float | None) -> None:
+    def _on_call(self, opened: OpenRequest, request: Call) -> None:
         assert request.op == Op.STATUS
         self.asked += 1
         self.payloads.append(request.payload)
         if not self.hangs:
             report = NodeReport(self.name, 3, self.asked)
-            connection.reply(request.id, {"role": "node", "report": report, "engine": {}})
+            opened.reply({"role": "node", "report": report, "engine": {}})
 
     def on_closed(self, connection: ServerConnection) -> None: ...
 

@@ -12,9 +12,10 @@ import pytest
 from shardkv.errors import DeadlineExceeded
 from shardkv.limits import DEFAULT_LIMITS, Limits
 from shardkv.transport.frame_connection import FrameConnection
+from shardkv.transport.open_request import FRAME_ROWS, OpenRequest
 from shardkv.transport.open_requests import OPEN_INITIAL
 from shardkv.transport.server import ROWS_PER_TICK, Server
-from shardkv.transport.server_connection import FRAME_ROWS, ROWS_PER_TURN, Incoming, ServerConnection
+from shardkv.transport.server_connection import ROWS_PER_TURN, ServerConnection
 from shardkv.wire.frames import FrameDecoder, Read, Refused, Reply, Values, decode_reply
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Hello, Op
@@ -54,16 +55,17 @@ class Service:
     """Notes each list it is given. Answers with the keys, or when told."""
 
     def __init__(self) -> None:
-        self.batches: list[list[Incoming]] = []
+        self.batches: list[list[OpenRequest]] = []
         self.answers = True
 
-    def handle(self, batch: list[Incoming]) -> None:
+    def handle(self, batch: list[OpenRequest]) -> None:
         self.batches.append(batch)
         if self.answers:
             self.answer(batch)
 
-    def answer(self, batch: list[Incoming]) -> None:
-        for connection, request, _ in batch:
+    def answer(self, batch: list[OpenRequest]) -> None:
+        for opened in batch:
+            connection, request = opened.connection, opened.request
             assert isinstance(request, Read)
             connection.answer(Values(request.id, 0, list(request.keys)))
 
@@ -71,7 +73,7 @@ class Service:
 
     @property
     def ids(self) -> list[list[int]]:
-        return [[request.id for _, request, _ in batch] for batch in self.batches]
+        return [[opened.request.id for opened in batch] for batch in self.batches]
 
 
 class World:
@@ -205,7 +207,7 @@ async def test_what_is_wrong_with_one_request_is_no_matter_of_the_others() -> No
 async def test_a_service_that_fails_leaves_nobody_waiting() -> None:
     world = World()
 
-    def fail(batch: list[Incoming]) -> None:
+    def fail(batch: list[OpenRequest]) -> None:
         raise ValueError("broken")
 
     world.service.handle = fail  # type: ignore[method-assign]

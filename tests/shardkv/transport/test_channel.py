@@ -14,8 +14,8 @@ from shardkv.limits import Limits
 from shardkv.transport import channel as peer_module
 from shardkv.transport import server as server_module
 from shardkv.transport.channel import Channel
+from shardkv.transport.open_request import OpenRequest
 from shardkv.transport.server import Server
-from shardkv.transport.server_connection import Incoming
 from shardkv.wire.frames import Answer, FrameDecoder, RawAnswer, Read, Reply, Values, encode, encode_frame
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import NOTHING, Op
@@ -281,8 +281,9 @@ async def test_rows_apart_are_answered_in_as_many_pieces_as_the_peer_likes() -> 
             heard.extend(reply.values)
             return len(heard) < 3
 
-        def handle(batch: list[Incoming]) -> None:
-            ((connection, request, _),) = batch
+        def handle(batch: list[OpenRequest]) -> None:
+            (opened,) = batch
+            connection, request = opened.connection, opened.request
             connection.answer_some(Values(request.id, 0, [b"2"], places=[2]))
             connection.answer_some(Values(request.id, 0, [b"0"], places=[0]))
             connection.answer(Values(request.id, 0, [b"1"], places=[1]))

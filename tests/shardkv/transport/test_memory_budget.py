@@ -38,11 +38,12 @@ class Holding:
         self.built = 0
 
     def handle(self, batch):
-        for connection, request, deadline in batch:
+        for opened in batch:
+            connection, request = opened.connection, opened.request
             if not isinstance(request, Read):
-                self.requests.append((request, deadline))
+                self.requests.append((request, opened.deadline))
                 self.writes.append(partial(connection.answer, Written(request.id, 0)))
-            elif connection.reserve_reply(request, deadline, size := int(request.keys[0])):
+            elif opened.reserve_reply(size := int(request.keys[0])):
                 self.built += 1
                 connection.answer(Values(request.id, 0, [bytes(size)]))
 

@@ -21,7 +21,7 @@ class Connection:
         while not self.requests.at_limit(1):
             self._count += 1
             request = Read(self._count, 0, 0, 1, [b"k"]) if reads else Call(self._count, 0, 0, 1, Op.CLAIM, NOTHING)
-            self.requests.start(request, size, deadline=1.0)
+            self.requests.start(None, request, size, deadline=1.0)
         return self._count - before
 
     def answer(self, count, size=10):

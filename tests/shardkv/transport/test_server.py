@@ -21,7 +21,7 @@ from shardkv.errors import (
 )
 from shardkv.transport import server as server_module
 from shardkv.transport.channel import Channel
-from shardkv.transport.server_connection import Incoming
+from shardkv.transport.open_request import OpenRequest
 from shardkv.wire.frames import (
     Refused,
     Reply,
@@ -194,8 +194,9 @@ async def test_a_reply_that_fits_no_frame_is_an_error_that_says_so() -> None:
 
 
 async def test_a_write_with_more_to_tell_than_a_frame_holds_is_not_called_refused() -> None:
-    def handle(batch: list[Incoming]) -> None:
-        for connection, request, _ in batch:
+    def handle(batch: list[OpenRequest]) -> None:
+        for opened in batch:
+            connection, request = opened.connection, opened.request
             error = ConditionFailed("It has another version.", detail={"key": b"k" * 60_000})
             connection.answer(Written(request.id, 0, None, problems=[problem([place], error) for place in (1, 2)]))
 

@@ -36,7 +36,7 @@ async def test_a_peer_that_reads_late_is_served_no_faster_than_it_reads() -> Non
     limits = Limits(output_bytes_max=16 * MIB, bytes_in_flight_max=16 * MIB, frame_bytes_max=MIB)
     server, service, client = await serve(limits)
     value = b"x" * 200_000
-    service.on_call = lambda connection, call, deadline: connection.reply(call.id, value)  # type: ignore[method-assign]
+    service.on_call = lambda opened, call: opened.reply(value)  # type: ignore[method-assign]
     client.send(*(call(Op.SCAN, request_id=number) for number in range(1, 201)))
     (connection,) = server.connections
     transport = connection._transport

@@ -10,7 +10,7 @@ import pytest
 from shardkv.limits import MIB, Limits
 from shardkv.transport import outbox
 from shardkv.transport import server as server_module
-from shardkv.transport.server_connection import ServerConnection
+from shardkv.transport.open_request import OpenRequest
 from shardkv.wire.frames import Call, encode_frame
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Context, Op, decode_any
@@ -33,12 +33,12 @@ async def test_a_flood_is_worked_in_turns_with_the_others() -> None:
     await other.connect()
     done = 0
 
-    def work(connection: ServerConnection, request: Call, deadline: float | None) -> None:
+    def work(opened: OpenRequest, request: Call) -> None:
         nonlocal done
         done += 1
         if done == 10:
             other.send(call(Op.STATUS))
-        connection.reply(request.id, done)
+        opened.reply(done)
 
     service.on_call = work  # type: ignore[method-assign]
     calls = many(Op.STATUS, range(1, 2001))

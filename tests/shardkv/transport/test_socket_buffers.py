@@ -13,11 +13,13 @@ from tests.worlds.waiting import async_until
 UNSENT, RECEIVED = (socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT), (socket.SOL_SOCKET, socket.SO_RCVBUF)
 
 
-def options_set(connections, budget_bytes, *, role="client", has_waited=False):
+def options_set(connections, budget_bytes, *, role="client", waits=0, later_s=0):
     found = {}
     sock = SimpleNamespace(family=socket.AF_INET, setsockopt=lambda *option: found.update({option[:2]: option[2]}))
     connection = SimpleNamespace(socket=sock, peer=SimpleNamespace(role=role))
-    SocketBuffers().fit([connection] * connections, budget_bytes, has_waited=has_waited)
+    buffers = SocketBuffers()
+    buffers.fit([], 1024 * MIB, waits, 0)
+    buffers.fit([connection] * connections, budget_bytes, waits, later_s)
     return found
 
 
@@ -26,7 +28,8 @@ def options_set(connections, budget_bytes, *, role="client", has_waited=False):
     [
         (10, 1024, {}, {}),
         (100, 256, {}, {UNSENT: MIB}),
-        (100, 256, {"has_waited": True}, {UNSENT: MIB, RECEIVED: MIB // 2}),
+        (100, 256, {"waits": 1}, {UNSENT: MIB, RECEIVED: MIB // 2}),
+        (100, 256, {"waits": 1, "later_s": 100}, {UNSENT: MIB}),
         (1000, 32, {}, {UNSENT: 16 * KIB, RECEIVED: 64 * KIB}),
         (1000, 32, {"role": "node"}, {}),
     ],

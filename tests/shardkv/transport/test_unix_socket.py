@@ -22,8 +22,8 @@ from shardkv.transport.address import (
     parse_address,
 )
 from shardkv.transport.channel import Channel
+from shardkv.transport.open_request import OpenRequest
 from shardkv.transport.server import Server, handle_each
-from shardkv.transport.server_connection import Incoming
 from shardkv.wire.hello import CHALLENGE_BYTES, Identity, answer_challenge, is_proof, prove
 from shardkv.wire.messages import NOTHING, Op, decode_any
 from tests.worlds.proxy import fault_proxy
@@ -35,8 +35,8 @@ HANGS_S = 30.0
 class Witness:
     """A service that answers whether it trusts the caller: through its Unix socket, or with its secret."""
 
-    def handle(self, batch: list[Incoming]) -> None:
-        handle_each(batch, lambda connection, call, _: connection.reply(call.id, connection.handshake.trusted))
+    def handle(self, batch: list[OpenRequest]) -> None:
+        handle_each(batch, lambda opened, call: opened.reply(opened.connection.handshake.trusted))
 
     def on_closed(self, connection: object) -> None:
         return
@@ -95,8 +95,8 @@ async def test_clients_that_cannot_use_the_socket_stay_with_tcp(
 
 
 async def test_clients_name_their_cluster_on_the_socket_of_a_process_that_has_none_yet(tmp_path: Path) -> None:
-    def handle(batch: list[Incoming]) -> None:
-        named.extend(connection.peer.cluster_id for connection, _, _ in batch)
+    def handle(batch: list[OpenRequest]) -> None:
+        named.extend(opened.connection.peer.cluster_id for opened in batch)
         Witness().handle(batch)
 
     named = []

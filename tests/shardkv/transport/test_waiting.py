@@ -6,6 +6,7 @@ import pytest
 
 from shardkv.hybrid_clock import COUNTER_BITS
 from shardkv.transport.admission import Freshness
+from shardkv.transport.open_request import OpenRequest
 from shardkv.transport.stages import QUEUEING_S, Stage, TimedStage
 from shardkv.transport.waiting_line import PASSING_SHORT_MAX, RANK_MS, WaitingLine, caller_of, rank_of
 from shardkv.wire.frames import Read
@@ -14,16 +15,10 @@ from shardkv.wire.frames import Read
 class Connection:
     closed = False
 
-    def __init__(self):
-        self.answered = set()
-
-    def is_open(self, request_id):
-        return request_id not in self.answered
-
 
 def add(line, connection, number, *, sent_s=0.0, timeout_s=5.0, keys=1):
     read = Read(number, round(sent_s * 1000) << COUNTER_BITS, 0, round(timeout_s * 1000), [b"k"] * keys)
-    line.add(caller_of(connection, read), (connection, read, sent_s + timeout_s), 10, sent_s + timeout_s, sent_s)
+    line.add(caller_of(connection, read), OpenRequest(connection, read, sent_s + timeout_s), 10, sent_s)
     return read
 
 
@@ -31,8 +26,8 @@ def drain(line, now=0.0, needed_s=0.0):
     """Return the ids of the started requests, and of the refused ones."""
     started, late = [], []
     while found := line.pop(now, needed_s, late):
-        started.append(found[0][1].id)
-    return started, [request.id for _, request, _ in late]
+        started.append(found[0].request.id)
+    return started, [opened.request.id for opened in late]
 
 
 @pytest.fixture
@@ -65,15 +60,17 @@ def test_a_short_timeout_is_not_refused_for_the_time_that_others_need(line):
 
 def test_a_few_small_requests_of_a_light_caller_pass_a_full_stage():
     line, light, heavy = WaitingLine(Stage("reads", 1, lambda: 1), 0), Connection(), Connection()
+    requests = {}
 
     def passes(connection, number, rows=10):
         read = Read(number, 0, 0, 50, [b"k"])
-        return line.lets_pass(caller_of(connection, read), (connection, read, 0.05), rows, 0.0)
+        requests[number] = OpenRequest(connection, read, 0.05)
+        return line.lets_pass(caller_of(connection, read), requests[number], rows, 0.0)
 
     add(line, heavy, 1)
     assert not passes(heavy, 2) and not passes(light, 1, rows=1000)
     assert all(passes(light, number) for number in range(PASSING_SHORT_MAX)) and not passes(light, 98)
-    light.answered.add(0)
+    requests[0].is_open = False
     assert passes(light, 99)
     line.renew_credit(0.0)
     assert line.credit == 1, "they do not count against those that wait"
@@ -84,7 +81,9 @@ def test_the_writes_that_pass_add_little_to_their_stage_however_long_they_take()
     passed = Counter()
     for number in range(300):
         connection, read = connections[number // 10], Read(number, 0, 0, 50, [b"k"])
-        passed[connection] += line.lets_pass(caller_of(connection, read), (connection, read, None), 50, number)
+        passed[connection] += line.lets_pass(
+            caller_of(connection, read), OpenRequest(connection, read, None), 50, number
+        )
     assert max(passed.values()) == 2 and 50 * passed.total() == 800
 
 

@@ -105,14 +105,14 @@ def nodes_refuse_and_ignore_frames_while_shards_change():
     NodeChecks(story.cluster)
     handle = NodeService.handle
 
-    def is_handled(connection, request, deadline):
-        chance = rng.random() if isinstance(request, Read | Write) else 1
+    def is_handled(opened):
+        chance = rng.random() if isinstance(opened.request, Read | Write) else 1
         if chance < 0.08:
-            connection.fail(request.id, rng.choice([Draining, Overloaded, ShardFenced])("Not now."))
+            opened.fail(rng.choice([Draining, Overloaded, ShardFenced])("Not now."))
         return chance > 0.085
 
     def handle_most(service, batch, **options):
-        handle(service, [incoming for incoming in batch if is_handled(*incoming)], **options)
+        handle(service, [*filter(is_handled, batch)], **options)
 
     NodeService.handle = handle_most
     network.lost_replies.update(dict.fromkeys(story.cluster.nodes, 0.03))

@@ -22,7 +22,7 @@ def _let_requests_take_time():
     handle = NodeService.handle
 
     def slowly(service, batch, **options):
-        scheduler.block(REQUEST_S * sum(work_of(request) is not None for _, request, _ in batch))
+        scheduler.block(REQUEST_S * sum(work_of(opened.request) is not None for opened in batch))
         handle(service, batch, **options)
 
     NodeService.handle = slowly

@@ -54,7 +54,7 @@ def _let_work_take_time():
         setattr(owner, name, slowly)
 
     def rows_in(batch):
-        return sum(len(request.keys) for _, request, _ in batch if type(request) is not Call)
+        return sum(len(opened.request.keys) for opened in batch if type(opened.request) is not Call)
 
     charge(NodeService, "handle", lambda batch, _: REQUEST_S * len(batch))
     charge(NodeService, "_values", lambda read, _: ROW_S * len(read.keys))

@@ -16,7 +16,8 @@ class _Stranger:
     """The service of the other cluster's router."""
 
     def handle(self, batch):
-        for connection, request, _ in batch:
+        for opened in batch:
+            connection, request = opened.connection, opened.request
             connection.fail(request.id, errors.InvalidArgument("The other cluster has got a request."))
 
     def on_closed(self, connection):

@@ -17,8 +17,9 @@ from typing import Any, cast
 from shardkv.errors import AuthError, KeyspaceFull, ReadOnly, RequestError, ShardKVError, is_behind
 from shardkv.security.access import Rights
 from shardkv.transport.admission import ConnectionLoad
+from shardkv.transport.open_request import OpenRequest
 from shardkv.transport.server import Server
-from shardkv.transport.server_connection import Incoming, ServerConnection
+from shardkv.transport.server_connection import ServerConnection
 from shardkv.transport.server_handshake import ServerHandshake
 from shardkv.wire.checks import PUT
 from shardkv.wire.frames import Read, Refused, Request, Values, Write, Written
@@ -71,7 +72,7 @@ class Crowd(ServerConnection):
     def _send_last_error(self, error: ShardKVError) -> None:
         """Do nothing: it has no peer."""
 
-    def collect(self, batch: list[Incoming], now: float, wall: int) -> int:
+    def collect(self, batch: list[OpenRequest], now: float, wall: int) -> int:
         gets, sets, backend = self.gets, self.sets, self._redis.backend
         self.gets, self.sets, self.is_queued = [], [], False
         timeout_ms = backend.options.command_timeout_ms
@@ -89,8 +90,7 @@ class Crowd(ServerConnection):
             else:
                 frame, sessions = Read(frame_id, 0, self._number, timeout_ms, keys, apart=is_apart), []
             self._open[frame_id] = cast("list[_Call | None]", calls), sessions
-            self._requests.start(frame, 0, deadline)
-            batch.append((self, frame, deadline))
+            batch.append(self._requests.start(self, frame, 0, deadline))
         return len(gets) + len(sets)
 
     def _by_node(self, calls: list[_Call]) -> Sequence[list[_Call]]:
