@@ -14,7 +14,7 @@ def note_retry(cause: ShardKVError) -> None:
 
 
 def note_detour(node: str) -> None:
-    """Report to the span of the current call that a request goes through a router, for lack of a connection to `node`."""
+    """Report to the span of the current call that it goes through a router, for lack of a connection to `node`."""
     call = TRACED_CALL.get()
     if call is not None and call.is_open:
         call.on_detour(node)
