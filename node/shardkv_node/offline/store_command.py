@@ -149,6 +149,13 @@ def repair(path: str, to: str | None, replace: bool, labels: tuple[str, ...], as
     segment is lost, the report has its number of rows if the manifest knows it. A damaged manifest loses no rows, but
     may lose deletes and labels.
 
+    A block has a few KiB, and the report names its range of keys. Two kinds of loss cannot be detected, and the report
+    warns when they are possible:
+
+    - If a lost row was newer than a saved one, the older row reappears. If the lost row was a delete, the key does.
+    - Without a complete manifest, it is unknown which tables had been replaced, so deleted rows may reappear. So may
+      those that `drop-range` has cut off a file.
+
     # Lost labels
 
     The labels of tablets are stored only in the manifest. If they are lost, pass them with `--label TABLET=LABEL`. In

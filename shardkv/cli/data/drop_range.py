@@ -71,6 +71,16 @@ def drop_range(
       shardkv drop-range event: event:2026-03-01
       shardkv drop-range --prefix tenant:42: --yes
     \f
+    # Effects of a drop
+
+    - A transaction that has read a dropped key runs again before it can write, or see that the key is gone.
+    - Snapshots keep their rows, and the disk space of those.
+    - Watches that overlap the range raise `CursorExpired`, and report no deletes. Others continue.
+    - `backup follow` stores the drop as a change. If the job is cancelled halfway, it starts over with a backup.
+    - Indexes of tables are not updated, and jobs of queues can lose their payloads. The command names those that it
+      finds, and says if it could not search the whole range.
+    - The job waits for absent replicas, unless you pass --force.
+
     # Drops and repairs
 
     If a node's manifest is damaged, `store repair` can revive the rows of cut files, and warns about that. After a

@@ -88,6 +88,30 @@ def export(
     decimal(DIGITS,SCALE), and Arrow's names such as `int16` or `timestamp[ns]`. For other types, pass a file whose name
     ends in `.parquet`, and which has the wanted schema. `--schema infer` takes it from a sample, and prints it.
 
+    # Types of columns
+
+    These also hold for an import with --key, and for a `Dataset`.
+
+    | column | field of the JSON value |
+    |---|---|
+    | integer, float, boolean | itself, or its text, such as `"12"` |
+    | NaN, infinity | `"NaN"`, `"Infinity"`, `"-Infinity"` |
+    | string, UUID | a string |
+    | timestamp, date | ISO text. A time without a zone counts as UTC |
+    | time of day | ISO text without a zone |
+    | duration | ISO text such as `"PT5400S"`, or `"1 day 01:30:00"`; no months |
+    | decimal | a string or a number |
+    | binary | base64, or PostgreSQL's `\\x00ff` |
+    | list; struct; map | an array; an object; an array of pairs |
+    | dictionary | as its values |
+    | union | not supported |
+
+    Outside lists and structs, numbers and booleans can also be texts such as `"03"`, `".5"`, `"t"` and `"no"`. No
+    number is rounded to an integer, and spot checks warn of numbers that lose digits as `float64`.
+
+    Four columns describe the row itself: `_key` and `_value`, as binary or string, and `_version` and `_expires_at_ms`,
+    as `int64`. The expiry is in milliseconds since 1970, and null for a key without a TTL.
+
     # Outages
 
     While a shard is unavailable, the export says so and retries for two minutes. While the cluster is overloaded, it

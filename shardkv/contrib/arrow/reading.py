@@ -1,4 +1,4 @@
-"""`PageConverter`: turns the pages of a partition into Arrow batches. docs/large-data.md has the table of types.
+"""`PageConverter`: turns the pages of a partition into Arrow batches. docs/cli-import.md has the table of types.
 
 Invariants: a value that does not fit raises an error with its key, and never becomes null. Python code runs for each
 row only to find that key, for UUIDs, times of day and durations, for other spellings, and for the records of a table.

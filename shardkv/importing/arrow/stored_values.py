@@ -1,4 +1,4 @@
-"""Turns Arrow columns into the Python objects whose JSON is stored. docs/large-data.md has the table of types.
+"""Turns Arrow columns into the Python objects whose JSON is stored. docs/cli-import.md has the table of types.
 
 Invariant: a value is stored exactly or raises ValueError. It never becomes null.
 """

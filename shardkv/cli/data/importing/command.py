@@ -234,7 +234,7 @@ def import_command(
     groups of a Parquet file until it has 64 MiB or 500,000 rows. Parquet shows every damaged value only if it was
     written with page checksums.
 
-    With `--key`, each row is stored as a JSON object, with the types in docs/large-data.md. Decimals become strings. A
+    With `--key`, each row is stored as a JSON object, by "Types of columns" below. Decimals become strings. A
     timestamp always has nine decimals, so that it sorts in a key: `2026-03-01T08:00:00.250000000Z`, without the `Z` if
     its column has no zone. Years must be between 1 and 9999.
 
