@@ -18,6 +18,8 @@
     services.py      installs, starts and removes its units
     up.py            the steps in their order, and `host check`
     upkeep.py        `host restart`, `upgrade` and `remove`
+    optional/        `host service`: backups, `follow`, a standby and monitoring
+    single_machine.py  `host restart` and `upgrade` for those services and a cluster of `cluster up`
     old_cluster.py   what `--adopt` keeps of a cluster of `cluster up`
     adoption.py      the stages of `--adopt`
     renewal.py       `host secret` and `renew-certificates`

@@ -39,6 +39,7 @@ from shardkv.host.checks import listens
 from shardkv.host.layout import ETC, ETCD_PORT, NODE_PORT, HostRecord, OldCluster, Stage
 from shardkv.host.machine import Machine
 from shardkv.host.old_cluster import as_user
+from shardkv.host.optional.checks import on_old_access
 from shardkv.host.roles import nodes_at
 from shardkv.host.upkeep import admin_of, finish_jobs
 from shardkv.launcher import handover
@@ -301,6 +302,11 @@ def close_old_access(machine: Machine, host: HostRecord) -> None:
         if elsewhere:
             raise InvalidArgument("This machine has no old access.", hint=elsewhere[0])
         return
+    if waiting := on_old_access(host):
+        raise InvalidArgument(
+            "Nothing was changed: some services of this machine still use the old access.",
+            hint=f"First run {' and '.join(f'`{service.command}`' for service in waiting)}.",
+        )
     machine.record(replace(host, old=replace(old, stage="closing")))
     # Routers of two users cannot share a port. After an interruption, their units may already be the new ones.
     affected = [*host.router_services, *([WEB] if host.web_port else [])]

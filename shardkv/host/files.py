@@ -222,6 +222,11 @@ def _old_socket(old: OldCluster, process: str) -> str:
     return _word(socket_of(old.sockets, process))
 
 
+def command_line(words: list[str]) -> str:
+    """Return the value of ExecStart for a program and its arguments."""
+    return " ".join([_quoted(words[0]), *map(_word, words[1:])])
+
+
 def _word(argument: str) -> str:
     """Quote an argument of a program, if that is necessary."""
     return argument if re.fullmatch(r"[\w/.:,-]+", argument, re.ASCII) else _quoted(argument).replace("$", "$$")

@@ -24,6 +24,8 @@ from shardkv.host.giving_back import give_back
 from shardkv.host.last_copies import clusters_of_nodes, why_needed
 from shardkv.host.layout import HostRecord, OldCluster
 from shardkv.host.machine import Machine, installation_lock
+from shardkv.host.optional import changes
+from shardkv.host.optional.record import read_services
 from shardkv.host.overlaps import needed_by
 from shardkv.platform.git_ignore import holds_only
 
@@ -38,17 +40,21 @@ class Uninstalled(msgspec.Struct):
     kept: list[str] = []
     """What remains in the directories of `host up`, and other units of shardkv."""
     next_steps: list[str] = []
+    services: list[str] = []
+    """The services of `host service` that were removed."""
 
 
 def uninstall(machine: Machine, *, delete_last_copy: bool) -> Uninstalled:
     """Raises ShardKVError, OSError."""
-    if not os.path.exists(layout.HOST_FILE):
+    if not (os.path.exists(layout.HOST_FILE) or read_services()):
         return Uninstalled()
     if os.geteuid() != 0:
         raise InvalidArgument("Only root can change services.", hint="Run the command with sudo.")
     with installation_lock(shared=False):
         host = layout.read_host()
-        assert host is not None
+        if host is None:
+            removed = changes.remove_with_cluster(machine, None)
+            return Uninstalled(changes=machine.changes, services=removed)
         next_steps = []
         if host.old is not None and host.is_adopting:
             obstacle = give_back(machine, host, host.old)
@@ -63,9 +69,11 @@ def uninstall(machine: Machine, *, delete_last_copy: bool) -> Uninstalled:
         if not delete_last_copy:
             _stop_if_spare(machine, host)
         next_steps.append(_what_remains(host))
+        if removed := changes.remove_with_cluster(machine, host):
+            next_steps.append(changes.moving_advice(removed))
         services.uninstall(machine, host.ports)
         _delete_files(machine, host)
-    return Uninstalled(host.address, machine.changes, [] if machine.dry_run else _kept(host), next_steps)
+    return Uninstalled(host.address, machine.changes, [] if machine.dry_run else _kept(host), next_steps, removed)
 
 
 def _stop_if_spare(machine: Machine, host: HostRecord) -> None:

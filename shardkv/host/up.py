@@ -30,6 +30,8 @@ from shardkv.host.layout import DATA, ETC, ETCD_DATA, USER, HostRecord, with_por
 from shardkv.host.link_checks import link_findings, other_machines
 from shardkv.host.machine import Machine, installation_lock, record_text, system_errors
 from shardkv.host.members import FounderSurvey, Members, founder_addresses
+from shardkv.host.optional import changes
+from shardkv.host.optional.checks import on_old_access
 from shardkv.host.overlaps import forgotten_adoption, overlap_findings
 from shardkv.host.request import HostUpRequest, own_credentials, starting_point
 from shardkv.host.roles import REBUILD_HINT, Role, choose_role, moved_role, nodes_at, processes_at
@@ -209,6 +211,9 @@ class _Setup:
             if not self._request.dry_run:  # its options may have changed since the routers started
                 services.start(self._machine, host, [*host.ports])
         self._settle(host)
+        changes.refresh(self._machine, host, restarts_all=False)
+        for service in on_old_access(host):
+            self._report(f"The service {service.name} still uses the old access. To move it, run `{service.command}`.")
         return host
 
     def _admin(self, timeout_s: float = REQUEST_TIMEOUT_S) -> Admin:

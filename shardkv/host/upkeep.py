@@ -26,6 +26,7 @@ from shardkv.host.findings import HostFinding, as_warnings, obstacles
 from shardkv.host.layout import ETC, HostRecord, NodePlace, read_host, with_port
 from shardkv.host.machine import Machine
 from shardkv.host.members import FounderSurvey, Members, founder_addresses
+from shardkv.host.optional import changes
 from shardkv.host.roles import nodes_at, processes_at, with_current_founders
 from shardkv.limits import MIB
 from shardkv.rates import progress_text
@@ -124,6 +125,7 @@ def restart(machine: Machine, host: HostRecord, timeout_s: float, *, force: bool
     for service in reversed(host.ports):
         if service not in host.node_services:
             services.restart(machine, [service])
+    changes.refresh(machine, host, restarts_all=True)
     if absent:
         raise LaunchError(
             f"All services have restarted, except the nodes in {', '.join(place.directory for place in absent)}.",
@@ -161,6 +163,8 @@ def remove(machine: Machine, host: HostRecord, address: str) -> None:
                 own = [node.name for node in nodes if node.host == name]  # other machines may have that name too
                 finish_jobs(machine, admin, admin.remove_host(name, only=own))
         if address == host.address:
+            if names := changes.remove_with_cluster(machine, host):
+                machine.report(changes.moving_advice(names))
             services.uninstall(machine, host.ports)
         for router in routers:
             if machine.will(f"forget {router.name}"):

@@ -1,11 +1,15 @@
-"""The units in configs/systemd, under a real systemd."""
+"""The units in configs/systemd and those of `host service`, under a real systemd."""
 
 from __future__ import annotations
 
+import json
 import re
+import shlex
 
 import pytest
 
+from tests.deployment import developer
+from tests.deployment.developer import DATA, HOME
 from tests.deployment.founding import found, owner
 from tests.worlds.machines import PROJECT, machines_world
 from tests.worlds.waiting import until
@@ -42,43 +46,129 @@ def test_systemctl_start_reports_how_a_process_fares(tmp_path):
 
 GUIDE = (PROJECT / "docs" / "backup.md").read_text()
 SET_UP_BACKUPS = re.search(r"### With systemd.*?```sh\n(.*?)```", GUIDE, re.S)[1]
-KEY = "--key-file /etc/shardkv/backup.key"
+KEY = "--key-file /etc/backup.key"
+UPGRADE = "PIP_NO_INDEX=1 shardkv host upgrade click"
+SECRET = "it's a $hunter2 \\ #1 %n"
+COPY_UNIT = """
+mkdir -p /opt/shardkv/bin && ln -sf "$(command -v shardkv)" /opt/shardkv/bin &&
+cp {project}/configs/systemd/shardkv-{name} /etc/systemd/system && systemctl daemon-reload
+"""
+
+
+def pid_of(run, service):
+    return int(run(f"systemctl show --value -p MainPID shardkv-{service}"))
 
 
 @pytest.mark.timeout(900)
-def test_the_units_for_backups_work_on_a_cluster_of_host_up(tmp_path):
+def test_the_services_of_a_cluster_of_host_up(tmp_path):
     hosts = ["box-1", "box-2", "box-3"]
     with machines_world(tmp_path, hosts) as world:
 
-        def run(script):
-            return world.run("box-1", script).stdout
+        def run(script, code=0):
+            return world.run("box-1", script, code).stdout
 
         def check_followed(location):
             owner(world, "box-1", f"put key '{location}'")
             compare = f". /etc/shardkv/admin.env && shardkv backup restore {location} --at latest --dry-run"
-            until(lambda: re.search(r"default +0 +0 +0 +1", run(compare)), timeout_s=120)
+            until(lambda: re.search(r"default +0 +0 +0 +1", run(compare, None)), timeout_s=120)
             assert "NRestarts=0" in run("systemctl show -p NRestarts shardkv-follow")
 
         found(world, *(world.net.addresses[host] for host in hosts)).close()
         owner(world, "box-1", "put key before")
-        run('mkdir -p /opt/shardkv/bin && ln -s "$(command -v shardkv)" /opt/shardkv/bin')
-        run(f"set -e; cd {PROJECT}\n{SET_UP_BACKUPS}")
+        run(f"set -e; mkdir /mnt\n{SET_UP_BACKUPS}")
         assert "shardkv-backup.service" in run("systemctl list-timers")
-        # At 03:00 the timer starts a run with the old settings, and `systemctl start` would only join that one.
-        run("systemctl stop shardkv-backup.timer")
-        until(lambda: "shardkv-backup" not in run("systemctl list-jobs"), timeout_s=120)
         check_followed(f"/mnt/backups {KEY}")
-        run("echo KEEP=1 >>/etc/shardkv/follow.env && systemctl start shardkv-backup")
+        # At 03:00 the timer starts a run with the old settings, and `systemctl start` would only join that one.
+        run("shardkv host service backup --keep 1 --schedule 2099-01-01")
+        until(lambda: "shardkv-backup" not in run("systemctl list-jobs"), timeout_s=120)
+        run("systemctl start shardkv-backup")
         assert owner(world, "box-1", f"backup list /mnt/backups {KEY}").count(" complete ") == 1
 
-        owner(world, "box-1", "backup create /var/backups/kv")  # as root, and in a directory that does not exist
-        run("echo LOCATION=/var/backups/kv >/etc/shardkv/follow.env && systemctl restart shardkv-follow")
-        check_followed("/var/backups/kv")
-
-        run(f"cp {PROJECT}/configs/systemd/shardkv-monitoring.service /etc/systemd/system")
-        run("systemctl enable --now shardkv-monitoring")
+        url = f"https://{world.net.addresses['box-1']}:7481"
+        assert url in run("shardkv host service monitoring")
         token = owner(world, "box-1", "user add prometheus 2>/dev/null").strip()
         owner(world, "box-1", "user grant prometheus monitor")
-        url = f"https://{world.net.addresses['box-1']}:7481/metrics"
-        scrape = f"curl --silent --cacert /etc/shardkv/ca.pem --user prometheus:{token} {url}"
+        scrape = f"curl --silent --cacert /etc/shardkv/ca.pem --user prometheus:{token} {url}/metrics"
         until(lambda: "node-3" in world.run("box-2", scrape, None).stdout, timeout_s=120)
+        assert "(check: services)" not in run("shardkv host check", None)
+
+        run("shardkv host service follow --remove")
+        run(COPY_UNIT.format(project=PROJECT, name="follow.service"))
+        owner(world, "box-1", "backup create /var/backups/kv")  # as root, and in a directory that does not exist
+        run("echo LOCATION=/var/backups/kv >/etc/shardkv/follow.env && systemctl enable --now shardkv-follow")
+        check_followed("/var/backups/kv")
+        assert "not written by this command" in run("shardkv host service follow /mnt/backups", code=2)
+        own, monitoring = pid_of(run, "follow"), pid_of(run, "monitoring")
+        run(UPGRADE)
+        assert pid_of(run, "follow") == own and pid_of(run, "monitoring") not in (0, monitoring)
+
+        printed = run("shardkv host uninstall --delete-last-copy")
+        assert "on another machine: backup, monitoring" in printed
+        assert run("ls /etc/systemd/system | grep shardkv; ls /etc/shardkv") == "shardkv-follow.service\nfollow.env\n"
+        assert " complete " in run(f"shardkv backup list /mnt/backups {KEY}")
+
+
+@pytest.mark.timeout(900)
+def test_the_services_and_the_launcher_of_a_single_machine(tmp_path):
+    with machines_world(tmp_path, ["box-1"]) as world:
+
+        def run(script, code=0):
+            return world.run("box-1", script, code).stdout
+
+        def launcher():
+            status = json.loads(developer.run(world, "shardkv cluster status --json 2>/dev/null"))
+            return status["launcher_pid"], [each["pid"] for each in status["processes"]]
+
+        def check_applied(value):
+            developer.run(world, f"shardkv put key {value}")
+            until(lambda: value in developer.run(world, "shardkv get key --data-dir west", None), timeout_s=120)
+
+        developer.boot(world)
+        developer.run(world, "shardkv cluster up --detach --nodes 1 --shards 2 --secure && shardkv put key first")
+        developer.run(world, "shardkv cluster up --detach --nodes 1 --shards 2 --port 7500 --data-dir west")
+        location = shlex.quote("/srv/100% of $HOME's")
+        run("mkdir /srv /srv/of-root")
+        assert "chown" in run(f"shardkv host service follow /srv/of-root --data-dir {DATA}", code=2)
+        assert not world.path("box-1", "/etc/shardkv").exists()
+        world.path("box-1", "/root/s3.env").write_text(f"AWS_SECRET_ACCESS_KEY={shlex.quote(SECRET)}\n")
+        run(f"shardkv host service follow {location} --every 1s --env-file s3.env --data-dir {DATA}")
+        run(f"shardkv host service backup {location} --verify quick && systemctl start shardkv-backup")
+        assert f"AWS_SECRET_ACCESS_KEY={SECRET}\0" in run(f"cat /proc/{pid_of(run, 'follow')}/environ")
+        assert "hunter2" not in run("cat /proc/[0-9]*/cmdline; systemctl show 'shardkv-*'; journalctl", None)
+
+        printed = run(f"shardkv host service standby {location} --data-dir {HOME}/west")
+        create = re.search("`(shardkv standby create .*)`", printed)[1]
+        until(lambda: "now a standby" in developer.run(world, create, None), timeout_s=120)
+        check_applied("second")
+        assert "http://127.0.0.1:7481" in run("shardkv host service monitoring")
+        assert "401" in run("curl --silent --head http://127.0.0.1:7481/metrics")
+        assert "All checks have passed" in run("shardkv host check")
+
+        services = ("follow", "standby", "monitoring")
+        before = [launcher()[0], *(pid_of(run, each) for each in services)]
+        run(UPGRADE)
+        after = [launcher()[0], *(pid_of(run, each) for each in services)]
+        assert all(after) and not {*before} & {*after}
+        assert run(f"stat -c %U /proc/{after[0]}") == "dev\n"
+        check_applied("third")
+        run("shardkv host service standby --remove")
+        developer.run(world, "shardkv cluster down --data-dir west && shardkv cluster down")
+
+        run(COPY_UNIT.format(project=PROJECT, name="cluster.service"))
+        edit = "/etc/systemd/system/shardkv-cluster.service && systemctl daemon-reload"
+        run(f"sed -i 's,/var/lib/shardkv,{HOME},; s,User=shardkv,User=dev,; s,=process,=mixed,' {edit}")
+        run("systemctl enable --now shardkv-cluster")
+        until(lambda: "cluster is serving" in developer.run(world, "shardkv cluster status", None), timeout_s=120)
+        old, processes = launcher()
+        assert "KillMode=process" in run(f"shardkv cluster restart launcher --data-dir {DATA}", code=3)
+        run(f"sed -i 's,=mixed,=process,' {edit} && shardkv cluster restart launcher --data-dir {DATA}")
+        assert launcher() == (pid_of(run, "cluster"), processes) and pid_of(run, "cluster") != old
+
+        world.power_off("box-1")
+        world.boot("box-1")
+        until(lambda: "All checks have passed" in run("shardkv host check", None), timeout_s=120)
+        assert "are removed: backup, follow, monitoring" in run("shardkv host uninstall")
+        assert run("ls /etc/systemd/system /etc/systemd/system/*.wants | grep shardkv | sort -u") == (
+            "shardkv-cluster.service\n"
+        )
+        assert "third" in developer.run(world, "shardkv get key")

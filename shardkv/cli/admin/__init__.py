@@ -9,7 +9,7 @@
     backup, restore                `backup`
     standby                        `standby`
     users, host, meta, monitoring  `user`, `host`, `meta`, `web` and `cluster slow`
-    host_rebuild                   `host rebuild-metadata`
+    host_rebuild, host_service     `host rebuild-metadata` and `host service`
     renewal                        the commands that replace the secret and certificates
 
 `shardkv.cli` says how to change a command. What it does in the cluster belongs in `shardkv.control.commands`.

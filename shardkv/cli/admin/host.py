@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import click
 
 from shardkv.cli.admin.host_rebuild import rebuild_metadata
+from shardkv.cli.admin.host_service import service
 from shardkv.cli.admin.renewal import renew_certificates, secret
 from shardkv.cli.admin_options import plain
 from shardkv.cli.main import USAGE
@@ -26,6 +27,7 @@ from shardkv.platform.this_machine import for_sudo
 from shardkv.server.server_command import combined
 
 if TYPE_CHECKING:
+    from shardkv.host.findings import HostFinding
     from shardkv.host.machine import Machine
     from shardkv.host.request import HostUpRequest
     from shardkv.host.up import Result
@@ -48,6 +50,7 @@ def host() -> None:
 host.add_command(rebuild_metadata)
 host.add_command(renew_certificates)
 host.add_command(secret)
+host.add_command(service)
 
 
 def _node_count(ctx: click.Context, option: click.Parameter, text: str | None) -> object:
@@ -185,8 +188,8 @@ def check(address: str | None, **options: Any) -> int:
     """Check this machine, and name each problem with its remedy. It changes nothing. Run it as root.
 
     It checks the ports in both directions, the room on the disks, paths and their owners, the configuration, the
-    version of etcd, the certificates and the clocks. On a machine that is not set up, pass ADDRESS and the options
-    that you plan for `host up`.
+    version of etcd, the certificates, the clocks, and the services of `host service`. On a machine that is not set up,
+    pass ADDRESS and the options that you plan for `host up`; without them, it checks only those services.
 
     Exits with 2 if there is a problem, and with 1 if there are only warnings.
 
@@ -205,20 +208,27 @@ def check(address: str | None, **options: Any) -> int:
     - `certificates`: those that are invalid, or expire within 30 days.
     - `clocks`: a peer that is over a second ahead or behind.
     - `system`: no root or systemd, or an installation that the services cannot read.
+    - `services`: one of `host service` that does not run, or cannot write and delete a small object in its location.
+    That stops no other command.
     - `data`: disks that are not mounted, and files of another cluster that are in the way.
     - `cluster`: a machine or an option that does not fit the running cluster.
 
     `host up`, `restart` and `upgrade` stop for what would make them fail or do harm, and warn of the rest.
     `--skip-check NAME` overrides any check but the last two; `--force` overrides none.
     """
-    _require_cryptography()
     from shardkv.host.layout import read_host
     from shardkv.host.machine import system_errors
+    from shardkv.host.optional.checks import service_findings
+    from shardkv.host.single_machine import served_directories
+
+    with system_errors():
+        own = read_host()
+        if address is None and not any(options.values()) and served_directories():
+            return _show_findings("", [*service_findings(None)])
+    _require_cryptography()
     from shardkv.host.up import host_check
 
     if address is None:
-        with system_errors():
-            own = read_host()
         if own is None:
             raise click.UsageError("This machine is not set up. Pass its ADDRESS, with --peers or --join.")
         address = own.address
@@ -235,9 +245,14 @@ def check(address: str | None, **options: Any) -> int:
     )
     echo(f"Checking {request.address} ...", err=True)
     findings = host_check(request)
+    with system_errors():
+        return _show_findings(request.address, [*findings, *service_findings(own)])
+
+
+def _show_findings(address: str, findings: list[HostFinding]) -> int:
     text = "\n".join(f"{'Problem' if each.stops else 'Warning'}: {each}" for each in findings)
     text = for_sudo(text, of_host_command=True)
-    show({"address": request.address, "findings": plain(findings)}, text or "All checks have passed.")
+    show({"address": address, "findings": plain(findings)}, text or "All checks have passed.")
     return USAGE if any(each.stops for each in findings) else int(bool(findings))
 
 
@@ -366,6 +381,9 @@ def restart(force: bool, timeout: float, skipped: tuple[str, ...]) -> None:
 
     It returns when that is true again, so that you can move on to the next machine. Do not run it on two at once.
 
+    That includes the services of `host service`. If they serve a cluster of `cluster up`, it restarts that too, one
+    process at a time, and replaces its launcher.
+
     \b
     Example:
       shardkv host restart
@@ -377,14 +395,30 @@ def restart(force: bool, timeout: float, skipped: tuple[str, ...]) -> None:
     stops its nodes before its etcd. Nodes do not wait if all stop at once, or if the metadata has already been down for
     that long.
     """
-    from shardkv.host import upkeep
+    from shardkv.host import single_machine, upkeep
     from shardkv.host.machine import system_errors
 
     with system_errors():
-        machine, own = _machine(), upkeep.own_record()
+        machine = _machine()
+        if directories := _single_machine(overrides=force or bool(skipped)):
+            single_machine.restart(machine, directories, timeout)
+            show({"address": "", "changes": machine.changes}, "The cluster and its services have restarted.")
+            return
+        own = upkeep.own_record()
         upkeep.check_restart(machine, own, skipped)
         upkeep.restart(machine, own, timeout, force=force)
     show({"address": own.address, "changes": machine.changes}, f"{own.address} has restarted. The cluster is ready.")
+
+
+def _single_machine(*, overrides: bool) -> list[str]:
+    """Return the clusters of `cluster up` that a restart concerns, after checking them. Raises ShardKVError."""
+    from shardkv.host import single_machine
+
+    if directories := single_machine.served_directories():
+        if overrides:
+            raise click.UsageError("--force and --skip-check apply only to a machine of `host up`.")
+        single_machine.check_restart(directories)
+    return directories
 
 
 @host.command(short_help="Install another release on this machine, and restart it.")
@@ -410,10 +444,12 @@ def upgrade(source: str, force: bool, timeout: float, skipped: tuple[str, ...]) 
     command += [flag for flag, is_set in (("--force", force), ("--json", wants_json())) if is_set]
     command += [f"--skip-check={name}" for name in skipped]
     with system_errors():
-        machine, own = _machine(), upkeep.own_record()
-        upkeep.check_restart(machine, own, skipped, installs=True)
-        if not force:
-            upkeep.wait_until_spare(machine, own, timeout)
+        machine = _machine()
+        if not _single_machine(overrides=force or bool(skipped)):
+            own = upkeep.own_record()
+            upkeep.check_restart(machine, own, skipped, installs=True)
+            if not force:
+                upkeep.wait_until_spare(machine, own, timeout)
         upkeep.install_release(machine, source)
         os.execv(sys.executable, command)
 
@@ -458,6 +494,8 @@ def uninstall(delete_last_copy: bool, dry_run: bool) -> None:
     An unfinished adoption goes back to `cluster up`, unless its metadata has moved to etcd. If the last command of the
     adoption had begun, that stops the cluster.
 
+    It also removes the services of `host service`. On the single machine of `cluster up`, it removes only those.
+
     \b
     Example:
       shardkv host uninstall --dry-run
@@ -468,10 +506,12 @@ def uninstall(delete_last_copy: bool, dry_run: bool) -> None:
     with system_errors():
         result = uninstalling.uninstall(_machine(dry_run=dry_run), delete_last_copy=delete_last_copy)
     lines = [f"{result.address} is uninstalled.", *(f"Kept {path}" for path in result.kept), *result.next_steps]
-    if not result.address:
+    if not (result.address or result.services):
         lines = ["`host up` has not set up this machine. Nothing was changed."]
     elif dry_run:
         lines = ["Nothing was changed."]
+    elif not result.address:
+        lines = [f"These services are removed: {', '.join(result.services)}. The cluster and the backups stay."]
     show(plain(result), "\n".join(lines))
 
 

@@ -1,0 +1,110 @@
+"""Tries what an optional service needs, in a process with its user and its environment.
+
+    python -m shardkv.host.optional.probe     reads a `ServiceRecord`, and prints warnings, or fails with the reason
+
+Its only write is an object that readers ignore, and that it deletes again.
+"""
+
+from __future__ import annotations
+
+import os
+import pwd
+import subprocess
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+
+import msgspec
+
+from shardkv.errors import InvalidArgument, ShardKVError, StorageError
+from shardkv.host.optional.record import ServiceRecord
+
+CLUSTER_TIMEOUT_S = 30.0
+TIMEOUT_S = 120.0
+"""A network file system that hangs reports no error."""
+
+
+def probe(service: ServiceRecord, variables: Mapping[str, str]) -> list[str]:
+    """Return warnings. Raises InvalidArgument if the service would not work."""
+    groups = [service.group]
+    with suppress(KeyError):
+        groups = os.getgrouplist(pwd.getpwuid(service.user).pw_name, service.group)
+    failure = f"The service {service.name} cannot work as the user {service.user_name}."
+    try:
+        done = subprocess.run(
+            [sys.executable, "-P", "-m", __name__],
+            input=msgspec.json.encode(service).decode(),
+            capture_output=True,
+            encoding="utf-8",
+            errors="replace",
+            cwd="/",
+            env={"PATH": os.defpath, **variables},
+            user=service.user,
+            group=service.group,
+            extra_groups=groups,
+            timeout=TIMEOUT_S,
+            check=False,
+        )
+    except subprocess.TimeoutExpired:
+        raise InvalidArgument(
+            f"{failure} {service.location} has not answered within {TIMEOUT_S:g} s.", hint="Check its server."
+        ) from None
+    except PermissionError:
+        raise InvalidArgument(
+            f"{failure} It cannot run {sys.executable}.", hint="Install shardkv in a place like /opt/shardkv."
+        ) from None
+    if done.returncode:
+        raise InvalidArgument(f"{failure} {done.stderr.strip()}")
+    return done.stdout.splitlines()
+
+
+def _try_location(service: ServiceRecord) -> Iterator[str]:
+    from shardkv.backup.location.key_file import with_key
+    from shardkv.backup.location.repository import Repository, open_objects, open_storage
+    from shardkv.standby.checking import PROBE
+    from shardkv.standby.telling import impatient
+
+    is_empty = not Repository(open_objects(with_key(service.location, None), impatient())).ids
+    if is_empty and service.name == "standby":
+        yield f"{service.location} has no backup yet. It must be where the other site runs `backup follow`."
+    if service.location.startswith("/") and not os.path.isdir(service.location):
+        return  # a dry run has not created it
+    # Without the key, since an encrypted location accepts no write before its first lock.
+    storage = open_storage(service.location, impatient())
+    storage.write(PROBE, [b"probe"])
+    try:
+        storage.delete([PROBE])
+    except StorageError:
+        if service.name != "standby":  # which deletes nothing
+            raise
+
+
+def _try_cluster(service: ServiceRecord) -> None:
+    from shardkv.admin import Admin
+    from shardkv.client.core.arguments import address_in
+    from shardkv.client.core.target import to_target
+
+    address = address_in(service.data_dir) if service.data_dir else None
+    if service.data_dir and address is None:
+        raise InvalidArgument(f"There is no cluster in {service.data_dir}.", hint="Pass its directory with --data-dir.")
+    with Admin(to_target(address, data_dir=service.data_dir or None), timeout=CLUSTER_TIMEOUT_S) as admin:
+        admin.users()  # only the owner may
+
+
+def main() -> None:
+    from shardkv.platform.extras import require_extras
+
+    service = msgspec.json.decode(sys.stdin.buffer.read(), type=ServiceRecord)
+    try:
+        if service.name == "monitoring":
+            require_extras(["web"])
+        else:
+            for warning in _try_location(service):
+                print(warning)
+        _try_cluster(service)
+    except ShardKVError as error:
+        sys.exit(str(error))
+
+
+if __name__ == "__main__":
+    main()
