@@ -1,4 +1,4 @@
-"""A cluster of the last release or of this one, which records what programs see and cost."""
+"""A cluster of an earlier release or of this one, which records what programs see and cost."""
 
 import json
 import shutil
@@ -18,19 +18,19 @@ from shardkv.web.collector import CACHE_S
 from tests.releases import compared_programs
 from tests.releases.launched_cluster import LaunchedCluster, scrape
 from tests.worlds.ports import free_port
-from tests.worlds.releases import EIGHTH, ROOT, release
+from tests.worlds.releases import EIGHTH, NINTH, ROOT, release
 from tests.worlds.waiting import first_result
 from tests.worlds.web import total
 
-LAST = f"{EIGHTH}~0"
-"""Another name of that commit, so that compiled modules do not appear in the installation of other tests."""
+COMPARED = {"0.7.0": f"{EIGHTH}~0", "0.8.0": f"{NINTH}~0"}
+"""Other names of these commits, so that compiled modules do not appear in the installation of other tests."""
 METRICS = {"commits": "transaction_commits_total", "groups": "commit_groups_total", "copies": "replica_snapshots_total"}
 LIST_COMPILED = "from shardkv.platform.kernels import *; print(*(name for name in KERNELS if load_kernel(name)[0]))"
 
 
-def compile_last_release():
+def compile_release(commit):
     """Give it the compiled modules that this one has. Otherwise its CPU time would be easy to beat."""
-    old = release(LAST)
+    old = release(commit)
     modules = {name: module for name in KERNELS if (module := load_kernel(name)[0])}
     for name in modules.keys() - old.run(LIST_COMPILED).split():
         path = modules[name].__file__
@@ -133,13 +133,14 @@ class ComparedCluster(LaunchedCluster):
 
 
 @contextmanager
-def compared_cluster(directory, *, is_new, nodes, config):
+def compared_cluster(directory, version=None, *, nodes, config):
+    """`version`: a key of COMPARED. Default: today's code."""
     directory.mkdir()
-    cluster = ComparedCluster(LAST, directory)
-    if is_new:
-        cluster.installation.upgrade()
+    cluster = ComparedCluster(COMPARED[version] if version else NINTH, directory)
+    if version:
+        compile_release(COMPARED[version])
     else:
-        compile_last_release()
+        cluster.installation.upgrade()
     try:
         cluster.prepare(nodes, config)
         yield cluster

@@ -3,7 +3,7 @@
     echo '["NAME", "URL", VALUE_BYTES]' | PYTHON -I compared_programs.py
 
 For each line, it prints what the program and a watch of the keyspace have seen, or the first error, as JSON.
-Add a program for each new shortcut or limit, with only the calls that the last release has.
+Add a program for each new shortcut or limit, with only the calls that 0.7.0 has.
 """
 
 import asyncio

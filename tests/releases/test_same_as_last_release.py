@@ -1,4 +1,4 @@
-"""The same programs and commands see the same on the last release and on this one, and cost no more.
+"""The same programs and commands see the same on the last two releases and on this one, and cost no more.
 
 `pytest -s` prints the costs. Those include CPU times, which vary too much on a busy machine to fail a test.
 """
@@ -15,7 +15,7 @@ import pytest
 
 from shardkv import Admin, Client
 from tests.releases import compared_programs
-from tests.releases.compared_cluster import LAST, compared_cluster
+from tests.releases.compared_cluster import COMPARED, compared_cluster
 from tests.worlds.releases import release
 from tests.worlds.replicated import in_sync
 from tests.worlds.terminal import terminal
@@ -147,13 +147,13 @@ def run_ordinary_programs(cluster):
         cluster.run("cluster verify")
 
 
-def compare_ordinary_programs(directory):
+def compare_ordinary_programs(directory, version):
     """Assert that the results are the same. Return the costs that have grown, each as its step and its name."""
     directory.mkdir()
-    with compared_cluster(directory / "old", is_new=False, nodes=5, config=SMALL_CACHES) as old:
+    with compared_cluster(directory / "old", version, nodes=5, config=SMALL_CACHES) as old:
         run_ordinary_programs(old)
         old_clients = admitted_clients(old)
-    with compared_cluster(directory / "new", is_new=True, nodes=5, config=SMALL_CACHES) as new:
+    with compared_cluster(directory / "new", nodes=5, config=SMALL_CACHES) as new:
         run_ordinary_programs(new)
         clients = admitted_clients(new)
     found = {(step, what) for step, what, *_ in differences(old, new)}
@@ -165,15 +165,16 @@ def compare_ordinary_programs(directory):
     return found
 
 
-def test_programs_see_the_same_and_cost_no_more(tmp_path):
+@pytest.mark.parametrize("version", COMPARED)
+def test_programs_see_the_same_and_cost_no_more(tmp_path, version):
     """A cost must have grown in three comparisons, since timing can triple it in either release.
 
     For example, a catch-up reads its segment from the start, and again if its connection breaks.
     """
-    costs = compare_ordinary_programs(tmp_path / "first")
+    costs = compare_ordinary_programs(tmp_path / "first", version)
     for name in ("second", "third"):
         if costs:
-            costs &= compare_ordinary_programs(tmp_path / name)
+            costs &= compare_ordinary_programs(tmp_path / name, version)
     assert costs == set()
 
 
@@ -193,7 +194,7 @@ def compare_under_pressure(old, directory, python=None, at_any_cost=()):
         return name not in at_any_cost and new.seen[step] == old.seen[step] and grown(old.costs[step], new.costs[step])
 
     names = MANY_CALLS + LARGE_VALUES
-    with compared_cluster(directory, is_new=True, nodes=3, config=PATIENT) as new:
+    with compared_cluster(directory, nodes=3, config=PATIENT) as new:
         for _ in range(3):
             run_under_pressure(new, names, python)
             found = differences(old, new, at_any_cost)
@@ -202,16 +203,17 @@ def compare_under_pressure(old, directory, python=None, at_any_cost=()):
     return found
 
 
-def test_old_and_new_clients_get_through_the_same_pressure(tmp_path, monkeypatch):
+@pytest.mark.parametrize("version", COMPARED)
+def test_old_and_new_clients_get_through_the_same_pressure(tmp_path, monkeypatch, version):
     monkeypatch.setenv("SHARDKV_NODE_MEMORY_BYTES", str(768 << 20))  # as the manual recommends
-    with compared_cluster(tmp_path / "old", is_new=False, nodes=3, config=PATIENT) as old:
+    with compared_cluster(tmp_path / "old", version, nodes=3, config=PATIENT) as old:
         run_under_pressure(old, MANY_CALLS + LARGE_VALUES)
     with_new_clients = compare_under_pressure(old, tmp_path / "new")
 
     # Old clients must also bear the waits and temporary files of a small router. That reads large replies again if it
-    # had no room for them, while the last release ignores this limit. So only the results of those steps compare.
+    # had no room for them, and the old cluster had no such limit. So only the results of those steps compare.
     monkeypatch.setenv("SHARDKV_ROUTER_MEMORY_BYTES", str(256 << 20))
-    with_old_clients = compare_under_pressure(old, tmp_path / "small", release(LAST).python, LARGE_VALUES)
+    with_old_clients = compare_under_pressure(old, tmp_path / "small", release(COMPARED[version]).python, LARGE_VALUES)
     assert (with_new_clients, with_old_clients) == ([], [])
 
 
@@ -233,12 +235,13 @@ def run_on_terminal(cluster, line):
     return questions, cpu_s() - before_s
 
 
-def test_commands_on_a_terminal_ask_no_new_question(tmp_path):
-    def observe(name, *, is_new):
-        with compared_cluster(tmp_path / name, is_new=is_new, nodes=3, config="") as cluster:
+@pytest.mark.parametrize("version", COMPARED)
+def test_commands_on_a_terminal_ask_no_new_question(tmp_path, version):
+    def observe(name, version=None):
+        with compared_cluster(tmp_path / name, version, nodes=3, config="") as cluster:
             return {line: run_on_terminal(cluster, line) for line in COMMANDS}
 
-    old, new = observe("old", is_new=False), observe("new", is_new=True)
+    old, new = observe("old", version), observe("new")
     assert old["keyspace drop loaded"][0] == 1
     for line, (questions, cpu_s) in new.items():
         old_questions, old_cpu_s = old[line]
