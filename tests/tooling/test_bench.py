@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 
 from tests.bench import __main__ as bench
-from tests.bench import overload
+from tests.bench import capacity, many_nodes, overload
 from tests.bench.figures import Effort, comparison, cost_comparison, lease_comparison
 from tests.worlds.documents import ROOT
 
@@ -72,3 +72,17 @@ def test_a_section_is_measured_on_a_cluster_with_replicas_tls_and_a_login(tmp_pa
     assert bench.main(["replica_changes.pauses", "--scale=0.01", f"--output={tmp_path}/page.md"]) == 0
     text = sections(tmp_path / "page.md")["replica_changes.pauses"]
     assert "--scale 0.01" in text and "| split or merge | " in text
+
+
+@pytest.mark.long
+def test_the_run_of_many_nodes_reaches_its_last_step(capsys):
+    many_nodes.main(["--nodes=4"])
+    assert "restart: " in capsys.readouterr().out
+
+
+@pytest.mark.long
+def test_the_capacity_is_measured_for_each_call_in_the_manual(capsys):
+    capacity.main(["--callers=2", "--seconds=0.1", "--turns=1"])
+    printed, manual = capsys.readouterr().out, (ROOT / "docs/limits.md").read_text("utf-8")
+    for kind in capacity.KINDS:
+        assert f"| {kind} | " in printed and f"| {kind} | " in manual
