@@ -4,7 +4,9 @@ from shardkv.transport.frame_connection import FrameConnection
 from shardkv.transport.restraint import Restraint
 from shardkv.transport.waiting_line import WaitingLine
 from shardkv.transport.waiting_room import WaitingRoom
+from shardkv_node.reads.read_gate import ReadGate
 from shardkv_node.transactions.home import Home
+from shardkv_node.writes.lane_stages import LaneStages
 from shardkv_node.writes.write_queue import WriteQueue
 
 FLOOD, HUNG = "flood_of_reads_that_need_every_node", "deadlines_pass_in_the_queue_of_a_hung_disk"
@@ -17,7 +19,7 @@ _COUNTS_AS_LOAD = (
     "stage = self._context.committer.stages.commits\n"
     "        stage.used = lambda: float('inf')\n"
     "        answer = await call\n"
-    "        stage.used = self._context.committer.stages.main.used",
+    "        stage.used = self._context.committer.stages._rows_before_commits",
 )
 
 OVERLOAD_REMOVALS = {
@@ -36,5 +38,20 @@ OVERLOAD_REMOVALS = {
         "deadlines_pass_while_a_commit_waits_for_another_node",
         UNSTARTED,
         (Home._send_prepare, "min(patience_s, left_s)", "patience_s"),
+    ),
+    "O10/commits": (
+        "large_commits_beside_a_bulk_load",
+        "waits for a bulk load",
+        (LaneStages._rows_before_commits, "min(", "max("),
+    ),
+    "O11": (
+        "reads_pass_more_writes_for_a_hung_disk_than_a_connection_holds",
+        "A read waits behind",
+        (WriteQueue.add, "self._check_backlog()", "pass"),
+    ),
+    "O12": (
+        "reads_of_small_values_wait_for_slow_followers",
+        "bytes of replies",
+        (ReadGate._send, "|= held.is_full", "= False"),
     ),
 }

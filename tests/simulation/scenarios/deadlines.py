@@ -1,14 +1,17 @@
 """A router answers every row before its deadline, whatever the nodes do, and keeps nothing afterward."""
 
+from dataclasses import replace
+
 from shardkv.errors import Draining, Overloaded, ShardFenced, ShardKVError, TryAgain
+from shardkv.limits import DEFAULT_LIMITS, KIB
 from shardkv.wire.checks import PUT
 from shardkv.wire.frames import Read, Refused, Write
 from shardkv_node.service import NodeService
 from tests.simulation.checks.node_checks import NodeChecks
-from tests.simulation.stage import Stage, put
+from tests.simulation.stage import Sender, Stage, put
 from tests.simulation.story import FOREVER_S, Story, expect
 from tests.simulation.workloads.load import Load
-from tests.simulation.world import network, scheduler
+from tests.simulation.world import cluster, network, scheduler
 from tests.simulation.world.cluster import Shape
 from tests.simulation.world.scheduler import rng
 
@@ -46,8 +49,8 @@ def _ask(stage, frame, timeout_s):
     return [answers[place] for place in sorted(answers)]
 
 
-def _expect_idle_routers(cluster):
-    forwarders = [machine.router._forwarder for machine in cluster.machines.values() if machine.router]
+def _expect_idle_routers(world):
+    forwarders = [machine.router._forwarder for machine in world.machines.values() if machine.router]
     is_idle = scheduler.run(5, lambda: not any(each.in_flight or each.parked for each in forwarders))
     expect(is_idle, "A router still holds a request that has ended.")
 
@@ -156,6 +159,37 @@ def deadlines_pass_in_the_queue_of_a_hung_disk():
     return _expect_refusals_in_time(
         stage, lambda key, ms: stage.db.send(Write(0, 0, 0, ms, rng.randbytes(16), 1, PUT, [key], [key]))
     )
+
+
+def reads_pass_more_writes_for_a_hung_disk_than_a_connection_holds():
+    cluster.DEFAULT_LIMITS = replace(DEFAULT_LIMITS, bytes_in_flight_max=256 * KIB)
+    stage, _ = _stage()
+    writers = [Sender() for _ in range(40)]  # each too small for the router's window of bulk writes
+    _hang_disk(stage, stage.b)
+    for writer in writers:
+        writer.write(stage.b, bytes(10 * KIB))
+        scheduler.run(0.002)
+    scheduler.run(1.2)
+    [(seconds, is_error)] = _ask(stage, Read(0, 0, 0, None, [stage.b]), timeout_s=1)
+    expect(seconds < 0.1 and not is_error, "A read waits behind the writes for a hung disk.")
+    scheduler.run(5)
+    return stage.end()
+
+
+def reads_of_small_values_wait_for_slow_followers():
+    cluster.DEFAULT_LIMITS = replace(DEFAULT_LIMITS, output_bytes_max=200 * KIB)
+    stage = Stage(3)
+    stage.db.put(stage.a, bytes(10 * KIB))
+    primary = stage.node_of(stage.a)
+    reader, gate = Sender(primary), stage.cluster.machines[primary].process._service._gate
+    network.delays_s.update({(follower, primary): 0.1 for follower in stage.cluster.nodes})
+    reads = [reader.send(Read(0, 0, 0, None, [stage.a], [stage.route_of(stage.a)])) for _ in range(60)]
+    scheduler.run(0.08)
+    held_bytes = gate._usual._bytes + gate._lagging._bytes
+    expect(0 < held_bytes < 200 * KIB, f"A node holds {held_bytes} bytes of replies.")
+    expect(all(read.succeeds for read in reads), "A read that has waited for room fails.")
+    network.delays_s.clear()
+    return stage.end()
 
 
 def deadlines_pass_while_a_commit_waits_for_another_node():

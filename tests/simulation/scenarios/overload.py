@@ -7,6 +7,7 @@ from shardkv import AsyncClient, Overloaded, ShardKVError
 from shardkv.transport import waiting_room
 from shardkv.wire.operations import work_of
 from shardkv_node.service import NodeService
+from shardkv_node.writes import lane_stages, write_queue
 from tests.simulation.stage import Stage
 from tests.simulation.story import expect
 from tests.simulation.world import scheduler
@@ -169,6 +170,22 @@ def burst_that_fits_into_its_timeouts_finishes():
     s.story.wait(burst.done, 15)
     expect(not any(outcomes.values()), f"A burst is refused: {Counter(outcomes.values())}")
     restore()
+    return s.end()
+
+
+def large_commits_beside_a_bulk_load():
+    """The limits are scaled down, so that the loader has more in the queue than the stage of commits takes."""
+    lane_stages.ROWS_MAX, write_queue.GROUP_BYTES, write_queue.SHARED_GROUP_BYTES = 8192, 50_000, 20_000
+    s = Stage(sync_s=0.02, memtable_bytes=64 << 20)
+
+    async def put_large(tx):
+        tx.put(s.a, bytes(10_000))
+
+    _, loading = _offer(lambda db, number: db.put(s.a + b"%d" % number, bytes(10_000)), 300, 1, timeout=30)
+    run(0.6)
+    commits, committing = _offer(lambda db, _: db.transact(put_large), 10, 0.5, timeout=0.8)
+    s.story.wait(lambda: loading.done() and committing.done(), 30)
+    expect(not any(commits.values()), f"A commit waits for a bulk load: {commits}")
     return s.end()
 
 
