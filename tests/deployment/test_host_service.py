@@ -280,6 +280,17 @@ def test_the_units_follow_the_addresses_of_the_peers(box, monkeypatch):
     assert changer.changes[-1] == "systemctl restart shardkv-follow.service"
 
 
+def test_a_change_reaches_the_running_service_wherever_it_is_interrupted(box):
+    box.service("follow vault")
+    for steps in range(5):
+        box.commands, box.steps_left = [], steps
+        with pytest.raises(ShardKVError):
+            box.service(f"follow --every {steps + 1}")
+        box.steps_left = None
+        box.service(f"follow --every {steps + 1}")
+        assert box.commands[-1] == "systemctl restart shardkv-follow.service"
+
+
 def test_commands_in_any_order_finish_after_an_interruption(box):
     rng, wanted = random.Random(1), {}
     for location in "ab":

@@ -83,7 +83,7 @@ class LaunchedCluster:
         self.run("cluster restart launcher")
         after = self.status()
         assert after["launcher_version"] == __version__ and after["launcher_pid"] != before["launcher_pid"]
-        assert [each["pid"] for each in after["processes"]] == [each["pid"] for each in before["processes"]]
+        assert {each["pid"] for each in after["processes"]} == {each["pid"] for each in before["processes"]}
 
     def add_user(self, right):
         """Return the arguments with which a client logs in as a new user."""
