@@ -89,9 +89,10 @@ def cost_comparison(peers: Sequence[str], rows: dict[str, list[list[float]]]) ->
 
 
 def lease_comparison(unit: str, peer: str, rows: dict[str, list[list[float]]]) -> str:
-    """Do the same for three sides: shardkv without read leases, shardkv with them, and a peer."""
+    """Do the same for four sides: shardkv, with read leases, with gathered primaries as well, and a peer."""
     lines = []
-    for title, (plain, leased, theirs) in rows.items():
-        medians = [rounded(median(figures)) for figures in (plain, leased, theirs)]
-        lines.append([title, *medians, ratio(plain, theirs), ratio(leased, theirs)])
-    return table([unit, "shardkv", "with leases", peer, f"ratio to {peer}", "ratio with leases"], lines)
+    for title, sides in rows.items():
+        *ours, theirs = sides
+        lines.append([title, *(rounded(median(figures)) for figures in sides), *(ratio(each, theirs) for each in ours)])
+    columns = [unit, "shardkv", "with leases", "also gathered", peer]
+    return table([*columns, f"ratio to {peer}", "ratio with leases", "ratio also gathered"], lines)

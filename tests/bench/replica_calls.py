@@ -1,4 +1,4 @@
-"""Single calls with three replicas beside PostgreSQL, with and without read leases, for few and for many callers."""
+"""Single calls with three replicas beside PostgreSQL, with read leases and gathered primaries, and without."""
 
 import time
 from collections.abc import Iterator
@@ -7,8 +7,8 @@ from functools import partial
 
 from tests.bench.figures import Effort, lease_comparison
 from tests.bench.postgres import postgres_store
-from tests.bench.stores import networked
-from tests.bench.ycsb import YcsbContender, create_ranged
+from tests.bench.stores import BenchStore, networked
+from tests.bench.ycsb import GATHERED_METHOD, YcsbContender, create_ranged
 from tests.bench.ycsb_workloads import ACCOUNTS, PAGE_ROWS
 
 RECORDS = 10_000
@@ -52,19 +52,27 @@ def postgres(effort: Effort) -> Iterator[str]:
         are too short for most flushes and checkpoints."""
     yield """Without [read leases](replication.md#read-leases), shardkv confirms each read with its followers.
         PostgreSQL confirms no read, since it has no failover of its own."""
+    yield GATHERED_METHOD
     tables = {callers: {} for callers in CALLERS}
-    with networked() as ours, postgres_store(secure=True) as peer, ExitStack() as stack:
+    with networked() as ours, networked() as gathered, postgres_store(secure=True) as peer, ExitStack() as stack:
+
+        def load(store: BenchStore, *kinds: str) -> dict[str, YcsbContender]:
+            contenders = {kind: YcsbContender(stack, kind, store, records, max(CALLERS)) for kind in kinds}
+            contenders[kinds[0]].run("open_accounts", 1, 1)
+            contenders[kinds[0]].run("transfer", 2 * max(CALLERS), max(CALLERS))  # connects the nodes to each other
+            if store.admin is not None:
+                store.admin.compact()
+            for contender in contenders.values():
+                contender.warm_up(records // 2)
+            return contenders
+
         create_ranged(ours)
-        stores = {"default": ours, "ranged": ours, "PostgreSQL": peer}
-        contenders = {kind: YcsbContender(stack, kind, store, records, max(CALLERS)) for kind, store in stores.items()}
-        for kind in "default", "PostgreSQL":
-            contenders[kind].run("open_accounts", 1, 1)
-            contenders[kind].run("transfer", 2 * max(CALLERS), max(CALLERS))  # connects the nodes to each other
-        ours.admin.compact()
-        for contender in contenders.values():
-            contender.warm_up(records // 2)
+        create_ranged(gathered)
+        gathered.gather_primaries()
+        usual, few = load(ours, "default", "ranged"), load(gathered, "default", "ranged")
+        theirs = load(peer, "PostgreSQL")["PostgreSQL"]
         for title, (_, keyspace, _) in (READS | WRITES).items():
-            sides = [(contenders[keyspace], False), (contenders[keyspace], True), (contenders["PostgreSQL"], False)]
+            sides = [(usual[keyspace], False), (usual[keyspace], True), (few[keyspace], True), (theirs, False)]
             for callers, rows in tables.items():
                 rows[title] = effort.turns(partial(turn, title, callers, effort), sides)
     for callers, rows in tables.items():

@@ -21,6 +21,8 @@ from tests.worlds.waiting import until
 QUIET_SHARE = 0.2
 """The share of a core below which a store has no flush or compaction running."""
 SETTLE_TIMEOUT_S = 600
+NEVER_BUSY = 1000
+"""A `split_busy_share` that no node reaches."""
 
 
 @dataclass(frozen=True)
@@ -72,6 +74,12 @@ class BenchStore:
 
             until(is_followed, what="the setting of read leases")
         time.sleep(READ_LEASE_MS_MAX / 1000)  # until the last lease has ended, and the nodes have noted that
+
+    def gather_primaries(self) -> None:
+        """Gather them, and keep them so under any load. Requires: three or four nodes."""
+        self.admin.change_settings(gather_primaries=True, split_busy_share=NEVER_BUSY, balance_hold_ms=0)
+        most = len(self.admin.nodes()) // 2
+        until(lambda: len({shard.node for shard in self.admin.shards()}) <= most, what="gathered primaries")
 
     def background_jobs(self) -> Counter[str]:
         """Return the flushes and compactions of all nodes so far."""

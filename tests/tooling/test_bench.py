@@ -28,9 +28,9 @@ def test_stores_alternate_and_are_compared_within_each_round():
     assert comparison("calls", ["peer"], {"get": turns}).endswith("| get | 3,000 | 2,000 | 1.0 (0.50 to 3.0) |")
 
 
-def test_both_settings_of_leases_are_compared_with_the_peer_in_one_direction():
-    text = lease_comparison("calls", "peer", {"get": [[10], [40], [20]]})
-    assert text.endswith("| get | 10 | 40 | 20 | 0.50 (0.50 to 0.50) | 2.0 (2.0 to 2.0) |")
+def test_leases_and_gathered_primaries_are_compared_with_the_peer_in_one_direction():
+    text = lease_comparison("calls", "peer", {"get": [[10], [40], [60], [20]]})
+    assert text.endswith("| get | 10 | 40 | 60 | 20 | 0.50 (0.50 to 0.50) | 2.0 (2.0 to 2.0) | 3.0 (3.0 to 3.0) |")
 
 
 def test_a_higher_cost_gives_a_lower_ratio():
