@@ -101,6 +101,7 @@ class OpenRequest(msgspec.Struct, eq=False):
 
     def wait_for_stage(self, stage: Stage) -> None:
         """Return to the waiting room, until a full stage has room."""
+        self.connection.memory.release_reply(self.request.id)  # an invitation would keep others waiting
         self.connection.room.take_back(self, stage)
 
     def wait_for_reader(self) -> bool:
@@ -110,6 +111,7 @@ class OpenRequest(msgspec.Struct, eq=False):
         """
         if self.connection.writable or self.connection.closed:
             return False
+        self.connection.memory.release_reply(self.request.id)  # an invitation would keep others waiting
         self.connection.postpone(self)
         return True
 

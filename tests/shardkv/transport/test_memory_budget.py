@@ -147,6 +147,20 @@ async def test_a_large_reply_is_built_only_when_the_last_one_was_read():
         assert (await other.reply()).values == [bytes(100_000)]
 
 
+async def test_room_for_one_reply_invites_only_one_call(monkeypatch):
+    monkeypatch.setattr(memory_budget, "INVITED_S", 60)
+    async with serving(1) as (server, client):
+        holder = Allotment(server.memory.replies, None)
+        assert holder.take(POOL_BYTES)
+        client.send(*(read(number, b"%d" % POOL_BYTES) for number in range(1, 6)))
+        await async_until(lambda: server.memory.waiting == 5)
+        invited = []
+        server.service.handle = invited.extend
+        holder.release()
+        await async_until(lambda: invited)
+        assert (len(invited), server.memory.waiting) == (1, 4)
+
+
 @pytest.mark.parametrize("kind", ["reader", "sender"])
 async def test_without_a_disk_one_slow_peer_is_set_aside_and_the_next_makes_way(kind, monkeypatch):
     monkeypatch.setattr(frame_gate, "PAUSE_S", 60)
