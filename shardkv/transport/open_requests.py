@@ -178,12 +178,12 @@ class OpenRequests:
     def expired(self, now: float) -> list[tuple[int, ShardKVError]]:
         """Return the ids of the requests past their deadline, each with the error to answer.
 
-        Those with a timer are left to it, since it can tell their senders that they have had no effect.
+        Those that wait are left to the end of their wait, which tells their senders that they have had no effect.
         """
         return [
             (request_id, _timeout_error(writes=changes_data(opened.request)))
             for request_id, opened in self.by_id.items()
-            if opened.is_overdue(now - opened.margin_s) and opened.timer is None
+            if opened.is_overdue(now - opened.margin_s) and not opened.is_waiting
         ]
 
     def clear(self) -> None:

@@ -61,3 +61,12 @@ async def test_a_write_behind_unread_replies_is_refused_and_never_starts():
         client.send(write(2))
         await async_until(lambda: server.service)
         assert [each.request.id for each in server.service] == [2]
+
+
+async def test_a_sweep_after_a_pause_leaves_a_write_that_waits_for_memory_to_its_refusal():
+    async with one_write(ms=300) as (server, client, opened):
+        server.memory.replies.limit = 0
+        opened.wait_for_memory(MIB)
+        opened.connection.sweep(opened.deadline + 1)
+        assert (await client.refusal()).code == "overloaded"
+        assert not opened.connection._requests.late
