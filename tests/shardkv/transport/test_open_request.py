@@ -2,6 +2,8 @@
 
 from contextlib import asynccontextmanager
 
+import pytest
+
 from shardkv.limits import MIB, Limits
 from shardkv.transport.server import Server
 from shardkv.wire.checks import PUT
@@ -70,3 +72,16 @@ async def test_a_sweep_after_a_pause_leaves_a_write_that_waits_for_memory_to_its
         opened.connection.sweep(opened.deadline + 1)
         assert (await client.refusal()).code == "overloaded"
         assert not opened.connection._requests.late
+
+
+@pytest.mark.parametrize(("waited_s", "order"), [(20, [2, 1]), (40, [1, 2])])
+async def test_new_requests_pass_a_postponed_one_only_for_a_third_of_its_time(waited_s, order):
+    async with one_write(ms=60_000) as (server, client, old):
+        old.connection.pause_writing()
+        assert old.wait_for_reader()
+        old.read_at -= waited_s
+        client.send(write(2))
+        await async_until(lambda: old.connection._bodies)
+        old.connection.resume_writing()
+        await async_until(lambda: len(server.service) == 2)
+        assert [each.request.id for each in server.service] == order
