@@ -151,7 +151,9 @@ async def test_a_command_that_a_busy_node_starts_late_gets_its_whole_timeout():
 async def test_a_nodes_refusal_arrives_before_the_router_gives_up():
     async with router_world(node := Node("node-1")) as world:
         node.server.room.set_stage("writes", Stage("writes", 0))
-        (caller,) = world.send(write(b"a"), timeout_s=2)
+        long = write(b"a")
+        long.values = [bytes(10_000)]  # a small one would pass the full stage (O2)
+        (caller,) = world.send(long, timeout_s=2)
         assert type(await caller.error()) is Overloaded
 
 
