@@ -18,11 +18,11 @@ from shardkv_node.writes.lanes import Lane, Lanes
 from shardkv_node.writes.queued_write import QueuedWrite
 from shardkv_node.writes.write_queue import GROUP_BYTES, queued_size
 
-ROWS_MIN = 2048
+ROWS_MIN = 256
 ROWS_MAX = 4 * GROUP_BYTES // ROW_BYTES
-"""Bounds of the length of a queue."""
+"""Bounds of the length of a queue. On a node with a tenth of a core, 2,048 rows would already take seconds."""
 COMMITS_DIVISOR = 8
-"""The bounds for commits are this much lower, since most of their work lies outside of their group."""
+"""The upper bound for commits is this much lower, since most of their work lies outside of their group."""
 TURNS_PER_GROUP = 12
 """A replicated group takes up to about this many turns of the event loop, and a lag delays each."""
 TIMED_FROM_S = 0.02
@@ -37,8 +37,9 @@ class LaneStages:
         self._tick = tick_of(asyncio.get_running_loop())
         new_stage = partial(TimedStage, "writes", ROWS_MIN, ROWS_MAX, in_rows=True)
         self.main = new_stage(lanes.main.queue.rows)
-        bounds = ROWS_MIN // COMMITS_DIVISOR, ROWS_MAX // COMMITS_DIVISOR
-        self.commits = TimedStage("commits", *bounds, self._rows_before_commits, in_rows=True)
+        self.commits = TimedStage(
+            "commits", ROWS_MIN, ROWS_MAX // COMMITS_DIVISOR, self._rows_before_commits, in_rows=True
+        )
         self._lagging: TimedStage = new_stage(lambda: self._rows_in(self._lagging))
         self._slowed: TimedStage = new_stage(lambda: self._rows_in(self._slowed))
 
