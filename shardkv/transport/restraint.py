@@ -43,8 +43,10 @@ class Restraint:
     def has_ended(self, now: float) -> bool:
         return now > self._ends_at
 
-    def note_refusal(self, deadline: float) -> None:
+    def note_refusal(self, deadline: float, rank: float) -> None:
         self._ends_at = max(self._ends_at, deadline)
+        # A node that only has time to refuse sends no answers to learn from.
+        self._answered_share += min(0.0, rank - self._answered_share) * ANSWER_WEIGHT
 
     def note_answer(self, rank: float) -> None:
         # Ranks are spread evenly, so those that are answered have a mean of half their share.
@@ -76,6 +78,6 @@ class Restraints(dict[tuple[Channel, int, Work | None, bool], Restraint]):
         if isinstance(reply, Refused):
             # A router also passes on the refusals of one node, and calls for the others must not suffer.
             if channel.remote is not None and channel.remote.role == "node" and asks_for_restraint(reply):
-                self.setdefault(key, Restraint(reply)).note_refusal(deadline)
+                self.setdefault(key, Restraint(reply)).note_refusal(deadline, rank_of(request))
         elif key in self and not isinstance(reply, ShardKVError):
             self[key].note_answer(rank_of(request))

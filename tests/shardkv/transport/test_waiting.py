@@ -7,6 +7,7 @@ import pytest
 from shardkv.hybrid_clock import COUNTER_BITS
 from shardkv.transport.admission import Freshness
 from shardkv.transport.open_request import OpenRequest
+from shardkv.transport.restraint import Restraint
 from shardkv.transport.stages import QUEUEING_S, Stage, TimedStage
 from shardkv.transport.waiting_line import PASSING_SHORT_MAX, RANK_MS, WaitingLine, caller_of, rank_of
 from shardkv.wire.frames import Read
@@ -109,6 +110,14 @@ def test_refusals_rank_the_requests_but_a_pause_of_the_process_does_not(line, no
     assert drain(line, now)[0] == [read.id for read in (sorted(fresh, key=rank_of) if is_ranked else fresh)]
     line.choose_order(now + 10)
     assert not line.is_ranked
+
+
+def test_a_sender_that_gets_only_refusals_keeps_back_more():
+    restraint = Restraint(None)
+    assert restraint.admits(0.9)
+    for _ in range(30):
+        restraint.note_refusal(deadline=1, rank=0.1)
+    assert restraint.admits(0.1) and not restraint.admits(0.2)
 
 
 def settled_limit(seconds_for, slack_s=0.0):
