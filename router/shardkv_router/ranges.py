@@ -106,7 +106,7 @@ class Ranges:
                     finished += 1
             return total
 
-        total = sum(await gather_all([count_some() for _ in range(SHARDS_AT_ONCE)]))
+        total = sum(await gather_all([count_some() for _ in range(min(len(starts), SHARDS_AT_ONCE))]))
         return CountReply(so_far.count + total, None, problems, remaining)
 
     async def _after_swap(self, view: Callable[[], KeyspaceView], deadline: float | None) -> KeyspaceView:

@@ -64,7 +64,8 @@ class TimedStage(Stage):
         self._least = least
         self._most = most
         self._unloaded_s = 0.0
-        self._share = 1.0
+        self.pace = 1.0
+        """The share of its usual time that load may add to its work."""
         self._is_measured = False
         self.is_reduced = False
         """Whether quick work would raise its limit, however small that work is."""
@@ -72,9 +73,9 @@ class TimedStage(Stage):
     def set_pace(self, share: float) -> None:
         if not self._is_measured:
             self.limit = max(self._least, self._most * share)
-        elif share < self._share:  # only its work can show that it takes more again
-            self.limit = max(self._least, self.limit * share / self._share)
-        self._share = share
+        elif share < self.pace:  # only its work can show that it takes more again
+            self.limit = max(self._least, self.limit * share / self.pace)
+        self.pace = share
         self.is_reduced = self.limit < self._most * share
 
     def note_finished(self, amount: float, seconds: float, slack_s: float, *, is_one_request: bool = False) -> None:
@@ -84,13 +85,13 @@ class TimedStage(Stage):
         # The last request that starts may exceed the limit.
         if amount <= 1.5 * self._least or is_one_request or seconds < self._unloaded_s:
             self._unloaded_s = max(0.0, seconds - slack_s)
-        queueing_s = QUEUEING_S * self._share
+        queueing_s = QUEUEING_S * self.pace
         allowed_s = self._unloaded_s + max(self._unloaded_s, queueing_s)
         fitting = amount * allowed_s / seconds if seconds else inf
         if seconds > allowed_s:
             self.limit = max(self._least, min(self.limit, fitting))
         else:
             if seconds < queueing_s / 8:
-                fitting = max(fitting, min(2 * self.limit, self._most * self._share))
+                fitting = max(fitting, min(2 * self.limit, self._most * self.pace))
             self.limit = min(self._most, max(self.limit, fitting))
-        self.is_reduced = self.limit < self._most * self._share
+        self.is_reduced = self.limit < self._most * self.pace

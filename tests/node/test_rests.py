@@ -52,3 +52,20 @@ async def test_long_calls_beside_other_requests(step_s, rest_s, monkeypatch):
         step, waiting = loop.call_soon.call_args.args
         step(waiting)
     loop.call_later.assert_called_once_with(rest_s, step)
+
+
+@pytest.mark.parametrize(("pace", "steps"), [(1, 7), (0.25, 2)], ids=["usual", "hurried"])
+async def test_long_calls_catch_up_less_beside_a_short_timeout(pace, steps, monkeypatch):
+    def call():
+        loop.time.return_value += 0.004
+        yield
+
+    loop = Mock(time=Mock(return_value=1))
+    calls = LongCalls(lambda: 1, print, Stage("disk"))
+    calls.stage.set_pace(pace)
+    with monkeypatch.context() as patch:
+        patch.setattr(asyncio, "get_running_loop", lambda: loop)
+        for _ in range(12):
+            calls.start(OpenRequest(Mock(closed=False), Mock(), None), call())
+        calls._step()
+    assert loop.time() == pytest.approx(1 + 0.004 * steps)
