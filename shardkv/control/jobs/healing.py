@@ -35,7 +35,7 @@ SPREAD_SHARDS_MAX = 1_000
 REPAIR_INTERVAL_MS = 10_000
 """Pause after a search for repairs that found no room."""
 STEADY_MS = 3_000
-"""Time for which a node must have been running and in sync before it gets primaries."""
+"""Time for which a node must have been running and in sync before it gets primaries, unless they relieve a busy one."""
 HOLD_MS = 600_000
 """Time for which a failed or cancelled repair is not repeated, and a shard that a user moved keeps its primary."""
 HURRY_MS = 5_000
@@ -62,6 +62,8 @@ class Healer:
     """The position among the shards at which the next search for handovers starts."""
     _was_gathered: bool = False
     _hurry_until_ms: int | None = None
+    _hurried_nodes: list[str] = field(default_factory=list)
+    """The nodes that were available at the last search in a hurry."""
     _gatherers: list[str] = field(default_factory=list)
     _groups: set[Candidates] = field(default_factory=set)
     """The groups for which `_gatherers` were chosen."""
@@ -72,10 +74,16 @@ class Healer:
             self._was_gathered, self._gatherers, self._groups = cluster.is_gathered, [], set()
             self._hurry_until_ms = None if cluster.is_gathered else cluster.now_ms + HURRY_MS
             self._check_at_ms = self._spread_at_ms = None
+        if self._is_hurried(cluster) and (nodes := cluster.available_nodes()) != self._hurried_nodes:
+            self._hurried_nodes = nodes  # a new controller hears from one after the other
+            self._check_at_ms = self._spread_at_ms = None
         if self._check_at_ms is not None and cluster.now_ms < self._check_at_ms:
             return []
         self._check_at_ms = cluster.now_ms + CHECK_INTERVAL_MS
         return [self._repair(cluster, wall_ms), self._spread(cluster, wall_ms, avoided)]
+
+    def _is_hurried(self, cluster: ClusterState) -> bool:
+        return self._hurry_until_ms is not None and cluster.now_ms < self._hurry_until_ms
 
     def _repair(self, cluster: ClusterState, wall_ms: int) -> MetaTxn | None:
         absent = _absent_nodes(cluster, wall_ms)
@@ -96,7 +104,7 @@ class Healer:
         self._spread_at_ms = cluster.now_ms + SPREAD_MS_PER_SHARD * min(len(topology.shards), SPREAD_SHARDS_MAX)
         self._update(topology.shards)
         steady = self._steady_nodes(cluster).difference(avoided) if cluster.settings.auto_spread else set()
-        is_hurried = self._hurry_until_ms is not None and cluster.now_ms < self._hurry_until_ms
+        is_hurried = self._is_hurried(cluster)
         if is_hurried:
             part, pinned = slice(0, len(topology.shards)), _placed_by_hand(cluster, wall_ms)
         else:
@@ -149,7 +157,8 @@ class Healer:
         names = {*cluster.available_nodes()} - behind - {each.name for each in reports if each.replication.sick}
         starts = [(name, topology.nodes[name].incarnation) for name in names]
         self._steady_since = {start: self._steady_since.get(start, now_ms) for start in starts}
-        return {name for (name, _), since_ms in self._steady_since.items() if now_ms - since_ms >= STEADY_MS}
+        steady_ms = 0 if self._is_hurried(cluster) else STEADY_MS
+        return {name for (name, _), since_ms in self._steady_since.items() if now_ms - since_ms >= steady_ms}
 
 
 def _is_recent(job: JobDocument, wall_ms: int) -> bool:

@@ -15,7 +15,7 @@ def _gathered(**shape):
     story = Story(Shape(shards=6, **shape), gather_primaries=True)
     story.clients.slow_down()
     story.wait(lambda: len(_leading(story)) == 1)
-    run(rng.uniform(5, 10))  # a new controller may need one more round to count every node as steady
+    run(rng.uniform(0, 6))
     return story
 
 
