@@ -110,7 +110,10 @@ class Healer:
         else:
             pinned = {shard for job in topology.jobs.values() for shard in _pinned_by(job, wall_ms)}
             pinned |= kept_primaries(topology, wall_ms)
-        gatherers = self._choose_gatherers(cluster, steady) if cluster.is_gathered else None
+        gatherers = None
+        if cluster.is_gathered:
+            pinned |= pinned_shards(topology)  # also without automatic balance
+            gatherers = self._choose_gatherers(cluster, steady)
         txn = spread_primaries(cluster, steady, pinned, part, self._led, gatherers=gatherers, is_hurried=is_hurried)
         if txn is not None and len(txn.compares) >= FULL_COMPARES:
             self._spread_at_ms = None
@@ -121,9 +124,11 @@ class Healer:
         return txn
 
     def _choose_gatherers(self, cluster: ClusterState, steady: set[str]) -> list[str]:
-        damaged = _damaged_replicas(cluster)
-        shards = (shard for view in cluster.topology.keyspaces.values() for shard in view.shards if shard.replicated)
-        groups = {_candidates(shard, steady, damaged.get(shard.id, ())) for shard in shards} - {frozenset()}
+        """Shards that were moved by hand have no say: they stay, and must not draw the others to their node."""
+        damaged, pinned = _damaged_replicas(cluster), pinned_shards(cluster.topology)
+        shards = chain.from_iterable(view.shards for view in cluster.topology.keyspaces.values())
+        movable = (shard for shard in shards if shard.replicated and shard.id not in pinned)
+        groups = {_candidates(shard, steady, damaged.get(shard.id, ())) for shard in movable} - {frozenset()}
         if groups != self._groups:
             led = sum(self._led.values(), Counter[str]())
             # A new controller starts from the nodes that lead now, so it changes nothing that is as good as its choice.

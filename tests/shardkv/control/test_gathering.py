@@ -211,6 +211,17 @@ def test_a_new_controller_continues_where_the_last_one_was():
     assert len(world.led()) == 2
 
 
+def test_a_new_controller_relieves_a_busy_node_as_soon_as_the_followers_report():
+    world = GatheringWorld()
+    world.restart_controller()
+    world.unheard = {*EVEN} - {*world.led()}
+    world.set_load(0.5)
+    world.tick(2, step_ms=1)
+    world.unheard = set()
+    world.tick(step_ms=1)
+    assert world.led() == EVEN
+
+
 def test_a_wall_clock_that_jumps_neither_shortens_nor_prolongs_the_calm(monkeypatch):
     world, tick, rng = GatheringWorld(), Controller.tick, random.Random(0)
     monkeypatch.setattr(Controller, "tick", lambda *arguments: tick(*arguments[:3], rng.randrange(1 << 42)))
@@ -267,8 +278,9 @@ def test_neither_the_balance_nor_a_rebalance_evens_out_their_load():
     assert not world.jobs[0].moves and not world.handovers
 
 
-def test_a_shard_that_was_moved_by_hand_stays_until_a_rebalance():
-    world = GatheringWorld()
+@pytest.mark.parametrize("auto_balance", [True, False])
+def test_a_shard_that_was_moved_by_hand_stays_until_a_rebalance(auto_balance):
+    world = GatheringWorld(auto_balance=auto_balance)
     (gatherer,), shard = world.led(), world.shards[0]
     target = next(name for name in shard.holders if name != gatherer)
     world.ask("move_shard", shard=shard.id, node=target)
@@ -277,6 +289,20 @@ def test_a_shard_that_was_moved_by_hand_stays_until_a_rebalance():
     world.ask("rebalance")
     world.tick(5)
     assert world.led() == {gatherer: 12}
+
+
+def test_a_shard_that_was_moved_by_hand_draws_no_others_after_it():
+    world = GatheringWorld()
+    (gatherer,), shard = world.led(), world.shards[0]
+    target = next(name for name in shard.holders if name != gatherer)
+    world.ask("move_shard", shard=shard.id, node=target)
+    world.finish()
+    world.restart_controller()
+    world.unheard = {gatherer}  # its report comes last
+    world.tick()
+    world.unheard = set()
+    world.tick(10)
+    assert world.led() == {gatherer: 11, target: 1}
 
 
 def test_a_busy_node_keeps_the_shards_that_were_moved_to_it_by_hand():
