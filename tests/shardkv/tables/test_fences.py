@@ -2,6 +2,7 @@
 
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
+from itertools import count
 
 import pytest
 
@@ -220,3 +221,25 @@ def test_a_frozen_builder_is_replaced_and_spoils_no_later_table(engine, monkeypa
         orders.add_index("by_state", progress=freeze)
     orders.add_index("by_state")
     assert numbers(orders.index("by_state").scan()) == [2]
+
+
+@pytest.mark.blocking_only
+@pytest.mark.parametrize("built_before", [1, 2], ids=["read", "commit"])
+@pytest.mark.parametrize("is_delete", [False, True])
+def test_a_write_with_a_shared_fence_read_does_not_miss_a_new_index(old, new, monkeypatch, built_before, is_delete):
+    def run_one(call, timeout):
+        if next(calls) == built_before:
+            new.table(ORDERS).add_index("by_state")
+        return original(call, timeout)
+
+    orders = old.table(BARE)
+    orders.put(Order("ann", 1))
+    calls, original = count(1), old._run_one
+    monkeypatch.setattr(definitions, "GUARD_KEPT_S", 0)
+    monkeypatch.setattr(old, "_run_one", run_one)
+    if is_delete:
+        orders.delete("ann", 1)
+    else:
+        orders.update("ann", 1, state="paid")
+    assert numbers(new.table(ORDERS).index("by_state").scan("paid")) == ([] if is_delete else [1])
+    assert new.count(prefix="orders:!by_state") == (0 if is_delete else 1)
