@@ -372,19 +372,3 @@ async def test_commands_for_a_silent_node_are_not_refused_for_memory(monkeypatch
         for _ in range(100):
             bulk.check(server.loop.time())
         assert window.waiting
-
-
-@pytest.mark.parametrize("has_rule", [True, False], ids=["O13", "without O13"])
-async def test_a_client_with_large_replies_has_few_reads_in_flight(has_rule):
-    node = Node("node-1", hold)
-    async with routing(node) as (server, port):
-        server.reserves_replies = not has_rule
-        client = Raw(port)
-        await client.connect()
-        (connection,) = server.connections
-        for _ in range(20):
-            connection._requests.count_partial_reply(MIB)
-        client.send(*(Read(number, 0, 0, 50, [b"large"]) for number in range(1, 201)))
-        await async_until(lambda: connection._requests.by_id)
-        assert (len(connection._requests.by_id) < 20) == has_rule
-        client.writer.transport.abort()

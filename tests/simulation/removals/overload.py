@@ -1,6 +1,7 @@
 """The rules of OVERLOAD.md, removed by edits of the real code. waiting.py has O10."""
 
 from shardkv.transport.frame_connection import FrameConnection
+from shardkv.transport.open_requests import OpenRequests
 from shardkv.transport.restraint import Restraint
 from shardkv.transport.waiting_line import WaitingLine
 from shardkv.transport.waiting_room import WaitingRoom
@@ -53,5 +54,10 @@ OVERLOAD_REMOVALS = {
         "reads_of_small_values_wait_for_slow_followers",
         "bytes of replies",
         (ReadGate._send, "|= held.is_full", "= False"),
+    ),
+    "O13": (
+        "client_requests_more_than_it_may_leave_unread",
+        "for one client",
+        (OpenRequests.at_limit, "or reply_bytes * scale", "or False and reply_bytes * scale"),
     ),
 }

@@ -192,6 +192,22 @@ def reads_of_small_values_wait_for_slow_followers():
     return stage.end()
 
 
+def client_requests_more_than_it_may_leave_unread():
+    cluster.DEFAULT_LIMITS = replace(DEFAULT_LIMITS, bytes_in_flight_max=1024 * KIB, output_bytes_max=1024 * KIB)
+    stage, _ = _stage()
+    stage.db.put(stage.a, bytes(30 * KIB))
+    for _ in range(30):
+        stage.db.get(stage.a)
+    stage.faults.pause(stage.node_of(stage.a), 0.5)
+    reads = [stage.db.read(stage.a) for _ in range(100)]
+    scheduler.run(0.3)
+    frames = stage.cluster.machines["router-1"].router._forwarder.in_flight
+    due_bytes = 30 * KIB * sum(len(frame.row_slices) for frame in frames)
+    expect(0 < due_bytes < 1024 * KIB, f"A router has requested {due_bytes} bytes for one client.")
+    expect(all(read.succeeds for read in reads), "A read that has waited for a slot fails.")
+    return stage.end()
+
+
 def deadlines_pass_while_a_commit_waits_for_another_node():
     stage, _ = _stage()
     _hang_disk(stage, stage.c)
