@@ -32,6 +32,8 @@ LIGHT_TIMEOUT_S = 0.25
 MEMTABLE_BYTES = 1 << 20
 """So small that each run of writes has flushes, although the nodes are slow."""
 KINDS = {**flood.KINDS, "mix": flood.mix}
+RUNS = [*KINDS, *["count", "put_many"] * 2, *["put"] * 5]
+"""The kinds with a target run more often, since single runs differ widely."""
 
 
 @dataclass
@@ -188,7 +190,7 @@ def describe(runs, seconds, changes):
 
 def useful_calls(effort: Effort) -> Iterator[str]:
     seconds = effort.scaled(SECONDS)
-    runs, changes = measure_kinds([*KINDS] * effort.rounds, seconds)
+    runs, changes = measure_kinds(RUNS if effort.rounds > 1 else [*KINDS], seconds)
     yield from describe(runs, seconds, changes)
 
 
