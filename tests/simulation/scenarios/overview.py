@@ -1,9 +1,11 @@
 """The operator can see how far long work is, whether it is stuck, and which keys are hot."""
 
 import asyncio
+from functools import partial
 from itertools import pairwise
 
 from shardkv import AsyncClient, Client
+from shardkv.wire.frames import route_of
 from shardkv_node.disk_reads import DiskReads
 from shardkv_node.replication import comparing
 from tests.simulation.story import FOREVER_S, Story, expect
@@ -54,7 +56,9 @@ def status_follows_a_handover():
         _, heir, _ = story.replicas_of_first_shard()
         job = story.admin.move_shard(1, heir)
         story.wait(lambda: story.replicas_of_first_shard()[0] == heir)  # noqa: B023
-        scheduler.run(0.1)
+        serving = story.cluster.machines[heir].process._ownership.tablets
+        story.wait(partial(serving.__contains__, route_of(1, story.cluster.topology.shards[1].epoch)))
+        scheduler.run(0.05)
         keyspaces = story.admin.status().keyspaces
         expect(all(each.fully_replicated == each.shards for each in keyspaces), "A healthy cluster looks degraded.")
         story.admin.wait_job(job.id)
