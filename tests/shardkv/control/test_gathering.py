@@ -12,7 +12,7 @@ from shardkv.control.planning.sites import NodeSite
 from shardkv.control.status.describe import describe_status
 from shardkv.errors import InvalidArgument
 from shardkv.metrics import Latency, Pressure
-from shardkv.topology.documents import MetaDocument
+from shardkv.topology.documents import GatheringDocument, MetaDocument, decode_document
 from shardkv.wire.features import FEATURES, GATHERING
 from tests.shardkv.control.replica_world import ReplicaWorld
 
@@ -377,3 +377,8 @@ def test_the_status_says_whether_they_are_gathered_and_finds_no_fault_in_that():
     world.tick(2)
     status = world.status()
     assert status.primaries_gathered is False and any("calm for 10 min" in note for note in status.notes)
+
+
+def test_a_decision_of_format_1_is_read():
+    stored = b"\x82\xabis_gathered\xc3\xa7calm_ms\xce\x00\x12O\x80"
+    assert decode_document("gathering", stored) == GatheringDocument(is_gathered=True, calm_ms=20 * MINUTE_MS)

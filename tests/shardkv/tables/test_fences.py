@@ -243,3 +243,15 @@ def test_a_write_with_a_shared_fence_read_does_not_miss_a_new_index(old, new, mo
         orders.update("ann", 1, state="paid")
     assert numbers(new.table(ORDERS).index("by_state").scan("paid")) == ([] if is_delete else [1])
     assert new.count(prefix="orders:!by_state") == (0 if is_delete else 1)
+
+
+@pytest.mark.blocking_only
+def test_writes_are_planned_once_for_each_definition(old, monkeypatch):
+    orders = old.table(BARE)
+    orders.put(Order("ann", 0))
+    orders.put(Order("ann", 1))
+    planned, plan_writes = [], definitions.plan_writes
+    monkeypatch.setattr(definitions, "plan_writes", lambda *given: planned.append(given) or plan_writes(*given))
+    for number in range(2, 12):
+        orders.put(Order("ann", number))
+    assert not planned
