@@ -24,13 +24,13 @@ LAYER_CALLS = (
     *("get", "get_many", "page", "count", "put", "put_many", "update", "delete", "load"),
     *("add_index", "add_indexes", "drop_index", "upgrade", "verify", "migrate", "drop", "_batch"),
     *("put_periodic", "finish_many", "counts", "find", "id_of", "cancel", "jobs"),
-    *("purge", "purge_waiting", "retry_dead", "purge_dead"),
-    *("publish", "publish_many"),
+    *("purge", "purge_waiting", "dead_letters", "retry_dead", "purge_dead"),
+    *("publish", "publish_many", "subscribe"),
 )
-TAKES = ("take", "take_many", "take_any")
+TAKES = ("take", "take_many", "_take_any")
 JOB_CALLS = ("finish", "fail", "release", "extend")
 LOCK_CALLS = ("acquire", "extend", "release", "__exit__", "_extend_if_due")
-OPERATIONS = {"_batch": "scan", "__exit__": "release", "_extend_if_due": "extend"}
+OPERATIONS = {"_batch": "scan", "_take_any": "take_any", "__exit__": "release", "_extend_if_due": "extend"}
 """The names of the spans of methods that a program does not call by name."""
 
 
@@ -62,7 +62,8 @@ def _call(name: str, method: Method) -> Method:
         if is_covered():
             return method(self, *args, **kwargs)
         with self._spans.call(name, dict(zip(parameters, args, strict=False)) | kwargs):
-            return method(self, *args, **kwargs)
+            result = method(self, *args, **kwargs)
+        return _trace(result, "snapshot", self._spans) if name == "snapshot" else result
 
     return traced
 
@@ -212,8 +213,9 @@ _WRAPPERS: dict[str, dict[str, Callable[[str, Method], Method]]] = {
         **dict.fromkeys(("_run", "_run_one"), _requests),
         **dict.fromkeys(("transaction", "table", "queue", "topic", "lock"), _accessor),
         "transact": _group,
-        "_ask_lock_position": _silent,
+        **dict.fromkeys(("_ask_lock_position", "_renew"), _silent),
     },
+    "snapshot": {"table": _accessor, "close": _layer_call},
     "layer": {
         **dict.fromkeys(LAYER_CALLS, _layer_call),
         **dict.fromkeys(TAKES, _take),

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, KeysView, Mapping, Sequence, ValuesView
 from contextlib import contextmanager
-from contextvars import ContextVar
+from contextvars import ContextVar, Token
 from itertools import islice
 from typing import Any, Self
 
@@ -33,7 +33,7 @@ CAUSE_DETAILS = ("shard", "node", "behind", "retry_after_ms", "in_doubt", "is_go
 _TEXTS = (str, bytes, bytearray, memoryview)
 _COLLECTIONS = (list, tuple, set, frozenset, KeysView, ValuesView)
 """Reading these has no effect. An iterator must be left to the call."""
-_CALL_OF_OPERATION = {"divide": "partitions"}
+_CALL_OF_OPERATION = {"divide": "partitions", "open_snapshot": "snapshot", "in_snapshot": "release"}
 """The operations of the wire whose calls have other names."""
 _W3C = TraceContextTextMapPropagator()
 _ATTEMPT: ContextVar[CallSpan | None] = ContextVar("shardkv_traced_attempt", default=None)
@@ -101,7 +101,7 @@ class ClientSpans:
         """Start the span of an attempt of a transaction."""
         span = self.group("attempt")
         span.span.set_attribute("shardkv.attempt", number)
-        _ATTEMPT.set(span)
+        span.tokens.append(_ATTEMPT.set(span))
         return span
 
     def job(self, queue: str, id: str, attempt: int, trace_parent: str) -> CallSpan:
@@ -143,7 +143,8 @@ class CallSpan:
         """False: an error gives it attributes, but not the status, since the program's call may still succeed."""
         self._spans = spans
         self._detours: set[str] = set()
-        self._outer_call = TRACED_CALL.set(self if covers_requests else None)
+        self.tokens: list[Token[Any]] = [TRACED_CALL.set(self if covers_requests else None)]
+        """The changes of context variables that its end undoes."""
         self._outer_context = context.attach(trace.set_span_in_context(span))
 
     def __enter__(self) -> Self:
@@ -170,7 +171,8 @@ class CallSpan:
                 self.span.set_status(trace.Status(trace.StatusCode.ERROR, description))
         self.span.end()
         try:
-            TRACED_CALL.reset(self._outer_call)
+            for token in self.tokens:
+                token.var.reset(token)
         except ValueError:  # FastAPI enters and leaves a blocking dependency in two contexts, and drops both
             return
         context.detach(self._outer_context)

@@ -218,7 +218,12 @@ class Queue(Generic[Payload]):
         queues: Iterable[Queue[Payload]], count: int = 1, *, wait: Ttl | None = 0, lease: Ttl = DEFAULT_LEASE_S
     ) -> list[QueueJob[Payload]]:
         """Take up to `count` jobs from the first of `queues` that has any, with one wait for all. See `take`."""
-        return take_first(_to_queues(queues, "take_any"), to_wanted(count, wait=wait, lease=lease))
+        listed = _to_queues(queues, "take_any")
+        return listed[0]._take_any(listed, to_wanted(count, wait=wait, lease=lease))
+
+    def _take_any(self, queues: list[Queue[Payload]], wanted: WantedJobs) -> list[QueueJob[Payload]]:
+        """Do the work of `take_any` in a method, which a client with `tracing` can wrap."""
+        return take_first(queues, wanted)
 
     def finish_many(self, jobs: Iterable[QueueJob[Any]]) -> None:
         """Finish jobs of this queue, up to 1,000 in one write.

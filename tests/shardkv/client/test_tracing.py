@@ -205,8 +205,11 @@ def test_a_call_of_a_layer_is_one_span_with_its_name(spans, traced):
     assert len([*users.scan()]) == len([*users.index("city").scan()]) == 1
     assert [span.name for span in spans()] == ["put users", "migrate users", "scan users", "scan users"]
     with traced.snapshot() as snapshot:
-        snapshot.partitions()
+        partitions = snapshot.partitions()
         assert operations(spans())[-1] == "partitions"
+        before = len(spans())
+        assert [row for each in partitions for row in traced.scan_partition(each)]
+        assert {*operations(spans()[before:])} == {"scan"}
 
 
 def test_the_wait_for_a_lock_is_one_span_and_only_its_failure_an_error(spans, traced):
@@ -245,6 +248,36 @@ def test_a_job_has_a_span_that_links_to_its_put(spans, traced, in_block):
         (True, ["incr"]),
     ]
     assert [link.context.trace_id for span in runs for link in span.links] == [request.context.trace_id] * 2
+
+
+def test_take_any_has_a_span_and_so_have_its_jobs(spans, traced):
+    queues = [traced.queue("mail"), traced.queue("sms")]
+    queues[1].put("ann")
+    (job,) = queues[0].take_any(queues)
+    with job:
+        pass
+    assert [span.name for span in spans()] == ["put sms", "take_any mail", "process sms"]
+    assert spans()[-1].links[0].context.span_id == spans()[0].context.span_id
+
+
+def test_dead_letters_subscriptions_and_tables_of_snapshots_have_their_names(spans, traced):
+    table = Table("users", User, key="name")
+    traced.table(table).put(User("ann", "Oslo"))
+    traced.queue("mail").dead_letters()
+    with traced.topic("news").subscribe(), traced.snapshot() as snapshot:
+        assert len([*snapshot.table(table).scan()]) == 1
+    assert [span.name for span in spans()[1::3]] == ["dead_letters mail", "scan users"]
+    assert operations(spans()) == ["put", "dead_letters", "subscribe", "snapshot", "scan", "close"]
+
+
+def test_a_conflict_is_no_error_after_a_transaction_of_another_client(spans, traced, shared_cluster):
+    def sell(tx):
+        if tx.incr("stock") == 1:
+            other.transact(lambda inner: inner.put("stock", "7"))
+
+    with Client(shared_cluster.address, keyspace=traced.keyspace, tracing=True, timeout=60) as other:
+        traced.transact(sell)
+    assert traced.get("stock") == "8" and all(span.status.is_unset for span in spans())
 
 
 def test_suppressed_instrumentation_has_no_spans(spans, router):
