@@ -14,7 +14,7 @@ from shardkv.importing.rows import folded
 
 DELIMITERS = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "vertical bars"}
 TITLE_LINES_MAX = 50
-_SEP = re.compile(r'"?sep=(.)"?[,;\s]*', re.IGNORECASE)
+SEP = re.compile(r'"?sep=(.)"?[,;\s]*', re.IGNORECASE)
 
 
 class HeaderPlace(NamedTuple):
@@ -29,7 +29,7 @@ def find_header(
     sample: list[str], needed: list[str], *, usual: str, delimiter: str | None, skip_spaces: bool
 ) -> HeaderPlace:
     """Find the header in `sample`. `usual`: the delimiter to try first. `delimiter`: the only one to try."""
-    sep = _SEP.fullmatch(sample[0]) if sample else None
+    sep = SEP.fullmatch(sample[0]) if sample else None
     if sep and f"sep={sep[1]}".lower() in map(folded, needed):  # it is the name of a column
         sep = None
     choices = [delimiter] if delimiter else list(dict.fromkeys([sep[1] if sep else usual, *DELIMITERS]))

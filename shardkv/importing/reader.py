@@ -80,6 +80,7 @@ class ColumnReader:
     """The `records` of a file: the columns of each, and its text. After each, `lines` is at its end. Raises BadRow.
 
     `needed`: columns by which it finds the header. `hint`: for a header that lacks one. `whole`: see `DelimitedFile`.
+    `likely`: more such columns, which the file may lack.
     """
 
     def __init__(
@@ -91,13 +92,17 @@ class ColumnReader:
         *,
         whole: bool,
         hint: str | None = None,
+        likely: Sequence[str] = (),
     ) -> None:
         if options.format in ("parquet", "arrow"):
             raise InvalidArgument(f"Cannot read {options.format.title()} from {name}.", hint="Import a regular file.")
         self.lines = lines = Lines(file, name, options.encoding)
         self.records: Iterable[tuple[Columns, str]]
         self.parse_block: Callable[[int], RecordBlock]
-        if header := _header_of(lines, needed, options):
+        header = _header_of(lines, [*needed, *likely], options)
+        if likely and not (header and header.complete):
+            header = _header_of(lines, needed, options)
+        if header:
             self.records = DelimitedFile(
                 lines,
                 header,
@@ -180,6 +185,9 @@ class ImportReader(ColumnReader):
         needed = [each for each in needed if folded(each) not in map(folded, self._added)]
         self._prefix = options.prefix.encode(errors="surrogateescape")
         super().__init__(file, name, options, needed, whole=options.key is not None or bool(choice))
+        is_header_guessed = template is not None and template.counts_rows and not needed and not options.header_line
+        if is_header_guessed and isinstance(self.records, DelimitedFile):
+            self.records.refuse_titles()
 
     def __iter__(self) -> Iterator[ImportRow]:
         for columns, text in self.records:

@@ -329,10 +329,10 @@ class RecordFile(_RecordBuilder):
     ) -> None:
         super().__init__(rules, options, above)
         cells = rules.cells
-        needed = [
-            each for each in self._schema.key_names if folded(each) not in map(folded, (*added, *self._from_folders))
-        ]
-        self.reader = ColumnReader(file, name, options, needed, whole=True, hint=NO_KEY_HINT)
+        own = [each for each in self._schema.key_names if folded(each) not in map(folded, added)]
+        likely = [each for each in own if folded(each) in map(folded, self._from_folders)]
+        needed = [each for each in own if each not in likely]
+        self.reader = ColumnReader(file, name, options, needed, whole=True, hint=NO_KEY_HINT, likely=likely)
         self.lines = self.reader.lines
         self.detected = self.reader.detected
         self._choice = ColumnChoice(options.columns, (), self.above)

@@ -15,7 +15,7 @@ from itertools import compress, islice, repeat
 import msgspec
 
 from shardkv.importing.blocks import BLOCK_BYTES, RecordBlock, line_places
-from shardkv.importing.header import HeaderPlace
+from shardkv.importing.header import SEP, HeaderPlace
 from shardkv.importing.lines import BOM, ROW_BYTES_MAX, BadRow, Lines
 from shardkv.importing.rows import COLUMNS_MAX, Columns, check_sizes, first_duplicate, folded, listed, quoted
 from shardkv.limits import DEFAULT_LIMITS
@@ -106,6 +106,15 @@ class DelimitedFile:
                 raise self._lines.bad(f"it has no column {quoted(name)}, only {listed(self._names)}", hint)
         in_key = {*map(folded, needed)} if self._whole else {"key", "key_b64"}
         self._key_columns = [at for at, name in enumerate(self._names) if folded(name) in in_key]
+
+    def refuse_titles(self) -> None:
+        """Raise BadRow if text was skipped above the header. Without a known column, that may be rows."""
+        for number, title in enumerate(self._titles, 1):
+            if title and not SEP.fullmatch(title):
+                raise BadRow(
+                    f"The header of {self._lines.name} may be line {number} or line {len(self._titles) + 1}.",
+                    hint="Name it with --header-line.",
+                )
 
     def _note_spaces(self, cells: list[str]) -> None:
         if {cell[0] for cell in cells[1:] if cell} == {" "}:

@@ -19,7 +19,6 @@ from shardkv.importing.arrow.stored_values import (
     decoded,
     is_binary,
     is_list,
-    is_text,
     to_lists,
     to_objects,
     with_nulls,
@@ -144,8 +143,8 @@ class FieldValues:
         present = [each for each in values if each is not None]
         if kind == "number" and not types.is_floating(source) and any(map(_is_rounded, present)):
             self._doubt("has numbers that lose digits in a float. To keep them, declare the field as Decimal")
-        if kind == "bytes" and not is_text(source):  # the digits of a decimal would pass as base64
-            self._doubt(f"has the type {source}, but its field is bytes. Cast the column")
+        if kind == "bytes":  # many words and numbers pass as base64
+            self._doubt(f"has the type {source}, but its field is bytes. Unless it holds base64, cast it to binary")
         if not self._is_json:
             return values
         if kind in _TIMES and any(isinstance(each, str) and loses_digits(each) for each in present):

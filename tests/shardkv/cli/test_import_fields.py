@@ -43,6 +43,7 @@ CELLS = [
     ),
     (pa.bool_(), True, [bool], [True]),
     (pa.string(), "tea", [str], ["tea", b"tea"]),
+    (pa.large_string(), "rice", [str], ["rice", b"rice"]),  # it is also valid base64
     (pa.binary(), b"tea", [str, bytes], ["tea", b"tea"]),
     (pa.binary_view(), b"\xd7m\xf8", [], [b"\xd7m\xf8"]),  # its base64 is 1234
     (pa.dictionary(pa.int8(), pa.large_binary()), "é".encode(), [str, bytes], ["é", "é".encode()]),
@@ -123,11 +124,12 @@ def check(cell, scalar, steps, is_model):
 
 
 @given(st.sampled_from(CELLS), st.sampled_from(SCALARS), st.lists(st.sampled_from(STEPS), max_size=3), st.booleans())
-@example(CELLS[9], str, [], False)
-@example(CELLS[9], bytes, [], True)
-@example(CELLS[9], bytes, ["binary map", "list"], False)
+@example(CELLS[10], str, [], False)
+@example(CELLS[10], bytes, [], True)
+@example(CELLS[10], bytes, ["binary map", "list"], False)
+@example(CELLS[9], bytes, [], False)
 @example(CELLS[1], float, [], False)
-@example(CELLS[14], date, ["struct"], False)
+@example(CELLS[15], date, ["struct"], False)
 @settings(max_examples=40)
 def test_a_drawn_column_gives_an_equal_value_or_a_message(cell, scalar, steps, is_model):
     check(cell, scalar, steps, is_model)
@@ -231,8 +233,10 @@ def test_a_folder_above_the_input_changes_no_value_of_a_file_and_no_keyspace(imp
     assert 'the folder "since=latest"' in importer.refused(write("region=us/since=latest/a", "name\na\n"))
     importer(write("name=b/a", "region\nus\n"))
     assert customers.get("b") == Customer("b", "us")
+    importer(write("name=b/b", "Report, March\n\nname,region\nc,asia\n"))  # the key's column still shows the header
+    assert customers.get("c") == Customer("c", "asia")
     importer.command = ["import"]
-    importer("name=b", "--key", "region")
+    importer("name=b/a", "--key", "region")
     assert json.loads(importer.db.get("us")) == {"region": "us"}
 
 

@@ -334,7 +334,7 @@ def import_records(
     that have written to the table, or whose time is rounded to microseconds. Those records are still stored. A null in
     Parquet takes the default of a field that cannot be null.
 
-    A warning also names a column whose numbers lose digits in a float. Until a client newer than 0.8.0 has written or
+    Parquet and Arrow also warn of numbers that lose digits in a float. Until a client newer than 0.8.0 has written or
     called `migrate()`, the table may not know `str` from `bytes`. Binary values then become base64, with a warning.
     """
     if not all(isinstance(file, str) for file in files):
