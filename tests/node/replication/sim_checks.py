@@ -59,6 +59,11 @@ class Checks:
 
         return on_read
 
+    def check_reported_losses(self, node):
+        for replica in node.state.replicas.values():
+            if replica.lost and replica.document.replica_on(node.name).disk == node.disk.id:
+                assert node.has_forgotten, "a sound replica is reported as lost"
+
     def check_disks(self):
         for shard in self.sim.topology.shards.values():
             self._check_shard(shard)
