@@ -45,6 +45,12 @@ class Caller:
     def fail(self, request_id: int, error: ShardKVError) -> None:
         self.answer(refused(request_id, 0, error))
 
+    def make_way(self, opened: OpenRequest) -> None:
+        """On a busy machine, reads seem slow, and a write then waits for the disk."""
+
+    def return_to_slot(self, opened: OpenRequest) -> None:
+        pass
+
 
 def any_write(chance: random.Random) -> Write:
     """Columns of all kinds, most of which agree."""
