@@ -8,6 +8,7 @@ From 0.5.0 on, two keyspaces have a maximum size, and the queue `reports` has a 
 From 0.6.0 on, the bounds of the keyspace `future` await their data, and the settings say how shards grow.
 From 0.7.0 on, the keyspace `loaded` comes from a bulk load, and a range of it was dropped.
 From 0.8.0 on, reads use leases, and a second cluster in `standby` has the rows of `backups`.
+From 0.9.0 on, the primaries are gathered, and `layers` has a log.
 
 Formats whose data expires or is large, and encrypted backups, have their golden copies beside their own tests.
 Each release also needs `make_pickles.py`.
@@ -45,6 +46,8 @@ GROWTH = {"split_node_parts": 48, "merge_bytes_fixed": True}
 HAS_DROPS = hasattr(Admin, "drop_range")
 DROPPED = "k1"
 HAS_STANDBY = hasattr(Admin, "create_standby")
+HAS_LOGS = hasattr(Client, "append")
+LOG, LOG_ENTRIES = "log:{shop}:", [b"opened", b"sold"]
 MAX_BYTES = 1 << 20
 CACHED = {"number": 7, "pickled": {"day": date(2027, 1, 31)}}
 PAYLOADS = [{"to": "ann"}, "text", b"large" * 20_000]
@@ -213,6 +216,11 @@ def fill_cluster(address, node):
             load_and_drop(admin)
         if HAS_STANDBY:
             admin.change_settings(read_leases=True, refill_bytes_fixed=True)
+        if HAS_LOGS:
+            admin.change_settings(gather_primaries=True)
+            with Client(address, keyspace="layers", timeout=60) as db:
+                for entry in LOG_ENTRIES:
+                    db.append(LOG, entry)
         unique_job = fill_sizes_and_reports(admin, address) if HAS_SIZES else None
         cursors = {name: watched_transaction(db) for name, db in clients.items() if hasattr(db, "watch")}
         for db in clients.values():

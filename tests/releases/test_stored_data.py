@@ -21,6 +21,8 @@ from tests.worlds.cluster import ClusterWorld
 from tests.worlds.releases import FIRST, SECOND, THIRD
 
 GOLDEN = Path(__file__).with_name("golden")
+WITH_STANDBY = ("0.8.0", "0.9.0")
+AFTER_0_4_0 = ("0.5.0", "0.6.0", "0.7.0", *WITH_STANDBY)
 
 
 @contextmanager
@@ -50,9 +52,7 @@ def test_the_data_of_a_release_opens_whole(release, tmp_path):
         assert admin.status().default_replicas == 1
 
 
-@pytest.mark.parametrize(
-    "release", ["0.4.0", *(pytest.param(each, marks=pytest.mark.long) for each in ("0.5.0", "0.6.0", "0.7.0", "0.8.0"))]
-)
+@pytest.mark.parametrize("release", ["0.4.0", *(pytest.param(each, marks=pytest.mark.long) for each in AFTER_0_4_0)])
 def test_the_data_of_a_release_opens_whole_with_its_layers_and_stored_changes(release, tmp_path):
     with checked_cluster(release, tmp_path) as (world, admin):
         if release != "0.4.0":
@@ -70,8 +70,10 @@ def test_the_data_of_a_release_opens_whole_with_its_layers_and_stored_changes(re
         status, settings = admin.status(), admin.settings()
         assert status.default_replicas == 3 and status.followed is not None
         assert (settings.auto_balance, settings.balance_after_ms) == (False, 12_345)
-        assert settings.read_leases == settings.refill_bytes_fixed == (release == "0.8.0")
+        assert settings.read_leases == settings.refill_bytes_fixed == (release in WITH_STANDBY)
+        assert settings.gather_primaries == (release == "0.9.0")
         with world.client(keyspace="layers", timeout=30) as db:
+            check_log(db, make_golden.LOG_ENTRIES if release == "0.9.0" else [])
             check_table(make_golden.orders_in(db))
             check_queue(db.queue("mail"))
             check_chord(ChordProgress(db, "celery-chord-", "group", ttl=None))
@@ -85,8 +87,9 @@ def test_the_data_of_a_release_opens_whole_with_its_layers_and_stored_changes(re
 
 
 @pytest.mark.long
-def test_a_stored_standby_stays_read_only_until_it_is_promoted(tmp_path):
-    subprocess.run(["tar", "-xf", GOLDEN / "0.8.0.tar.gz"], cwd=tmp_path, check=True)
+@pytest.mark.parametrize("release", WITH_STANDBY)
+def test_a_stored_standby_stays_read_only_until_it_is_promoted(release, tmp_path):
+    subprocess.run(["tar", "-xf", GOLDEN / f"{release}.tar.gz"], cwd=tmp_path, check=True)
     source = json.loads((tmp_path / "data/node-1/node.json").read_text())["cluster_id"]
     assert json.loads((tmp_path / "standby/data/node-1/node.json").read_text())["format"] == 6
     with closing(ClusterWorld(tmp_path / "standby", "--routers", "1")) as world:
@@ -149,6 +152,11 @@ def check_reports(world, unique_job):
         assert reports.find(unique_job).payload == "unique"
         reports.put_periodic(Periodic("cleanup", "due", every=1))  # a new schedule would add no job yet
         assert reports.take().payload == "due"
+
+
+def check_log(db, stored):
+    db.append(make_golden.LOG, "later")
+    assert [value for _, value in db.scan(prefix=make_golden.LOG)] == [*stored, b"later"]
 
 
 def check_table(orders):
