@@ -5,13 +5,18 @@ systemd accepts the units, and does not give up on a machine that takes long to 
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
 import subprocess
+import sys
+import zipfile
 from configparser import ConfigParser
 from pathlib import Path
 
 import pytest
+
+from shardkv import __version__
 
 PROJECT = Path(__file__).parents[2]
 UNITS = sorted((PROJECT / "configs" / "systemd").rglob("*.service"))
@@ -66,6 +71,19 @@ def test_the_commands_of_the_guide_run_as_they_are_written(tmp_path: Path) -> No
     assert units == {file.name for file in (written / "systemd" / "system").glob("*.service")}
     settings = (written / "shardkv" / "shardkv.toml").read_text()
     assert "etcd://10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379/default" in settings
+
+
+@pytest.mark.long
+def test_the_wheel_has_the_unit_that_the_guide_copies(tmp_path: Path) -> None:
+    pytest.importorskip("hatchling")
+    (path,) = re.findall(r"cp /opt/shardkv/(\S+)", (PROJECT / "docs" / "manual-setup.md").read_text())
+    build = [sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", str(tmp_path)]
+    subprocess.run(build, cwd=PROJECT, env=os.environ | {"SHARDKV_PURE_PYTHON": "1"}, check=True)
+    with zipfile.ZipFile(next(tmp_path.glob("*.whl"))) as wheel:
+        packed = wheel.read(f"shardkv-{__version__}.data/data/{path}")
+    unit = "configs/systemd/shardkv-cluster.service"
+    assert packed == (PROJECT / unit).read_bytes()
+    assert f"COPY {unit} " in (PROJECT / "configs" / "Dockerfile").read_text(), "the image builds a wheel too"
 
 
 def install(directory: Path, *addresses: str) -> subprocess.CompletedProcess[str]:

@@ -161,6 +161,7 @@ def test_all_that_is_missing_is_listed_and_a_machine_can_start_over(tmp_path):
 def commands_after(guide, words):
     commands = guide.partition(words)[2].partition("```sh\n")[2].partition("```")[0]
     assert commands, f"The guide has no commands after {words!r}."
+    commands = commands.replace("/opt/shardkv/share/shardkv", f"{PROJECT}/configs/systemd")
     return f"set -e\n{commands}".replace("/usr/local/src/shardkv", str(PROJECT))
 
 
