@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from shardkv.backup.location.key_file import KEY_VARIABLE, create_key_file
 from shardkv.cli.admin import host as commands
-from shardkv.errors import InvalidArgument, ShardKVError, UnsupportedFormat
+from shardkv.errors import InvalidArgument, LaunchError, ShardKVError, UnsupportedFormat
 from shardkv.host import adoption, layout, machine, uninstall
 from shardkv.host.machine import Machine
 from shardkv.host.optional import changes, checks, probe, record, request, units
@@ -37,6 +37,8 @@ class Box:
         self.directory = directory
         self.units = directory / "units"
         self.active, self.enabled, self.commands = set(), set(), []
+        self.broken = set()
+        """Units with a setting that systemd rejects."""
         self.steps_left = None
         """Interrupt a command after this many changes."""
         for path in (self.units, directory / "shardkv-data/run"):
@@ -70,8 +72,10 @@ class Box:
             return
         verb, named = words[0], {word for word in words[1:] if not word.startswith("-")}
         assert all((self.units / name).exists() for name in named)
+        if (verb == "stop" or "--now" in words) and named & self.broken - self.active:
+            raise LaunchError("Unit not loaded.")
         self.active = self.active | named if verb == "restart" else self.active
-        self.active = self.active - named if verb in ("stop", "disable") else self.active
+        self.active = self.active - named if verb == "stop" else self.active
         self.enabled = self.enabled | named if verb == "enable" else self.enabled
         self.enabled = self.enabled - named if verb == "disable" else self.enabled
 
@@ -79,6 +83,7 @@ class Box:
         if command[0] == "systemd-analyze":
             return "" if command[-1] == "soon" else "Next elapse"
         shown = {
+            "--property=LoadState": "bad-setting" if command[-1] in self.broken else "loaded",
             "--property=ActiveState": "active" if command[-1] in self.active else "inactive",
             "--property=SubState": "running" if command[-1] in self.active else "dead",
             "--property=UnitFileState": "enabled" if command[-1] in self.enabled else "disabled",
@@ -289,6 +294,33 @@ def test_a_change_reaches_the_running_service_wherever_it_is_interrupted(box):
         box.steps_left = None
         box.service(f"follow --every {steps + 1}")
         assert box.commands[-1] == "systemctl restart shardkv-follow.service"
+
+
+@pytest.mark.parametrize("steps", range(4))
+def test_a_new_location_gets_its_variables_wherever_it_is_interrupted(box, steps):
+    box.service("backup s3://new/kv --env-file -", S3_FILE)
+    box.service("follow s3://old/kv --env-file -", "AWS_ACCESS_KEY_ID=old")
+    box.steps_left = steps
+    with pytest.raises(ShardKVError):
+        box.service("follow s3://new/kv")
+    box.steps_left = None
+    box.service("follow s3://new/kv")
+    assert stored_variables("follow") == stored_variables("backup")
+
+
+def test_a_unit_that_systemd_cannot_load_can_be_changed_and_removed(box):
+    box.service("follow vault")
+    box.active, box.broken = set(), {"shardkv-follow.service"}
+    box.service("follow --every 1s")
+    box.active = set()
+    box.service("follow --remove")
+    assert not (read_services() or box.enabled or [*box.units.iterdir()])
+
+
+def test_the_check_reports_a_backup_that_its_timer_cannot_start(box):
+    box.service("backup vault")
+    box.broken = {"shardkv-backup.service"}
+    assert "shardkv-backup.service has failed" in box.run("check").output
 
 
 def test_commands_in_any_order_finish_after_an_interruption(box):

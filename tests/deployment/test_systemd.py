@@ -151,7 +151,10 @@ def test_the_services_and_the_launcher_of_a_single_machine(tmp_path):
         assert all(after) and not {*before} & {*after}
         assert run(f"stat -c %U /proc/{after[0]}") == "dev\n"
         check_applied("third")
-        run("shardkv host service standby --remove")
+        edit = "/etc/systemd/system/shardkv-standby.service.d"  # a common mistake with `systemctl edit`
+        run(f"mkdir {edit} && printf '[Service]\\nExecStart=/bin/true' >{edit}/override.conf")
+        run("systemctl stop shardkv-standby && systemctl daemon-reload")
+        run(f"shardkv host service standby --remove && rm -r {edit}")
         developer.run(world, "shardkv cluster down --data-dir west && shardkv cluster down")
 
         run(COPY_UNIT.format(project=PROJECT, name="cluster.service"))

@@ -1,7 +1,8 @@
 """Sets up, restarts and removes optional services.
 
 Invariants: a service changes only after its new settings have passed the probe. It stops before its files change, and
-its record is written first and deleted last, so that the same command finishes the work after an interruption.
+its record is written before its units and deleted last, so that the same command finishes the work after an
+interruption.
 """
 
 from __future__ import annotations
@@ -87,14 +88,15 @@ def _remove_empty(location: Path) -> None:
 
 
 def _install(machine: Machine, service: ServiceRecord, host: HostRecord | None, variables: Mapping[str, str]) -> None:
-    files = {Path(record_file(service.name)): (record_text(service), 0o644)}
-    if service.location:
+    files = {}
+    if service.location:  # first, since a repeated command looks for variables only until the record has the location
         files[Path(variables_file(service.name))] = variables_text(service, variables), 0o600
+    files[Path(record_file(service.name))] = record_text(service), 0o644
     files |= {path: (text, 0o644) for path, text in units.unit_texts(service, host).items()}
     unit = units.enabled_unit(service.name)
     is_changed = any(not path.exists() or path.read_text(errors="replace") != text for path, (text, _) in files.items())
     if is_changed and units.unit_paths(service.name)[-1].exists():
-        machine.run("systemctl", "stop", unit)  # a backup that is running finishes with its old settings
+        _stop(machine, unit)  # a backup that is running finishes with its old settings
     for directory in (layout.ETC, record.directory()):
         if not os.path.isdir(directory):
             machine.make_directory(directory, 0o755)
@@ -105,6 +107,12 @@ def _install(machine: Machine, service: ServiceRecord, host: HostRecord | None, 
         machine.run("systemctl", "restart", unit)  # unlike `start`, it does not wait out RestartSec
     if other_unit_property(unit, "UnitFileState") != "enabled":
         machine.run("systemctl", "enable", unit)
+
+
+def _stop(machine: Machine, unit: str) -> None:
+    # systemctl fails for a stopped unit that it cannot load.
+    if not units.is_rejected(unit) or other_unit_property(unit, "ActiveState") != "inactive":
+        machine.run("systemctl", "stop", unit)
 
 
 def _wait_for_page(service: ServiceRecord, host: HostRecord | None) -> None:
@@ -150,9 +158,10 @@ def remove(machine: Machine, names: Iterable[str]) -> None:
     for name in names:
         own = [path for path in units.unit_paths(name) if units.is_written_here(path)]
         if units.unit_paths(name)[-1] in own:
-            machine.run("systemctl", "disable", "--now", units.enabled_unit(name))
+            machine.run("systemctl", "disable", units.enabled_unit(name))
         if own:
-            machine.run("systemctl", "stop", *(path.name for path in own))
+            for path in reversed(own):  # the timer first
+                _stop(machine, path.name)
             if failed := [path.name for path in own if other_unit_property(path.name, "ActiveState") == "failed"]:
                 machine.run("systemctl", "reset-failed", *failed)  # or systemd would keep listing it
             machine.run("rm", *map(str, own))

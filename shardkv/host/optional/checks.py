@@ -26,7 +26,7 @@ def state_of(service: ServiceRecord) -> str:
     unit, own_state = units.enabled_unit(service.name), unit_property(service.name, "SubState")
     if other_unit_property(unit, "UnitFileState") != "enabled":
         return "disabled"
-    if own_state in ("failed", "auto-restart"):
+    if own_state in ("failed", "auto-restart") or units.is_rejected(unit_of(service.name)):
         return "failed"
     if other_unit_property(unit, "ActiveState") != "active":
         return "stopped"

@@ -75,6 +75,11 @@ def is_written_here(path: Path) -> bool:
     return path.is_file() and not path.is_symlink() and path.read_text(errors="replace").startswith(MARK)
 
 
+def is_rejected(unit: str) -> bool:
+    """Whether systemd cannot load a unit, as after a mistake with `systemctl edit`."""
+    return other_unit_property(unit, "LoadState") in ("bad-setting", "error")
+
+
 def operators_unit(name: str) -> str:
     """Return the file of a unit of this service that an operator has written or masked, or an empty string."""
     for path in unit_paths(name):
