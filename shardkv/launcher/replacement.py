@@ -21,7 +21,7 @@ import psutil
 
 from shardkv.errors import InvalidArgument, LaunchError
 from shardkv.launcher.plan import ClusterPlan, make_plan, process_specs
-from shardkv.launcher.processes import RunningProcess, command_of, find_running, wait_for_end
+from shardkv.launcher.processes import RunningProcess, find_running, wait_for_end
 from shardkv.launcher.running_cluster import POLL_INTERVAL_S, Restarted, cluster_files, launcher_pid, reachable_launcher
 from shardkv.launcher.state import ClusterFile, ClusterPaths, ProcessesFile, ProcessRecord, as_text
 from shardkv.launcher.supervisor import KILL_WAIT_S
@@ -45,6 +45,10 @@ FLAGS = {
 """The options of `cluster up` that the commands of its processes depend on, and that the cluster does not remember."""
 START_TIMEOUT_MAX_S = 86_400
 RESTARTS_AFTER_KILL = ("always", "on-failure", "on-abnormal", "on-abort")
+MACHINE_PID_NAMESPACE = 0xEFFFFFFC
+"""The inode that Linux gives the pid namespace outside of all containers."""
+INTERACTIVE_SHELL = re.compile(r"(\S*/|-)?(a|ba|da|k|z|fi|t?c)?sh( -[il]+| --login)*")
+"""The command of a shell that has no script."""
 
 Options = dict[str, str | int | bool | None]
 
@@ -67,7 +71,7 @@ def replace_launcher(layout: ClusterPaths, *, timeout_s: float) -> Restarted:
             if unit:
                 options = _passed_to(model, options)
         shardkv = _Program(running[0].command[0], model, layout)
-    except psutil.Error as error:
+    except (psutil.Error, ProcessLookupError) as error:
         raise LaunchError(f"Cannot inspect the launcher: {error}.", hint="Repeat the command as its user.") from error
     config = load_config(config_file, options)
     _check_adoption(make_plan(config, layout, cluster, config_file, file, sockets=Path(cluster.sockets)), running)
@@ -81,7 +85,7 @@ def replace_launcher(layout: ClusterPaths, *, timeout_s: float) -> Restarted:
     arguments = [*_arguments(layout, config_file, options), f"--timeout={min(timeout_s, START_TIMEOUT_MAX_S)}"]
     problem = shardkv.run("cluster", "up", "--existing", "--detach", *arguments)
     pid = launcher_pid(layout)
-    if pid is None:  # the exit code also reports a process that does not serve
+    if pid is None or pid == old_pid:  # the exit code also reports a process that does not serve
         raise LaunchError(
             f"The cluster keeps running, but its new launcher has not started. {problem}",
             hint="Correct that, and repeat the command.",
@@ -138,20 +142,37 @@ def _check_adoption(plan: ClusterPlan, running: list[ProcessRecord]) -> None:
 
 
 def _check_parent(launcher: psutil.Process) -> None:
-    """Raise LaunchError if the cluster lives only as long as this launcher."""
-    parent_command = " ".join(command_of(launcher.ppid()))
-    ends_container = launcher.ppid() == 1 and re.search(r"cluster up|run_cluster\.sh", parent_command)
-    if launcher.pid == 1 or (ends_container and "--detach" not in launcher.cmdline()):
-        raise LaunchError("Nothing was changed: the container ends with its launcher.", hint="Restart the container.")
+    """Raise LaunchError if the cluster may live only as long as this launcher."""
+    if launcher.pid == 1 or (_is_container() and "--detach" not in launcher.cmdline() and not _has_operator(launcher)):
+        raise LaunchError(
+            "Nothing was changed: the container may end with its launcher.", hint="Restart the container."
+        )
     if PARENT_VARIABLE in launcher.environ():
         raise LaunchError("Nothing was changed: this cluster belongs to the program that has started it.")
+
+
+def _is_container() -> bool:
+    """Whether all processes here end with an entrypoint. In a container that boots systemd, they do not."""
+    try:
+        return os.stat("/proc/self/ns/pid").st_ino != MACHINE_PID_NAMESPACE and psutil.Process(1).name() != "systemd"
+    except FileNotFoundError:  # not Linux
+        return False
+
+
+def _has_operator(launcher: psutil.Process) -> bool:
+    """Whether a person has started it. A terminal alone does not show that: an entrypoint can have one too."""
+    parents = launcher.parents()
+    is_from_outside = all(parent.pid != 1 for parent in parents)  # as with `docker exec`
+    has_shell = any(INTERACTIVE_SHELL.fullmatch(" ".join(parent.cmdline())) for parent in parents)
+    return launcher.terminal() is not None and (is_from_outside or has_shell)
 
 
 def _restarting_unit(launcher: psutil.Process) -> str:
     """Return the systemd unit that restarts the launcher, or "". Raises LaunchError if it would stop the cluster."""
     unit, properties = _unit_around(launcher.pid)
     is_main = properties.get("MainPID") == str(launcher.pid)
-    is_wrapped = properties.get("MainPID") == str(launcher.ppid()) and "--detach" not in launcher.cmdline()
+    wrappers = (str(launcher.ppid()), str(os.getsid(launcher.pid)))  # the main process of a unit leads a session
+    is_wrapped = properties.get("MainPID") in wrappers and "--detach" not in launcher.cmdline()
     if not (is_main or is_wrapped or properties.get("SubState") == "auto-restart"):
         return ""
     if properties["KillMode"] not in ("process", "none") or properties["Restart"] not in RESTARTS_AFTER_KILL:
@@ -197,10 +218,11 @@ class _Program:
         """Run a command, and return its errors if it fails; otherwise an empty string."""
         is_other = self._user != os.geteuid()
         try:
-            done = subprocess.run(
+            process = subprocess.Popen(  # `subprocess.run` would kill it at Ctrl-C
                 [self._python, "-P", "-m", "shardkv", *arguments],
                 stdin=subprocess.DEVNULL,
-                capture_output=True,
+                stdout=subprocess.DEVNULL,
+                stderr=subprocess.PIPE,
                 text=True,
                 errors="replace",
                 cwd=self._directory,
@@ -209,13 +231,13 @@ class _Program:
                 group=self._group if is_other else None,
                 extra_groups=self._groups if is_other else None,
                 start_new_session=True,  # Ctrl-C must not leave the cluster without a launcher
-                check=False,
             )
         except OSError as error:
             return f"{self._python}: {error.strerror}."
-        if not done.returncode:
+        _, errors = process.communicate()
+        if not process.returncode:
             return ""
-        return done.stderr.strip().removeprefix("Error: ") or f"It has exited with code {done.returncode}."
+        return errors.strip().removeprefix("Error: ") or f"It has exited with code {process.returncode}."
 
 
 def _kill(layout: ClusterPaths, pid: int) -> None:
@@ -238,9 +260,8 @@ def _wait_for_unit(layout: ClusterPaths, unit: str, old_pid: int | None, timeout
     end = time.monotonic() + timeout_s
     while time.monotonic() < end:
         pid = launcher_pid(layout)
-        # A launcher writes its pid into the lock first, and the processes once it has adopted them.
-        has_adopted = layout.processes_file.stat().st_mtime_ns >= layout.lock.stat().st_mtime_ns
-        if pid is not None and pid != old_pid and has_adopted:
+        # A launcher writes its pid into the lock first, and beside the processes once it has adopted them.
+        if pid is not None and pid != old_pid and pid == cluster_files(layout)[1].launcher_pid:
             return pid
         time.sleep(POLL_INTERVAL_S)
     raise LaunchError(

@@ -231,7 +231,7 @@ def _check_launcher(layout: ClusterPaths) -> None:
     if reachable_launcher(layout) is None:
         raise LaunchError(
             f"The cluster in {layout.directory} has no running launcher to restart its processes.",
-            hint="Start one with `shardkv cluster up`; it adopts the running processes.",
+            hint="Start one with `shardkv cluster restart launcher`, or with `shardkv cluster up` if no process runs.",
         )
     if not cluster_files(layout)[0].sockets:
         raise LaunchError(

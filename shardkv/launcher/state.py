@@ -141,6 +141,8 @@ class ProcessesFile(msgspec.Struct, kw_only=True):
     """0.1.0 does not record it."""
     hands_over: bool = False
     """Whether the launcher supports an adoption."""
+    launcher_pid: int = 0
+    """The launcher that has written this file; 0 before 0.9.0."""
 
 
 def is_adopted(cluster_file: Path) -> bool:

@@ -159,7 +159,7 @@ class Supervisor:
             if running is None:
                 continue
             child = self.children.get(current.name)
-            if child is None or child.running or current.command != child.record.command:
+            if child is None or child.running or not _is_same_command(current.command, child.record.command):
                 outdated.append((current, running))
                 continue
             record = recorded.get((current.pid, current.birth), current)
@@ -373,6 +373,7 @@ class Supervisor:
             web_port=self._plan.web_port,
             launcher_version=__version__,
             hands_over=True,
+            launcher_pid=os.getpid(),
         )
         contents = msgspec.json.encode(file)
         if contents == self._saved or self.displaced():
@@ -385,6 +386,12 @@ class Supervisor:
             self._saved = None
         else:
             self._saved = contents
+
+
+def _is_same_command(one: list[str], other: list[str]) -> bool:
+    """`python` and `python3` of one environment are the same: an upgrade may change which of them runs the launcher."""
+    pythons = {(os.path.dirname(command[0]), os.path.realpath(command[0])) for command in (one, other)}
+    return len(pythons) == 1 and one[1:] == other[1:]
 
 
 def stop_in_order(

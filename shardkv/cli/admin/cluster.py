@@ -395,13 +395,13 @@ def restart(*, name: str | None, rolling: bool, data_dir: str | None, config_fil
 
     The new launcher has the options, user and environment of the old one, and restarts no process. It runs in the
     background, even if the old one had a terminal. If a systemd unit runs the launcher, systemd starts the new one
-    from that unit, which needs `KillMode=process` and `Restart=always`. The command refuses to replace the launcher
-    with which a container would end.
+    from that unit, which needs `KillMode=process` and `Restart=always`. In a container, the launcher must be
+    detached or started from a terminal by hand, since the container may end with any other.
 
-    # New options without a full stop
+    # New settings without a full stop
 
-    Kill the launcher with `kill -9`, which leaves the other processes running, and run `up`. It restarts only the
-    processes whose options have changed.
+    Edit the file of `--config`, and restart with `--rolling`; for its section `[launcher]`, restart `launcher`. Keys
+    that are also options of `cluster up`, such as `bind` or `durability`, need `down` and `up`.
     """
     if rolling == (name is not None):
         raise click.UsageError(

@@ -285,7 +285,7 @@ def _processes(status: dict[str, Any]) -> str:
     if status["launched_elsewhere"]:
         launcher = "in another container, on another machine or as another user"
     elif not status["launcher_pid"] and status["state"] != "stopped":
-        launcher = "not running; crashed processes are not restarted until you run `shardkv cluster up`"
+        launcher = "not running; crashed processes are not restarted until you run `shardkv cluster restart launcher`"
     cluster = status["cluster"] or {"processes": [], "nodes": []}
     versions = {each["name"]: each.get("version") for each in (*cluster["processes"], *cluster["nodes"])}
     rows = [

@@ -187,7 +187,7 @@ def test_a_new_launcher_takes_over_what_the_killed_one_left(world: ClusterWorld)
 
     until(lambda: re.search(r"node-2 +\S+ +not answering", status()), timeout_s=HANGS_S, what="the node is missed")
     told = status()
-    assert "not running; crashed processes are not restarted until you run `shardkv cluster up`" in told
+    assert "not running; crashed processes are not restarted until you run `shardkv cluster restart launcher`" in told
     process, node = [line.split() for line in told.splitlines() if line.strip().startswith("node-2 ")]
     assert process[1] == "ended"
     assert "not answering" in " ".join(node)

@@ -2,6 +2,7 @@
 
 import json
 import os
+import shlex
 import signal
 import subprocess
 from unittest.mock import Mock
@@ -12,14 +13,18 @@ import pytest
 from shardkv import Admin
 from shardkv.errors import LaunchError
 from shardkv.launcher import replacement
+from shardkv.launcher.plan import make_plan
 from shardkv.launcher.running_cluster import launcher_pid
-from shardkv.launcher.state import ClusterPaths
-from tests.worlds.cluster import ClusterWorld, cluster_world, shardkv
+from shardkv.launcher.state import ClusterPaths, ProcessesFile, write_state
+from shardkv.launcher.supervisor import Supervisor
+from shardkv.server.config import load_config
+from tests.worlds.cluster import READY, ClusterWorld, cluster_world, shardkv
+from tests.worlds.ports import connect
 from tests.worlds.waiting import until
 
 
-def replace(world):
-    command = shardkv("cluster", "restart", "launcher", "--json", "--data-dir", str(world.data_dir))
+def replace(world, *prefix):
+    command = [*prefix, *shardkv("cluster", "restart", "launcher", "--json", "--data-dir", str(world.data_dir))]
     return subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
 
 
@@ -31,17 +36,16 @@ def pids(world):
 def test_the_new_launcher_keeps_all_processes_and_restarts_them_as_the_old_one_would(tmp_path, monkeypatch):
     options = "--nodes 1 --routers 2 --secure --lua --web-port 0 --durability always --memtable-bytes 1M --read-leases"
     monkeypatch.setenv("OF_THE_LAUNCHER", "kept")
-    with cluster_world(tmp_path, *options.split(), config="[node]\n") as world, world.client() as db:
+    with cluster_world(tmp_path, "--detach", *options.split(), config="[node]\n") as world, world.client() as db:
         monkeypatch.delenv("OF_THE_LAUNCHER")
         world.run("cluster", "add-node")
         with Admin(world.address) as admin:
             admin.change_settings(read_leases=False)
             db.put("key", "value")
             before, command = pids(world), world.records()["node-1"]["command"]
-            done = replace(world)
+            old, done = launcher_pid(ClusterPaths(world.data_dir)), replace(world)
             assert done.returncode == 0, done.stderr
-            assert not world.launcher_lives
-            assert json.loads(done.stdout)["restarted"][0]["pid"] == launcher_pid(ClusterPaths(world.data_dir))
+            assert json.loads(done.stdout)["restarted"][0]["pid"] == launcher_pid(ClusterPaths(world.data_dir)) != old
             assert pids(world) == before and not admin.settings().read_leases
         world.kill("node-1")
         until(lambda: world.pid("node-1") not in (0, before["node-1"]))
@@ -52,13 +56,13 @@ def test_the_new_launcher_keeps_all_processes_and_restarts_them_as_the_old_one_w
 
 @pytest.mark.long
 def test_the_old_launcher_stays_unless_the_new_one_would_adopt_everything(tmp_path):
-    with cluster_world(tmp_path, "--nodes", "1", config="[node]\n") as world:
-        before = pids(world)
+    with cluster_world(tmp_path, "--detach", "--nodes", "1", config="[node]\n") as world:
+        old, before = launcher_pid(ClusterPaths(world.data_dir)), pids(world)
         for text, message in (('[engine]\ndurability = "always"', "would stop node-1"), ("[node]\ntypo = 1", "typo")):
             (tmp_path / "config.toml").write_text(text)
             done = replace(world)
             assert done.returncode and message in done.stderr
-            assert world.launcher_lives and pids(world) == before
+            assert launcher_pid(ClusterPaths(world.data_dir)) == old and pids(world) == before
 
 
 @pytest.mark.long
@@ -77,26 +81,119 @@ def test_it_finishes_after_an_interruption_and_needs_no_standard_input(tmp_path)
     assert "No process" in replace(world).stderr
 
 
-def launcher(pid=7, parent=5, words=("cluster", "up"), environment=()):
-    return Mock(pid=pid, ppid=lambda: parent, cmdline=lambda: [*words], environ=lambda: dict.fromkeys(environment))
+@pytest.mark.long
+def test_a_frozen_launcher_is_replaced_and_one_that_survives_is_reported(tmp_path, monkeypatch):
+    with cluster_world(tmp_path, "--detach", "--nodes", "1") as world:
+        layout, before = ClusterPaths(world.data_dir), pids(world)
+        os.kill(launcher_pid(layout), signal.SIGSTOP)
+        assert replace(world).returncode == 0 and pids(world) == before
+        monkeypatch.setattr(replacement, "_kill", Mock())  # as in a write to a disk that hangs
+        with pytest.raises(LaunchError, match="has not started"):
+            replacement.replace_launcher(layout, timeout_s=60)
 
 
-def test_a_launcher_whose_end_would_end_the_cluster_is_refused(monkeypatch):
-    monkeypatch.setattr(replacement, "command_of", lambda pid: ["tini", "--", "shardkv", "cluster", "up"])
-    for fatal in (launcher(pid=1), launcher(parent=1), launcher(environment=[replacement.PARENT_VARIABLE])):
+@pytest.mark.long
+def test_new_settings_need_no_full_stop(tmp_path):
+    with cluster_world(tmp_path, "--detach", "--nodes", "1", config="[node]\n") as world:
+        (tmp_path / "config.toml").write_text("[auth]\nrequired = true\n[launcher]\nrestart_first_ms = 1\n")
+        world.run("cluster", "restart", "--rolling", "--data-dir", str(world.data_dir))
+        with connect(("127.0.0.1", world.port), 30) as peer:
+            peer.sendall(b"GET key\r\n")
+            assert b"NOAUTH" in peer.recv(1024)
+        assert replace(world).returncode == 0
+
+
+@pytest.mark.long
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can start a container")
+@pytest.mark.parametrize("has_operator", [False, True])
+def test_in_a_container_only_the_launcher_of_an_operator_is_replaced(tmp_path, has_operator):
+    world, output = ClusterWorld(tmp_path), tmp_path / "output"
+    up = f"{shlex.join(shardkv('cluster', 'up', '--nodes=1', '--port=0', '--data-dir=data'))} >output\n"
+    (tmp_path / "entrypoint").write_text(f"{up}exit\n")
+    output.touch()
+    keyboard, terminal = os.openpty()
+    command = ["unshare", "--pid", "--mount-proc", "--kill-child", "setsid", "--ctty", "sh"]
+    command += [] if has_operator else ["entrypoint"]
+    with subprocess.Popen(command, cwd=tmp_path, stdin=terminal, stdout=terminal, stderr=terminal) as container:
+        try:
+            os.write(keyboard, up.encode())
+            until(lambda: READY in output.read_text(), timeout_s=60)
+            (first,), before = psutil.Process(container.pid).children(), pids(world)
+            done = replace(world, "nsenter", "--pid", "--mount", f"--target={first.pid}")
+            assert (done.returncode == 0) if has_operator else ("Restart the container" in done.stderr), done.stderr
+            assert container.poll() is None and pids(world) == before
+        finally:
+            container.kill()
+            os.close(keyboard)
+            os.close(terminal)
+
+
+def launcher(pid=7, parents=(), words=("cluster", "up"), environment=(), terminal=None):
+    """`parents`: their commands by pid, from the nearest."""
+    parents = [Mock(pid=number, cmdline=command.split) for number, command in dict(parents or {5: "sh"}).items()]
+    process = Mock(pid=pid, ppid=lambda: parents[0].pid, parents=lambda: parents, terminal=lambda: terminal)
+    process.configure_mock(cmdline=lambda: [*words], environ=lambda: dict.fromkeys(environment))
+    return process
+
+
+def test_a_launcher_whose_end_may_end_the_cluster_is_refused(monkeypatch):
+    monkeypatch.setattr(replacement, "_is_container", lambda: True)
+    for fatal in (
+        launcher(pid=1),
+        launcher(words=["--detach"], environment=[replacement.PARENT_VARIABLE]),
+        launcher(parents={1: "/bin/sh /entrypoint.sh"}),
+        launcher(parents={1: "sh"}),
+        launcher(parents={5: "bash -c start", 1: "tini -- start.sh"}, terminal="/dev/pts/0"),
+    ):
         with pytest.raises(LaunchError, match="Nothing was changed"):
             replacement._check_parent(fatal)
-    replacement._check_parent(launcher())
-    replacement._check_parent(launcher(parent=1, words=["--detach"]))
+    replacement._check_parent(launcher(parents={1: "tini -- start.sh"}, words=["--detach"]))
+    replacement._check_parent(launcher(parents={5: "sudo shardkv", 4: "-bash", 1: "sshd"}, terminal="/dev/pts/0"))
+    replacement._check_parent(launcher(parents={5: "make run"}, terminal="/dev/pts/0"))  # docker exec -it
+    monkeypatch.setattr(replacement, "_is_container", lambda: False)
+    replacement._check_parent(launcher(parents={1: "init"}))  # after nohup
+
+
+def test_the_launcher_of_a_unit_counts_once_it_has_recorded_the_processes(tmp_path, monkeypatch):
+    layout = ClusterPaths(tmp_path)
+    layout.create_directories()
+    layout.lock.touch()
+    monkeypatch.setattr(replacement, "launcher_pid", lambda layout: os.getpid())
+    plan = make_plan(load_config(), layout, None, None, sockets=tmp_path)
+    write_state(layout.cluster_file, plan.file)
+    write_state(layout.processes_file, ProcessesFile(bind="", processes=[]))
+    with pytest.raises(LaunchError, match="has not started"):
+        replacement._wait_for_unit(layout, "kv.service", 7, 0.01)
+    Supervisor(plan, report=print).save()
+    os.utime(layout.processes_file, (0, 0))  # the clock was set back
+    assert replacement._wait_for_unit(layout, "kv.service", 7, 1) == os.getpid()
+
+
+def test_an_interrupt_does_not_kill_the_new_launcher(tmp_path):
+    python, may_finish = tmp_path / "python", tmp_path / "may_finish"
+    python.write_text(f"#!/bin/sh\ncd {tmp_path}; kill -INT $PPID; until rm may_finish 2>&-; do sleep 0.05; done\n")
+    python.chmod(0o755)
+    handler = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            replacement._Program(str(python), psutil.Process(), ClusterPaths(tmp_path)).run("cluster", "up")
+    finally:
+        signal.signal(signal.SIGINT, handler)
+        may_finish.touch()
+    until(lambda: not may_finish.exists())
 
 
 def test_a_unit_must_keep_the_processes_and_restart_the_launcher(monkeypatch):
+    monkeypatch.setattr(os, "getsid", lambda pid: 3)
+
     def unit_of(process, **changed):
         properties = {"MainPID": "7", "SubState": "running", "KillMode": "process", "Restart": "always"} | changed
         monkeypatch.setattr(replacement, "_unit_around", lambda pid: ("kv.service", properties))
         return replacement._restarting_unit(process)
 
     assert unit_of(launcher()) == unit_of(launcher(), MainPID="5") == "kv.service"
+    assert unit_of(launcher(), MainPID="3") == "kv.service", "a script that runs another script"
+    assert unit_of(launcher(), MainPID="2") == "", "cron or sshd, which start a new session"
     assert unit_of(launcher(), MainPID="0", SubState="auto-restart") == "kv.service"
     assert unit_of(launcher(words=["--detach"]), MainPID="5", KillMode="mixed") == ""
     for changed in ({"KillMode": "control-group"}, {"Restart": "no"}):

@@ -145,6 +145,17 @@ def test_only_processes_in_this_very_folder_are_ours(world: World, tmp_path: Pat
     world.watch_until_told("Restarting node-2: it ended")
 
 
+@pytest.mark.parametrize("kernel", ["pidfd"], indirect=True)
+def test_another_name_of_the_same_python_restarts_nothing(world: World) -> None:
+    """An upgrade with `python -m pip` instead of `pip` changes the first line of the program `shardkv`."""
+    before, world.supervisor = world.supervisor.pids(), world.launcher()
+    names = {"python", "python3"} - {Path(sys.executable).name}
+    world.supervisor.children["node-1"].record.command[0] = str(Path(sys.executable).with_name(names.pop()))
+    world.supervisor.children["node-2"].record.command[0] = f"/proc/{os.getpid()}/exe"  # another environment
+    assert world.supervisor.adopt([]) == ["node-1"]
+    assert world.supervisor.pids()["node-1"] == before["node-1"]
+
+
 REAPING = """
 import os, subprocess, sys
 from shardkv.launcher.processes import reap_inherited
