@@ -9,6 +9,7 @@ from collections.abc import AsyncGenerator, AsyncIterator
 
 # Client: from itertools import chain
 from contextlib import suppress
+from dataclasses import dataclass, field
 from math import inf
 
 from shardkv.client.aio.client_base import AsyncClientBase, Value
@@ -25,6 +26,7 @@ from shardkv.client.core.partitions import (
 )
 from shardkv.client.core.retries import retry_after_s
 from shardkv.client.core.scan import ScanPlan, pairs_of
+from shardkv.client.core.tracing import note_retry
 from shardkv.errors import InvalidArgument, Overloaded, ShardKVError, SnapshotLost, TryAgain, will_pass
 from shardkv.units import to_timeout_s
 from shardkv.wire.checks import to_bounds
@@ -44,6 +46,17 @@ log = logging.getLogger("shardkv.client.partitions")
 
 class _Unreached(dict[str, float]):
     """By node: until when pages do not wait for a connection."""
+
+
+@dataclass
+class _Reading:
+    """What the pages of one partition share."""
+
+    partition: KeyPartition
+    patience_s: float
+    outlasts_overload: bool
+    refusing: set[str] = field(default_factory=set)
+    renew_at: float = -inf
 
 
 class AsyncClientPartitions(AsyncClientBase[Out, Value, In]):
@@ -88,33 +101,37 @@ class AsyncClientPartitions(AsyncClientBase[Out, Value, In]):
         if (keyspace := partition._locator.keyspace) != self.keyspace:
             message = f"The partition belongs to keyspace {keyspace!r}; this client reads {self.keyspace!r}."
             raise InvalidArgument(message, hint="Use a client of that keyspace.")
-        patience_s = to_timeout_s(timeout, PATIENCE_S)
-        timeout_s = min(self._timeout_s, patience_s)
         plan = ScanPlan(scan, None, self.keyspace)
-        refusing = set[str]()
-        renew_at = -inf
-        give_up_at = None
+        reading = _Reading(partition, to_timeout_s(timeout, PATIENCE_S), outlasts_overload=timeout is None)
         while not plan.finished:
+            page = await self._patient_page(plan.call(), reading)
+            plan.take(page)
+            if (page := within(page, scan.tokens)).keys:
+                yield page
+
+    async def _patient_page(self, wanted: PageCall, reading: _Reading) -> Page:
+        """Return one page, through outages. With tracing, all its attempts are one span."""
+        partition, patience_s = reading.partition, reading.patience_s
+        timeout_s = min(self._timeout_s, patience_s)
+        give_up_at = None
+        while True:
             started_at = time.monotonic()
-            if started_at >= renew_at:
-                renew_at = await self._renew(partition, timeout_s)
-            call = await self._direct_call(page_calls(partition, plan.call().scan, refusing), timeout_s)
+            if started_at >= reading.renew_at:
+                reading.renew_at = await self._renew(partition, timeout_s)
+            call = await self._direct_call(page_calls(partition, wanted.scan, reading.refusing), timeout_s)
             try:
                 await self._run_one(call, timeout_s)
+                return call.result
             except ShardKVError as error:
-                if isinstance(error, Overloaded) and timeout is None and give_up_at is not None:
+                if isinstance(error, Overloaded) and reading.outlasts_overload and give_up_at is not None:
                     give_up_at = time.monotonic() + patience_s
                 if not will_pass(error) or time.monotonic() >= (give_up_at or started_at + patience_s):
                     raise
                 if give_up_at is None:
                     give_up_at = started_at + patience_s
                     log.warning("%s", waiting_text(error, patience_s))
+                note_retry(error)
                 await asyncio.sleep(max(RETRY_PAUSE_S, retry_after_s([error])))
-                continue
-            give_up_at = None
-            plan.take(call.result)
-            if (page := within(call.result, scan.tokens)).keys:
-                yield page
 
     async def _renew(self, partition: KeyPartition, timeout_s: float) -> float:
         """Call a router, and return when to do so again.

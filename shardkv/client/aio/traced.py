@@ -220,7 +220,7 @@ def _leave_job(name: str, method: Method) -> Method:
 _WRAPPERS: dict[str, dict[str, Callable[[str, Method], Method]]] = {
     "client": {
         **dict.fromkeys(CALLS + OPENING_CALLS, _call),
-        **dict.fromkeys(("_run", "_run_one"), _requests),
+        **dict.fromkeys(("_run", "_run_one", "_patient_page"), _requests),
         **dict.fromkeys(("transaction", "table", "queue", "topic", "lock"), _accessor),
         "transact": _group,
         **dict.fromkeys(("_ask_lock_position", "_renew"), _silent),

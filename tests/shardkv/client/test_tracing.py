@@ -21,10 +21,12 @@ from shardkv import (
     OutcomeUnknown,
     OutOfBounds,
     Overloaded,
+    ShardUnavailable,
     Table,
     TransactionConflict,
     TryAgain,
 )
+from shardkv.client.core.calls import PageCall
 from shardkv.platform import extras
 from tests.shardkv.client.dict_router import DictRouter
 from tests.shardkv.client.faces import DIRECT_FACES, FACES, open_face
@@ -210,6 +212,22 @@ def test_a_call_of_a_layer_is_one_span_with_its_name(spans, traced):
         before = len(spans())
         assert [row for each in partitions for row in traced.scan_partition(each)]
         assert {*operations(spans()[before:])} == {"scan"}
+
+
+def test_a_page_of_a_partition_that_outlasts_an_outage_is_one_span_without_an_error(spans, traced, monkeypatch):
+    def fail_once(call, page):
+        if outages:
+            raise outages.pop()
+        on_result(call, page)
+
+    traced.put("key", "value")
+    partitions, before = traced.partitions(), len(spans())
+    outages, on_result = [ShardUnavailable("Its node restarts.")], PageCall.on_result
+    monkeypatch.setattr(PageCall, "on_result", fail_once)
+    assert [row for each in partitions for row in traced.scan_partition(each)] == [("key", "value")]
+    assert operations(spans()[before:]) == ["scan"] * len(partitions)
+    assert [event.name for span in spans() for event in span.events] == ["shardkv.retry"]
+    assert all(span.status.is_unset for span in spans())
 
 
 def test_the_wait_for_a_lock_is_one_span_and_only_its_failure_an_error(spans, traced):
