@@ -11,6 +11,7 @@ from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from math import inf
+from typing import cast
 
 from shardkv.client.aio.client_base import AsyncClientBase, Value
 from shardkv.client.core import requests, snapshot_calls
@@ -121,7 +122,7 @@ class AsyncClientPartitions(AsyncClientBase[Out, Value, In]):
             call = await self._direct_call(page_calls(partition, wanted.scan, reading.refusing), timeout_s)
             try:
                 await self._run_one(call, timeout_s)
-                return call.result
+                return cast(Page, call.result)
             except ShardKVError as error:
                 if isinstance(error, Overloaded) and reading.outlasts_overload and give_up_at is not None:
                     give_up_at = time.monotonic() + patience_s

@@ -9,6 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import chain
 from math import inf
+from typing import cast
 
 from shardkv.client.blocking.client_base import ClientBase, Value
 from shardkv.client.core import requests, snapshot_calls
@@ -114,7 +115,7 @@ class ClientPartitions(ClientBase[Out, Value, In]):
             call = self._direct_call(page_calls(partition, wanted.scan, reading.refusing), timeout_s)
             try:
                 self._run_one(call, timeout_s)
-                return call.result
+                return cast(Page, call.result)
             except ShardKVError as error:
                 if isinstance(error, Overloaded) and reading.outlasts_overload and give_up_at is not None:
                     give_up_at = time.monotonic() + patience_s
