@@ -17,13 +17,14 @@ from shardkv.platform.extras import install_command
 
 try:
     from cryptography import x509
+    from cryptography.exceptions import InvalidSignature
     from cryptography.hazmat.primitives import hashes, serialization
     from cryptography.hazmat.primitives.asymmetric import ec
     from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
-except ImportError as missing:
-    raise LaunchError(
-        "Creating certificates needs the package cryptography.", hint=f"Run `{install_command('tls')}`."
-    ) from missing
+except ImportError:  # the commands of `host` import this file also for a cluster without TLS
+    _HAS_CRYPTOGRAPHY = False
+else:
+    _HAS_CRYPTOGRAPHY = True
 
 VALID_DAYS = 3650
 AUTHORITY_DAYS = 5 * VALID_DAYS
@@ -53,6 +54,7 @@ class KeyPair:
 
 def create_authority(name: str = "shardkv", *, days: float = AUTHORITY_DAYS) -> KeyPair:
     """Create a CA. Its name gets a random suffix, so that one file can hold the CAs of several clusters."""
+    _require_cryptography()
     key = ec.generate_private_key(ec.SECP256R1())
     subject = _subject(f"{name[:40]} CA {os.urandom(4).hex()}")
     return _signed(_builder(subject, key, days, is_ca=True).issuer_name(subject), key, key)
@@ -63,6 +65,7 @@ def issue(authority: KeyPair, names: Iterable[str], *, days: float = VALID_DAYS)
 
     Raises InvalidArgument if a name or the CA is invalid.
     """
+    _require_cryptography()
     alternatives = list(dict.fromkeys(map(_alternative_name, names)))
     try:
         issuer = x509.load_pem_x509_certificate(authority.certificate.encode())
@@ -84,8 +87,7 @@ def issue(authority: KeyPair, names: Iterable[str], *, days: float = VALID_DAYS)
 
 def covers(certificate: str, names: Iterable[str], *, ca: str, days: float = 30) -> bool:
     """Return whether a certificate was issued by `ca`, has all `names`, and stays valid for `days`."""
-    from cryptography.exceptions import InvalidSignature
-
+    _require_cryptography()
     wanted = set(map(_alternative_name, names))
     try:
         parsed = x509.load_pem_x509_certificate(certificate.encode())
@@ -103,6 +105,12 @@ def renewed(authority: KeyPair, certificate: str) -> KeyPair | None:
     extensions = x509.load_pem_x509_certificate(certificate.encode()).extensions
     names = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     return issue(authority, [str(name.value) for name in names])
+
+
+def _require_cryptography() -> None:
+    if not _HAS_CRYPTOGRAPHY:
+        hint = f"Run `{install_command('tls')}`."
+        raise LaunchError("Creating certificates needs the package cryptography.", hint=hint)
 
 
 def _alternative_name(name: str) -> x509.GeneralName:

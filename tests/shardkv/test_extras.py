@@ -2,6 +2,7 @@
 
 import json
 import shlex
+import subprocess
 import sys
 
 import pytest
@@ -53,3 +54,19 @@ def test_all_missing_extras_are_named_in_one_command(hidden, extras, code, run, 
         monkeypatch.setitem(sys.modules, module, None)
     done = run("cluster", "up", "--secure", "--web", "--port", "0", "--data-dir", str(tmp_path / "data"))
     assert (done.code, done.err.count("pip install"), f"[{extras}]" in done.err) == (code, 1, True), done.err
+
+
+def test_only_creating_certificates_needs_the_extra_tls():
+    """The commands of `host` also serve the single machine of a cluster without TLS."""
+    program = """
+import sys
+sys.modules["cryptography"] = None
+from shardkv.host import single_machine, uninstall, upkeep
+from shardkv.host.optional import changes, checks
+print("loaded")
+from shardkv.security.certificates import create_authority
+create_authority()
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
+    assert done.stdout == "loaded\n", done.stderr
+    assert "LaunchError" in done.stderr and "[tls]" in done.stderr

@@ -31,7 +31,8 @@ PAGE_TIMEOUT_S = 60.0
 def check_system() -> None:
     """Raise InvalidArgument unless this process can change services."""
     if not os.path.isdir("/run/systemd/system"):
-        raise InvalidArgument("systemd is not running.", hint="Give the commands in docs/backup.md to your supervisor.")
+        hint = "Give the commands in docs/backup.md or docs/monitoring.md to your supervisor."
+        raise InvalidArgument("systemd is not running.", hint=hint)
     if os.geteuid() != 0:
         raise InvalidArgument("Only root can change services.", hint="Run the command with sudo.")
 
