@@ -59,9 +59,8 @@ class SmallCluster:
         return kind(self.address, ca_file=self.pki.ca, timeout=TIMEOUT_S, **options)
 
     def redis(self):
-        return redis.Redis(
-            "127.0.0.1", self.port, ssl=True, ssl_ca_certs=str(self.pki.ca), retry=None, socket_timeout=TIMEOUT_S
-        )
+        timeouts = {"socket_timeout": TIMEOUT_S, "socket_connect_timeout": TIMEOUT_S}
+        return redis.Redis("127.0.0.1", self.port, ssl=True, ssl_ca_certs=str(self.pki.ca), retry=None, **timeouts)
 
     def connect(self):
         context = ssl.create_default_context(cafile=self.pki.ca)
