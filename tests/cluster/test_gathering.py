@@ -58,8 +58,8 @@ async def test_a_step_from_idleness_to_70_percent_of_the_peak_fails_no_call(tmp_
         # With so small a quota, the polls of `primaries` alone disturb the calm.
         admin.change_settings(gather_primaries=True, split_busy_share=100)
         until(lambda: primaries(admin) == 1)
-        admin.change_settings(split_busy_share=Settings().split_busy_share)
         assert admin.status().primaries_gathered
+        admin.change_settings(split_busy_share=Settings().split_busy_share)
         callers = flood.Flood(clients, flood.KINDS[kind])
         await callers.offer(0.7 * peak, STEP_S)
         await callers.finish()
