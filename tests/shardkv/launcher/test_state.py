@@ -39,6 +39,18 @@ def test_what_is_written_is_read_back(tmp_path: Path) -> None:
     assert read_state(tmp_path / "c", ClusterFile) is None
 
 
+def test_the_file_of_0_9_0_names_its_launcher(tmp_path):
+    """A golden copy, since the archive of 0.9.0 lacks the field `launcher_pid`."""
+    (tmp_path / "a").write_text(
+        '{"format": 1, "bind": "127.0.0.1", "processes": [], "removed": [], "web_port": null,'
+        ' "launcher_version": "0.9.0", "hands_over": true, "launcher_pid": 25455}'
+    )
+    expected = ProcessesFile(
+        bind="127.0.0.1", processes=[], launcher_version="0.9.0", hands_over=True, launcher_pid=25455
+    )
+    assert read_state(tmp_path / "a", ProcessesFile) == expected
+
+
 def test_a_newer_and_a_damaged_file_are_refused_with_a_sentence(tmp_path: Path) -> None:
     (tmp_path / "a").write_text('{"format": 2}')
     with pytest.raises(UnsupportedFormat, match="has format 2; this version of shardkv supports up to 1"):
