@@ -95,12 +95,14 @@ def test_a_frozen_launcher_is_replaced_and_one_that_survives_is_reported(tmp_pat
 @pytest.mark.long
 def test_new_settings_need_no_full_stop(tmp_path):
     with cluster_world(tmp_path, "--detach", "--nodes", "1", config="[node]\n") as world:
-        (tmp_path / "config.toml").write_text("[auth]\nrequired = true\n[launcher]\nrestart_first_ms = 1\n")
+        (tmp_path / "config.toml").write_text("[auth]\nrequired = true\n[launcher]\ncrash_loop_starts = 1\n")
         world.run("cluster", "restart", "--rolling", "--data-dir", str(world.data_dir))
         with connect(("127.0.0.1", world.port), 30) as peer:
             peer.sendall(b"GET key\r\n")
             assert b"NOAUTH" in peer.recv(1024)
         assert replace(world).returncode == 0
+        world.kill("node-1")
+        until(lambda: "node-1 keeps crashing" in (world.data_dir / "logs" / "launcher.log").read_text())
 
 
 @pytest.mark.long
