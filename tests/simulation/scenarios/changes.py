@@ -239,6 +239,7 @@ def replicas_are_lowered_to_a_reverted_survivor():
     primary, *others = story.replicas_of_first_shard()
     snapshot = story.cluster.save_directory(primary)
     story.write_everywhere()
+    run(1.5)  # so that the followers have these writes in their stores, and not only in their logs
     for name in others:
         story.faults.kill(name, FOREVER_S)
     story.cluster.copies.lose(primary, whole_disk=False)
@@ -343,6 +344,7 @@ def rebuild_with_a_primary_that_is_behind():
     primary = story.replicas_of_first_shard()[0]
     snapshot = story.cluster.save_directory(primary)
     story.write_everywhere()
+    run(1.5)  # so that the followers have these writes in their stores, and not only in their logs
     story.cluster.lose_metadata()
     story.cluster.copies.lose(primary, whole_disk=False)
     story.cluster.replace_directory(primary, snapshot)
