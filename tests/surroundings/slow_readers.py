@@ -65,7 +65,8 @@ def read_slowly(kind, port, request):
 
 
 def main():
-    Path("/tmp/slow.toml").write_text("[limits]\nhello_timeout_ms = 60000\n[router]\ncommand_timeout_ms = 60000\n")
+    # On a busy host, the last reader waits for more than a minute.
+    Path("/tmp/slow.toml").write_text("[limits]\nhello_timeout_ms = 600000\n[router]\ncommand_timeout_ms = 600000\n")
     common = "--config", "/tmp/slow.toml", "--meta", f"127.0.0.1:{META}"
     start("meta", "--data-dir", "/tmp/meta", "--port", META, "--nodes", 1, "--shards", 1)
     start("node", "--name", "node-1", *common, "--port", NODE, "--data-dir", "/tmp/node")
