@@ -150,8 +150,9 @@ _CLIENT_WRITES = {
     "tx add ttl": Write(_transaction(lambda tx, c: tx.add(c.key, AMOUNT, ttl=c.ttl)), "add", "set"),
     "tx add ttl_if_new": Write(_transaction(_add_if_new), "add", "set if new"),
     "tx add across": Write(_transaction(_span_shards, _add_if_new), "add", "set if new"),
-    "tx add bounded": Write(_transaction(lambda tx, c: tx.add(c.key, AMOUNT, at_most=2**62)), "add"),
+    # A write's place decides the state of its key. The removal of this one needs a key that exists in the first turn.
     "tx add twice": Write(_transaction(_add_twice), "add"),
+    "tx add bounded": Write(_transaction(lambda tx, c: tx.add(c.key, AMOUNT, at_most=2**62)), "add"),
     "tx incr": Write(_transaction(lambda tx, c: tx.incr(c.key, AMOUNT, ttl_if_new=c.ttl)), "add", "set if new"),
     "tx expire": Write(_transaction(lambda tx, c: tx.expire(c.key, c.ttl)), "keep", "set", "present"),
     "tx persist": Write(_transaction(lambda tx, c: tx.persist(c.key)), "keep", "clear", "present"),
