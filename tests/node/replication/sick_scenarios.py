@@ -161,6 +161,8 @@ def member_is_rolled_back_to_a_write_that_was_replaced(s):
     s.connect("ABM")
     s.wait(3)
     assert s.checks.values == {b"a": 1}
+    s.write(s.b)
+    assert s.counts["writes"] == 2, "the members hand the shard back and forth"
 
 
 def member_is_rolled_back_to_an_empty_batch_that_was_replaced(s):
