@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
+from contextlib import suppress
 from dataclasses import dataclass
 from math import inf
 
@@ -55,6 +56,7 @@ class OtherSiteWatch:
         self._location = location
         self._source: StandbySource | None = None
         self._others: dict[str, _OtherSite] = {}
+        self._missing: dict[str, SeriesEnd] = {}
         self._records: dict[str, PromotionRecords] = {}
         self._tell_at = -inf
         self._warnings: deque[str] = deque(maxlen=WARNINGS_KEPT)
@@ -86,7 +88,7 @@ class OtherSiteWatch:
                 self._read_siblings(source, role, own_id, cluster_id)
 
     def _update(self, source: StandbySource, own_id: str, cluster_id: str, ends: list[SeriesEnd]) -> _OtherSite | None:
-        """None: its newest mark has not arrived."""
+        """None: no mark with its newest role has arrived."""
         newest, last_ms = max(ends, key=lambda end: end.role_changes), frozenset(end.last_ms for end in ends)
         other = self._others.get(cluster_id)
         now, data_ms = time.monotonic(), max(end.data_ms for end in ends)
@@ -96,12 +98,8 @@ class OtherSiteWatch:
             and now > other.fetched_at + UPSTREAM_INTERVAL_S
         )
         if other is None or other.role.changes != newest.role_changes or is_due:
-            try:
-                role = source.mark(newest.name).role or MarkedRole()
-            except MissingObject:
+            if (role := self._fetch_role(source, cluster_id, newest)) is None:
                 return None
-            finally:
-                source.end_round(())
             other = self._others[cluster_id] = _OtherSite(
                 role, last_ms, data_ms, now, new_moments=int(other is not None)
             )
@@ -109,6 +107,19 @@ class OtherSiteWatch:
         other.has_new_data = data_ms != other.data_ms
         other.last_ms, other.data_ms = last_ms, data_ms
         return other
+
+    def _fetch_role(self, source: StandbySource, cluster_id: str, newest: SeriesEnd) -> MarkedRole | None:
+        """In a location that lags, the newest mark may never be there. So it also tries the first that was missing."""
+        missing = self._missing.pop(cluster_id, newest)
+        first = missing if missing.role_changes == newest.role_changes else newest
+        try:
+            for name in dict.fromkeys([newest.name, first.name]):
+                with suppress(MissingObject):
+                    return source.mark(name).role or MarkedRole()
+        finally:
+            source.end_round(())
+        self._missing[cluster_id] = first
+        return None
 
     def _heed_promotion(
         self, source: StandbySource, role: RoleDocument, own_id: str, cluster_id: str, theirs: MarkedRole

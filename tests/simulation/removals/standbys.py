@@ -87,6 +87,11 @@ STANDBY_REMOVALS = {
         (follow.follow, "holds_lock = False\n        read_records()", "holds_lock = False"),
     ),
     "Y7/copy": (_REHEARSAL, BOTH, (successor.judge, "if not record.id:", "if True:")),
+    "Y7/lag": (
+        "source_sees_a_promotion_in_a_location_that_always_lags",
+        BOTH,
+        (OtherSiteWatch._fetch_role, "[newest.name, first.name]", "[newest.name]"),
+    ),
     "Y7/marks": (_BY_MARKS, BOTH, (OtherSiteWatch.read_location, "self._heed_promotion(", "(")),
     "Y7/owed": (
         "record_of_a_promotion_can_be_written_only_later",

@@ -10,6 +10,7 @@ from shardkv.standby.writer import LEASE_ROW, SiteAccess
 from tests.simulation.sites import Sites, advises, is_refused, start_program
 from tests.simulation.story import expect
 from tests.simulation.three_sites import old_release
+from tests.simulation.three_sites.world import LateLocations
 from tests.simulation.world import scheduler, threads
 from tests.simulation.world.cluster import SPARE
 
@@ -68,6 +69,22 @@ def source_sees_a_promotion_only_in_the_changes_of_the_other_site():
     s.west.admin.create_standby(s.east.location, replace=True)
     scheduler.run(3)
     expect(not s.east.admin.status().advice, "The warning has outlasted the promotion.")
+    return s
+
+
+def source_sees_a_promotion_in_a_location_that_always_lags():
+    """As in a bucket that is a replica of another: when the source asks for the newest mark, that has not arrived."""
+    s = Sites(is_small=True)
+    s.prepare_switch()
+    s.east.follower.kill()
+    late = LateLocations(delay_s=lambda: 3)
+    late.is_late = True
+    s.west.admin.promote_standby()
+    for number in range(28):  # each moment then has a new mark
+        s.west.db.put("key", str(number))
+        scheduler.run(0.25)
+    expect(s.east.state == "superseded", BOTH)
+    late.is_late = False
     return s
 
 

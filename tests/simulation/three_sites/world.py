@@ -97,7 +97,7 @@ class OperatedSite(SimulatedSite):
 class LateLocations:
     """While `is_late`, each object of changes reaches all but `follow` after a delay of its own."""
 
-    def __init__(self):
+    def __init__(self, delay_s=lambda: rng.uniform(0, LATE_S_MAX)):
         self.is_late = self.was_late = False
         self._arrivals = {}
         write, read, sizes_within = Directory.write, Directory.read, Directory.sizes_within
@@ -105,7 +105,7 @@ class LateLocations:
         def late_write(directory, name, chunks):
             if self.is_late and name.startswith("changes/"):
                 self.was_late = True
-                self._arrivals[directory.location, name] = scheduler.peek() + rng.uniform(0, LATE_S_MAX)
+                self._arrivals[directory.location, name] = scheduler.peek() + delay_s()
             write(directory, name, chunks)
 
         def late_read(directory, name):
