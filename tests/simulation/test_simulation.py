@@ -137,5 +137,10 @@ def test_the_slow_replica_of_an_audit_does_not_stall_a_tiny_queue(simulator):
 
 
 @pytest.mark.long
+def test_a_refused_second_promotion_need_not_stop_a_clone(simulator):
+    simulator.assert_no_finding(1, "--scenario", "operator_runs_three_sites", "--seed", 943017767757)
+
+
+@pytest.mark.long
 def test_a_merge_that_pauses_its_writers_may_stall_a_tiny_queue(simulator):
     simulator.assert_no_finding(1, "--seed", 320357662605, "--seeds", 1)

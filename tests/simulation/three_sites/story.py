@@ -144,7 +144,8 @@ class ThreeSites:
             was_stopping, own.stops, own.opened_at = own.stops, True, scheduler.peek()
             if not isinstance(result := self.command("promote", site, call, may_kill=False), ShardKVError):
                 return result
-            own.stops = was_stopping or site.role.is_writable
+            has_nobody_to_tell = "it already takes writes" in result.message  # its source has become its standby
+            own.stops = was_stopping or (site.role.is_writable and not has_nobody_to_tell)
             return result
         result = self.command("promote", site, call, may_kill=may_kill)
         self.ledger.running = None
