@@ -96,7 +96,7 @@ class Writer:
 
 
 @pytest.mark.parametrize("ahead_ms", [-900_000, 3_600_000])
-@pytest.mark.parametrize("seed", seeds(1, long=3))
+@pytest.mark.parametrize("seed", seeds(1, long=3, none_expires=140838727774))
 def test_a_time_to_live_is_as_long_on_a_node_with_another_clock(ahead_ms: int, seed: int) -> None:
     vfs, clocks, chance = CrashVfs(), (Clock(), Clock()), random.Random(seed)
     clocks[1].now_ms += ahead_ms
@@ -111,6 +111,8 @@ def test_a_time_to_live_is_as_long_on_a_node_with_another_clock(ahead_ms: int, s
     move.begin_round()
     for _ in range(60):
         writer.write()
+    expiring = WriteRequest(tablet, [b"expiring"], bytes([PUT_EXPIRING]), [b""], expiries=pack_u64([NOW + 50]))
+    commit_write(source, expiring)  # the random writes may have left none
     move.settle()
     expected = []
     for _ in range(11):
