@@ -20,6 +20,7 @@ from shardkv.backup.location.ends import SeriesEnd, read_ends
 from shardkv.backup.location.format import MissingObject
 from shardkv.backup.location.promotions import PromotionRecord, PromotionRecords, is_withdrawn
 from shardkv.backup.location.repository import Location
+from shardkv.standby.arrivals import last_arrived
 from shardkv.standby.source import StandbySource
 from shardkv.standby.telling import note_siblings, siblings_in, tell_untold
 from shardkv.standby.writer import SiteAccess
@@ -56,7 +57,6 @@ class OtherSiteWatch:
         self._location = location
         self._source: StandbySource | None = None
         self._others: dict[str, _OtherSite] = {}
-        self._missing: dict[str, SeriesEnd] = {}
         self._records: dict[str, PromotionRecords] = {}
         self._tell_at = -inf
         self._warnings: deque[str] = deque(maxlen=WARNINGS_KEPT)
@@ -98,7 +98,7 @@ class OtherSiteWatch:
             and now > other.fetched_at + UPSTREAM_INTERVAL_S
         )
         if other is None or other.role.changes != newest.role_changes or is_due:
-            if (role := self._fetch_role(source, cluster_id, newest)) is None:
+            if (role := self._fetch_role(source, newest)) is None:
                 return None
             other = self._others[cluster_id] = _OtherSite(
                 role, last_ms, data_ms, now, new_moments=int(other is not None)
@@ -108,18 +108,18 @@ class OtherSiteWatch:
         other.last_ms, other.data_ms = last_ms, data_ms
         return other
 
-    def _fetch_role(self, source: StandbySource, cluster_id: str, newest: SeriesEnd) -> MarkedRole | None:
-        """In a location that lags, the newest mark may never be there. So it also tries the first that was missing."""
-        missing = self._missing.pop(cluster_id, newest)
-        first = missing if missing.role_changes == newest.role_changes else newest
+    def _fetch_role(self, source: StandbySource, newest: SeriesEnd) -> MarkedRole | None:
+        """In a location that lags, the newest mark may never be there. An earlier one with the same role will do."""
         try:
-            for name in dict.fromkeys([newest.name, first.name]):
-                with suppress(MissingObject):
-                    return source.mark(name).role or MarkedRole()
+            with suppress(MissingObject):
+                return source.mark(newest.name).role or MarkedRole()
+            earlier = last_arrived(source.objects, newest.stored)
+            role = None if earlier is None else source.mark(earlier.name).role
+            return role if role is not None and role.changes == newest.role_changes else None
+        except MissingObject:
+            return None
         finally:
             source.end_round(())
-        self._missing[cluster_id] = first
-        return None
 
     def _heed_promotion(
         self, source: StandbySource, role: RoleDocument, own_id: str, cluster_id: str, theirs: MarkedRole

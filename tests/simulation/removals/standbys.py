@@ -90,7 +90,7 @@ STANDBY_REMOVALS = {
     "Y7/lag": (
         "source_sees_a_promotion_in_a_location_that_always_lags",
         BOTH,
-        (OtherSiteWatch._fetch_role, "[newest.name, first.name]", "[newest.name]"),
+        (OtherSiteWatch._fetch_role, "last_arrived(source.objects, newest.stored)", "None"),
     ),
     "Y7/marks": (_BY_MARKS, BOTH, (OtherSiteWatch.read_location, "self._heed_promotion(", "(")),
     "Y7/owed": (
