@@ -42,6 +42,8 @@ class SeenPromotion:
     open_for: set = field(default_factory=set)
     """The sites that it need no longer stop."""
     stopped: set = field(default_factory=set)
+    followers: set = field(default_factory=set)
+    """The ids of the sites that have become its standbys since, or have stopped for it."""
     was_copied: bool = False
     """Whether a location was copied while it stood. The withdrawal may not reach both."""
 
@@ -132,6 +134,8 @@ class PromotionLedger:
             return
         self._role_at[site] = scheduler.peek()
         note(f"ROLE {site} {after.state} {self.site_of(after.peer) or ''}")
+        for promotion in [each for each in self.promotions if each.standby.id == after.peer]:
+            promotion.followers.add(site.id)
         if after.state == "superseded" and after.peer and (before.state, before.peer) != (after.state, after.peer):
             expect(before.state != "frozen" or before.is_switching, f"A promotion has interrupted `create` at {site}.")
             self._check_stop(site, self.site_of(after.peer))

@@ -144,7 +144,7 @@ class ThreeSites:
             was_stopping, own.stops, own.opened_at = own.stops, True, scheduler.peek()
             if not isinstance(result := self.command("promote", site, call, may_kill=False), ShardKVError):
                 return result
-            has_nobody_to_tell = "it already takes writes" in result.message  # its source has become its standby
+            has_nobody_to_tell = "it already takes writes" in result.message and own.source in own.followers
             own.stops = was_stopping or (site.role.is_writable and not has_nobody_to_tell)
             return result
         result = self.command("promote", site, call, may_kill=may_kill)
