@@ -142,5 +142,10 @@ def test_a_refused_second_promotion_need_not_stop_a_clone(simulator):
 
 
 @pytest.mark.long
+def test_the_standby_of_a_rehearsal_may_lack_its_writes(simulator):
+    simulator.assert_no_finding(1, "--scenario", "operator_runs_three_sites", "--seed", 411332389654)
+
+
+@pytest.mark.long
 def test_a_merge_that_pauses_its_writers_may_stall_a_tiny_queue(simulator):
     simulator.assert_no_finding(1, "--seed", 320357662605, "--seeds", 1)

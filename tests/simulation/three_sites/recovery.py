@@ -52,6 +52,8 @@ def _stored_data(story, site):
         return None
     if site.role.is_rehearsal and source.role.is_standby:
         return None
+    if source.role.is_rehearsal:  # its standby must not get the writes of the test
+        return None
     stored = source.contents()
     scheduler.run(3)
     return stored if not source.role.is_standby or stored == source.contents() else None
