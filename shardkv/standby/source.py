@@ -90,9 +90,16 @@ def stored_clusters(objects: Objects) -> set[str]:
     found = set()
     for end in read_ends(objects):
         with suppress(BackupDamage):  # the ends of 0.8.0 do not name their cluster
-            chunks = () if end.cluster_id else objects.read(end.name)
-            found.add(end.cluster_id or decode_header(iter(chunks), end.name, objects.location)[0].cluster_id)
+            found.add(end.cluster_id or _cluster_of(objects, end.stored))
     return found
+
+
+def _cluster_of(objects: Objects, last: Stored) -> str:
+    """In a location that lags, the last object of a series may never be there. An earlier one will do."""
+    with suppress(MissingObject):
+        return decode_header(iter(objects.read(last.name)), last.name, objects.location)[0].cluster_id
+    name = (last_arrived(objects, last) or last).name
+    return decode_header(iter(objects.read(name)), name, objects.location)[0].cluster_id
 
 
 class StandbySource:
@@ -125,11 +132,10 @@ class StandbySource:
     def last_marks(self) -> LastMarks:
         """Return the newest marks that have arrived. Raises InvalidArgument if there is none of the source."""
         read_at = time.monotonic()
-        recorded = sorted(read_ends(self.objects), key=lambda end: (number_of(end.stored.series), end.last_ms))
+        recorded = sorted(self.read_ends(), key=lambda end: (number_of(end.stored.series), end.last_ms))
         self.ages.note_ends(recorded, read_at)
-        self._late = {end.name: self._late[end.name] for end in recorded if end.name in self._late}
         unread = [end for end in recorded if end.name not in self._headers]
-        found = dict(zip(unread, read_ahead(self._arrived, unread, lambda end: _share(end.stored)), strict=True))
+        found = dict(zip(unread, read_ahead(self.arrived, unread, lambda end: _share(end.stored)), strict=True))
         arrived = {each: end for end in recorded if (each := found.get(end, end)) is not None}
         self._lasting = {end.name for end in arrived}
         self.cluster_id = self.cluster_id or self._choose_cluster([*arrived])
@@ -144,7 +150,13 @@ class StandbySource:
         taken_ms = 0 if newest.source_ms == 0 else max(current, key=self._recency).data_ms
         return LastMarks(by_keyspace, newest, self.mark(newest.name), taken_ms, late)
 
-    def _arrived(self, end: SeriesEnd) -> SeriesEnd | None:
+    def read_ends(self) -> list[SeriesEnd]:
+        """Return the record of the ends, and forget which objects of earlier ones were missing."""
+        recorded = read_ends(self.objects)
+        self._late = {end.name: self._late[end.name] for end in recorded if end.name in self._late}
+        return recorded
+
+    def arrived(self, end: SeriesEnd) -> SeriesEnd | None:
         """Return an end, or the newest earlier mark if its object is missing, with the header read (Y15)."""
         now, late = time.monotonic(), self._late.get(end.name)
         if late is not None and now < late.checked_at + max(LATE_POLL_MIN_S, LATE_POLL_SHARE * (now - late.since)):

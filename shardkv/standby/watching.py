@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from contextlib import suppress
 from dataclasses import dataclass
 from math import inf
 
@@ -16,11 +15,10 @@ from msgspec.structs import replace
 from shardkv.backup.following.series_writer import cluster_id_of
 from shardkv.backup.following.successor import forget_withdrawn, heed, note_rival
 from shardkv.backup.location.changes_format import MarkedRole
-from shardkv.backup.location.ends import SeriesEnd, read_ends
+from shardkv.backup.location.ends import SeriesEnd
 from shardkv.backup.location.format import MissingObject
 from shardkv.backup.location.promotions import PromotionRecord, PromotionRecords, is_withdrawn
 from shardkv.backup.location.repository import Location
-from shardkv.standby.arrivals import last_arrived
 from shardkv.standby.source import StandbySource
 from shardkv.standby.telling import note_siblings, siblings_in, tell_untold
 from shardkv.standby.writer import SiteAccess
@@ -75,7 +73,7 @@ class OtherSiteWatch:
 
     def read_location(self, topology: Topology) -> None:
         source = self._source = self._source or StandbySource(self._site.cluster, self._location)
-        own_id, ends = cluster_id_of(topology), read_ends(source.objects)
+        own_id, ends = cluster_id_of(topology), source.read_ends()
         if {end.cluster_id for end in ends} == {own_id}:
             self.warn(f"{source.where} has the changes of this very cluster. Pass the location of the other site.")
         for cluster_id in sorted({end.cluster_id for end in ends} - {"", own_id}):  # 0.8.0 names no cluster
@@ -111,11 +109,10 @@ class OtherSiteWatch:
     def _fetch_role(self, source: StandbySource, newest: SeriesEnd) -> MarkedRole | None:
         """In a location that lags, the newest mark may never be there. An earlier one with the same role will do."""
         try:
-            with suppress(MissingObject):
-                return source.mark(newest.name).role or MarkedRole()
-            earlier = last_arrived(source.objects, newest.stored)
-            role = None if earlier is None else source.mark(earlier.name).role
-            return role if role is not None and role.changes == newest.role_changes else None
+            if (arrived := source.arrived(newest)) is None:
+                return None
+            role = source.mark(arrived.name).role or MarkedRole()
+            return role if arrived == newest or role.changes == newest.role_changes else None
         except MissingObject:
             return None
         finally:

@@ -90,7 +90,7 @@ STANDBY_REMOVALS = {
     "Y7/lag": (
         "source_sees_a_promotion_in_a_location_that_always_lags",
         BOTH,
-        (OtherSiteWatch._fetch_role, "last_arrived(source.objects, newest.stored)", "None"),
+        (OtherSiteWatch._fetch_role, " or role.changes == newest.role_changes", ""),
     ),
     "Y7/marks": (_BY_MARKS, BOTH, (OtherSiteWatch.read_location, "self._heed_promotion(", "(")),
     "Y7/owed": (
@@ -218,7 +218,7 @@ STANDBY_REMOVALS = {
         "No site",
         (creating.create, "_check_no_own_rehearsal(", "("),
     ),
-    "Y15": (_LATE, "stands still", (StandbySource._arrived, "last_arrived(self.objects, end.stored)", "None")),
+    "Y15": (_LATE, "stands still", (StandbySource.arrived, "last_arrived(self.objects, end.stored)", "None")),
     "Y15/gap": (_LATE, "copies again", (Applier._step, "if whole is None:", "if True:")),
     "Y16": (
         _NODE_DOWN,
