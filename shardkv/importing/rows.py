@@ -30,8 +30,11 @@ COLUMNS_MAX = 500_000
 EXPIRY_DIGITS_MAX = 18
 NUMBER_CHARACTERS_MAX = 1000
 STORED_NAMES = {"key", "key_b64", "value", "value_b64", "expires_at_ms"}
-ROW_NUMBER = "row()"
-"""In a key template: the number of the row in its file, from 1. Headers and skipped lines do not count."""
+ROW_NUMBER = "row!n"
+"""In a key template: the number of the row in its file, from 1. Headers and skipped lines do not count.
+
+A template cannot name a column with "!" in it, so this hides none.
+"""
 _NUMBER_STARTS = set("-0123456789")
 
 Columns = dict[str, Any]
@@ -160,14 +163,16 @@ class KeyTemplate:
             raise InvalidArgument(f"Invalid key template {template!r}: {error}.", hint="Use {column}.") from None
         if not all(name for _, name, _, _ in parts if name is not None):
             raise InvalidArgument(f"The key template {template!r} contains no column.", hint="Use {column}.")
-        for _, _, spec, conversion in parts:
-            if conversion or (spec and not _is_supported(spec)):
+        self.parts: list[tuple[str, str | None, str]] = []
+        """Literal text, the column that follows it, if any, and the format of that column."""
+        for literal, name, spec, conversion in parts:
+            is_row_number = f"{name}!{conversion}" == ROW_NUMBER
+            if (conversion and not is_row_number) or (spec and not _is_supported(spec)):
                 raise InvalidArgument(
                     f"The key {template!r} has a format that is not supported.",
                     hint="Write {column:05d} for integers, {column:010.2f} for others, {column:>8s} for text.",
                 )
-        self.parts = [(literal, name, spec or "") for literal, name, spec, _ in parts]
-        """Literal text, the column that follows it, if any, and the format of that column."""
+            self.parts.append((literal, ROW_NUMBER if is_row_number else name, spec or ""))
         self.names = [name for _, name, _ in self.parts if name and name != ROW_NUMBER]
         self.counts_rows = any(name == ROW_NUMBER for _, name, _ in self.parts)
         self.padded = {(name, spec): PaddedColumn(spec) for _, name, spec in self.parts if name and is_padded(spec)}

@@ -29,7 +29,7 @@ QUOTES_HINT = "If quotes are ordinary text in this file, pass --quotes text."
 QUOTED_REMARK = f"has a quoted cell, which is read as in CSV. {QUOTES_HINT}"
 SPACES_REMARK = "has a space after each delimiter, which is kept in keys and values. To drop it, pass --skip-spaces."
 KEY_HINT = (
-    "Name the key's column with --key, or pass --key 'row()' to number the rows. If these are not the columns, use "
+    "Name the key's column with --key, or pass --key 'row!n' to number the rows. If these are not the columns, use "
     "--delimiter or --header-line."
 )
 

@@ -166,7 +166,7 @@ def import_command(
     `--key id` also finds a column called `ID`, or one with spaces around its name; the stored row keeps the file's
     spelling. `{a.b}` is the column `a.b` if there is one, and otherwise the field `b` of the object or struct `a`.
 
-    If no column can be the key, use the number of the row, as in `--key 'log:{row():08d}'`. It starts at 1, and does
+    If no column can be the key, use the number of the row, as in `--key 'log:{row!n:08d}'`. It starts at 1, and does
     not count headers and skipped lines. It needs a single file.
 
     A warning names a padded number that will not sort in its place because it is negative or too wide, and a CSV header
