@@ -72,11 +72,12 @@ class LastMarks:
 
 
 class _LateEnd(NamedTuple):
-    """An end whose object was missing."""
+    """An end whose object was missing or damaged."""
 
     arrived: SeriesEnd | None
     since: float
     checked_at: float
+    damage: str
 
 
 def stored_as(name: str) -> Stored:
@@ -156,21 +157,32 @@ class StandbySource:
         self._late = {end.name: self._late[end.name] for end in recorded if end.name in self._late}
         return recorded
 
-    def arrived(self, end: SeriesEnd) -> SeriesEnd | None:
+    def arrived(self, end: SeriesEnd, pause_max_s: float = inf) -> SeriesEnd | None:
         """Return an end, or the newest earlier mark if its object is missing, with the header read (Y15)."""
         now, late = time.monotonic(), self._late.get(end.name)
-        if late is not None and now < late.checked_at + max(LATE_POLL_MIN_S, LATE_POLL_SHARE * (now - late.since)):
-            return late.arrived
-        arrived = None
-        with suppress(BackupDamage):  # that keyspace falls behind
+        if late is not None:
+            pause_s = min(max(LATE_POLL_MIN_S, LATE_POLL_SHARE * (now - late.since)), pause_max_s)
+            if now < late.checked_at + pause_s:
+                return late.arrived
+        arrived, damage = None, ""
+        try:
             with suppress(MissingObject):
                 self.header(end.name)
+                self._late.pop(end.name, None)
                 return end
             if stored := last_arrived(self.objects, end.stored):  # else `prune` has deleted a series that has ended
                 mark = self.mark(stored.name)
                 arrived = replace(end, name=stored.name, backup=mark.backup, quiet_ms=0, source_ms=mark.source_ms)
-        self._late[end.name] = _LateEnd(arrived, now if late is None else late.since, now)
+        except BackupDamage as error:  # that keyspace falls behind
+            damage = "" if isinstance(error, MissingObject) else str(error)
+        self._late[end.name] = _LateEnd(arrived, now if late is None else late.since, now, damage)
         return arrived
+
+    def raise_damage(self, ends: Iterable[SeriesEnd]) -> None:
+        """Raise BackupDamage if that is why `arrived` has found nothing for one of these."""
+        for end in ends:
+            if (late := self._late.get(end.name)) is not None and late.damage:
+                raise BackupDamage(late.damage)
 
     def _newest(self, ends: list[SeriesEnd]) -> SeriesEnd:
         """Order marks by the revision of the metadata (Y12), unless 0.8.0 has written the record."""

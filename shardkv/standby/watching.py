@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
+from contextlib import suppress
 from dataclasses import dataclass
 from math import inf
 
@@ -31,6 +32,8 @@ WRITABLE_MOMENTS = 3
 TELL_INTERVAL_S = 10.0
 UPSTREAM_INTERVAL_S = 10.0
 """How often it fetches a mark of a standby of a third site, whose source may change without its role."""
+LATE_PAUSE_MAX_S = 10.0
+"""However long a mark has been missing, it may be that of a promotion."""
 WARNINGS_KEPT = 4
 
 
@@ -87,7 +90,7 @@ class OtherSiteWatch:
 
     def _update(self, source: StandbySource, own_id: str, cluster_id: str, ends: list[SeriesEnd]) -> _OtherSite | None:
         """None: no mark with its newest role has arrived."""
-        newest, last_ms = max(ends, key=lambda end: end.role_changes), frozenset(end.last_ms for end in ends)
+        changes, last_ms = max(end.role_changes for end in ends), frozenset(end.last_ms for end in ends)
         other = self._others.get(cluster_id)
         now, data_ms = time.monotonic(), max(end.data_ms for end in ends)
         is_due = (
@@ -95,8 +98,8 @@ class OtherSiteWatch:
             and other.role.follows not in ("", own_id)
             and now > other.fetched_at + UPSTREAM_INTERVAL_S
         )
-        if other is None or other.role.changes != newest.role_changes or is_due:
-            if (role := self._fetch_role(source, newest)) is None:
+        if other is None or other.role.changes != changes or is_due:
+            if (role := self._fetch_role(source, [end for end in ends if end.role_changes == changes])) is None:
                 return None
             other = self._others[cluster_id] = _OtherSite(
                 role, last_ms, data_ms, now, new_moments=int(other is not None)
@@ -106,17 +109,21 @@ class OtherSiteWatch:
         other.last_ms, other.data_ms = last_ms, data_ms
         return other
 
-    def _fetch_role(self, source: StandbySource, newest: SeriesEnd) -> MarkedRole | None:
-        """In a location that lags, the newest mark may never be there. An earlier one with the same role will do."""
+    def _fetch_role(self, source: StandbySource, newest: list[SeriesEnd]) -> MarkedRole | None:
+        """In a location that lags, the newest marks may never be there. An earlier one with the same role will do."""
+        outdated = []
         try:
-            if (arrived := source.arrived(newest)) is None:
-                return None
-            role = source.mark(arrived.name).role or MarkedRole()
-            return role if arrived == newest or role.changes == newest.role_changes else None
-        except MissingObject:
+            for end in newest:
+                with suppress(MissingObject):
+                    if (arrived := source.arrived(end, LATE_PAUSE_MAX_S)) is not None:
+                        role = source.mark(arrived.name).role or MarkedRole()
+                        if arrived == end or role.changes == end.role_changes:
+                            return role
+                        outdated.append(arrived.name)
+            source.raise_damage(newest)
             return None
         finally:
-            source.end_round(())
+            source.end_round(outdated)  # the next round would read them again
 
     def _heed_promotion(
         self, source: StandbySource, role: RoleDocument, own_id: str, cluster_id: str, theirs: MarkedRole

@@ -1,17 +1,19 @@
 """A location that lags never has the object that the record of the ends names (Y15)."""
 
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
 from shardkv.backup.location.changes_format import ChangesHeader, Mark, MarkedRole, Stored, encode_object, sized
 from shardkv.backup.location.ends import SeriesEnd, write_ends
+from shardkv.backup.location.format import BackupDamage
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.standby import source as source_module
 from shardkv.standby.source import StandbySource, stored_clusters
-from shardkv.standby.watching import OtherSiteWatch
+from shardkv.standby.watching import LATE_PAUSE_MAX_S, OtherSiteWatch
 
-ID = "000001-20260101T000000Z"
+ID, OTHER_ID = "000001-20260101T000000Z", "000002-20260101T000000Z"
 
 
 @pytest.fixture
@@ -19,8 +21,8 @@ def source(tmp_path):
     return StandbySource(SimpleNamespace(on_progress=lambda *_: None, limits=lambda: DEFAULT_LIMITS), tmp_path)
 
 
-def store_mark(source, number, role_changes, *, arrives=True):
-    stored = Stored(ID, number, taken_ms=1767225600000 + number, until_ms=1767225700000)
+def store_mark(source, number, role_changes, *, arrives=True, series=ID):
+    stored = Stored(series, number, taken_ms=1767225600000 + number, until_ms=1767225700000)
     mark = Mark(ID, number, 1, {}, role=MarkedRole(role_changes))
     chunks = encode_object(ChangesHeader(stored.stem, "", "east", 0, {}, {}, mark), [])
     name = sized(stored, chunks).name
@@ -36,19 +38,41 @@ def test_an_end_of_0_8_0_has_the_cluster_of_an_earlier_mark(source):
     assert stored_clusters(source.objects) == {"east"}
 
 
+def role_in(source, *ends):
+    return OtherSiteWatch(None, source.location)._fetch_role(source, [*ends])
+
+
 @pytest.mark.parametrize(("role_changes", "expected"), [(3, MarkedRole(3)), (4, None)])
 def test_an_earlier_mark_counts_only_with_the_newest_role(source, role_changes, expected):
     store_mark(source, 0, 3)
-    newest = store_mark(source, 1, role_changes, arrives=False)
-    assert OtherSiteWatch(None, source.location)._fetch_role(source, newest) == expected
+    assert role_in(source, store_mark(source, 1, role_changes, arrives=False)) == expected
 
 
-def test_a_mark_that_never_arrives_is_looked_for_less_and_less_often(source, monkeypatch):
-    listed_at, clock = [], SimpleNamespace(monotonic=lambda: now)
-    monkeypatch.setattr(source_module, "time", clock)
-    monkeypatch.setattr(source_module, "last_arrived", lambda *_: listed_at.append(now))
-    write_ends(source.objects, [store_mark(source, 1, 3, arrives=False)])
-    watch = OtherSiteWatch(None, source.location)
-    for now in range(1000):  # noqa: B007
-        assert watch._fetch_role(source, *source.read_ends()) is None
-    assert 10 < len(listed_at) < 100
+def test_a_lost_mark_does_not_hide_the_role_in_another_series(source):
+    store_mark(source, 0, 3)
+    lost, other = store_mark(source, 1, 4, arrives=False), store_mark(source, 0, 4, series=OTHER_ID)
+    assert role_in(source, lost, other) == MarkedRole(4)
+
+
+def test_a_damaged_mark_is_reported_unless_another_series_has_the_role(source):
+    damaged = store_mark(source, 0, 4)
+    source.objects.write(damaged.name, [source.objects.read_whole(damaged.name, 10_000).replace(b"east", b"west")])
+    for _ in range(2):  # also during the pause
+        with pytest.raises(BackupDamage, match="damaged"):
+            role_in(source, damaged)
+    assert role_in(source, damaged, store_mark(source, 0, 4, series=OTHER_ID)) == MarkedRole(4)
+
+
+def test_a_missing_mark_is_looked_for_with_pauses_that_stay_short(source, monkeypatch):
+    now, read_whole = 0, Mock(wraps=source.objects.read_whole)
+    monkeypatch.setattr(source_module, "time", SimpleNamespace(monotonic=lambda: now))
+    monkeypatch.setattr(source.objects, "read_whole", read_whole)
+    store_mark(source, 0, 3)
+    end = store_mark(source, 1, 4, arrives=False)
+    while now < 3000:
+        assert role_in(source, end) is None
+        now += 1
+    assert read_whole.call_count < 400
+    store_mark(source, 1, 4)
+    now += LATE_PAUSE_MAX_S
+    assert role_in(source, end) == MarkedRole(4)

@@ -90,7 +90,7 @@ STANDBY_REMOVALS = {
     "Y7/lag": (
         "source_sees_a_promotion_in_a_location_that_always_lags",
         BOTH,
-        (OtherSiteWatch._fetch_role, " or role.changes == newest.role_changes", ""),
+        (OtherSiteWatch._fetch_role, " or role.changes == end.role_changes", ""),
     ),
     "Y7/marks": (_BY_MARKS, BOTH, (OtherSiteWatch.read_location, "self._heed_promotion(", "(")),
     "Y7/owed": (
