@@ -5,6 +5,8 @@ import re
 import shutil
 import subprocess
 import sys
+from collections import namedtuple
+from types import SimpleNamespace
 
 import pytest
 
@@ -78,6 +80,24 @@ def test_a_finding_or_a_crash_of_the_simulation_is_reported(monkeypatch, options
     assert finished == runs
     assert finding.text.startswith(text)
     assert repeat in finding.command
+
+
+@pytest.mark.long
+def test_a_finding_keeps_its_error_beside_long_logs(project, monkeypatch):
+    project.write("tests/test_a.py", "def test_it():\n    print('log\\n' * 10_000)\n    raise KeyError(6 * 7)\n")
+    monkeypatch.setattr(turns, "ROOT", project.root)
+    monkeypatch.setattr(turns, "become_idle", None)
+    turn = turns.PytestTurn("properties", 0, "tests/test_a.py")
+    turn.process.wait()
+    _, (finding,) = turn.outcome()
+    assert "E   KeyError: 42" in finding.text
+
+
+@pytest.mark.parametrize(("user", "nice", "is_busy"), [(50, 5, True), (5, 50, False)])
+def test_a_machine_is_busy_although_the_kernel_takes_much_of_its_time(monkeypatch, user, nice, is_busy):
+    times = namedtuple("times", "user nice system idle")
+    monkeypatch.setattr(turns.psutil, "cpu_times", lambda: times(user, nice, 45, 0))
+    assert turns.Turn.machine_was_busy(SimpleNamespace(_machine_times=times(0, 0, 0, 0))) == is_busy
 
 
 @pytest.mark.long

@@ -75,8 +75,9 @@ class Turn:
         )
 
     def machine_was_busy(self) -> bool:
+        """The kernel's time is left out, since it has no priority that would tell whose it is."""
         before, now = self._machine_times, psutil.cpu_times()
-        return now.user - before.user > BUSY_SHARE * (sum(now) - sum(before))
+        return now.user - before.user > BUSY_SHARE * (sum(now) - now.system - sum(before) + before.system)
 
     def outcome(self) -> tuple[int, list[Finding]]:
         """Return the number of finished runs, and their findings. Requires: the process has ended."""
@@ -117,7 +118,8 @@ class PytestTurn(Turn):
             self.notes.append(f"Not finished: {self.command}")
         if self.is_cut_short or not failed:
             return runs, []
-        text = output[-10_000:]
+        report, _, logs = output.partition("- Captured ")  # long logs must not push the error out
+        text = report[-20_000:] + logs[-3000:]
         if self.machine_was_busy():
             text += "The machine was busy, so a timeout may only mean that this test was starved.\n"
         return runs, [Finding(text, shlex.join([*self._prefix, "-m", "pytest", failed[1]]))]
