@@ -14,19 +14,25 @@ from tests.simulation.world.scheduler import run
 HANDOVER_S = 10
 
 
+def _copies_on(cluster, node):
+    shards = cluster.topology.shards.values()
+    return {(shard.id, replica.since) for shard in shards for replica in shard.replicas if replica.node == node}
+
+
 def _steps_aside(field, value, normal):
     story = Story(Shape(shards=3))
     cluster, disk = story.cluster, story.cluster.machines["node-1"].disk
     run(1)
     setattr(disk, field, value)
     run(HANDOVER_S)
-    started_at, revision = scheduler.peek(), cluster.topology.revision
+    started_at, revision, copies = scheduler.peek(), cluster.topology.revision, _copies_on(cluster, "node-1")
     expect(all("node-1" not in shard.isr for shard in cluster.topology.shards.values()), "node-1 is still in sync.")
     expect(
         any("node-1" in text and "disk" in text for text in story.admin.status().advice), "No advice names the disk."
     )
     run(15)
-    expect(cluster.topology.revision == revision, "The shards keep changing.")
+    given_up = copies - _copies_on(cluster, "node-1") if field == "room" else ()  # each takes one change (S7)
+    expect(cluster.topology.revision <= revision + len(given_up), "The shards keep changing.")
     story.expect_no_failures(since=started_at + 4)
     setattr(disk, field, normal)
     story.admin.wait_ready(timeout=60)
