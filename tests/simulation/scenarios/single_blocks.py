@@ -9,6 +9,7 @@ from math import inf
 from shardkv import Client, TransactionConflict
 from shardkv.backup.restoring.put_back import wait_usable
 from shardkv.transactions import attempt
+from shardkv.transactions.cluster import RELEASE_TIMEOUT_S
 from shardkv.wire.frames import WANT_NO_VALUES, Read, Write
 from shardkv.wire.transactions import ClaimKind, ClaimRequest, Release
 from tests.simulation.scenarios.early_commits import _run_callers
@@ -55,7 +56,8 @@ def block_waits_until_its_timeout():
                 error = conflict
             expect((error is None) == may_commit, f"With {timeout_s} s, the block ends in {error!r}.")
             expect(may_commit or "within 1 s" in error.message, f"The error does not name the timeout: {error!r}")
-            expect(0.8 < scheduler.peek() - started_at < timeout_s + 0.5, "A block does not keep to its timeout.")
+            longest_s = timeout_s + RELEASE_TIMEOUT_S + 0.1  # its release waits for the frozen node
+            expect(0.8 < scheduler.peek() - started_at < longest_s, "A block does not keep to its timeout.")
     s.expect_values({s.b: b"second", s.c: b"second"})
     return s.end()
 
