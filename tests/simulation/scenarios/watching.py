@@ -678,16 +678,16 @@ def watch_loses_and_regains_all_routers():
 
 
 def answer_waits_in_the_socket_or_on_the_node():
-    """The waits are long, so that they stand out from the random delays of the network."""
+    network.latency = lambda: 0.0005  # without the rare slow message, which would exceed the bounds below
     story, db = _story(**ONE_NODE)
     watched = Watched(story)
     for on_node_s, in_socket_s in ((0, 8), (8, 0), (8, 8)):
         run(30), watched.read(0.1)
         run(on_node_s), db.put("a", "v", ttl=600), run(in_socket_s), watched.read(limit=1)
-        expect(abs(watched.seen[-1].ttl - db.ttl("a")) < 1, "An event has the wrong TTL.")
+        expect(abs(watched.seen[-1].ttl - db.ttl("a")) < 0.1, "An event has the wrong TTL.")
     watched.suspend(), db.put("a", "v", ttl=600), run(8), watched.read(0)
     expect(len(watched.seen) == 4, "The first poll of a saved cursor has no event.")
-    expect(abs(watched.seen[-1].ttl - db.ttl("a")) < 1, "An event has the wrong TTL.")
+    expect(abs(watched.seen[-1].ttl - db.ttl("a")) < 0.1, "An event has the wrong TTL.")
     return story
 
 
