@@ -39,7 +39,8 @@ def test_an_end_of_0_8_0_has_the_cluster_of_an_earlier_mark(source):
 
 
 def role_in(source, *ends):
-    return OtherSiteWatch(None, source.location)._fetch_role(source, [*ends])
+    other = OtherSiteWatch(None, source.location)._update(source, "west", "east", [*ends])
+    return None if other is None else other.role
 
 
 @pytest.mark.parametrize(("role_changes", "expected"), [(3, MarkedRole(3)), (4, None)])
