@@ -34,6 +34,8 @@ UPSTREAM_INTERVAL_S = 10.0
 """How often it fetches a mark of a standby of a third site, whose source may change without its role."""
 LATE_PAUSE_MAX_S = 10.0
 """However long a mark has been missing, it may be that of a promotion."""
+LATE_WARNING_S = 60.0
+"""A replicated bucket may lag for a while. If a role is missing for longer, the operator should know."""
 WARNINGS_KEPT = 4
 
 
@@ -58,6 +60,8 @@ class OtherSiteWatch:
         self._location = location
         self._source: StandbySource | None = None
         self._others: dict[str, _OtherSite] = {}
+        self._warn_at: dict[str, float] = {}
+        """By cluster, while no mark with its newest role has arrived."""
         self._records: dict[str, PromotionRecords] = {}
         self._tell_at = -inf
         self._warnings: deque[str] = deque(maxlen=WARNINGS_KEPT)
@@ -100,7 +104,9 @@ class OtherSiteWatch:
         )
         if other is None or other.role.changes != changes or is_due:
             if (role := self._fetch_role(source, [end for end in ends if end.role_changes == changes])) is None:
+                self._note_missing_role(source, cluster_id, now)
                 return None
+            self._warn_at.pop(cluster_id, None)
             other = self._others[cluster_id] = _OtherSite(
                 role, last_ms, data_ms, now, new_moments=int(other is not None)
             )
@@ -124,6 +130,15 @@ class OtherSiteWatch:
             return None
         finally:
             source.end_round(outdated)  # the next round would read them again
+
+    def _note_missing_role(self, source: StandbySource, cluster_id: str, now: float) -> None:
+        if now >= self._warn_at.setdefault(cluster_id, now + LATE_WARNING_S):
+            self._warn_at[cluster_id] = inf
+            self._site.report(
+                warning=f"This command would not notice a promotion of cluster {cluster_id}: "
+                f"its newest moments have not arrived in {source.where}. "
+                "Check that `backup follow` runs there, and the replication of the location if it has one."
+            )
 
     def _heed_promotion(
         self, source: StandbySource, role: RoleDocument, own_id: str, cluster_id: str, theirs: MarkedRole

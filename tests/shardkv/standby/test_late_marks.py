@@ -10,8 +10,9 @@ from shardkv.backup.location.ends import SeriesEnd, write_ends
 from shardkv.backup.location.format import BackupDamage
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.standby import source as source_module
+from shardkv.standby import watching
 from shardkv.standby.source import StandbySource, stored_clusters
-from shardkv.standby.watching import LATE_PAUSE_MAX_S, OtherSiteWatch
+from shardkv.standby.watching import LATE_PAUSE_MAX_S, LATE_WARNING_S, OtherSiteWatch
 
 ID, OTHER_ID = "000001-20260101T000000Z", "000002-20260101T000000Z"
 
@@ -77,3 +78,28 @@ def test_a_missing_mark_is_looked_for_with_pauses_that_stay_short(source, monkey
     store_mark(source, 1, 4)
     now += LATE_PAUSE_MAX_S
     assert role_in(source, end) == MarkedRole(4)
+
+
+def test_the_watch_warns_once_of_each_role_that_stays_missing(source, monkeypatch):
+    now, site = 0, Mock()
+    for module in (source_module, watching):
+        monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: now))
+    watch = OtherSiteWatch(site, source.location)
+
+    def warnings_after(seconds, end):
+        nonlocal now
+        for _ in range(int(seconds)):
+            watch._update(source, "west", "east", [end])
+            now += 1
+        return [call.kwargs["warning"] for call in site.report.call_args_list]
+
+    assert warnings_after(3 * LATE_WARNING_S, store_mark(source, 0, 3)) == []
+    assert warnings_after(LATE_WARNING_S / 2, store_mark(source, 1, 4, arrives=False)) == []
+    assert warnings_after(LATE_WARNING_S, store_mark(source, 1, 4)) == []
+    assert warnings_after(LATE_WARNING_S / 2, store_mark(source, 2, 5, arrives=False)) == []
+    (warning,) = warnings_after(LATE_WARNING_S, store_mark(source, 3, 5, arrives=False))
+    assert "would not notice a promotion of cluster east" in warning
+    assert source.where in warning
+    store_mark(source, 2, 5)
+    assert len(warnings_after(LATE_WARNING_S, store_mark(source, 3, 5))) == 1
+    assert len(warnings_after(3 * LATE_WARNING_S, store_mark(source, 4, 6, arrives=False))) == 2
