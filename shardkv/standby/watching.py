@@ -20,6 +20,7 @@ from shardkv.backup.location.ends import SeriesEnd
 from shardkv.backup.location.format import MissingObject
 from shardkv.backup.location.promotions import PromotionRecord, PromotionRecords, is_withdrawn
 from shardkv.backup.location.repository import Location
+from shardkv.errors import UnknownOperation
 from shardkv.standby.source import StandbySource
 from shardkv.standby.telling import note_siblings, siblings_in, tell_untold
 from shardkv.standby.writer import SiteAccess
@@ -169,10 +170,10 @@ class OtherSiteWatch:
         claim = role.promotion
         if claim is not None and not theirs.is_serving:
             is_told = own_id in (theirs.follows, theirs.successor)
-            untold = [each for each in claim.untold if each != cluster_id or not is_told]
-            after = replace(claim, untold=untold, unseen=[each for each in claim.unseen if each != cluster_id])
-            if after != claim:
-                self._site.set_role(replace(role, promotion=after))
+            if claim.with_stopped(cluster_id, is_told=is_told) != claim:
+                change = self._site.cluster.change
+                with suppress(UnknownOperation):  # during an upgrade
+                    change("note_stopped_source", source=cluster_id, promotion=claim.id, is_told=is_told)
 
     def _note_third_site(self, role: RoleDocument, own_id: str, cluster_id: str, other: _OtherSite) -> None:
         """A source that this cluster has replaced may have handed its writes to a third site before it was told."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 import msgspec
+from msgspec.structs import replace
 
 
 class Origin(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -55,6 +56,12 @@ class PromotionClaim(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def origin(self, cluster_id: str) -> Origin | None:
         return next((each for each in self.origins if each.cluster_id == cluster_id), None)
+
+    def with_stopped(self, cluster_id: str, *, is_told: bool) -> PromotionClaim:
+        """Return the claim after an origin was seen read-only."""
+        untold = [each for each in self.untold if each != cluster_id or not is_told]
+        unseen = [each for each in self.unseen if each != cluster_id]
+        return replace(self, untold=untold, unseen=unseen)
 
 
 SUCCESSOR = "successor"

@@ -151,6 +151,18 @@ def note_rival(topology: Topology, *, rival: Rival, has_ended: bool = False) -> 
     return _storing(MetaTxnBuilder(topology), after)
 
 
+def note_stopped_source(topology: Topology, *, source: str, promotion: str, is_told: bool) -> MetaTxn:
+    """Record that an origin of this promotion was seen read-only. `is_told`: it also knows of this cluster.
+
+    It does not count as a change of the role, since that would fail any command that has read the role before. Such a
+    command may undo it; `standby run` then notes it again.
+    """
+    role, builder = topology.role, MetaTxnBuilder(topology)
+    if (claim := role.promotion) is not None and claim.id == promotion:
+        builder.put(ROLE_KEY, replace(role, promotion=claim.with_stopped(source, is_told=is_told)))
+    return builder.txn()
+
+
 def copy_user(topology: Topology, *, name: str, user: UserDocument | None) -> MetaTxn:
     """Make a user what it is in the source of this standby. None: it was removed there."""
     builder = MetaTxnBuilder(topology)
