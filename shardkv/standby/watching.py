@@ -17,7 +17,7 @@ from shardkv.backup.following.series_writer import cluster_id_of
 from shardkv.backup.following.successor import forget_withdrawn, heed, note_rival
 from shardkv.backup.location.changes_format import MarkedRole
 from shardkv.backup.location.ends import SeriesEnd
-from shardkv.backup.location.format import MissingObject
+from shardkv.backup.location.format import MissingObject, number_of
 from shardkv.backup.location.promotions import PromotionRecord, PromotionRecords, is_withdrawn
 from shardkv.backup.location.repository import Location
 from shardkv.errors import UnknownOperation
@@ -86,7 +86,10 @@ class OtherSiteWatch:
             self.warn(f"{source.where} has the changes of this very cluster. Pass the location of the other site.")
         for cluster_id in sorted({end.cluster_id for end in ends} - {"", own_id}):  # 0.8.0 names no cluster
             other = self._update(source, own_id, cluster_id, [end for end in ends if end.cluster_id == cluster_id])
-            if other is not None:
+            if other is None:
+                self._note_missing_role(source, cluster_id, ends)
+            else:
+                self._warn_at.pop(cluster_id, None)
                 role = self._site.cluster.topology().role
                 self._heed_promotion(source, role, own_id, cluster_id, other.role)
                 self._note_state(role, own_id, cluster_id, other)
@@ -105,9 +108,7 @@ class OtherSiteWatch:
         )
         if other is None or other.role.changes != changes or is_due:
             if (role := self._fetch_role(source, [end for end in ends if end.role_changes == changes])) is None:
-                self._note_missing_role(source, cluster_id, now)
                 return None
-            self._warn_at.pop(cluster_id, None)
             other = self._others[cluster_id] = _OtherSite(
                 role, last_ms, data_ms, now, new_moments=int(other is not None)
             )
@@ -132,7 +133,10 @@ class OtherSiteWatch:
         finally:
             source.end_round(outdated)  # the next round would read them again
 
-    def _note_missing_role(self, source: StandbySource, cluster_id: str, now: float) -> None:
+    def _note_missing_role(self, source: StandbySource, cluster_id: str, ends: list[SeriesEnd]) -> None:
+        if max(ends, key=lambda end: number_of(end.stored.series)).cluster_id != cluster_id:
+            return  # another cluster uses the location now, and the marks of this one may have been pruned
+        now = time.monotonic()
         if now >= self._warn_at.setdefault(cluster_id, now + LATE_WARNING_S):
             self._warn_at[cluster_id] = inf
             self._site.report(

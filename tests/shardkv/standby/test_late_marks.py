@@ -4,6 +4,7 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
 from shardkv.backup.location.changes_format import ChangesHeader, Mark, MarkedRole, Stored, encode_object, sized
 from shardkv.backup.location.ends import SeriesEnd, write_ends
@@ -13,6 +14,7 @@ from shardkv.standby import source as source_module
 from shardkv.standby import watching
 from shardkv.standby.source import StandbySource, stored_clusters
 from shardkv.standby.watching import LATE_PAUSE_MAX_S, LATE_WARNING_S, OtherSiteWatch
+from shardkv.topology.view import Topology
 
 ID, OTHER_ID = "000001-20260101T000000Z", "000002-20260101T000000Z"
 
@@ -80,19 +82,28 @@ def test_a_missing_mark_is_looked_for_with_pauses_that_stay_short(source, monkey
     assert role_in(source, end) == MarkedRole(4)
 
 
-def test_the_watch_warns_once_of_each_role_that_stays_missing(source, monkeypatch):
+@pytest.fixture
+def warnings_after(source, monkeypatch):
+    """Let one watch read the location each second, with these ends. Returns all its warnings so far."""
     now, site = 0, Mock()
     for module in (source_module, watching):
         monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: now))
+    monkeypatch.setattr(watching, "StandbySource", lambda *_: source)
+    topology = site.cluster.topology.return_value = Topology()
     watch = OtherSiteWatch(site, source.location)
 
-    def warnings_after(seconds, end):
+    def read(seconds, *ends):
         nonlocal now
+        write_ends(source.objects, [*ends])
         for _ in range(int(seconds)):
-            watch._update(source, "west", "east", [end])
+            watch.read_location(topology)
             now += 1
         return [call.kwargs["warning"] for call in site.report.call_args_list]
 
+    return read
+
+
+def test_the_watch_warns_once_of_each_role_that_stays_missing(source, warnings_after):
     assert warnings_after(3 * LATE_WARNING_S, store_mark(source, 0, 3)) == []
     assert warnings_after(LATE_WARNING_S / 2, store_mark(source, 1, 4, arrives=False)) == []
     assert warnings_after(LATE_WARNING_S, store_mark(source, 1, 4)) == []
@@ -103,3 +114,8 @@ def test_the_watch_warns_once_of_each_role_that_stays_missing(source, monkeypatc
     store_mark(source, 2, 5)
     assert len(warnings_after(LATE_WARNING_S, store_mark(source, 3, 5))) == 1
     assert len(warnings_after(3 * LATE_WARNING_S, store_mark(source, 4, 6, arrives=False))) == 2
+
+
+def test_the_watch_does_not_warn_of_a_pruned_cluster_that_another_has_replaced(source, warnings_after):
+    pruned = replace(store_mark(source, 0, 3, arrives=False), cluster_id="lost")
+    assert warnings_after(3 * LATE_WARNING_S, pruned, store_mark(source, 0, 3, series=OTHER_ID)) == []
