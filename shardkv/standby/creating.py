@@ -11,7 +11,7 @@ from shardkv.backup.cut import caches_of, saved_keyspaces
 from shardkv.backup.following.series_writer import cluster_id_of
 from shardkv.backup.location.changes_format import MarkedRole
 from shardkv.backup.location.repository import Location
-from shardkv.errors import InvalidArgument
+from shardkv.errors import ConditionFailed, InvalidArgument
 from shardkv.standby.source import LastMarks, StandbySource
 from shardkv.standby.telling import withdraw_claim, withdraw_from
 from shardkv.standby.writer import SiteAccess, SoleWriter, new_keyspace_name
@@ -52,7 +52,13 @@ def create(
     has_served = before.state in ("writable", "superseded") and not before.is_rehearsal
     if has_served and own_id in marks.role.ancestors:  # its successor got all its users
         frozen = replace(frozen, users=sorted(topology.users))
-    with closing(SoleWriter(site, replace(frozen, is_switching=False).with_new_since())) as writer:
+    try:
+        writer = SoleWriter(site, replace(frozen, is_switching=False).with_new_since())
+    except ConditionFailed:  # `run` and `follow` change the role too, and the checks above may be outdated
+        if site.cluster.topology().role.state not in (before.state, "superseded"):
+            raise  # another operator is at work
+        return create(site, location, replaces=replaces, source_id=source_id, accepts_no_writable=accepts_no_writable)
+    with closing(writer):
         writer.start()
         try:
             if not replaces:

@@ -205,8 +205,8 @@ def promote_as_it_is(site: SiteAccess, role: RoleDocument, *, is_rehearsal: bool
 
 def promote_again(site: SiteAccess, claim: PromotionClaim, location: Location | None) -> Promotion:
     """Tell the sources that a promotion has not told. Raises StorageError if that is still not possible."""
-    own_id = cluster_id_of(site.cluster.topology())
-    telling = tell_untold(site, own_id, location)
+    topology = site.cluster.topology()
+    own_id, telling = cluster_id_of(topology), tell_untold(site, topology, location)
     if telling.untold:
         raise StorageError(
             " ".join(telling.problems),

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from shardkv.backup.following.series_writer import cluster_id_of
 from shardkv.backup.following.successor import note_rival
 from shardkv.backup.location.promotions import PromotionRecords
-from shardkv.errors import InvalidArgument
+from shardkv.errors import ConditionFailed, InvalidArgument
 from shardkv.standby.promotion import unconfirmed, writable
 from shardkv.standby.results import Promotion, SiteChange
 from shardkv.standby.telling import LOCATION_ERRORS, open_other
@@ -22,7 +22,10 @@ def stop_writes(site: SiteAccess) -> SiteChange:
     role = topology.role
     may_take_writes = role.is_writable or (role.state == "frozen" and role.is_switching)
     if may_take_writes:
-        site.set_role(replace(role, state="superseded", peer="", writer=b"", is_switching=False))
+        try:
+            site.set_role(replace(role, state="superseded", peer="", writer=b"", is_switching=False))
+        except ConditionFailed:  # `run` and `follow` change the role too
+            return stop_writes(site)
     site.confirm_role()
     claim = role.promotion
     told = [] if claim is None else [each.cluster_id for each in claim.origins if each.cluster_id not in claim.untold]
@@ -94,10 +97,13 @@ def dismiss(site: SiteAccess) -> SiteChange:
     """End the warnings about other sites. A standby also accepts the promotions that would stop it after a switch."""
     topology = site.cluster.topology()
     role, claim = topology.role, topology.role.promotion
+    has_sources = claim is not None and bool(claim.untold or claim.unseen) and not claim.is_dismissed
+    if claim is not None and has_sources:
+        try:
+            site.set_role(replace(role, promotion=replace(claim, is_dismissed=True)))
+        except ConditionFailed:  # `run` may just have told a source
+            return dismiss(site)
     rivals = [each for each in role.current_rivals if role.is_standby or not each.is_dismissed]
     for rival in rivals:
         note_rival(site.cluster, replace(rival, is_dismissed=True), has_ended=role.is_standby)
-    has_sources = claim is not None and bool(claim.untold or claim.unseen) and not claim.is_dismissed
-    if claim is not None and has_sources:
-        site.set_role(replace(role, promotion=replace(claim, is_dismissed=True)))
     return SiteChange(cluster_id_of(topology), bool(rivals) or has_sources)

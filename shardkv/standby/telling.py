@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
+from shardkv.backup.following.series_writer import cluster_id_of
 from shardkv.backup.following.successor import note_rival
 from shardkv.backup.location.key_file import KeyedLocation, with_key
 from shardkv.backup.location.objects import Objects, Outage
@@ -20,6 +21,7 @@ from shardkv.errors import InvalidArgument, StorageError
 from shardkv.standby.source import stored_clusters
 from shardkv.standby.writer import SiteAccess
 from shardkv.topology.succession import SIBLING, Origin, PromotionClaim, Rival, Upstream, is_taken_over
+from shardkv.topology.view import Topology
 
 PATIENCE_S = 5.0
 """For a location that a command can do without. It may well have been lost with its site."""
@@ -113,9 +115,9 @@ def siblings_in(standing: Iterable[PromotionRecord], own_id: str, origin: Origin
     return [Rival(each.standby, SIBLING, each.key, each.term) for each in others]
 
 
-def tell_untold(site: SiteAccess, own_id: str, given: Location | None) -> TellingResult:
-    """Write the records that a promoted cluster owes, and store the result in its role."""
-    role = site.cluster.topology().role
+def tell_untold(site: SiteAccess, topology: Topology, given: Location | None) -> TellingResult:
+    """Write the records that a promoted cluster owes, and store the result in its role, unless that has changed."""
+    role, own_id = topology.role, cluster_id_of(topology)
     claim = role.promotion
     if claim is None or not claim.untold:
         return TellingResult()

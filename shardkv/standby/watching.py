@@ -74,7 +74,7 @@ class OtherSiteWatch:
         is_owed = claim is not None and claim.stops and claim.untold and not is_given_up
         if is_owed and time.monotonic() >= self._tell_at:
             self._tell_at = time.monotonic() + TELL_INTERVAL_S
-            result = tell_untold(self._site, cluster_id_of(topology), self._location)
+            result = tell_untold(self._site, topology, self._location)
             if not result.untold:
                 self._site.report(notice="The source becomes read-only once its `backup follow` reads the location.")
             self.warn(" ".join(result.problems))

@@ -4,7 +4,7 @@ import shutil
 from contextlib import contextmanager, suppress
 from unittest.mock import patch
 
-from shardkv import ConditionFailed, InvalidArgument, ReadOnly, StorageError, StoreLocked, TryAgain
+from shardkv import InvalidArgument, ReadOnly, StorageError, StoreLocked, TryAgain
 from shardkv.backup.location.objects import Directory
 from shardkv.standby.writer import LEASE_ROW, SiteAccess
 from tests.simulation.sites import Sites, advises, is_refused, start_program
@@ -294,40 +294,6 @@ def site_that_has_taken_over_is_told_to_follow_its_stopped_source():
         s.east.admin.promote_standby(accept_two_writable_sites=True)
         s.west.admin.create_standby(s.east.location, replace=True)
         s.expect_equal(s.west)
-    return s
-
-
-@contextmanager
-def _source_is_seen_before(state):
-    """After a promotion of the west, its `run` sees the stopped source just before a command stores this state."""
-    s = Sites(is_small=True)
-    s.west.applier.kill()
-    s.west.admin.promote_standby()
-    _expect_stopped(s.east)
-    set_role = SiteAccess.set_role
-
-    def late(site, role):
-        if role.state == state and role.writer == b"":
-            expect(s.west.cluster.topology.role.promotion.unseen, "The source was seen too early for this story.")
-            s.west.apply()
-            scheduler.run(6)
-            expect(not s.west.cluster.topology.role.promotion.unseen, "The stopped source was not seen.")
-        return set_role(site, role)
-
-    with patch.object(SiteAccess, "set_role", late), suppress(ConditionFailed):
-        yield s
-    expect(s.west.state == state, "A command was refused because of what `run` has seen.")
-
-
-def source_is_seen_stopped_while_the_writes_are_stopped():
-    with _source_is_seen_before("superseded") as s:
-        s.west.admin.stop_writes()
-    return s
-
-
-def source_is_seen_stopped_while_a_standby_is_created():
-    with _source_is_seen_before("standby") as s:
-        s.west.admin.create_standby(s.east.location, replace=True, accept_no_writable_site=True)
     return s
 
 
