@@ -82,8 +82,10 @@ def appointed(shard: ShardDocument, primary: NodeDocument) -> ShardDocument:
 def taken_over(shard: ShardDocument, candidate: NodeDocument, reachable: Collection[str]) -> ShardDocument:
     """Appoint a follower. The failed primary leaves the ISR if enough members that are `reachable` remain (P8)."""
     others = {*shard.isr} - {shard.node}
-    if len(others & {candidate.name, *reachable}) >= shard.min_isr:
-        shard = with_isr(shard, others)
+    remaining = others & {candidate.name, *reachable}
+    if len(remaining) >= shard.min_isr:
+        is_moving = shard.change is not None and bool(shard.change.leaving)
+        shard = with_isr(shard, remaining if is_moving else others)  # the abort must not remove one that was counted
     return appointed(shard, candidate)
 
 
