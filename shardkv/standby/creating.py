@@ -55,8 +55,8 @@ def create(
     try:
         writer = SoleWriter(site, replace(frozen, is_switching=False).with_new_since())
     except ConditionFailed:  # `run` and `follow` change the role too, and the checks above may be outdated
-        if site.cluster.topology().role.state not in (before.state, "superseded"):
-            raise  # another operator is at work
+        if _is_changed_by_operator(before, site.cluster.topology().role):
+            raise
         return create(site, location, replaces=replaces, source_id=source_id, accepts_no_writable=accepts_no_writable)
     with closing(writer):
         writer.start()
@@ -81,6 +81,11 @@ def create(
         )
     site.confirm_role()
     return source.cluster_id
+
+
+def _is_changed_by_operator(before: RoleDocument, now: RoleDocument) -> bool:
+    """Only a command starts a new time in a role, or changes the state to anything but `superseded`."""
+    return now.state not in (before.state, "superseded") or now.since != before.since
 
 
 def _check_source(source: StandbySource, marks: LastMarks, own_id: str) -> None:

@@ -142,3 +142,16 @@ def standby_is_promoted_while_it_is_replaced():
         is_refused(ConditionFailed, s.west.admin.create_standby, s.east.location, replace=True)
     expect(s.west.state == "writable", "A promotion was undone.")
     return s
+
+
+def rehearsal_is_promoted_while_it_is_ended():
+    s = Sites(is_small=True)
+    s.west.admin.promote_standby(rehearsal=True)
+
+    def promote():
+        s.west.new_admin().promote_standby(without_location=True, accept_rehearsal_writes=True)
+
+    with _before_storing(lambda role: role.state == "frozen", promote):
+        is_refused(ConditionFailed, s.west.admin.create_standby, s.east.location, replace=True)
+    expect(s.west.state == "writable", "A promotion was undone.")
+    return s
