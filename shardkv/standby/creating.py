@@ -41,6 +41,7 @@ def create(
         _check_no_own_rehearsal(source, marks.role, before, own_id)
         if _has_taken_over(before):
             marks = _wait_for_writable_source(site, source, before)
+            _check_no_circle(source, marks.role, before, own_id)  # the writable site may be this one
     frozen = replace(
         before,
         state="frozen",

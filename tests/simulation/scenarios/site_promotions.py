@@ -297,6 +297,19 @@ def site_that_has_taken_over_is_told_to_follow_its_stopped_source():
     return s
 
 
+def site_that_has_taken_over_is_told_to_follow_its_new_standby():
+    """Only the marks that the command waits for show that the east has become a standby."""
+    s = Sites(is_small=True)
+    s.west.follow()
+    s.west.admin.promote_standby()
+    scheduler.run(3)
+    s.east.admin.create_standby(s.west.location, replace=True)
+    s.east.apply()
+    is_refused(InvalidArgument, s.west.admin.create_standby, s.east.location, replace=True)
+    expect(s.west.state == "writable", "No site takes writes.")
+    return s
+
+
 def rehearsal_is_ended_at_the_wrong_site():
     s = Sites(is_small=True)
     s.prepare_switch()
