@@ -1,4 +1,4 @@
-"""`standby create`: makes a cluster a standby. It never deletes the only site that takes writes unasked (Y14)."""
+"""`standby create`: makes a cluster a standby. Rule Y14 says which clusters it refuses to delete."""
 
 from __future__ import annotations
 

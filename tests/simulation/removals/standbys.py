@@ -213,6 +213,11 @@ STANDBY_REMOVALS = {
         "No site",
         (creating.create, "_has_taken_over(before)", "False"),
     ),
+    "Y14/circle": (
+        "site_that_has_taken_over_is_told_to_follow_its_new_standby",
+        "No site",
+        (creating.create, "_check_no_circle(source, marks.role, before, own_id)  #", "pass  #"),
+    ),
     "Y14/rehearsal": (
         "rehearsal_is_ended_at_the_wrong_site",
         "No site",
