@@ -40,7 +40,9 @@ def _follow(look):
 
 def _expect_steady_progress(seen, rate_bytes_s):
     ended_at = seen[-1][0]
-    expect(all(a.bytes_done <= b.bytes_done for (_, a), (_, b) in pairwise(seen)), "The progress goes back.")
+    # A shard counts with the share of its copies that is sent, and the size of a copy is an estimate at first.
+    step_back = max(a.bytes_done - b.bytes_done for (_, a), (_, b) in pairwise(seen))
+    expect(step_back < DATA_BYTES / 1000, f"The progress goes back by {step_back} bytes.")
     at, middle = seen[len(seen) // 2]
     expect(0.25 < middle.bytes_done / middle.bytes_total < 0.8, f"It is not half done: {middle}.")
     expect(0.8 < middle.bytes_total / DATA_BYTES < 1.3, f"The total is wrong: {middle}.")

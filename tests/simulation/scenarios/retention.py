@@ -236,7 +236,7 @@ def _absence_from_a_quiet_shard(**shape):
 def log_that_has_lost_a_missed_write_is_freed():
     story, db, _ = _absence_from_a_quiet_shard(node={"replication_log_bytes": 12 * ROUND_BYTES})
     run(2), _write(db, 20), run(4)
-    expect(_log_bytes(story) < 6 * ROUND_BYTES, f"The log is kept for nobody: {_log_bytes(story)} bytes.")
+    _expect_shortest_log(story)
     return story
 
 
