@@ -121,9 +121,10 @@ def range_is_written_while_its_drop_waits_for_a_shard():
     s = Sites()
     s.east.admin.change_settings(changes_per_node=1)
     s.east.db.put_many({f"old:{number}": "before" for number in range(20)})
-    job = s.east.admin.drop_range("default", prefix="old:")
-    s.wait(lambda: s.east.cluster.topology.shards.changing)
-    s.east.admin.pause_job(job.id)
+    with network.without_slow_messages():
+        job = s.east.admin.drop_range("default", prefix="old:")
+        s.wait(lambda: s.east.cluster.topology.shards.changing)
+        s.east.admin.pause_job(job.id)
     scheduler.run(1)
     s.east.db.put_many({f"old:{number}": "during" for number in range(10, 30)})
     s.wait_current(s.west)

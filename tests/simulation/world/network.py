@@ -5,6 +5,7 @@ import errno
 import socket
 from collections import Counter, deque
 from contextlib import contextmanager
+from unittest.mock import patch
 
 from tests.simulation.world import scheduler, threads
 from tests.simulation.world.scheduler import rng
@@ -12,6 +13,7 @@ from tests.simulation.world.threads import OPERATOR
 
 latency_s = 0.002
 """Of nearly all messages, at most."""
+SLOW_SHARE = 0.002
 delays_s = {}
 """By source and target: the additional delay of a slow link."""
 
@@ -27,7 +29,12 @@ _mended = threads.Waiters()
 
 
 def latency():
-    return 0.0001 + latency_s * rng.random() if rng.random() > 0.002 else rng.uniform(0.01, 0.2)
+    return 0.0001 + latency_s * rng.random() if rng.random() > SLOW_SHARE else rng.uniform(0.01, 0.2)
+
+
+def without_slow_messages():
+    """Return a context for the steps of a story that must win a race."""
+    return patch(f"{__name__}.SLOW_SHARE", 0)
 
 
 def is_cut(source, target):
