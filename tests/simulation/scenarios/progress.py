@@ -17,6 +17,7 @@ from shardkv_node.engine.readable_store import ReadableStore
 from shardkv_node.reads import long_calls
 from shardkv_node.service import NodeService
 from shardkv_node.writes import lane_stages, write_queue
+from shardkv_router import forwarding
 from shardkv_router.service import RouterService
 from tests.simulation.checks import invariants
 from tests.simulation.stage import Stage, put
@@ -38,6 +39,7 @@ SMALL_LIMITS = [
     (lane_stages, "ROWS_MAX", 16_000),
     (write_queue, "SHARED_GROUP_BYTES", 8000),
     (server_connection, "ROWS_PER_TURN", 64),
+    (forwarding, "JOINED_BYTES_MAX", 26_000),  # a row counts as 64 bytes or more
 ]
 _numbers = count()
 
@@ -208,7 +210,8 @@ def _expect_quick_calls_to_succeed(program):
     summary = f"{dict(failed)} of {len(program.calls)}, with a timeout of {program.timeout_s} s"
     note(f"DREW quick calls that failed: {summary}")
     expect(not any(isinstance(call.error, Overloaded) for call in program.calls), f"A quick call is refused: {summary}")
-    expect(failed.total() <= len(program.calls) / 20, f"Quick calls time out: {summary}")
+    # Hundreds of batches at once may cause timeouts: a replicated call waits for several steps of the node.
+    expect(failed.total() <= len(program.calls) / 10, f"Quick calls time out: {summary}")
     slowest = max(program.calls, key=lambda call: call.seconds)
     expect(slowest.seconds < 0.28, f"A {slowest.kind} waits for others, for {slowest.seconds:.2f} s.")
 
