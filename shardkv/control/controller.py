@@ -63,6 +63,8 @@ class Controller:
     """By job."""
     _restarted_ms: dict[str, int] = field(default_factory=dict)
     """By node: when it first registered again after its last report."""
+    _first_incarnations: dict[str, int] = field(default_factory=dict)
+    """By node: the first one in this term. It shows the restart of a node that has never reported."""
 
     def on_report(self, report: NodeReport, now_ms: int) -> None:
         """Store the report of a node, unless it is from an earlier incarnation. `now_ms`: monotonic time."""
@@ -122,10 +124,12 @@ class Controller:
     def _cluster_state(self, topology: Topology, now_ms: int) -> ClusterState:
         for name, node in topology.nodes.items():
             report = self._last_reports.setdefault(name, LastReport(None, now_ms)).report
-            if report is not None and report.incarnation < node.incarnation:
+            first_incarnation = self._first_incarnations.setdefault(name, node.incarnation)
+            if (first_incarnation if report is None else report.incarnation) < node.incarnation:
                 self._restarted_ms.setdefault(name, now_ms)
         for name in self._last_reports.keys() - topology.nodes.keys():
             del self._last_reports[name]
+            self._first_incarnations.pop(name, None)
             self._restarted_ms.pop(name, None)
         if len(self._last_measured) > 2 * len(topology.shards):
             self._last_measured = {n: each for n, each in self._last_measured.items() if n in topology.shards}

@@ -180,6 +180,7 @@ def _absent_nodes(cluster: ClusterState, wall_ms: int) -> set[str]:
         return set()
     limit_ms = max(settings.replace_after_ms, settings.away_ms)
     absent = {name for name, last in cluster.last_reports.items() if cluster.now_ms - last.at_ms > limit_ms}
+    absent -= cluster.returning  # a poll just after its registration may get no report, and the next one comes later
     handled = {job.args.get("repair") for job in jobs if job.state != "done" and _is_recent(job, wall_ms)}
     return {name for name in absent - handled if not is_drained(cluster, name)}
 

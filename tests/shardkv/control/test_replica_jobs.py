@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from shardkv.control.commands.commands import plan
+from shardkv.control.controller import Controller
 from shardkv.control.planning.planner import ShardLoad, plan_rebalance
 from shardkv.control.shards.node_report import ReplicationReport
 from shardkv.control.status.describe import describe_job, describe_status
@@ -200,6 +201,20 @@ def test_a_repair_stops_when_the_node_returns():
     world.down.clear()
     world.finish()
     assert world.held()["n1"] == len(world.jobs[0].skipped) > 20
+
+
+@pytest.mark.parametrize("has_reported", [True, False])
+def test_a_node_that_has_just_registered_again_gets_time_to_report(has_reported):
+    world = ReplicaWorld("abcd")
+    if not has_reported:
+        world.controller = Controller(world.controller.new_change_id)
+    world.fail("n1")
+    world.book.put(**{"nodes/n1": replace(world.book.topology.nodes["n1"], incarnation=2)})
+    world.tick(step_ms=600_000)
+    world.tick(5)
+    assert not world.jobs
+    world.tick(step_ms=world.book.topology.settings.away_ms)
+    assert [job.args for job in world.jobs] == [{"repair": "n1"}]
 
 
 def test_a_node_that_only_the_controller_misses_is_not_replaced():
