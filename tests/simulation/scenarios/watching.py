@@ -307,6 +307,7 @@ def _noting(owner, name, note_result):
 
 
 def many_keys_expire_one_after_the_other():
+    network.SLOW_SHARE = 0  # a slow message would exceed the bound below
     expiries.NEAR_MIN, pages, writes = 8, [], []
     story, db = _story(nodes=1, replicas=1, shards=2)
     watched, keys = Watched(story), [b"session-%03d" % number for number in range(400)]
