@@ -46,6 +46,8 @@ class SeenPromotion:
     """The ids of the sites that have become its standbys since, or have stopped for it."""
     was_copied: bool = False
     """Whether a location was copied while it stood. The withdrawal may not reach both."""
+    is_forgotten: bool = False
+    """Whether 0.8.0 has since stored the role of its cluster. Only its records show it then, and no marks."""
 
 
 class PromotionLedger:
@@ -121,6 +123,8 @@ class PromotionLedger:
             promotion.open_for.add(site)
         if is_old:  # the rule of 0.8.0 also ignores later promotions, until they have seen a new mark
             site.has_old_rule = True
+            if (own := self.own_promotion(site)) is not None:
+                own.is_forgotten = True
 
     def note_reopening(self, site):
         for promotion in self.promotions:
@@ -210,5 +214,6 @@ class PromotionLedger:
         by_follow = site.follower is not None and now > written_at + NOTICE_S
         is_shown = standby.follower is not None and now > max(standby.changed_at, promotion.opened_at) + NOTICE_S
         is_watched = site.applier is not None and is_same(site.reads, standby.location)
-        by_run = is_shown and is_watched and promotion.source == site.id and not promotion.is_old
+        by_run = is_shown and is_watched and promotion.source == site.id
+        by_run = by_run and not (promotion.is_old or promotion.is_forgotten)
         return by_follow or (by_run and Path(standby.location, "ends/all").exists())
