@@ -38,6 +38,8 @@ EIGHTH = "223fe470"
 """Version 0.7.0, the first with Parquet."""
 NINTH = "a6feb13b"
 """Version 0.8.0, the first with standbys."""
+TENTH = "23bfe22a"
+"""Version 0.9.0, the first with logs."""
 
 
 @dataclass(frozen=True)
