@@ -36,6 +36,8 @@ class Copies:
         self._lost = []
         """When copies were lost with their disk, and which."""
         self._lost_disks, self._lost_replicas, self.lost_nodes = set(), set(), set()
+        self._wiped_replicas = set()
+        """The lost replicas that were not merely rolled back. The entry of an only copy may name no disk."""
         self._lost_ranges = {}
         """The ranges whose in-sync replicas were all lost at some time."""
         self._accepted_at, self._losses = 0.0, set()
@@ -71,10 +73,10 @@ class Copies:
             was, now = before.shards.get(number), topology.shards.get(number)
             if was is None or now is None or was.isr == now.isr or now.doubt is not None:
                 continue
-            intact, leaving = self.intact(before, was), was.change.leaving if was.change else ""
+            intact = self.intact(before, was)
             is_reverted = was.node in {*self.intact(before, was, disks_only=True)} - {*intact}
             goes_on = {*now.isr} - {*was.isr} or not {*now.isr} & {*intact}
-            if is_reverted and goes_on and all(self._is_given_up(before, name, was) for name in {*intact} - {leaving}):
+            if is_reverted and goes_on and all(self._is_given_up(before, name, was) for name in intact):
                 scheduler.note(f"UNWITNESSED shard {number} on {was.node}, without {intact}")
                 self.lost_nodes.update(intact)
                 self._lost_replicas = {each for each in self._lost_replicas if each[:2] != (number, was.node)}
@@ -99,10 +101,11 @@ class Copies:
 
     def intact(self, topology, shard, *, disks_only=False):
         """The in-sync replicas that really have their data."""
+        lost = self._wiped_replicas if disks_only else self._lost_replicas
         return [
             node
             for node, disk, since in _in_sync(topology, shard)
-            if disk not in self._lost_disks and (disks_only or (shard.id, node, since) not in self._lost_replicas)
+            if disk not in self._lost_disks and (shard.id, node, since) not in lost
         ]
 
     def lose(self, name, *, whole_disk):
@@ -115,7 +118,9 @@ class Copies:
             self._lost_disks |= {machine.process._store.store_id.hex()} if machine.process else set()
             self._lost_disks |= {topology.nodes[name].disk} if name in topology.nodes else set()
         for shard in topology.shards.held_by(name):
-            self._lost_replicas |= {(shard.id, name, each.since) for each in shard.replicas if each.node == name}
+            replicas = {(shard.id, name, each.since) for each in shard.replicas if each.node == name}
+            self._lost_replicas |= replicas
+            self._wiped_replicas |= replicas if whole_disk else set()
         self.observe(topology, at_a_loss=True)
 
     def nodes_to_give_up(self):
