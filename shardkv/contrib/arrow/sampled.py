@@ -1,4 +1,4 @@
-"""The JSON values from which a type is inferred. A later value must be one of them too. Pure."""
+"""The JSON values from which a type is inferred. A later value must be of the same kind. Pure."""
 
 from __future__ import annotations
 
@@ -20,13 +20,22 @@ TIMES = {
     r"-?P(\d+D|(\d+D)?T[\d.]+S)": [pa.duration("us"), pa.duration("ns")],
 }
 """By the pattern of some texts: the types to try for them."""
+_ANY_TIME = rf"{_DAY}[T ]\d\d[\d:.]*"
+_LATER_TIMES = (
+    _DAY,
+    _ANY_TIME,
+    rf"{_ANY_TIME}( UTC| ?Z| ?[+-][\d:]+)",
+    r"\d+:[\d:.]+",
+    r"[-+]?P.+|-?\d+ day.*",
+)
+"""For each of TIMES: all spellings of that kind. The conversion refuses a text that it cannot read exactly."""
 _ANNOTATED: Any = Annotated
 _LITERAL: Any = Literal
 
 
 def sampled_scalar(kind: pa.DataType, nulls: tuple[str, ...]) -> Any:
     """Return what msgspec may decode for an inferred type. `nulls`: the texts that the caller has declared null."""
-    for pattern, kinds in TIMES.items():
+    for pattern, kinds in zip(_LATER_TIMES, TIMES.values(), strict=True):
         if kind in kinds:
             allowed = "|".join([pattern, *map(re.escape, nulls)])
             return _ANNOTATED[str, msgspec.Meta(pattern=rf"^(?:{allowed})\Z")] | None

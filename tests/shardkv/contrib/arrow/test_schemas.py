@@ -50,7 +50,7 @@ def test_what_the_sample_lacked_is_named_by_its_key(db, later, types):
 
 
 SCALARS = [1, 2**53 + 1, 2**70, 1.5, True, "x", "1.10", "true", "NaN", "2026-03-01", "2026-03-01T00:00:00"]
-SCALARS += ["2026-03-01T00:00:00Z", "09:30:00", "9:30", "PT60S", "1 day"]
+SCALARS += ["2026-03-01T00:00:00Z", "09:30:00", "PT60S"]
 
 
 @pytest.mark.filterwarnings("ignore:No type fits")
@@ -68,6 +68,20 @@ def test_a_later_value_is_read_as_it_would_be_inside_the_sample_or_refused(wrap)
             assert read(1, cells) == read(2, cells), cells
             accepted += 1
     assert accepted > 2 * len(SCALARS)
+
+
+def test_a_later_time_may_have_another_spelling(db):
+    cases = [
+        ("2026-01-01T10:00:07", "2026-01-01T10:01", datetime(2026, 1, 1, 10, 1)),
+        ("2026-01-01T10:00:07Z", "2026-01-01 10:00+0100", datetime(2026, 1, 1, 9, tzinfo=UTC)),
+        ("2026-01-01T10:00:07Z", "2026-01-01 10:00:00 UTC", datetime(2026, 1, 1, 10, tzinfo=UTC)),
+        ("09:30:07", "9:30", time(9, 30)),
+        ("PT5S", "PT1M30S", timedelta(seconds=90)),
+        ("PT5S", "1 day", timedelta(days=1)),
+    ]
+    usual, later, expected = (dict(zip("abcdef", row, strict=True)) for row in zip(*cases, strict=True))
+    db.put_many({"{a}1": json.dumps(usual), "{a}2": json.dumps(later)})
+    assert Dataset(db.partitions(), "infer", sample=1).to_arrow().to_pylist()[1] == {"_key": "{a}2", **expected}
 
 
 def test_an_inferred_column_takes_declared_nulls_but_no_other_spelling(db):
