@@ -10,7 +10,6 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
 from shardkv.errors import InvalidArgument
-from shardkv.importing.column_choice import ColumnChoice
 from shardkv.importing.rows import FolderColumns, listed
 
 if TYPE_CHECKING:
@@ -36,7 +35,7 @@ def check_columns(
     `rows`: the names in a header or schema, or in each record of JSON. It takes only as many as it needs.
     """
     given = rules.table.fields_named(above) if rules.table else {}
-    choice = ColumnChoice(rules.options.columns, rules.options.ignore, given)
+    choice = rules.choice(above)
     findings = None
     for names in rows:
         keeps_any = True

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
 
 from shardkv.importing.rows import Columns, folded, listed, look_up
@@ -12,9 +12,17 @@ class ColumnChoice:
     """Names match as in a key, but only at the top level. Its methods raise ValueError for an ambiguous one.
 
     `given`: names that need no column, since a folder above the input has their values.
+    `field_of`: returns a table's field for a name. A name of --columns that no column has then matches by its field.
     """
 
-    def __init__(self, columns: Sequence[str], ignore: Sequence[str], given: Iterable[str] = ()) -> None:
+    def __init__(
+        self,
+        columns: Sequence[str],
+        ignore: Sequence[str],
+        given: Iterable[str] = (),
+        field_of: Callable[[str], str | None] = lambda name: None,
+    ) -> None:
+        self._field_of = field_of
         self._given = {*map(folded, given)}
         self._columns = columns
         self._ignore = ignore
@@ -28,10 +36,22 @@ class ColumnChoice:
     def _kept(self, names: tuple[str, ...]) -> list[str]:
         own = {name: name for name in names}
         spelled = {name: look_up(own, name) for name in (*self._columns, *self._ignore)}
-        self._found = {name for name in spelled if spelled[name] is not None}.union(self._found or ())
+        by_field = self.by_field(names)
+        self._found = {name for name in spelled if spelled[name] is not None}.union(by_field, self._found or ())
         wanted: Iterable[str] = map(spelled.__getitem__, self._columns) if self._columns else names
-        kept = set(wanted).difference(map(spelled.get, self._ignore))
+        kept = set(wanted).union(*by_field.values()).difference(map(spelled.get, self._ignore))
         return [name for name in names if name in kept]
+
+    def by_field(self, columns: Sequence[str]) -> dict[str, list[str]]:
+        """Return the columns that fill the same field, for each name of --columns that is not itself a column."""
+        present = {*map(folded, columns)}
+        filled = {self._field_of(name) for name in self._columns if folded(name) in present}
+        return {
+            name: same
+            for name in self._columns
+            if (field := self._field_of(name)) and field not in filled
+            if (same := [column for column in columns if self._field_of(column) == field])
+        }
 
     def apply(self, record: Columns) -> Columns:
         return {name: record[name] for name in self.kept(tuple(record))}
@@ -41,7 +61,7 @@ class ColumnChoice:
         if self._found is None:
             return []
         names = self._columns if option == "--columns" else self._ignore
-        return [name for name in names if name not in self._found and folded(name) not in self._given]
+        return [name for name in names if name.strip() and name not in self._found and folded(name) not in self._given]
 
     def warnings(self, options: Iterable[str] = ("--columns", "--ignore")) -> list[str]:
         return [

@@ -19,6 +19,7 @@ from xxhash import xxh3_128_hexdigest
 
 from shardkv.errors import InvalidArgument
 from shardkv.importing.column_check import ColumnFindings, check_columns, nothing_left_error
+from shardkv.importing.column_choice import ColumnChoice
 from shardkv.importing.lines import BadRow, Lines
 from shardkv.importing.reader import ColumnReader, ImportBatch, ImportReader, ReadOptions, format_of_name
 from shardkv.importing.rereading import Rereadable
@@ -45,6 +46,11 @@ class RowRules:
     limits: Limits
     table: RecordRules | None = None
     """None: the rows are plain keys and values."""
+
+    def choice(self, above: FolderColumns) -> ColumnChoice:
+        """`above`: the columns in the folders above the input."""
+        columns, ignore = self.options.columns, self.options.ignore
+        return ColumnChoice(columns, ignore) if self.table is None else self.table.choice(columns, ignore, above)
 
 
 @dataclass(frozen=True)
@@ -119,6 +125,8 @@ class InputPart(ABC):
     def __init__(self, name: str, size: int, identity: object, columns_above: FolderColumns | None = None) -> None:
         self.name = name
         self.columns_above = columns_above or {}
+        self.binary_columns: dict[str, bool] = {}
+        """The binary columns of a table import, and whether each is text. See binary_columns.py."""
         self.size = size
         self.label = f"{name}, {self.unit}"
         """The words before the number of a row."""
@@ -217,6 +225,9 @@ class TextPart(InputPart):
             reader.lines.skip(self._offset)
             if isinstance(reader, ImportReader):
                 reader.rows_read = self._rows_before
+            elif reader.needs_all_columns() and self.file.modified_ns is not None:
+                with self.file.open(may_change=self._is_alone, reads_all=True) as again:
+                    reader.find_all_columns(again)
             try:
                 for batch in chain([ImportBatch()], reader.batches(BATCH_ROWS, BATCH_BYTES)):
                     batch.done = stream.tell() if self.size else 0

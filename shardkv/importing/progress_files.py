@@ -97,7 +97,8 @@ class FinishedParts(ProgressFile):
     def start(self, found: ImportInput, rules: RowRules, keyspace: str, *, resume: bool) -> list[InputPart]:
         options = {name: value for name, value in asdict(rules.options).items() if value} | {"keyspace": keyspace}
         if rules.table is not None:
-            options |= {"table": rules.table.name} | asdict(rules.table.cells)
+            cells = {name: value for name, value in asdict(rules.table.cells).items() if value != ()}  # as in 0.9.0
+            options |= {"table": rules.table.name} | cells
         header = json.dumps(options)
         finished, position = self._read(self.path, header) if resume and self.path else ({}, None)
         if finished.keys() - {part.id for part in found.parts}:

@@ -5,11 +5,13 @@ Invariant: a value is stored with the kind that the application reads, or the im
 
 from __future__ import annotations
 
+import shlex
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import repeat
+from functools import lru_cache, partial
+from itertools import chain, repeat
 from typing import Any, BinaryIO
 
 import msgspec
@@ -33,6 +35,7 @@ from shardkv.tables.untyped import UntypedTable
 LOAD_RECORDS = 1_000
 """As many as `load` puts in one transaction."""
 NULL = b"null"
+USUAL_NULLS = ("NA", "N/A", "#N/A", "NAN", "NULL", "NONE", "\\N")
 NO_KEY_HINT = "The file needs a column for each field of the key. To find its header, use --delimiter or --header-line."
 
 
@@ -87,6 +90,8 @@ class CellOptions:
     decimal_comma: bool
     quoted_empty: bool
     spreadsheet: bool
+    null: tuple[str, ...] = ()
+    base64: tuple[str, ...] = ()
 
 
 class RecordRules(msgspec.Struct, frozen=True):
@@ -109,6 +114,10 @@ class RecordRules(msgspec.Struct, frozen=True):
         fields = known_fields(self.definition, self.cells.types)
         return {column: text for column, text in columns.items() if _field_named(column, fields)}
 
+    def choice(self, columns: Sequence[str], ignore: Sequence[str], above: FolderColumns) -> ColumnChoice:
+        field_of = partial(_field_named, fields=known_fields(self.definition, self.cells.types))
+        return ColumnChoice(columns, ignore, self.fields_named(above), lru_cache(1024)(field_of))
+
     def unknown(self, columns: Iterable[str]) -> list[str]:
         """Return the columns that are no fields of the table. Without a history, any may be one."""
         fields = known_fields(self.definition, self.cells.types)
@@ -118,7 +127,7 @@ class RecordRules(msgspec.Struct, frozen=True):
 class _RecordBuilder(ABC):
     """Turns the cells of a row into a record. Raises BadRow.
 
-    `above`: the columns in the folders above the input. Those that are fields take the place of their defaults.
+    `above`: the columns in the folders above the input. They supply only fields for which it has no column.
     """
 
     _unit = "line"
@@ -154,11 +163,13 @@ class _RecordBuilder(ABC):
         """By column. None: it is ignored."""
         self._empty_lines: dict[bool, int] = {}
         """The first line with an empty cell, by whether that is quoted."""
-        self.above = rules.fields_named(above)
+        self._choice = rules.choice(options.columns, (), above)
+        above = rules.fields_named(above)
+        by_field = {*chain(*self._choice.by_field([*above]).values())}
         self._from_folders = {
             name: (column, text)
-            for column, text in self.above.items()
-            if (name := self._field_for(column, is_text=True))
+            for column, text in above.items()
+            if (name := self._field_for(column, is_text=True, is_chosen=column in by_field))
         }
         self._folder_notes: dict[str, str] = {}
 
@@ -168,6 +179,16 @@ class _RecordBuilder(ABC):
 
     def notes(self) -> list[str]:
         return [*self._folder_notes.values(), *self._warnings.values()]
+
+    def expect(self, columns: Sequence[str]) -> None:
+        """Take note of columns that the input has, before their cells are converted."""
+        columns = [*map(self._text_of, columns)]
+        self._chosen.update(map(folded, chain(*self._choice.by_field(columns).values())))
+        if self._from_folders:
+            own = {_field_named(column, self._fields) for column in columns}
+            for name in [*self._from_folders]:
+                if not own.isdisjoint((name, *self._fields[name].aliases)):
+                    del self._from_folders[name]
 
     def _add(self, batch: ImportBatch, documents: list[bytes], numbers: Sequence[int]) -> None:
         ids: list[bytes] = []
@@ -193,10 +214,14 @@ class _RecordBuilder(ABC):
 
     def _document(self, columns: Columns, in_quotes: Collection[str] = ()) -> bytes:
         document = {}
+        is_expected = False
         for column, cell in columns.items():
             if column == cell == "":  # every line ends with the delimiter
                 continue
             if column not in self._field_names:
+                if not is_expected:
+                    self.expect([*columns])
+                    is_expected = True
                 self._field_names[column] = self._field_for(self._text_of(column), is_text=isinstance(cell, str))
             name = self._field_names[column]
             if name in document:
@@ -216,10 +241,8 @@ class _RecordBuilder(ABC):
 
     def _add_from_folders(self, documents: list[dict[str, Any]]) -> None:
         for name, (column, text) in self._from_folders.items():
-            names = (name, *self._fields[name].aliases)
-            lacking = [each for each in documents if each.keys().isdisjoint(names)]
-            if lacking and (value := self._folder_value(name, column, text)) is not None:
-                for document in lacking:
+            if (value := self._folder_value(name, column, text)) is not None:
+                for document in documents:
                     document[name] = value
 
     def _folder_value(self, name: str, column: str, text: str | None) -> msgspec.Raw | None:
@@ -229,6 +252,11 @@ class _RecordBuilder(ABC):
         try:
             value = self._value(name, text, is_quoted=False)
         except BadRow as error:
+            if not self._fields[name].required:
+                self._folder_notes[name] = (
+                    f"Warning: the folder {folder} has no valid value for the field {name}, which gets its default."
+                )
+                return None
             error.hint = f"That value is from the folder {folder}. Rename it, or pass --ignore {quoted(column)}."
             raise
         self._folder_notes[name] = f"Rows without the field {name} get it from the folder {folder}."
@@ -237,8 +265,9 @@ class _RecordBuilder(ABC):
     def _text_of(self, cell: str) -> str:
         return unmarked(cell) if self._cells.spreadsheet else cell
 
-    def _field_for(self, column: str, *, is_text: bool) -> str | None:
-        if folded(column) in self._ignored or (self._chosen and folded(column) not in self._chosen):
+    def _field_for(self, column: str, *, is_text: bool, is_chosen: bool = False) -> str | None:
+        is_chosen = is_chosen or not self._chosen or (folded(column) in self._chosen and column != "")
+        if folded(column) in self._ignored or not is_chosen:
             return None
         if (name := _field_named(column, self._fields)) is not None:
             return name
@@ -301,7 +330,9 @@ class _RecordBuilder(ABC):
 
     def _has_value(self, cell: str, field: KnownField, choices: Collection[object] | None, *, is_quoted: bool) -> bool:
         if field.kind != "text":
-            return bool(cell.strip())
+            return bool(text := cell.strip()) and text not in self._cells.null
+        if cell in self._cells.null and not is_quoted:
+            return False
         if cell or (choices and "" not in choices):
             return bool(cell)
         return not field.nullable or (is_quoted and self._cells.quoted_empty)
@@ -312,6 +343,8 @@ class _RecordBuilder(ABC):
         shown = quoted(cell) if isinstance(cell, str) else bytes(cell).decode()[:60]
         if isinstance(cell, str) and "," in cell and expected.startswith("a number") and not self._cells.decimal_comma:
             hint = "If the comma marks the decimals, pass --decimal-comma. Remove any marks between thousands."
+        if isinstance(cell, str) and self._unit == "line" and cell.strip().upper() in USUAL_NULLS:
+            hint = f"If that marks a missing value, pass --null {shlex.quote(cell.strip())}."
         return self._bad(f"the field {name} is {shown}, but must be {expected}", hint)
 
 
@@ -332,18 +365,35 @@ class RecordFile(_RecordBuilder):
         own = [each for each in self._schema.key_names if folded(each) not in map(folded, added)]
         likely = [each for each in own if folded(each) in map(folded, self._from_folders)]
         needed = [each for each in own if each not in likely]
-        self.reader = ColumnReader(file, name, options, needed, whole=True, hint=NO_KEY_HINT, likely=likely)
+        self._open = partial(
+            ColumnReader, name=name, options=options, needed=needed, whole=True, hint=NO_KEY_HINT, likely=likely
+        )
+        self.reader = self._open(file)
         self.lines = self.reader.lines
         self.detected = self.reader.detected
-        self._choice = ColumnChoice(options.columns, (), self.above)
         self._added = {column: text or "" for column, text in added.items()}
         self._delimited = self.reader.records if isinstance(self.reader.records, DelimitedFile) else None
-        if self._delimited is None and (cells.quoted_empty or cells.spreadsheet):
+        if self._delimited is None and (cells.quoted_empty or cells.spreadsheet or cells.null):
             raise InvalidArgument(
-                f"{name} holds JSON.", hint="Omit --quoted-empty and --spreadsheet: they are for CSV."
+                f"{name} holds JSON.", hint="Omit --null, --quoted-empty and --spreadsheet: they are for CSV."
             )
         if cells.quoted_empty and options.quotes == "text":
             raise InvalidArgument("With --quotes text, no cell is quoted.", hint="Omit --quoted-empty.")
+
+    def needs_all_columns(self) -> bool:
+        """Return whether a folder would supply a field that a later record may have. JSON has no header."""
+        return self._delimited is None and bool(self._from_folders)
+
+    def find_all_columns(self, file: BinaryIO) -> None:
+        """Read the file from a second stream, until it has shown a column for each folder."""
+        seen: set[str] = set()
+        with suppress(BadRow):  # the import reports it, after the records before it
+            for columns, _ in self._open(file).records:
+                if not seen.issuperset(columns):
+                    seen.update(columns)
+                    self.expect([*columns])
+                if not self._from_folders:
+                    break
 
     def _bad(self, why: str, hint: str = "Correct the line.") -> BadRow:
         return self.lines.bad(why, hint, line=self._number)
@@ -371,7 +421,8 @@ class RecordFile(_RecordBuilder):
         single_until = 0
         for columns, _ in self.reader.records:
             self._number = lines.number
-            in_quotes = self._delimited.quoted_columns() if self._delimited and "" in columns.values() else ()
+            gaps = [text for text in ("", *self._cells.null) if text in columns.values()]
+            in_quotes = self._delimited.quoted_columns(gaps) if self._delimited and gaps else ()
             self._add(batch, [self._document(self._added | columns, in_quotes)], [lines.number])
             may_have_block = lines.offset >= single_until and not self._added and len(batch.keys) < rows_max
             if may_have_block and not self._add_block(batch, list(columns), rows_max - len(batch.keys)):
@@ -403,6 +454,8 @@ class RecordFile(_RecordBuilder):
         if "" in columns or any(map(columns.__ne__, map(list, block.records))):
             raise ValueError("other columns")
         may_be_empty = False in self._empty_lines and self.reader.lines.ahead.find(b'""', 0, block.ends[-1]) < 0
+        if any(self.lines.ahead.find(f'"{text}"'.encode(), 0, block.ends[-1]) >= 0 for text in self._cells.null):
+            raise ValueError("a quoted cell may be a text")
         fields = {}
         for column in columns:
             if (name := self._field_names[column]) is not None:
@@ -423,7 +476,8 @@ class RecordFile(_RecordBuilder):
     def _column(self, name: str, cells: list[Any]) -> list[Any]:
         field = self._fields.get(name)
         has_rules = name in self._choices or name in self._forms or self._cells.spreadsheet or self._cells.decimal_comma
-        if field is not None and not has_rules and (plain := plain_column(cells, field.kind)):
+        has_nulls = any(text in cells for text in self._cells.null)
+        if field is not None and not has_rules and not has_nulls and (plain := plain_column(cells, field.kind)):
             return plain
         if self._delimited is None:
             return [self._value(name, cell, is_quoted=False) for cell in cells]
@@ -440,8 +494,8 @@ class TypedRecords(_RecordBuilder):
         super().__init__(rules, options, part.columns_above)
         self._part = part
         self._as_json = as_json
-        if rules.cells.quoted_empty or rules.cells.spreadsheet or rules.cells.decimal_comma:
-            hint = "Omit --decimal-comma, --quoted-empty and --spreadsheet: they are for CSV."
+        if rules.cells.quoted_empty or rules.cells.spreadsheet or rules.cells.decimal_comma or rules.cells.null:
+            hint = "Omit --decimal-comma, --null, --quoted-empty and --spreadsheet: they are for CSV."
             raise InvalidArgument(f"{part.name} has typed columns.", hint=hint)
 
     def _bad(self, why: str, hint: str = "Correct the line.") -> BadRow:

@@ -21,6 +21,7 @@ from typing import Any, BinaryIO
 from urllib.parse import unquote
 
 from shardkv.errors import InvalidArgument
+from shardkv.importing.binary_columns import agree_on_binary_columns
 from shardkv.importing.column_check import ColumnFindings, nothing_left_error
 from shardkv.importing.decoding import ARROW
 from shardkv.importing.lake_tables import refuse_tables_below, warnings_of_tables_above
@@ -124,6 +125,7 @@ def open_lone_text(place: str, rules: RowRules, meter: ImportMeter, *, resume: b
         raise InvalidArgument(f"Cannot resume from {file.name}.", hint="Import a regular file, or omit --resume.")
     part = TextPart(file, is_alone=True)
     _check_columns([part], rules, None, meter)
+    agree_on_binary_columns([part], rules)
     return ImportInput([part], None, file.modified_ns is not None, is_in_table=_warn_of_tables([place], meter))
 
 
@@ -159,6 +161,7 @@ def _open_files(places: list[str], rules: RowRules, task_map: TaskMap | None, me
 
     parts = _divide(files, rules, task_map, meter)
     _check_columns(parts, rules, task_map, meter)
+    agree_on_binary_columns(parts, rules)
     if task_map is not None and len(parts) == 1 and isinstance(parts[0], TextPart):
         meter.note("One worker reads the whole of a text file. To use more, split it into several files.")
     is_one_export = len(places) == len(marks.exports) == 1 and not any(file.lacks_manifest for file in files)

@@ -207,13 +207,14 @@ class DelimitedFile:
         except ValueError as error:
             raise self._lines.bad(str(error), SIZE_HINT) from None
 
-    def quoted_columns(self) -> set[str]:
-        """Return the columns whose cells are empty and quoted in the current row. The csv module does not show that."""
+    def quoted_columns(self, texts: Iterable[str]) -> set[str]:
+        """Return the columns whose cells are one of these texts in quotes. The csv module does not show that."""
         text = "".join(self._row_lines).rstrip("\r\n")
-        if not self._quoting or '""' not in text:
+        wanted = [f'"{each}"' for each in texts]
+        if not self._quoting or not any(each in text for each in wanted):
             return set()
         cells = self._cell_pattern().findall(text + self._delimiter)
-        return {name for name, cell in zip(self._names, cells, strict=False) if cell[:-1].lstrip(" ") == '""'}
+        return {name for name, cell in zip(self._names, cells, strict=False) if cell[:-1].lstrip(" ") in wanted}
 
     def notes(self) -> list[str]:
         """Describe what was skipped or interpreted so far."""

@@ -5,7 +5,7 @@ Invariant: where the forms do not show what a value should become, it is what st
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from decimal import Decimal
 from typing import Any
@@ -24,7 +24,7 @@ from shardkv.importing.arrow.stored_values import (
     with_nulls,
 )
 from shardkv.importing.cells import KINDS, json_of, loses_digits
-from shardkv.importing.rows import quoted
+from shardkv.importing.rows import folded, quoted
 from shardkv.tables.forms import TEXT, JsonForm, all_fit, fits
 
 Forms = tuple[JsonForm, ...]
@@ -34,10 +34,35 @@ _TIMES = {"datetime", "time", "duration"}
 _DESCRIBE = "If the field has a plain type, call migrate() with this version of shardkv, and import the file again"
 
 
-class FieldValues:
-    """Converts one column. `is_json`: the field has the kind "json", whose parts records.py does not convert."""
+class NotText(ValueError):
+    """A binary value that is not UTF-8, in a column that is stored as text. Its argument is that column's name."""
 
-    def __init__(self, name: str, forms: Forms, *, is_json: bool) -> None:
+
+def binary_columns(name: str, column: pa.Array) -> Iterator[tuple[str, bool]]:
+    """Yield the name of each binary column at any depth, and whether its values are UTF-8."""
+    kind = column.type
+    if types.is_dictionary(kind):
+        yield from binary_columns(name, decoded(column))
+    elif types.is_struct(kind):
+        for field, child in zip(kind, column.flatten(), strict=True):
+            yield from binary_columns(f"{name}.{field.name}", child)
+    elif types.is_map(kind):
+        for side, child in zip(("key", "value"), as_lists(column).flatten().flatten(), strict=True):
+            yield from binary_columns(f"{name}.{side}", child)
+    elif is_list(kind):
+        yield from binary_columns(name, column.flatten())
+    elif is_binary(kind):
+        yield folded(name), all(each.decode(errors="ignore").encode() == each for each in column.to_pylist() if each)
+
+
+class FieldValues:
+    """Converts one column. `is_json`: the field has the kind "json", whose parts records.py does not convert.
+
+    `is_text`: the decisions of binary_columns.py.
+    """
+
+    def __init__(self, name: str, forms: Forms, is_text: Mapping[str, bool], *, is_json: bool) -> None:
+        self._is_text = is_text
         self._name = name
         self._forms = forms
         self._is_json = is_json
@@ -45,7 +70,7 @@ class FieldValues:
 
     def __call__(self, column: pa.Array) -> list[Any]:
         """Return the objects whose JSON is stored. Raises ValueError."""
-        return self._values(column, self._forms)
+        return self._values(column, self._forms, self._name)
 
     def warnings(self) -> list[str]:
         return [f"Warning: the column {quoted(self._name)} {self._problem}."] if self._problem else []
@@ -53,39 +78,40 @@ class FieldValues:
     def _doubt(self, problem: str) -> None:
         self._problem = self._problem or problem
 
-    def _values(self, column: pa.Array, forms: Forms) -> list[Any]:
+    def _values(self, column: pa.Array, forms: Forms, path: str) -> list[Any]:
         kind = column.type
         if types.is_dictionary(kind):
-            return self._values(decoded(column), forms)
+            return self._values(decoded(column), forms, path)
         if types.is_struct(kind):
-            return self._records(column, [form for form in forms if form.kind == "object"])
+            return self._records(column, [form for form in forms if form.kind == "object"], path)
         if types.is_map(kind):
-            return self._maps(as_lists(column), forms)
+            return self._maps(as_lists(column), forms, path)
         if is_list(kind):
             items = _union(form.items for form in forms if form.kind == "list")
-            return to_lists(column, self._values(column.flatten(), items))
+            return to_lists(column, self._values(column.flatten(), items, path))
         values = to_objects(column)
         if column.null_count == len(column):
             return values
         kinds = {form.meant.kind for form in forms} - {"null"}
         if is_binary(kind):
-            return self._binary(values, kinds)
+            return self._binary(values, kinds, path)
         if len(kinds) == 1 and not kinds & {"list", "object"}:
             return self._scalars(values, kind, tuple(form.meant for form in forms), *kinds)
         return values
 
-    def _records(self, column: pa.Array, objects: list[JsonForm]) -> list[Any]:
+    def _records(self, column: pa.Array, objects: list[JsonForm], path: str) -> list[Any]:
         records: list[dict[str, Any]] = [{} for _ in range(len(column))]
         for field, child in zip(column.type, column.flatten(), strict=True):
             forms = _forms_of_member(objects, field.name)
             is_optional = all(field.name in dict(each.fields) and field.name not in each.required for each in objects)
             takes_default = is_optional and not fits(None, forms)
-            for record, value in zip(records, self._values(child, forms), strict=True):
+            for record, value in zip(records, self._values(child, forms, f"{path}.{field.name}"), strict=True):
                 if value is not None or not takes_default:
                     record[field.name] = value
         return with_nulls(column, records)
 
-    def _maps(self, lists: pa.Array, forms: Forms) -> list[Any]:
+    def _maps(self, lists: pa.Array, forms: Forms, path: str) -> list[Any]:
+        key_path, item_path = f"{path}.key", f"{path}.value"
         keys, items = lists.flatten().flatten()
         objects = [form for form in forms if form.kind == "object"]
         if not objects:
@@ -93,13 +119,16 @@ class FieldValues:
                 self._doubt(f"has maps, which are stored as lists of pairs: its field may not be a dict. {_DESCRIBE}")
             pairs = _union(form.items for form in forms if form.kind == "list")
             both = _union(form.items for form in pairs if form.kind == "list")
-            return to_lists(lists, list(zip(self._values(keys, both), self._values(items, both), strict=True)))
+            sides = self._values(keys, both, key_path), self._values(items, both, item_path)
+            return to_lists(lists, list(zip(*sides, strict=True)))
         key_forms = _union(TEXT if form.fields else form.keys for form in objects)
-        names = self._names(self._values(keys, key_forms), key_forms)
+        names = self._names(self._values(keys, key_forms, key_path), key_forms)
         if any(form.fields for form in objects):  # each key of a map fills another field
-            values = self._members(names, items, objects)
+            # A sample mixes the fields, so it says nothing about the texts if another field takes bytes.
+            has_bytes = any(form.meant.kind == "bytes" for each in objects for _, own in each.fields for form in own)
+            values = self._members(names, items, objects, path if has_bytes else item_path)
         else:
-            values = self._values(items, _union(form.items for form in objects))
+            values = self._values(items, _union(form.items for form in objects), item_path)
         maps = to_lists(lists, list(zip(names, values, strict=True)))
         return [None if pairs is None else self._mapping(pairs) for pairs in maps]
 
@@ -112,14 +141,14 @@ class FieldValues:
         texts = map(msgspec.json.encode, keys)
         return [msgspec.json.decode(text) if text.startswith(b'"') else text.decode() for text in texts]
 
-    def _members(self, names: list[str], items: pa.Array, objects: list[JsonForm]) -> list[Any]:
+    def _members(self, names: list[str], items: pa.Array, objects: list[JsonForm], path: str) -> list[Any]:
         places: dict[str, list[int]] = {}
         for at, name in enumerate(names):
             places.setdefault(name, []).append(at)
         values: list[Any] = [None] * len(names)
         for name, own in places.items():
             column = pa.concat_arrays([items.slice(at, 1) for at in own])  # `take` does not support views
-            for at, value in zip(own, self._values(column, _forms_of_member(objects, name)), strict=True):
+            for at, value in zip(own, self._values(column, _forms_of_member(objects, name), path), strict=True):
                 values[at] = value
         return values
 
@@ -130,10 +159,15 @@ class FieldValues:
         self._doubt("has a map with a repeated key, which is stored as a list of pairs. A dict cannot read that")
         return pairs
 
-    def _binary(self, values: list[bytes | None], kinds: set[str]) -> list[Any]:
+    def _binary(self, values: list[bytes | None], kinds: set[str], path: str) -> list[Any]:
         if kinds & _TEXTS and "bytes" not in kinds:
-            return [None if each is None else each.decode() for each in values]
-        if kinds & _TEXTS or not kinds:
+            try:
+                if self._is_text.get(folded(path), True):
+                    return [None if each is None else each.decode() for each in values]
+            except UnicodeError:
+                raise NotText(path) from None
+            self._doubt("has binary values, which are all stored as base64, since its field holds text")
+        elif kinds & _TEXTS or not kinds:
             self._doubt(f"has binary values, which are stored as base64: its field may be bytes or str. {_DESCRIBE}")
         elif "bytes" not in kinds:
             self._doubt("has binary values, which are stored as base64, but its field is not bytes. Cast the column")

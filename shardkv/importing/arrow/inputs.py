@@ -12,10 +12,13 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from shardkv.errors import InvalidArgument
+from shardkv.importing.arrow.field_values import binary_columns
 from shardkv.importing.arrow.folders import Folder
 from shardkv.importing.arrow.manifest import MANIFEST, is_exported, read_manifest
 from shardkv.importing.arrow.raw_types import raw_warnings
-from shardkv.importing.arrow.stored_rows import ArrowRows
+from shardkv.importing.arrow.stored_rows import FIRST_ROWS, ArrowRows
+from shardkv.importing.arrow.stored_values import expanded_bytes
+from shardkv.importing.binary_columns import SAMPLE_ROWS
 from shardkv.importing.column_check import ColumnFindings, check_columns
 from shardkv.importing.lines import BadRow
 from shardkv.importing.parts import BATCH_BYTES, Batches, InputFile, InputPart, RowRules
@@ -66,9 +69,32 @@ def parquet_parts(file: InputFile, stream: BinaryIO, rules: RowRules) -> list[In
         if rows and (size >= PART_BYTES or len(rows) >= PART_ROWS or end_group == len(groups)):
             parts.append(ParquetPart(file, range(first_group, end_group), rows, file.size * len(rows) // total))
             first_group, first_row, size = end_group, end_row, 0
-    if parts:
-        ArrowRows(parts[0], schema, rules, file.columns)
+    if parts and (names := ArrowRows(parts[0], schema, rules, file.columns).binary_names(schema)):
+        leaves = [at for at, path in enumerate(parquet.reader.column_paths) if path[0] in names]
+        steps = (
+            step
+            for group in range(len(groups))
+            for step in parquet.reader.iter_batches(FIRST_ROWS, [group], leaves, use_threads=False)
+        )
+        _sample_binary(parts[0], names, steps)
     return parts
+
+
+def _sample_binary(part: InputPart, names: list[str], batches: Iterator[pa.RecordBatch]) -> None:
+    """Record whether these columns are text in the first SAMPLE_ROWS, or in fewer if they are large."""
+    rows = size = 0
+    with suppress(*_UNREADABLE):  # the import reports it, with its row
+        for records in batches:
+            records.validate(full=True)
+            for start in range(0, len(records), FIRST_ROWS):
+                some = records.slice(start, FIRST_ROWS)
+                for column in names:
+                    size += expanded_bytes(some.column(column))
+                    for name, is_text in binary_columns(column, some.column(column)):
+                        part.binary_columns[name] = part.binary_columns.get(name, True) and is_text
+                rows += len(some)
+                if rows >= SAMPLE_ROWS or size >= BATCH_BYTES:
+                    return
 
 
 def _buffer_bytes(metadata: pq.FileMetaData) -> int:
@@ -209,7 +235,9 @@ def arrow_parts(file: InputFile, stream: BinaryIO, rules: RowRules) -> list[Inpu
     """Check the columns of a file or a stream. Raises InvalidArgument."""
     part = ArrowPart(file)
     with _reading(lambda: file.name, part.format):
-        ArrowRows(part, _arrow_schema_and_index(stream)[0], rules, file.columns)
+        schema, _ = _arrow_schema_and_index(stream)
+        if names := ArrowRows(part, schema, rules, file.columns).binary_names(schema):
+            _sample_binary(part, names, _open_arrow(stream)[1])
     return [part]
 
 

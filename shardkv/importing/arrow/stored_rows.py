@@ -17,10 +17,9 @@ from typing import Any
 import msgspec
 import pyarrow as pa
 
-from shardkv.importing.arrow.field_values import FieldValues
+from shardkv.importing.arrow.field_values import FieldValues, NotText, binary_columns
 from shardkv.importing.arrow.manifest import AS_JSON, EXPIRY, KEY, VALUE, is_exported
 from shardkv.importing.arrow.stored_values import expanded_bytes, to_objects, to_records
-from shardkv.importing.column_choice import ColumnChoice
 from shardkv.importing.key_notations import SAMPLE_ROWS
 from shardkv.importing.parts import BATCH_BYTES, BATCH_ROWS, InputPart, RowRules
 from shardkv.importing.reader import ImportBatch
@@ -64,8 +63,7 @@ class ArrowRows:
             raise part.bad(
                 first_row, f"two columns have the name {quoted(first_duplicate(schema.names))}", "Rename one."
             )
-        above = rules.table.fields_named(part.columns_above) if rules.table else {}
-        self._choice = ColumnChoice(rules.options.columns, rules.options.ignore, above)
+        self._choice = rules.choice(part.columns_above)
         try:
             self._stored = self._choice.kept((*schema.names, *self._added))
         except ValueError as error:
@@ -77,10 +75,11 @@ class ArrowRows:
             if rules.table is not None:
                 as_json = {field.name for field in schema if _holds_json(field)}
                 self._records = TypedRecords(rules.table, rules.options, part, as_json)
+                self._records.expect([*schema.names, *self._added])
                 for name in schema.names:
                     if name not in as_json:
                         kind, forms = self._records.field_of(name)
-                        self._field_values[name] = FieldValues(name, forms, is_json=kind == "json")
+                        self._field_values[name] = FieldValues(name, forms, part.binary_columns, is_json=kind == "json")
             elif self._template is None:
                 self._roles = _roles_in(schema, [name for name in self._stored if name not in self._added])
             else:
@@ -98,6 +97,11 @@ class ArrowRows:
                 hint = f"Cast the column to a string or a number, or leave it out: --ignore {quoted(field.name)}."
                 raise part.bad(first_row, f"its column {quoted(field.name)} {error}", hint) from None
 
+    def binary_names(self, schema: pa.Schema) -> list[str]:
+        """Return the columns of a table import that have binary values, at any depth."""
+        names = self.needed if self._records is not None else []
+        return [name for name in names if any(binary_columns(name, pa.nulls(0, schema.field(name).type)))]
+
     def batches(self, records: pa.RecordBatch) -> Iterator[ImportBatch]:
         """Convert the next records of the part."""
         while len(records):
@@ -108,6 +112,13 @@ class ArrowRows:
             try:
                 batch = self._convert(some)
             except ValueError as error:
+                if len(some) == 1 and isinstance(error, NotText):
+                    raise self._part.bad(
+                        self.next_row,
+                        f"its column {quoted(str(error))} is not UTF-8 text, unlike in the first rows",
+                        f"Correct the row. Or repeat the whole import with --base64 {quoted(str(error))}, "
+                        "which stores all values of that column as base64.",
+                    ) from None
                 if len(some) == 1:
                     raise self._part.bad(self.next_row, str(error)) from None
                 self.batch_rows = len(some) // 2  # until the bad row is alone
@@ -206,6 +217,8 @@ def _holds_json(field: pa.Field) -> bool:
 def _objects(name: str, column: pa.Array, convert: Callable[[pa.Array], list[Any]]) -> list[Any]:
     try:
         return convert(column)
+    except NotText:
+        raise
     except UnicodeError:
         raise ValueError(f"its column {quoted(name)} is not UTF-8 text") from None
     except (ValueError, IndexError) as error:

@@ -13,6 +13,7 @@ import pyarrow as pa
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
+from pyarrow import feather
 from pydantic import ConfigDict, create_model
 
 from shardkv import InvalidArgument, Table
@@ -116,7 +117,7 @@ def check(cell, scalar, steps, is_model):
     case = kind, annotation, is_model, messages
     if messages:
         assert scalar not in fills, case
-        assert all('column "x"' in each or "field x" in each for each in messages), case
+        assert all('column "x' in each or "field x" in each for each in messages), case
     else:
         for way_in in ways_in:
             found = way_in(found)
@@ -230,7 +231,8 @@ def test_a_folder_above_the_input_replaces_a_default(importer, customers, monkey
 def test_a_folder_above_the_input_changes_no_value_of_a_file_and_no_keyspace(importer, customers):
     importer(write("region=us/since=latest/a", "name,REGION,since\na,asia,\n"))
     assert customers.get("a") == Customer("a", "asia")
-    assert 'the folder "since=latest"' in importer.refused(write("region=us/since=latest/a", "name\na\n"))
+    importer(write("region=us/since=latest/a", "name\na\n"))
+    assert customers.get("a") == Customer("a", "us") and 'Warning: the folder "since=latest"' in importer.messages
     importer(write("name=b/a", "region\nus\n"))
     assert customers.get("b") == Customer("b", "us")
     importer(write("name=b/b", "Report, March\n\nname,region\nc,asia\n"))  # the key's column still shows the header
@@ -247,3 +249,69 @@ def test_the_dates_of_pandas_are_read(importer, customers, data):
     importer(write("a", data))
     assert customers.get("a").since == date(2026, 3, 1)
     assert "must be a date" in importer.refused(write("a", data.replace("00:00:00", "00:00:01")))
+
+
+@dataclass
+class Document:
+    id: int
+    page_count: int = 1
+    digest: str | None = ""
+    line: Line | None = None
+
+
+@pytest.fixture
+def documents(importer):
+    table = importer.db.table(Table("documents", Document, key="id"))
+    table.migrate()
+    importer.command = ["table", "import", "documents"]
+    return table
+
+
+WITH_GAPS = [
+    {"id": [1, 2, 3], "Page Count": [None, 3, None]},
+    "id,Page Count\n1,\n2,3\n3,\n",
+    '{"id": 1}\n{"id": 2, "Page Count": 3}\n{"id": 3}\n',
+]
+
+
+@pytest.mark.parametrize("data", WITH_GAPS, ids=range(3))
+@pytest.mark.parametrize("words", [["page_count=7/a"], ["a", "--columns", "id,page_count,"]], ids=["folder", "columns"])
+def test_a_field_takes_the_files_own_column_and_its_gaps(importer, documents, data, words):
+    write(words[0], data)
+    importer(*words)
+    assert [each.page_count for each in documents.scan()] == [1, 3, 1]
+    assert "Warning" not in importer.messages
+
+
+def test_columns_prefers_the_exact_name(importer, documents):
+    importer(write("a", "id,Page Count,page_count\n1,2,3\n"), "--columns", "id,page_count")
+    assert documents.get(1).page_count == 3
+
+
+def test_a_binary_column_is_text_or_base64_in_all_files(importer, documents):
+    write("in/a", {"id": [1], "digest": [b"tea"], "line": [{"sku": b"tea"}]})
+    for writer in (write, lambda name, data: feather.write_feather(pa.table(data), name)):
+        writer("in/b", {"id": range(2, 22), "digest": [None] * 19 + [b"\xff"]})
+        importer("in")
+        assert documents.get(1) == Document(1, 1, "dGVh", Line("tea")) and documents.get(21).digest == "/w=="
+        assert 'Warning: the column "digest"' in importer.messages and '"line"' not in importer.messages
+
+
+def test_a_late_binary_value_names_the_option_that_imports_it(importer, documents, monkeypatch):
+    monkeypatch.setattr("shardkv.importing.arrow.inputs.SAMPLE_ROWS", 8)
+    write("a", {"id": range(12), "line": [{"sku": b"tea"}] * 11 + [{"sku": b"\xff"}]})
+    refusal = importer.refused("a")
+    assert "row 12" in refusal and '--base64 "line.sku"' in refusal
+    importer("a", "--base64", "line.sku")
+    assert {each.line.sku for each in documents.scan()} == {"dGVh", "/w=="}
+    assert "not a binary column" in importer.refused("a", "--base64", "id")
+
+
+@pytest.mark.parametrize(("cell", "text"), [("x", "x"), ('"NA"', "NA")])
+def test_the_missing_values_of_r(importer, documents, cell, text):
+    write("a", f"id,page_count,digest\n1,NA,NA\n2,5,{cell}\n3,NA,NA\n")
+    assert "pass --null NA" in importer.refused("a")
+    importer("a", "--null", "NA")
+    assert list(documents.scan()) == [Document(1, 1, None), Document(2, 5, text), Document(3, 1, None)]
+    for other in ('{"id": 1}', {"id": [1]}):
+        assert "are for CSV" in importer.refused(write("b", other), "--null", "NA")

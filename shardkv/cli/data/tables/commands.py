@@ -280,6 +280,10 @@ def _kinds(ctx: click.Context, param: click.Parameter, given: tuple[str, ...]) -
     help=f"The kind of a field: {', '.join(KINDS)}. Add `?` if it may be null. Repeatable.",
 )
 @choosing_options
+@click.option(
+    "--null", metavar="TEXT", multiple=True, help="Read this cell, such as NA, as a missing value. Repeatable."
+)
+@click.option("--base64", metavar="COLUMN", multiple=True, help="Store this binary column as base64. Repeatable.")
 @click.option("--decimal-comma", is_flag=True, help="Read 1,5 in a cell as one and a half.")
 @click.option("--quoted-empty", is_flag=True, help='Read "" as an empty text instead of null, as PostgreSQL does.')
 @click.option("--spreadsheet", is_flag=True, help="Remove the apostrophes that `export --spreadsheet` has added.")
@@ -294,6 +298,8 @@ def import_records(
     files: tuple[str, ...],
     *,
     types: dict[str, str],
+    null: tuple[str, ...],
+    base64: tuple[str, ...],
     decimal_comma: bool,
     quoted_empty: bool,
     spreadsheet: bool,
@@ -320,13 +326,23 @@ def import_records(
     \f
     # Columns and folders
 
-    In Parquet and Arrow, a map fills a dict, and a binary value fills a `str` as UTF-8 text and `bytes` as it is.
-    A time at midnight without a zone fills a date, in any format.
+    In Parquet and Arrow, a map fills a dict. A time at midnight without a zone fills a date, in any format.
 
-    A folder such as `region=us/` gives the field of that name its value, in place of the default. That includes the
-    folders above FILE.
+    A folder such as `region=us/` supplies the field of that name, if the file has no column for it. That includes the
+    folders above FILE. If the value of a folder above FILE does not fit, the field gets its default, with a warning.
 
-    If a name in --columns is neither a column nor a field, the import stops before it replaces a record.
+    A name in --columns may be that of a column or of its field: `first_name` selects the column `First Name`. If it is
+    neither, the import stops before it replaces a record.
+
+    With `--null NA`, the cell NA in a CSV or TSV file is null if the field allows that, else the field's default.
+    A text field keeps a quoted "NA", which is how R and PostgreSQL write that text.
+
+    # Binary columns
+
+    A binary column fills a `bytes` field as it is. It fills a `str` as text if the first 1,000 rows of every file are
+    UTF-8, or the first 4 MiB if that is less. Otherwise all its values become base64, with a warning. If only a later
+    value is not UTF-8, the import stops. Repeat it with `--base64 COLUMN`, or `--base64 COLUMN.FIELD` for one field of
+    a struct. If the column is part of the key, first delete the records that were stored under its text.
 
     # Doubtful values
 
@@ -341,7 +357,14 @@ def import_records(
         raise click.UsageError("A Redis has no records for a table. Name files, folders or s3:// URLs.")
     if "-" in files and in_shell():
         raise InvalidArgument("The shell reads standard input itself.", hint="Import a file.")
-    cells = CellOptions(types=types, decimal_comma=decimal_comma, quoted_empty=quoted_empty, spreadsheet=spreadsheet)
+    cells = CellOptions(
+        types=types,
+        decimal_comma=decimal_comma,
+        quoted_empty=quoted_empty,
+        spreadsheet=spreadsheet,
+        null=null,
+        base64=base64,
+    )
     with target.client() as db:
         stored = despite_overload(lambda: stored_table(db, name))
         announce(target, f"Importing {shown(files)} into the table {name} of")
