@@ -47,9 +47,9 @@ def stamp(
     """
     new_keys = {stamped(key, version) for key in stand_ins}
     entries = Claim(Purpose.LOCK, lock.tablet, exclusive=new_keys)
-    for other in claims.queues.get(lock.tablet, ()):
-        may_cover = other.ranges or not (new_keys.isdisjoint(other.shared) and new_keys.isdisjoint(other.exclusive))
-        if may_cover and other is not lock and (key := entries.clash(other)) and not lock.clash(other):
+    queue = claims.queues.get(lock.tablet)
+    for other in queue.against(entries) if queue else ():
+        if other is not lock and (key := entries.clash(other)) and not lock.clash(other):
             entries.obstacle, entries.is_in_doubt = key, other.is_in_doubt
             return conflict_of(entries)
     return [stamped(key, version) if key in stand_ins else key for key in keys]

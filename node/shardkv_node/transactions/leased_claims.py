@@ -60,6 +60,8 @@ class LeasedClaims:
         self._held: dict[bytes, _Lease] = {}
         """By ticket."""
         self._waiting: dict[Claim, ServerConnection] = {}
+        self._reservations: dict[bytes, list[Claim]] = {}
+        """The waiting and the leased reservations of each owner."""
         self._last_requests: OrderedDict[bytes, float] = OrderedDict()
         """The time of the last request of each recent client, oldest first."""
 
@@ -138,12 +140,24 @@ class LeasedClaims:
         claim = Claim(Purpose.RESERVATION, period.tablet, {*part.read_keys}, exclusive, part.ranges, request.owner)
         claim.called_at = self._loop.time() - request.age_ms / 1000
         self._waiting[claim] = connection
+        self._remember(claim)
         try:
             timeout_s = 0 if connection.closed else inf if deadline is None else deadline - self._loop.time()
             await self._claims.acquire(period, claim, timeout_s)
         finally:
             del self._waiting[claim]
+            self._forget(claim)
         return claim
+
+    def _remember(self, claim: Claim) -> None:
+        if claim.purpose is Purpose.RESERVATION:
+            self._reservations.setdefault(claim.owner, []).append(claim)
+
+    def _forget(self, claim: Claim) -> None:
+        if claim.purpose is Purpose.RESERVATION:
+            self._reservations[claim.owner].remove(claim)
+            if not self._reservations[claim.owner]:
+                del self._reservations[claim.owner]
 
     def _lease(self, claim: Claim, period: ServingPeriod, lease_ms: int) -> bytes:
         ticket = os.urandom(TICKET_BYTES)
@@ -151,7 +165,9 @@ class LeasedClaims:
 
         def on_end() -> None:
             self._held.pop(ticket).timer.cancel()
+            self._forget(claim)
 
+        self._remember(claim)
         claim.on_end.append(on_end)
         return ticket
 
@@ -179,12 +195,9 @@ class LeasedClaims:
         self._note_request(request.owner)
         found = [self._held[ticket] for _, ticket in request.tickets if ticket in self._held]
         were_held = all([self._claims.release(lease.claim) for lease in found]) and len(found) == len(request.tickets)  # noqa: C419 - each is released
-        if request.owner:
-            reservations = [*self._waiting, *(lease.claim for lease in self._held.values())]
-            for claim in reservations:
-                if claim.owner == request.owner and claim.purpose is Purpose.RESERVATION:
-                    self._claims.refuse(claim)
-                    self._claims.release(claim)
+        for claim in [*self._reservations.get(request.owner, ())] if request.owner else ():
+            self._claims.refuse(claim)
+            self._claims.release(claim)
         if were_held and (checked := [lease.period for lease in found if lease.claim.purpose is Purpose.LOCK]):
             await self._shards.confirm(checked)
         return were_held

@@ -170,7 +170,7 @@ class WriteRoom:
             return ""
         keys = {*frame.keys}
         for tablet in tablets & queues.keys():
-            if any(map(Claim(Purpose.WRITE, tablet, exclusive=keys).clash, queues[tablet].obstacles_to_writes())):
+            if queues[tablet].blocks_write(Claim(Purpose.WRITE, tablet, exclusive=keys)):
                 return "the lock of a transaction"
         return ""
 

@@ -1,11 +1,15 @@
 """The queue of claims, against a plain statement of its rules."""
 
 import random
+import sys
 from itertools import combinations
 
 import pytest
 
+from shardkv_node.writes.claims import index
 from shardkv_node.writes.claims.queue import Claim, ClaimQueue, Purpose
+from shardkv_node.writes.claims.ranges import RangeIndex
+from tests.cases import seeds
 
 KEYS = [bytes([letter]) for letter in b"abcdef"]
 
@@ -96,15 +100,113 @@ def test_no_claim_waits_without_a_reason(seed):
             rivals.append(claim)
 
 
-@pytest.mark.parametrize("writes", [False, True])
-def test_the_claims_on_a_hot_key_are_not_all_compared_with_each_other(writes, monkeypatch):
-    clash, comparisons = Claim.clash, []
-    monkeypatch.setattr(Claim, "clash", lambda one, other: comparisons.append(1) or clash(one, other))
-    queue, count = ClaimQueue(), 200
-    for number in range(count):
-        exclusive = {b"hot"} if writes or not number else set()
-        queue.add(Claim(Purpose.RESERVATION, 1, {b"hot"}, exclusive, owner=b"%d" % number))
-    while queue:
-        queue.remove(next(iter(queue.holders)))
+def blocks(other, claim):
+    """Return whether `other`, which is granted or ahead, is in the way of `claim`."""
+    if claim.purpose is Purpose.CUT and (other.purpose is Purpose.RESERVATION or not other.is_granted):
+        return False
+    is_ignored = (other.is_in_doubt and not other.is_granted) or claim.purpose is other.purpose is Purpose.WRITE
+    return not is_ignored and bool(claim.clash(other))
+
+
+def history(seed):
+    """Yield the state of a queue after each random step, and check it by comparing all claims."""
+    rng, queue, names = random.Random(seed), ClaimQueue(), {}
+    for number in range(500):
+        step, locks = rng.random(), [*queue.locks()]
+        if step < 0.55 and len(queue.waiting) < 25:
+            claim = random_claim(rng)
+            if rng.random() < 0.4:
+                key = rng.choice(KEYS[:2])
+                claim = Claim(Purpose.LOCK, 1, set(), {key}, added=frozenset([key]), elsewhere=claim)
+            names[claim], claim.called_at = number, rng.random()
+            assert {*filter(claim.clash, queue)} <= {*queue.against(claim)}
+            (queue.add_write if claim.purpose is Purpose.WRITE and queue.blocks_write(claim) else queue.add)(claim)
+        elif step < 0.65 and locks:
+            lock = rng.choice(locks)
+            lock.is_in_doubt = not lock.is_in_doubt
+            queue.reconsider(lock)
+        elif step < 0.7 and locks and not locks[-1].has_shared:
+            locks[-1].stop_sharing()
+        elif queue:
+            queue.remove(rng.choice([*queue][: rng.choice([2, 50])]))
         queue.advance()
-    assert len(comparisons) < 5 * count
+        queue.check_invariants(is_advanced=True)
+        claims = [*queue]
+        for claim in queue.waiting:
+            assert any(blocks(other, claim) for other in claims[: claims.index(claim)])
+            assert claim.is_in_doubt == any(lock.is_in_doubt and claim.clash(lock) for lock in queue.holders)
+        yield [(names[each], each.is_granted, each.has_shared) for each in claims]
+
+
+@pytest.mark.parametrize("seed", seeds(2, long=40))
+def test_the_index_changes_no_decision(seed, monkeypatch):
+    monkeypatch.setattr(index, "UNINDEXED_MAX", 1000)
+    expected = [*history(seed)]
+    monkeypatch.setattr(index, "UNINDEXED_MAX", seed % 2 * 4)
+    assert [*history(seed)] == expected
+
+
+def test_the_index_of_ranges_finds_exactly_those_around_a_key():
+    rng, ranges, spans = random.Random(0), RangeIndex(), set()
+    for _ in range(600):
+        key, *ends = (bytes(rng.choices(b"\0a\xff", k=rng.randrange(4))) for _ in range(3))
+        span = min(ends), rng.choice([max(ends), max(ends), None])
+        (ranges.remove if span in spans else ranges.add)(span)
+        spans ^= {span}
+        assert {*ranges.containing(key)} == {(a, b) for a, b in spans if a <= key and (b is None or key < b)}
+
+
+def reservation(number, shared=(), exclusive=(), ranges=()):
+    return Claim(Purpose.RESERVATION, 1, {*shared}, {*exclusive}, ranges, b"%d" % number, called_at=number * 37 % 101)
+
+
+def addition(number):
+    order = Claim(Purpose.LOCK, 0, {b"catalog"}, {b"order:%d" % number})
+    return Claim(Purpose.LOCK, 1, set(), {b"hot"}, added=frozenset([b"hot"]), elsewhere=order)
+
+
+CROWDS = {
+    "writers": lambda n: reservation(n, exclusive=[b"hot"]),
+    "two keys": lambda n: reservation(n, exclusive=[b"hot%d" % (n % 2)]),
+    "readers": lambda n: reservation(n, [b"hot"], [b"own:%d" % n]),
+    "readers and writers": lambda n: reservation(n, [b"hot"], [] if n % 5 else [b"hot"]),
+    "additions": addition,
+    "plain writes": lambda n: Claim(Purpose.WRITE, 1, exclusive={b"hot"}) if n % 2 else reservation(n, [], [b"hot"]),
+    "one range": lambda n: reservation(n, [], [b"job:%05d" % n], [(b"job:", b"job;")]),
+    "nested ranges": lambda n: reservation(n, [], [b"job:%05d" % n], [(b"job:", b"job:9%05d" % n)]),
+    "separate ranges": lambda n: reservation(n, [], [b"%05d:a" % n], [(b"%05d:" % n, b"%05d;" % n)]),
+}
+
+
+def lines_per_claim(make, count):
+    """Return the lines of Python that it takes to queue, grant and end one claim of a crowd."""
+    queue, claims, lines = ClaimQueue(), [*map(make, range(count))], 0
+    granted = [Claim(Purpose.CUT, 1, ranges=[(b"", None)])]
+    queue.add(granted[0])
+
+    def trace(*_):
+        nonlocal lines
+        lines += 1
+        return trace
+
+    earlier = sys.gettrace()
+    sys.settrace(trace)
+    try:
+        for claim in claims:
+            if claim.purpose is Purpose.WRITE and queue.blocks_write(claim):
+                queue.add_write(claim)
+            elif queue.add(claim):
+                granted.append(claim)
+        for claim in granted:
+            queue.remove(claim)
+            granted += [each for each, _ in queue.advance()]
+    finally:
+        sys.settrace(earlier)
+    assert len(granted) == count + 1
+    return lines / count
+
+
+@pytest.mark.parametrize("count", [500, pytest.param(10_000, marks=pytest.mark.long)])
+@pytest.mark.parametrize("crowd", CROWDS)
+def test_a_claim_costs_the_same_however_many_wait(crowd, count):
+    assert lines_per_claim(CROWDS[crowd], count) < 1.5 * lines_per_claim(CROWDS[crowd], 100)

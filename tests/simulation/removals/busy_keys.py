@@ -70,7 +70,7 @@ BUSY_KEY_REMOVALS = {
         "gets the version",
         (home.Home.commit, "if write.versions is None else", "if True else"),
     ),
-    "T50": ("callers_append_if_a_log_is_empty", "phantom entry", (appends.stamp, "if may_cover", "if False")),
+    "T50": ("callers_append_if_a_log_is_empty", "phantom entry", (appends.stamp, "if other is not lock", "if False")),
     "T51": ("append_has_read_another_shard", "but not the entry", (home._may_commit_early, "locked.stand_ins or ", "")),
     "T52/empty": (
         "log_has_an_imported_entry",

@@ -78,7 +78,7 @@ COMMIT_REMOVALS = {
         "condition holds",
         (ClaimTable._claims_needed, "write.touched_keys", "write.keys"),
     ),
-    "T4/turns": ("put_passes_a_queue_of_reservations", "whole queue", (ClaimQueue.add_write, "rivals, 1,", "(), 1,")),
+    "T4/turns": ("put_passes_a_queue_of_reservations", "whole queue", (ClaimQueue.add_write, "if second", "if False")),
     "T4/place": (
         "plain_calls_keep_their_place_behind_slow_commits",
         "loses its place",

@@ -23,7 +23,7 @@ from shardkv_router.retry import Wait
 from shardkv_router.snapshots import Snapshots
 
 HALF, TWO = "half a transaction", "two moments"
-_RIVALS = "chain(self.locks(), self._writes)"
+_RIVALS = "chain(locks, writes)"
 _RELEASE = "[self._context.committer.claims.release(claim) for claim in self._claims]"
 _ONE_BY_ONE = """async def alone(owned):
             await self._calls.call_once(owned, Op.CUT, raw(plan), answer_by)
@@ -32,9 +32,9 @@ _ONE_BY_ONE = """async def alone(owned):
         return plan"""
 
 CUT_REMOVALS = {
-    "T17/locks": ("snapshot_comes_between_commit_and_finish", HALF, (ClaimQueue._rivals, _RIVALS, "self._writes")),
-    "T17/backup": ("backup_comes_between_commit_and_finish", HALF, (ClaimQueue._rivals, _RIVALS, "self._writes")),
-    "T17/group": ("cut_meets_a_group_in_flight", TWO, (ClaimQueue._rivals, _RIVALS, "self.locks()")),
+    "T17/locks": ("snapshot_comes_between_commit_and_finish", HALF, (ClaimQueue._rivals, _RIVALS, "writes")),
+    "T17/backup": ("backup_comes_between_commit_and_finish", HALF, (ClaimQueue._rivals, _RIVALS, "writes")),
+    "T17/group": ("cut_meets_a_group_in_flight", TWO, (ClaimQueue._rivals, _RIVALS, "locks")),
     "T17/writes": ("pin_is_late", TWO, (HeldCut.take, "*self._range", 'b"", b""')),
     "T17/reservations": ("cut_meets_a_reservation", "for a reservation", (ClaimQueue._rivals, _RIVALS, "self.holders")),
     "T17/share": (
@@ -95,7 +95,7 @@ FOLLOW_REMOVALS = {
         (SeriesWriter.can_continue, "header.identities == {self.keyspace: self.identity} and ", ""),
         (SeriesWriter.resume, "header.cursors[self.keyspace]", "self._cursor"),
     ),
-    "F2/cut": ("mark_comes_between_commit_and_finish", HALF, (ClaimQueue._rivals, _RIVALS, "self._writes")),
+    "F2/cut": ("mark_comes_between_commit_and_finish", HALF, (ClaimQueue._rivals, _RIVALS, "writes")),
     "F2/caught-up": (BETWEEN, LACKS, (SeriesWriter._catch_up, "while not watch.is_caught_up", "while False")),
     "F3/mark": (BETWEEN, HALF, (ChangesReplay._add, " <= marked.at(token)", "")),
     "F3/backup": (

@@ -29,7 +29,7 @@ _BUGS = {
     "lanes": (WAITS, "tablet", (Lanes.close, "if each is not lane", "if True")),
     "log": (_WRITES, "an empty backlog", (Storage._take_groups, " + GROUP_OVERHEAD_BYTES", "")),
     "primary": (_WRITES, "node-", (Primary._is_replicated, "in leader.required", "in leader.required[1:]")),
-    "claims": (HOT, "two claims hold", (ClaimQueue._decide, "if must_wait:", "if False:")),
+    "claims": (HOT, "two claims hold", (ClaimQueue._decide, "if blocker is not None:", "if False:")),
     "waiters": (LOCKED, "a WRITE waits", (ClaimTable.note_change, "self._changed[tablet] = None", "pass")),
     "parts": (_RESTORED, "a lock in shard", (Parts.restore, "{*stored.changes.keys}", "set()")),
     "records": (_RESTORED, "shard", (Home._start_finishing, "calls = ", "self._forget(state, slot); calls = ")),

@@ -143,7 +143,7 @@ class ClaimTable:
     def refuse(self, claim: Claim) -> None:
         """Refuse a claim if it still waits."""
         queue = self.queues.get(claim.tablet)
-        if queue is not None and claim in queue.waiting:
+        if queue is not None and claim in queue and not claim.is_granted:
             self.release(claim)
             claim.decided(False)  # noqa: FBT003 - a callback
 
@@ -154,7 +154,7 @@ class ClaimTable:
             return
         self._groups.withdraw_queued(period.tablet)
         for claim in queue:
-            claim.is_granted = False
+            claim.is_granted, claim.queue = False, None
             self._loop.call_soon(_end, claim)
         for claim in queue.waiting:
             self._loop.call_soon(claim.decided, False)  # noqa: FBT003 - a callback
@@ -170,6 +170,12 @@ class ClaimTable:
         """Note whether a lock may last long. The claims that wait for it then let others pass (T28)."""
         if lock.is_in_doubt != is_in_doubt:
             lock.is_in_doubt = is_in_doubt
+            self.reconsider(lock)
+
+    def reconsider(self, lock: Claim) -> None:
+        """Decide again about the claims that wait for a lock, since it will last longer or shorter than expected."""
+        if lock.queue is not None:
+            lock.queue.reconsider(lock)
             self.note_change(lock.tablet)
 
     # Rows beyond their time (T26)
@@ -195,7 +201,8 @@ class ClaimTable:
                 continue
             for key in claim.overdue_keys(now_ms):
                 if key not in reader.alive and (key in keys or any(contains(span, key) for span in ranges)):
-                    reader.obstacle, reader.is_in_doubt = key, claim.is_in_doubt
+                    reader.obstacle = key
+                    self.set_doubt(reader, is_in_doubt=claim.is_in_doubt)
                     holders.append(claim)
                     break
         return holders
@@ -266,15 +273,10 @@ class ClaimTable:
     def admit(self, items: Sequence[QueuedWrite]) -> list[QueuedWrite]:
         """Return the writes that may be in the next group. The others wait, and are submitted again."""
         kept: list[QueuedWrite] = []
-        obstacles: dict[int, list[Claim]] = {}
 
         def is_blocked(claim: Claim) -> bool:
-            if claim.tablet not in obstacles:
-                obstacles[claim.tablet] = self.queues[claim.tablet].obstacles_to_writes()
-                if claim.tablet in self._changed:  # writes that are about to be granted keep their turn
-                    waiting = self.queues[claim.tablet].waiting
-                    obstacles[claim.tablet] += (each for each in waiting if not each.is_in_doubt)
-            return any(map(claim.clash, obstacles[claim.tablet]))
+            # Writes that are about to be granted keep their turn.
+            return self.queues[claim.tablet].blocks_write(claim, behind_writes=claim.tablet in self._changed)
 
         for batch in items:
             if batch.is_claimed or not any(map(is_blocked, self._claims_needed(batch.write))):
@@ -378,7 +380,7 @@ class LockWait:
         found: dict[int, Claim] = {}
         for tablet in queues.keys() & tablets:
             queue = queues[tablet]
-            for lock in queue.locks_for_reads(self._since):
+            for lock in queue.locks_for_reads(self._since, keys):
                 if not lock.exclusive.isdisjoint(keys):
                     rows = enumerate(zip(tablets, keys, strict=True))
                     found.update((at, lock) for at, row in rows if row[0] == tablet and row[1] in lock.exclusive)
@@ -401,7 +403,8 @@ class LockWait:
         """Return what to wait for before reading a range again; None: it is not locked. Raises ShardFenced."""
         queues = self._table.queues
         for tablet in queues.keys() & tablets:
-            locks = [lock for lock in queues[tablet].locks_for_reads(self._since) if lock.exclusive_key_in(start, stop)]
+            locks = queues[tablet].locks_for_reads(self._since, ranges=[(start, stop)])
+            locks = [lock for lock in locks if lock.exclusive_key_in(start, stop)]
             holders = self._table.holders_in_range(tablet, (start, stop))
             if locks := locks or self._table.end_later_calls(holders, self._started_at):
                 if self.is_over:
