@@ -69,6 +69,6 @@ def test_the_history_has_a_serial_order(tmp_path, setup, faults):
                 started = time.monotonic()
                 bank.saw_all(db.transact(lambda tx: list(tx.scan())), started)
                 bank.saw_all(restored.scan(), backup_started, backup_ended)
-                db.transact(lambda tx, keys: tx.delete(*keys), bank.books[0].keys)
+                db.transact(lambda tx, keys: tx.delete_many(keys), bank.books[0].keys)
             print(f"{name}: {bank.check()} operations in order, {dict(bank.counts)}")
             assert bank.counts["transactions"] and bank.counts["repeated attempts"]

@@ -395,3 +395,11 @@ def test_concurrent_transfers_and_inserts_keep_their_invariants(db):
     with ThreadPoolExecutor(4) as threads:
         list(threads.map(work, range(12)))
     assert sum(db.get_many(KEYS[:3]).values()) == 30 and db.count(prefix="seat:") == 5
+
+
+def test_delete_many_takes_any_collection_but_no_lone_key(db):
+    db.put_many(dict.fromkeys("abc", 1))
+    with pytest.raises(InvalidArgument):
+        db.transact(lambda tx: tx.delete_many("abc"))
+    db.transact(lambda tx: (tx.delete_many([]), tx.delete_many(iter(["a", b"b", "absent"]))))
+    assert db.count() == db.get("c") == 1

@@ -46,6 +46,7 @@ KEY_CALLS = {
     "next row": lambda s: step(s.rows),
     "put": lambda s: s.tx.put("k:1", 50),
     "put_many": lambda s: s.tx.put_many({"k:0": 60, "k:1": 70}),
+    "delete_many": lambda s: s.tx.delete_many(["k:1", "k:3"]),
     "delete": lambda s: s.tx.delete("k:1", "k:3"),
     "add": lambda s: s.tx.add("k:1", 100),
     "incr": lambda s: s.tx.incr("k:1", 1000),
