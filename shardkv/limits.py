@@ -7,7 +7,7 @@ bytes, times in milliseconds.
 from __future__ import annotations
 
 from dataclasses import dataclass, fields
-from typing import Annotated
+from typing import Annotated, Any
 
 import msgspec
 
@@ -85,6 +85,35 @@ class Limits:
 Limits.__setstate__ = Limits._load_pickle  # type: ignore[attr-defined]
 
 DEFAULT_LIMITS = Limits()
+
+ANNOUNCED = ("key_bytes_max", "value_bytes_max", "frame_bytes_max", "operations_max")
+"""The limits in a server's hello, in this order. New ones go to the end."""
+
+
+class AdoptedLimits(Limits):
+    """The limits of one client without `limits=`. They start at the defaults, and rise to those that servers announce.
+
+    They rise in place, because every part of the client holds them, and reads them for each call.
+    """
+
+    __slots__ = ("is_known",)
+    __hash__ = None  # type: ignore[assignment]
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Limits, (), [getattr(self, one.name) for one in fields(self)]
+
+
+def adopt_limits(limits: Limits, announced: list[int] | None) -> None:
+    """Take the higher limits of a server's hello, unless the program has chosen its own."""
+    if isinstance(limits, AdoptedLimits):
+        for name, value in zip(ANNOUNCED, announced or (), strict=False):
+            object.__setattr__(limits, name, max(value, getattr(limits, name)))
+        object.__setattr__(limits, "is_known", True)
+
+
+def are_provisional(limits: Limits) -> bool:
+    """Return whether these are the defaults of a client that has not received a hello yet."""
+    return isinstance(limits, AdoptedLimits) and not hasattr(limits, "is_known")
 
 
 def reserved_connections(connections_max: int) -> int:

@@ -18,7 +18,7 @@ from shardkv.importing.blocks import BLOCK_BYTES, RecordBlock, decode_columns, l
 from shardkv.importing.lines import BOM, Lines
 from shardkv.importing.rows import COLUMNS_MAX, Columns, check_sizes, first_duplicate, quoted, stored_row
 from shardkv.json_values import DEPTH_CHANGE, structure_of
-from shardkv.limits import DEFAULT_LIMITS
+from shardkv.limits import Limits
 
 DEPTH_MAX = 10_000
 LONG_CHARACTERS = 2 * COLUMNS_MAX
@@ -136,8 +136,8 @@ def _object_size(lines: Lines) -> int:
 
 def _parse(text: str, lines: Lines, *, whole: bool) -> Columns:
     try:
-        if len(text) > DEFAULT_LIMITS.value_bytes_max:
-            _check_value_size(text, whole=whole)
+        if len(text) > lines.limits.value_bytes_max:
+            _check_value_size(text, lines.limits, whole=whole)
         if len(text) > LONG_CHARACTERS:
             _check_columns(text, whole=whole)
         if _check_json(text) is not _OBJECT:
@@ -182,14 +182,14 @@ class _Value(msgspec.Struct):
     value: msgspec.Raw
 
 
-def _check_value_size(text: str, *, whole: bool) -> None:
+def _check_value_size(text: str, limits: Limits, *, whole: bool) -> None:
     """Refuse a value that is too large before it is parsed, which takes many times its size."""
     with suppress(msgspec.DecodeError):
         value = text.encode() if whole else bytes(msgspec.json.decode(text, type=_Value).value)
         if not value.startswith(b'"'):
-            check_sizes(1, len(msgspec.json.format(value, indent=-1)))
-        elif len(value) - 2 - value.count(b"\\") - 4 * value.count(b"\\u") > DEFAULT_LIMITS.value_bytes_max:
-            raise ValueError(f"its value has more than {DEFAULT_LIMITS.value_bytes_max:,} bytes")
+            check_sizes(1, len(msgspec.json.format(value, indent=-1)), limits)
+        elif len(value) - 2 - value.count(b"\\") - 4 * value.count(b"\\u") > limits.value_bytes_max:
+            raise ValueError(f"its value has more than {limits.value_bytes_max:,} bytes")
 
 
 _OBJECT = object()

@@ -1,7 +1,7 @@
 """`Lines`: the text of a file, with the position that errors name and at which an import resumes.
 
 Invariants: `offset`, `number` and `digest()` describe exactly the text that was taken, as UTF-8, however far the reader
-has looked ahead. ROW_BYTES_MAX bounds the memory.
+has looked ahead. `row_bytes_max` bounds the memory.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import xxhash
 
 from shardkv.errors import InvalidArgument
 from shardkv.importing.decoding import CHUNK_BYTES, ENCODING_HINT, Undecodable, utf8_chunks
+from shardkv.limits import DEFAULT_LIMITS, Limits
 
 BOM = "\ufeff"
 ROW_BYTES_MAX = 24 * 1024 * 1024
@@ -29,7 +30,10 @@ class BadRow(InvalidArgument):
 class Lines:
     """The lines of a binary file. Raises BadRow."""
 
-    def __init__(self, file: BinaryIO, name: str, encoding: str | None = None) -> None:
+    def __init__(self, file: BinaryIO, name: str, encoding: str | None = None, limits: Limits = DEFAULT_LIMITS) -> None:
+        self.limits = limits if limits.value_bytes_max > DEFAULT_LIMITS.value_bytes_max else DEFAULT_LIMITS
+        """The limits for parsing. Lower ones apply only to what is stored."""
+        self.row_bytes_max = max(ROW_BYTES_MAX, limits.value_bytes_max * 3 // 2)
         self.name = name
         self.offset = 0
         self.number = 0
@@ -60,10 +64,10 @@ class Lines:
     def read_more(self) -> bool:
         """Extend `ahead`, which holds an incomplete row. Returns False at the end of the file."""
         before = len(self.ahead)
-        if before > ROW_BYTES_MAX:
+        if before > self.row_bytes_max:
             raise self._too_long()
         # Doubling keeps the repeated searches through a long row linear.
-        wanted = min(max(CHUNK_BYTES, 2 * before), ROW_BYTES_MAX + 1)
+        wanted = min(max(CHUNK_BYTES, 2 * before), self.row_bytes_max + 1)
         try:
             for chunk in self._chunks:
                 self.ahead += chunk
@@ -99,7 +103,7 @@ class Lines:
 
     def take_text(self, size: int) -> str:
         """Take a line or a row of `size` bytes."""
-        if size > ROW_BYTES_MAX:
+        if size > self.row_bytes_max:
             raise self._too_long()
         data = self.take(size)
         try:
@@ -125,5 +129,5 @@ class Lines:
         return BadRow(f"{self.name}, line {line}: {why}.", detail={"line": line}, hint=hint)
 
     def _too_long(self) -> BadRow:
-        why = f"it is longer than {ROW_BYTES_MAX >> 20} MiB"
+        why = f"it is longer than {self.row_bytes_max >> 20} MiB"
         return self.bad(why, "Split it into smaller rows.", line=self._newlines + 1)

@@ -179,14 +179,16 @@ class TextPart(InputPart):
     def resume_at(self, offset: int, digest: str, rows: int, rules: RowRules) -> bool:
         """Skip the `rows` before the `position` of an earlier batch. Returns False if their text has changed."""
         with self.file.open(may_change=True, reads_all=True) as stream:
-            lines = Lines(stream, self.name, rules.options.encoding)
+            lines = Lines(stream, self.name, rules.options.encoding, rules.limits)
             is_same = lines.skip(offset) and lines.digest() == digest
         self._offset, self._rows_before = (offset, rows) if is_same else (0, 0)
         return is_same
 
     def reader_of(self, stream: BinaryIO, rules: RowRules) -> ImportReader | RecordFile:
         if rules.table is not None:
-            return rules.table.read(stream, self.name, rules.options, self.file.columns, self.columns_above)
+            return rules.table.read(
+                stream, self.name, rules.options, self.file.columns, self.columns_above, rules.limits
+            )
         return ImportReader(stream, self.name, rules.options, self.file.columns, rules.limits)
 
     def named(self, note: str) -> str:

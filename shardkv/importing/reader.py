@@ -93,10 +93,11 @@ class ColumnReader:
         whole: bool,
         hint: str | None = None,
         likely: Sequence[str] = (),
+        limits: Limits = DEFAULT_LIMITS,
     ) -> None:
         if options.format in ("parquet", "arrow"):
             raise InvalidArgument(f"Cannot read {options.format.title()} from {name}.", hint="Import a regular file.")
-        self.lines = lines = Lines(file, name, options.encoding)
+        self.lines = lines = Lines(file, name, options.encoding, limits)
         self.records: Iterable[tuple[Columns, str]]
         self.parse_block: Callable[[int], RecordBlock]
         header = _header_of(lines, [*needed, *likely], options)
@@ -184,7 +185,7 @@ class ImportReader(ColumnReader):
         needed = ["key", "value"] if template is None else template.names
         needed = [each for each in needed if folded(each) not in map(folded, self._added)]
         self._prefix = options.prefix.encode(errors="surrogateescape")
-        super().__init__(file, name, options, needed, whole=options.key is not None or bool(choice))
+        super().__init__(file, name, options, needed, whole=options.key is not None or bool(choice), limits=limits)
         is_header_guessed = template is not None and template.counts_rows and not needed and not options.header_line
         if is_header_guessed and isinstance(self.records, DelimitedFile):
             self.records.refuse_titles()

@@ -26,6 +26,7 @@ from shardkv.importing.parts import InputPart
 from shardkv.importing.reader import ColumnReader, ImportBatch, ReadOptions
 from shardkv.importing.rows import Columns, FolderColumns, folded, listed, quoted
 from shardkv.importing.table import DelimitedFile
+from shardkv.limits import DEFAULT_LIMITS, Limits
 from shardkv.tables.definition import TableDefinition, parse_document
 from shardkv.tables.forms import TEXT, JsonForm, fits
 from shardkv.tables.history import KnownField
@@ -105,9 +106,15 @@ class RecordRules(msgspec.Struct, frozen=True):
         return UntypedTable(self.name, self.definition)
 
     def read(
-        self, file: BinaryIO, name: str, options: ReadOptions, added: FolderColumns, above: FolderColumns | None = None
+        self,
+        file: BinaryIO,
+        name: str,
+        options: ReadOptions,
+        added: FolderColumns,
+        above: FolderColumns | None = None,
+        limits: Limits = DEFAULT_LIMITS,
     ) -> RecordFile:
-        return RecordFile(file, name, self, options, added, above or {})
+        return RecordFile(file, name, self, options, added, above or {}, limits)
 
     def fields_named(self, columns: FolderColumns) -> FolderColumns:
         """Return those columns of folders that are fields of the table."""
@@ -359,6 +366,7 @@ class RecordFile(_RecordBuilder):
         options: ReadOptions,
         added: FolderColumns,
         above: FolderColumns,
+        limits: Limits,
     ) -> None:
         super().__init__(rules, options, above)
         cells = rules.cells
@@ -366,7 +374,14 @@ class RecordFile(_RecordBuilder):
         likely = [each for each in own if folded(each) in map(folded, self._from_folders)]
         needed = [each for each in own if each not in likely]
         self._open = partial(
-            ColumnReader, name=name, options=options, needed=needed, whole=True, hint=NO_KEY_HINT, likely=likely
+            ColumnReader,
+            name=name,
+            options=options,
+            needed=needed,
+            whole=True,
+            hint=NO_KEY_HINT,
+            likely=likely,
+            limits=limits,
         )
         self.reader = self._open(file)
         self.lines = self.reader.lines

@@ -23,6 +23,7 @@ from shardkv.importing.repeated_keys import ADVICE, KeyLog, RepeatedKeys, Repeat
 from shardkv.importing.sources import ImportInput, open_source
 from shardkv.importing.storing import RecordLoader, check_site, has_lost_site, store_columns, with_progress
 from shardkv.importing.tasks import ImportMeter, ImportProgress, Note, TaskMap
+from shardkv.limits import are_provisional
 from shardkv.units import counted
 
 if TYPE_CHECKING:
@@ -166,6 +167,8 @@ class _PartWriter:
 
         caller = self.caller
         db = caller.db if caller else client_at(self.locator)
+        if are_provisional(db._limits):
+            Patience(warn).call(db.ping)
         table = self.rules.table
         store = RecordLoader(db, table.table(), warn).store if table else partial(self._put, db, part, warn)
         # Half of the space is divided evenly, because files differ in how well they are compressed.

@@ -16,9 +16,8 @@ import msgspec
 
 from shardkv.importing.blocks import BLOCK_BYTES, RecordBlock, line_places
 from shardkv.importing.header import SEP, HeaderPlace
-from shardkv.importing.lines import BOM, ROW_BYTES_MAX, BadRow, Lines
+from shardkv.importing.lines import BOM, BadRow, Lines
 from shardkv.importing.rows import COLUMNS_MAX, Columns, check_sizes, first_duplicate, folded, listed, quoted
-from shardkv.limits import DEFAULT_LIMITS
 from shardkv.units import counted
 
 SLICE_CHARACTERS = 1024 * 1024
@@ -140,7 +139,7 @@ class DelimitedFile:
                 elif not self._reordered_line and self._is_reordered_header(cells):
                     self._reordered_line = lines.number
                 columns = dict(zip(names, cells[:width], strict=False))
-                if self._whole and lines.offset - offset > DEFAULT_LIMITS.value_bytes_max // 8:
+                if self._whole and lines.offset - offset > lines.limits.value_bytes_max // 8:
                     self._check_size(columns)
                 offset = lines.offset
                 yield columns, msgspec.json.encode(columns).decode() if self._whole else ""
@@ -203,7 +202,7 @@ class DelimitedFile:
             slices = (text[at : at + SLICE_CHARACTERS] for at in range(0, len(text), SLICE_CHARACTERS))
             size += sum(len(msgspec.json.encode(part)) - 2 for part in slices) + 3  # quotes, and a colon or comma
         try:
-            check_sizes(1, size)
+            check_sizes(1, size, self._lines.limits)
         except ValueError as error:
             raise self._lines.bad(str(error), SIZE_HINT) from None
 
@@ -240,7 +239,8 @@ class DelimitedFile:
         self._first_lines.setdefault(what, self._lines.number)
 
     def _rows(self) -> Iterator[list[str]]:
-        cell_max = ROW_BYTES_MAX if "value_b64" in map(folded, self._names) else DEFAULT_LIMITS.value_bytes_max
+        lines = self._lines
+        cell_max = lines.row_bytes_max if "value_b64" in map(folded, self._names) else lines.limits.value_bytes_max
         csv.field_size_limit(cell_max)
         try:
             for cells in self._split(self._feed()):
@@ -291,8 +291,8 @@ class DelimitedFile:
                 self._outer_lines = (self._outer_lines[0], line)
                 if first:
                     cells, first = cells + self._count_delimiters(first), ""
-                if lines.offset - start > ROW_BYTES_MAX:
-                    why = f"it is the start of a row of more than {ROW_BYTES_MAX >> 20} MiB"
+                if lines.offset - start > lines.row_bytes_max:
+                    why = f"it is the start of a row of more than {lines.row_bytes_max >> 20} MiB"
                     raise lines.bad(why, SIZE_HINT, line=self._row_line)
             elif self._repeats_start(line):
                 continue

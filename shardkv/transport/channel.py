@@ -38,7 +38,7 @@ from shardkv.errors import (
     VersionMismatch,
 )
 from shardkv.hybrid_clock import COUNTER_BITS, with_lead
-from shardkv.limits import DEFAULT_LIMITS, Limits
+from shardkv.limits import DEFAULT_LIMITS, Limits, adopt_limits
 from shardkv.platform.system import EPOCH_NS
 from shardkv.transport.address import (
     Address,
@@ -64,11 +64,14 @@ from shardkv.wire.frames import (
     Refused,
     Reply,
     Request,
+    Values,
     decode_reply,
     encode,
     head_fields,
     malformed,
     payload_of,
+    refused,
+    reply_too_large,
 )
 from shardkv.wire.hello import (
     Carrier,
@@ -361,6 +364,9 @@ class Channel:
             if (bond := self._bond()) is not None:
                 bond.enter(address, hello, self._answers)
                 self._answers = dict.fromkeys(self.addresses)
+            if self.me().role == "client":
+                adopt_limits(self.limits, hello.limits)
+                wire.skip_oversized_replies()
             on_failure.pop_all()
             self._unverified.clear()
             self.problems.clear()
@@ -543,6 +549,10 @@ class _ChannelProtocol(asyncio.Protocol):
         self._oldest_id = oldest_id
         self._has_received = False
 
+    def skip_oversized_replies(self) -> None:
+        """Let such a reply fail only its own request, instead of the connection. `_takes_reply` then has the limit."""
+        self._decoder.body_bytes_max = 1 << 8 * HEADER_BYTES
+
     def abort(self) -> None:
         if self._transport is not None:
             self._transport.abort()
@@ -589,6 +599,15 @@ class _ChannelProtocol(asyncio.Protocol):
 
     def _takes_reply(self, head: bytes, size: int) -> bool:
         fields, _ = head_fields(head, 2)
+        if size > self._peer.limits.frame_bytes_max:
+            error: ShardKVError = reply_too_large(size, self._peer.limits.frame_bytes_max)
+            if len(fields) < 2 or not fields[1]:
+                raise error
+            if fields[0] == Values.__struct_config__.tag:  # a read can be divided
+                error = BatchTooLarge(error.message, hint=error.hint)
+            if (on_reply := self.pending.pop(fields[1], None)) is not None:
+                on_reply(refused(fields[1], 0, error))
+            return False
         if len(fields) < 2 or not (request_id := fields[1]):
             return True
         takes_reply = getattr(self.pending.get(request_id), "takes_reply", None)

@@ -11,6 +11,7 @@ import socket
 from typing import TYPE_CHECKING
 
 from shardkv.errors import AuthError, RemoteProtocolError, ShardKVError, UnavailableError
+from shardkv.limits import ANNOUNCED
 from shardkv.security.access import Rights
 from shardkv.topology.users import Credential
 from shardkv.transport.address import is_beside, link_to
@@ -90,6 +91,7 @@ class ServerHandshake:
         guard = self._server.guard
         return hello, me.hello(
             ordered=hello.ordered,
+            limits=[getattr(self._server.limits, name) for name in ANNOUNCED],
             socket=path if can_use_socket else None,
             shares_port=self._server.shares_port,
             tls_name=None if me.tls is None else me.tls.name,

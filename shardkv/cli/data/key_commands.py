@@ -40,7 +40,7 @@ existence_option = json_option("Print whether the key exists as a JSON object.")
 
 @click.command(cls=WordsCommand)
 @click.argument("key", type=KEY)
-@click.argument("value", type=VALUE)
+@click.argument("value", type=BYTES)
 @click.option(
     "--ttl", type=SECONDS, metavar="SECONDS", help="Expire the key after this many seconds.  [default: never]"
 )
@@ -63,6 +63,8 @@ def put(target: ClientOptions, /, key: bytes, value: bytes, **options: Any) -> N
       shardkv put photo:7 - < photo.jpg
       shardkv put session:7 open --ttl 3600 --if-absent
     """
+    if value == b"-" and not in_shell():
+        value = read_value(target)
     with target.client() as db:
         version = db.put(key, value, **options)
     show({"version": version}, "ok" if in_shell() else None)
@@ -203,7 +205,7 @@ def batch(target: ClientOptions, pairs: tuple[bytes, ...]) -> None:
     if b"-" in values and not in_shell():
         if values.count(b"-") > 1:
             raise click.UsageError("Only one VALUE can be `-`, because standard input can be read only once.")
-        values[values.index(b"-")] = read_value()
+        values[values.index(b"-")] = read_value(target)
     with target.client() as db, db.batch() as write_batch:
         for key, value in zip(pairs[::2], values, strict=True):
             write_batch.put(key, value)

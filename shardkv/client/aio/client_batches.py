@@ -27,7 +27,10 @@ class AsyncClientBatches(AsyncClientBase[Out, Value, In]):
         `ttl`: as in `put`, for all keys. If it fails, the error's `detail` has the number of pairs that were `applied`,
         `refused` and `unknown`, and the `shards` that failed.
         """
-        await self._run(requests.put_many(mapping, self._limits, ttl=ttl, codec=self._codec), timeout)
+        calls = await self._within_limits(
+            lambda: requests.put_many(mapping, self._limits, ttl=ttl, codec=self._codec), timeout
+        )
+        await self._run(calls, timeout)
 
     async def batch_put(
         self,
@@ -41,7 +44,10 @@ class AsyncClientBatches(AsyncClientBase[Out, Value, In]):
 
         `ttl`: as in `put`, for all keys, or a list with one TTL for each key.
         """
-        await self._run(requests.batch_put(keys, values, self._limits, ttl=ttl, codec=self._codec), timeout)
+        calls = await self._within_limits(
+            lambda: requests.batch_put(keys, values, self._limits, ttl=ttl, codec=self._codec), timeout
+        )
+        await self._run(calls, timeout)
 
     @overload
     async def get_many(
@@ -128,7 +134,7 @@ class AsyncClientBatches(AsyncClientBase[Out, Value, In]):
             if self._codec is not None:
                 batch.require_codec()
             return await drive(self._retries(timeout).write(changes, conditions), self._send)
-        calls = requests.write(batch, self._limits, if_versions=if_versions)
+        calls = await self._within_limits(lambda: requests.write(batch, self._limits, if_versions=if_versions), timeout)
         if self._codec is not None:
             batch.require_codec()
         await self._run(calls, timeout)

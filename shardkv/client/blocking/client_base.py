@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, Generic
 
 from typing_extensions import TypeVar
 
 from shardkv.client.blocking.runner import BlockingRunner
+from shardkv.client.core import requests
 from shardkv.client.core.arguments import Decode, Out
 from shardkv.client.core.locator import Locator
 from shardkv.client.core.transaction_calls import Owners, call_for
+from shardkv.errors import BatchTooLarge, KeyTooLarge, ShardKVError, ValueTooLarge
 from shardkv.layers.contexts import StoreContext
-from shardkv.limits import Limits
+from shardkv.limits import Limits, are_provisional
 from shardkv.transactions.cluster import ClusterBackend
 from shardkv.transactions.marks import Marks
 from shardkv.transactions.retries import Retries
@@ -25,6 +28,8 @@ from shardkv.write_batch import In
 Key = TypeVar("Key", str, bytes)
 Value = TypeVar("Value", default=Out)
 """The type of the values that a program reads."""
+Built = TypeVar("Built")
+TOO_LARGE = (KeyTooLarge, ValueTooLarge, BatchTooLarge)
 
 
 class ClientBase(BlockingRunner, Generic[Out, Value, In]):
@@ -41,6 +46,16 @@ class ClientBase(BlockingRunner, Generic[Out, Value, In]):
     """Chooses the keys that a watch reports. None: all."""
     _owners: Owners
     _marks: Marks
+
+    def _within_limits(self, build: Callable[[], Built], timeout: float | None) -> Built:
+        """Build a request. If it is too large before the first hello, connect, and try the limits of the cluster."""
+        try:
+            return build()
+        except TOO_LARGE:
+            if are_provisional(self._limits):
+                with suppress(ShardKVError):  # the size remains the error to report
+                    self._run_one(requests.ping(), timeout)
+        return build()
 
     # Besides transactions, `put` with `keep_ttl` and an atomic `write` commit through these two.
 

@@ -25,7 +25,10 @@ class ClientBatches(ClientBase[Out, Value, In]):
         `ttl`: as in `put`, for all keys. If it fails, the error's `detail` has the number of pairs that were `applied`,
         `refused` and `unknown`, and the `shards` that failed.
         """
-        self._run(requests.put_many(mapping, self._limits, ttl=ttl, codec=self._codec), timeout)
+        calls = self._within_limits(
+            lambda: requests.put_many(mapping, self._limits, ttl=ttl, codec=self._codec), timeout
+        )
+        self._run(calls, timeout)
 
     def batch_put(
         self,
@@ -39,7 +42,10 @@ class ClientBatches(ClientBase[Out, Value, In]):
 
         `ttl`: as in `put`, for all keys, or a list with one TTL for each key.
         """
-        self._run(requests.batch_put(keys, values, self._limits, ttl=ttl, codec=self._codec), timeout)
+        calls = self._within_limits(
+            lambda: requests.batch_put(keys, values, self._limits, ttl=ttl, codec=self._codec), timeout
+        )
+        self._run(calls, timeout)
 
     @overload
     def get_many(
@@ -126,7 +132,7 @@ class ClientBatches(ClientBase[Out, Value, In]):
             if self._codec is not None:
                 batch.require_codec()
             return drive(self._retries(timeout).write(changes, conditions), self._send)
-        calls = requests.write(batch, self._limits, if_versions=if_versions)
+        calls = self._within_limits(lambda: requests.write(batch, self._limits, if_versions=if_versions), timeout)
         if self._codec is not None:
             batch.require_codec()
         self._run(calls, timeout)

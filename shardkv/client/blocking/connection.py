@@ -22,7 +22,7 @@ from shardkv.client.core.connecting import CTX, deadline_to_send_ms
 from shardkv.client.core.outcome import ConnectionLost, Outcome
 from shardkv.errors import BatchTooLarge, FrameTooLarge, RouterUnavailable, ShardKVError
 from shardkv.hybrid_clock import COUNTER_BITS
-from shardkv.limits import KIB, Limits
+from shardkv.limits import KIB, Limits, adopt_limits
 from shardkv.platform import system
 from shardkv.transport.address import (
     Address,
@@ -44,6 +44,7 @@ from shardkv.wire.frames import (
     encode_frame,
     malformed,
     payload_of,
+    reply_too_large,
 )
 from shardkv.wire.hello import Carrier, Exchange, Identity, OnHello, authenticate, greet
 from shardkv.wire.messages import NOTHING, Context, Hello, Op, raw
@@ -158,6 +159,8 @@ class BlockingConnection:
         except BaseException:
             connection.close()
             raise
+        adopt_limits(limits, hello.limits)
+        connection._inbox.body_bytes_max = limits.frame_bytes_max
         connection.address = address
         connection.hello = hello
         connection.shares_port = hello.shares_port
@@ -510,6 +513,8 @@ class BlockingConnection:
         refused = error if isinstance(error, FrameTooLarge) and error is self._peer_error else None
         if refused is not None and refused.detail.get("length") == frame_bytes - HEADER_BYTES:
             return BatchTooLarge(refused.message, hint="Request less at once.")
+        if isinstance(error, FrameTooLarge) and refused is None and handed_over and hasattr(self, "hello"):
+            return reply_too_large(error.detail["length"], error.detail["limit"])
         if isinstance(error, TimeoutError | BlockingIOError):
             return ConnectionLost(f"The {self.label} did not answer in time.", sent=handed_over, timed_out=True)
         if isinstance(error, ShardKVError):

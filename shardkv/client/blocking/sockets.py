@@ -90,10 +90,10 @@ class ReceiveBuffer:
     empty and longer than KEPT_BYTES_MAX.
     """
 
-    __slots__ = ("_body_bytes_max", "_end", "_large_bytes", "_partial_frame_bytes", "_start", "_view")
+    __slots__ = ("_end", "_large_bytes", "_partial_frame_bytes", "_start", "_view", "body_bytes_max")
 
     def __init__(self, body_bytes_max: int) -> None:
-        self._body_bytes_max = body_bytes_max
+        self.body_bytes_max = body_bytes_max
         self._view = memoryview(bytearray(BUFFER_BYTES_INITIAL))
         self._start = self._end = 0
         """Bounds of the bytes that are not part of a returned body yet."""
@@ -127,7 +127,7 @@ class ReceiveBuffer:
     def whole(self, count: int) -> memoryview | None:
         """Return the body if `count` received bytes are exactly one frame, and nothing is held. Else call `add`."""
         view = self._view
-        if not self._end and _length_at(view)[0] == count - HEADER_BYTES <= self._body_bytes_max:
+        if not self._end and _length_at(view)[0] == count - HEADER_BYTES <= self.body_bytes_max:
             return view[HEADER_BYTES:count]
         return None
 
@@ -137,15 +137,15 @@ class ReceiveBuffer:
         Raises FrameTooLarge; the stream is unusable afterwards.
         """
         view, start = self._view, self._start
-        if not self._end and _length_at(view)[0] == count - HEADER_BYTES <= self._body_bytes_max:
+        if not self._end and _length_at(view)[0] == count - HEADER_BYTES <= self.body_bytes_max:
             return [view[HEADER_BYTES:count]]  # the common case: exactly one frame
         self._end = end = self._end + count
         bodies = []
         self._partial_frame_bytes = 0
         while end - start >= HEADER_BYTES:
             length = int.from_bytes(view[start : start + HEADER_BYTES], "big")
-            if length > self._body_bytes_max:
-                raise frame_too_large(length, self._body_bytes_max)
+            if length > self.body_bytes_max:
+                raise frame_too_large(length, self.body_bytes_max)
             stop = start + HEADER_BYTES + length
             if stop > end:
                 self._partial_frame_bytes = HEADER_BYTES + length
