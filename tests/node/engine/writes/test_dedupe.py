@@ -17,6 +17,7 @@ from shardkv.errors import (
     InvalidNumber,
     KeyspaceFull,
     OutcomeUnknown,
+    ReadOnly,
     ShardUnavailable,
     StorageError,
 )
@@ -553,6 +554,21 @@ def test_a_batch_that_was_refused_in_part_is_neither_denied_nor_applied_again(or
         assert send(key, b"first", refusal).error is refusal
     assert all(isinstance(send(key, b"late").error, OutcomeUnknown) for key in (b"applied", b"refused"))
     assert scan(store, tablet) == {b"applied": b"first"}
+
+
+@pytest.mark.parametrize("refusal", [KeyspaceFull("No room."), ReadOnly("It is a standby.")])
+def test_the_rest_of_a_retried_batch_is_refused_like_any_write(refusal) -> None:
+    store = open_store(CrashVfs())
+    tablet = store.tablets.create(b"t")
+
+    def send(keys, refusal=None):
+        write = WriteRequest(tablet, keys, PUT, [b"1"] * len(keys), token=(LANE, 1), again=True, refusal=refusal)
+        return commit_write(store, write)
+
+    assert send([b"applied"]).applied and send([b"applied"], refusal).error is None
+    assert isinstance(send([b"applied", b"rest"], refusal).error, OutcomeUnknown)
+    assert isinstance(send([b"rest"]).error, OutcomeUnknown), "a late copy is refused too"
+    assert scan(store, tablet) == {b"applied": b"1"}
 
 
 def test_of_requests_of_several_puts_that_go_together_each_is_made_once() -> None:
