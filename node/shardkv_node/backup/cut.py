@@ -2,7 +2,8 @@
 
 A backup has no hidden rows. It needs none: under the cut, every transaction is applied in all its shards or in none.
 
-Invariant: nothing can be read from a primary whose cut was not confirmed.
+Invariants: nothing can be read from a primary whose cut was not confirmed. No row or mark leaves the node while a power
+loss could still take it back.
 """
 
 from __future__ import annotations
@@ -43,6 +44,7 @@ class Pins:
         self._read_so_far = ("", 0, 0)
         """The path of the table that is being read, the next offset, and the checksum up to there."""
         self._is_readable = False
+        self._needs_sync = False
         self._ended = ""
 
     def _pin_tablets(self, tablets: dict[int, int]) -> None:
@@ -51,11 +53,19 @@ class Pins:
             self._pins[shard] = pin = self._context.store.outgoing.pin_tablet(tablet)
             self._dumps[shard] = DumpFile(pin)
 
-    def describe(self, shard: int) -> PinnedShard:
+    async def _sync(self) -> None:
+        """Wait until the cut is on disk. That can take seconds, so it happens after the writes have resumed."""
+        if self._needs_sync:
+            await self._context.synced()
+            self._needs_sync = False
+
+    async def describe(self, shard: int) -> PinnedShard:
+        await self._sync()
         manifest = replace(self._pinned(shard).manifest, records_version=0, records=[])
         return PinnedShard(encode(manifest), {name: meta.size for name, meta in manifest.files.items()})
 
     async def read(self, request: BackupRead, size: int) -> BackupPiece:
+        await self._sync()
         pin = self._pinned(request.shard)
         try:
             if request.name == DUMP:
@@ -133,6 +143,8 @@ class CutPins(Pins):
 
     def _pin_held(self, tablets: dict[int, int]) -> BackupPinned:
         store = self._context.store
+        only_copies = {*tablets.values()} - self._context.committer.replicated  # the replication log is always synced
+        self._needs_sync = bool(only_copies) and store.options.durability != "always"
         on_followers = tablets.keys() & self._request.on_followers
         positions = {shard: self._replicas.position_of(tablets[shard]) for shard in sorted(on_followers)}
         if not self._request.is_mark:
@@ -142,6 +154,8 @@ class CutPins(Pins):
 
     async def resume(self) -> None:
         await self._held.release()
+        if self._request.is_mark:  # no further call follows
+            await self._sync()
         self._is_readable = self._held.is_confirmed
         failpoint("backup.resumed")
 

@@ -111,7 +111,7 @@ class BackupService:
         return await pins.pin(self._replicas, wire.FollowerPin.decode(call.payload))
 
     async def _describe(self, connection: ServerConnection, call: Call) -> wire.PinnedShard:
-        return self._session(connection, Pins).describe(wire.BackupShard.decode(call.payload).shard)
+        return await self._session(connection, Pins).describe(wire.BackupShard.decode(call.payload).shard)
 
     def _count_piece(self, connection: ServerConnection, call: Call) -> None:
         """Take a piece and its copy from the budget. It does not wait, since an operator's calls go first."""
