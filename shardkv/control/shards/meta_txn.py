@@ -7,8 +7,11 @@ it.
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 import msgspec
 
+from shardkv.control.shards.replicas import check_members
 from shardkv.topology.documents import SHARDS, ShardDocument, encode_document
 from shardkv.topology.view import Topology
 from shardkv.wire.messages import MetaCompare, MetaPut, MetaTxn
@@ -40,7 +43,11 @@ class MetaTxnBuilder:
         self.require_unchanged(key)
         self._puts[key] = None
 
-    def put_shard(self, shard: ShardDocument) -> None:
+    def put_shard(self, shard: ShardDocument, synced: Collection[str] = (), lost: str = "") -> None:
+        """Put a shard's next document. `synced` and `lost` justify a change of members; see `check_members`."""
+        before = self.topology.shards.get(shard.id)
+        if before is not None and (before.node, before.replicas) != (shard.node, shard.replicas):
+            check_members(before, shard, synced, lost)
         self.put(f"{SHARDS}{shard.id}", shard)
 
     @property

@@ -232,7 +232,7 @@ def target_of_a_move_cannot_be_added(s):
     s.cuts = {("A", "meta")}
     s.apply(builder.txn())
     s.wait(2)
-    assert replicas.moved(s.shard) is None
+    assert replicas.moved(s.shard, s.shard.holders) is None
 
 
 def isolated_primary_loses_its_disk(s):

@@ -232,7 +232,7 @@ def outdated_metadata_appoints_a_stale_replica(s):
     s.wait(3)
     assert s.shard.isr == ["A", "B"]
     _write_unannounced(s, s.a)
-    actual, s.c.has_forgotten, s.b.state.outdated = s.shard, True, True
+    actual, s.c.forgotten, s.b.state.outdated = s.shard, {(1, 1)}, True
     s.put(f"{SHARDS}1", saved)
     s.connect("BC", "CM")
     s.wait(6)

@@ -20,6 +20,7 @@ from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.topology.documents import KEYSPACES, SHARDS, KeyspaceDocument, ShardDocument, encode_document
 from shardkv.topology.view import Topology
 from shardkv_node.replication.core.messages import Room
+from shardkv_node.replication.core.proof import awaited_witnesses
 from tests.node.replication.sim_checks import Checks
 from tests.node.replication.sim_node import Node
 
@@ -37,6 +38,7 @@ class Simulation:
         self.unique = itertools.count(1).__next__
         self.now, self.events, self.counts = 0.0, [], Counter()
         self.cuts, self.loss, self.slow = set(), 0, 0
+        self.txns_in_flight = []
         self.segment_bytes = self.random.choice([300, 2000, 20_000])
         self.retained_bytes = self.random.choice([0, 4000, 1 << 30])
         self.topology, self.checks = Topology(), Checks(self)
@@ -46,10 +48,6 @@ class Simulation:
         for place, (start, stop) in enumerate(itertools.pairwise([*starts, None])):
             shard = ShardDocument(place + 1, "default", start, stop, 1, "")
             self.put(f"{SHARDS}{shard.id}", replicas.placed(shard, documents[place : place + copies]))
-
-    @property
-    def is_in_doubt(self):
-        return any(node.has_forgotten for node in self.nodes.values())
 
     def chance(self, probability):
         return probability and self.random.random() < probability
@@ -87,7 +85,8 @@ class Simulation:
         self.at(CONNECTION_TIMEOUT_S if sent else self.random.random() / 2, finish, None)
 
     def transact(self, node, txn, done):
-        self.transmit(node.name, "meta", self.apply, txn)
+        if self.transmit(node.name, "meta", lambda: (self.txns_in_flight.remove(txn), self.apply(txn))):
+            self.txns_in_flight.append(txn)
         node.later(self.random.uniform(0.02, 0.3), done, False)
 
     def put(self, key, document):
@@ -105,8 +104,7 @@ class Simulation:
     def _check_step(self, was, now):
         if now is not None and len(now.isr) < min(now.min_isr, len(was.isr) if was else now.min_isr):
             assert was, "a new ISR is below its minimum"
-            whole = [node for node in self.checks.members(was) if not node.has_forgotten]
-            assert len(whole) <= len(now.isr), "the ISR fell below its minimum"
+            assert len(self.checks.sound_members(was)) <= len(now.isr), "the ISR fell below its minimum"
         if was is not None and was.change is not None and (now is None or now.last_change == was.change.id):
             self.counts[f"{was.change.kind}s"] += 1
         if was is not None and now is not None:
@@ -121,7 +119,7 @@ class Simulation:
             assert self.now < end, f"stuck: {list(self.topology.shards.values())}"
             self.wait(0.25)
         for node in self.nodes.values():
-            node.has_forgotten = False
+            node.forgotten = set()
         self.checks.check_disks()
         self.checks.check_streams()
 
@@ -156,7 +154,7 @@ class Storm(Simulation):
         match self.random.choice(["crash", "wipe", "power", "leave", "pause", "cut", "cut", "disk", "stall", "net"]):
             case "crash" if node.up:
                 node.crash(seconds)
-            case "wipe" if node.up and all(map(self._survives_a_loss, self.topology.shards.values())):
+            case "wipe" if node.up and self._may_lose(node):
                 self.counts["wipes"] += 1
                 node.crash(seconds, wipe=True)
             case "power":
@@ -195,19 +193,35 @@ class Storm(Simulation):
                 node.slow_disk = self.random.choice([0.4, 1])
 
     def _roll_back(self, node):
-        if (
-            node.disk.snapshot
-            and self.now < FAULTS_S
-            and all(map(self._survives_a_loss, self.topology.shards.values()))
-        ):
+        """Two copies that are rolled back could be each other's witness, for which nothing is promised."""
+        shards, others = self.topology.shards.values(), [each for each in self.nodes.values() if each is not node]
+        is_alone = not any(other.has_forgotten(shard) for other in others for shard in shards)
+        if node.disk.snapshot and self.now < FAULTS_S and is_alone and self._may_lose(node):
             self.counts["rollbacks"] += 1
             node.roll_back(self.random.choice([0.05, 2]), only_log=self.chance(0.3))
 
-    def _survives_a_loss(self, shard):
-        return self._is_whole(shard) and len(shard.isr) >= shard.min_isr > 1
+    def _may_lose(self, node):
+        """Whether each shard keeps a sound member that cannot leave on a proof from before this loss."""
+        is_second = False
+        for shard in self.topology.shards.values():
+            sound = {each.name for each in self.checks.sound_members(shard)}
+            if shard.min_isr == 1:
+                return False
+            if len(sound) < max(len(shard.isr), shard.min_isr):
+                is_second = True
+                moving = (shard.change.leaving, shard.change.target) if shard.change else ()
+                if self.txns_in_flight or not sound - {node.name, *moving}:
+                    return False
+        self.counts["second losses"] += is_second
+        return True
 
-    def _is_whole(self, shard):
-        return not self.is_in_doubt and len(self.checks.members(shard)) == len(shard.isr)
+    def _is_checked(self, shard, name):
+        """Whether `CopyCheck` would report a member as intact."""
+        node = self.nodes[name]
+        replica = node.state.replicas.get(shard.id) if node.up else None
+        if replica is None or replica.document != shard or replica.chain is None or replica.lost:
+            return False
+        return name != shard.node or (replica.leader is not None and not awaited_witnesses(node.state, replica.leader))
 
     def change(self):
         """Start what a controller might."""
@@ -220,7 +234,7 @@ class Storm(Simulation):
         match (
             None if shard.change else self.random.choice(["move", "split", "merge", "merge", "hand", "grow", "shrink"])
         ):
-            case "move" if free and not self.is_in_doubt:
+            case "move" if free:
                 leaving = self.random.choice(shard.holders)
                 shard_changes.begin_move(
                     builder, shard, self.random.choice(free).name, change=name, leaving=leaving, job=1
@@ -236,8 +250,10 @@ class Storm(Simulation):
                 builder.put_shard(replace(shard, successor=self.random.choice(followers)))
             case "grow" if len(free) >= 2:
                 builder.put_shard(replicas.with_learners(shard, topology.nodes[shard.node], free[:2]))
-            case "shrink" if followers and self.chance(0.5) and self._is_whole(shard):
-                builder.put_shard(replicas.without_followers(shard, self.random.sample(followers, 2)) or shard)
+            case "shrink" if followers and self.chance(0.5):
+                after = replicas.without_followers(shard, self.random.sample(followers, 2))
+                if after and all(self._is_checked(shard, name) for name in after.isr):
+                    builder.put_shard(after)
         if builder:
             self.apply(builder.txn())
             self.at(self.random.choice([0.4, 2, 3]), self._abort, shard.id, name)

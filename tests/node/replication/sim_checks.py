@@ -62,7 +62,7 @@ class Checks:
     def check_reported_losses(self, node):
         for replica in node.state.replicas.values():
             if replica.lost and replica.document.replica_on(node.name).disk == node.disk.id:
-                assert node.has_forgotten, "a sound replica is reported as lost"
+                assert node.has_forgotten(replica.document), "a sound replica is reported as lost"
 
     def check_disks(self):
         for shard in self.sim.topology.shards.values():
@@ -72,11 +72,14 @@ class Checks:
         nodes = self.sim.nodes
         return [nodes[each.node] for each in shard.replicas if each.in_sync and nodes[each.node].disk.id == each.disk]
 
+    def sound_members(self, shard):
+        return [node for node in self.members(shard) if not node.has_forgotten(shard)]
+
     def _check_shard(self, shard):
         members, end = self.members(shard), self.ends.get(shard.id, ORIGIN)
         assert members, "no member of the ISR is left"
         assert shard.node in shard.isr
-        for node in [each for each in members if not each.has_forgotten] if end != ORIGIN else ():
+        for node in self.sound_members(shard) if end != ORIGIN else ():
             chains = node.disk.chains_of(shard.id)
             if chains or shard.isr != [node.name]:
                 assert any(_has(node, chain, end) for chain in chains), "a member of the ISR lacks a committed batch"
@@ -95,7 +98,7 @@ class Checks:
             if not all(
                 _has(node, chain, end)
                 for node in members
-                if node.has_forgotten
+                if node.has_forgotten(shard)
                 for chain in node.disk.chains_of(shard.id)
             ):
                 return False  # the rows do not show a missing empty batch

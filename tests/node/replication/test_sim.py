@@ -44,6 +44,7 @@ def test_random_faults_and_changes_lose_nothing(first):
         "writes",
         "wipes",
         "rollbacks",
+        "second losses",
         "new primaries",
         "snapshots",
         "moves",
@@ -106,6 +107,22 @@ def test_a_real_loss_is_reported_and_recover_saves_what_remains():
     world.wait(2)
     world.heal()
     assert world.checks.values == {b"a": 2}
+
+
+def test_a_damaged_member_stays_until_the_others_have_synced_the_epoch():
+    world = Scenario()
+    world.wait(0.5)
+    world.b.slow_disk = 1
+    world.put(f"{SHARDS}1", replicas.next_epoch(world.shard, ""))
+    while (replica := world.c.state.replicas[1]).document != world.shard:
+        world.wait(0.001)
+    replica.damaged = True
+    world.wait(0.5)
+    assert world.shard.replica_on("C").since == replica.since
+    world.b.slow_disk = 0
+    world.wait(3)
+    assert world.shard.replica_on("C").since > replica.since
+    world.heal()
 
 
 def test_shards_of_one_group_have_their_own_outcomes():

@@ -125,10 +125,14 @@ class ReplicaWorld:
         nodes, running = self.book.topology.nodes, {*shard.holders} - self.down
         if shard.node in self.down:
             heirs = [name for name in shard.isr if name in running and len(running) >= shard.min_isr]
-            return replicas.taken_over(shard, nodes[heirs[0]], running) if heirs else shard
+            if not heirs:
+                return shard
+            shard = replicas.appointed(shard, nodes[heirs[0]])
+            staying = running.intersection(shard.isr)  # the new primary removes the others within the same tick
+            return replicas.with_isr(shard, staying) if len(staying) >= shard.min_isr else shard
         isr = running if len(running) >= shard.min_isr else running | {*shard.isr}
         if isr != {*shard.isr}:
             return replicas.with_isr(shard, isr)
         if shard.change:
-            return replicas.moved(shard) or shard
+            return replicas.moved(shard, running) or shard
         return replicas.appointed(shard, nodes[shard.successor]) if shard.successor in running else shard

@@ -1,4 +1,4 @@
-"""What a replica may have forgotten, and how others find out. Rules P15 to P19, one function each.
+"""What a replica may have forgotten, and how others find out. Rules P8 and P15 to P19, one function each.
 
 A disk can return with less than it has acknowledged: from a snapshot, or with a shortened log. Its own files then look
 sound, so the evidence must come from the other replicas.
@@ -39,6 +39,14 @@ def is_obsolete(chain: Chain, position: Position) -> bool:
     return position.epoch < chain.data_end.epoch
 
 
+def synced_replicas(node: NodeState, leader: Leader) -> set[str]:
+    """Return the replicas that have synced the first batch of the epoch, and so have accepted the log (P8, P9)."""
+    chain, synced = leader.chain, {each.peer.name for each in leader.followers if each.match >= leader.first}
+    if chain.end.version > leader.first or node.storage.is_durable(chain, len(chain.pending)):  # P23
+        synced.add(node.name)
+    return synced
+
+
 def awaited_witnesses(node: NodeState, leader: Leader) -> list[str]:
     """Return the members that a primary must hear before it may go on with learners instead (P18)."""
     document, topology = leader.replica.document, node.topology
@@ -48,10 +56,14 @@ def awaited_witnesses(node: NodeState, leader: Leader) -> list[str]:
     silent = [progress.peer for progress in members if progress.match < leader.first]
     if len(members) - len(silent) >= document.min_isr - 1:
         return []
-    expected = {*intact_members(document, topology.nodes)} - {document.change.leaving if document.change else ""}
-    given_up_at = node.now - topology.settings.replace_after_ms / 1000
-    recent = (peer.name for peer in silent if max(peer.heard, peer.known_since) >= given_up_at)
-    return [name for name in recent if name in expected and desired_state(topology, name) == "active"]
+    intact, settings, awaited = intact_members(document, topology.nodes), topology.settings, []
+    for peer in silent:
+        # The removal of a dead node must not wait long. A running node may be drained too, and is still a witness.
+        stays = desired_state(topology, peer.name) == "active"
+        wait_ms = settings.replace_after_ms if stays else min(settings.replace_after_ms, settings.away_ms)
+        if peer.name in intact and max(peer.heard, peer.known_since) >= node.now - wait_ms / 1000:
+            awaited.append(peer.name)
+    return awaited
 
 
 def is_usurper(node: NodeState, replica: LocalReplica, sender: str, epoch: int) -> bool:
