@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 import shardkv_node
+from tests.node.replication.membership.scopes import FIXES
 from tests.node.replication.mutants import MUTANTS
 from tests.simulation.removals import REMOVALS
 
@@ -22,6 +23,6 @@ from tests.simulation.removals import REMOVALS
 def test_the_documented_rules_are_the_removed_ones(document, letters):
     text = (Path(shardkv_node.__file__).parent / document).read_text()
     documented = re.findall(rf"^\| ([{letters}]\d+) \|", text, re.MULTILINE)
-    removed = re.findall(rf"\b[{letters}]\d+\b", " ".join([*REMOVALS, *MUTANTS]))
+    removed = re.findall(rf"\b[{letters}]\d+\b", " ".join([*REMOVALS, *MUTANTS, *FIXES]))
     assert documented
     assert sorted(documented) == sorted(set(removed))

@@ -1,0 +1,30 @@
+"""The rules for a change of members, and for unsynced rows: (scenario, finding, edits), as in __init__.py."""
+
+from shardkv_node.backup.cut import CutPins, Pins
+from shardkv_node.replication.core import proof
+from tests.node.replication.membership.scopes import FIXES
+
+GONE = "Acknowledged keys are gone"
+
+MEMBER_REMOVALS = {
+    "P18/moved": (
+        "primary_is_rolled_back_while_its_witness_is_moved",
+        GONE,
+        *FIXES["P18 a witness counts while it is moved"][2:],
+    ),
+    "P18/drained": (
+        "primary_is_rolled_back_while_its_witness_is_drained",
+        GONE,
+        (proof.awaited_witnesses, "settings.away_ms", "0"),
+    ),
+    "synced-cut": (
+        "power_fails_after_a_backup",
+        "the power loss took",
+        (Pins._sync, "if self._needs_sync", "if False"),
+    ),
+    "synced-cut/mark": (
+        "power_fails_after_the_mark_of_a_moment",
+        "the power loss took",
+        (CutPins.resume, "if self._request.is_mark", "if False"),
+    ),
+}
