@@ -29,6 +29,9 @@ TWINS = (
     "client/blocking/snapshot.py",
     "client/blocking/traced.py",
     "layers/blocking.py",
+    "logs/blocking/generations.py",
+    "logs/blocking/log.py",
+    "logs/blocking/transaction.py",
     "queues/blocking/dating.py",
     "queues/blocking/job.py",
     "queues/blocking/keeper.py",
@@ -81,7 +84,7 @@ CHANGES = [
     (r"\bAwaitable\[(\w+)\]", r"\1"),
     (r"\bOpening\[(\w+\[.*?\])\]", r"\1"),
     (r"arguments\.require_awaitable\((.*?\))\)", r"\1"),
-    (r"\b(client|transactions|layers|tables|topics|queues)\.aio(?=\b|_loop)(?!\.opening)", r"\1.blocking"),
+    (r"\b(client|transactions|layers|logs|tables|topics|queues)\.aio(?=\b|_loop)(?!\.opening)", r"\1.blocking"),
     (r"\bAsyncGenerator\[Page, None\]", "Iterator[Page]"),
     (r"\bAsyncGenerator, Awaitable, ", "Iterator, "),
     (r"\bAsync(?=Transport|Runner)", "Blocking"),
@@ -89,7 +92,7 @@ CHANGES = [
     (r"\b__a(enter|exit|iter|next)__", r"__\1__"),
     (r"\bdef aclose\b", "def close"),
     (r"\bAn Async(?=Client|Lock)", "A "),
-    (r"(?:\b|(?<=Stop))Async(?=Client|Iterat|Lock|Scan|Watch|Transaction|Raw|Table|Topic|Queue|Job|Wakeup)", ""),
+    (r"(?:\b|(?<=Stop))Async(?=Client|Iterat|Lock|Log|Scan|Watch|Transaction|Raw|Table|Topic|Queue|Job|Wakeup)", ""),
 ]
 
 

@@ -82,6 +82,8 @@ class AttemptContext(_StateKeeper):
     """Called with the raw transaction ahead of `before_commit`. They may make requests; asyncio awaits them."""
     before_commit: list[Callable[[], object]] = field(default_factory=list)
     """Called when the commit starts. They may still write."""
+    commit_with: Callable[[Any], Any] | None = None
+    """Set by a log. It gets a function that runs `Attempt.commit_to_log`, and calls that instead of the commit."""
     has_optional_bytes: bool = False
     """Whether a layer has added data that it can leave out, such as the fields that a record's type lacks."""
     omits_optional_bytes: bool = False

@@ -12,7 +12,7 @@ class _WarnedOfEviction(set[str]):
 
 
 def warn_of_eviction(context: StoreContext, log: logging.Logger, kind: str, name: str) -> None:
-    """Log a warning, once for each client, if its keyspace evicts. `kind`: "table" or "queue".
+    """Log a warning, once for each client, if its keyspace evicts. `kind`: "table", "queue" or "log".
 
     It makes no request, so call it with every write. The flag comes with the routes: a client has none in its first 20
     calls or with `direct=False`, and the routers of 0.5.0 omit it.

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Generic
 
 from typing_extensions import TypeVar
 
 from shardkv.errors import InvalidArgument
-from shardkv.wire.appends import stamped
+from shardkv.wire.appends import stamped, under
 
 Out = TypeVar("Out", default=bytes, covariant=True)
 
@@ -22,6 +22,10 @@ class PendingLog:
     entries: int = 0
     version: int | None = None
     """That of the commit. None: the attempt is not known to have committed."""
+    is_sent: bool = False
+    """Whether `Attempt.commit_to_log` was called."""
+    guards: set[bytes] = field(default_factory=set)
+    """The keys that are in the footprint only because `Attempt.commit_to_log` has required their versions."""
 
 
 class Appended(Generic[Out]):
@@ -35,12 +39,15 @@ class Appended(Generic[Out]):
     @property
     def key(self) -> Out:
         """The key of the entry. Raises InvalidArgument unless the attempt that appended it has committed."""
+        return self._decode_key(self._stored_key())
+
+    def _stored_key(self) -> bytes:
         if self._log.version is None:
             raise InvalidArgument(
-                "An entry has a key only after its transaction has committed.",
-                hint="Return the entry from the function, or read its key after the block.",
+                "An entry has a key and a position only after its transaction has committed.",
+                hint="Return the entry from the function, or use it after the block.",
             )
-        return self._decode_key(stamped(self._stand_in, self._log.version))
+        return stamped(under(self._log.prefix, self._stand_in), self._log.version)
 
 
 def second_home(prefix: bytes) -> InvalidArgument:

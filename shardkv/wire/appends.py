@@ -10,13 +10,15 @@ version, such as `log:ffffffffffffffff0000`. That is as long as the key, and sor
 
 from __future__ import annotations
 
-from shardkv.errors import InvalidArgument
+from shardkv.errors import InvalidArgument, ShardKVError
 
 ENTRIES_MAX = 1 << 16
 """For one commit."""
 _NUMBER_BYTES = 4
 _HIGHEST_VERSION = b"f" * 16
 _SUFFIX_BYTES = len(_HIGHEST_VERSION) + _NUMBER_BYTES
+_BLOCKED_ENDS = ("sorts after the next entry of the log", "is split after its last entry")
+"""Parts of the two refusals of T52. Clients recognize them, also from servers of 0.9.0, so never reword them."""
 
 
 def stand_in(prefix: bytes, number: int) -> bytes:
@@ -30,6 +32,11 @@ def is_stand_in(key: bytes) -> bool:
 def log_of(key: bytes) -> bytes:
     """Return the prefix of an entry or a stand-in."""
     return key[:-_SUFFIX_BYTES]
+
+
+def under(prefix: bytes, key: bytes) -> bytes:
+    """Return an entry or a stand-in with another prefix."""
+    return prefix + key[-_SUFFIX_BYTES:]
 
 
 def start_of_version(prefix: bytes, version: int) -> bytes:
@@ -47,6 +54,11 @@ def key_in_the_way(prefix: bytes, key: bytes) -> InvalidArgument:
     return InvalidArgument(
         f"The key {key[:80]!r} sorts after the next entry of the log {prefix[:40]!r}. Nothing was written.",
         detail={"key": key},
-        hint="If it is no entry of this log, delete it, or give the log another prefix. "
-        "If the log was imported or copied, continue it under a new prefix.",
+        hint="That key may be an entry of another log, or an imported one. Continue under a new prefix that ends with "
+        "a separator, such as a colon. A client's `log(name)` avoids both problems.",
     )
+
+
+def is_blocked_end(error: ShardKVError) -> bool:
+    """Return whether an append was refused because a key or the start of a shard lies where its entry belongs."""
+    return isinstance(error, InvalidArgument) and any(part in error.message for part in _BLOCKED_ENDS)

@@ -13,7 +13,7 @@ from tests.model.caller import signature
 OPERATIONS = {}
 NOT_DATA = {"close", "ping", "status", "open", "on_fork", "stats"}
 """Public methods that neither read nor write keys."""
-LAYERS = {"table", "queue", "queue_names", "topic", "subscribe"}
+LAYERS = {"table", "queue", "queue_names", "topic", "subscribe", "log"}
 """They are built on the other methods. tests/simulation checks them under faults."""
 
 

@@ -29,6 +29,7 @@ PAGES = {
         "client-guide.md",
         RECIPES,
         "transactions.md",
+        "logs.md",
         "watch.md",
         "tables.md",
         "queues.md",

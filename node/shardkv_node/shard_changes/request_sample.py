@@ -9,6 +9,7 @@ from collections import deque
 from collections.abc import Callable
 
 from shardkv.control.balance.load_split import LoadSplit, find_load_split
+from shardkv.logs.format import root_of
 from shardkv.topology.documents import TopologyBound
 from shardkv.transport.meter import Meter
 from shardkv.wire.appends import is_stand_in, log_of
@@ -52,6 +53,7 @@ class RequestSample:
             key = bytes(request.keys[place])
             if is_stand_in(key):  # T54: a split there would stop all appends to its log
                 key = log_of(key)
+            key = root_of(key) or key  # or it would part the appends of a named log from the key that they check
             self._rounds[-1].setdefault(shard_of(request.routes[place]), []).append(key)
         if self._wanted <= 0:
             self._meter.remove_observer(self._observe)

@@ -37,6 +37,10 @@ if TYPE_CHECKING:
 
 WAIT_MESSAGE_INTERVAL_S = 2.0
 RESTORE_HINT = "If you have a backup, put back the lost keys with `shardkv backup restore LOCATION --lost`."
+LOGS_HINT = (
+    "Stop the programs that read or trim logs until then: restored entries sort before the new ones, so a reader "
+    "would skip them."
+)
 DATA = {"older": "a replica that was behind", "repaired": "the repaired store", "empty": "no data"}
 
 
@@ -195,7 +199,7 @@ def _accept_data_loss(admin: Admin, names: tuple[str, ...], *, dry_run: bool, ye
         )
         done = admin.recover(names)
         text = f"Recovered {counted(len(done), 'shard')}. Start the lost nodes, then run `shardkv cluster wait`."
-        show({"shards": plain(done)}, f"{text}\n{RESTORE_HINT}")
+        show({"shards": plain(done)}, f"{text}\n{RESTORE_HINT}\n{LOGS_HINT}")
 
 
 @click.command("forget-loss", short_help="Continue without the keys that a keyspace has lost.")

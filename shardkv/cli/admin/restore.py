@@ -98,6 +98,8 @@ def _restored(result: Restored, prefix: bytes | None, *, only_lost: bool, dry_ru
         lines.append(table(("keyspace", "shards", "replicas", "size"), [*map(_row, result.keyspaces)]))
     earlier = [each for each in result.keyspaces if each.taken_ms < result.taken_ms]
     lines += [f"The last stored state of keyspace {each.name} is of {format_time(each.taken_ms)}." for each in earlier]
+    if only_lost and not dry_run and any(each.differences and each.differences.added for each in result.keyspaces):
+        lines.append("If a reader of logs has run since the loss, set it back to its position from before the loss.")
     return [*lines, *([f"Added users: {', '.join(result.users)}."] if result.users else [])]
 
 

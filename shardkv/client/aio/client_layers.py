@@ -1,4 +1,4 @@
-"""The methods of `AsyncClient` that return tables, queues and topics."""
+"""The methods of `AsyncClient` that return tables, queues, logs and topics."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from shardkv.client.core.scan import (
 )
 from shardkv.layers.aio import AsyncRawClient
 from shardkv.layers.views import LayerView, copy_with
+from shardkv.logs.aio.log import AsyncLog
 from shardkv.queues.aio.queue import AsyncQueue
 from shardkv.queues.aio.store import names_of_queues
 from shardkv.queues.reports import Payload
@@ -69,6 +70,10 @@ class AsyncClientLayers(AsyncClientBase[Out, Value, In]):
     async def queue_names(self) -> list[str]:
         """Return the names of the queues that have jobs or dead letters."""
         return await names_of_queues(self._raw)
+
+    def log(self, name: str) -> AsyncLog[Value, In]:
+        """Return the log with this name, which can be any string and needs no setup. It makes no request."""
+        return AsyncLog(self, name, self._decode_value)
 
     def topic(self, name: str, *, codec: CodecName | Codec[Published] | None = None) -> AsyncTopic[Published]:
         """Return the topic with this name, which needs no setup.

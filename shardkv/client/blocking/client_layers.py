@@ -13,6 +13,7 @@ from shardkv.client.core.scan import (
 )
 from shardkv.layers.blocking import RawClient
 from shardkv.layers.views import LayerView, copy_with
+from shardkv.logs.blocking.log import Log
 from shardkv.queues.blocking.queue import Queue
 from shardkv.queues.blocking.store import names_of_queues
 from shardkv.queues.reports import Payload
@@ -68,6 +69,10 @@ class ClientLayers(ClientBase[Out, Value, In]):
     def queue_names(self) -> list[str]:
         """Return the names of the queues that have jobs or dead letters."""
         return names_of_queues(self._raw)
+
+    def log(self, name: str) -> Log[Value, In]:
+        """Return the log with this name, which can be any string and needs no setup. It makes no request."""
+        return Log(self, name, self._decode_value)
 
     def topic(self, name: str, *, codec: CodecName | Codec[Published] | None = None) -> Topic[Published]:
         """Return the topic with this name, which needs no setup.

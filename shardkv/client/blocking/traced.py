@@ -26,6 +26,7 @@ LAYER_CALLS = (
     *("put_periodic", "finish_many", "counts", "find", "id_of", "cancel", "jobs"),
     *("purge", "purge_waiting", "dead_letters", "retry_dead", "purge_dead"),
     *("publish", "publish_many", "subscribe"),
+    *("append", "read", "trim"),
 )
 TAKES = ("take", "take_many", "_take_any")
 JOB_CALLS = ("finish", "fail", "release", "extend")
@@ -129,7 +130,7 @@ def _accessor(name: str, method: Method) -> Method:
             return result if is_covered() else _trace(result, "attempts", self._spans)
         if name == "lock":
             return _trace(result, "lock", self._spans)
-        if name == "topic":  # its name is more like a key: programs have one for each user
+        if name in ("topic", "log"):  # its name is more like a key: programs have one for each user
             return _trace(result, "layer", self._spans)
         return _trace(result, "layer", self._spans, result.name if name == "queue" else result._table.name)
 
@@ -211,7 +212,7 @@ _WRAPPERS: dict[str, dict[str, Callable[[str, Method], Method]]] = {
     "client": {
         **dict.fromkeys(CALLS + OPENING_CALLS, _call),
         **dict.fromkeys(("_run", "_run_one", "_patient_page"), _requests),
-        **dict.fromkeys(("transaction", "table", "queue", "topic", "lock"), _accessor),
+        **dict.fromkeys(("transaction", "table", "queue", "topic", "log", "lock"), _accessor),
         "transact": _group,
         **dict.fromkeys(("_ask_lock_position", "_renew"), _silent),
     },

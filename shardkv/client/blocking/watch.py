@@ -20,9 +20,9 @@ from shardkv.client.blocking.transport import BlockingTransport
 from shardkv.client.core.connecting import closed_error
 from shardkv.client.core.watch import Event, Key, Value, WatchPlan
 from shardkv.client.core.watch_groups import WatchGroup
-from shardkv.client.core.watch_state import FIRST_ANSWERS_S, WatchState, closed_watch_error, to_wait_s
+from shardkv.client.core.watch_state import FIRST_ANSWERS_S, WatchState, closed_watch_error
 from shardkv.errors import Draining, RouterUnavailable, ShardKVError
-from shardkv.units import Ttl
+from shardkv.units import Ttl, to_wait_s
 from shardkv.wire.checks import check_limit
 from shardkv.wire.frames import Refused, Reply
 from shardkv.wire.messages import NOTHING, Op

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from math import inf
 
 from shardkv.client.core.partial import Missing
 from shardkv.client.core.watch import WatchPlan
-from shardkv.errors import ClientClosed, DeadlineExceeded, InvalidArgument
-from shardkv.units import Ttl, to_seconds
+from shardkv.errors import ClientClosed, DeadlineExceeded
 from shardkv.wire.watch import WatchPart
 
 FIRST_ANSWERS_S = 2.0
@@ -91,14 +89,6 @@ class WatchState:
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self._plan}{': closed' if self._closed else ''}>"
-
-
-def to_wait_s(wait: Ttl | None, name: str = "wait") -> float:
-    """Check how long a call waits. Raises InvalidArgument."""
-    seconds = inf if wait is None else to_seconds(wait)
-    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not seconds >= 0:
-        raise InvalidArgument(f"`{name}` must be a number of seconds >= 0, got {wait!r}.")
-    return seconds
 
 
 def closed_watch_error() -> ClientClosed:

@@ -80,7 +80,17 @@ BUSY_KEY_REMOVALS = {
     "T52/one-shard": ("log_is_split_after_its_end", "wrong shard", _returns(appends.require_one_shard, None)),
     "T53": ("user_may_write_only_the_stand_ins", "without the right", (Guard._check_commit, " + logs", "")),
     "Y4/log": ("log_is_tailed_on_a_standby", "has missed an entry", (Snapshots._whole_moment, "[keyspace]", "[]")),
-    "T54": (
+    "T55": (
+        "named_log_has_a_generation_that_its_writer_has_not_seen",
+        "below the end",
+        (Attempt.commit_to_log, "self.require(versions)", "pass"),
+    ),
+    "T54/named": (
+        "busy_named_log_is_sampled_for_a_split",
+        "would be split at",
+        (RequestSample._observe, "root_of(key) or key", "key"),
+    ),
+    "T54/plain": (
         "busy_log_is_sampled_for_a_split",
         "would be split at",
         (RequestSample._observe, "is_stand_in(key)", "False"),

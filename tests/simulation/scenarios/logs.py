@@ -1,4 +1,4 @@
-"""Appends (T48 to T54), and logs beside restores, maximum sizes, watches and `follow`."""
+"""Appends (T48 to T55), and logs beside restores, maximum sizes, watches and `follow`."""
 
 import asyncio
 from contextlib import suppress
@@ -6,6 +6,7 @@ from contextlib import suppress
 from shardkv import AuthError, Client, InvalidArgument, KeyspaceFull
 from shardkv.backup.restoring.put_back import wait_usable
 from shardkv.backup.times import format_time
+from shardkv.logs.format import FIRST_GENERATION, LogKeys
 from shardkv.wire.appends import stand_in
 from shardkv.wire.transactions import APPEND
 from tests.simulation.scenarios.early_commits import _groups_at, _run_callers
@@ -118,6 +119,19 @@ def log_has_an_imported_entry():
     return s.end()
 
 
+def named_log_has_a_generation_that_its_writer_has_not_seen():
+    s, keys = Stage(), LogKeys("orders")
+    with Client(ROUTERS, timeout=15) as db, Client(ROUTERS, timeout=15) as outdated:
+        outdated.log("orders").append(b"first")
+        db.put(imported := keys.entry("0" * 8 + "7" * 20), b"imported")
+        last = db.log("orders").append(b"second")
+        db.delete(imported)
+        with outdated.transaction() as tx:
+            entry = tx.log("orders").append(b"third")
+    expect(entry.position > last, "An outdated client appends below the end.")
+    return s.end()
+
+
 def log_is_split_after_its_end():
     """The refusal names the merge that helps. A split at its last entry does no harm."""
     s = Stage(partition="range")
@@ -163,6 +177,22 @@ def busy_log_is_sampled_for_a_split():
     middle = sample.judge(s.shard_of(log).id, bytes).middle
     stop()
     expect(middle == log, f"A busy log would be split at {middle!r}.")
+    return s.end()
+
+
+def busy_named_log_is_sampled_for_a_split():
+    s, keys = Stage(partition="range"), LogKeys("orders")
+    sample = s.cluster.machines[s.node_of(keys.entries)].process._reporter._sample
+    sample.stop, stop = lambda: None, sample.stop
+    for _ in range(4):
+        sample.start_round()
+        for _ in range(20):
+            s.db.commit(_entry(keys.prefix_of(FIRST_GENERATION)), keys.conditions_of(FIRST_GENERATION))
+            s.db.read(keys.trimmed)
+        run(0.3)
+    middle = sample.judge(s.shard_of(keys.entries).id, bytes).middle
+    stop()
+    expect(middle is None or middle < keys.entries, f"A busy log would be split at {middle!r}.")
     return s.end()
 
 

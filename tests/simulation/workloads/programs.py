@@ -12,8 +12,8 @@ from tests.simulation.world.cluster import ROUTERS
 from tests.simulation.world.program_threads import Event
 from tests.simulation.world.scheduler import rng
 
-_RETURN_OBJECTS = {"scan", "scan_partition", "get_range", "lock", "transaction", "snapshot", "table", "index"}
-_BUFFERED = {"put", "put_many", "delete", "add", "append", "abort"}
+_RETURN_OBJECTS = {"scan", "scan_partition", "get_range", "lock", "transaction", "snapshot", "table", "index", "log"}
+_BUFFERED = {"put", "put_many", "delete", "add", "append", "abort", "log"}
 
 
 class Program:

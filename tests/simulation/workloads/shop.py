@@ -1,24 +1,75 @@
 """`Shop`: sellers append to one log and take from one stock, while a reader tails the log.
 
-The reader gets each acknowledged entry once, under the key that its writer got. The stock and the logged sales add up.
+The reader gets each acknowledged entry once, at its writer's position. The stock and the logged sales add up.
+The log is a named one, which the reader also trims and moves to new generations, or a plain prefix.
 """
 
 import asyncio
 from itertools import count
 
 from shardkv import OutcomeUnknown, OutOfBounds
+from shardkv.logs.format import LogKeys
 from tests.simulation.workloads.ledger import TIMEOUT_S
 from tests.simulation.workloads.programs import Program
 from tests.simulation.world import scheduler
 from tests.simulation.world.scheduler import rng
 
-LOG = b"j{shop}log:"
 SELLERS = 4
+
+
+class _PlainLog:
+    """A position is the end of a key."""
+
+    prefix, mark = b"j{shop}log:", b"j{shop}never-trimmed"
+
+    async def append(self, db, value):
+        return self._position(await db.append(self.prefix, value))
+
+    def buffer(self, tx, value):
+        entry = tx.append(self.prefix, value)
+        return lambda: self._position(entry.key)
+
+    async def read(self, db, after):
+        rows = db.scan(self.prefix + (after or "").encode() + b"\0", prefix=self.prefix)
+        return [(self._position(key), value) async for key, value in rows]
+
+    async def tend(self, db, seen):
+        pass
+
+    def _position(self, key):
+        return key.removeprefix(self.prefix).decode()
+
+
+class _NamedLog:
+    keys = LogKeys("shop")
+    prefix, mark = keys.entries, keys.trimmed
+
+    async def append(self, db, value):
+        return await db.log("shop").append(value)
+
+    def buffer(self, tx, value):
+        entry = tx.log("shop").append(value)
+        return lambda: entry.position
+
+    async def read(self, db, after):
+        entries = await db.log("shop").read(after=after, wait=rng.choice([0, 0, 0.2]))
+        return [(entry.position, entry.value) for entry in entries]
+
+    async def tend(self, db, seen):
+        """Sometimes trim the log, or start a generation as a client would after an import."""
+        if rng.random() < 0.2:
+            await db.log("shop").trim(rng.choice(seen[-3:])[0])
+        elif rng.random() < 0.2:
+            await db.transact(self._start_generation)
+
+    async def _start_generation(self, tx):
+        tx.put(self.keys.generation(await tx.count(prefix=self.keys.generations) + 1), b"")
 
 
 class Shop:
     def __init__(self, story):
         self._story, self._history = story, story.cluster.history
+        self._log = rng.choice([_NamedLog, _NamedLog, _PlainLog])()
         self._opened_at = scheduler.peek()
         self._stock = rng.choice([b"j{shop}stock", b"j{shop}stock", b"w-stock"])
         self._goods = rng.choice([4, 11, 31, 1000])
@@ -35,54 +86,62 @@ class Shop:
 
         period_s = 6 * self._story.load.pause_s
         self._reader, sellers = (Program(is_blocking=rng.random() < 0.5, timeout=TIMEOUT_S) for _ in range(2))
-        calls = [(self._reader, self._read), *[(sellers, self._write)] * SELLERS]
+        calls = [(self._reader, self._read_and_tend), *[(sellers, self._write)] * SELLERS]
         await asyncio.gather(*(program.start(repeat(program, call)) for program, call in calls))
 
     async def _write(self, db):
         way, started_at = rng.choice([self._note, self._sell, self._sell_in_a_block]), scheduler.peek()
         value = b"%b %d" % (b"note" if way == self._note else b"sale", next(self._numbers))
         try:
-            key = self._acknowledged[value] = await way(db, value)
+            position = self._acknowledged[value] = await way(db, value)
         except OutcomeUnknown:
             self._unknown.add(value)
             raise
         except OutOfBounds:
             self._is_sold_out = True
         else:
-            self._history.add_number("default", LOG, int(key.removeprefix(LOG), 16), started_at)
+            prefix = self._log.prefix + position[:-20].encode()
+            self._history.add_number("default", prefix, int(position[-20:], 16), started_at)
             self._history.checked_calls += 1
 
     async def _note(self, db, value):
-        return await db.append(LOG, value)
+        return await self._log.append(db, value)
 
     async def _buffer_sale(self, tx, value):
         tx.add(self._stock, at_most=self._goods)
         if rng.random() < 0.5:
             tx.put(b"%c-%b" % (rng.choice(b"2np"), value), b"")
-        return tx.append(LOG, value)
+        return self._log.buffer(tx, value)
 
     async def _sell(self, db, value):
-        return (await db.transact(self._buffer_sale, value)).key
+        return (await db.transact(self._buffer_sale, value))()
 
     async def _sell_in_a_block(self, db, value):
         async with db.transaction() as tx:
-            entry = await self._buffer_sale(tx, value)
-        return entry.key
+            position = await self._buffer_sale(tx, value)
+        return position()
 
     async def _read(self, db):
-        acknowledged, last = [*self._acknowledged.items()], self._seen[-1][0] if self._seen else b""
-        async for row in db.scan(last + b"\0", prefix=LOG):
-            self._seen.append(row)
-        missed = {(key, value) for value, key in acknowledged} - {*self._seen}
+        acknowledged, last = [*self._acknowledged.items()], self._seen[-1][0] if self._seen else None
+        self._seen += await self._log.read(db, last)
+        missed = {(position, value) for value, position in acknowledged} - {*self._seen}
         self._expect(not missed, f"The reader of a log has missed {sorted(missed)[:3]}.")
-        self._story.operations.split_keys[:] = [key + b"\0" for key, _ in self._seen[-1:] * 3]
+        self._story.operations.split_keys[:] = [self._log.prefix + at.encode() + b"\0" for at, _ in self._seen[-1:] * 3]
+
+    async def _read_and_tend(self, db):
+        await self._read(db)
+        if self._seen:
+            await self._log.tend(db, self._seen)
 
     async def read_everything(self):
         await self._reader.start(self._story.clients.attempt(self._check(self._reader.db), what="Shop.check"))
 
     async def _check(self, db):
         async def read(tx):
-            return [row async for row in tx.scan(prefix=LOG)], int(await tx.get(self._stock, 0))
+            prefix, mark = self._log.prefix, (await tx.get(self._log.mark, b"")).decode()
+            stored = [(key.removeprefix(prefix).decode(), value) async for key, value in tx.scan(prefix=prefix)]
+            entries = [row for row in self._seen if row[0] <= mark] + [row for row in stored if row[0] > mark]
+            return entries, int(await tx.get(self._stock, 0))
 
         entries, sold = await db.transact(read)
         await self._read(db)

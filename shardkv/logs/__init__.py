@@ -1,0 +1,12 @@
+"""Named logs: a thin layer on `append`, whose bare prefixes are easy to misuse.
+
+    format    what is stored, and why
+    entries   what reads and appends return
+    aio       the public classes, and the choice of a generation; `python -m tests.make_client` generates their twins
+              in `blocking`
+
+Invariants: the positions of a log rise with its commits, also after an import. A read returns the entries that follow
+its position without a gap, or raises EntriesTrimmed.
+
+The tests are in tests/shardkv/logs, and in tests/simulation/workloads/shop.py.
+"""

@@ -1,0 +1,1 @@
+"""Logs for threads, generated from `aio`."""

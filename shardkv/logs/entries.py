@@ -1,0 +1,36 @@
+"""`LogEntry` and `PendingEntry`: what the reads of a log and the appends of a transaction return. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, Generic
+
+from typing_extensions import TypeVar
+
+Logged = TypeVar("Logged", default=Any, covariant=True)
+"""The type of the values that a program reads from a log."""
+
+
+@dataclass(frozen=True, slots=True)
+class LogEntry(Generic[Logged]):
+    """An entry of a log, as `Log.read` returns it."""
+
+    position: str
+    """Text that sorts in the order of the commits."""
+    value: Logged
+    """The value, as the client's codec decodes it."""
+
+
+class PendingEntry:
+    """An entry that a transaction appends to a log."""
+
+    __slots__ = ("_position",)
+
+    def __init__(self, position: Callable[[], str]) -> None:
+        self._position = position
+
+    @property
+    def position(self) -> str:
+        """The position of the entry. Raises InvalidArgument unless the attempt that appended it has committed."""
+        return self._position()
