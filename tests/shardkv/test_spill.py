@@ -59,9 +59,10 @@ def test_data_that_the_disk_refuses_does_not_count_as_stored(tmp_path, monkeypat
 def test_spills_leave_the_last_descriptors_to_the_store(tmp_path):
     space = spill_space(tmp_path)
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (len(os.listdir("/dev/fd")) + 100, limits[1]))
+    limit = max(map(int, os.listdir("/dev/fd"))) + 100  # earlier tests may have left gaps
+    resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limits[1]))
     try:
-        held = [space.create(1) for _ in range(100)]
+        held = [space.create(1) for _ in range(limit)]
         with ExitStack() as files:
             for _ in range(50):
                 files.enter_context(open(os.devnull))
