@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from shardkv import Client
 from tests.model.caller import MIDDLE
 
 SENT_S = 0.2
@@ -14,6 +15,8 @@ SENT_S = 0.2
 SILENT_S = 1.2
 """Long enough for clients to abandon a process."""
 SHARDS_MAX = 8
+DROPPED = b"dropped/"
+"""A prefix of no caller, between those of others."""
 
 
 @dataclass(frozen=True)
@@ -200,6 +203,21 @@ def split(run):
 @fault()
 def merge(run):
     yield from _change_under_load(run, _merge)
+
+
+def _drop_other_keys(run, keyspace):
+    """In the hash keyspace, that replaces every shard."""
+    with run.client(Client, keyspace) as db:
+        db.put_many({b"%b%d" % (DROPPED, number): b"" for number in range(20)})
+    return run.admin.drop_range(keyspace, prefix=DROPPED)
+
+
+@fault()
+def dropped_range(run):
+    yield from _change_under_load(run, _drop_other_keys)
+    for keyspace in run.keyspaces:
+        with run.client(Client, keyspace) as db:
+            assert db.count(prefix=DROPPED) == 0
 
 
 @fault()

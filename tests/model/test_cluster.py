@@ -18,6 +18,7 @@ ONLY_LONG = {
     "merge",
     "split",
     "backup",
+    "dropped_range",
     "paused_router",
     "late_router_requests",
     "late_node_requests",
