@@ -123,10 +123,11 @@ class SimulatedSite:
 class Sites:
     """`is_large`: with three replicas at both sites. `is_small`: with one node. `west`: fields of its shape."""
 
-    def __init__(self, *, is_large=False, is_small=False, applies=True, **west):
+    def __init__(self, *, is_large=False, is_small=False, applies=True, east_durability="always", **west):
         replicas = 3 if is_large else 1
         east_nodes, west_nodes = (3, 4) if is_large else (1, 1) if is_small else (2, 3)
-        self.east = SimulatedSite("east", Shape(nodes=east_nodes, replicas=replicas, shards=3), 0)
+        east = Shape(nodes=east_nodes, replicas=replicas, shards=3, durability=east_durability)
+        self.east = SimulatedSite("east", east, 0)
         self.west = SimulatedSite("west", Shape(**{"nodes": west_nodes, "replicas": replicas} | west), 10)
         self.east.other, self.west.other = self.west, self.east
         self.cluster = self.east.cluster

@@ -1,11 +1,14 @@
-"""With one copy and a durability other than `always`, no backup has rows that a power loss can still take."""
+"""With one copy and a durability other than `always`, no backup or standby is ahead of the source's disk."""
 
-from shardkv import Client
+from contextlib import suppress
+
+from shardkv import Client, OutcomeUnknown, TryAgain
 from shardkv.backup.cut import take_cut
+from tests.simulation.sites import Sites, check_sum
 from tests.simulation.story import Story, expect
 from tests.simulation.workloads.following import FOLLOWED
 from tests.simulation.world.cluster import ROUTERS, Shape
-from tests.simulation.world.scheduler import run
+from tests.simulation.world.scheduler import rng, run
 
 
 def _begin():
@@ -38,3 +41,27 @@ def power_fails_after_the_mark_of_a_moment():
         _cut_power(story.cluster)
         expect(db.pop("unsynced"), "The mark includes a row that the power loss took.")
     return story
+
+
+def power_fails_at_random_at_both_sites():
+    """In the end, the standby equals what its source has kept. So does a new one, from the last backup."""
+    s = Sites(east_durability=rng.choice(["os", "os", "interval"]), durability=rng.choice(["os", "interval"]))
+    for _ in range(4):
+        if is_follow_down := rng.random() < 0.6:  # or its reads would sync the writes
+            s.east.follower.kill()
+        with suppress(TryAgain, OutcomeUnknown):
+            s.transfer(s.east.db), run(rng.choice([0, 2, 2]))  # the last steps of a commit sync the log too
+            s.east.db.put_many({f"key:{rng.randrange(30)}": rng.randbytes(4) for _ in range(6)})
+            s.east.db.delete(f"key:{rng.randrange(30)}")
+            if rng.random() < 0.6:
+                s.east.admin.create_backup(s.east.location)
+        run(rng.choice([0, 0.1, 1]))
+        site = rng.choice([s.east, s.east, s.west])
+        site.faults.strike(rng.choice(["power_loss", "blackout"]), rng.choice(site.cluster.nodes), 0.2)
+        if is_follow_down:
+            s.east.follow()
+        run(rng.uniform(0, 2))
+    s.east.come_back(), s.west.come_back()
+    s.expect_equal(s.west), s.expect_equal(s.add_north(s.east))
+    check_sum(s.east.db.scan(), "The source")
+    return s
