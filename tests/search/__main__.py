@@ -13,6 +13,7 @@ from collections import Counter
 
 from tests.battery.pool import interrupt, stop_on_signals
 from tests.search.turns import SHARES, SIMULATED, TURN_CPU_S, PytestTurn, SimulationTurn, files_of
+from tests.simulation.checks.waivers import WAIVERS
 
 SEEDS = range(10**6, 10**12)
 """Those of the proof are lower."""
@@ -42,6 +43,7 @@ class Search:
         self._counted_cpu_s = _children_cpu_s()
         self.runs = Counter()
         self.findings = []
+        self._waived = []
 
     def run(self, seconds, jobs):
         try:
@@ -85,6 +87,7 @@ class Search:
         runs, findings = turn.outcome()
         self.runs[turn.kind] += runs
         self.findings += findings
+        self._waived += turn.waived
         for note in turn.notes:
             print(note)
         for finding in findings:
@@ -96,6 +99,10 @@ class Search:
         for kind in self._kinds:
             print(f"{kind:14}{self.runs[kind]:7}{self._cpu_s[kind] / 60:13.1f}")
         print(f"{'total':14}{self.runs.total():7}{self._cpu_s.total() / 60:13.1f}")
+        print(f"\n{'waiver':18}{'runs':>7}{'times':>9}")
+        for name in WAIVERS:
+            counts = [each[name] for each in self._waived if name in each]
+            print(f"{name:18}{len(counts):7}{sum(counts):9}")
         print(f"\n{len(self.findings)} findings in {self._elapsed_s() / 60:.1f} minutes.")
         for finding in self.findings:
             print(f"  {finding.command}")

@@ -16,6 +16,7 @@ from typing import NamedTuple
 import psutil
 
 from tests.battery.cpu import become_idle
+from tests.simulation.checks import waivers
 
 ROOT = Path(__file__).resolve().parents[2]
 SHARES = {"schedules": 10, "scenarios": 2, "interruptions": 1, "sites": 2, "model": 3, "properties": 4}
@@ -63,6 +64,8 @@ class Turn:
         self.command = shlex.join([*self._prefix, *arguments])
         self.notes = []
         """What it has left unchecked."""
+        self.waived = []
+        """For each run that has applied waivers: their counts."""
         self.process = subprocess.Popen(
             [sys.executable, *arguments],
             cwd=ROOT,
@@ -100,6 +103,7 @@ class SimulationTurn(Turn):
         super().__init__(kind, ["-m", "tests.simulation", *SIMULATED[kind], *limits])
 
     def _read(self, output: str) -> tuple[int, list[Finding]]:
+        self.waived = waivers.parse_reports(output)
         *parts, _ = re.split(r"  To replay it: (.*)\n", output)
         texts = (STORY.split(before)[-1] for before in parts[::2])
         return len(STORY.findall(output)), list(map(Finding, texts, parts[1::2]))

@@ -201,7 +201,7 @@ def _memory_directory():
 def _tell(story, name, seed, options):
     """Run one story, and print its result. Returns whether it had no finding."""
     from tests.simulation import removals
-    from tests.simulation.checks import ending
+    from tests.simulation.checks import ending, waivers
     from tests.simulation.world import scheduler
 
     digest, drawn = hashlib.sha256(), []
@@ -224,6 +224,8 @@ def _tell(story, name, seed, options):
     seconds = scheduler.peek() - scheduler.START_S
     times = f"{seconds:.0f} s in {real_cpu_s():.1f} s of CPU"
     print(f"{name or 'seed'} {seed}: {times}, {calls} results, trace {digest.hexdigest()[:8]}")
+    if report := waivers.report():
+        print(report)
     for finding in scheduler.findings[:3]:
         print(f"  FINDING {finding}")
     for plan in drawn if scheduler.findings or options.plans else ():

@@ -1,7 +1,7 @@
 """Schedules of the kind `churn`: a cluster that never rests, so that the rare states of a node are common.
 
 Failovers are quick, and flushes and the steps of commits late. Faults and changes of shards follow each
-other without a pause. They are dealt like cards, so that a short story has most of them. Nothing here may lose data.
+other without a pause. They are dealt like cards, so that a short story has most of them. No disk is lost.
 """
 
 from dataclasses import replace
@@ -22,7 +22,7 @@ OTHER_FAULTS = ["kill", "terminate", "lose_replies", "slow_link", "slow_disk", "
 OTHER_FAULTS += ["abort_changes", "cut_from_meta"]
 SLOW_FAULTS = {"isolate", "depose", "pause", "break_link", "slow_link"}
 """They have to last for a second to cause a failover, or to make a follower lag."""
-OPERATIONS = [*["split_shard", "merge_shards", "move_shard"] * 2, "create_backup", "compact"]
+OPERATIONS = [*["split_shard", "merge_shards", "move_shard"] * 2, "create_backup", "compact", "drop_range"]
 
 
 def prepare(plan, shape):

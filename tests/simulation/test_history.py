@@ -16,12 +16,13 @@ def history(monkeypatch):
     history = History()
     show_keyspace(history, first_id=1)
     history.add(b"key", Action("incr", "other"), 1, scheduler.peek())
-    history.add_failure(Action("put", "other"), scheduler.peek(), covers=lambda key: True)
+    history.add_failure(Action("put", "other"), scheduler.peek(), "new_keyspace")
     return history
 
 
 def show_keyspace(history, first_id):
-    history.observe(SimpleNamespace(keyspace_documents={"other": SimpleNamespace(first_id=first_id, dropped=False)}))
+    keyspace = SimpleNamespace(first_id=first_id, dropped=False)
+    history.observe(SimpleNamespace(keyspace_documents={"other": keyspace}))
 
 
 def findings_if_the_key_is_gone(history):

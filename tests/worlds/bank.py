@@ -146,6 +146,10 @@ class Bank:
             reads[book.log] = book.entries_in(values.items())
             self._record(book, reads, {}, started_at, ended_at)
 
+    def saw_delete(self, book, key, started_at, ended_at):
+        """Record that the operator has deleted a key."""
+        self._record(book, {}, {key: None}, started_at, ended_at)
+
     def _record(self, book, reads, writes, started_at, ended_at=None):
         ended_at = self.clock() if ended_at is None else ended_at
         effect = Effect(tuple(sorted(reads.items())), tuple(sorted(writes.items())))
@@ -393,30 +397,29 @@ class Bank:
 
     # Checks
 
-    def check(self, *, restores=(), losses=(), trusts_clocks=True):
-        """Raise AssertionError for a wrong total or a history without a serial order; see `serializability.check`.
+    def check(self):
+        """Check all books, with `check_book`. Returns the number of operations in order."""
+        return sum(map(check_book, self.books))
 
-        `restores`, `losses`: when each may have happened, as (start, end). A book is checked up to the first of them
-        that can have changed it, and its totals also after restores. Returns the number of operations in order.
-        """
-        checked = 0
-        for book in self.books:
-            lost_at, changed_at = (
-                min((start for start, end in spans if end >= book.opened_at), default=math.inf)
-                for spans in (losses, [*losses, *restores])
-            )
-            for each in book.operations:
-                balances = [int(value or 0) for key, value in each.action.reads if key in book.accounts]
-                is_whole = len(balances) == len(book.accounts) and each.end < lost_at
-                assert not is_whole or not sum(balances), f"The total is {sum(balances)}, not 0: {each}"
-            operations = [
-                each if each.end < changed_at else replace(each, result=UNKNOWN, end=FOREVER)
-                for each in book.operations
-                if each.end < changed_at or (each.action.writes and each.call < changed_at)
-            ]
-            serializability.check(operations if trusts_clocks else _without_key(operations, book.lease))
-            checked += len(operations)
-        return checked
+
+def check_book(book, *, lost_at=math.inf, restored_at=math.inf, trusts_clocks=True):
+    """Raise AssertionError for a wrong total or a history without a serial order; see `serializability.check`.
+
+    The order is checked up to the first loss or restore, and the totals also after restores. Returns the number of
+    operations in order.
+    """
+    for each in book.operations:
+        balances = [int(value or 0) for key, value in each.action.reads if key in book.accounts]
+        is_whole = len(balances) == len(book.accounts) and each.end < lost_at
+        assert not is_whole or not sum(balances), f"The total is {sum(balances)}, not 0: {each}"
+    changed_at = min(lost_at, restored_at)
+    operations = [
+        each if each.end < changed_at else replace(each, result=UNKNOWN, end=FOREVER)
+        for each in book.operations
+        if each.end < changed_at or (each.action.writes and each.call < changed_at)
+    ]
+    serializability.check(operations if trusts_clocks else _without_key(operations, book.lease))
+    return len(operations)
 
 
 def _without_key(operations, key):

@@ -1,9 +1,11 @@
 """What must hold in every story, whatever its workloads are.
 
+waivers             the exceptions that the guarantees state; `extents` and `conditions` say where and when they apply
 history             some order of the recorded calls explains every result
 copies              no node deletes the last copy of a write
 progress            no call fails on a calm cluster
 node_checks         a write is synced, and applied once
+recovered_rows      a power loss takes only the last writes of a tablet
 replica_checks      reads are confirmed afterward; a restart now would lose no batch
 lock_checks         a part that a new period loads has all its locks
 invariants          calls the checkers of a node after each of its steps

@@ -5,15 +5,15 @@ other by splits and merges are one family; the same mark in another family is in
 """
 
 from contextlib import suppress
-from functools import partial
+from dataclasses import replace
 from unittest.mock import patch
 
 from shardkv.control.shards.node_steps import parse_label
 from shardkv.control.state.keyspaces import desired_state
 from shardkv.errors import StorageError
-from shardkv.topology.tokens import TOKEN_OF
 from shardkv.topology.view import Topology
 from shardkv_node.replication.log.records import NO_ROWS
+from tests.simulation.checks.extents import Extent
 from tests.simulation.checks.history import Action
 from tests.simulation.world import scheduler
 
@@ -39,7 +39,11 @@ class Copies:
         self._wiped_replicas = set()
         """The lost replicas that were not merely rolled back. The entry of an only copy may name no disk."""
         self._lost_ranges = {}
-        """The ranges whose in-sync replicas were all lost at some time."""
+        """The keyspaces and extents whose in-sync replicas were all lost at some time."""
+        self._rolled_back_at = {}
+        """By node."""
+        self._only_copies = {}
+        """The node, keyspace and extent of each shard with one copy."""
         self._accepted_at, self._losses = 0.0, set()
         """When the operator last tried to accept a loss; and those that the metadata has had."""
         self._relatives, self._dropped, self._committed = {}, set(), set()
@@ -53,6 +57,8 @@ class Copies:
     def observe(self, topology, *, at_a_loss=False):
         """A replica that went back in time excuses a loss only at that moment: the cluster must not choose it later."""
         before, self._observed = self._observed, topology
+        if not self._cluster.was_outdated:  # or a node may have shards that the metadata has forgotten
+            self._only_copies = {}
         for shard in topology.shards.values():
             for loss in shard.losses:
                 if (shard.keyspace, loss) not in self._losses and self._accepted_at:
@@ -64,8 +70,25 @@ class Copies:
             keyspace = topology.keyspace_documents.get(shard.keyspace)
             if shard.dropped or keyspace is None or keyspace.dropped:
                 self._dropped.add(shard.id)
-            elif self.lost_nodes and not self.intact(topology, shard, disks_only=not at_a_loss):
-                self._lost_ranges[shard.keyspace, keyspace.partition, shard.start, shard.stop] = None
+                continue
+            if self.lost_nodes and not self.intact(topology, shard, disks_only=not at_a_loss):
+                self._lost_ranges[shard.keyspace, Extent.of_shard(topology, shard)] = None
+            if len(shard.isr) == shard.min_isr == 1:
+                self._only_copies[shard.node, shard.keyspace, Extent.of_shard(topology, shard)] = None
+
+    def lose_unsynced(self, name):
+        """Record that a node loses its power now, with a durability other than `always`."""
+        for node, keyspace, extent in self._only_copies:
+            if node == name:
+                self._cluster.history.add_power_loss(keyspace, extent, self._cluster.conditions.synced_until(name))
+
+    def has_witness(self, topology, shard, name):
+        """Whether the guarantees let a node go back in time now, as far as this shard is concerned."""
+        if shard.restoring or shard.doubt is not None:
+            return False
+        intact = {*self.intact(topology, shard)} - {name}
+        rolled_back = {*self.intact(topology, shard, disks_only=True)} - intact
+        return bool(intact) and (name not in shard.isr or len(rolled_back) < shard.min_isr)
 
     def excuse_unwitnessed(self, before, topology):
         """Excuse the loss if a replica that went back in time leads, and all who could tell are given up."""
@@ -81,18 +104,19 @@ class Copies:
                 self.lost_nodes.update(intact)
                 self._lost_replicas = {each for each in self._lost_replicas if each[:2] != (number, was.node)}
                 self._lost_replicas |= {(number, each.node, each.since) for each in was.replicas if each.node in intact}
-                covers = _covers(before.keyspace_documents[was.keyspace].partition, was.start, was.stop)
-                self.acknowledged -= set(filter(covers, self.acknowledged))
-                lose = Action("lose", was.keyspace)
-                self._cluster.history.add_event(lose, scheduler.peek(), is_known=True, covers=covers)
+                self._give_up(was.keyspace, Extent.of_shard(before, was), scheduler.peek(), "no_witness")
+
+    def _give_up(self, keyspace, extent, since, waiver):
+        self.acknowledged -= set(filter(extent.covers, self.acknowledged))
+        self._cluster.history.add_event(Action("lose", keyspace), since, waiver, is_known=True, extent=extent)
 
     def _is_given_up(self, topology, witness, shard):
-        """Whether a node is being removed, or has not answered the primary for `replace_after_ms`."""
-        process = self._cluster.machines[shard.node].process
-        primary = process and process._replication.core.node
-        peer = primary and primary.peers.get(witness)
-        silent_s = primary.now - max(peer.heard, 0) if peer else 0
-        return desired_state(topology, witness) != "active" or 1000 * silent_s >= topology.settings.replace_after_ms
+        """Whether faults have kept a witness from a rolled-back primary for as long as that must wait for it."""
+        settings, contact = topology.settings, self._cluster.conditions.last_contact(shard.node, witness)
+        is_being_removed = desired_state(topology, witness) != "active"
+        wait_ms = min(settings.replace_after_ms, settings.away_ms) if is_being_removed else settings.replace_after_ms
+        silent_s = scheduler.peek() - max(contact, self._rolled_back_at[shard.node])
+        return 1000 * silent_s * scheduler.SPEED_MAX >= wait_ms
 
     def _family(self, shard):
         while (relative := self._relatives.get(shard, shard)) != shard:
@@ -114,7 +138,10 @@ class Copies:
         self.lost_nodes.add(name)
         self._cluster.suffer("directory", "lost" if whole_disk else "put back")
         self._lost.append((scheduler.peek(), self.held_by(name)))
-        if whole_disk:
+        if not whole_disk:
+            self._rolled_back_at[name] = scheduler.peek()
+            self._cluster.conditions.start()
+        else:
             self._lost_disks |= {machine.process._store.store_id.hex()} if machine.process else set()
             self._lost_disks |= {topology.nodes[name].disk} if name in topology.nodes else set()
         for shard in topology.shards.held_by(name):
@@ -138,16 +165,12 @@ class Copies:
     def _excuse(self, before, shard, loss):
         """Excuse the part of an accepted loss that is really lost. The best remaining copy is not."""
         remaining = self._best_remaining_copy(before, shard)
-        for lost_range in [each for each in self._lost_ranges if each[0] == shard.keyspace]:
-            keyspace, partition, start, stop = lost_range
-            if isinstance(start, type(loss.start)) and loss.overlaps(start, stop):
-                tests = _covers(partition, start, stop), _covers(partition, loss.start, loss.stop)
-                covers = partial(_is_excused, tests, remaining)
-                self.acknowledged -= set(filter(covers, self.acknowledged))
-                lose = Action("lose", keyspace)
-                self._cluster.history.add_event(lose, self._accepted_at, is_known=True, covers=covers)
-                if loss.start <= start and (loss.stop is None or (stop is not None and stop <= loss.stop)):
-                    del self._lost_ranges[lost_range]
+        for keyspace, extent in [each for each in self._lost_ranges if each[0] == shard.keyspace]:
+            if isinstance(extent.start, type(loss.start)) and loss.overlaps(extent.start, extent.stop):
+                part = extent.within(loss.start, loss.stop)
+                self._give_up(keyspace, replace(part, spared=frozenset(remaining)), self._accepted_at, "accepted_loss")
+                if part == extent:
+                    del self._lost_ranges[keyspace, extent]
 
     def _best_remaining_copy(self, before, shard):
         """Return the marks of the replica that has most, among those that nobody has given up."""
@@ -226,14 +249,6 @@ def _in_sync(topology, shard):
     if shard.replicas:
         return [(each.node, each.disk, each.since) for each in shard.replicas if each.in_sync]
     return [(shard.node, topology.nodes[shard.node].disk if shard.node in topology.nodes else "", shard.owned_since)]
-
-
-def _covers(partition, start, stop):
-    return lambda key: start <= (token := TOKEN_OF[partition](key)) and (stop is None or token < stop)
-
-
-def _is_excused(tests, remaining, key):
-    return key not in remaining and all(covers(key) for covers in tests)
 
 
 def _copies_in(store, numbers):

@@ -3,18 +3,22 @@
 The cluster is calm from SETTLE_S after the end of a fault. Damage that needs the operator ends when the cluster is
 ready. If every shard has three in-sync replicas, the outage of one node counts only until its failover, and a broken
 link until its ends have given way. Moves, splits, merges and backups are no faults.
-Only calls to the keyspace `default` are checked.
+Another keyspace than `default` may have only one copy, so for it an outage counts in full, as does its own creation,
+drop or restore.
 """
 
 import math
 
 from shardkv.errors import OutcomeUnknown, ShardUnavailable
+from tests.simulation.checks import waivers
 from tests.simulation.world import scheduler, tiny_limits
 
 SETTLE_S = 3.0
 FAILOVER_S = 1.5
 LINK_HANDOVER_S = 10.0
 """Until the controller has noticed a broken link, and its ends have handed over their shards."""
+IO_ERROR_S = 3.0
+"""From a failed write or sync until its node has exited, unless another fault delays it."""
 STEADY_S = 1.0
 """After a change of shards, until no call is slow because of it."""
 PROMPT_S = 1.0
@@ -32,6 +36,8 @@ class Progress:
         self._outage_end = 0.0
         """Of a node that the cluster can do without."""
         self._changed_at = 0.0
+        self._replaced_at = {}
+        """By keyspace: when the last command ended that creates, drops or restores it."""
 
     @property
     def first_trouble_at(self):
@@ -83,6 +89,13 @@ class Progress:
     def after_operation(self):
         self._changed_at = scheduler.peek()
 
+    def on_replacement(self, keyspace):
+        """Record the start of a keyspace's creation, drop or restore. If that fails, it may stay unusable."""
+        self._replaced_at[keyspace] = math.inf
+
+    def after_replacement(self, keyspace):
+        self._replaced_at[keyspace] = scheduler.peek()
+
     def on_shard_change(self):
         self._changed_at = max(self._changed_at, scheduler.peek())
 
@@ -91,14 +104,30 @@ class Progress:
         machines = self._cluster.machines.values()
         end = max(scheduler.peek(), *(machine.disk.hangs_until for machine in machines))
         self._troubles = [[start, min(stop, end)] for start, stop in self._troubles]
+        self._replaced_at = {keyspace: min(at, end) for keyspace, at in self._replaced_at.items()}
         return max([0, *(stop + SETTLE_S - scheduler.peek() for _, stop in self._troubles)])
 
-    def on_failure(self, what, started_at, error):
-        if _was_shed_by_a_tiny_queue(error) and not self.is_steady(started_at):
-            return  # a split or merge may pause its writers
-        if self.is_calm(started_at):
+    def excuses_io_error(self, failed_at, since):
+        """Whether a write or sync that has failed at this time can reach a call that has started at `since`."""
+        if is_excused := failed_at > self.before_delays(scheduler.peek() - since + IO_ERROR_S):
+            waivers.apply("failed_sync")
+        return is_excused
+
+    def on_failure(self, what, started_at, error, keyspace="default"):
+        if not self.is_checked or not self._is_in_place(keyspace, started_at):
+            return
+        if not self.is_calm(started_at) or (keyspace != "default" and self._outage_end + SETTLE_S >= started_at):
+            waivers.apply("fault")
+        elif _was_shed_by_a_tiny_queue(error) and not self.is_steady(started_at):
+            waivers.apply("stalled_queue")  # a split or merge may pause its writers
+        else:
             seconds = scheduler.peek() - started_at
             scheduler.found(f"No progress: on a calm cluster, {what} failed after {seconds:.1f} s: {error!r}")
+
+    def _is_in_place(self, keyspace, since):
+        """Whether a keyspace has existed from this time on, as far as the operator's commands tell."""
+        exists = keyspace == "default" or keyspace in self._cluster.topology.keyspaces
+        return exists and self._replaced_at.get(keyspace, 0) < since
 
     def on_success(self, what, started_at, *, is_alone):
         """`is_alone`: whether the call has to wait for no other caller."""

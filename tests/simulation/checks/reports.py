@@ -5,6 +5,8 @@ from tests.simulation.world import scheduler
 
 PATIENCE_S = 4
 """The nodes report every second."""
+SICK_S = 10
+"""For how long a slow sync can take its node out of sync: it counts for 5 s, and the node then rests (S1, S2)."""
 
 
 def check_ready(cluster):
@@ -24,7 +26,8 @@ def check_outage(cluster, name):
 
 
 def _check(cluster, down):
-    end = scheduler.peek() + PATIENCE_S
+    slow_until = max(machine.disk.was_slow_until for machine in cluster.machines.values())
+    end = max(scheduler.peek(), slow_until + SICK_S) + PATIENCE_S
     while wrong := [each for each in _comparisons(cluster, down) if each[1] != each[2]]:
         if any(not job.ended_ms for job in cluster.topology.jobs.values()):
             return

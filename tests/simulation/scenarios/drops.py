@@ -252,5 +252,4 @@ def follow_runs_through_drops():
         story.operate("drop_range")
         running.result()
     expect(len(list_backups(FOLLOWED)) == 1, "It has started over.")
-    story.moments_checked = 6
     return story

@@ -148,7 +148,6 @@ def disk_turns_read_only_under_an_early_commit():
     """Its write may be in the log, and return at the next start."""
     s = Stage()
     reads, machine = {s.b: s.db.put(s.b, b"old")}, s.cluster.machines[s.node_of(s.a)]
-    s.cluster.had_io_errors = True
     machine.disk.fails = lambda operation, path: True
     machine.process._vfs.takes_writes = lambda path: machine.disk.fails is None
     for key in s.a, s.a + b"warm":

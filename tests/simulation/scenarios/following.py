@@ -210,7 +210,6 @@ def follow_runs_through_changes_and_failures():
         run(0.5)
     expect(len(list_backups(FOLLOWED)) == 1, "It has started over.")
     expect(following.listed() == [*following.moments], "A stored moment is not listed.")
-    story.moments_checked = 6
     return story
 
 

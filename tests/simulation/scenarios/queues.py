@@ -96,7 +96,6 @@ def worker_outlasts_flushes_that_fail():
     db, disk, handled = Client(ROUTERS), story.cluster.machines["node-1"].disk, []
     queue, stop = db.queue("jobs"), SimpleNamespace(is_set=lambda: bool(handled))
     queue.put("job")
-    story.cluster.had_io_errors = True
     disk.fails = lambda operation, path: "/tables/" in path
     while attempt(db.put, "filler", bytes(10_000)) is None:
         pass

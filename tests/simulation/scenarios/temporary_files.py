@@ -157,7 +157,7 @@ def file_of_a_new_primary_is_damaged():
     chains = s.cluster.machines[successor].process._replication.storage.chains.values()
     s.story.wait(lambda: any(len(batch.group.record.rows) > VALUE_BYTES for each in chains for batch in each.pending))
     s.faults.kill(primary, FOREVER_S)
-    s.cluster.had_io_errors = True
+    s.cluster.machines[successor].disk.failed_at = peek()
     [descriptor] = s.descriptors_of(successor)
     os.pwrite(descriptor, b"damage", VALUE_BYTES // 2)
     run(10)

@@ -82,6 +82,14 @@ class Archive(OperatingSolo):
                     await super().attempt(each)
             self._location.chance = self._failure_chance
 
+    def on_mismatch(self, finding, keys):
+        """A loss excuses its keys. The model no longer knows the rows then, so the workload ends."""
+        self.is_known = False
+        if keys:
+            self.cluster.history.suspect(finding, since=scheduler.START_S, keys=keys, keyspace=self.keyspace)
+        else:
+            scheduler.found(finding)
+
     # The rows
 
     def _write(self):
@@ -133,8 +141,15 @@ class Archive(OperatingSolo):
 
     def _back_up(self):
         options = {"keyspaces": rng.choice([None, [self.keyspace]]), "full": rng.random() < 0.2}
+        started_ms = 1000 * time.time()
         with self._uploading():
-            backup = self.admin.create_backup(PATH, **options, **self._key)
+            try:
+                backup = self.admin.create_backup(PATH, **options, **self._key)
+            except errors.StorageError:  # its last upload may have arrived
+                self._completed_ms |= {
+                    each.id: 1000 * time.time() for each in self._backups() if each.taken_ms > started_ms
+                }
+                raise
             self._own_backups.add(backup.id)
             self._completed_ms[backup.id] = 1000 * time.time()
             listed = [each.taken_ms for each in self._backups() if each.id == backup.id]

@@ -74,12 +74,12 @@ def _part_of_the_story(story, plan):
 
 WORKLOADS = {
     "ledger": Workload(_ledger, 1, churn_cards=3, storm_cards=1),
-    "deep": Workload(_deep, 1, churn_cards=1, reshape=with_small_tables),
+    "deep": Workload(_deep, 1, churn_cards=1, storm_cards=1, reshape=with_small_tables),
     "bank": Workload(_part_of_the_story, 1, churn_cards=2, storm_cards=1),
     "crowds": Workload(lambda story, plan: story.load.gather_crowds(plan.crowds), 2, churn_cards=1, storm_cards=1),
     "watchers": Workload(lambda story, plan: story.check_watchers().start(), 1, churn_cards=2, storm_cards=2),
-    "retries": Workload(_retries, churn_cards=2),
-    "races": Workload(lambda story, plan: story.load.add(Racers(story)), churn_cards=1),
+    "retries": Workload(_retries, churn_cards=2, storm_cards=1),
+    "races": Workload(lambda story, plan: story.load.add(Racers(story)), churn_cards=1, storm_cards=1),
     "shop": Workload(lambda story, plan: story.load.add(Shop(story)), 1, churn_cards=1, storm_cards=1),
     "redis": Workload(_redis, 1, storm_cards=1),
     "tables": Workload(lambda story, plan: story.load.use_a_table(), 1, storm_cards=1),
@@ -97,6 +97,6 @@ WORKLOADS = {
     "users": Workload(_solo(NarrowUser), 2),
     "lifetimes": Workload(_solo(Lifetimes), 1),
     "commands": Workload(_solo(Commands)),  # only in the kind `steered`
-    "archive": Workload(_archive, 3),
+    "archive": Workload(_archive, 3, storm_cards=1),
     "bulk_loads": Workload(_solo(BulkLoader), 1),
 }

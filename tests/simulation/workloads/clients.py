@@ -96,10 +96,10 @@ class Clients:
         try:
             await call
         except Exception as error:  # noqa: BLE001
-            if not isinstance(error, expected) and not self._cluster.is_io_error(error):
+            if not isinstance(error, expected) and not self._cluster.is_io_error(error, since=started_at):
                 scheduler.found(f"An unexpected error reached a client: {''.join(traceback.format_exception(error))}")
-            elif keyspace == "default" and type(error) is not errors.ConditionFailed:
-                progress.on_failure(what, started_at, error)
+            elif type(error) is not errors.ConditionFailed:
+                progress.on_failure(what, started_at, error, keyspace)
             if not isinstance(error, errors.ConditionFailed):
                 self.failures.append((scheduler.peek(), error))
         else:

@@ -53,16 +53,21 @@ class Crowds:
 
     async def run(self, name, **options):
         note(f"CROWD {name}")
-        self._started_at = scheduler.peek()
+        self._started_at, self._names = scheduler.peek(), []
         await getattr(self, name)(**options)
 
     def _expect(self, condition, finding):
         self._history.checked_calls += 1
         if not condition:
-            self._history.suspect(finding, since=self._started_at)
+            self._history.suspect(finding, since=self._started_at, prefixes=self._prefixes())
+
+    def _prefixes(self):
+        """Return those of the keys that the running crowd has named."""
+        return [*self._names, *(b"{%b}" % name for name in self._names)]
 
     def _new_name(self, kind):
-        return b"%c-%b-%d" % (rng.choice(LETTERS), kind, next(self._numbers))
+        self._names.append(b"%c-%b-%d" % (rng.choice(LETTERS), kind, next(self._numbers)))
+        return self._names[-1]
 
     async def _all(self, function, callers, programs=None):
         """Run `function(db, number)` in this many callers. Returns the results of those that did not fail."""

@@ -5,7 +5,6 @@ from shardkv.backup import list_periods, prune_backups
 from shardkv.backup.restoring.put_back import wait_usable
 from shardkv.backup.times import format_time
 from shardkv.control.commands.restore import is_scratch
-from tests.simulation.checks.history import Action
 from tests.simulation.world import scheduler
 from tests.simulation.world.cluster import ROUTERS, SPARE
 from tests.simulation.world.scheduler import note, rng
@@ -30,6 +29,8 @@ class Following:
         """Calls that get the rows of each moment that is checked, and its first and last possible time."""
         self.started_at, self.expiries = None, []
         """When it first ran; and its warnings that a cursor of `default` has expired."""
+        self._pruned_until = 0.0
+        """The operator may have deleted the moments before this time."""
         self._end, self._keyspaces = 0, rng.choice([None, ["default"]])
 
     def run(self, seconds, every=0.4):
@@ -45,7 +46,7 @@ class Following:
         if progress.stored_ms:
             at = progress.stored_ms / 1000 - scheduler.WALL_START_S
             self.moments[progress.stored_ms] = span = at - PRECISION_S, at + PRECISION_S
-            self._cluster.history.add_moment(Action("copy", place_of(progress.stored_ms), other="default"), *span)
+            self._cluster.history.add_copy(place_of(progress.stored_ms), "default", *span)
         if "cannot continue from its cursor" in progress.warning and "'default'" in progress.warning:
             self.expiries.append(progress.warning)
         if text := progress.warning or progress.notice or progress.problem or progress.stored_ms:
@@ -54,6 +55,7 @@ class Following:
     def back_up(self, keep):
         """Take a backup beside the changes, and prune."""
         self._admin.create_backup(FOLLOWED)
+        self._pruned_until = scheduler.peek()
         prune_backups(FOLLOWED, keep=keep)
 
     def listed(self):
@@ -66,10 +68,12 @@ class Following:
             if is_scratch(document.restored_from) and not document.dropped:
                 self._admin.drop_keyspace(name)
 
-    def check(self, clients, count):
-        """Restore and read some of the moments that are listed. Requires a cluster that is ready."""
+    def check(self, clients):
+        """Restore and read the moments that `follow` has reported. Requires a cluster that is ready."""
         listed = self.listed()
-        for ms in sorted(rng.sample(listed, min(count, len(listed)))):
+        if missing := [ms for ms, (at, _) in self.moments.items() if at > self._pruned_until and ms not in listed]:
+            scheduler.found(f"`follow` has reported the moments {missing}, but they are not listed.")
+        for ms in sorted(listed):
             options = {"keyspace": "default", "as_name": CHECKED, "replace": True, "replicas": 1}
             restored = self._admin.restore_backup(FOLLOWED, at=format_time(ms), **options)
             assert restored.taken_ms == ms

@@ -19,7 +19,7 @@ KEYS = 6
 
 
 class Latecomer:
-    """Requires a story that loses no data, and expects calls to fail."""
+    """Requires a story that expects calls to fail."""
 
     def __init__(self, story):
         self._story = story
@@ -44,7 +44,7 @@ class Latecomer:
 
     async def _overtake(self, db, write, target):
         prefix = b"%c-late-%d" % (rng.choice(b"19dhjprw"), next(self._numbers))
-        keys = [prefix + b"/%d" % each for each in range(KEYS)]
+        keys, started_at = [prefix + b"/%d" % each for each in range(KEYS)], scheduler.peek()
         await db.put_many(dict.fromkeys(keys, b"1"))
         with network.late_request(prefix, {ROUTER, scheduler.current().name}, target, LATE_S) as arrivals:
             await write(db, prefix + b"/", keys)
@@ -53,7 +53,9 @@ class Latecomer:
             await asyncio.sleep(arrives_at + 0.05 - scheduler.peek())
         self._story.cluster.history.checked_calls += 1
         if (found := await db.get_many(keys)) != rows:
-            scheduler.found(f"A late copy of {write.__name__} has changed keys after the call returned: {found}.")
+            finding = f"A late copy of {write.__name__} has changed keys after the call returned: {found}."
+            changed = [key for key in keys if found[key] != rows[key]]
+            self._story.cluster.history.suspect(finding, since=started_at, keys=changed)
         await db.delete_many(keys)
 
 

@@ -195,6 +195,9 @@ class Owner:
 
     def _open(self):
         self.keys, self._opened_at = next(self._new_keys), scheduler.peek()
+        self._written_until = {}
+        """By key: when its last write has ended."""
+        self._story.operations.droppable.append(self.keys.prefix + b"%d" % rng.randrange(1, 10))
 
     async def attempt(self, call, **options):
         async def checked():
@@ -202,7 +205,9 @@ class Owner:
                 await call()
             except Mismatch as error:
                 note(f"MISMATCH {error}")
-                self._history.suspect(f"A wrong result in {call.__name__}: {error}", since=self._opened_at)
+                finding, keys = f"A wrong result in {call.__name__}: {error}", error.keys or self.keys.all
+                written_until = max(self._written_until.get(key, 0) for key in keys)
+                self._history.suspect(finding, since=self._opened_at, keys=keys, written_until=written_until)
                 self._open()
 
         await self._story.clients.attempt(checked(), what=call.__name__, **options)
@@ -219,6 +224,8 @@ class Owner:
             if not is_atomic or isinstance(error, errors.OutcomeUnknown):
                 self.keys.rows.unknown.update(keys)
             raise
+        finally:
+            self._written_until.update(dict.fromkeys(keys, scheduler.peek()))
 
 
 class Ledger(Owner):

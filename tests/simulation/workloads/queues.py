@@ -8,6 +8,7 @@ queue_rounds.py checks the order, unique keys, the count of attempts, and the wa
 import asyncio
 from collections import Counter
 from contextlib import suppress
+from functools import partial
 from itertools import count
 from types import SimpleNamespace
 
@@ -24,6 +25,8 @@ KEYS = QueueKeys(NAME)
 SPLIT_KEY = KEYS.running + b"t"
 """A bound of range shards that makes most changes of a job span two."""
 PUT, FINISHED = b"j-put:", b"j-finished:"
+ROUNDS = b"queue:{round-"
+"""The prefix of the queues of `Rounds`."""
 LEASE_S = 0.4
 WORKERS = 3
 
@@ -66,14 +69,14 @@ class QueueUsers:
             self._tasks.append(loop.create_task(work))
         self._tasks.append(scheduler.Loop("old-worker").create_task(self._run(self._work_in_format_1, slowness=3)))
         self._tasks.append(scheduler.Loop("managed-worker").create_task(self._run_work()))
-        rounds = Rounds(story, self._expect, timeout_s)
+        rounds = Rounds(story, partial(self._expect, prefixes=[ROUNDS]), timeout_s)
         self._tasks.append(scheduler.Loop("rounds").create_task(rounds.run(is_over, 3 * pause_s, has_slow_ones=True)))
 
-    def _expect(self, condition, finding):
+    def _expect(self, condition, finding, prefixes=(KEYS.prefix, PUT, FINISHED)):
         history = self._story.cluster.history
         history.checked_calls += 1
         if not condition:
-            history.suspect(finding, since=self._started_at)
+            history.suspect(finding, since=self._started_at, prefixes=prefixes)
 
     async def _run(self, step, callers=1, slowness=1, **options):
         program = Program(is_blocking=rng.random() < 0.5, timeout=self._timeout_s)

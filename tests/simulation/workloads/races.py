@@ -6,6 +6,7 @@ winner also writes other keys, and reads all of them as soon as it has won.
 
 import asyncio
 from contextlib import suppress
+from functools import partial
 from itertools import count
 
 from shardkv import AsyncClient, WriteBatch, errors
@@ -30,8 +31,6 @@ PATIENCE_S = 0.25
 
 
 class Racers:
-    """Requires a story that loses no data."""
-
     def __init__(self, story):
         self._story = story
         self._numbers = count()
@@ -51,8 +50,9 @@ class Racers:
     async def _create_and_replace(self):
         name, *others = (b"%c-rivals-%d" % (letter, next(self._numbers)) for letter in rng.sample(b"19dhjprw", 3))
         key, version = b"%b{%b}" % (name, name), 0
+        suspect = partial(self._story.cluster.history.suspect, since=scheduler.peek())
         for _ in range(2):
-            if not (version := await self._race(_Race(key, others, version, self._turn_s, self._channel))):
+            if not (version := await self._race(_Race(key, others, version, self._turn_s, self._channel, suspect))):
                 return
 
     async def _race(self, race):
@@ -69,19 +69,19 @@ class Racers:
         winners, is_complete = [*filter(None, results)], len(results) == len(race.ways)
         self._story.cluster.history.checked_calls += 1
         if not is_complete <= len(winners) <= 1:
-            scheduler.found(f"A race of {race.ways} has {len(winners)} winners.")
+            race.suspect(f"A race of {race.ways} has {len(winners)} winners.", keys=[race.key])
         return winners[0] if is_complete and winners else None
 
 
 class _Race:
     """For a key that is absent or has `version`. `others`: keys that mostly lie in other shards.
 
-    `turn_s`: about the time of a transaction.
+    `turn_s`: about the time of a transaction. `suspect`: that of the history, from the first race for this key on.
     """
 
-    def __init__(self, key, others, version, turn_s, channel):
-        self._channel = channel
-        self._key, self._others, self._version = key, others, version
+    def __init__(self, key, others, version, turn_s, channel, suspect):
+        self._channel, self.suspect = channel, suspect
+        self.key, self._others, self._version = key, others, version
         self._range = key, key + b"-"
         self.ways = [rng.choice(PLAIN_WAYS), rng.choice(TRANSACTIONS), rng.choice(PLAIN_WAYS + TRANSACTIONS * 2)]
         self._starts_at, self._spread_s = scheduler.peek() + turn_s, turn_s * rng.choice([0.05, 0.2])
@@ -91,7 +91,7 @@ class _Race:
         value = b"%d" % rng.getrandbits(48)
         write_at = self._starts_at + rng.uniform(0, self._spread_s)
         # With the key as a prefix, a neighbor has its hash tag, and so is in its shard.
-        keys = [self._key, *([] if way == "put" else [self._key + b"-" + value])]
+        keys = [self.key, *([] if way == "put" else [self.key + b"-" + value])]
         keys += [] if way in ("put", "batch") else rng.sample(self._others, rng.choice([0, 1, 2]))
         rows = dict.fromkeys(rng.sample(keys, len(keys)), value)
         with suppress(errors.ConditionFailed):
@@ -103,17 +103,19 @@ class _Race:
                 await _sleep_until(write_at)
                 await self._write(db, way, rows)
             await self._read_back(db, rows)
-            return (await db.get(self._key, with_version=True))[1]
+            if (found := await db.get(self.key, with_version=True)) is None:
+                self.suspect(f"The key {self.key} of a race is gone.", keys=[self.key])
+            return found and found[1]
 
     async def _write(self, db, way, rows):
         if way == "put":
-            await db.put(self._key, rows[self._key], if_version=self._version)
+            await db.put(self.key, rows[self.key], if_version=self._version)
             return
         batch = WriteBatch()
         for key, value in rows.items():
             batch.put(key, value)
         try:
-            await db.write(batch, atomic=way == "atomic batch", if_versions={self._key: self._version})
+            await db.write(batch, atomic=way == "atomic batch", if_versions={self.key: self._version})
         except errors.InvalidArgument:
             if way == "atomic batch":
                 raise
@@ -121,7 +123,7 @@ class _Race:
 
     async def _write_in_transaction(self, tx, way, rows, write_at):
         if way == "get":
-            found = await tx.get(self._key, with_version=True)
+            found = await tx.get(self.key, with_version=True)
         else:
             found = await self._scan(tx)
         self._require_unchanged(found)
@@ -132,7 +134,7 @@ class _Race:
         self._require_unchanged(await self._scan(db))
         await _sleep_until(write_at)
         changes = {key: (PUT, value, 0) for key, value in rows.items()}
-        frame = commit_frame(changes, {self._key: self._version} if self._version else {}, [self._range])
+        frame = commit_frame(changes, {self.key: self._version} if self._version else {}, [self._range])
         frame.sessions, frame.numbers, frame.deadline_ms = rng.randbytes(16), 1, 1000 * TIMEOUT_S
         reply = await send_once(self._channel, frame)
         if isinstance(reply, errors.RoutingError):
@@ -156,7 +158,8 @@ class _Race:
             key = rng.choice([*rows])
             found = {key: None} | dict([row async for row in db.scan(start=key, stop=key + b"\0")])
         if not found.items() <= rows.items():
-            scheduler.found(f"The winner of a race has written {rows}, and then reads {found}.")
+            wrong = [key for key in found if found[key] != rows[key]]
+            self.suspect(f"The winner of a race has written {rows}, and then reads {found}.", keys=wrong)
 
 
 async def _sleep_until(moment):

@@ -47,7 +47,8 @@ class RedisLedger(Owner):
     async def _run(self, commands):
         started_at, keys = scheduler.peek(), [key for _, keys, _ in commands for key in keys]
         # A commit may be applied after its reply, but before the next read of its keys.
-        replies = await self._connection.pipeline([*(words for words, _, _ in commands), ("EXISTS", *keys)])
+        with self._writing(keys):
+            replies = await self._connection.pipeline([*(words for words, _, _ in commands), ("EXISTS", *keys)])
         span = started_at, scheduler.peek() + 1000 * isinstance(replies[-1], Exception)
         for (_, keys, _), reply in zip(commands, replies, strict=False):
             if isinstance(reply, errors.OutcomeUnknown):

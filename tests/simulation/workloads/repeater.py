@@ -39,8 +39,6 @@ class _Session:
 
 
 class Repeater:
-    """Requires a story that loses no data."""
-
     def __init__(self, story):
         self._cluster = story.cluster
         self._channel = Channel(["router-2:1"], me=lambda: Identity("client", "repeater"))
@@ -49,6 +47,7 @@ class Repeater:
         self._numbers = count(10**12, 2)
         """For writes and values. The odd ones are left for writes that were overtaken."""
         self._turn = asyncio.Lock()
+        self._started_at = scheduler.peek()
 
     async def run(self, is_over):
         """The first sessions write often. The records of the last ones get old."""
@@ -144,11 +143,12 @@ class Repeater:
     async def _send(self, frame):
         """Send a frame until it has an outcome. Returns the reply, or the error."""
         while True:
-            reply = await send_once(self._channel, frame)
+            sent_at, reply = scheduler.peek(), await send_once(self._channel, frame)
             if not isinstance(reply, Exception) or isinstance(reply, OUTCOMES):
                 return reply
-            is_expected = isinstance(reply, (*FAILURES, errors.RoutingError)) or self._cluster.is_io_error(reply)
-            self._expect(is_expected, f"{frame} got {reply!r}.")
+            is_expected = isinstance(reply, (*FAILURES, errors.RoutingError))
+            if not is_expected and not self._cluster.is_io_error(reply, since=sent_at):
+                scheduler.found(f"A write id does not hold: {frame} got {reply!r}.")
             if isinstance(frame, Write):
                 frame = replace(frame, again=True)
             await asyncio.sleep(0.05)
@@ -156,16 +156,19 @@ class Repeater:
     def _expect(self, condition, finding):
         self._cluster.history.checked_calls += 1
         if not condition:
-            scheduler.found(f"A write id does not hold: {finding}")
+            self._cluster.history.suspect(f"A write id does not hold: {finding}", since=self._started_at, keys=KEYS)
 
 
 async def send_once(channel, frame):
     """Returns the reply, or the error."""
     future = scheduler.current().create_future()
     reply = errors.OutcomeUnknown("There was no reply.")
-    with suppress(TimeoutError, errors.UnavailableError):
+    try:
+        channel.send(frame, lambda reply: future.done() or future.set_result(reply))
+    except errors.UnavailableError:
+        return errors.ShardUnavailable("A client would wait for its connection.")
+    with suppress(TimeoutError):
         async with asyncio.timeout(TIMEOUT_S):
-            channel.send(frame, lambda reply: future.done() or future.set_result(reply))
             reply = await future
     if isinstance(reply, Refused):
         return reply.error()

@@ -5,6 +5,7 @@ A *span* is the earliest and the latest time at which a call may have taken effe
 
 import math
 from dataclasses import dataclass, replace
+from functools import partial
 
 PRECISION_S = 0.003
 """Nodes count whole milliseconds."""
@@ -12,12 +13,16 @@ NOT_GIVEN = object()
 
 
 class Mismatch(Exception):
-    """A result that the model rules out."""
+    """A result that the model rules out. `keys`: those on which it depends, if they are known."""
+
+    def __init__(self, text, keys=()):
+        super().__init__(text)
+        self.keys = keys
 
 
-def require(condition, text):
+def require(condition, text, keys=()):
     if not condition:
-        raise Mismatch(text)
+        raise Mismatch(text, keys)
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,26 +69,28 @@ class Rows:
             exists = (ttl if value is NOT_GIVEN else value) is not None
         possible = self.possible(key, span)
         row = possible[0] if exists else possible[-1]
-        require((row is not None) == exists, f"{key} {'exists' if exists else 'is absent'} at {span}, not {possible}.")
+        expect = partial(require, keys=[key])
+        expect((row is not None) == exists, f"{key} {'exists' if exists else 'is absent'} at {span}, not {possible}.")
         if row is None:
             self.rows.pop(key, None)  # an expired key never returns
             return None
         if value is not NOT_GIVEN:
-            require(value == row.value, f"{key} has {value[:20]} ({len(value)} bytes), not {row}.")
+            expect(value == row.value, f"{key} has {value[:20]} ({len(value)} bytes), not {row}.")
         if ttl is not NOT_GIVEN:
             low, high = (
                 (row.buffered_ttl,) * 2 if row.buffered_ttl else (row.expiry[0] - span[1], row.expiry[1] - span[0])
             )
-            require(low - PRECISION_S <= ttl <= high + PRECISION_S, f"{key} has a TTL of {ttl}, not {low} to {high}.")
+            expect(low - PRECISION_S <= ttl <= high + PRECISION_S, f"{key} has a TTL of {ttl}, not {low} to {high}.")
         if version is not NOT_GIVEN:
             self._saw_version(key, row, version)
         return row
 
     def _saw_version(self, key, row, version):
         if row.version:
-            require(version == row.version, f"{key} has the version {version:#x}, not that of {row}.")
+            require(version == row.version, f"{key} has the version {version:#x}, not that of {row}.", [key])
         else:
-            require(version > self._last_versions.get(key, 0), f"The version of {key} has not risen: {version:#x}.")
+            has_risen = version > self._last_versions.get(key, 0)
+            require(has_risen, f"The version of {key} has not risen: {version:#x}.", [key])
             self.rows[key], self._last_versions[key] = replace(row, version=version), version
 
     def count_bounds(self, keys, span):
@@ -93,7 +100,8 @@ class Rows:
 
     def saw_count(self, keys, span, count):
         low, high = self.count_bounds(keys, span)
-        require(low <= count <= high, f"{count} of the keys {keys[:1]} to {keys[-1:]} exist, not {low} to {high}.")
+        text = f"{count} of the keys {keys[:1]} to {keys[-1:]} exist, not {low} to {high}."
+        require(low <= count <= high, text, keys)
 
     # Writes
 

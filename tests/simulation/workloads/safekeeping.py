@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 from shardkv import Client, errors
 from shardkv.control.commands.losses import losses_of
 from shardkv.control.recovery.terms import granted_term
-from shardkv.topology.tokens import TOKEN_OF
+from tests.simulation.checks.extents import Extent
 from tests.simulation.checks.history import Action
 from tests.simulation.workloads.operations import attempt
 from tests.simulation.world import scheduler
@@ -51,7 +51,7 @@ class Safekeeping:
 
     def store(self):
         """Take a backup, or let `follow` store a moment. Both also run after a loss."""
-        term = granted_term(self._cluster.topology)
+        term, read_at = granted_term(self._cluster.topology), scheduler.peek()
         values, is_whole = self._read(), not self._cluster.copies.lost_nodes
         if self._follows and rng.random() < 0.8:
             moments = []
@@ -68,6 +68,8 @@ class Safekeeping:
             return
         if term != granted_term(self._cluster.topology):  # a job has accepted a loss since the read
             return
+        if any(each.waiver == "power_loss" and each.end > read_at for each in self._cluster.history.events):
+            return
         for key, value in values.items():
             if value is None and is_whole:  # of the deletes that may have done it, the first one counts
                 later = (count for count, deletes in self._written[key] if deletes and count >= self._stored[key])
@@ -82,7 +84,7 @@ class Safekeeping:
     def restore_lost(self):
         """Run `backup restore --lost`. Programs have written since the loss, and that must stay."""
         self.work()
-        before = self._read()
+        read_at, before = scheduler.peek(), self._read()
         try:
             with self._putting_back():
                 restored = self._admin.restore_backup(LOCATION, lost=True, keyspace="default")
@@ -94,8 +96,9 @@ class Safekeeping:
         note(f"PUT BACK {restored}")
         self.put_back.append(restored)
         for key, value in self._read().items():
-            if not self._is_at_least(key, value, before[key] or 0) and not self._cluster.history.is_void:
-                scheduler.found(f"The restore of the lost keys took {key} back from {before[key]} to {value}.")
+            if not self._is_at_least(key, value, before[key] or 0):
+                finding = f"The restore of the lost keys took {key} back from {before[key]} to {value}."
+                self._cluster.history.suspect(finding, since=read_at, keys=[key], waivers={"power_loss"})
 
     def interrupt_restore_lost(self):
         """Stop `backup restore --lost` when it turns to a second backup or moment."""
@@ -114,18 +117,15 @@ class Safekeeping:
         """To the history, the lost keys may get any earlier value once more."""
         cluster, call = self._cluster, scheduler.peek()
         losses = losses_of(cluster.topology, "default")
-        token_of = TOKEN_OF[cluster.shape.partition]
-
-        def is_lost(key):
-            token = token_of(key)
-            return any(loss.start <= token and (loss.stop is None or token < loss.stop) for loss in losses)
-
         trouble, is_known = cluster.progress.on_trouble(), False
         try:
             yield
             trouble[1], is_known = scheduler.peek(), True
         finally:
-            cluster.history.add_event(Action("lose", "default"), call, is_known=is_known, covers=is_lost)
+            for loss in losses:
+                extent = Extent(partition=cluster.shape.partition, start=loss.start, stop=loss.stop)
+                action = Action("lose", "default")
+                cluster.history.add_event(action, call, "accepted_loss", is_known=is_known, extent=extent)
 
     def check(self):
         """Requires a cluster that is ready, and has no more advice."""

@@ -155,4 +155,4 @@ class Shop:
 
     def _expect(self, condition, finding):
         if not condition:
-            self._history.suspect(finding, since=self._opened_at)
+            self._history.suspect(finding, since=self._opened_at, keys=[self._stock], prefixes=[LOG])

@@ -72,7 +72,7 @@ class Solo:
                 if inspect.isawaitable(result):
                     await result
             except Mismatch as error:
-                scheduler.found(f"A wrong result in {what}: {error}")
+                self.on_mismatch(f"A wrong result in {what}: {error}", error.keys)
             except errors.ConditionFailed as error:
                 scheduler.found(f"A refusal without a reason in {what}: {error!r}")
             except errors.ShardKVError:
@@ -81,6 +81,9 @@ class Solo:
 
         await self.story.clients.attempt(checked(), what=what, **self.excuses())
         self.cluster.history.checked_calls += 1
+
+    def on_mismatch(self, finding, keys):
+        scheduler.found(finding)
 
     def clean_up(self):
         """Undo what would disturb the last checks of the story. Runs in the story."""

@@ -23,8 +23,6 @@ WATCH_FAILURES = (*TRANSACTION_FAILURES, errors.RoutingError)
 
 
 class StaleReaders:
-    """Requires a story that loses no data."""
-
     def __init__(self, story):
         self._story = story
         self._numbers = count()
@@ -56,19 +54,20 @@ class StaleReaders:
                     self._loop.create_task(self._story.clients.attempt(self._probe(rng.choice(own))))
 
     async def _probe(self, key):
-        version = await self._writer.put(key, b"fresh")
+        since, version = scheduler.peek(), await self._writer.put(key, b"fresh")
         reads = [_get, _get_many, _scan, _scan_many, _count, _transact, _snapshot, _watch]
         await asyncio.gather(
-            *(self._look(way, key, version) for way in reads),
-            self._look(rng.choice([_expire, _check]), key, version, after_s=0.05),  # it gets stuck
+            *(self._look(way, key, version, since) for way in reads),
+            self._look(rng.choice([_expire, _check]), key, version, since, after_s=0.05),  # it gets stuck
         )
 
-    async def _look(self, way, key, version, after_s=0):
+    async def _look(self, way, key, version, since, after_s=0):
         async def look():
             await asyncio.sleep(after_s)
             self._story.cluster.history.checked_calls += 1
             if not await way(rng.choice(self._readers), key, version):
-                scheduler.found(f"After a failover, {way.__name__} misses the acknowledged {key}.")
+                finding = f"After a failover, {way.__name__} misses the acknowledged {key}."
+                self._story.cluster.history.suspect(finding, since=since, keys=[key])
 
         await self._story.clients.attempt(look(), expected=WATCH_FAILURES if way is _watch else TRANSACTION_FAILURES)
 

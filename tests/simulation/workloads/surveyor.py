@@ -25,8 +25,8 @@ class Surveyor:
     def __init__(self, story):
         self._story = story
         self._is_due = asyncio.Event()
-        self._written_at = None
-        """When the write of all rows began, once it has succeeded."""
+        self._written_at = self._written_until = None
+        """When the write of all rows began and ended, once it has succeeded."""
 
     async def run(self, is_over):
         self._db = Program(is_blocking=False, timeout=TIMEOUT_S).db
@@ -59,15 +59,21 @@ class Surveyor:
         await self._story.clients.attempt(call(), what=f"Surveyor.{call.__name__}")
 
     def _expect(self, found, expected, text):
+        """`found`, `expected`: lists of keys, or counts of the block."""
         history = self._story.cluster.history
         history.checked_calls += 1
         if found != expected:
-            history.suspect(f"{text} gives {found!r:.600}, not {expected!r:.600}.", since=self._written_at)
+            finding = f"{text} gives {found!r:.600}, not {expected!r:.600}."
+            keys = BLOCK_KEYS if isinstance(found, int) else ({*found} ^ {*expected}) - {None}
+            if keys:
+                history.suspect(finding, since=self._written_at, keys=keys, written_until=self._written_until)
+            else:  # no loss repeats keys, or changes their order
+                scheduler.found(finding)
 
     async def _fill(self):
         started_at = scheduler.peek()
         await self._db.put_many({key: key for key in KEYS})
-        self._written_at = started_at
+        self._written_at, self._written_until = started_at, scheduler.peek()
 
     async def _scan(self):
         reverse, own = rng.random() < 0.5, {*KEYS}

@@ -73,7 +73,7 @@ class TableUsers:
     def expect(self, condition, finding):
         self._history.checked_calls += 1
         if not condition:
-            self._history.suspect(finding, since=self._started_at)
+            self._history.suspect(finding, since=self._started_at, prefixes=[PREFIX.encode()])
 
     async def work(self, pause_s):
         """Run one program with older code, and one with newer code."""

@@ -12,6 +12,7 @@ from itertools import combinations, count
 from math import inf
 
 from shardkv import MessagesMissed, OutcomeUnknown, ShardKVError, TopicMessage
+from shardkv.topics.format import span_of_prefix
 from tests.simulation.workloads.clients import FAILURES
 from tests.simulation.workloads.programs import Program
 from tests.simulation.world import scheduler
@@ -105,7 +106,7 @@ class TopicUsers:
         history = self._story.cluster.history
         history.checked_calls += 1
         if not condition:
-            history.suspect(finding, since=self._started_at)
+            history.suspect(finding, since=self._started_at, prefixes=[span_of_prefix(b"")[0]])
 
     async def _run(self, work, *arguments):
         program = Program(is_blocking=rng.random() < 0.5, timeout=self._timeout_s)

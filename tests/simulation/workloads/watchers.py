@@ -20,9 +20,9 @@ from shardkv.client.core import watch as client
 from shardkv.wire import watch as wire
 from shardkv.wire.spans import next_prefix
 from shardkv_node.engine.group_writer import GroupWriter
-from shardkv_node.engine.memtable.cells import cell_version
 from shardkv_node.engine.rows.columns import DELETE, expand_kinds, expand_u64
 from shardkv_node.watch import expiries, keepers, reader
+from tests.simulation.checks.recovered_rows import raw_version
 from tests.simulation.workloads.clients import COUNTERS, LOCKS, OTHER, REFUSALS, REGISTERS
 from tests.simulation.world import scheduler
 from tests.simulation.world.cluster import ROUTERS
@@ -94,7 +94,7 @@ class Watchers:
                 numbers, rows.keys, rows.values, *columns, strict=True
             ):
                 if not (tablet := writer._catalog.tablets[number]).records_of:
-                    last, previous = latest.get((number, key)) or (_raw_version(tablet, key), 0)
+                    last, previous = latest.get((number, key)) or (raw_version(tablet, key), 0)
                     if last == version:  # only the last row of a key in one write counts
                         self.writes[key, version].pop()
                     else:
@@ -125,16 +125,22 @@ class Watchers:
         return self.story.operations.history_freed_until > observer.called_at or self.was_replaced(observer)
 
     def was_replaced(self, observer):
-        """Whether the operator has dropped or restored the keyspace of a watcher, or accepted a loss in it."""
-        events = (each for each, _ in self.story.cluster.history._events)
-        return any(each.action.place == observer.keyspace and each.end > observer.called_at - 10 for each in events)
+        """Whether the operator has dropped or restored keys of a watcher, or some were lost."""
+        return any(
+            each.action.place == observer.keyspace
+            and each.waiver != "power_loss"  # a watch reports only what is synced
+            and each.end > observer.called_at - 10
+            and each.extent.overlaps(observer.start, observer.stop)
+            for each in self.story.cluster.history.events
+        )
 
     @contextmanager
     def _expecting(self, *more):
+        cluster, started_at = self.story.cluster, scheduler.peek()
         try:
             yield
         except errors.ShardKVError as error:
-            if not isinstance(error, (*EXPECTED, *more)) and not self.story.cluster.is_io_error(error):
+            if not isinstance(error, (*EXPECTED, *more)) and not cluster.is_io_error(error, since=started_at):
                 raise
 
     # Random programs
@@ -333,7 +339,11 @@ class Watchers:
     def _check_follow(self):
         operations, following = self.story.operations, self.story.operations.following
         as_observer = SimpleNamespace(
-            may_expire=operations.has_unfollowed, keyspace="default", called_at=following.started_at
+            may_expire=operations.has_unfollowed,
+            keyspace="default",
+            called_at=following.started_at,
+            start=b"",
+            stop=None,
         )
         if following.expiries and not self.has_excuse(as_observer):
             found(f"The cursor of `follow` expired without a reason: {following.expiries[0]}")
@@ -355,13 +365,6 @@ async def _reporting(program):
         await program
     except Exception as error:  # noqa: BLE001
         found(f"An unexpected error reached a watcher: {error!r}")
-
-
-def _raw_version(tablet, key):
-    if (cell := tablet._cell(key)) is not None:
-        return cell_version(cell)
-    stored = tablet.view.tables.find(key)
-    return 0 if stored is None else cell_version(stored)
 
 
 class Observer:
@@ -418,12 +421,12 @@ class Observer:
         watchers = self._watchers
         if self.initial and not self.ready_at:
             found(f"A caught-up watch lacks initial rows: {self}")
-        if stamp is None or watchers.story.cluster.history.is_void or watchers.was_replaced(self):
-            return
-        for key in filter(self.covers, STAMPED_KEYS):
+        for key in filter(self.covers, STAMPED_KEYS) if stamp is not None else ():
             own = [(at, write) for (each, at), writes in watchers.writes.items() if each == key for write in writes]
             if not any(write.value == stamp and at <= self._last.get(key, (0,))[0] for at, write in own):
-                found(f"A caught-up watch lacks an acknowledged write: {self}: {key} = {stamp}")
+                finding = f"A caught-up watch lacks an acknowledged write: {self}: {key} = {stamp}"
+                since = min((write.at for _, write in own if write.value == stamp), default=self.called_at)
+                watchers.story.cluster.history.suspect(finding, since=since, keys=[key], keyspace=self.keyspace)
 
     def _on_ready(self):
         if not self.initial or self.ready_at:

@@ -10,6 +10,8 @@ DELAYS_S = [0.05, 0.3, 0.7, 2.5]
 """The longest one outlasts a failover, and the wait of a fence for its commit."""
 SECOND_FAULTS_MAX = 2
 """Each causes another recovery, so they would never end."""
+LOSSES_MAX = 3
+"""The most that any known way to lose a write needs."""
 LAST_STEPS = ["owner.staged", "owner.fencing", "owner.last_rows", "owner.fenced", "source.fencing", "source.fenced"]
 """Of a change. They take a few milliseconds, so a fault at a random time hardly ever meets them."""
 
@@ -58,6 +60,49 @@ def at_recoveries(cluster, strike):
             scheduler.after(rng.choice([0, 0.003, 0.03]), strike, rng.choice(names))
 
     cluster.observers.append(observe)
+
+
+def at_members(cluster, faults):
+    """Lose or roll back the disk of a member when a replica falls behind, joins or leaves, or a move begins."""
+    left, snapshots = [None] * LOSSES_MAX, {}
+
+    def take_snapshots():
+        if left and not faults.is_healed:
+            for name in cluster.nodes:
+                if (
+                    cluster.machines[name].runs
+                    and cluster.is_registered(name)
+                    and (name not in snapshots or rng.random() < 0.3)
+                ):
+                    snapshots[name] = faults.take_snapshot(name)
+            scheduler.after(rng.uniform(0.3, 1.5), take_snapshots)
+
+    def strike(name):
+        if name in snapshots and rng.random() < 0.65:
+            snapshots.pop(name)()
+        else:
+            faults.strike(rng.choice(["lose_disk", "lose_disk", "shorten_log"]), name, rng.choice([0.1, 0.1, 3]))
+
+    def observe(before, after):
+        for number in sorted(after.shards.changed_since(before.shards)):
+            was, now = before.shards.get(number), after.shards.get(number)
+            if was and now and (was.holders, was.isr) != (now.holders, now.isr) and left and rng.random() < 0.4:
+                left.pop()
+                note(f"AIMED LOSS in shard {number}")
+                scheduler.after(rng.choice([0, 0.003, 0.03, 0.3, 1]), strike, rng.choice([now.node, *now.holders]))
+
+    take_snapshots()
+    cluster.observers.append(observe)
+
+
+def after_backups(cluster, faults):
+    """Cut the power of a node as soon as a backup or a moment is stored, before anything else syncs its rows."""
+
+    def on_copy():
+        if rng.random() < 0.3:
+            scheduler.after(0.001, faults.strike, "power_loss", rng.choice(cluster.nodes), rng.choice([0.05, 0.3]))
+
+    cluster.history.on_copy.append(on_copy)
 
 
 def _has_restarted(earlier, node):

@@ -21,9 +21,10 @@ from shardkv_node.engine.options import Options
 from shardkv_node.offline import meta_rebuild
 from shardkv_node.process import NodeProcess, NodeSettings
 from shardkv_node.replication.log.segments import Segments
-from shardkv_node.state_files import TOPOLOGY_FILE
+from shardkv_node.state_files import TOPOLOGY_FILE, read_topology
 from shardkv_router.process import RouterProcess, RouterSettings
 from tests.simulation.checks import invariants
+from tests.simulation.checks.conditions import Conditions
 from tests.simulation.checks.copies import Copies
 from tests.simulation.checks.history import History
 from tests.simulation.checks.progress import Progress
@@ -125,20 +126,21 @@ class Cluster:
         self.store, self.metadata_lost = None, False
         self.was_outdated = False
         """Whether a fault has put the metadata back."""
-        self.had_only_copies = self.had_io_errors = self.had_full_disk = False
-        self.unsynced_periods = []
-        """A node, and from when until when it may have applied writes that it never acknowledged, and then lost."""
+        self.had_full_disk = False
         self.is_strict = True
         """Whether results are checked also where docs/guarantees.md promises none. Scenarios ask for that."""
         self._suffered = {"directory": set(), "metadata": set()}
         self.nodes = []
         self.observers = []
         """Calls that get the topology before and after each change."""
+        self.on_node_opened = []
+        """Calls that get the machine of a node that has recovered its store."""
         for name in dict.fromkeys([self.store_host, *self.metas, *routers]):
             self.add_machine(name)
         self.machines[self.store_host].directory = ROOT / self._meta
         for number in range(shape.nodes):
             self.add_machine(f"node-{offset + number + 1}")
+        self.conditions = Conditions(self)
         self.admin = Admin(self.addresses, timeout=6)
         scheduler.run(0.3)
         self.admin.wait_ready(timeout=20)
@@ -169,9 +171,10 @@ class Cluster:
         machine, known = self.machines[name], self.topology.nodes.get(name)
         return bool(known and machine.process and known.start_id in machine.process._identity.file.start_ids[-1:])
 
-    def is_io_error(self, error):
-        """Whether a fault of a disk explains an error."""
-        return self.had_io_errors and type(error) in (StorageError, StorePoisoned)
+    def is_io_error(self, error, *, since):
+        """Whether a failed write or sync explains the error of a call that has started at this time."""
+        failed_at = max(machine.disk.failed_at for machine in self.machines.values())
+        return type(error) in (StorageError, StorePoisoned) and self.progress.excuses_io_error(failed_at, since)
 
     # Processes
 
@@ -255,6 +258,8 @@ class Cluster:
             machine.process._store.tablets.reserve_numbers(100 * int(name.removeprefix("node-")))
         self.copies.watch(machine, machine.process._store, machine.process._replication.storage)
         invariants.check_after_each_step(machine)
+        for call in self.on_node_opened:
+            call(machine)
         await machine.process.run(stop)
 
     def _open_store(self, directory):
@@ -269,7 +274,6 @@ class Cluster:
         self.history.observe(self.topology)
         for observe in self.observers:
             observe(before, self.topology)
-        self.had_only_copies |= any(shard.min_isr == 1 for shard in self.topology.shards.values())
         if self.topology.shards.changed_since(before.shards):
             self.progress.on_shard_change()
         for name in self.nodes:
@@ -346,6 +350,11 @@ class Cluster:
         """Whether the metadata and all its copies are lost. Only a new cluster and a backup help then."""
         return self.metadata_lost and not any(ROOT.glob(f"*/{TOPOLOGY_FILE}"))
 
+    def saved_revision(self):
+        """Return the last revision of the metadata that is in the directory of a node."""
+        saved = [read_topology(self.machines[name].directory) for name in self.nodes]
+        return max((each.view().revision for each in saved if each), default=0)
+
     def rebuild(self, accepted=()):
         """Stop the cluster, run `meta rebuild`, and start the cluster."""
         self.progress.on_trouble()
@@ -353,11 +362,12 @@ class Cluster:
             self.kill(name)
         if self.shape.etcd and any(ROOT.glob(f"*/{TOPOLOGY_FILE}")):  # the manual has it emptied first
             self.lose_metadata()
+        known_revision = self.saved_revision()
         try:
             with patch("asyncio.run", lambda job: job.close()):
                 report = meta_rebuild.rebuild(str(ROOT), accepted)
             self.metadata_lost = False
-            self.history.allow_revivals()
+            self.history.allow_revivals(known_revision)
             self.topology = Topology()
             note(f"REBUILT {report.as_json()}")
             return report

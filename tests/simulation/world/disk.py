@@ -52,6 +52,8 @@ class Disk:
         """Called before each change."""
         self.fails = None
         """Called with the operation and the path before each write and sync. Returns whether that fails."""
+        self.failed_at = -math.inf
+        """When `fails` has last let an operation fail."""
         self.was_slow_until = 0.0
         self.blocks_until = 0.0
         """All syncs of a callback, such as a start, are as slow as the first. So they can outlast the fault."""
@@ -103,6 +105,7 @@ class Disk:
     def maybe_fail(self, operation, path):
         if self.fails is not None and self.fails(operation, path):
             scheduler.note(f"I/O ERROR: {operation} {path}")
+            self.failed_at = scheduler.peek()
             error = OSError(errno.EIO, os.strerror(errno.EIO))
             raise storage_error(operation, path, error) from error
 

@@ -37,10 +37,17 @@ OUTAGES = {"kill", "terminate", "pause", "power_loss"}
 LASTING = {"lose_disk", "lose_machine", "take_away", "revert_disk", "shorten_log"}
 LASTING |= {"lose_metadata", "revert_metadata", "step_clock"}
 """Those after which the cluster may need its operator."""
+CUT_POWER = {
+    "power_loss",
+    "host_power_loss",
+    "power_loss_after_write",
+    "blackout",
+    "kill_at_disk",
+    "kill_when_prepared",
+}
+"""Those that can take the unsynced writes of a node."""
 AMBUSH_S = 5
 """How long a fault waits for its moment."""
-INTERVAL_S = 0.3
-"""By when a write is synced with the durability `interval`."""
 
 
 def fault(method):
@@ -239,32 +246,17 @@ class Faults:
 
     @fault
     def power_loss(self, name, seconds):
-        cluster, machine = self._cluster, self._machines[name]
         self.cut_links([(name, None), (None, name)], seconds)
-        if name not in cluster.nodes or cluster.shape.durability == "always" or not cluster.had_only_copies:
-            self.kill(name, seconds)
-            machine.disk.settle(keep=rng.choice([0, 0, 0.5, 0.9]))
-        elif cluster.shape.durability == "interval":
-            # The cut must outlast the wait, or the node acknowledges the stalled writes just as its power fails.
-            self.cut_links([(name, None), (None, name)], INTERVAL_S + 0.05)
-            self._later(INTERVAL_S, self._lose_unsynced, machine, seconds)
-        else:  # `os` promises nothing for an only copy
-            self.kill(name, seconds)
+        self.kill(name, seconds)
+        self._machines[name].disk.settle(keep=rng.choice([0, 0, 0.5, 0.9]))
+        if name in self._cluster.nodes and self._cluster.shape.durability != "always":
+            self._cluster.copies.lose_unsynced(name)
 
     @fault
     def host_power_loss(self, name, seconds):
         """Of all nodes on its host."""
         for each in self._cluster.nodes_on(self._machines[name].host):
             self.power_loss(each, seconds)
-
-    def _lose_unsynced(self, machine, seconds):
-        """With `interval`, a node that was not held up has by now synced what it acknowledged before the cut."""
-        held_up_until = max(machine.started_at, machine.paused_until, machine.disk.was_slow_until)
-        had_time = machine.runs and held_up_until < scheduler.peek() - INTERVAL_S and not self.is_healed
-        self._cluster.progress.on_trouble(seconds)
-        self._cluster.unsynced_periods.append((machine.name, scheduler.peek() - INTERVAL_S, scheduler.peek()))
-        self.kill(machine.name, seconds)
-        machine.disk.settle(keep=0 if had_time and not self._cluster.had_io_errors else 1)
 
     @fault
     def power_loss_after_write(self, name, seconds):
@@ -307,7 +299,6 @@ class Faults:
     def _fail_disk(self, name, is_hit):
         def fails(operation, path):
             if is_failing := is_hit(operation, path):
-                self._cluster.had_io_errors = True
                 self._cluster.progress.on_trouble(RESTART_S * 3)
             return is_failing
 
@@ -363,20 +354,20 @@ class Faults:
         forget = cluster.copies.keep_in_mind(directory[1])
         self._later(seconds, lambda: (cluster.replace_directory(name, directory), forget(), cluster.bring_up(name)))
 
-    def _has_spare_copies(self, name):
-        """Whether every shard of a node has enough other replicas to tell what it acknowledged."""
-        topology, copies = self._cluster.topology, self._cluster.copies
-        shards = topology.shards.held_by(name)
-        return not self._cluster.metadata_lost and all(
-            topology.keyspace_documents[shard.keyspace].replicas > 1
-            and not shard.restoring
-            and len(copies.intact(topology, shard)) == len(shard.isr) >= shard.min_isr > 1
-            for shard in shards
-        ) and bool(shards)  # fmt: skip
+    def _has_witnesses(self, name):
+        """Whether each shard of a node has another replica that can tell what the node has acknowledged."""
+        cluster = self._cluster
+        shards = cluster.topology.shards.held_by(name)
+        is_witnessed = all(cluster.copies.has_witness(cluster.topology, shard, name) for shard in shards)
+        return bool(shards) and is_witnessed and not cluster.metadata_lost
 
     @fault
     def revert_disk(self, name, seconds):
         """Take a snapshot of the directory now, and put it back later."""
+        self._later(seconds, self.take_snapshot(name))
+
+    def take_snapshot(self, name):
+        """Return a call that puts the directory back to its present state, where the cluster can notice that."""
         cluster, machine = self._cluster, self._machines[name]
         snapshot, file = cluster.save_directory(name), NodeIdentity(str(machine.directory), name).file
         starts = file.start_ids if machine.runs and file.cluster_id else []
@@ -384,25 +375,27 @@ class Faults:
         def put_back():
             if self.is_healed or not machine.directory.exists() or machine.last_used:
                 return
-            if self._has_spare_copies(name):
+            if self._has_witnesses(name):
                 note(f"REVERTED {name}")
+                cluster.progress.on_trouble()
                 cluster.copies.lose(name, whole_disk=False)
                 cluster.replace_directory(name, snapshot)
                 self.kill(name, rng.choice([0.1, 3]))
             elif (known := cluster.topology.nodes.get(name)) and known.start_id not in starts and starts:
                 note(f"OLD COPY {name}")
+                cluster.progress.on_trouble()
                 cluster.suffer("directory", "put back")
                 directory = cluster.replace_directory(name, snapshot)
                 machine.last_used = directory, cluster.copies.keep_in_mind(directory[1])
                 self.kill(name, 0.1)
 
-        self._later(seconds, put_back)
+        return put_back
 
     @fault
     def shorten_log(self, name, seconds):
         """The replication log, or that of the store."""
         directory = self._machines[name].directory
-        if self._has_spare_copies(name) and not self._machines[name].last_used:
+        if self._has_witnesses(name) and not self._machines[name].last_used:
             self._cluster.copies.lose(name, whole_disk=False)
             self.kill(name, seconds)
             self._machines[name].disk.settle()
@@ -430,7 +423,7 @@ class Faults:
             if not self.is_healed and not cluster.metadata_lost and not self._revives_an_owner(topology):
                 note("REVERTED the metadata")
                 cluster.was_outdated = True
-                cluster.history.allow_revivals()
+                cluster.history.allow_revivals(cluster.saved_revision())
                 cluster.suffer("metadata", "put back")
                 cluster.replace_directory(cluster.store_host, snapshot)
                 self.kill(cluster.store_host, 0.5)

@@ -42,6 +42,11 @@ def is_cut(source, target):
     return bool(_cuts) and ((source, target) in _cuts or (source, None) in _cuts or (None, target) in _cuts)
 
 
+def is_hindered(source, target):
+    """Whether a fault holds up some of the messages from one machine to another."""
+    return is_cut(source, target) or opened_by(source, target) in _cuts or (source, target) in delays_s
+
+
 def opened_by(caller, server):
     """Return the cut that stops the connections which one machine opens to another, as a firewall does."""
     return caller, server, "opened"
