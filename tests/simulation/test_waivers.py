@@ -127,7 +127,7 @@ def the_key_is_in_the_unwitnessed_shard(world, is_inside):
 def the_operator_accepts_the_loss(world, is_inside):
     world.put(b"a")
     world.copies.lose("A", whole_disk=True)
-    world.accept_loss() if is_inside else world.store({"shards/1": replace(world.shard, epoch=2)})
+    world.accept_loss() if is_inside else world.store({"shards/1": replicas.placed(world.shard, [NODES["B"]])})
     world.see(b"a")
 
 

@@ -155,4 +155,6 @@ class Shop:
 
     def _expect(self, condition, finding):
         if not condition:
-            self._history.suspect(finding, since=self._opened_at, keys=[self._stock], prefixes=[LOG])
+            self._history.suspect(
+                finding, since=self._opened_at, keys=[self._stock, self._log.mark], prefixes=[self._log.prefix]
+            )

@@ -352,7 +352,7 @@ class Cluster:
 
     def saved_revision(self):
         """Return the last revision of the metadata that is in the directory of a node."""
-        saved = [read_topology(self.machines[name].directory) for name in self.nodes]
+        saved = [read_topology(ROOT / name) for name in self.nodes]
         return max((each.view().revision for each in saved if each), default=0)
 
     def rebuild(self, accepted=()):
