@@ -22,7 +22,8 @@ from shardkv.errors import InvalidArgument
 from shardkv.host.join_file import JoinFile
 from shardkv.host.layout import OldCluster, Sections
 from shardkv.host.machine import other_unit_property
-from shardkv.launcher.plan import META, address_of, config_of
+from shardkv.launcher.last_start import config_of, last_start
+from shardkv.launcher.plan import META, address_of
 from shardkv.launcher.processes import find_running
 from shardkv.launcher.running_cluster import launcher_pid
 from shardkv.launcher.secure import certificate_names
@@ -92,7 +93,7 @@ def read_heritage(directory: str, peers: Sequence[str]) -> Heritage:
     router = psutil.Process(routers[0].pid)
     user, group = router.uids().real, router.gids().real
     with as_user(user, group):
-        config = config_of(records)
+        config = config_of(last_start(launched))
         secret = read_secret(paths.directory / (config.cluster.secret_file or paths.secret))
         ca_file = paths.directory / SECURE_FILES[0]
         has_own_ca = config.cluster.secure and not config.tls.cert_file

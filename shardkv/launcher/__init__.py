@@ -2,12 +2,13 @@
 
     up, detached                      `cluster up`, in the foreground or the background
     plan                              which processes the cluster has
-    lost_data, last_start             the checks and warnings before a start
+    lost_data                         the checks before a start
+    last_start, resource_limits       the options of the last start, and what a new one does with them
     state, sockets, secure            the launcher's files, sockets and certificates
     supervisor, processes, readiness  keep the processes running
     start_deadline                    how long to wait for a start
     running_cluster                   `cluster status`, `restart` and `down`, from another process
-    replacement                       `cluster restart launcher`
+    replacement, in_place             `cluster restart launcher`
     handover                          gives the processes to systemd, for `host up --adopt`
 
 Invariants: a data directory has at most one launcher. A recorded process id is never trusted: only a process that was

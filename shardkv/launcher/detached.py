@@ -52,6 +52,11 @@ def run_detached(config: Config, *, config_file: str | None) -> tuple[str, bool]
     return result
 
 
+def stay_detached(config: Config, *, config_file: str | None) -> NoReturn:
+    """Run the launcher in a process that is in the background already, since it has replaced itself."""
+    _become_launcher(config, config_file, os.open(os.devnull, os.O_WRONLY))
+
+
 def _become_launcher(config: Config, config_file: str | None, writer: int) -> NoReturn:
     """Run the launcher in this process until it ends, and send the first result to `writer`."""
     sent = False
@@ -70,7 +75,8 @@ def _become_launcher(config: Config, config_file: str | None, writer: int) -> No
 
     code = 1
     try:
-        os.setsid()
+        if os.getsid(0) != os.getpid():
+            os.setsid()
         with open(os.devnull) as null:
             os.dup2(null.fileno(), 0)
         configure_logging(
@@ -78,7 +84,7 @@ def _become_launcher(config: Config, config_file: str | None, writer: int) -> No
             log_file=ClusterPaths(config.cluster.data_dir).log_of(LAUNCHER),
             **msgspec.structs.asdict(config.logs),
         )
-        run_cluster(config, config_file=config_file, report=log.warning, on_ready=on_ready)
+        run_cluster(config, config_file=config_file, report=log.warning, on_ready=on_ready, is_detached=True)
         code = 0
     except ShardKVError as error:
         log.error(event("launcher_ended", code=error.code, reason=error))

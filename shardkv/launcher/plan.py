@@ -8,19 +8,18 @@ from __future__ import annotations
 
 import functools
 import random
-from collections.abc import Iterable
-from itertools import pairwise
 from pathlib import Path
 
 import msgspec
 
 from shardkv.errors import LaunchError
+from shardkv.launcher.resource_limits import limits_of
 from shardkv.launcher.sockets import free_port, socket_of
-from shardkv.launcher.state import ClusterFile, ClusterPaths, ProcessesFile, ProcessRecord
+from shardkv.launcher.state import ClusterFile, ClusterPaths, ProcessesFile, StartOptions
 from shardkv.names import check_name, is_name
 from shardkv.platform.extras import require_extras
 from shardkv.platform.interpreter import python_executable
-from shardkv.server.config import ClusterSection, Config, load_config
+from shardkv.server.config import ClusterSection, Config
 from shardkv.transport.address import format_address, is_loopback
 from shardkv.units import counted
 
@@ -239,18 +238,24 @@ def _router(plan: ClusterPlan, number: int) -> ProcessSpec:
     return _spec(plan, name, "router", ["shardkv_router", "run"], arguments)
 
 
-def config_of(records: Iterable[ProcessRecord]) -> Config:
-    """Return the configuration with which these commands start. Raises ConfigError."""
-    words = [word for record in records if record.role in ("node", "router") for word in record.command]
-    values = dict(pairwise(words))
-    options = {
-        "cluster.bind": values.get("--bind"),
-        "cluster.secure": "--secure" in words or None,
-        "engine.memtable_bytes_max": values.get("--memtable-bytes"),
-        "engine.durability": values.get("--durability"),
-        "router.lua": "--lua" in words or None,
+def start_options(plan: ClusterPlan) -> StartOptions:
+    """Return the options with which another launcher gives its processes the same commands."""
+    config = plan.config
+    options: dict[str, str | int | bool | None] = {
+        "cluster.bind": plan.bind,
+        "cluster.port": plan.file.port,
+        "cluster.routers": plan.routers,
+        "cluster.secure": plan.file.secure,
+        "cluster.insecure": config.cluster.insecure,
+        "cluster.web": plan.web_port is not None,
+        "cluster.web_port": plan.web_port,
+        "router.lua": config.router.lua,
     }
-    return load_config(values.get("--config"), options)
+    for name in ("memtable_bytes_max", "durability"):
+        if f"engine.{name}" in config.given:
+            options[f"engine.{name}"] = getattr(config.engine, name)
+    chosen = {key: value for key, value in options.items() if value}
+    return StartOptions(config_file=plan.config_file, options=chosen, limits=limits_of())
 
 
 @functools.cache

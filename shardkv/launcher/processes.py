@@ -65,9 +65,14 @@ class RunningProcess:
             return False  # it cannot be read now, for example without free file descriptors: assume that it runs
 
     def reap(self) -> int | None:
-        """Release an ended process and return its exit code: negative for a signal, None if it was adopted."""
+        """Release an ended process and return its exit code: negative for a signal, None if it is not a child."""
         self.release()
-        return self._popen.wait() if self._popen is not None else None
+        if self._popen is not None:
+            return self._popen.wait()
+        with suppress(ChildProcessError):  # a launcher that has replaced itself is still the parent
+            pid, status = os.waitpid(self.pid, os.WNOHANG)
+            return os.waitstatus_to_exitcode(status) if pid else None
+        return None
 
     def release(self) -> None:
         """Release the pidfd. The process is not affected."""

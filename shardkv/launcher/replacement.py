@@ -1,9 +1,9 @@
 """`cluster restart launcher`: replaces the launcher while its processes keep serving.
 
-The old launcher is killed, because every release stops its cluster on any other signal. The new one gets its options
-from the running processes, and its user and environment from the old one.
+A launcher replaces itself (in_place.py). One that is older than 0.10.0 is killed instead, because it stops its cluster
+on any other signal. Its successor gets its user, environment, limits and control group, as does that of a lost one.
 
-Invariant: the old launcher is killed only if the new one would adopt every process, and its end stops none.
+Invariant: a launcher is replaced only if the new one would adopt every process, and is killed only if that stops none.
 """
 
 from __future__ import annotations
@@ -14,46 +14,37 @@ import signal
 import subprocess
 import time
 from contextlib import suppress
-from itertools import pairwise
 from pathlib import Path
 
 import psutil
+from msgspec.structs import replace
 
 from shardkv.errors import InvalidArgument, LaunchError
+from shardkv.launcher.in_place import ask_launcher
+from shardkv.launcher.last_start import FLAGS, arguments_of, config_of, last_start
 from shardkv.launcher.plan import ClusterPlan, make_plan, process_specs
 from shardkv.launcher.processes import RunningProcess, find_running, wait_for_end
+from shardkv.launcher.resource_limits import limits_of, restore_limits
 from shardkv.launcher.running_cluster import POLL_INTERVAL_S, Restarted, cluster_files, launcher_pid, reachable_launcher
-from shardkv.launcher.state import ClusterFile, ClusterPaths, ProcessesFile, ProcessRecord, as_text
-from shardkv.launcher.supervisor import KILL_WAIT_S
+from shardkv.launcher.state import ClusterPaths, ProcessRecord, StartOptions, as_text
+from shardkv.launcher.supervisor import KILL_WAIT_S, Report
 from shardkv.launcher.up import PARENT_VARIABLE
 from shardkv.platform.data_directory import holds_lock, is_locked
 from shardkv.platform.system import birth_of
-from shardkv.server.config import load_config
 
-FLAGS = {
-    "cluster.bind": "--bind",
-    "cluster.port": "--port",
-    "cluster.routers": "--routers",
-    "cluster.secure": "--secure",
-    "cluster.insecure": "--insecure",
-    "cluster.web": "--web",
-    "cluster.web_port": "--web-port",
-    "engine.memtable_bytes_max": "--memtable-bytes",
-    "engine.durability": "--durability",
-    "router.lua": "--lua",
-}
-"""The options of `cluster up` that the commands of its processes depend on, and that the cluster does not remember."""
 START_TIMEOUT_MAX_S = 86_400
 RESTARTS_AFTER_KILL = ("always", "on-failure", "on-abnormal", "on-abort")
+CGROUP_MOUNTS = {"": ("/sys/fs/cgroup", "/sys/fs/cgroup/unified"), "name=systemd": ("/sys/fs/cgroup/systemd",)}
+UNKNOWN_LIMITS = (
+    "The resource limits of the old launcher cannot be read. Processes that restart get the limits of this shell."
+)
 MACHINE_PID_NAMESPACE = 0xEFFFFFFC
 """The inode that Linux gives the pid namespace outside of all containers."""
 INTERACTIVE_SHELL = re.compile(r"(\S*/|-)?(a|ba|da|k|z|fi|t?c)?sh( -[il]+| --login)*")
 """The command of a shell that has no script."""
 
-Options = dict[str, str | int | bool | None]
 
-
-def replace_launcher(layout: ClusterPaths, *, timeout_s: float) -> Restarted:
+def replace_launcher(layout: ClusterPaths, *, timeout_s: float, warn: Report) -> Restarted:
     """Replace the launcher, or start one for processes that have none. Raises ShardKVError."""
     if not timeout_s > 0:
         raise InvalidArgument(f"The timeout is {timeout_s:g} s.", hint="Pass more than 0.")
@@ -62,72 +53,73 @@ def replace_launcher(layout: ClusterPaths, *, timeout_s: float) -> Restarted:
     old_pid, running = reachable_launcher(layout), find_running(layout)
     if not running:
         raise LaunchError(f"No process of the cluster in {layout.directory} runs.", hint="Run `shardkv cluster up`.")
-    config_file, options = _options_of(cluster, file)
+    start, unit = last_start(file), ""
+    is_in_place = file.start is not None and old_pid == file.launcher_pid
     try:
         model = psutil.Process(old_pid or running[0].pid)
-        unit = _restarting_unit(model)
-        if old_pid is not None:
-            _check_parent(model)
-            if unit:
-                options = _passed_to(model, options)
+        if not is_in_place:
+            unit = _restarting_unit(model)
+            if old_pid is not None:
+                _check_parent(model)
+                if unit:
+                    start = _passed_to(model, start)
         shardkv = _Program(running[0].command[0], model, layout)
     except (psutil.Error, ProcessLookupError) as error:
         raise LaunchError(f"Cannot inspect the launcher: {error}.", hint="Repeat the command as its user.") from error
-    config = load_config(config_file, options)
-    _check_adoption(make_plan(config, layout, cluster, config_file, file, sockets=Path(cluster.sockets)), running)
+    plan = make_plan(config_of(start), layout, cluster, start.config_file, file, sockets=Path(cluster.sockets))
+    _check_adoption(plan, running)
     if problem := shardkv.run("--version"):
         raise LaunchError(f"Nothing was changed: a new launcher cannot start. {problem}")
 
+    if is_in_place:
+        ask_launcher(layout, model.pid, timeout_s)
+        return Restarted("launcher", model.pid, time.monotonic() - started)
+    limits, groups = start.limits or limits_of(model.pid), _control_groups(model.pid)
     if old_pid is not None:
         _kill(layout, old_pid)
     if unit:
         return Restarted("launcher", _wait_for_unit(layout, unit, old_pid, timeout_s), time.monotonic() - started)
-    arguments = [*_arguments(layout, config_file, options), f"--timeout={min(timeout_s, START_TIMEOUT_MAX_S)}"]
-    problem = shardkv.run("cluster", "up", "--existing", "--detach", *arguments)
+    for warning in restore_limits(limits, may_lower=True) if limits else [UNKNOWN_LIMITS]:
+        warn(warning)
+    problem = shardkv.run(*arguments_of(layout, start), "--detach", f"--timeout={min(timeout_s, START_TIMEOUT_MAX_S)}")
     pid = launcher_pid(layout)
     if pid is None or pid == old_pid:  # the exit code also reports a process that does not serve
         raise LaunchError(
             f"The cluster keeps running, but its new launcher has not started. {problem}",
             hint="Correct that, and repeat the command.",
         )
+    _move_to_groups(pid, groups, warn)
     return Restarted("launcher", pid, time.monotonic() - started)
 
 
-def _options_of(cluster: ClusterFile, file: ProcessesFile) -> tuple[str | None, Options]:
-    """Return the configuration file and the options of the last launcher.
-
-    Its own command line would not do: options such as --read-leases would undo what was changed since.
-    """
-    words = [word for record in file.processes if record.role in ("node", "router") for word in record.command]
-    values = dict(pairwise(words))
-    options: Options = {
-        "cluster.bind": file.bind,
-        "cluster.port": cluster.port,
-        "cluster.routers": sum(record.role == "router" for record in file.processes),
-        "cluster.web": True if file.web_port else None,
-        "cluster.web_port": file.web_port,
-    }
-    for key in ("cluster.secure", "cluster.insecure", "router.lua"):
-        options[key] = True if FLAGS[key] in words else None
-    for key in ("engine.memtable_bytes_max", "engine.durability"):
-        options[key] = values.get(FLAGS[key])
-    return values.get("--config"), options
-
-
-def _passed_to(launcher: psutil.Process, options: Options) -> Options:
+def _passed_to(launcher: psutil.Process, start: StartOptions) -> StartOptions:
     """Return the options that its unit will pass again. It takes the others from the configuration."""
     words = ["--secure", *launcher.cmdline()]  # the cluster remembers that one
-    return {key: value for key, value in options.items() if any(word.startswith(FLAGS[key]) for word in words)}
+    passed = {key: value for key, value in start.options.items() if any(word.startswith(FLAGS[key]) for word in words)}
+    return replace(start, options=passed)
 
 
-def _arguments(layout: ClusterPaths, config_file: str | None, options: Options) -> list[str]:
-    arguments = [f"--data-dir={layout.directory}"]
-    if config_file is not None:
-        arguments.append(f"--config={config_file}")
-    for key, value in options.items():
-        if value is not None:
-            arguments.append(FLAGS[key] if value is True else f"{FLAGS[key]}={value}")
-    return arguments
+def _control_groups(pid: int) -> dict[str, str]:
+    """Return the groups by which systemd tracks a process, for each hierarchy. Empty on other systems than Linux."""
+    with suppress(OSError):
+        return dict(re.findall(r"(?m)^\d+:(|name=systemd):(.*)$", Path(f"/proc/{pid}/cgroup").read_text()))
+    return {}
+
+
+def _move_to_groups(pid: int, groups: dict[str, str], warn: Report) -> None:
+    """Take a new launcher out of the caller's control group. If that is a job's, its end would stop the cluster."""
+    for hierarchy, own in _control_groups(pid).items():
+        wanted = groups.get(hierarchy, own)
+        for mount in CGROUP_MOUNTS[hierarchy] if wanted != own else ():
+            with suppress(OSError), open(f"{mount}{wanted}/cgroup.procs", "r+") as members:
+                members.write(str(pid))
+    for hierarchy, own in _control_groups(pid).items():
+        if own != groups.get(hierarchy, own) and own.endswith(".service"):
+            warn(
+                f"The new launcher belongs to {Path(own).name}, and stops the cluster when that service ends. To "
+                f"prevent that, run `kill -9 {pid}` now, and then `shardkv cluster restart launcher` as root."
+            )
+            return
 
 
 def _check_adoption(plan: ClusterPlan, running: list[ProcessRecord]) -> None:

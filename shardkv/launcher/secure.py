@@ -11,15 +11,16 @@ from __future__ import annotations
 import os
 import socket
 from collections.abc import Iterable
-from itertools import pairwise
+from contextlib import suppress
 from pathlib import Path
 
 from msgspec.structs import replace
 
 from shardkv.errors import ConfigError, LaunchError
+from shardkv.launcher.last_start import last_start
 from shardkv.launcher.plan import ClusterPlan
 from shardkv.launcher.processes import is_running
-from shardkv.launcher.state import ClusterFile, ClusterPaths, ProcessRecord, read_state
+from shardkv.launcher.state import ClusterFile, ClusterPaths, ProcessesFile, ProcessRecord, read_state
 from shardkv.platform.git_ignore import ignore_in_git
 from shardkv.server.config import SECURE_FILES, Config, load_config
 from shardkv.transport.address import parse_address
@@ -35,19 +36,16 @@ def with_last_security(config: Config) -> Config:
     return replace(config, cluster=replace(config.cluster, secure=True))
 
 
-def check_last_config(config: Config, before: Iterable[ProcessRecord]) -> None:
+def check_last_config(config: Config, before: ProcessesFile | None) -> None:
     """Raise LaunchError if the configuration file of the last start requires users, and this start omits that.
 
     The file is read again because users may have been turned on by a rolling restart, which the launcher does not see.
     """
     if config.requires_users or {"auth.required", "cluster.secure"} & config.given:
         return
-    for file in {value for record in before for flag, value in pairwise(record.command) if flag == "--config"}:
-        try:
-            required = load_config(file).requires_users
-        except ConfigError:
-            continue
-        if required:
+    file = None if before is None else last_start(before).config_file
+    with suppress(ConfigError):
+        if file is not None and load_config(file).requires_users:
             raise LaunchError(
                 f"The cluster last ran with {file}, which requires a login. This start would let everyone in.",
                 hint="Pass that file with --config. To open the cluster, set `required = false` in its [auth].",

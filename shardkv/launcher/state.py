@@ -2,8 +2,9 @@
 
     DIR/run/launcher.lock    locked while a launcher runs (data_directory.py)
     DIR/run/cluster.json     shape and ports of the cluster, written by the first start and kept by later ones
-    DIR/run/processes.json   the processes as the launcher last saw them
+    DIR/run/processes.json   the processes as the launcher last saw them, and the options of its start
     DIR/run/config.toml      a configuration from standard input, for nodes and routers
+    DIR/run/replace          asks the launcher to replace itself (in_place.py)
     DIR/run/secret           shared secret that authorizes administration commands from other machines
     DIR/run/<process>.sock   Unix socket of each process, if the path is short enough (sockets.py)
     DIR/run/released/<name>  marks a process that systemd runs now (handover.py)
@@ -53,6 +54,7 @@ class ClusterPaths:
         self.cluster_file = self.run / "cluster.json"
         self.processes_file = self.run / "processes.json"
         self.config_file = self.run / "config.toml"
+        self.replacement_request = self.run / "replace"
         self.secret = self.run / "secret"
         self.released = self.run / "released"
         self.adopted_processes = self.run / "adopted.json"
@@ -128,6 +130,16 @@ class ProcessRecord(msgspec.Struct, kw_only=True):
     """Why it last ended, with the last line of its log."""
 
 
+class StartOptions(msgspec.Struct, frozen=True, kw_only=True):
+    """What another launcher needs to adopt the processes as they are. Read it with `last_start`."""
+
+    config_file: str | None = None
+    options: dict[str, str | int | bool] = {}
+    """The keys of the configuration that the commands of the processes depend on, wherever they were set."""
+    limits: dict[str, tuple[int, int]] = {}
+    """The launcher's soft and hard resource limits."""
+
+
 class ProcessesFile(msgspec.Struct, kw_only=True):
     """`processes.json`."""
 
@@ -143,6 +155,8 @@ class ProcessesFile(msgspec.Struct, kw_only=True):
     """Whether the launcher supports an adoption."""
     launcher_pid: int = 0
     """The launcher that has written this file; 0 before 0.9.0."""
+    start: StartOptions | None = None
+    """None before 0.10.0. A launcher that records it can also replace itself."""
 
 
 def is_adopted(cluster_file: Path) -> bool:

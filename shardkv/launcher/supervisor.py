@@ -18,12 +18,13 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal
 
 import msgspec
+from msgspec.structs import replace
 
 from shardkv import __version__
 from shardkv.backoff import backoff_s
 from shardkv.errors import InvalidArgument, LaunchError, StorageError
 from shardkv.launcher.lost_data import check_metadata
-from shardkv.launcher.plan import ClusterPlan, ProcessSpec, node_spec, process_specs
+from shardkv.launcher.plan import ClusterPlan, ProcessSpec, node_spec, process_specs, start_options
 from shardkv.launcher.processes import (
     RunningProcess,
     find_running,
@@ -137,6 +138,8 @@ class Supervisor:
         self.displaced = displaced
         self._plan = plan
         self._report = report
+        start = start_options(plan)
+        self._start_options = replace(start, config_file=start.config_file and as_text(start.config_file))
         self._grace_s = plan.config.launcher.stop_grace_ms / 1000
         self._removed: set[str] = set(plan.removed)
         self._invalid_names: set[str] = set()
@@ -374,6 +377,7 @@ class Supervisor:
             launcher_version=__version__,
             hands_over=True,
             launcher_pid=os.getpid(),
+            start=self._start_options,
         )
         contents = msgspec.json.encode(file)
         if contents == self._saved or self.displaced():

@@ -22,8 +22,10 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from shardkv.errors import LaunchError, StorageError, StoreLocked, UnsupportedFormat
+from shardkv.launcher import in_place
+from shardkv.launcher.in_place import STOP_SIGNALS
 from shardkv.launcher.lost_data import check_metadata, displaced_error
-from shardkv.launcher.plan import WEB, WEB_HOST, ClusterPlan, make_plan
+from shardkv.launcher.plan import WEB, WEB_HOST, ClusterPlan, make_plan, start_options
 from shardkv.launcher.processes import cluster_at
 from shardkv.launcher.secure import (
     check_adopted,
@@ -135,11 +137,15 @@ IDLE_TIMEOUT_S = 1.0
 DELETED_CLUSTER_WAIT_S = 10.0
 PARENT_VARIABLE = "SHARDKV_STOP_WITH_PARENT"
 """Environment variable with the pid of the launcher's parent, if the cluster must stop when that process ends."""
-STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 def run_cluster(
-    config: Config, *, config_file: str | None, report: Report, on_ready: Callable[[Started], None]
+    config: Config,
+    *,
+    config_file: str | None,
+    report: Report,
+    on_ready: Callable[[Started], None],
+    is_detached: bool = False,
 ) -> None:
     """Start the cluster, call `on_ready`, keep it running until a stop signal, and stop it.
 
@@ -154,7 +160,7 @@ def run_cluster(
     try:
         with _signals() as signals:
             before = _read_processes(layout, report)
-            check_last_config(config, before.processes if before is not None else ())
+            check_last_config(config, before)
             known = read_state(layout.cluster_file, ClusterFile)
             sockets = socket_folder(layout, known.sockets if known is not None else "")
             if config.standard_input:
@@ -164,6 +170,7 @@ def run_cluster(
             check_metadata(plan, before.processes if before is not None else ())
             supervisor = Supervisor(plan, report=report, displaced=lock.is_displaced)
             adopted = _start(plan, supervisor, before)
+            in_place.forget_request(layout)
             try:
                 ready = _wait_until_ready(plan, supervisor, signals, start_time, adopted=bool(adopted))
             except BaseException:
@@ -175,7 +182,9 @@ def run_cluster(
                 seconds = time.monotonic() - start_time
                 pids = supervisor.pids()
                 on_ready(Started(plan, ready.addresses, pids, adopted, seconds, ready.problems, ready.keyspaces))
-                _watch(plan, supervisor, signals)
+                while _watch(plan, supervisor, signals):
+                    report("Replacing the launcher.")
+                    in_place.execute_new_launcher(layout, start_options(plan), lock.fileno(), is_detached=is_detached)
             _stop(plan, supervisor, signals, report)
             if lock.is_displaced():
                 raise displaced_error(layout)
@@ -186,7 +195,7 @@ def run_cluster(
 def _lock(layout: ClusterPaths) -> DirectoryLock:
     layout.create_directories()
     try:
-        return DirectoryLock(layout.lock)
+        return DirectoryLock(layout.lock, in_place.inherited_lock())
     except StoreLocked as error:
         pid = error.detail.get("pid")
         raise LaunchError(
@@ -324,13 +333,18 @@ def _routing_problems(plan: ClusterPlan, supervisor: Supervisor, health: HealthR
     return {"the routers": problem} if problem else {}
 
 
-def _watch(plan: ClusterPlan, supervisor: Supervisor, signals: _Signals) -> None:
-    """Restart ended processes, start added nodes and stop removed ones, until a stop signal."""
+def _watch(plan: ClusterPlan, supervisor: Supervisor, signals: _Signals) -> bool:
+    """Restart ended processes, start added nodes and stop removed ones, until a stop signal.
+
+    Returns True if it ends earlier, because the launcher is to replace itself.
+    """
     from shardkv.launcher.readiness import DesiredNodesWatcher, check_health
 
     watcher = DesiredNodesWatcher(plan.meta_address)
     try:
         while not _must_stop(supervisor, signals):
+            if in_place.is_requested(plan.layout):
+                break
             restore_folder(plan.layout, plan.file.sockets)
             any_starting = supervisor.any_starting
             timeout_s = RESTART_POLL_INTERVAL_S if any_starting else IDLE_TIMEOUT_S
@@ -340,6 +354,7 @@ def _watch(plan: ClusterPlan, supervisor: Supervisor, signals: _Signals) -> None
                 supervisor.note_registered(check_health(plan.meta_address, {}, web_port=plan.web_port).registered)
     finally:
         watcher.close()
+    return not _must_stop(supervisor, signals)
 
 
 def _stop(plan: ClusterPlan, supervisor: Supervisor, signals: _Signals, report: Report) -> None:
@@ -378,6 +393,7 @@ def _signals() -> Iterator[_Signals]:
     ignored = {number for number in (signal.SIGHUP, signal.SIGINT) if signal.getsignal(number) == signal.SIG_IGN}
     before = {number: signal.signal(number, _do_nothing) for number in {*STOP_SIGNALS, signal.SIGCHLD} - ignored}
     try:
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)  # a replacement has blocked them
         yield _Signals(reader)
     finally:
         signal.set_wakeup_fd(-1)

@@ -161,13 +161,14 @@ _LOCK_RETRY_S = 0.01
 class FileLock:
     """The lock file `path`, held from construction to `release`."""
 
-    def __init__(self, path: str | Path, what: str) -> None:
+    def __init__(self, path: str | Path, what: str, descriptor: int | None = None) -> None:
         """Take the lock. `what`: what it protects, for the error. Raises StoreLocked, with the holder's pid, and
         OSError.
 
         If the holder is dead, this waits briefly: a child between fork and exec may still have the lock.
+        `descriptor`: that of a lock which this process has kept through an exec.
         """
-        self._descriptor = open_private(path, os.O_RDWR)
+        self._descriptor = open_private(path, os.O_RDWR) if descriptor is None else descriptor
         deadline = time.monotonic() + DEAD_HOLDER_WAIT_S
         try:
             while not system.try_lock(self._descriptor):
@@ -181,12 +182,16 @@ class FileLock:
                         hint="Stop that process first, or choose another data directory.",
                     )
                 time.sleep(_LOCK_RETRY_S)  # flock itself has no timeout
-            os.ftruncate(self._descriptor, 0)
-            os.write(self._descriptor, b"%d\n" % os.getpid())
+            if descriptor is None:
+                os.ftruncate(self._descriptor, 0)
+                os.write(self._descriptor, b"%d\n" % os.getpid())
             self._path, self._file = path, os.stat(path)
         except BaseException:
             self.leave()
             raise
+
+    def fileno(self) -> int:
+        return self._descriptor
 
     def is_displaced(self) -> bool:
         """Return whether the lock is held, but its file or directory was deleted, moved or replaced since.
@@ -231,11 +236,11 @@ def _is_alive(process: int | None) -> bool:
 class DirectoryLock(FileLock):
     """The lock of a data directory, which is created if needed."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, descriptor: int | None = None) -> None:
         """Raises StoreLocked, with the holder's pid, and StorageError."""
         prepare_directory(path.parent)
         try:
-            super().__init__(path, str(path.parent))
+            super().__init__(path, str(path.parent), descriptor)
         except OSError as error:
             raise _unusable(path.parent, error) from error
 

@@ -148,7 +148,8 @@ def test_the_services_and_the_launcher_of_a_single_machine(tmp_path):
         before = [launcher()[0], *(pid_of(run, each) for each in services)]
         run(UPGRADE)
         after = [launcher()[0], *(pid_of(run, each) for each in services)]
-        assert all(after) and not {*before} & {*after}
+        assert all(after) and {*before} & {*after} == {before[0]}
+        assert "Replacing the launcher" in run(f"cat {DATA}/logs/launcher.log")
         assert run(f"stat -c %U /proc/{after[0]}") == "dev\n"
         check_applied("third")
         edit = "/etc/systemd/system/shardkv-standby.service.d"  # a common mistake with `systemctl edit`
@@ -163,6 +164,10 @@ def test_the_services_and_the_launcher_of_a_single_machine(tmp_path):
         run("systemctl enable --now shardkv-cluster")
         until(lambda: "cluster is serving" in developer.run(world, "shardkv cluster status", None), timeout_s=120)
         old, processes = launcher()
+        run(f"shardkv cluster restart launcher --data-dir {DATA}")
+        assert launcher() == (old, processes) and pid_of(run, "cluster") == old
+        until(lambda: run("journalctl -u shardkv-cluster").count("Already running") == 1, timeout_s=120)
+        run(f"""sed -i 's/"start":/"unknown":/' {DATA}/run/processes.json""")  # as if it were of 0.9.0
         assert "KillMode=process" in run(f"shardkv cluster restart launcher --data-dir {DATA}", code=3)
         run(f"sed -i 's,=mixed,=process,' {edit} && shardkv cluster restart launcher --data-dir {DATA}")
         assert launcher() == (pid_of(run, "cluster"), processes) and pid_of(run, "cluster") != old

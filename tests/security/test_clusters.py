@@ -87,7 +87,7 @@ def test_a_start_that_omits_the_file_that_requires_users_is_refused(tmp_path, ru
         finally:
             run("cluster", "down", "--data-dir", str(world.data_dir))
         assert refused.code and "requires a login" in refused.err
-        before = read_state(ClusterPaths(world.data_dir).processes_file, ProcessesFile).processes
+        before = read_state(ClusterPaths(world.data_dir).processes_file, ProcessesFile)
         check_last_config(load_config(None, {"auth.required": False}), before)
 
 

@@ -57,6 +57,7 @@ LAZY_COMMANDS = {
     "hot": "cluster_hot",
 }
 """The module of each command that is not in this one."""
+SUGGESTIONS = {"start": "up", "stop": "down"}
 
 _data_dir = click.option("--data-dir", metavar="DIR", help="Data directory of the cluster.  [default: shardkv-data]")
 
@@ -74,6 +75,13 @@ class ClusterGroup(click.Group):
             import_module(f"shardkv.cli.admin.{LAZY_COMMANDS[cmd_name]}"), cmd_name.replace("-", "_")
         )
         return command
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        if args[0] in SUGGESTIONS and not ctx.resilient_parsing:
+            raise click.UsageError(f"No such command {args[0]!r}. Did you mean {SUGGESTIONS[args[0]]!r}?", ctx)
+        return super().resolve_command(ctx, args)
 
 
 @click.group(cls=ClusterGroup, short_help="Start, stop and inspect a cluster on this machine.")
@@ -155,12 +163,20 @@ def up(
       shardkv cluster up --replicas 3
       shardkv cluster up --nodes 1 --port 7500 --data-dir /tmp/one
       shardkv cluster up --partition range --split-at m --detach
+    \f
+    # What a start remembers
+
+    A cluster keeps its shape, its port, --secure and its settings. After `cluster down`, pass the other options again,
+    such as --config, --routers and --web. The command warns of each one that it drops.
+
+    If the processes still run, and only their launcher is gone, the command adopts them with the options that they
+    have. Only if you pass a different option or file does it use your options alone, and restart the processes.
     """
-    from shardkv.launcher.last_start import lua_warning
+    from shardkv.launcher.in_place import is_replacing
+    from shardkv.launcher.last_start import next_start
     from shardkv.launcher.lost_data import check_existing
     from shardkv.launcher.state import ClusterPaths, is_adopted
     from shardkv.platform.data_directory import PRIVATE_UMASK
-    from shardkv.server.config import load_config
 
     if wants_json() and not detach:
         raise click.UsageError(
@@ -172,17 +188,19 @@ def up(
     options = {f"cluster.{key}": value for key, value in cluster_options.items()}
     options |= {"engine.memtable_bytes_max": memtable_bytes, "engine.durability": durability, "router.lua": lua}
     options["launcher.ready_timeout_ms"] = None if timeout is None else round(1000 * timeout)
-    config = load_config(config_file, options)
+    config, config_file, warnings = next_start(config_file, options)
     if is_host():
         click.echo(f"Warning: `cluster up` runs a separate cluster, with data of its own. {start_hint('')}", err=True)
     if existing:
         check_existing(ClusterPaths(config.cluster.data_dir))
-    if warning := lua_warning(config):
-        click.echo(warning, err=True)
+    for warning in warnings:
+        _warn(warning)
     switches = {"read_leases": read_leases, "gather_primaries": gather_primaries}
     if detach:
-        from shardkv.launcher.detached import run_detached
+        from shardkv.launcher.detached import run_detached, stay_detached
 
+        if is_replacing():
+            stay_detached(config, config_file=config_file)
         with message_when_slow(f"Starting the cluster in {Path(config.cluster.data_dir).resolve()} ..."):
             text, serving = run_detached(config, config_file=config_file)
             for name, is_on in switches.items():
@@ -231,6 +249,10 @@ def _set_switch(config: Config, name: str, *, is_on: bool | None) -> bool:
         warn(f"The cluster runs, but setting {name} failed: {error.message} Run `{command}`.")
         return False
     return True
+
+
+def _warn(text: str) -> None:
+    click.echo(f"Warning: {text}", err=True)
 
 
 def _print(text: str) -> None:
@@ -393,10 +415,14 @@ def restart(*, name: str | None, rolling: bool, data_dir: str | None, config_fil
 
     # Replacing the launcher
 
-    The new launcher has the options, user and environment of the old one, and restarts no process. It runs in the
-    background, even if the old one had a terminal. If a systemd unit runs the launcher, systemd starts the new one
-    from that unit, which needs `KillMode=process` and `Restart=always`. In a container, the launcher must be
-    detached or started from a terminal by hand, since the container may end with any other.
+    The launcher executes the installed version in its own process, and restarts no other process. So it keeps its pid,
+    parent, terminal, environment, control group and resource limits, whoever runs this command.
+
+    A launcher of 0.9.0 or older cannot do that, so the command kills it and starts a new one in the background. That
+    gets the options, user, environment, limits and control group of the old one, or the command warns. If a systemd
+    unit runs the old launcher, systemd starts the new one from that unit, which needs `KillMode=process` and
+    `Restart=always`. Under another supervisor, restart the cluster through that. In a container, the old launcher must
+    be detached or started from a terminal by hand, since the container may end with any other.
 
     # New settings without a full stop
 
@@ -419,7 +445,7 @@ def restart(*, name: str | None, rolling: bool, data_dir: str | None, config_fil
         if name is None:
             restarted = restart_rolling(layout, timeout_s=timeout, patient=patient)
         elif name == "launcher":
-            restarted = [replace_launcher(layout, timeout_s=timeout)]
+            restarted = [replace_launcher(layout, timeout_s=timeout, warn=_warn)]
         else:
             restarted = [restart_one(layout, name, timeout_s=timeout, grace_s=grace_s, patient=patient)]
         for one in restarted:

@@ -5,6 +5,7 @@ import os
 import shlex
 import signal
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 from unittest.mock import Mock
 
 import psutil
@@ -12,10 +13,11 @@ import pytest
 
 from shardkv import Admin
 from shardkv.errors import LaunchError
-from shardkv.launcher import replacement
+from shardkv.launcher import in_place, replacement
 from shardkv.launcher.plan import make_plan
+from shardkv.launcher.processes import find_running
 from shardkv.launcher.running_cluster import launcher_pid
-from shardkv.launcher.state import ClusterPaths, ProcessesFile, write_state
+from shardkv.launcher.state import ClusterPaths, ProcessesFile, StartOptions, write_state
 from shardkv.launcher.supervisor import Supervisor
 from shardkv.server.config import load_config
 from tests.worlds.cluster import READY, ClusterWorld, cluster_world, shardkv
@@ -32,20 +34,87 @@ def pids(world):
     return {name: record["pid"] for name, record in world.records().items()}
 
 
+def make_old(world):
+    """Make the launcher look like one of 0.9.0, which cannot replace itself."""
+    path = ClusterPaths(world.data_dir).processes_file
+    path.write_text(json.dumps({key: value for key, value in json.loads(path.read_text()).items() if key != "start"}))
+
+
+def test_a_launcher_in_the_foreground_replaces_itself_and_stays_the_parent(tmp_path):
+    with cluster_world(tmp_path, "--nodes", "1", "--shards", "1") as world:
+        layout, before = ClusterPaths(world.data_dir), pids(world)
+        launcher = psutil.Process(launcher_pid(layout))
+        assert replacement.replace_launcher(layout, timeout_s=60, warn=pytest.fail).pid == launcher.pid
+        assert "--existing" in launcher.cmdline() and launcher.ppid() == os.getpid() and pids(world) == before
+        os.kill(before["router-1"], signal.SIGKILL)
+        until(lambda: world.pid("router-1") not in (0, before["router-1"]))
+        assert "killed by signal 9" in world.records()["router-1"]["problem"]
+        assert not any(name.startswith("_SHARDKV") for name in psutil.Process(world.pid("router-1")).environ())
+        world.stop()
+        assert not find_running(layout)
+
+
+def test_a_launcher_that_cannot_execute_its_successor_says_why_and_still_takes_signals(tmp_path, monkeypatch):
+    layout = ClusterPaths(tmp_path)
+    monkeypatch.setattr(in_place, "python_executable", lambda: str(tmp_path / "python"))
+    layout.create_directories()
+    with layout.lock.open("w") as lock, ThreadPoolExecutor(1) as pool:
+        asking = pool.submit(in_place.ask_launcher, layout, os.getpid(), 60)
+        until(lambda: in_place.is_requested(layout))
+        in_place.execute_new_launcher(layout, StartOptions(), lock.fileno(), is_detached=False)
+        with pytest.raises(LaunchError, match="No such file"):
+            asking.result()
+        assert signal.SIGTERM not in signal.pthread_sigmask(signal.SIG_BLOCK, ())
+        with pytest.raises(LaunchError, match="not replaced within"):
+            in_place.ask_launcher(layout, os.getpid(), 0.01)
+    assert not layout.replacement_request.exists()
+
+
 @pytest.mark.long
-def test_the_new_launcher_keeps_all_processes_and_restarts_them_as_the_old_one_would(tmp_path, monkeypatch):
+def test_a_stop_signal_during_the_replacement_stops_the_cluster(tmp_path):
+    with cluster_world(tmp_path, "--nodes", "1") as world:
+        layout = ClusterPaths(world.data_dir)
+        launcher = psutil.Process(launcher_pid(layout))
+        layout.replacement_request.touch()
+        while "--existing" not in launcher.cmdline():
+            assert launcher.status() != psutil.STATUS_ZOMBIE
+        launcher.terminate()
+        until(lambda: not find_running(layout), timeout_s=60)
+
+
+@pytest.mark.long
+def test_the_successor_of_an_old_launcher_gets_its_limits(tmp_path):
+    with cluster_world(tmp_path, "--detach", "--nodes", "1") as world:
+        layout = ClusterPaths(world.data_dir)
+        psutil.Process(launcher_pid(layout)).rlimit(psutil.RLIMIT_NOFILE, (3000, 3000))
+        make_old(world)
+        assert replace(world).returncode == 0
+        assert psutil.Process(launcher_pid(layout)).rlimit(psutil.RLIMIT_NOFILE) == (3000, 3000)
+        make_old(world)
+        done = replace(world, "prlimit", "--nofile=2000")
+        files = psutil.Process(launcher_pid(layout)).rlimit(psutil.RLIMIT_NOFILE)[1]
+        assert (files, "limit on open files was 3000" in done.stderr) in ((3000, False), (2000, True)), done.stderr
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_old", [False, True])
+def test_the_new_launcher_keeps_all_processes_and_restarts_them_as_the_old_one_would(tmp_path, monkeypatch, is_old):
     options = "--nodes 1 --routers 2 --secure --lua --web-port 0 --durability always --memtable-bytes 1M --read-leases"
     monkeypatch.setenv("OF_THE_LAUNCHER", "kept")
     with cluster_world(tmp_path, "--detach", *options.split(), config="[node]\n") as world, world.client() as db:
         monkeypatch.delenv("OF_THE_LAUNCHER")
         world.run("cluster", "add-node")
+        until(lambda: all(record["state"] == "running" for record in world.records().values()))
         with Admin(world.address) as admin:
             admin.change_settings(read_leases=False)
             db.put("key", "value")
             before, command = pids(world), world.records()["node-1"]["command"]
+            if is_old:
+                make_old(world)
             old, done = launcher_pid(ClusterPaths(world.data_dir)), replace(world)
             assert done.returncode == 0, done.stderr
-            assert json.loads(done.stdout)["restarted"][0]["pid"] == launcher_pid(ClusterPaths(world.data_dir)) != old
+            new = launcher_pid(ClusterPaths(world.data_dir))
+            assert json.loads(done.stdout)["restarted"][0]["pid"] == new and (new != old) == is_old
             assert pids(world) == before and not admin.settings().read_leases
         world.kill("node-1")
         until(lambda: world.pid("node-1") not in (0, before["node-1"]))
@@ -87,9 +156,13 @@ def test_a_frozen_launcher_is_replaced_and_one_that_survives_is_reported(tmp_pat
         layout, before = ClusterPaths(world.data_dir), pids(world)
         os.kill(launcher_pid(layout), signal.SIGSTOP)
         assert replace(world).returncode == 0 and pids(world) == before
+        os.kill(launcher_pid(layout), signal.SIGSTOP)
+        make_old(world)
+        assert replace(world).returncode == 0 and pids(world) == before
+        make_old(world)
         monkeypatch.setattr(replacement, "_kill", Mock())  # as in a write to a disk that hangs
         with pytest.raises(LaunchError, match="has not started"):
-            replacement.replace_launcher(layout, timeout_s=60)
+            replacement.replace_launcher(layout, timeout_s=60, warn=print)
 
 
 @pytest.mark.long
@@ -108,7 +181,7 @@ def test_new_settings_need_no_full_stop(tmp_path):
 @pytest.mark.long
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can start a container")
 @pytest.mark.parametrize("has_operator", [False, True])
-def test_in_a_container_only_the_launcher_of_an_operator_is_replaced(tmp_path, has_operator):
+def test_in_a_container_an_old_launcher_is_replaced_only_if_an_operator_has_started_it(tmp_path, has_operator):
     world, output = ClusterWorld(tmp_path), tmp_path / "output"
     up = f"{shlex.join(shardkv('cluster', 'up', '--nodes=1', '--port=0', '--data-dir=data'))} >output\n"
     (tmp_path / "entrypoint").write_text(f"{up}exit\n")
@@ -121,7 +194,11 @@ def test_in_a_container_only_the_launcher_of_an_operator_is_replaced(tmp_path, h
             os.write(keyboard, up.encode())
             until(lambda: READY in output.read_text(), timeout_s=60)
             (first,), before = psutil.Process(container.pid).children(), pids(world)
-            done = replace(world, "nsenter", "--pid", "--mount", f"--target={first.pid}")
+            inside = "nsenter", "--pid", "--mount", f"--target={first.pid}"
+            assert replace(world, *inside).returncode == 0
+            until(lambda: output.read_text().count(READY) == 2, timeout_s=60)
+            make_old(world)
+            done = replace(world, *inside)
             assert (done.returncode == 0) if has_operator else ("Restart the container" in done.stderr), done.stderr
             assert container.poll() is None and pids(world) == before
         finally:

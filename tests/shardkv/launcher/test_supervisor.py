@@ -142,7 +142,7 @@ def test_only_processes_in_this_very_folder_are_ours(world: World, tmp_path: Pat
     assert world.supervisor.adopt([]) == ["node-1", "node-2"]
     assert world.supervisor.pids() == before
     os.kill(before["node-2"], signal.SIGKILL)
-    world.watch_until_told("Restarting node-2: it ended")
+    world.watch_until_told("Restarting node-2: it was killed by signal 9")  # it is still a child of this process
 
 
 @pytest.mark.parametrize("kernel", ["pidfd"], indirect=True)
