@@ -52,10 +52,13 @@ class Machine:
             shutil.chown(path, owner, pwd.getpwnam(owner).pw_gid)
             sync_directory(Path(path).parent)
 
-    def write(self, path: str | Path, text: str, mode: int = 0o644) -> bool:
-        """Write a file unless it has this text, and return whether it differed. Mode 0640 lets the services read it."""
+    def write(self, path: str | Path, text: str, mode: int = 0o644, *, always: bool = False) -> bool:
+        """Write a file unless it has this text, and return whether it differed. Mode 0640 lets the services read it.
+
+        `always`: write it in any case, which also sets its owner and mode.
+        """
         path = Path(path)
-        if path.exists() and path.read_text(errors="replace") == text:
+        if not always and path.exists() and path.read_text(errors="replace") == text:
             return False
         if self.will(f"write {path}"):
             _replace(path, text, mode)

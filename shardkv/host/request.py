@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import os
 import re
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -168,12 +169,21 @@ def _check_same(host: HostRecord, join: JoinFile | None, request: HostUpRequest)
     )
 
 
-def own_credentials(join: JoinFile | None, addresses: list[str]) -> dict[str, str]:
+def provided_certificates(request: HostUpRequest, join: JoinFile | None) -> dict[str, str]:
+    """Return the operator's files on a machine that is added or replaces another: the cluster may have a new CA."""
+    if join is None or os.path.exists(HOST_FILE) or (request.address in join.peers and not request.replaces):
+        return {}
+    paths = [Path(ETC, name) for name in ("ca.pem", "cert.pem", "key.pem")]
+    found = {path.name: path.read_text(errors="replace") for path in paths if path.exists()}
+    return found if "ca.pem" in found else {}
+
+
+def own_credentials(join: JoinFile | None, addresses: list[str], provided: Mapping[str, str] = {}) -> dict[str, str]:
     paths = [Path(ETC, name) for name in (*PRIVATE, *PUBLIC)]
     is_set_up = os.path.exists(HOST_FILE)
     present = {path.name: path.read_text(errors="replace") for path in paths if is_set_up and path.exists()}
     if join is not None:
-        return credentials_for(join, addresses, present)
+        return credentials_for(join, addresses, {**provided, **present})
     if missing := [path for path in paths if path.name not in present]:
         raise InvalidArgument(f"{missing[0]} is missing.", hint="Repeat the command with --join FILE.")
     return present

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import os
+import stat
 import tempfile
 import time
 from collections.abc import Callable
@@ -17,7 +18,7 @@ import msgspec
 
 from shardkv.admin import Admin, Node
 from shardkv.admin.switches import set_switch
-from shardkv.errors import InvalidArgument, ShardKVError, UnavailableError
+from shardkv.errors import AuthError, InvalidArgument, ShardKVError, UnavailableError
 from shardkv.host import files, layout, services
 from shardkv.host.adoption import Adoption
 from shardkv.host.capacity import next_machine_node, unused_capacity, with_capacity, without_nodes
@@ -33,10 +34,15 @@ from shardkv.host.members import FounderSurvey, Members, founder_addresses
 from shardkv.host.optional import changes
 from shardkv.host.optional.checks import on_old_access
 from shardkv.host.overlaps import forgotten_adoption, overlap_findings
-from shardkv.host.request import HostUpRequest, own_credentials, starting_point
+from shardkv.host.request import HostUpRequest, own_credentials, provided_certificates, starting_point
 from shardkv.host.roles import REBUILD_HINT, Role, choose_role, moved_role, nodes_at, processes_at
+from shardkv.wire.hello import TlsError
 
 REQUEST_TIMEOUT_S = 30.0
+CHANGED_CA_HINT = (
+    f"If the cluster has changed its CA, copy {ETC}/ca.pem from another machine. Put it into {ETC} here, with a "
+    "cert.pem and a key.pem from that CA, and repeat the command."
+)
 
 
 class Result(msgspec.Struct, kw_only=True):
@@ -90,18 +96,43 @@ class _Setup:
         self._request, self._report, self._private = request, report, private
         self._machine = Machine(report, dry_run=request.dry_run)
         self._host, self._join = starting_point(request)
-        self._credentials = own_credentials(
-            self._join, [request.address, *(self._host.old.names if self._host.old else ())]
-        )
-        for name, text in self._credentials.items():
-            (private / name).touch(0o600)
-            (private / name).write_text(text)
+        self._provided = provided_certificates(request, self._join)
+        self._credentials = self._stage_credentials()
         self._members = Members(private)
         self._survey = FounderSurvey()
         self._known: set[str] | None = None
         """The names of the cluster's nodes, if they were needed and it has answered."""
 
+    def _stage_credentials(self) -> dict[str, str]:
+        addresses = [self._request.address, *(self._host.old.names if self._host.old else ())]
+        credentials = own_credentials(self._join, addresses, self._provided)
+        for name, text in credentials.items():
+            (self._private / name).touch(0o600)
+            (self._private / name).write_text(text)
+        return credentials
+
     def _choose_role(self) -> Role:
+        """This is a new machine's first contact with the cluster, whose CA or secret may have changed."""
+        try:
+            return self._role_in_cluster()
+        except AuthError as error:
+            if os.path.exists(layout.HOST_FILE):
+                raise
+            if not isinstance(error, TlsError):
+                raise AuthError(
+                    f"The join file {self._request.join_file} is outdated: the cluster has another secret.",
+                    hint="Copy the join file from the machine where `host secret new` last ran.",
+                ) from error
+            if not self._provided:
+                error.hint = CHANGED_CA_HINT
+                raise
+        self._provided = {}  # they may be left from something else
+        self._credentials = self._stage_credentials()
+        role = self._choose_role()
+        self._report(f"Warning: {ETC}/ca.pem is not the cluster's CA. The join file's certificates take its place.")
+        return role
+
+    def _role_in_cluster(self) -> Role:
         request = self._request
         candidates = [*founder_addresses(self._host), *(self._join.peers if self._join else ())]
         self._survey = survey = self._members.survey(candidates)
@@ -387,9 +418,13 @@ class _Setup:
     def _install(self, host: HostRecord) -> None:
         """Write the credentials and the configuration."""
         machine, bind = self._machine, bind_address(host)
+        is_first = not os.path.exists(layout.CONFIG_FILE)  # the services may be unable to read the operator's files
+        if is_first and os.path.isdir(ETC) and not os.stat(ETC).st_mode & stat.S_IXOTH:
+            machine.run("chmod", "755", ETC)
         for name in (*PRIVATE, *PUBLIC):
-            machine.write(f"{ETC}/{name}", self._credentials[name], 0o640 if name in PRIVATE else 0o644)
-        if not os.path.exists(layout.CONFIG_FILE):
+            mode = 0o640 if name in PRIVATE else 0o644
+            machine.write(f"{ETC}/{name}", self._credentials[name], mode, always=is_first)
+        if is_first:
             machine.write(layout.CONFIG_FILE, files.configuration(host))
         machine.write(layout.ADMIN_FILE, files.admin_variables(host))
         machine.write(files.NAME_FILE, files.name_variables(host))

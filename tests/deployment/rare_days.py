@@ -1,11 +1,14 @@
-"""Steps on a running cluster of `host up`: a wrong clock, a new secret, expired certificates, and a lost etcd."""
+"""Steps on a running cluster of `host up`: a wrong clock, a new secret or CA, expired certificates, and a lost etcd.
+
+Each procedure of docs/security.md ends by replacing a machine, which is when an outdated credential shows.
+"""
 
 import re
 import shutil
 from concurrent.futures import ThreadPoolExecutor
 
 from shardkv.host.join_file import read_join_file
-from shardkv.security.certificates import issue
+from shardkv.security.certificates import create_authority, issue
 from tests.deployment.founding import owner, provide, up
 from tests.worlds.replicated import CLOCK_AHEAD
 from tests.worlds.waiting import until
@@ -35,7 +38,45 @@ def start_with_a_clock_that_is_ahead(world):
     owner(world, "box-1", "cluster wait --safe --timeout 120")
 
 
-def change_the_secret(world):
+def lose_a_machine(world, addresses):
+    """Returns the arguments with which `host up` replaces it."""
+    world.lose("box-3")
+    provide(world, "box-3")
+    return f"{addresses[2]} --join cluster.join --replace"
+
+
+def replace_the_machine(world, arguments):
+    assert "is ready" in up(world, "box-3", arguments)
+    owner(world, "box-3", "cluster wait --safe --timeout 200")
+
+
+def change_the_ca(world, addresses):
+    authority, old = create_authority("company"), world.path("box-1", "/etc/shardkv/ca.pem").read_text()
+
+    def install_certificate(box):
+        issued = issue(authority, ["shardkv", addresses[BOXES.index(box)], "127.0.0.1"])
+        world.path(box, "/etc/shardkv/key.pem").write_text(issued.key)
+        world.path(box, "/etc/shardkv/cert.pem").write_text(issued.certificate)
+
+    def trust(certificates, boxes):
+        for box in boxes:
+            world.path(box, "/etc/shardkv/ca.pem").write_text(certificates)
+
+    trust(old + authority.certificate, BOXES)
+    for box in BOXES:
+        install_certificate(box)
+    trust(authority.certificate, BOXES)
+    owner(world, "box-1", "cluster wait --safe --timeout 120")
+    arguments = lose_a_machine(world, addresses)
+    assert "changed its CA" in up(world, "box-3", arguments, code=None)
+    world.path("box-3", "/etc/shardkv").mkdir()
+    trust(authority.certificate, ["box-3"])
+    install_certificate("box-3")
+    world.run("box-3", "chmod -R go= /etc/shardkv")
+    replace_the_machine(world, arguments)
+
+
+def change_the_secret(world, addresses):
     before = [world.run(box, PIDS).stdout for box in BOXES]
     world.run("box-1", "cp /etc/shardkv/secret old-secret && cp cluster.join old.join")
     assert "has not reached meta-2" in host(world, "box-1", "secret new --join cluster.join")
@@ -51,6 +92,10 @@ def change_the_secret(world):
     assert "does not have the secret" in world.run("box-1", as_before, None).stdout
     assert "newest secret" in host(world, "box-1", "secret add --join old.join", code=2)
     assert [world.run(box, PIDS).stdout for box in BOXES] == before
+    arguments = lose_a_machine(world, addresses)
+    shutil.copy(world.path("box-1", "/root/old.join"), world.path("box-3", "/root"))
+    assert "old.join is outdated" in up(world, "box-3", arguments.replace("cluster.join", "old.join"), code=None)
+    replace_the_machine(world, arguments)
 
 
 def let_etcds_certificates_expire(world, addresses):
@@ -73,6 +118,10 @@ def let_etcds_certificates_expire(world, addresses):
         host(world, box, advised)
     owner(world, "box-1", "cluster wait --safe --timeout 120")
     until(lambda: "expire" not in status(world), timeout_s=120)
+    arguments = lose_a_machine(world, addresses)
+    world.path("box-3", "/etc/shardkv").mkdir()
+    world.path("box-3", "/etc/shardkv/ca.pem").write_text(create_authority("left from a trial").certificate)
+    replace_the_machine(world, arguments)
 
 
 def rebuild(world, boxes, options="", code=0):

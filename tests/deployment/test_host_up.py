@@ -64,6 +64,15 @@ def test_no_write_is_lost_while_machines_are_replaced_and_added(tmp_path):
             assert "node-4" in owner(world, "box-4", "shard list")
 
 
+def test_a_machine_is_replaced_after_a_change_of_the_ca(tmp_path):
+    with machines_world(tmp_path, rare_days.BOXES) as world:
+        a, b, c, _ = world.net.addresses.values()
+        with found(world, a, b, c) as db:
+            db.put("key", "kept")
+        rare_days.change_the_ca(world, [a, b, c])
+        assert "kept" in owner(world, "box-3", "get key")
+
+
 def test_machines_keep_their_data_under_new_addresses(tmp_path):
     with machines_world(tmp_path, ["box-1", "box-2", "box-3", "box-4"]) as world:
         a, b, c, d, _ = world.net.addresses.values()
@@ -113,7 +122,7 @@ def test_ipv6_host_names_wiped_founders_and_a_lost_etcd(tmp_path):
             assert "is ready" in up(world, "box-2", "box-2 --replace")
             rare_days.lose_most_members_of_etcd(world, [a, "box-2", c])
             rare_days.start_with_a_clock_that_is_ahead(world)
-            rare_days.change_the_secret(world)
+            rare_days.change_the_secret(world, [a, "box-2", c])
             rare_days.let_etcds_certificates_expire(world, [a, "box-2", c])
             rare_days.lose_a_member_and_a_machine(world, [a, "box-2", c])
 
