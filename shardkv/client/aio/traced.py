@@ -192,13 +192,22 @@ def _job_span(name: str, method: Method) -> Method:
 
 
 def _start_job(job: Any) -> Any:
-    return job._spans.job(job.queue, job.id, job.attempt, job._stored.header.trace)
+    job._run_span = job._spans.job(job.queue, job.id, job.attempt, job._stored.header.trace)
+    return job._run_span
+
+
+def _note_failure(name: str, method: Method) -> Method:
+    def traced(self: Any, error: BaseException | str) -> None:
+        if (span := getattr(self, "_run_span", None)) is not None and span.is_open:
+            span.note_failure(error)
+
+    return traced
 
 
 def _enter_job(name: str, method: Method) -> Method:
     async def traced(self: Any) -> Any:
         result = await method(self)
-        self._block_span = _start_job(self)
+        _start_job(self)
         return result
 
     return traced
@@ -213,7 +222,7 @@ def _leave_job(name: str, method: Method) -> Method:
             error = later_error
             raise
         finally:
-            self._block_span.end(error)
+            self._run_span.end(error)
 
     return traced
 
@@ -233,7 +242,12 @@ _WRAPPERS: dict[str, dict[str, Callable[[str, Method], Method]]] = {
         "index": _accessor,
         "_job_span": _job_span,
     },
-    "job": {**dict.fromkeys(JOB_CALLS, _layer_call), "__aenter__": _enter_job, "__aexit__": _leave_job},
+    "job": {
+        **dict.fromkeys(JOB_CALLS, _layer_call),
+        "__aenter__": _enter_job,
+        "__aexit__": _leave_job,
+        "_note_failure": _note_failure,
+    },
     "lock": dict.fromkeys(LOCK_CALLS, _layer_call),
     "attempts": {"__aenter__": _enter_attempt, "__aexit__": _leave_attempt},
 }

@@ -161,14 +161,18 @@ class CallSpan:
             self._detours.add(node)
             self.span.add_event("shardkv.detour", {"shardkv.node": node})
 
+    def note_failure(self, error: BaseException | str) -> None:
+        """`error` is a string if a program has failed a job with one."""
+        self.span.set_attributes({"error.type": "job_failed"} if isinstance(error, str) else self._spans.cause(error))
+        if self.can_fail:
+            description = _text(error) if self._spans.shows_values else None
+            self.span.set_status(trace.Status(trace.StatusCode.ERROR, description))
+
     def end(self, error: BaseException | None) -> None:
         self.is_open = False
         self.span.set_attributes(self._spans.server())  # the call may have connected to another router
         if isinstance(error, Exception):  # a cancellation is no failure
-            self.span.set_attributes(self._spans.cause(error))
-            if self.can_fail:
-                description = _text(error) if self._spans.shows_values else None
-                self.span.set_status(trace.Status(trace.StatusCode.ERROR, description))
+            self.note_failure(error)
         self.span.end()
         try:
             for token in self.tokens:

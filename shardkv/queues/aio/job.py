@@ -106,6 +106,7 @@ class AsyncQueueJob(Generic[Payload]):
     async def fail(self, error: BaseException | str, *, retry: bool = True) -> None:
         """Retry the job after its backoff. After its last attempt, or without `retry`, it becomes a dead letter."""
         text = to_error_text(error)
+        self._note_failure(error)
         attempts = self._stored.header.attempts
         if retry and not self._policy.is_exhausted(attempts):
             pause_s = self._policy.pause_s(attempts, random.random())
@@ -118,6 +119,9 @@ class AsyncQueueJob(Generic[Payload]):
             await self._end(change)
         except KeyspaceFull:
             await self._end(without_text)
+
+    def _note_failure(self, error: BaseException | str) -> None:
+        """With tracing, this marks the span of the job's run as failed."""
 
     async def release(self, *, delay: Ttl = 0) -> None:
         """Return the job to its place in the queue, or delay it by this many seconds. The attempt does not count."""

@@ -128,6 +128,7 @@ class QueueWorker:
             if runner.deadline <= now and (job := self._abandon(runner)) is not None:
                 error = TimeoutError(f"The job has exceeded its time limit of {self._options.time_limit_s:g} s.")
                 log.error("job_timed_out queue=%r job=%s attempt=%d", job.queue, job.id, job.attempt)
+                job._note_failure(error)  # now, since the cancellation of its handler ends its span
                 self._start(partial(self._end, job, partial(job.fail, error)))
 
     def _abandon(self, runner: QueueRunner) -> QueueJob[Any] | None:

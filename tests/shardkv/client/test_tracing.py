@@ -268,6 +268,22 @@ def test_a_job_has_a_span_that_links_to_its_put(spans, traced, in_block):
     assert [link.context.trace_id for span in runs for link in span.links] == [request.context.trace_id] * 2
 
 
+@pytest.mark.parametrize("cause", ["job_failed", "TimeoutError"])
+def test_a_job_that_fails_without_an_exception_has_an_error_span(spans, traced, cause):
+    def handle(job):
+        if cause == "job_failed":
+            job.fail("PRIVATE")
+        until(lambda: queue.counts().dead)
+        stop.set()
+
+    stop, queue = threading.Event(), traced.queue("mail", max_attempts=1)
+    queue.put("ann")
+    queue.work(handle, stop=stop, time_limit=0.01 if cause == "TimeoutError" else None)
+    until(lambda: "process" in operations(spans()))
+    (run,) = [span for span in spans() if span.name == "process mail"]
+    assert (run.status.is_ok, run.status.description, run.attributes["error.type"]) == (False, None, cause)
+
+
 def test_take_any_has_a_span_and_so_have_its_jobs(spans, traced):
     queues = [traced.queue("mail"), traced.queue("sms")]
     queues[1].put("ann")
