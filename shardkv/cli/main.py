@@ -63,7 +63,15 @@ COMMANDS = {
     "store": ("shardkv_node.offline.store_command:store", "Inspect, verify, repair and compact a store offline."),
 }
 """The location of each command, as `module:function`, and its line in `shardkv --help`."""
-SUGGESTIONS = {"set": "put", "up": "cluster up", "down": "cluster down", "status": "cluster status"}
+SUGGESTIONS = {
+    "set": "put",
+    "up": "cluster up",
+    "down": "cluster down",
+    "status": "cluster status",
+    "keys": "scan --prefix",
+    "start": "cluster up",
+    "stop": "cluster down",
+}
 """What users mean by names that are spelled unlike any command, or like the wrong one."""
 
 

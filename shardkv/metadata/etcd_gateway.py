@@ -392,6 +392,8 @@ def _refusal(url: str, content: bytes) -> ShardKVError:
         return InvalidArgument(f"etcd at {url} requires authentication as one of its users.", hint=ETCD_USERS_HINT)
     if b"HTTPS" in content:
         return MetadataUnavailable(f"etcd at {url} uses TLS: write etcds:// in the store.")
+    if b"404 page not found" in content:
+        return MetadataUnavailable(f"etcd at {url} has no JSON gateway: start it with --enable-grpc-gateway=true.")
     return OutcomeUnknown(f"etcd at {url} sent an invalid reply.")
 
 

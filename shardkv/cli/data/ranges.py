@@ -7,6 +7,7 @@ prefix.
 from __future__ import annotations
 
 import os
+import shlex
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -79,6 +80,9 @@ def scan(
             f"START {printable(start)} is after STOP {printable(stop)}.",
             hint="Put the lower key first. --reverse lists keys in descending order.",
         )
+    if stop is None and start.endswith(b"*"):
+        prefix = shlex.quote(printable(start.rstrip(b"*")))
+        click.echo(f"Note: START is not a pattern, so all later keys follow. Did you mean --prefix {prefix}?", err=True)
     options["on_shard_error"] = "partial" if partial else "fail"
     with target.client() as db:
         rows = db.scan(start, stop, **options)

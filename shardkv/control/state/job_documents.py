@@ -152,7 +152,10 @@ def check_removable(topology: Topology, node: str, *, added: int = 0, removed: S
     `added` and `removed`: the nodes that a preview has added and removed before this one.
     """
     if node not in topology.nodes and node not in topology.wanted:
-        raise InvalidArgument(f"There is no node {node}.")
+        names = sorted(
+            name for name in {*topology.nodes, *topology.wanted} if desired_state(topology, name) != "removed"
+        )
+        raise InvalidArgument(f"There is no node {node}. Valid: {', '.join(names)}.")
     if desired_state(topology, node) == "removed":
         raise InvalidArgument(f"Node {node} has already been removed.")
     remaining = len({*active_nodes(topology)} - {node, *removed}) + added

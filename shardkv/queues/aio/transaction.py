@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any, Generic
+from typing import Any, Generic, Never
 
 from shardkv.errors import InvalidArgument
 from shardkv.layers.aio import AsyncRawTransaction
@@ -43,8 +43,14 @@ class AsyncTransactionQueue(Generic[Payload]):
         self._outside = AsyncQueueStore(tx._store, self._keys)
         self._own_jobs = tx._layers.state(_OwnJobs)
 
-    def put(self, payload: Payload, *, delay: Ttl = 0, priority: int = 0) -> str:
-        """Buffer a new job, and return its id. The options are those of the client's queue; `delay` starts now."""
+    def put(self, payload: Payload, *, delay: Ttl = 0, priority: int = 0, **refused: Never) -> str:
+        """Buffer a new job, and return its id. The options are those of the client's queue; `delay` starts now.
+
+        It takes no other options. For `unique`, call `put_unique`.
+        """
+        if refused:
+            hint = " In a transaction, call put_unique." if refused.keys() & {"unique", "unique_while"} else ""
+            raise TypeError(f"put() got an unexpected keyword argument {min(refused)!r}.{hint}")
         return self.put_many([payload], delay=delay, priority=priority)[0]
 
     def put_many(self, payloads: Iterable[Payload], *, delay: Ttl = 0, priority: int = 0) -> list[str]:

@@ -74,7 +74,7 @@ def test_a_node_is_added_and_removed(world: ClusterWorld, commands: Commands) ->
     out = commands("cluster", "remove-node", "node-3").text
     assert "moved" in out
     assert "node-3 is empty and was stopped" in out
-    assert "There is no node" in commands("cluster", "remove-node", "node-9", code=2).err
+    assert "There is no node node-9. Valid: node-1" in commands("cluster", "remove-node", "node-9", code=2).err
     everything_is_there(world)
     until(lambda: "node-3" not in world.records())
 

@@ -156,4 +156,7 @@ def test_what_was_probably_meant_is_named(run, router):
     assert "Did you mean 'export'?" in run("exprot").err
     assert "Did you mean 'put'?" in run("set", "a", "b").err
     assert "Did you mean 'cluster status'?" in run("status").err
+    assert "Did you mean 'up'?" in run("cluster", "start").err
+    assert "Did you mean 'scan --prefix'?" in run("keys", "user*").err
+    assert "Did you mean --prefix user:?" in run("scan", "user:*").err
     assert "START b is after STOP a. Put the lower key first. --reverse" in run("scan", "b", "a").err

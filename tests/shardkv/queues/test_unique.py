@@ -92,6 +92,11 @@ def test_a_bad_scope_is_refused(engine, options):
 
 
 @pytest.mark.blocking_only
+def test_the_put_of_a_transaction_names_the_call_for_unique_jobs(db):
+    with pytest.raises(TypeError, match="put_unique"):
+        db.transact(lambda tx: tx.queue("mail").put("ann", unique="ann", unique_while="waiting"))
+
+
 def test_a_transaction_cancels_jobs_only_if_it_commits(db):
     queue = db.queue("q")
     queue.put("running", unique="taken"), queue.take()
