@@ -10,7 +10,7 @@ import tempfile
 from pathlib import Path
 
 from tests.battery.inputs import DURATIONS, Inputs
-from tests.battery.lanes import DEFAULT_WORKERS, LONG_WORKERS, UNRECORDED_S, Job, Lanes
+from tests.battery.lanes import ALWAYS_QUICK, DEFAULT_WORKERS, LONG_WORKERS, UNRECORDED_S, Lanes, jobs_of
 from tests.battery.pool import Pool, stop_on_signals
 from tests.battery.results import Results
 
@@ -28,12 +28,15 @@ def parse():
     parser = argparse.ArgumentParser(prog="python -m tests.battery", description=__doc__)
     parser.add_argument("paths", nargs="*", type=Path, help="only these files or folders; installs nothing")
     parser.add_argument("--default", action="store_true", help="only the default tests, which may skip")
+    parser.add_argument("--quick", action="store_true", help="like --default, without most of the slow files")
     choice = parser.add_mutually_exclusive_group()
     choice.add_argument("--again", action="store_true", help="also run the tests that have passed")
     choice.add_argument("--status", action="store_true", help="only show the results")
     choice.add_argument("--json", action="store_true", help="only show the results and durations, as JSON")
     choice.add_argument("--save-durations", action="store_true", help=f"copy the recorded durations to {DURATIONS}")
-    return parser.parse_args()
+    options = parser.parse_args()
+    options.default |= options.quick
+    return options
 
 
 def main():
@@ -43,7 +46,11 @@ def main():
         subprocess.run([ROOT / "tests/servers.sh", "--long"], check=True)
     inputs = Inputs(ROOT)
     files = chosen_files(inputs.test_files, options.paths)
-    jobs = [Job(file, is_long) for is_long in ([False] if options.default else [False, True]) for file in files]
+    if options.quick:
+        slow = json.loads((ROOT / DURATIONS).read_text())
+        files = [file for file in files if file not in slow or file in ALWAYS_QUICK]
+    kinds = [False] if options.default else [False, True]
+    jobs = [job for is_long in kinds for file in files for job in jobs_of(file, is_long=is_long)]
     results = Results(ROOT / ".battery", inputs, jobs)
     if options.json:
         entries = {str(job): {"state": result.state, **vars(result)} for job, result in results.by_job.items()}

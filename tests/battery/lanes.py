@@ -36,20 +36,40 @@ ONLY_COMPUTING = (
 )
 """Files whose tests never wait for real time. Their timeouts count CPU time."""
 UNRECORDED_S = 1
+PARTS = {"tests/simulation/test_scenarios.py": 4}
+"""The files whose long tests are divided into this many jobs, since they would leave a core idle."""
+ALWAYS_QUICK = (
+    "tests/test_readme.py",
+    "tests/cluster/test_failover.py",
+    "tests/model/test_cluster.py",
+    "tests/releases/test_surface.py",
+    "tests/simulation/test_simulation.py",
+    "tests/node/replication/test_sim.py",
+)
+"""The slow files that a quick run includes."""
 
 
 class Job(NamedTuple):
-    """Either the default or the long tests of one file."""
+    """Either the default or the long tests of one file, or a part of them."""
 
     file: str
     is_long: bool
+    part: int = 0
+    parts: int = 1
 
     def __str__(self) -> str:
+        if self.parts > 1:
+            return f"{self.file} (long, {self.part + 1} of {self.parts})"
         return f"{self.file} (long)" if self.is_long else self.file
 
     @property
     def folder(self) -> str:
         return self.file.rpartition("/")[0]
+
+
+def jobs_of(file: str, *, is_long: bool) -> list[Job]:
+    parts = PARTS.get(file, 1) if is_long else 1
+    return [Job(file, is_long, part, parts) for part in range(parts)]
 
 
 def only_computes(file: str) -> bool:

@@ -140,7 +140,7 @@ class Pool:
     def _assign(self, worker: Worker, job: Job | None) -> None:
         if job:
             worker.jobs.append(job)
-            worker.send((job.file, self._results.start(job)))
+            worker.send((job.file, self._results.start(job), slice(job.part, None, job.parts)))
         else:
             worker.is_leaving = True
             worker.send(None)

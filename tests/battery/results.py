@@ -62,7 +62,8 @@ class Results:
         self._started_s = self._saved_s = time.monotonic()
 
     def _path(self, job: Job) -> Path:
-        return self._directory / ("long" if job.is_long else "default") / f"{job.file}.json"
+        part = f".{job.part + 1}-of-{job.parts}" if job.parts > 1 else ""
+        return self._directory / ("long" if job.is_long else "default") / f"{job.file}{part}.json"
 
     def _load(self, job: Job) -> Result:
         try:

@@ -9,7 +9,17 @@ from types import SimpleNamespace
 
 from tests.battery import pool
 from tests.battery.cpu import NICEST, become_idle
-from tests.battery.lanes import COMPUTING, DEFAULT, DEFAULT_WORKERS, LONG_WORKERS, ONLY_COMPUTING, Job, Lanes
+from tests.battery.lanes import (
+    ALWAYS_QUICK,
+    COMPUTING,
+    DEFAULT,
+    DEFAULT_WORKERS,
+    LONG_WORKERS,
+    ONLY_COMPUTING,
+    PARTS,
+    Job,
+    Lanes,
+)
 from tests.battery.project import ROOT
 
 FILES = [path.relative_to(ROOT).as_posix() for path in ROOT.glob("tests/**/test_*.py")]
@@ -40,7 +50,7 @@ def test_a_worker_starts_with_the_longest_work_and_stays_in_its_folder(tmp_path)
 
 
 def test_each_pattern_matches_a_file():
-    assert [pattern for pattern in ONLY_COMPUTING if not fnmatch.filter(FILES, pattern)] == []
+    assert [pattern for pattern in (*ONLY_COMPUTING, *PARTS, *ALWAYS_QUICK) if not fnmatch.filter(FILES, pattern)] == []
 
 
 def test_idle_priority():

@@ -1,7 +1,7 @@
 """The pytest plugin of a worker: it collects a file only when the pool hands it over, and reports each test.
 
-The pool sends a file with the tests that have passed already, and None at the end. The worker answers with
-(state, test, text) for each test, and with None after the file.
+The pool sends a file with the tests that have passed already and the slice to run, and None at the end. The worker
+answers with (state, test, text) for each test, and with None after the file.
 """
 
 import gc
@@ -40,16 +40,16 @@ class FileByFile:
 
     def pytest_runtestloop(self, session: pytest.Session) -> bool:
         while request := self._channel.recv():
-            file, passed = request
-            self._run(self._modules[file], passed)
+            file, passed, part = request
+            self._run(self._modules[file], passed, part)
             self._channel.send(None)
         session._setupstate.teardown_exact(None)  # here an error gives an exit code that the pool notices
         return True
 
-    def _run(self, module: pytest.Module, passed: set[str]) -> None:
+    def _run(self, module: pytest.Module, passed: set[str], part: slice) -> None:
         session = module.session
         session._setupstate.teardown_exact(module)  # the fixtures of the previous folder
-        items = [item for item in self._collect(module) if item.nodeid not in passed]
+        items = [item for item in self._collect(module)[part] if item.nodeid not in passed]
         # After the last test, pytest keeps the fixtures that the file's folder has.
         for item, following in zip(items, [*items[1:], module.parent], strict=False):
             self._has_passed = True
