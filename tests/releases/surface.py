@@ -7,6 +7,7 @@ It never removes a line. This file imports no other tests, so that an earlier re
     PYTHON_OF_THE_RELEASE -I tests/releases/surface.py
 """
 
+import ast
 import contextlib
 import dis
 import http.client
@@ -14,6 +15,7 @@ import importlib.util
 import inspect
 import json
 import logging.handlers
+import pkgutil
 import re
 import shutil
 import socket
@@ -73,7 +75,7 @@ KEY_COMMANDS = (
     "queue list; queue show mail; queue retry mail --all; queue purge mail --all --yes; "
     "queue put news 1 --unique one; queue jobs news; queue find news {job}; queue cancel news {job}; "
     "queue purge-dead news --all --yes; queue purge-waiting news --yes; "
-    "table list; table query users --count; table verify users; "
+    "table list; table show users; table get users 1; table query users --count; table verify users; "
     "table export users {work}/users.jsonl; table import users {work}/users.jsonl; "
     "cluster hot --seconds 0.1; cluster history; cluster free-history --all --yes"
 )
@@ -81,7 +83,7 @@ OTHER_COMMANDS = (
     "keyspace list; cluster settings; cluster status --data-dir {data}; cluster rebalance --dry-run; "
     "store verify {work}/store; store inspect {work}/store; store inspect {log}; store compact {work}/store; "
     "store stats {work}/store; store upgrade {work}/store; store repair {work}/store --to {work}/repaired; "
-    "backup new-key {work}/backup.key; keyspace drop surface --yes"
+    "backup new-key {work}/backup.key; host kubernetes-secret kv; keyspace drop surface --yes"
 )
 CHANGING_COMMANDS = (
     "cluster up --detach --nodes=1 --shards=2 --port={port} --web-port={web_port}; "
@@ -100,9 +102,33 @@ CHANGING_COMMANDS = (
 """They need a cluster of their own."""
 STANDBY_COMMANDS = "standby create ../b; standby run ../b; standby promote"
 """They run on a second cluster, after those above."""
-GROUPS = ("keyspace", "cluster", "store", "shard", "job", "meta", "backup", "user", "queue", "table", "standby")
+GROUPS = ("keyspace", "cluster", "store", "shard", "job", "meta", "backup", "user", "queue", "table", "standby", "host")
 SERVED = ("http ", "metric ", "info ")
 """Kinds of facts that come from `_served`."""
+UNRUN_COMMANDS = {
+    "cluster forget": {},
+    "cluster forget-loss": {},
+    "cluster renew-certificate": {},
+    "host check": {".findings": "shardkv.host.findings.HostFinding"},
+    "host close-old-access": {".uses": "shardkv.control.status.old_access_uses.OldAccessUse"},
+    "host rebuild-metadata": {"": "shardkv.host.rebuild.Rebuilt"},
+    "host remove": {},
+    "host renew-certificates": {},
+    "host restart": {},
+    "host secret add": {},
+    "host secret drop-old": {},
+    "host secret new": {},
+    "host service": {},
+    "host uninstall": {"": "shardkv.host.uninstall.Uninstalled"},
+    "host up": {"": "shardkv.host.up.Result"},
+    "standby check": {"": "shardkv.standby.results.StandbyCheck"},
+    "standby dismiss": {"": "shardkv.standby.results.SiteChange"},
+    "standby resume-writes": {"": "shardkv.standby.results.SiteChange"},
+    "standby stop-writes": {"": "shardkv.standby.results.SiteChange"},
+    "standby switch": {"": "shardkv.standby.results.Promotion"},
+}
+"""Commands that need machines, two sites or a loss. Their fields are read from their source, and from the classes that
+they print at these paths. `host upgrade` prints the JSON of `host restart`."""
 USERS_NAMES = ("keyspaces", "before", "after", "asked")
 """JSON objects whose keys depend on the cluster."""
 
@@ -117,7 +143,52 @@ def declared():
     facts |= {f"redis {name.decode()}" for name in table.COMMANDS}
     facts |= {f"json-lines {name}" for name in json_lines.COMMANDS}
     facts.update(_commands("command shardkv", main.cli), _configuration(), _wire(), _plugin(), _modules())
-    return {*facts, *_variables(), *_logger(), *_chart(), *_url_options()}
+    return {*facts, *_variables(), *_logger(), *_chart(), *_url_options(), *_unrun_json(), *_metric_names()}
+
+
+def _default(path, value):
+    """Yield the fact of a default value, unless it is an object without a stable text."""
+    if type(value) in (type(None), bool, int, float, str, bytes) or (type(value) in (tuple, list) and not value):
+        yield f"{path} = {int(value) if isinstance(value, float) and value.is_integer() else value!r}"
+
+
+def _metric_names():
+    """Some metrics appear only with a standby, certificates or several machines."""
+    if importlib.util.find_spec("shardkv.web.metric_help"):
+        from shardkv.web.metric_help import HELP
+
+        yield from (f"metric-name shardkv_{name}" for name in HELP)
+
+
+def _unrun_json():
+    for name, classes in UNRUN_COMMANDS.items():
+        command = main.cli
+        for word in name.split():
+            command = command and command.get_command(click.Context(command), word)
+        if command is not None:
+            yield from (f"json-source {name} .{key}" for key in _shown_keys(inspect.unwrap(command.callback)))
+            for path, kind in classes.items():
+                yield from _struct_fields(
+                    f"json-source {name} {path}", msgspec.inspect.type_info(pkgutil.resolve_name(kind))
+                )
+
+
+def _shown_keys(function):
+    """Yield the literal keys that a function passes to `show`, also through the private functions of its module."""
+    for call in ast.walk(ast.parse(inspect.getsource(function))):
+        name = getattr(call.func, "id", "") if isinstance(call, ast.Call) else ""
+        if name == "show" and isinstance(call.args[0], ast.Dict):
+            yield from (key.value for key in call.args[0].keys if key is not None)
+        elif name.startswith("_") and inspect.isfunction(helper := function.__globals__.get(name)):
+            yield from _shown_keys(helper)
+
+
+def _struct_fields(path, kind):
+    for inner in (*getattr(kind, "types", ()), *filter(None, [getattr(kind, "item_type", None)])):
+        yield from _struct_fields(path, inner)
+    for field in getattr(kind, "fields", ()):
+        yield f"{path}.{field.encode_name}"
+        yield from _struct_fields(f"{path}.{field.encode_name}", field.type)
 
 
 def adapters():
@@ -255,6 +326,9 @@ def _python(path, thing):
             member = getattr(thing, name, None)
             if not name.startswith("_") or (name.endswith("__") and inspect.isfunction(member)):
                 yield from _python(f"{path}.{name}", member if inspect.isroutine(member) else None)
+        if issubclass(thing, msgspec.Struct):  # such as the settings of a cluster
+            for field in msgspec.structs.fields(thing):
+                yield from _default(f"{path}.{field.name}", field.default)
         yield from (f"{path}.{name}" for base in ours for name in _attributes(base) if not name.startswith("_"))
     elif inspect.isroutine(thing) and (not path.endswith("__") or path.endswith("__init__")):
         for position, each in enumerate(inspect.signature(thing).parameters.values()):
@@ -264,6 +338,7 @@ def _python(path, thing):
                     yield f"{path}({each.name}) at {position}"
                 if each.default is not each.empty:
                     yield f"{path}({each.name}) is optional"
+                    yield from _default(f"{path}({each.name})", each.default)
 
 
 def _attributes(kind):
@@ -282,6 +357,8 @@ def _commands(path, command):
         if isinstance(option, click.Option):
             for flag in (*option.opts, *option.secondary_opts):
                 yield f"{path} {flag}"
+                if not option.is_flag and option.default is not None:
+                    yield from _default(f"{path} {flag}", option.default)
                 yield from (f"{path} {flag} {choice}" for choice in getattr(option.type, "choices", ()))
     if isinstance(command, click.Group):
         context = click.Context(command)
@@ -293,7 +370,9 @@ def _configuration():
     has_moved = importlib.util.find_spec("shardkv.server")  # in 0.4.0
     config = importlib.import_module("shardkv.server.config" if has_moved else "shardkv.config")
     for section in msgspec.inspect.type_info(config.Config).fields:
-        yield from (f"config {section.name}.{key.encode_name}" for key in getattr(section.type, "fields", ()))
+        for key in getattr(section.type, "fields", ()):
+            yield f"config {section.name}.{key.encode_name}"
+            yield from _default(f"config {section.name}.{key.encode_name}", key.default)
 
 
 def _wire():
