@@ -77,6 +77,23 @@ UNSET_KEYS = """
 A default with "unless set" follows the data, the machine or the cluster. If you set such a key, even to its default,
 it stays at that value.
 """
+VARIABLES = {
+    "SHARDKV_ROUTER": "The addresses or the [URL](client-guide.md#connect) of the cluster, for clients and commands.",
+    "SHARDKV_CLUSTER_ID": "Clients and commands use only the [cluster with this id](operations.md#choose-a-cluster).",
+    "SHARDKV_USER": "The [user](security.md) with which clients and commands log in.",
+    "SHARDKV_PASSWORD": "That user's token or password.",
+    "SHARDKV_CA_FILE": "Clients and commands use TLS, and trust the CAs in this file.",
+    "SHARDKV_SECRET_FILE": "The file with the [cluster's secret](security.md#the-owner), for `Admin` and commands.",
+    "SHARDKV_BACKUP_KEY_FILE": "The key file of an [encrypted backup location](backup.md#encryption).",
+    "SHARDKV_S3_BUCKET_AWS_...": "An `AWS_` variable for only one bucket of [backups](backup.md).",
+    "SHARDKV_ZONE": "The default of `--zone` for a node, router or metadata process.",
+    "SHARDKV_MACHINE": "The machine of a router or metadata process whose address does not show it, as in a container.",
+    "SHARDKV_NODE_MEMORY_BYTES": "The [memory](platforms.md) that a node may plan with, as a number without a unit.",
+    "SHARDKV_ROUTER_MEMORY_BYTES": "Lowers the memory that a router plans with.",
+    "SHARDKV_NODE_HANDOVER_SECONDS": "How long a stopping node tries to hand over its shards. Default: 3.",
+    "SHARDKV_PURE_PYTHON": "1 turns off the [compiled modules](platforms.md), also during `pip install`.",
+    "SHARDKV_FENCE": "Set by `shardkv lock` for its command: the fencing number of the lock.",
+}
 METRICS_INTRODUCTION = """
 [Monitoring](monitoring.md#prometheus-and-grafana) shows how to scrape these metrics. All names start with `shardkv_`.
 Counting is always on, and counters start at 0 with their process.
@@ -398,6 +415,8 @@ def configuration():
             meaning = comment_text(comment).rpartition("Default:")[0]
             rows.append([f"`{key}`", f"`{default}`" + " unless set" * bool(is_unset), meaning])
         yield table(["key", "default", "meaning"], rows)
+    yield from ("## Environment variables", "Where an option or argument has the same purpose, that takes precedence.")
+    yield table(["variable", "meaning"], [[f"`{name}`", meaning] for name, meaning in VARIABLES.items()])
 
 
 def api_names(package):

@@ -29,6 +29,13 @@ def has_meaning(text):
     return bool(re.sub(r"(?s)\[?[Dd]efault:.*|^\s*(See|The same) .*", "", text or "").strip())
 
 
+def test_every_public_variable_is_listed():
+    facts = (DOCS.parent / "tests/releases/surface.txt").read_text()
+    page = (DOCS / "configuration.md").read_text(encoding="utf-8")
+    names = re.findall(r"(?m)^variable (SHARDKV_\w+)", facts)
+    assert names and [name for name in names if f"| `{name}" not in page] == []
+
+
 def test_every_public_field_and_setting_has_a_meaning():
     exported = [getattr(shardkv, name) for name in shardkv.__all__]
     jobs = [shardkv.DeadLetter, shardkv.JobInfo, shardkv.QueueJob]
