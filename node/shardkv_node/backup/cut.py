@@ -56,7 +56,11 @@ class Pins:
     async def _sync(self) -> None:
         """Wait until the cut is on disk. That can take seconds, so it happens after the writes have resumed."""
         if self._needs_sync:
-            await self._context.synced()
+            store = self._context.store
+            if not store.health.poisoned:
+                await self._context.synced()
+            elif store.log.segment.needs_sync:  # a full disk can still sync; after a failed sync, this raises
+                await self._context.in_thread(store.log.segment.sync)
             self._needs_sync = False
 
     async def describe(self, shard: int) -> PinnedShard:
