@@ -22,6 +22,16 @@ MEMBER_REMOVALS = {
         "the power loss took",
         (Pins._sync, "if self._needs_sync", "if False"),
     ),
+    "synced-cut/full": (
+        "backup_of_a_node_whose_disk_takes_no_writes",
+        "A full node cannot be backed up",
+        (Pins._sync, "if not store.health.poisoned", "if True"),
+    ),
+    "synced-cut/poisoned": (
+        "backup_of_a_node_whose_disk_takes_no_writes",
+        "the power loss took",
+        (Pins._sync, "elif store.log.segment.needs_sync", "elif False"),
+    ),
     "synced-cut/mark": (
         "power_fails_after_the_mark_of_a_moment",
         "the power loss took",

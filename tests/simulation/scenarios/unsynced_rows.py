@@ -7,6 +7,7 @@ from shardkv.backup.cut import take_cut
 from tests.simulation.sites import Sites, check_sum
 from tests.simulation.story import Story, expect
 from tests.simulation.workloads.following import FOLLOWED
+from tests.simulation.workloads.operations import attempt
 from tests.simulation.world.cluster import ROUTERS, Shape
 from tests.simulation.world.scheduler import rng, run
 
@@ -65,3 +66,35 @@ def power_fails_at_random_at_both_sites():
     s.expect_equal(s.west), s.expect_equal(s.add_north(s.east))
     check_sum(s.east.db.scan(), "The source")
     return s
+
+
+def _fill_disk(story, db):
+    """Leave an unsynced row on a node that has failed to write, and keeps running for reads. Returns its disk."""
+    disk = story.cluster.machines["node-1"].disk
+    db.put("unsynced", "value")
+    story.cluster.had_full_disk, disk.room = True, 0
+    expect(attempt(db.put, "refused", "value"), "The full disk has taken a write.")
+    run(2)
+    return disk
+
+
+def backup_of_a_node_whose_disk_takes_no_writes():
+    story = _begin()
+    with Client(ROUTERS, timeout=10) as db:
+        disk = _fill_disk(story, db)
+        expect(not attempt(story.admin.create_backup, FOLLOWED), "A full node cannot be backed up.")
+        disk.room = None
+        _cut_power(story.cluster)
+        expect(db.pop("unsynced"), "The backup has a row that the power loss took.")
+    return story
+
+
+def backup_of_a_node_whose_disk_cannot_sync_either():
+    story = _begin()
+    with Client(ROUTERS, timeout=10) as db:
+        disk = _fill_disk(story, db)
+        disk.fails = lambda operation, path: operation == "sync"
+        expect(attempt(story.admin.create_backup, FOLLOWED), "The backup has a row that is not on the disk.")
+        disk.room = disk.fails = None
+        run(5), db.delete("unsynced")
+    return story
