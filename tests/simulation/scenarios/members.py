@@ -78,6 +78,21 @@ def target_of_an_aborted_move_has_the_last_complete_copy():
     return _expect_all_keys(story)
 
 
+def aborted_move_keeps_its_target_in_place_of_a_lost_follower():
+    """The job says what has happened, and its advice works."""
+    story, primary, follower, source, target = _begin(nodes=4)
+    _write()
+    with patch.object(ReplicaMove, "_may_commit", lambda move: False):
+        job = story.admin.move_shard(1, target, source=source)
+        story.wait(lambda: target in story.cluster.topology.shards[1].isr)
+        story.faults.lose_disk(follower, 0.1), run(3)
+    job = story.admin.wait_job(job.id, timeout=30)
+    expect(f"To empty {source}" in job.problem, f"The job does not say what is left to do: {job.problem}")
+    story.admin.wait_job(story.admin.move_shard(1, follower, source=source).id, timeout=30)
+    expect({*story.replicas_of_first_shard()} == {primary, follower, target}, "The advice does not work.")
+    return _expect_all_keys(story)
+
+
 def rolled_back_follower_takes_over_while_a_disk_is_lost():
     story, primary, first, second = _begin({"replace_after_ms": 600_000})
     cluster = story.cluster
