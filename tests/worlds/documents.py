@@ -12,6 +12,7 @@ DOCUMENTS = [
     *sorted((ROOT / "docs").glob("*.md")),
     *sorted((ROOT / "examples").glob("*/README.md")),
     ROOT / "shardkv/wire/PROTOCOL.md",
+    ROOT / "tests/README.md",
     ROOT / "tests/bench/RESULTS.md",
     ROOT / "shardkv/control/SHARD_CHANGES.md",
     ROOT / "shardkv/control/planning/PLACEMENT.md",
