@@ -74,7 +74,8 @@ def replace_launcher(layout: ClusterPaths, *, timeout_s: float, warn: Report) ->
     if is_in_place:
         ask_launcher(layout, model.pid, timeout_s)
         return Restarted("launcher", model.pid, time.monotonic() - started)
-    limits, groups = start.limits or limits_of(model.pid), _control_groups(model.pid)
+    limits = start.limits or limits_of(model.pid)
+    member_lists = [] if unit else _member_lists(model.pid)
     if old_pid is not None:
         _kill(layout, old_pid)
     if unit:
@@ -88,7 +89,11 @@ def replace_launcher(layout: ClusterPaths, *, timeout_s: float, warn: Report) ->
             f"The cluster keeps running, but its new launcher has not started. {problem}",
             hint="Correct that, and repeat the command.",
         )
-    _move_to_groups(pid, groups, warn)
+    for members in member_lists:
+        try:
+            members.write_text(str(pid))
+        except OSError as error:
+            warn(f"The new launcher stays in the control group of this command. {members}: {error.strerror}.")
     return Restarted("launcher", pid, time.monotonic() - started)
 
 
@@ -106,20 +111,23 @@ def _control_groups(pid: int) -> dict[str, str]:
     return {}
 
 
-def _move_to_groups(pid: int, groups: dict[str, str], warn: Report) -> None:
-    """Take a new launcher out of the caller's control group. If that is a job's, its end would stop the cluster."""
-    for hierarchy, own in _control_groups(pid).items():
-        wanted = groups.get(hierarchy, own)
-        for mount in CGROUP_MOUNTS[hierarchy] if wanted != own else ():
-            with suppress(OSError), open(f"{mount}{wanted}/cgroup.procs", "r+") as members:
-                members.write(str(pid))
-    for hierarchy, own in _control_groups(pid).items():
-        if own != groups.get(hierarchy, own) and own.endswith(".service"):
-            warn(
-                f"The new launcher belongs to {Path(own).name}, and stops the cluster when that service ends. To "
-                f"prevent that, run `kill -9 {pid}` now, and then `shardkv cluster restart launcher` as root."
+def _member_lists(pid: int) -> list[Path]:
+    """Return the files that move a process from the caller's control groups into those of `pid`, if it may write them.
+
+    Raises LaunchError if it may not, and the end of the caller's service would therefore stop the new launcher.
+    """
+    own, wanted = _control_groups(os.getpid()), _control_groups(pid)
+    others = [hierarchy for hierarchy in wanted if wanted[hierarchy] != own.get(hierarchy)]
+    paths = [Path(f"{mount}{wanted[each]}/cgroup.procs") for each in others for mount in CGROUP_MOUNTS[each]]
+    lists = [path for path in paths if ".." not in path.parts and os.access(path, os.W_OK)]
+    if others and not lists:
+        unit, properties = _unit_around(os.getpid())
+        if properties.get("KillMode") in ("control-group", "mixed"):
+            raise LaunchError(
+                f"Nothing was changed: a new launcher would belong to {unit}, whose end would stop the cluster.",
+                hint="Run this command from a login shell once. After that, the launcher can replace itself.",
             )
-            return
+    return lists
 
 
 def _check_adoption(plan: ClusterPlan, running: list[ProcessRecord]) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import shlex
 
@@ -22,6 +23,34 @@ mkdir -p /opt/shardkv/bin && ln -s "$(command -v shardkv)" /opt/shardkv/bin &&
 {project}/configs/systemd/several-machines/install.sh box box &&
 sed -i 's/^nodes = 3/nodes = 2/' /etc/shardkv/shardkv.toml && systemctl daemon-reload
 """
+
+
+def test_a_cluster_outlives_the_job_that_has_replaced_its_launcher(tmp_path):
+    up = "shardkv cluster up --detach --nodes 1 --shards 1 --timeout 100"
+    make_old = """sed -i 's/"start":/"unknown":/' shardkv-data/run/processes.json"""
+    with machines_world(tmp_path, ["box"]) as world:
+        world.boot("box")
+
+        def run(script, code=0):
+            return world.run("box", script, code).stdout
+
+        def in_unit(name, command, options="", code=0):
+            unit = f"[Service]\nType=oneshot\nTimeoutStopSec=10\nWorkingDirectory=/root\n{options}\n"
+            unit += f"ExecStart={os.path.dirname(run('command -v shardkv'))}/{command}\n"
+            world.path("box", f"/etc/systemd/system/{name}.service").write_text(unit)
+            run(f"systemctl daemon-reload && systemctl start {name}", code)
+
+        def replace_launcher(code=0):
+            in_unit("deploy", "shardkv cluster restart launcher", code=code)
+            assert json.loads(run("shardkv cluster status --json"))["launcher_pid"]
+
+        in_unit("boot", up, "RemainAfterExit=yes\nGuessMainPID=no")
+        replace_launcher()
+        run(make_old)
+        replace_launcher()
+        run(f"shardkv cluster down && {up} && {make_old}")  # its control group is outside of the machine now
+        replace_launcher(code=1)
+        until(lambda: "would belong to deploy.service" in run("journalctl -u deploy"))
 
 
 def test_systemctl_start_reports_how_a_process_fares(tmp_path):

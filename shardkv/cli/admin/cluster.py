@@ -419,8 +419,8 @@ def restart(*, name: str | None, rolling: bool, data_dir: str | None, config_fil
     parent, terminal, environment, control group and resource limits, whoever runs this command.
 
     A launcher of 0.9.0 or older cannot do that, so the command kills it and starts a new one in the background. That
-    gets the options, user, environment, limits and control group of the old one, or the command warns. If a systemd
-    unit runs the old launcher, systemd starts the new one from that unit, which needs `KillMode=process` and
+    gets the options, user, environment, limits and control group of the old one, or the command warns or refuses. If a
+    systemd unit runs the old launcher, systemd starts the new one from that unit, which needs `KillMode=process` and
     `Restart=always`. Under another supervisor, restart the cluster through that. In a container, the old launcher must
     be detached or started from a terminal by hand, since the container may end with any other.
 
