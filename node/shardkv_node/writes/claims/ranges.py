@@ -19,8 +19,8 @@ def _by_start(span: Range) -> tuple[bytes, bool, bytes | None]:
     return span[0], span[1] is None, span[1]
 
 
-def _by_stop(span: Range) -> tuple[bool, bytes | None, bytes]:
-    return span[1] is None, span[1], span[0]
+def _by_stop(span: Range) -> tuple[bool, bytes, bytes]:
+    return span[1] is None, span[1] or b"", span[0]
 
 
 def _prefix_of(span: Range) -> bytes:
