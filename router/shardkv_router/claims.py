@@ -90,6 +90,7 @@ class Claims:
         """Lock all parts, then release them. If each was held until then, all were current at one moment (T16)."""
         nodes = by_node(parts).values()
         lease_ms = min(CHECK_LEASE_MS + len(request.keys) // KEYS_PER_LEASE_MS, LEASE_MS_MAX) if len(nodes) > 1 else 0
+        ends_at = self._loop.time() + lease_ms / 1000
         calls = (self._take(placed, request, lease_ms, answer_by) for placed in nodes)
         answers = await asyncio.gather(*calls, return_exceptions=True)
         tickets = [ticket for answer in answers if isinstance(answer, list) for ticket in answer]
@@ -99,7 +100,8 @@ class Claims:
         if tickets and not await self._release(Release(b"", tickets), self._shards_of(tickets)):
             message = "A shard did not hold its lock until the reads of the transaction were checked."
             key = request.keys[0] if request.keys else request.ranges[0][0]
-            raise TransactionConflict(message, detail={"key": key}, hint="Run the transaction again.")
+            detail = {"key": key, "is_late": True} if self._loop.time() >= ends_at else {"key": key}
+            raise TransactionConflict(message, detail=detail, hint="Run the transaction again.")
 
     async def _reserve(
         self, parts: Sequence[Placed], request: ClaimRequest, answer_by: float | None, is_gone: Callable[[], bool]

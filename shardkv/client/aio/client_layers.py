@@ -128,7 +128,8 @@ class AsyncClientLayers(AsyncClientBase[Out, Value, In]):
     async def _follow(self, start: bytes, stop: bytes, follow: Follow, *, limit: int, reverse: bool) -> Page:
         plan = plan_follow(start, stop, follow, limit=limit, reverse=reverse, keyspace=self.keyspace)
         call = plan.call()
-        await self._run_one(call, None)
+        # Client: self._run_one(call, None)
+        await self._run([call], None)  # asyncio only
         page: Page = call.result
         plan.take(page)
         return page

@@ -13,6 +13,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from typing import Any, NoReturn, Self, cast
 
 from shardkv.client.aio.transport import AsyncTransport
+from shardkv.client.aio.windows import QueuedRequests  # asyncio only
 from shardkv.client.core import requests
 from shardkv.client.core.calls import CallState, ClientCall, WriteCall, raise_failure
 from shardkv.client.core.connecting import closed_error
@@ -79,7 +80,7 @@ class AsyncRunner:
     # Running calls
 
     async def _run_one(self, call: ClientCall, timeout: float | None) -> None:
-        """Like `_run`, for one call. Fast path: nearly every call completes with its first exchange."""
+        """Like `_run`, for one call that needs no window. Fast path: nearly all complete with their first exchange."""
         if self._closed:
             raise closed_error()
         if RUNNING.get():
@@ -115,16 +116,22 @@ class AsyncRunner:
     ) -> None:
         """Implement `_run`, one window of calls at a time. `exchange`: for the first one; None: it was already sent."""
         attempts = Attempts(calls, self._sessions, timeout_s, deadline, self._endurance)
+        queued = QueuedRequests(self._transport.windows, timeout_s)  # asyncio only
         try:
+            if exchange == self._transport.exchange:  # asyncio only
+                await queued.wait(attempts)  # asyncio only
             while now := attempts.window():
                 if exchange is not None:
                     await exchange(now, timeout_s, attempts.deadline)
+                queued.note_exchanged(now)  # asyncio only
                 exchange = self._transport.exchange
                 pause_s = attempts.on_exchanged(now, asyncio.get_running_loop().time())
                 if pause_s:
                     await asyncio.sleep(pause_s)
                     attempts.on_paused(asyncio.get_running_loop().time())
+                await queued.wait(attempts)  # asyncio only
         finally:
+            queued.leave()  # asyncio only
             if self._sessions is not None:
                 self._sessions.take_back(calls)
         try:
@@ -142,7 +149,8 @@ class AsyncRunner:
             while not plan.finished:
                 call = prefetched or plan.call()
                 if prefetched is None:
-                    await self._run_one(call, timeout)
+                    # Client: self._run_one(call, timeout)
+                    await self._run([call], timeout)  # asyncio only
                 else:
                     await self._run([call], timeout, first=ahead.complete)
                 page: Page = call.result

@@ -17,6 +17,7 @@ from shardkv.client.core.transaction_calls import Owners, call_for
 from shardkv.errors import BatchTooLarge, KeyTooLarge, ShardKVError, ValueTooLarge
 from shardkv.layers.contexts import StoreContext
 from shardkv.limits import Limits, are_provisional
+from shardkv.transactions.blocking import Send
 from shardkv.transactions.cluster import ClusterBackend
 from shardkv.transactions.marks import Marks
 from shardkv.transactions.retries import Retries
@@ -57,13 +58,17 @@ class ClientBase(BlockingRunner, Generic[Out, Value, In]):
                     self._run_one(requests.ping(), timeout)
         return build()
 
-    # Besides transactions, `put` with `keep_ttl` and an atomic `write` commit through these two.
+    # Besides transactions, `put` with `keep_ttl` and an atomic `write` commit through these three.
 
     def _retries(self, timeout: float | None) -> Retries:
         self._check_open()
         timeout_s = to_timeout_s(timeout, self._timeout_s)
         backend = ClusterBackend(self._owners.new(), self._limits, timeout_s, self._marks)
         return Retries(backend, self._limits, timeout_s, time.monotonic)
+
+    def _sender(self, retries: Retries) -> Send:
+        """Return the function that sends the requests of one transaction."""
+        return self._send
 
     def _send(self, request: Message, timeout_s: float) -> Any:
         call = call_for(request)

@@ -131,7 +131,8 @@ class ClientBatches(ClientBase[Out, Value, In]):
             changes, conditions = requests.atomic_write(batch, self._limits, if_versions=if_versions)
             if self._codec is not None:
                 batch.require_codec()
-            return drive(self._retries(timeout).write(changes, conditions), self._send)
+            retries = self._retries(timeout)
+            return drive(retries.write(changes, conditions), self._sender(retries))
         calls = self._within_limits(lambda: requests.write(batch, self._limits, if_versions=if_versions), timeout)
         if self._codec is not None:
             batch.require_codec()

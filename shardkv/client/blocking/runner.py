@@ -73,7 +73,7 @@ class BlockingRunner:
     # Running calls
 
     def _run_one(self, call: ClientCall, timeout: float | None) -> None:
-        """Like `_run`, for one call. Fast path: nearly every call completes with its first exchange."""
+        """Like `_run`, for one call that needs no window. Fast path: nearly all complete with their first exchange."""
         if self._closed:
             raise closed_error()
         if RUNNING.get():

@@ -204,6 +204,16 @@ class Attempts:
         self._send_by = inf
         """Time after which the current pause has taken too long for a retry."""
 
+    @property
+    def next_call(self) -> ClientCall | None:
+        """The first call of the next `window`."""
+        return self._waiting[0] if self._waiting else None
+
+    def abort(self, error: ShardKVError) -> None:
+        """End the operation: `next_call` cannot be sent."""
+        self._waiting[0].abort(error)
+        self._waiting = ()
+
     def window(self) -> Sequence[ClientCall]:
         """Return the calls to send now. Empty: the operation has ended."""
         window = self._waiting[: self._window_size]

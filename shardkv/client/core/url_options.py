@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Any
 
 from shardkv.errors import InvalidArgument
-from shardkv.units import parse_seconds, to_timeout_s
+from shardkv.units import TIMEOUT_S_MAX, parse_seconds, to_timeout_s
 
 
 def _text(value: str) -> str:
@@ -21,6 +21,20 @@ def _text(value: str) -> str:
 
 def _timeout(value: str) -> float:
     return to_timeout_s(parse_seconds(value), 0)
+
+
+def to_queue_timeout_s(seconds: float | None) -> float:
+    """Return a client's `queue_timeout` in seconds. Raises InvalidArgument."""
+    if seconds is None or (seconds == 0 and seconds is not False):
+        return 0.0
+    try:
+        return to_timeout_s(seconds, 0)
+    except InvalidArgument:
+        raise InvalidArgument(f"queue_timeout must be from 0 to {TIMEOUT_S_MAX:g} seconds, got {seconds!r}.") from None
+
+
+def _queue_timeout(value: str) -> float:
+    return to_queue_timeout_s(parse_seconds(value))
 
 
 def _flag(value: str) -> bool:
@@ -41,6 +55,7 @@ URL_OPTIONS: dict[str, tuple[Callable[[str], object], str]] = {
     "ca_file": (_text, "a path"),
     "cluster_id": (_text, "the id that `shardkv cluster status` prints"),
     "timeout": (_timeout, "a time greater than 0, such as 2.5, 500ms or 1m"),
+    "queue_timeout": (_queue_timeout, "a time, such as 0, 30 or 1m"),
     "direct": (_flag, "true or false"),
     "retry_writes": (_flag, "true or false"),
     "connections_max": (_count, "an integer greater than 0"),

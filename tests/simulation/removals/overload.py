@@ -1,5 +1,8 @@
 """The rules of OVERLOAD.md, removed by edits of the real code. waiting.py has O10."""
 
+from shardkv.client.aio.queued_transaction import _QueuedRequest
+from shardkv.client.aio.window import Window
+from shardkv.client.aio.windows import QueuedCall
 from shardkv.transport.frame_connection import FrameConnection
 from shardkv.transport.open_requests import OpenRequests
 from shardkv.transport.restraint import Restraint
@@ -59,5 +62,36 @@ OVERLOAD_REMOVALS = {
         "client_requests_more_than_it_may_leave_unread",
         "for one client",
         (OpenRequests.at_limit, "or reply_bytes * scale", "or False and reply_bytes * scale"),
+    ),
+    "O14": (
+        "client_has_more_batches_than_it_can_send",
+        "costs more than the excess",
+        (Window.try_enter, "if len(self._counted) >= self._size or", "if False and"),
+    ),
+    "O15": ("many_callers_behind_a_slow_link", "too small", (Window.note_answer, "elif self.waiting:", "elif False:")),
+    "O16/fresh": (
+        "client_is_offered_three_times_what_it_can_send",
+        "last moment",
+        (Window._is_late, "return is_shedding", "return False"),
+    ),
+    "O16/requests": (
+        "crowd_of_transactions_needs_a_timeout_for_each_request",
+        "fit into their timeouts",
+        (QueuedCall._rank, "HEAD_START_SHARE", "1000"),
+    ),
+    "O17": (
+        "crowd_waits_for_a_frozen_node_through_a_router",
+        "A frozen node delays",
+        (Window._check_silence, "self._silences += 1", "return"),
+    ),
+    "O17/key": (
+        "crowd_of_blind_commits_on_one_key_delays_no_other",
+        "A busy key delays",
+        (_QueuedRequest._wait_for_window, "if key is not None:", "if False:"),
+    ),
+    "O18": (
+        "crowd_on_two_keys_comes_at_once",
+        "Losers crowd out",
+        (_QueuedRequest._wait_to_reserve, "if conflict_key is None", "if True"),
     ),
 }

@@ -59,6 +59,14 @@ def scans_beside_transactions_on_keys_with_a_far_ttl():
     return _gather("scan_beside_transactions", callers=30, shape={"sync_s": 0.01})
 
 
+def more_callers_than_places_take_one_key():
+    return _gather("overfill_on_one_key")
+
+
+def more_callers_than_places_write_their_own_keys():
+    return _gather("overfill_on_distinct_keys")
+
+
 def redis_pipelines_change_the_same_keys():
     connections = [RedisConnection(["router-1"]) for _ in range(48)]
     return _gather("send_pipelines", connections=connections, shape={"sync_s": 0.005})

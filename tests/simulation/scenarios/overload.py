@@ -4,6 +4,7 @@ import asyncio
 from collections import Counter
 
 from shardkv import AsyncClient, Overloaded, ShardKVError
+from shardkv.client.aio.windows import Windows
 from shardkv.transport import waiting_room
 from shardkv.wire.operations import work_of
 from shardkv_node.service import NodeService
@@ -28,6 +29,11 @@ def _let_requests_take_time():
 
     NodeService.handle = slowly
     return lambda: setattr(NodeService, "handle", handle)
+
+
+def _send_batches_at_once():
+    """Let clients have no windows for batches, like threads, many small clients, and those of earlier releases."""
+    Windows.of_call = lambda *_: None
 
 
 def _offer(call, rate, seconds, **options):
@@ -80,6 +86,7 @@ def _flood_of_reads(*, direct):
 
 
 def flood_of_reads_that_need_every_node():
+    _send_batches_at_once()
     return _flood_of_reads(direct=True)
 
 
@@ -88,6 +95,7 @@ def flood_of_reads_through_a_router():
 
 
 def client_spares_an_overloaded_node_and_no_other():
+    _send_batches_at_once()
     s = Stage()
     restore = _let_requests_take_time()
     peak = 1 / REQUEST_S
@@ -110,6 +118,7 @@ def client_spares_an_overloaded_node_and_no_other():
 
 
 def router_spares_an_overloaded_node():
+    _send_batches_at_once()
     s = Stage()
     restore = _let_requests_take_time()
     outcomes, flood = _offer(lambda db, _: db.count(prefix=s.a), 6 / REQUEST_S, 8, direct=False)

@@ -24,6 +24,7 @@ SEATS = [b"%c-seats" % letter for letter in b"4cisyz"]
 """Counters."""
 LETTERS = b"4ciosy"
 LOCK_TTL_S = 3
+QUEUE_TIMEOUT_S = 8
 
 
 def crowd(method):
@@ -49,12 +50,16 @@ class Crowds:
         self._turn_s = turn_s = 0.01 + 8 * network.latency_s + 4 * story.cluster.shape.sync_s
         self.size = min(20, int(1.5 / turn_s))
         """As many callers as can take their turns well within a timeout."""
+        self._patient = None
         self._connections = [RedisConnection() for _ in range(8)]
 
     async def run(self, name, **options):
         note(f"CROWD {name}")
         self._started_at, self._names = scheduler.peek(), []
         await getattr(self, name)(**options)
+        for program in filter(None, [*self.programs, self._patient]):
+            if not (program.is_blocking or program.db._transport.windows.are_empty):
+                scheduler.found(f"A window of a client is not empty after the crowd {name}.")
 
     def _expect(self, condition, finding):
         self._history.checked_calls += 1
@@ -323,6 +328,72 @@ class Crowds:
                 await program.start(self._attempt(scan(program.db), what="a scan beside transactions", is_alone=True))
             is_over = True
             await load
+
+    # More calls than a window has places
+
+    async def _overfill(self, function, callers):
+        """Like `_all`, on one asyncio client, and it cancels some. Returns the numbers of those that succeed."""
+        self._patient = self._patient or Program(is_blocking=False, queue_timeout=QUEUE_TIMEOUT_S)
+        db, what, done = self._patient.db, function.__qualname__.split(".")[1], set()
+
+        async def call(number):
+            await function(db, number)
+            done.add(number)
+
+        async def attempt(number):
+            await self._attempt(call(number), what=what)
+
+        tasks = [asyncio.ensure_future(attempt(number)) for number in range(callers)]
+        for task in rng.sample(tasks, rng.choice([0, callers // 8])):
+            scheduler.current().call_later(rng.expovariate(1 / self._turn_s) * rng.choice([0.1, 5]), task.cancel)
+        await asyncio.gather(*tasks, return_exceptions=True)
+        return done
+
+    @crowd
+    async def overfill_on_one_key(self):
+        key, taken, unsent, callers = self._new_name(b"turn"), [], [], 3 * self.size
+
+        async def take(tx):
+            return await tx.incr(key, ttl=3600)
+
+        async def call(db, number):
+            try:
+                taken.append(await db.transact(take))
+            except (errors.TransactionConflict, errors.Overloaded):
+                unsent.append(number)
+                raise
+
+        await self._overfill(call, callers)
+        self._expect(len({*taken}) == len(taken), f"Two transactions got the same number from {key}: {taken}.")
+        for value in await self._one(lambda db, _: db.get(key, 0)):
+            self._expect(len(taken) <= int(value) <= callers - len(unsent), f"{key} is {value} after {taken}.")
+
+    @crowd
+    async def overfill_on_distinct_keys(self):
+        """Batches and transactions. A transaction that was refused for overload has written nothing."""
+        prefix, refused = b"{%b}/" % self._new_name(b"own"), set()
+        keys = [[prefix + b"%d/%d" % (number, row) for row in range(2)] for number in range(4 * self.size)]
+        share = rng.choice([0, 0.5, 1])
+
+        async def fill(tx, number):
+            await tx.get(keys[number][0])
+            tx.put_many(dict.fromkeys(keys[number], b"x"), ttl=3600)
+
+        async def call(db, number):
+            if number < share * len(keys):
+                await db.put_many(dict.fromkeys(keys[number], b"x"), ttl=3600)
+                return
+            try:
+                await db.transact(fill, number)
+            except errors.Overloaded:
+                refused.add(number)
+                raise
+
+        done = await self._overfill(call, len(keys))
+        for found in await self._one(lambda db, _: db.get_many(key for pair in keys for key in pair)):
+            written = {number for number, pair in enumerate(keys) if all(map(found.get, pair))}
+            self._expect(done <= written, f"The writes {done - written} of {prefix} are missing.")
+            self._expect(not written & refused, f"The refused writes {written & refused} of {prefix} were applied.")
 
     # Locks
 

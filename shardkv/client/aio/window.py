@@ -1,0 +1,301 @@
+"""`Window`: limits a client's unanswered requests of one kind. Further calls wait here, and have sent nothing.
+
+Unlike a pool, it lends a place for one request, never while a transaction's function runs, so no call waits for another
+call to end. Its size follows the answers.
+The rules for overload, in shardkv/transport, call this O14 to O18.
+
+Invariants: every waiter gets a place or None by its deadline; while calls wait, a timer is set or an advance is due.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from heapq import heappop, heappush
+from itertools import count
+from math import inf
+from typing import NamedTuple
+
+import msgspec
+
+from shardkv.wire.transactions import ClaimRequest
+
+DELAY_TARGET_S = 0.1
+"""The window shrinks if answers take this much longer than twice their usual time."""
+GROWTH_MAX = 2.0
+SHRINKAGE_MAX = 3.0
+"""Both in places for each answer."""
+ANSWER_WEIGHT = 0.2
+"""Weight of the newest answer in the averages."""
+IDLE_S = 1.0
+"""A window that has been mostly empty for this long returns to its smallest size."""
+SILENCE_GROWTH = 1.5
+SILENCE_FACTOR_MAX = 10
+"""Each silence that opens the window is longer than the last one, up to this multiple of the shortest."""
+MARGIN_S = 0.1
+"""A request needs this much time, plus twice that of the slowest recent one."""
+SLOWEST_DECAY = 0.95
+"""With each answer."""
+SHEDDING_S = 1.0
+FRESH_SHARE = 0.1
+"""For SHEDDING_S after a refusal, calls that have used less than this share of their timeouts go first."""
+
+
+class Place(msgspec.Struct, eq=False):
+    """The permission to send one request. Return it with `Window.leave`."""
+
+    window: Window
+    is_among_few: bool
+    """Whether the window had its smallest size. The time of the answer is then the usual one."""
+
+
+class WindowWaiter(NamedTuple):
+    """A call that waits for a place. The lowest `rank` goes first."""
+
+    rank: float
+    number: int
+    deadline: float
+    timeout_s: float
+    has_started: bool
+    """Whether an earlier request of the call was answered."""
+    turn: asyncio.Future[Place | None]
+
+
+class Window:
+    """The places for one kind of request. Belongs to one event loop.
+
+    `silence_s`: the shortest time without an answer after which it opens further.
+    """
+
+    def __init__(self, size_min: int, silence_s: float) -> None:
+        self.unanswered = 0
+        self.waiting = 0
+        self._loop = asyncio.get_running_loop()
+        self._size_min = size_min
+        self._size: float = size_min
+        self._counted: dict[Place, None] = {}
+        """The places that fill the window, oldest first. A request that seems stuck is no longer among them."""
+        self._line: list[WindowWaiter] = []
+        self._late: list[WindowWaiter] = []
+        """Both are heaps, and may contain waiters that have ended. `_late` gets only places that `_line` leaves."""
+        self._newest: deque[WindowWaiter] = deque(maxlen=size_min)
+        self._numbers = count()
+        self._latency_s = self._slowest_s = 0.0
+        self._usual_s: dict[type, float] = {}
+        """By type of request: how long an answer takes without a crowd."""
+        self._answered_at = self._used_at = self._refused_at = -inf
+        self._first_tick = -inf, -inf
+        """From when until when the program has started the calls of this line, without sending any."""
+        self._silence_min_s = silence_s
+        self._silences = 0
+        """How often it has opened since the last answer."""
+        self._timer: asyncio.TimerHandle | None = None
+        self._is_advance_due = False
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether no call waits, and no request is unanswered."""
+        return not (self.waiting or self.unanswered)
+
+    @property
+    def is_silent(self) -> bool:
+        """Whether the answers have stopped, as in an outage."""
+        return self._silences > 1
+
+    def try_enter(self, rank: float) -> Place | None:
+        """Return a place, if one is free and no waiter is ahead."""
+        if self._size > self._size_min:
+            now = self._loop.time()
+            if now > self._used_at + IDLE_S and not self.waiting:
+                self._size = self._size_min
+            elif 4 * self.unanswered >= self._size:
+                self._used_at = now
+        if len(self._counted) >= self._size or (self.waiting and not (self._line and rank < self._line[0].rank)):
+            return None
+        return self._new_place()
+
+    async def enter(self, rank: float, deadline: float, timeout_s: float, *, has_started: bool) -> Place | None:
+        """Wait for a place. None: too little time is left before `deadline`."""
+        turn: asyncio.Future[Place | None] = self._loop.create_future()
+        waiter = WindowWaiter(rank, next(self._numbers), deadline, timeout_s, has_started, turn)
+        heappush(self._line, waiter)
+        self._newest.append(waiter)
+        if not self.waiting:
+            self._loop.call_soon(self._note_first_tick, self._loop.time())
+        self.waiting += 1
+        expiry = self._loop.call_at(deadline, self._refuse, turn)
+        if self._timer is None or len(self._counted) < self._size:
+            self._advance_soon()
+        try:
+            return await turn
+        except BaseException:
+            if turn.done() and not turn.cancelled() and (place := turn.result()):
+                self.leave(place)
+            raise
+        finally:
+            expiry.cancel()
+            self.waiting -= 1
+            if not self.waiting:
+                self._forget_waiters()
+
+    def leave(self, place: Place) -> None:
+        """Return a place."""
+        self.unanswered -= 1
+        self._counted.pop(place, None)
+        if self.waiting:
+            self._advance_soon()  # not now: the next request of this call may rank higher
+
+    def note_answer(self, place: Place, kind: type, took_s: float, timeout_s: float) -> None:
+        """Adapt to the time that an answer took. Call this before `leave`."""
+        took_s = self._note_latency(took_s)
+        usual_s = self._usual_s.get(kind, took_s)
+        usual_s = usual_s + ANSWER_WEIGHT * (took_s - usual_s) if place.is_among_few else min(usual_s, took_s)
+        self._usual_s[kind] = usual_s = min(usual_s, timeout_s / 4)
+        delay = (took_s - usual_s) / (DELAY_TARGET_S + usual_s)
+        if delay > 1:
+            self._size = max(self._size_min, self._size - min(delay - 1, SHRINKAGE_MAX))
+        elif self.waiting:
+            self._size += GROWTH_MAX if delay < 1 / 4 else 1 - delay
+            self._used_at = self._answered_at
+
+    def note_overload(self, took_s: float) -> None:
+        """Adapt to a server's refusal for overload."""
+        self._note_latency(took_s)
+        self._size = max(self._size_min, self._size - SHRINKAGE_MAX)
+
+    def _note_latency(self, took_s: float) -> float:
+        """Return the time of an answer, without that in which the program has started a crowd."""
+        self._answered_at, self._silences = self._loop.time(), 0
+        since, until = self._first_tick
+        took_s -= max(0.0, until - max(since, self._answered_at - took_s))
+        self._latency_s += (took_s - self._latency_s) * (ANSWER_WEIGHT if self._latency_s else 1)
+        self._slowest_s = max(took_s, SLOWEST_DECAY * self._slowest_s)
+        return took_s
+
+    def _note_first_tick(self, since: float) -> None:
+        self._first_tick = since, self._loop.time()
+
+    def _new_place(self) -> Place:
+        place = Place(self, self._size <= self._size_min and self.unanswered < self._size_min)
+        self._counted[place] = None
+        self.unanswered += 1
+        return place
+
+    def _refuse(self, turn: asyncio.Future[Place | None]) -> None:
+        if not turn.done():
+            turn.set_result(None)
+            self._refused_at = self._loop.time()
+
+    def _forget_waiters(self) -> None:
+        self._line.clear()
+        self._late.clear()
+        self._newest.clear()
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    # The order of the waiters
+
+    def _advance_soon(self) -> None:
+        if not self._is_advance_due and not self._loop.is_closed():
+            self._is_advance_due = True
+            self._loop.call_soon(self._advance)
+
+    def _advance(self) -> None:
+        self._is_advance_due = False
+        now = self._loop.time()
+        while len(self._counted) < self._size and (heap := self._line or self._late):
+            waiter = heappop(heap)
+            if heap is self._line and self._is_late(waiter, now):
+                heappush(self._late, waiter)
+            else:
+                self._start(waiter, now)
+        for heap in (self._line, self._late):
+            while heap and heap[0].turn.done():
+                heappop(heap)
+        if self._timer is None and (self._line or self._late):
+            self._set_timer(now + self._silence_s())
+
+    def _is_late(self, waiter: WindowWaiter, now: float) -> bool:
+        """O16: in a lasting overload, the oldest calls would all start at their last moment."""
+        is_shedding = now < self._refused_at + SHEDDING_S and not waiter.has_started
+        return is_shedding and waiter.deadline - now < (1 - FRESH_SHARE) * waiter.timeout_s
+
+    def _start(self, waiter: WindowWaiter, now: float) -> None:
+        if waiter.deadline - now <= self._needed_s(waiter):
+            self._refuse(waiter.turn)
+        elif not waiter.turn.done():
+            waiter.turn.set_result(self._new_place())
+
+    def _needed_s(self, waiter: WindowWaiter) -> float:
+        """Return the time without which a request is not sent. Its outcome might stay unknown."""
+        return min(MARGIN_S + 2 * self._slowest_s, waiter.timeout_s / 2)
+
+    # Requests that are stuck
+
+    def _silence_s(self) -> float:
+        silence_s = max(self._silence_min_s * SILENCE_GROWTH ** min(self._silences, 10), 2 * self._latency_s)
+        return min(silence_s, SILENCE_FACTOR_MAX * self._silence_min_s)
+
+    def _set_timer(self, due: float, *, may_postpone: bool = True) -> None:
+        self._timer = self._loop.call_at(due, self._check_silence, due if may_postpone else inf)
+
+    def _check_silence(self, due: float) -> None:
+        """O17: all that fill the window may wait for a frozen node or a lock, which the waiters may not need."""
+        now, self._timer = self._loop.time(), None
+        if (ends_at := self._answered_at + self._silence_s()) > now + 0.001:
+            self._set_timer(ends_at)
+            return
+        if now > due + self._silence_min_s:  # the program was busy, and may not have read its answers yet
+            self._set_timer(now + self._silence_min_s, may_postpone=False)
+            return
+        self._silences += 1
+        self._counted.clear()
+        self._size = min(2 * self._size, self._size_min + self.waiting)
+        self._used_at = now
+        self._advance()
+        while self._newest:
+            self._start(self._newest.pop(), now)
+
+
+KEY_PLACES = 4
+"""Enough that the next reservation is at the node when the key becomes free."""
+KEY_SILENCE_S = 0.05
+LAST_SHARE = 0.1
+"""A waiter for a key is never passed over while more than this share of its timeout is left."""
+
+
+class KeyLine(Window):
+    """O18: the transactions that wait for one busy key, oldest first. Only a few of them wait at its node."""
+
+    def __init__(self) -> None:
+        super().__init__(KEY_PLACES, KEY_SILENCE_S)
+        self._newest = deque(maxlen=0)  # they keep their order
+        self.origins: set[object] = set()
+        """The functions that have reserved the key."""
+
+    def note_answer(self, place: Place, kind: type, took_s: float, timeout_s: float) -> None:
+        """Grow with each request of a first attempt, since it may not need the key for long."""
+        self._note_latency(took_s)
+        self._size = self._size_min if kind is ClaimRequest else self._size + bool(self.waiting)
+        self._used_at = self._answered_at
+
+    def note_conflict(self) -> None:
+        """Take back the growth for a first attempt that has failed."""
+        self._size = max(self._size_min, self._size - 2)
+
+    def note_reserved(self, place: Place) -> None:
+        """Stop counting the reservations that this one has passed. They wait for another key."""
+        while place in self._counted:
+            del self._counted[next(iter(self._counted))]
+
+    def _is_late(self, waiter: WindowWaiter, now: float) -> bool:
+        """Its turn would come too late, and only keep the key from the next one."""
+        needed_s = LAST_SHARE * waiter.timeout_s
+        if now > self._refused_at + SHEDDING_S:
+            needed_s = min(needed_s, MARGIN_S + 3 * self._latency_s)
+        return waiter.deadline - now < needed_s / (2 if waiter.has_started else 1)
+
+    def _needed_s(self, waiter: WindowWaiter) -> float:
+        """A reservation waits until its deadline. A first request may be a commit."""
+        return 0.0 if waiter.has_started else min(super()._needed_s(waiter), LAST_SHARE * waiter.timeout_s)

@@ -1,0 +1,203 @@
+"""`Windows`: all windows of one client, and which of them a call needs. `QueuedCall`: one call's way through them.
+
+A call on one key has no window: those of one tick share a frame.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from math import inf
+from typing import Any
+
+from shardkv.client.aio.window import KeyLine, Place, Window
+from shardkv.client.core.calls import ClientCall, CountCall, PageCall, ReadCall, RowsCall
+from shardkv.client.core.direct import NodeDirectory
+from shardkv.client.core.retries import Attempts
+from shardkv.client.core.scan_many import ManyPagesCall
+from shardkv.errors import DeadlineExceeded, OutcomeUnknown, Overloaded, ShardKVError, UnavailableError
+from shardkv.wire.operations import SHORT_ROWS
+
+SHAPES = {
+    "transactions": (32, 0.05),
+    "short reads": (32, 0.05),
+    "short writes": (32, 0.05),
+    "short pages": (32, 0.05),
+    "reads": (16, 0.05),
+    "writes": (16, 0.05),
+    "pages": (16, 0.05),
+    "counts": (4, 0.25),
+}
+"""For each kind of window: its smallest size, and its shortest silence in seconds."""
+KEYS_SAMPLED = 8
+"""If this many keys of a request are on one node, all are taken to be."""
+HEAD_START_SHARE = 0.2
+"""A later request of a call passes the first ones that have waited less than this share of a timeout longer. If it
+passed all of them, a crowd would have one timeout for all its requests together, instead of one for each."""
+RETRY_AFTER_MS = 250
+
+
+class Windows:
+    """The windows of a client."""
+
+    def __init__(self) -> None:
+        self.queue_timeout_s = 0.0
+        self.routes: NodeDirectory[Any] | None = None
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._by_node: dict[tuple[str, str], Window] = {}
+        """By kind and node. The node is empty for requests that need several, and without routes."""
+        self.first_keys: dict[bytes, int] = {}
+        """The first keys of the requests of transactions that have found their window full, with their numbers."""
+        self.by_key: dict[bytes, Window] = {}
+        """The windows of those keys that many requests have."""
+        self.lines: dict[bytes, KeyLine] = {}
+
+    @property
+    def are_empty(self) -> bool:
+        """Whether no call waits, and no request is unanswered."""
+        return not (self.first_keys or self.by_key or self.lines) and all(w.is_empty for w in self._by_node.values())
+
+    def running_loop(self) -> asyncio.AbstractEventLoop:
+        """Return the running loop, and forget the calls of an earlier one, or of the parent of a fork."""
+        if (loop := asyncio.get_running_loop()) is not self._loop:
+            self._loop, self._by_node, self.first_keys, self.by_key, self.lines = loop, {}, {}, {}, {}
+        return loop
+
+    def of(self, kind: str, node: str) -> Window:
+        return self._by_node.get((kind, node)) or self._by_node.setdefault((kind, node), Window(*SHAPES[kind]))
+
+    def of_call(self, call: ClientCall) -> Window | None:
+        """Return the window for the next request of a call. None: it never waits."""
+        if isinstance(call, RowsCall):
+            keys = call.rows.keys
+            kind = "reads" if isinstance(call, ReadCall) else "writes"
+            if len(keys) == 1:
+                return None
+            return self.of(kind if len(keys) > SHORT_ROWS else f"short {kind}", self.node_of_keys(keys))
+        if isinstance(call, PageCall):
+            scan = call.scan
+            return self.of("pages" if scan.limit > SHORT_ROWS else "short pages", self.node_of(scan.start, scan.stop))
+        if isinstance(call, CountCall):
+            return self.of("counts", self.node_of(*call.range))
+        return self.of("pages", "") if isinstance(call, ManyPagesCall) else None
+
+    def node_of_keys(self, keys: Sequence[bytes]) -> str:
+        """Return the one node of these keys; empty if there are several."""
+        if self.routes is None or (view := self.routes.view) is None:
+            return ""
+        owner = view.owners[view.position(keys[0])]
+        for key in keys[1 :: 1 + len(keys) // KEYS_SAMPLED]:
+            if view.owners[view.position(key)] != owner:
+                return ""
+        return view.nodes[owner]
+
+    def node_of(self, start: bytes, stop: bytes | None) -> str:
+        """Return the node of a range within one shard; else an empty name."""
+        shards = () if self.routes is None or (view := self.routes.view) is None else view.shards_in(start, stop)
+        return shards[0].node if len(shards) == 1 else ""
+
+
+class QueuedCall:
+    """The waits of one call. The first `queue_timeout` seconds of them do not count toward its timeout."""
+
+    def __init__(self, windows: Windows, timeout_s: float) -> None:
+        self._windows = windows
+        self._timeout_s = timeout_s
+        self._loop = windows.running_loop()
+        self.patience_s = windows.queue_timeout_s
+        """What is left of `queue_timeout`."""
+        self._has_started = False
+        self._deadline = self._sent_at = 0.0
+        """Both of the current request."""
+        self._place: Place | None = None
+
+    def _rank(self) -> float:
+        """Return the position of the current request in a window: the earliest deadline goes first."""
+        if self._has_started:
+            return self._deadline - HEAD_START_SHARE * self._timeout_s
+        return self._deadline + self.patience_s
+
+    def _try_enter(self, window: Window, rank: float) -> bool:
+        self._place = window.try_enter(rank)
+        return self._place is not None
+
+    async def _enter(self, window: Window, rank: float) -> bool:
+        """Wait for a place, and return whether there is one in time."""
+        since = self._loop.time()
+        deadline = self._deadline + self.patience_s
+        try:
+            self._place = await window.enter(rank, deadline, self._timeout_s, has_started=self._has_started)
+        finally:
+            self._note_wait(since, min(self.patience_s, self._loop.time() - since))
+        return self._place is not None and self._loop.time() < self._deadline  # a busy program wakes it late
+
+    def _note_wait(self, since: float, free_s: float) -> None:
+        self.patience_s -= free_s
+        self._deadline += free_s
+
+    def _window_to_blame(self) -> Window | None:
+        """Return the window in which the current request has spent most of its timeout, except in an outage."""
+        is_late = self._deadline - self._sent_at < self._timeout_s / 2
+        return self._place.window if is_late and self._place and not self._place.window.is_silent else None
+
+    def _refusal(self, window: Window) -> ShardKVError:
+        """Return the error of a call whose time has passed in a window."""
+        if window.is_silent:
+            return DeadlineExceeded(
+                f"No answer came within {self._timeout_s:g} s. The request waited behind others, and had no effect.",
+                hint="`shardkv cluster status` shows whether a node is unavailable.",
+            )
+        return Overloaded(
+            "This client has more calls than the cluster can finish in time. The request had no effect.",
+            detail={"behind": "client", "retry_after_ms": RETRY_AFTER_MS},
+            hint="Pass `queue_timeout` to the client, so that calls wait for their turn, or start fewer at once.",
+        )
+
+    def _note_outcome(self, kind: type, error: BaseException | None) -> None:
+        """Report the outcome of the current request to its window. An outage says nothing about its size."""
+        self._has_started, took_s = True, self._loop.time() - self._sent_at
+        if (place := self._place) is None:
+            return
+        if isinstance(error, Overloaded):
+            place.window.note_overload(took_s)
+        elif error is None or (isinstance(error, ShardKVError) and not isinstance(error, _NO_ANSWER)):
+            place.window.note_answer(place, kind, took_s, self._timeout_s)
+
+    def leave(self) -> None:
+        """Return the place of the current request."""
+        place, self._place = self._place, None
+        if place is not None:
+            place.window.leave(place)
+
+
+_NO_ANSWER = UnavailableError, DeadlineExceeded, OutcomeUnknown
+
+
+class QueuedRequests(QueuedCall):
+    """The waits of a batch, a page or a count. Call `wait` before each exchange, `note_exchanged` after it."""
+
+    async def wait(self, attempts: Attempts) -> None:
+        """Wait for a place for the next calls, or fail them. A retry does not wait: it has paused instead."""
+        call = attempts.next_call
+        if call is None or call.error is not None or (window := self._windows.of_call(call)) is None:
+            return
+        self._deadline = attempts.deadline
+        if not (self._try_enter(window, self._rank()) or await self._enter(window, self._rank())):
+            self.leave()
+            attempts.abort(self._refusal(window))
+        attempts.deadline, self._sent_at = self._deadline, self._loop.time()
+
+    def try_ahead(self, call: ClientCall) -> bool:
+        """Take a place for a prefetched call, if no other call needs it."""
+        self._sent_at, self._deadline = self._loop.time(), inf
+        return (window := self._windows.of_call(call)) is None or self._try_enter(window, inf)
+
+    def note_exchanged(self, calls: Sequence[ClientCall]) -> None:
+        """Report the outcomes, and return the place."""
+        if self._place and not any(call.timed_out for call in calls):
+            self._note_outcome(type(calls[0]), next((call.error for call in calls if call.error), None))
+        elif window := self._window_to_blame():
+            for call in calls:
+                if call.timed_out and call.error is None:  # a write has OutcomeUnknown
+                    call.error = self._refusal(window)
+        self.leave()

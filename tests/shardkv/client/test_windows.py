@@ -1,0 +1,160 @@
+"""Calls wait in the asyncio client. The simulation's scenarios/windows.py has the cases that depend on time."""
+
+import asyncio
+from dataclasses import dataclass
+
+import pytest
+
+from shardkv import AsyncClient, Client, ClientClosed, InvalidArgument, Overloaded, Table, WriteBatch
+from shardkv.client.aio import window, windows
+from shardkv.client.aio.window import KeyLine, Window
+from shardkv.errors import TransactionConflict
+from shardkv.limits import Limits
+from shardkv.transactions.cluster import ClusterBackend
+from shardkv.transactions.retries import Retries
+
+NEVER_S = 1000
+CROWD = 50
+
+
+@dataclass
+class Item:
+    name: str
+
+
+def wait_in(line, rank):
+    deadline = asyncio.get_running_loop().time() + NEVER_S
+    return asyncio.ensure_future(line.enter(rank, deadline, NEVER_S, has_started=False))
+
+
+async def test_the_waiters_for_a_key_go_oldest_first(monkeypatch):
+    monkeypatch.setattr(window, "KEY_SILENCE_S", NEVER_S)
+    line, order = KeyLine(), []
+    places = [line.try_enter(0) for _ in range(window.KEY_PLACES)]
+    waiters = {wait_in(line, rank): rank for rank in (3, 1, 4, 2)}
+    await asyncio.sleep(0)
+    while waiters:
+        line.leave(places.pop())
+        [done], _ = await asyncio.wait(waiters, return_when=asyncio.FIRST_COMPLETED)
+        order.append(waiters.pop(done))
+        places.append(done.result())
+    assert order == [1, 2, 3, 4]
+
+
+@pytest.mark.parametrize("ticks", range(3))
+async def test_a_cancelled_waiter_passes_its_place_on(ticks):
+    line = Window(1, NEVER_S)
+    place, first, second = line.try_enter(0), wait_in(line, 1), wait_in(line, 2)
+    await asyncio.sleep(0)
+    line.leave(place)
+    for _ in range(ticks):
+        await asyncio.sleep(0)
+    if not first.cancel():
+        line.leave(first.result())
+    line.leave(await second)
+    assert line.is_empty
+
+
+@pytest.fixture
+def db(shared_cluster):
+    return AsyncClient(shared_cluster.address, keyspace=shared_cluster.new_keyspace(), timeout=60)
+
+
+async def put_in(tx):
+    tx.put("key", "")
+
+
+async def read_twice(tx):
+    results = await asyncio.gather(tx.get("key"), tx.get("other"), return_exceptions=True)
+    raise results[1] or AssertionError("The second read has passed the window.")
+
+
+def batch():
+    (written := WriteBatch()).put("key", "")
+    return written
+
+
+async def scan(db):
+    return [row async for row in db.scan()]
+
+
+CALLS = {
+    "put_many": lambda db: db.put_many({"key": "", "other": ""}),
+    "get_many": lambda db: db.get_many(["key", "other"]),
+    "scan": scan,
+    "scan_many": lambda db: db.scan_many(["a", "b"]),
+    "count": lambda db: db.count(),
+    "transact": lambda db: db.transact(put_in),
+    "overlapping reads": lambda db: db.transact(read_twice),
+    "atomic batch": lambda db: db.write(batch(), atomic=True),
+    "append": lambda db: db.append("{log}", ""),
+    "table": lambda db: db.table(Table("items", Item, key="name")).put(Item("tea")),
+    "queue": lambda db: db.queue("jobs").put_many(["a", "b"]),
+}
+
+
+@pytest.fixture
+def full(monkeypatch):
+    """No window has a place."""
+    monkeypatch.setattr(windows, "SHAPES", dict.fromkeys(windows.SHAPES, (0, NEVER_S)))
+
+
+@pytest.mark.parametrize("name", CALLS)
+async def test_a_full_window_refuses_a_call_without_an_effect(db, full, name):
+    db._timeout_s = 0.05
+    db._run_one = lambda call, timeout, run=db._run_one: run(call, 60)  # single keys, which never wait
+    async with db:
+        with pytest.raises(Overloaded, match="queue_timeout"):
+            await CALLS[name](db)
+        assert await db.get("key") is None
+    assert db._transport.windows.are_empty
+
+
+async def test_functions_may_wait_for_each_other_and_nest(db):
+    barrier = asyncio.Barrier(CROWD)
+
+    async def inner(tx, number):
+        tx.put(f"inner:{number}", "")
+
+    async def outer(tx, number, is_first):
+        await tx.get(f"outer:{number}")
+        if next(is_first, False):
+            await barrier.wait()
+        await db.transact(inner, number)
+
+    async with db:
+        await asyncio.gather(*(db.transact(outer, number, iter([True])) for number in range(CROWD)))
+        assert await db.count(prefix="inner:") == CROWD
+    assert db._transport.windows.are_empty
+
+
+async def test_closing_ends_the_calls_that_wait(db):
+    await db.ping()
+    calls = asyncio.gather(*(db.count() for _ in range(CROWD)), return_exceptions=True)
+    await asyncio.sleep(0)
+    await db.close()
+    assert {type(result) for result in await calls} - {int} == {ClientClosed}
+
+
+def test_a_check_that_outlasts_its_lease_is_no_conflict():
+    now = [0]
+    retries = Retries(ClusterBackend(bytes(24), Limits(), 1), Limits(), 1, lambda: now[0])
+    retries.restart_timeout()
+    now[0] = 2
+    with pytest.raises(Overloaded, match="too busy"):
+        retries.require_time_after(TransactionConflict("", detail={"key": b"key", "is_late": True}))
+    with pytest.raises(TransactionConflict, match="home=True"):
+        retries.require_time_after(TransactionConflict("", detail={"key": b"key", "is_late": False}))
+
+
+@pytest.mark.parametrize("seconds", [-1, "30", True, False, float("nan"), float("inf")])
+def test_a_wrong_queue_timeout_is_refused(seconds):
+    with pytest.raises(InvalidArgument, match="queue_timeout must be"):
+        AsyncClient("127.0.0.1:1", queue_timeout=seconds)
+
+
+def test_the_argument_overrides_the_queue_timeout_of_a_url():
+    url = "shardkv://127.0.0.1:1?queue_timeout=1m"
+    assert AsyncClient(url)._transport.windows.queue_timeout_s == 60
+    assert AsyncClient(url, queue_timeout=0)._transport.windows.queue_timeout_s == 0
+    Client(url).close()  # programs share their URL, and no call of a thread waits in a window
