@@ -5,7 +5,7 @@
     python -m tests.bench --scale 0.01 --rounds 1 --output /tmp/trial.md
 
 Use a quiet machine with 15 GB of free disk. It needs the extras `test` and `bench`, and the Debian packages postgresql,
-redis-server and etcd-server. `failover` and `overload` need root. Each section is saved as soon as it is measured.
+redis-server and etcd-server. `failover` needs root. Each section is saved as soon as it is measured.
 One that fails keeps its old text, and the command then exits with 1.
 """
 

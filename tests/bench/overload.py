@@ -1,14 +1,14 @@
 """Useful calls at five times the peak. Needs root: the nodes get a CPU quota, so that one program can overload them.
 
-`python -m tests.bench.overload KIND...` makes one run for each kind that it is given, and only prints their figures.
+`python -m tests.bench.overload` prints the table of RESULTS.md. With KIND..., it makes one run for each of these kinds.
 """
 
 import logging
 import multiprocessing
 import sys
+import textwrap
 import time
 from collections import Counter
-from collections.abc import Iterator
 from contextlib import AsyncExitStack, ExitStack, contextmanager
 from dataclasses import dataclass
 
@@ -16,7 +16,7 @@ import uvloop
 
 from shardkv import AsyncClient, Client, ShardKVError
 from shardkv.units import DEFAULT_TIMEOUT_S
-from tests.bench.figures import Effort, rounded, table
+from tests.bench.figures import rounded, table
 from tests.bench.stores import networked
 from tests.worlds import flood
 from tests.worlds.control_groups import ControlGroup
@@ -51,15 +51,20 @@ class Run:
 
 
 async def find_peak(callers, seconds):
-    """Return the highest rate of callers that wait for their answers. More of them make larger groups."""
-    peak = 0
+    """Return the highest rate of callers that wait for their answers. More of them make larger groups.
+
+    The best number of them is measured again, for as long as an overload: the first seconds have no flushes.
+    """
+    rates = {}
     for count in CALLERS:
-        rate = await callers.peak(count, seconds)
-        is_last = rate < GAIN_MIN * peak or 4 * count / max(rate, 1) > DEFAULT_TIMEOUT_S
-        peak = max(peak, rate)
+        rate = await callers.peak(count, seconds / 4)
+        is_last = rate < GAIN_MIN * max(rates.values(), default=0) or 4 * count / max(rate, 1) > DEFAULT_TIMEOUT_S
+        rates[count] = rate
         if is_last:
             break
-    return peak
+    best = max(rates, key=rates.get)
+    await callers.peak(best, min(seconds, DEFAULT_TIMEOUT_S))
+    return await callers.peak(best, seconds)
 
 
 def scan_lightly(address, pipe):
@@ -105,7 +110,7 @@ async def measure(address, kind, seconds, scanning):
     async with AsyncExitStack() as stack:
         clients = [await stack.enter_async_context(AsyncClient(address)) for _ in range(CLIENTS)]
         await flood.connect_to_nodes(clients)
-        peak = await find_peak(flood.Flood(clients, KINDS[kind]), seconds / 4)
+        peak = await find_peak(flood.Flood(clients, KINDS[kind]), seconds)
         callers, later = flood.Flood(clients, KINDS[kind]), flood.Flood(clients, KINDS[kind])
         with scanning() as light:
             await callers.offer(FACTOR * peak, min(seconds, DEFAULT_TIMEOUT_S))  # the queues fill
@@ -175,10 +180,10 @@ def row_of(runs):
 
 def describe(runs, seconds, changes):
     yield f"""Four nodes with {CORES:.0%} of a core each, three replicas, memtables of {MEMTABLE_BYTES >> 20} MiB, TLS
-        and a login. The peak is the best rate of up to {CALLERS[-1]:,} callers that wait for their answers. Then
-        {CLIENTS} asyncio clients try to start {FACTOR} times that many calls, measured for {seconds} s after the queues
-        have filled. Batches have 100 keys, and scans 50 rows. Another program scans ten rows from all nodes, with a
-        timeout of {LIGHT_TIMEOUT_S} s. The table has all runs."""
+        and a login. The peak is the best rate of up to {CALLERS[-1]:,} callers that wait for their answers,
+        over {seconds} s. Then {CLIENTS} asyncio clients try to start {FACTOR} times that many calls, measured for as
+        long after the queues have filled. Batches have 100 keys, and scans 50 rows. Another program scans ten rows from
+        all nodes, with a timeout of {LIGHT_TIMEOUT_S} s. The table has all runs."""
     header = ["", "runs", "peak per second", "offered, times the peak", "useful, of the peak"]
     header += ["failures with an unknown outcome", "successful short scans", "flushes"]
     kinds = dict.fromkeys(run.kind for run in runs)
@@ -188,11 +193,14 @@ def describe(runs, seconds, changes):
         succeeded. Replicas that fell out of sync or changed their primary: {changes}."""
 
 
-def useful_calls(effort: Effort) -> Iterator[str]:
-    seconds = effort.scaled(SECONDS)
-    runs, changes = measure_kinds(RUNS if effort.rounds > 1 else [*KINDS], seconds)
-    yield from describe(runs, seconds, changes)
+def main(kinds):
+    runs, changes = measure_kinds(kinds or RUNS, SECONDS)
+    blocks = describe(runs, SECONDS, changes)
+    print(
+        *(block if block.startswith("|") else textwrap.fill(" ".join(block.split()), 120) for block in blocks),
+        sep="\n\n",
+    )
 
 
 if __name__ == "__main__":
-    print("changes of roles:", measure_kinds(sys.argv[1:] or KINDS, SECONDS)[1])
+    main(sys.argv[1:])

@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 
 from tests.bench import __main__ as bench
-from tests.bench import capacity, many_nodes, overload
+from tests.bench import capacity, crowds, many_nodes, overload
 from tests.bench.figures import Effort, comparison, cost_comparison, lease_comparison
 from tests.worlds.documents import ROOT
 
@@ -59,12 +59,18 @@ def test_a_trial_does_not_reach_the_manual_by_a_relative_path(monkeypatch):
         bench.main(["--scale=0.5", "--output=docs/performance.md"])
 
 
-def test_the_overload_reports_all_runs_together(tmp_path, monkeypatch):
+def test_the_overload_reports_all_runs_together(capsys, monkeypatch):
     outcomes = Counter(done=5, Overloaded=9, OutcomeUnknown=1)
     runs = [overload.Run("put", 100, 500, useful, outcomes, Counter(done=2), Counter(), 3) for useful in (80, 40)]
     monkeypatch.setattr(overload, "measure_kinds", lambda *_: (runs, 0))
-    assert bench.main(["overload", f"--output={tmp_path}/page.md"]) == 0
-    assert "| put | 2 | 100 | 5.0 | 40% to 80% | 2 of 20 | 4 of 4 | 6 |" in (tmp_path / "page.md").read_text("utf-8")
+    overload.main([])
+    assert "| put | 2 | 100 | 5.0 | 40% to 80% | 2 of 20 | 4 of 4 | 6 |" in capsys.readouterr().out
+
+
+@pytest.mark.long
+def test_each_row_of_the_crowds_is_measured():
+    figures = crowds.figures_of("shardkv", 1, scale=0.02)
+    assert figures.keys() == crowds.ROWS.keys() and figures["the same with `queue_timeout`"] == 1
 
 
 @pytest.mark.long

@@ -1,0 +1,240 @@
+"""What a crowd of callers gets from three nodes with default settings, and from PostgreSQL.
+
+    python -m tests.bench crowds                                the table of the manual
+    python -m tests.bench.crowds two:loop:8 two:rate:3x:4       only prints these runs
+
+A run is KIND:MODE:NUMBER[:PROGRAMS]. crowd_callers.py has the kinds. The modes:
+
+    burst    `asyncio.gather` over NUMBER calls
+    loop     NUMBER tasks that call again and again
+    threads  the same with threads and a blocking client, for the kinds `one` and `two`
+    rate     NUMBER new calls per second
+
+A NUMBER such as `3x` is a multiple of the calls per second in the first run of that kind, and so fits any machine.
+"""
+
+import argparse
+import asyncio
+import logging
+import multiprocessing
+import random
+import time
+from collections import Counter
+from collections.abc import Iterator
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from statistics import median
+from typing import Any
+
+from shardkv import Client, ShardKVError
+from shardkv.units import DEFAULT_TIMEOUT_S
+from tests.bench import crowd_callers as callers
+from tests.bench.crowd_callers import HOT, KEYS, Ended, Plan
+from tests.bench.figures import Effort, rounded, table
+from tests.bench.postgres import postgres_store
+from tests.bench.stores import BenchStore, launched
+
+FORK = multiprocessing.get_context("fork")
+WARM_UP_S = DEFAULT_TIMEOUT_S + 1
+"""Until the queues have filled. It is the same without overload, since a store is faster in its first seconds."""
+MEASURED_S = 4
+LIGHT_TIMEOUT_S = 0.25
+QUEUE_TIMEOUT_S = 120
+ROWS = {
+    "transfers between two accounts, per second, 8 callers": ("two:loop:8", "rate"),
+    "the same, of that rate, while four programs offer three times as much": ("two:rate:3x:4", "of peak"),
+    "the same, with 25 seconds of work at once: commits, of what fits into one timeout": (
+        "two:burst:25x",
+        "of fitting",
+    ),
+    "updates of one record, per second, 8 callers": ("table:loop:8", "rate"),
+    "3,000 of them at once that succeed": ("table:burst:3000", "done"),
+    "transactions on distinct keys, per second, 64 callers": ("distinct:loop:64", "rate"),
+    "10,000 of them at once that succeed": ("distinct:burst:10000", "done"),
+    "the same with `queue_timeout`": ("distinct:burst:10000", "patient"),
+    "`put_many` of 100 keys, per second, 64 callers": ("put_many:loop:64", "rate"),
+    "12 seconds of them at once: unknown outcomes": ("put_many:burst:12x", "unknown"),
+    "the same with `queue_timeout`: successes": ("put_many:burst:12x", "patient"),
+    f"another program's gets that succeed within {LIGHT_TIMEOUT_S} s beside 300 counts": ("count:loop:300", "light"),
+}
+"""The run and the figure of each row."""
+
+
+@dataclass
+class Result:
+    outcomes: Counter[str]
+    per_s: float
+    peak_per_s: float
+    slowest_s: float
+    server_ms: float
+    client_ms: float
+    """Both are CPU time for each successful call."""
+    light: list[bool]
+    """Whether each get of another program was in time."""
+
+    def figure(self, name: str) -> float:
+        done, calls = self.outcomes["done"], self.outcomes.total()
+        return {
+            "rate": self.per_s,
+            "done": done,
+            "of peak": self.per_s / self.peak_per_s,
+            "of fitting": done / min(calls, DEFAULT_TIMEOUT_S * self.peak_per_s),
+            "patient": done / calls,
+            "unknown": self.outcomes["OutcomeUnknown"] / calls,
+            "light": sum(self.light) / max(1, len(self.light)),
+        }[name]
+
+
+@dataclass
+class Contender:
+    """A store with its rows. `db`: None for PostgreSQL."""
+
+    store: BenchStore
+    db: Client | None
+    scale: float = 1
+    peaks: dict[str, float] = field(default_factory=dict)
+
+    def measure(self, run: str, **options: Any) -> Result:
+        """`options`: of the clients."""
+        kind, mode, number, programs = [*run.split(":"), "1"][:4]
+        calls = float(number[:-1]) * self.peaks[kind] if number.endswith("x") else int(number)
+        calls *= self.scale if mode == "burst" else 1
+        since, until = self.scale * WARM_UP_S, self.scale * (WARM_UP_S + MEASURED_S)
+        plan = Plan(kind, mode, max(1, int(calls) // int(programs)), until)
+        counters = HOT.get(kind, []) if self.db else []
+        if self.db:
+            self.db.put_many(dict.fromkeys(counters, "0"))
+        ended, client_s, server_s, light = self._run_programs(plan, int(programs), options)
+        outcomes = Counter(call.outcome for call in ended)
+        for key in counters:
+            assert 0 <= int(self.db.get(key)) - outcomes["done"] <= outcomes["OutcomeUnknown"], f"{key} is wrong"
+        if mode == "burst":
+            since, until = 0, max(call.at_s for call in ended)
+        per_s = sum(call.outcome == "done" and since <= call.at_s <= until for call in ended) / (until - since)
+        times_ms = (1000 * each / max(outcomes["done"], 1) for each in (server_s, client_s))
+        peak_per_s = self.peaks.setdefault(kind, max(per_s, 1))
+        return Result(outcomes, per_s, peak_per_s, max(call.took_s for call in ended), *times_ms, light)
+
+    def _run_programs(self, plan: Plan, count: int, options: dict[str, Any]) -> tuple[list[Ended], float, float, list]:
+        """Return the calls, the CPU time of the programs and of the servers, and the outcomes of the light gets."""
+        barrier, light = FORK.Barrier(count + 1), []
+        with ProcessPoolExecutor(count, FORK, _barrier.append, (barrier,)) as pool:
+            arguments = self.store.address, options if self.db else None, plan
+            programs = [pool.submit(_program, *arguments) for _ in range(count)]
+            barrier.wait(120)
+            before_s = self.store.cpu_s()
+            while not all(program.done() for program in programs):
+                if self.db:
+                    light.append(False)
+                    with suppress(ShardKVError):
+                        light[-1] = bool(self.db.get(random.choice(KEYS), timeout=LIGHT_TIMEOUT_S))
+                time.sleep(0.05)
+            parts, client_s = zip(*(program.result() for program in programs), strict=True)
+        return [call for part in parts for call in part], sum(client_s), self.store.cpu_s() - before_s, light
+
+
+_barrier: list[Any] = []
+"""In a program: that of its run. It cannot be passed as an argument."""
+
+
+def _program(address: str, options: dict[str, Any] | None, plan: Plan) -> tuple[list[Ended], float]:
+    def ready() -> None:
+        _barrier[0].wait(120)
+        started.append(time.process_time())
+
+    started: list[float] = []
+    if options is None:
+        ended = asyncio.run(callers.with_postgres(address, plan, ready))
+    elif plan.mode == "threads":
+        ended = callers.with_threads(address, options, plan, ready)
+    else:
+        ended = asyncio.run(callers.with_shardkv(address, options, plan, ready))
+    return ended, time.process_time() - started[0]
+
+
+@contextmanager
+def contender(name: str, replicas: int, scale: float = 1) -> Iterator[Contender]:
+    logging.getLogger("shardkv").setLevel(logging.ERROR)
+    if name == "shardkv":
+        with (
+            launched("--nodes=3", f"--replicas={replicas}") as store,
+            Client(store.address, timeout=60, direct=False) as db,
+        ):
+            db.put_many(dict.fromkeys(KEYS, callers.VALUE))
+            db.table(callers.ITEMS).put(callers.Item("tea", 0))
+            yield Contender(store, db, scale)
+        return
+    import psycopg
+
+    with postgres_store(replicas - 1) as store:
+        with psycopg.connect(store.address) as connection:
+            connection.execute("CREATE TABLE kv (k text PRIMARY KEY, v int)")
+            connection.execute("INSERT INTO kv SELECT unnest(%s::text[]), 0", [[*HOT["one"], *HOT["two"], *KEYS]])
+            connection.execute("ANALYZE")
+        yield Contender(store, None, scale)
+
+
+def figures_of(name: str, replicas: int, scale: float) -> dict[str, float]:
+    """Measure the rows of the table that a store has, on a new instance."""
+    figures = {}
+    with contender(name, replicas, scale) as running:
+        for title, (run, figure) in ROWS.items():
+            if running.db or (run.startswith(callers.POSTGRES_KINDS) and figure != "patient"):
+                options = {"queue_timeout": QUEUE_TIMEOUT_S} if figure == "patient" else {}
+                figures[title] = running.measure(run, **options).figure(figure)
+    return figures
+
+
+def useful_calls(effort: Effort) -> Iterator[str]:
+    def cell(title: str, rounds: list[dict[str, float]]) -> str:
+        if title not in rounds[0]:
+            return ""
+        figure = median(each[title] for each in rounds)
+        return rounded(figure) if ROWS[title][1] in ("rate", "done") else f"{figure:.1%}"
+
+    sides = [(name, replicas) for replicas in (1, 3) for name in ("shardkv", "PostgreSQL")]
+    results = effort.turns(lambda side: figures_of(*side, effort.scale), sides)
+    yield f"""Three nodes, default settings, and one asyncio client in each program. A rate is measured for
+        {effort.scale * MEASURED_S:g} s, after {effort.scale * WARM_UP_S:g} s in which the queues fill. PostgreSQL locks
+        its rows with `FOR UPDATE`, and a call waits up to {DEFAULT_TIMEOUT_S:g} s for one of its program's
+        {callers.POOL} connections. Its replicas are synchronous standbys. `queue_timeout` is {QUEUE_TIMEOUT_S} s."""
+    columns = [name if replicas == 1 else f"{name}, three replicas" for name, replicas in sides]
+    yield table(["", *columns], ([title, *(cell(title, rounds) for rounds in results)] for title in ROWS))
+
+
+def main(arguments: list[str] | None = None) -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("runs", nargs="+", metavar="RUN")
+    parser.add_argument("--replicas", type=int, default=1)
+    parser.add_argument("--postgres", action="store_true", help=f"only {', '.join(callers.POSTGRES_KINDS)}")
+    parser.add_argument("--timeout", type=float, help="of the clients")
+    parser.add_argument("--queue-timeout", type=float, help="of the clients")
+    parser.add_argument("--routed", action="store_true", help="send all calls through the router")
+    options = parser.parse_args(arguments)
+    given = {
+        "timeout": options.timeout,
+        "queue_timeout": options.queue_timeout,
+        "direct": False if options.routed else None,
+    }
+    given = {name: value for name, value in given.items() if value is not None}
+    if options.postgres and given:
+        parser.error("--postgres takes no option of shardkv's clients.")
+    for run in options.runs:
+        kind, mode, *numbers = [*run.split(":"), ""]
+        kinds = callers.POSTGRES_KINDS if options.postgres else ("one", "two") if mode == "threads" else callers.KINDS
+        if kind not in kinds or mode not in callers.MODES or len(numbers) not in (2, 3):
+            parser.error(f"{run} is not KIND:MODE:NUMBER[:PROGRAMS]. The kinds are {', '.join(kinds)}.")
+    with contender("PostgreSQL" if options.postgres else "shardkv", options.replicas) as running:
+        for run in options.runs:
+            result = running.measure(run, **given)
+            print(
+                f"{run}: {dict(result.outcomes)}, {result.per_s:.0f} per second, the slowest {result.slowest_s:.1f} s; "
+                f"CPU for each: servers {result.server_ms:.2f} ms, clients {result.client_ms:.2f} ms; "
+                f"light gets in time: {sum(result.light)} of {len(result.light)}",
+                flush=True,
+            )
+
+
+if __name__ == "__main__":
+    main()
