@@ -65,7 +65,7 @@ OVERLOAD_REMOVALS = {
     ),
     "O14": (
         "client_has_more_batches_than_it_can_send",
-        "costs more than the excess",
+        "outlasts its timeout",
         (Window.try_enter, "if len(self._counted) >= self._size or", "if False and"),
     ),
     "O15": ("many_callers_behind_a_slow_link", "too small", (Window.note_answer, "elif self.waiting:", "elif False:")),
