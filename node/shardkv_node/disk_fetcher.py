@@ -73,11 +73,19 @@ class DiskFetcher:
         """Those of this tick."""
         self._unpolled_waits = 0
 
-    def fetch(self, pieces: Sequence[MissingPiece]) -> asyncio.Future[None]:
-        """Start to read these pieces. The future raises StorageError if one of them cannot be read."""
+    @property
+    def is_busy(self) -> bool:
+        """Whether at least half of the reads that it allows are in flight."""
+        return self._room <= IN_FLIGHT_MAX // 2
+
+    def fetch(self, pieces: Sequence[MissingPiece], *, is_counted: bool = True) -> asyncio.Future[None]:
+        """Start to read these pieces. The future raises StorageError if one of them cannot be read.
+
+        `is_counted`: false if no call waits for them, so that they do not count as load.
+        """
         if not self.pieces:  # otherwise a thread can wait 5 ms for a busy event loop, before and after its read
             sys.setswitchinterval(min(sys.getswitchinterval(), SWITCH_INTERVAL_S))
-        self.pieces += len(pieces)
+        self.pieces += len(pieces) * is_counted
         fetch = _Fetch([*pieces], self._loop.create_future())
         if not pieces:  # a pause: let the event loop turn
             self._loop.call_soon(self._unfinished, [fetch])

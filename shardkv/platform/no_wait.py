@@ -20,6 +20,9 @@ FLAG = 8 if sys.platform == "linux" else 0
 """`RWF_NOWAIT`. 0: the system has no such flag."""
 UNSUPPORTED = frozenset({errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL, errno.EPERM})
 """The errors with which a system, a file system or a sandbox refuses the flag."""
+_CACHESTAT = 451
+"""The number of a system call of Linux 6.5, which counts the cached pages of a file."""
+_counting_devices: set[int] = set()
 
 
 def read_into(descriptor: int, buffer: bytearray, offset: int) -> int:
@@ -48,15 +51,37 @@ def is_refused(path: str) -> bool:
     return False
 
 
-def is_absent(descriptor: int, offset: int, size: int) -> bool:
+def has_cachestat(descriptor: int) -> bool:
+    """Return whether `cachestat` is known to work for this file. On an overlay it succeeds, but finds no page."""
+    try:
+        device = os.fstat(descriptor).st_dev
+    except OSError:
+        return False
+    if device not in _counting_devices and _cached_pages(descriptor, 0, 0):
+        _counting_devices.add(device)
+    return device in _counting_devices
+
+
+def _cached_pages(descriptor: int, offset: int, size: int) -> int | None:
+    """Return the result of `cachestat`, or None if that fails. `size` 0: up to the end of the file."""
+    libc = _libc()
+    if libc is None:
+        return None
+    numbers = (ctypes.c_uint64 * 7)(offset, size)  # the range, and then the result
+    return None if libc.syscall(_CACHESTAT, descriptor, numbers, ctypes.byref(numbers, 16), 0) else int(numbers[2])
+
+
+def is_absent(descriptor: int, offset: int, size: int, *, by_cachestat: bool = False) -> bool:
     """Return whether the page cache surely lacks some of these bytes. Unlike `read_into`, this starts no read.
 
-    `cachestat` would take one call instead of three, but needs Linux 6.5.
+    `by_cachestat`: the result of `has_cachestat`. That takes one system call instead of three.
     """
     libc = _libc()
     if libc is None:
         return False
     start = offset - offset % mmap.PAGESIZE
+    if by_cachestat and (cached := _cached_pages(descriptor, start, offset + size - start)) is not None:
+        return cached * mmap.PAGESIZE < offset + size - start
     length = ctypes.c_size_t(offset + size - start)
     pages = ctypes.create_string_buffer(-(-length.value // mmap.PAGESIZE))
     address = libc.mmap(None, length, mmap.PROT_READ, mmap.MAP_SHARED, descriptor, ctypes.c_int64(start))

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from shardkv.errors import StorageError
 from shardkv.limits import Limits
 from shardkv.metrics import DISK_STAGE
+from shardkv.platform import no_wait
 from shardkv.wire.frames import (
     WANT_EXISTED,
     WANT_NO_VALUES,
@@ -31,7 +32,9 @@ from shardkv_node.engine.files.vfs import OsVfs
 from shardkv_node.engine.rows.columns import DELETE, PUT, PUT_EXPIRING
 from shardkv_node.engine.rows.source import NotInMemory
 from shardkv_node.engine.store import Store
-from shardkv_node.engine.tables.open_files import AHEAD_MAX, IN_FLIGHT_MAX, FilePiece
+from shardkv_node.engine.tables import scan_blocks
+from shardkv_node.engine.tables.open_files import AHEAD_MAX, IN_FLIGHT_MAX, FilePiece, OpenFiles
+from shardkv_node.engine.tablets import pages
 from shardkv_node.reads import cold_gets, row_reads
 from shardkv_node.sizes.shard import ShardSize
 from tests.node.cold_disk import cold_node
@@ -233,6 +236,21 @@ async def test_a_page_reads_all_its_tables_at_once(tmp_path):
         await async_until(lambda: len(node.disk.in_flight) == 5)
 
 
+@pytest.mark.parametrize("name", ["scan", "many scans"])
+@pytest.mark.parametrize("is_abandoned", [False, True])
+async def test_the_cursors_of_a_waiting_page_end_with_its_call(tmp_path, name, is_abandoned):
+    if pages.compiled is None:
+        pytest.skip("the merge in Python keeps no cursors for a single shard")
+    async with cold_node(tmp_path, ROWS) as node:
+        places = node.store.catalog.cache.places
+        await hang(node, COLD[name][0])
+        assert places.cursor_bytes > 0
+        if is_abandoned:
+            node.client.close()
+        node.disk.answers.set()
+        await async_until(lambda: places.cursor_bytes == 0)
+
+
 async def test_a_page_that_pauses_often_lets_the_loop_turn_and_never_waits_on_it(tmp_path):
     async with cold_node(tmp_path, ROWS) as node:
         reads, turns = DiskReads(node.store), []
@@ -388,7 +406,12 @@ async def test_a_count_of_large_cold_values_does_not_start_over_for_each(tmp_pat
         assert (total, node.disk.reads_on_loop) == (60, 0)
 
 
-def test_a_real_file_tells_whether_a_read_would_wait(tmp_path):
+@pytest.mark.parametrize(
+    "cached_pages", [no_wait._cached_pages, lambda *_: None, lambda *_: 0], ids=["real", "no cachestat", "overlay"]
+)
+def test_a_real_file_tells_whether_a_read_would_wait(tmp_path, monkeypatch, cached_pages):
+    monkeypatch.setattr(no_wait, "_cached_pages", cached_pages)
+    monkeypatch.setattr(no_wait, "_counting_devices", set())
     path, data = tmp_path / "file", os.urandom(1 << 20)
     path.write_bytes(data)
     file = OsVfs().open_read(str(path))
@@ -398,6 +421,12 @@ def test_a_real_file_tells_whether_a_read_would_wait(tmp_path):
     assert file.pread_cached(len(data) - 10, 20) is None  # a part of a piece is no answer
     assert not file.is_absent(5000, 3000)
     assert file.is_absent(len(data) - 10, 8 << 20)
+    files = OpenFiles(OsVfs())
+    files.may_wait, files.room = False, 0  # so that reads ask first
+    for _ in range(2):
+        assert scan_blocks._read(files, str(path), 5000, 3000) == data[5000:8000]
+        with pytest.raises(NotInMemory):
+            scan_blocks._read(files, str(path), len(data) - 10, 8 << 20)
     file.announce(500_000, 3000)
     assert file.pread(500_000, 3000) == file.pread_cached(500_000, 3000) == data[500_000:503_000]
 

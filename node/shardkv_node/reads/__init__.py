@@ -2,6 +2,7 @@
 
     row_reads   builds the answer from the store
     cold_gets   fetches the rows of a READ that needs the disk
+    warming     loads the filters and sketches of a large store in the background
     target_reads
                 adds the rows that the values of a page name
     marks       tells a transaction since when its rows are unchanged

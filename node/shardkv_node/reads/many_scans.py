@@ -26,6 +26,7 @@ from shardkv_node.disk_reads import DiskReads
 from shardkv_node.engine.readable_store import ReadableStore
 from shardkv_node.engine.rows.source import NotInMemory
 from shardkv_node.engine.store import Store
+from shardkv_node.engine.tables.kept_cursors import KeptCursors
 from shardkv_node.ownership import Ownership
 from shardkv_node.reads.long_calls import STEP_BYTES, STEP_ROWS, LongCalls, Stepped
 from shardkv_node.reads.marks import MarkReader
@@ -59,7 +60,12 @@ class PagesBuilder:
         now = self._clock()
         self._ends_at = inf if deadline is None else now + (deadline - now) * TIME_SHARE
 
-    def read_step(self, tablets: Sequence[int], mark: Callable[[int, Page], None] | None = None) -> list[Page]:
+    def read_step(
+        self,
+        tablets: Sequence[int],
+        cursors: KeptCursors | None = None,
+        mark: Callable[[int, Page], None] | None = None,
+    ) -> list[Page]:
         """Return the pages of the next ranges; none if the next one does not fit. Raises NotInMemory.
 
         `mark`: gets the number and page of each range of a transaction. Its time counts toward the step.
@@ -85,6 +91,7 @@ class PagesBuilder:
                     with_expiries=request.for_transaction,
                     with_versions=request.for_transaction,
                     shards=self._shards[chosen],
+                    cursors=cursors,
                 )
             except NotInMemory:
                 if not pages:
@@ -170,11 +177,11 @@ class ManyScans:
         if opened.wait_for_reader():
             return
         builder = PagesBuilder(self._store, request, documents_of(self._topology(), shards), opened.deadline)
-        answering = self._answer(opened, request, builder)
+        answering = self._disk.with_cursors(partial(self._answer, opened, request, builder))
         rows = sum(SEEK_ROWS + limit for _, _, limit in request.ranges)
         self._steps.start(opened, answering, caller=call.ctx, rows=rows)
 
-    def _answer(self, opened: OpenRequest, request: ScanMany, builder: PagesBuilder) -> Stepped:
+    def _answer(self, opened: OpenRequest, request: ScanMany, builder: PagesBuilder, cursors: KeptCursors) -> Stepped:
         deadline = opened.deadline
         wait: LockWait | None = None
         tablets: list[int] = []
@@ -183,7 +190,7 @@ class ManyScans:
         def read_step() -> list[Page] | None:
             tablets[:] = self._ownership.tablets_of(request.shards)
             is_ready = self._store.ready_to_scan(tablets)
-            return builder.read_step(tablets, partial(self._mark, request)) if is_ready else None
+            return builder.read_step(tablets, cursors, partial(self._mark, request)) if is_ready else None
 
         while True:
             pages = yield from self._disk.steps(read_step, deadline)
@@ -193,6 +200,7 @@ class ManyScans:
                 yield None
                 continue
             if self._gate.is_too_early(tablets):
+                cursors.take()
                 yield self._gate.later(tablets)
                 continue
             if self._claims.queues:
@@ -200,6 +208,7 @@ class ManyScans:
                 if lock := _first_lock(wait, request, tablets, pages, len(builder.pages)):
                     is_one_step = False
                     del pages  # they have no allotment
+                    cursors.take()
                     yield lock
                     continue
             is_complete = builder.add(pages)

@@ -1,4 +1,4 @@
-"""Single data blocks of one table, for scans: their bodies for the compiled merge, and a way past the large ones.
+"""Single data blocks of one table, for scans: their bodies for the cursors of a page, and a way past the large ones.
 
 Invariant: a read that may not wait opens about `LEARNED_BYTES_MAX` of large blocks to learn their keys, and then pauses
 (see `NotInMemory`).
@@ -32,6 +32,7 @@ from shardkv_node.engine.tables.partition import Partition
 from shardkv_node.engine.tables.read_ahead import Course, ReadAhead
 from shardkv_node.engine.tables.read_counts import BLOCKS_READ, ROWS_DECODED
 from shardkv_node.engine.tables.rows_body import EncodedRows, compiled, decode_rows
+from shardkv_node.engine.tables.sketch import Sketch
 
 CACHED_BODY_BYTES_MAX = 256 * 1024
 """A larger body would evict too many others."""
@@ -69,25 +70,25 @@ class ScanBlocks:
     def open_bytes_max(self) -> int:
         return sys.maxsize if self._cache is None else self._cache.large_blocks.open_bytes_max
 
-    def body(self, partition: Partition, block: int, course: Course) -> bytes:
+    def body(self, index: Partition | Sketch, block: int, offset: int, course: Course) -> bytes:
         """Return the body of a block, in format 2. Raises `Corruption`, `NotInMemory`, `TooManyLargeBlocks`.
 
-        A full cache keeps it if short scans read it repeatedly. Otherwise it stays among the `ScanPlaces`: the
-        next pages of a long scan need the rest of its rows.
+        A full cache keeps it if short scans read it repeatedly. It then also stays among the `ScanPlaces`, since the
+        other blocks of the same page may evict it. So does that of a longer scan, whose next pages need its other rows.
         """
-        cache, offset = self._cache, partition.offsets[block]
+        cache = self._cache
         if cache is None:
-            return self._open(partition, block)
+            return self._open(index, block, offset)
         key = self._cache_base + offset + _BODY
         body: bytes | None = cache.get(key) or cache.places.get(key)
         if body is not None:
             return body
         if cache.large_blocks.learned_bytes >= LEARNED_BYTES_MAX:
             self.pause_if_due()
-        body = self._open(partition, block)
+        body = self._open(index, block, offset)
         is_short = not course.window_bytes
         if not is_short:
-            self.ahead.passed(partition, offset, offset + partition.sizes[block], course)
+            self.ahead.passed(index, offset, offset + index.sizes[block], course)
         if len(body) >= LARGE_BLOCK_BYTES:
             self.learn(offset, body)
             if len(body) > CACHED_BODY_BYTES_MAX:
@@ -95,16 +96,20 @@ class ScanBlocks:
                     raise TooManyLargeBlocks
                 course.large_bytes += len(body)
                 return body
-        if cache.admits(key, again=is_short):
+        has_room = cache.has_room()
+        is_admitted = has_room or (is_short and cache.recent.seen(key))
+        if is_admitted:
             cache.put(key, body, body_charge(len(body)))
-        elif not is_short:
+        if not has_room and (is_admitted or not is_short or course.continues):
             cache.places.keep(key, body, body_charge(len(body)))
         return body
 
-    def piece(self, partition: Partition, block: int, course: Course, rows: int, bytes_max: int) -> FilePiece:
+    def piece(
+        self, index: Partition | Sketch, block: int, offset: int, course: Course, rows: int, bytes_max: int
+    ) -> FilePiece:
         """Return what to fetch from the disk for a block. A short scan needs `rows` more, of at most `bytes_max`."""
-        offset, ahead_bytes = partition.offsets[block], min(int(rows * self._stored_row_bytes), bytes_max)
-        return self.ahead.piece(partition, offset, offset + partition.sizes[block], course, ahead_bytes)
+        ahead_bytes = min(int(rows * self._stored_row_bytes), bytes_max)
+        return self.ahead.piece(index, offset, offset + index.sizes[block], course, ahead_bytes)
 
     def malformed(self, offset: int, error: Exception) -> Corruption:
         """Return the error for a block whose checksum is correct, but whose body is not one."""
@@ -154,10 +159,12 @@ class ScanBlocks:
     def _keys_of(self, offset: int) -> list[bytes] | None:
         return None if self._cache is None else self._cache.large_blocks.keys.get(self._cache_base + offset)
 
-    def _open(self, partition: Partition, block: int) -> bytes:
-        offset, size, checksums = partition.offsets[block], partition.sizes[block], partition.checksums
-        if checksums is not None:
-            return self.read(offset, size, checksums[block])
+    def _open(self, index: Partition | Sketch, block: int, offset: int) -> bytes:
+        size = index.sizes[block]
+        if isinstance(index, Sketch):
+            return self.read(offset, size, None)
+        if index.checksums is not None:
+            return self.read(offset, size, index.checksums[block])
         rows = self.decode([self.read(offset, size, None)], offset)
         return EncodedRows(rows).body(0, len(rows))[0]
 

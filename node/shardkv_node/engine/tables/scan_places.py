@@ -15,6 +15,8 @@ from typing import Any
 BYTES_PER_TABLET = 512 * 1024
 """A place takes about 35 KB, so this is enough for two scans over seven runs."""
 KEPT_BYTES_MAX = 48 * 1024 * 1024
+CURSOR_BYTES_MAX = 64 * 1024 * 1024
+"""For kept_cursors.py. A cursor takes about 6 KB, so this is enough for 16 waiting pages over 600 runs."""
 IDLE_TICKS = 10
 """All places are freed after this many ticks of the store without a use."""
 FREED_PER_TICK = 256
@@ -24,16 +26,22 @@ FREED_PER_TICK = 256
 class ScanPlaces:
     """Indexes and bodies by their keys in the cache. The least recently used ones are dropped first."""
 
-    __slots__ = ("_idle_ticks", "_kept", "kept_bytes", "memory_scale", "tablets")
+    __slots__ = ("_idle_ticks", "_kept", "cursor_bytes", "kept_bytes", "memory_scale", "tablets")
 
     def __init__(self) -> None:
         self.tablets: Sized = ()
         """Those of the store. The budget follows their number."""
         self.memory_scale = 1.0
-        """The share of `KEPT_BYTES_MAX` that a node with little memory allows."""
+        """The share of both budgets that a node with little memory allows."""
         self.kept_bytes = 0
+        self.cursor_bytes = 0
+        """What the `KeptCursors` of all calls hold."""
         self._kept: OrderedDict[int, tuple[Any, int]] = OrderedDict()
         self._idle_ticks = 0
+
+    @property
+    def cursor_bytes_max(self) -> int:
+        return int(CURSOR_BYTES_MAX * self.memory_scale)
 
     def get(self, key: int) -> Any:
         """Return what was kept, or None."""

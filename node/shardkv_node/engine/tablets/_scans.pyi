@@ -29,7 +29,7 @@ class InTables(Protocol):
     def whole_tables(self) -> Sequence[Scanned]: ...
 
 class Scanned(Protocol):
-    """An `SSTable`. Of a partition, the kernel reads `last_keys` and `offsets`."""
+    """An `SSTable`. The kernel reads a sketch, and of a partition `last_keys`, `offsets` and `raw_bytes`."""
 
     index: SSTableIndex
     scan_blocks: ScanBlocks

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from operator import itemgetter
 from typing import TYPE_CHECKING, cast
 
@@ -13,9 +14,10 @@ from shardkv.topology.bounds import clip, owns_tag
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.tokens import are_within
 from shardkv_node.engine.rows.merge import DROPPED_BYTES_MAX, FETCHED_BYTES_MAX, ROWS_EXAMINED_MAX, merge_page
-from shardkv_node.engine.rows.source import NotInMemory, PageOptions, RangeSource, ScanPage
+from shardkv_node.engine.rows.source import CursorKeeper, NotInMemory, PageOptions, RangeSource, ScanPage
 from shardkv_node.engine.tables.large_blocks import TooManyLargeBlocks
 from shardkv_node.engine.tables.read_ahead import Course, window_for
+from shardkv_node.engine.tables.run_cursor import RunCursor
 from shardkv_node.engine.tables.sorted_run import SortedRun
 from shardkv_node.engine.tablets.cleared import ClearedGaps
 from shardkv_node.engine.tablets.tablet import Tablet
@@ -31,6 +33,8 @@ EMPTY_SHARDS_MAX = 16
 """A page ends after this many range shards that have tables or memtables, but no rows in its range."""
 REPEATED_BYTES_MAX = 128 * 1024
 """The compiled merge's `ROUNDS_REPEATED_MAX`, in examined bytes. A short scan also fetches up to this much ahead."""
+RUN_SHARES = 3
+"""A round in Python reads this many times its share of a page from each run, since the shortest read ends it."""
 LARGE_ROW_BYTES = 8 * 1024
 """Above this mean size, many blocks may be large ones, for each of which the merge in Python takes two rounds."""
 
@@ -64,19 +68,51 @@ def read_page(
     sources = [tablet.sources() for tablet in tablets]
     gaps = ClearedGaps(tablets, start, stop, reverse=options.reverse)
     # A long page of one tablet is faster in batches: it needs many consecutive blocks of the same table.
-    if compiled is None or (len(tablets) == 1 and not options.is_short and not _has_large_rows(sources[0])):
+    keeper = options.cursors if len(tablets) > 1 and options.cursors and options.cursors.prefers_sketches else None
+    is_batched = len(tablets) == 1 and not options.is_short and _row_bytes(sources[0]) <= LARGE_ROW_BYTES
+    if is_batched or (compiled is None and keeper is None):
         return merge_page(sources, start, stop, options, shards=shards, now_ms=now_ms, gaps=gaps)
     page = options.new_page()
     window_bytes = 0 if options.is_short else window_for(options.bytes_max / max(1, len(tablets)))
     course = Course(start if options.reverse else stop, options.reverse, window_bytes)
+    course.continues = bool(sources) and (options.limit or 0) * _row_bytes(sources[0]) > options.bytes_max
     rules = MergeRules(ROWS_EXAMINED_MAX, DROPPED_BYTES_MAX, REPEATED_BYTES_MAX, FETCHED_BYTES_MAX, course)
     try:
+        if compiled is None:
+            assert keeper is not None
+            with _with_cursors(sources, keeper, course, options) as cursors:
+                return merge_page(cursors, start, stop, options, shards=shards, now_ms=now_ms, gaps=gaps)
         compiled.fill_page(page, sources, shards, start, stop, options, now_ms, gaps, rules)
     except TooManyLargeBlocks:
         gaps = ClearedGaps(tablets, start, stop, reverse=options.reverse)
     else:
         return page
     return merge_page(sources, start, stop, options, shards=shards, now_ms=now_ms, gaps=gaps)
+
+
+@contextmanager
+def _with_cursors(
+    sources: list[list[RangeSource]], keeper: CursorKeeper, course: Course, options: PageOptions
+) -> Iterator[list[list[RangeSource]]]:
+    """Yield the sources with a cursor in place of each run, and keep those cursors afterward."""
+    kept = keeper.take()
+    runs = [run for each in sources for run in each if isinstance(run, SortedRun)]
+    cursors: dict[RangeSource, RunCursor] = {run: kept.get(run) or RunCursor(run) for run in runs}
+    for run in runs:
+        rows = min(options.limit or ROWS_EXAMINED_MAX, int(options.bytes_max / max(1, run.row_bytes)))
+        cursors[run].start_page(course, 1 + RUN_SHARES * rows // len(runs))
+    is_repeated = True
+    try:
+        yield [[cursors.get(source, source) for source in each] for each in sources]
+        is_repeated = False
+    finally:
+        room_bytes, size, kept = keeper.room_bytes, 0, {}
+        for source, cursor in cursors.items():
+            cursor.end_page(is_repeated=is_repeated)
+            if size + cursor.charge <= room_bytes:
+                kept[source] = cursor
+                size += cursor.charge
+        keeper.keep(kept, size)
 
 
 def expiring_page(
@@ -95,9 +131,9 @@ def expiring_page(
     return merge_page([sources], start, stop, options, now_ms=now_ms)
 
 
-def _has_large_rows(sources: Sequence[RangeSource]) -> bool:
-    """Return whether the oldest source, which usually has most rows, has too few in each block for batches."""
-    return bool(sources) and isinstance(sources[0], SortedRun) and sources[0].row_bytes > LARGE_ROW_BYTES
+def _row_bytes(sources: Sequence[RangeSource]) -> float:
+    """Return the mean size of a row in the oldest source, which usually has most rows. 0: it is no run."""
+    return sources[0].row_bytes if sources and isinstance(sources[0], SortedRun) else 0
 
 
 def _first_page(

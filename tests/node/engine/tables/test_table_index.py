@@ -17,7 +17,8 @@ from shardkv_node.engine.tables.outline import Outline
 from shardkv_node.engine.tables.read_counts import BLOCKS_READ, BYTES_READ
 from shardkv_node.engine.tables.reader import SSTable
 from shardkv_node.engine.tables.row_cache import RowCaches
-from shardkv_node.engine.tables.sketch import sketch_of, sketched_blocks
+from shardkv_node.engine.tables.rows_body import compiled
+from shardkv_node.engine.tables.sketch import sketch_of, sketch_of_body, sketched_blocks
 from shardkv_node.engine.tables.table_index import FILTER_MISSES_MAX, SSTableIndex
 from tests.node.engine.crash_vfs import CrashVfs
 from tests.node.engine.table_builders import WRITERS, old_filters, options
@@ -116,16 +117,32 @@ def test_a_sketch_names_the_block_of_every_key(seed, in_python, monkeypatch):
         monkeypatch.setattr("shardkv_node.engine.tables.sketch._search", sketched_blocks)
     chance = random.Random(seed)
     keys = [b"p" * (seed % 2) + bytes(chance.choices(b"\0\1a\xff", k=chance.randrange(1, 12))) for _ in range(600)]
+    if seed > 8:  # long prefixes, which need sections
+        keys = [chance.choice([b"", b"b" * 40, b"b" * 80, b"c" * 50]) + b"%04d" % chance.randrange(9999) for _ in keys]
     rows = dict.fromkeys([b"a", *keys[: (1, 30, 400)[seed % 3]]], bytes(20))
-    partition = table_of(rows)[0].partition(0)
+    partition, _, body = table_of(rows)[0].index.read(0)
     sketch = sketch_of(partition)
+    assert seed != 11 or sketch.sections
+    is_packed = compiled is not None and not sketch.sections
+    assert sketch_of_body(body, partition.last_keys[-1]) == (sketch if is_packed else None)
     for key in filter(partition.last_keys[-1].__ge__, [b"", b"a", *keys]):
         assert partition.block_of(key)[:2] in [entry[:2] for entry in sketch.blocks_of(key)]
 
 
-@pytest.mark.parametrize("keys", [[b"a", b"a\0"], [b"a" * 40 + b"1", b"a" * 40 + b"2", b"b"]])
+@pytest.mark.parametrize("keys", [[b"a", b"a\0"], [b"%02d%s%d" % (n // 2, b"a" * 40, n) for n in range(80)]])
 def test_blocks_with_equal_fences_have_no_sketch(keys):
     assert sketch_of(table_of(dict.fromkeys(keys, bytes(300)))[0].partition(0)) is None
+
+
+def test_a_damaged_partition_block_does_not_crash_the_compiled_sketch():
+    chance = random.Random(0)
+    partition, _, body = table_of(dict.fromkeys(list(ROWS)[:400], bytes(20)))[0].index.read(0)
+    for _ in range(2000):
+        damaged = bytearray(body)
+        damaged[chance.randrange(len(body))] = chance.choice([0, 0xC4, 0xC6, 0xDC, 0xFF, chance.randrange(256)])
+        sketch = sketch_of_body(bytes(damaged[: chance.randrange(2 * len(body))]), partition.last_keys[-1])
+        assert sketch is None or len(sketch.fences) == sketch.fence_bytes * len(sketch.sizes)
+    assert sketch_of_body(body, b"another key") is None
 
 
 def test_a_get_reads_only_its_block_although_no_index_fits():

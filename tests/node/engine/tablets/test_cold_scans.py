@@ -7,7 +7,6 @@ from contextlib import closing
 
 import pytest
 
-from shardkv_node.engine.files.vfs import OsVfs
 from shardkv_node.engine.log.syncer import InlineSyncer
 from shardkv_node.engine.options import Options
 from shardkv_node.engine.rows.source import SHORT_SCAN_ROWS, NotInMemory
@@ -16,31 +15,9 @@ from shardkv_node.engine.tables import scan_places
 from shardkv_node.engine.tables.open_files import IN_FLIGHT_MAX
 from shardkv_node.engine.tablets import pages
 from tests.node.engine.store_driver import commit
+from tests.node.engine.tablets.fetching_disk import FetchingVfs
 
 KEYS = [b"%05d" % number for number in range(12_000)]
-
-
-class FetchedFile:
-    """A file on a disk that has completed each announced read at once."""
-
-    def __init__(self, file):
-        self.pread, self.size, self.close, self.path = file.pread, file.size, file.close, file.path
-        self.fetched = bytearray(file.size())
-
-    def is_absent(self, offset, size):
-        return False
-
-    def pread_cached(self, offset, size):
-        return None if 0 in self.fetched[offset : offset + size] else self.pread(offset, size)
-
-    def announce(self, offset, size):
-        assert 0 <= offset < offset + size <= len(self.fetched)
-        self.fetched[offset : offset + size] = b"\1" * size
-
-
-class FetchingVfs(OsVfs):
-    def open_read(self, path):
-        return FetchedFile(super().open_read(path))
 
 
 def opened(path, cache_bytes):
