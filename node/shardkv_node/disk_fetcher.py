@@ -27,7 +27,7 @@ from shardkv.transport.loop import tick_of
 from shardkv.transport.stages import Stage
 from shardkv_node.engine.log.syncer import SWITCH_INTERVAL_S
 from shardkv_node.engine.rows.source import MissingPiece
-from shardkv_node.engine.tables.open_files import IN_FLIGHT_MAX, OpenFiles
+from shardkv_node.engine.tables.open_files import AHEAD_PER_MISS, IN_FLIGHT_MAX, OpenFiles
 
 THREADS_MAX = 32
 """They start when they are needed."""
@@ -104,6 +104,7 @@ class DiskFetcher:
             del self._queue[fetch.done]
             self._start(fetch)
         self._files.room = 0 if self._queue else max(0, self._room)
+        self._files.ahead_credit = max(self._files.ahead_credit, AHEAD_PER_MISS)
         self.stage.note_room()
 
     def _start(self, fetch: _Fetch) -> None:

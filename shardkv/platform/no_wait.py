@@ -57,13 +57,16 @@ def has_cachestat(descriptor: int) -> bool:
         device = os.fstat(descriptor).st_dev
     except OSError:
         return False
-    if device not in _counting_devices and _cached_pages(descriptor, 0, 0):
-        _counting_devices.add(device)
+    if device not in _counting_devices and _cached_pages(descriptor, 0, 1) is not None:
+        with suppress(OSError):
+            read_into(descriptor, bytearray(1), 0)  # even a miss adds the page
+        if _cached_pages(descriptor, 0, 1):
+            _counting_devices.add(device)
     return device in _counting_devices
 
 
 def _cached_pages(descriptor: int, offset: int, size: int) -> int | None:
-    """Return the result of `cachestat`, or None if that fails. `size` 0: up to the end of the file."""
+    """Return the result of `cachestat`, or None if that fails."""
     libc = _libc()
     if libc is None:
         return None

@@ -236,7 +236,7 @@ async def test_a_page_reads_all_its_tables_at_once(tmp_path):
         await async_until(lambda: len(node.disk.in_flight) == 5)
 
 
-@pytest.mark.parametrize("name", ["scan", "many scans"])
+@pytest.mark.parametrize("name", ["reverse scan", "many scans"])
 @pytest.mark.parametrize("is_abandoned", [False, True])
 async def test_the_cursors_of_a_waiting_page_end_with_its_call(tmp_path, name, is_abandoned):
     if pages.compiled is None:
@@ -246,7 +246,7 @@ async def test_the_cursors_of_a_waiting_page_end_with_its_call(tmp_path, name, i
         await hang(node, COLD[name][0])
         assert places.cursor_bytes > 0
         if is_abandoned:
-            node.client.close()
+            node.client.writer.close()
         node.disk.answers.set()
         await async_until(lambda: places.cursor_bytes == 0)
 
@@ -421,6 +421,7 @@ def test_a_real_file_tells_whether_a_read_would_wait(tmp_path, monkeypatch, cach
     assert file.pread_cached(len(data) - 10, 20) is None  # a part of a piece is no answer
     assert not file.is_absent(5000, 3000)
     assert file.is_absent(len(data) - 10, 8 << 20)
+    assert FilePiece(file, 5000, 3000).is_loaded() and not FilePiece(file, len(data) - 10, 20).is_loaded()
     files = OpenFiles(OsVfs())
     files.may_wait, files.room = False, 0  # so that reads ask first
     for _ in range(2):

@@ -31,7 +31,7 @@ CONSTANTS = {
     f"{ENGINE}.tables.format": {"PARTITION_BLOCKS": 4},
     f"{ENGINE}.tables.reader": {"GROUP_BLOCKS": 2},
     f"{ENGINE}.tables.read_ahead": {"WINDOW_BYTES_MAX": 512},
-    f"{ENGINE}.tables.scan_places": {"KEPT_BYTES_MAX": 4000, "CURSOR_BYTES_MAX": 5000},
+    f"{ENGINE}.tables.scan_places": {"KEPT_BYTES_MAX": 4000},
     f"{ENGINE}.tables.row_cache": {"CACHED_KEYS": 8, "FORGOTTEN_KEYS": 8},
     f"{ENGINE}.tables.large_blocks": {"LARGE_BLOCK_BYTES": 300, "LEARNED_BYTES_MAX": 600},
     f"{ENGINE}.tablets.pages": {"REPEATED_BYTES_MAX": 200},

@@ -45,7 +45,17 @@ _BODY = 1
 class ScanBlocks:
     """The data blocks of the table at `path`. `cache_base`: see `BlockCache.new_base`."""
 
-    __slots__ = ("_cache", "_cache_base", "_files", "_path", "_stored_row_bytes", "ahead", "counts", "has_large")
+    __slots__ = (
+        "_cache_base",
+        "_files",
+        "_path",
+        "_stored_row_bytes",
+        "ahead",
+        "body_base",
+        "cache",
+        "counts",
+        "has_large",
+    )
 
     def __init__(
         self,
@@ -58,8 +68,9 @@ class ScanBlocks:
     ) -> None:
         self._path = path
         self._files = files
-        self._cache = cache
+        self.cache = cache
         self._cache_base = cache_base
+        self.body_base = cache_base + _BODY
         self._stored_row_bytes = stored_row_bytes
         self.ahead = ahead
         self.counts = files.counts
@@ -68,7 +79,7 @@ class ScanBlocks:
 
     @property
     def open_bytes_max(self) -> int:
-        return sys.maxsize if self._cache is None else self._cache.large_blocks.open_bytes_max
+        return sys.maxsize if self.cache is None else self.cache.large_blocks.open_bytes_max
 
     def body(self, index: Partition | Sketch, block: int, offset: int, course: Course) -> bytes:
         """Return the body of a block, in format 2. Raises `Corruption`, `NotInMemory`, `TooManyLargeBlocks`.
@@ -76,10 +87,10 @@ class ScanBlocks:
         A full cache keeps it if short scans read it repeatedly. It then also stays among the `ScanPlaces`, since the
         other blocks of the same page may evict it. So does that of a longer scan, whose next pages need its other rows.
         """
-        cache = self._cache
+        cache = self.cache
         if cache is None:
             return self._open(index, block, offset)
-        key = self._cache_base + offset + _BODY
+        key = self.body_base + offset
         body: bytes | None = cache.get(key) or cache.places.get(key)
         if body is not None:
             return body
@@ -97,12 +108,24 @@ class ScanBlocks:
                 course.large_bytes += len(body)
                 return body
         has_room = cache.has_room()
-        is_admitted = has_room or (is_short and cache.recent.seen(key))
+        is_admitted = has_room or cache.admits(key, again=is_short)
         if is_admitted:
             cache.put(key, body, body_charge(len(body)))
         if not has_room and (is_admitted or not is_short or course.continues):
             cache.places.keep(key, body, body_charge(len(body)))
         return body
+
+    def absent_piece(self, offset: int, size: int) -> FilePiece | None:
+        """Return a block's piece if `body` would surely miss it. That is faster than its exception.
+
+        None also while the disk has room, since `body` then starts the read.
+        """
+        files, cache, key = self._files, self.cache, self.body_base + offset
+        if files.room or files.may_wait or cache is None or key in cache.blocks or cache.places.get(key):
+            return None
+        file = files.get(self._path)
+        is_absent = file.is_absent(offset, size) if compiled is None else compiled.is_absent(file, offset, size)
+        return files.missing_piece(file, offset, size) if is_absent else None
 
     def piece(
         self, index: Partition | Sketch, block: int, offset: int, course: Course, rows: int, bytes_max: int
@@ -126,14 +149,14 @@ class ScanBlocks:
 
     def learn(self, offset: int, body: bytes) -> None:
         """Keep the keys of a large block."""
-        if self._cache is not None and self._keys_of(offset) is None:
-            self._cache.large_blocks.add(self._cache_base + offset, self.decode([body], offset).keys, len(body))
+        if self.cache is not None and self._keys_of(offset) is None:
+            self.cache.large_blocks.add(self._cache_base + offset, self.decode([body], offset).keys, len(body))
             self.has_large = True
 
     def pause_if_due(self) -> None:
         """Raise `NotInMemory` without pieces if scans have learned much since the last pause."""
-        if self._cache is not None and self._cache.large_blocks.learned_bytes >= LEARNED_BYTES_MAX:
-            self._cache.large_blocks.learned_bytes = 0
+        if self.cache is not None and self.cache.large_blocks.learned_bytes >= LEARNED_BYTES_MAX:
+            self.cache.large_blocks.learned_bytes = 0
             if not self._files.may_wait:
                 raise NotInMemory([])
 
@@ -157,7 +180,7 @@ class ScanBlocks:
         return len(blocks)
 
     def _keys_of(self, offset: int) -> list[bytes] | None:
-        return None if self._cache is None else self._cache.large_blocks.keys.get(self._cache_base + offset)
+        return None if self.cache is None else self.cache.large_blocks.keys.get(self._cache_base + offset)
 
     def _open(self, index: Partition | Sketch, block: int, offset: int) -> bytes:
         size = index.sizes[block]

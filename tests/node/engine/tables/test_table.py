@@ -346,7 +346,7 @@ def test_the_cache_stays_inside_its_bytes() -> None:
     assert cache.charged_bytes > 40_000
     assert cache.hits > cache.misses
     table.close()
-    assert cache.charged_bytes == sum(charge for _block, charge in cache._blocks.values())
+    assert cache.charged_bytes == sum(charge for _block, charge in cache.blocks.values())
 
 
 def test_a_closed_table_leaves_the_cache_at_once_and_others_stay() -> None:

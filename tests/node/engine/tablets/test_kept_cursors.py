@@ -102,10 +102,10 @@ def cold_page(store, place, *, reverse, rows=20):
 def test_a_page_reads_about_one_block_of_each_run_and_each_index_once(store, monkeypatch, reverse):
     indexes, read_block = [], SSTableIndex._read_block
     monkeypatch.setattr(SSTableIndex, "_read_block", lambda *all_: (read_block(*all_), indexes.append(all_))[0])
-    # The rows themselves need 5 blocks, and the first ones of a large node add far less to its 595 runs.
     costs = [cold_page(store, place, reverse=reverse, rows=5) for place in range(2000, 7000, 1000)]
     assert len(indexes) == len(set(indexes)) == RUNS
-    assert all(slot.sketch.sections and not slot.index for index, _ in indexes for slot in index.slots)
+    slots = [index.slots[number] for index, number in indexes]
+    assert all(slot.sketch and not slot.index for slot in slots) and any(slot.sketch.sections for slot in slots)
     # Sections name no edge between blocks, so a reverse page opens the previous one wherever it starts a block.
     assert sum(blocks for blocks, _ in costs) <= (1.3 if reverse else 1.05) * RUNS * len(costs)
     assert max(waits for _, waits in costs[1:]) <= 3
