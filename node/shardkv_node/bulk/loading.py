@@ -125,6 +125,8 @@ def bulk_load(
     unfinished = _unfinished(build, resume=resume)
     if not replace and unfinished is None:  # a resumed load may find its own rows, which the restore can tell
         patiently(lambda: _check_empty(admin, wanted.topology, name))
+    if replace and (warning := _change_of_kind(wanted)):
+        meter.note(warning)
     found = open_source(source, rules, map, meter, resume=resume)
     if replace:
         _check_complete(found)
@@ -152,6 +154,22 @@ def _new_build(build_dir: str | os.PathLike[str], wanted: _Destination, rules: R
         limits=rules.limits,
         memory_bytes=memory_bytes,
         options=repr((rules.options, wanted.shards_min if wanted.is_fixed else None, wanted.split_at)),
+    )
+
+
+def _change_of_kind(wanted: _Destination) -> str:
+    """Return the warning for a load that changes the kind of partition; empty for any other."""
+    old = wanted.topology.keyspaces.get(wanted.name)
+    if old is None or old.partition == wanted.partition:
+        return ""
+    batches = (
+        "A {tag} no longer keeps a batch in one shard, so such batches need atomic=True."
+        if wanted.partition == "range"
+        else "Adjacent keys no longer share a shard, so their batches need a {tag} or atomic=True, and logs a {tag}."
+    )
+    return (
+        f"Warning: keyspace {wanted.name} changes from {old.partition} to {wanted.partition}. Writes since the export "
+        f"are lost, versions change, and watches expire. {batches}"
     )
 
 

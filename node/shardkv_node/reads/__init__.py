@@ -9,6 +9,7 @@
     read_gate   holds the answer until it is safe to send
     long_calls  runs scans, counts and deletes of ranges in short steps, between other requests
     many_scans  reads a page of each of many ranges
+    hash_scans  counts the time of scans that read all shards, for the status
     split_keys  divides a range into partitions of similar size
     mover       reads the first rows of a range, and has them written under other keys
 

@@ -28,6 +28,7 @@ from shardkv_node.engine.rows.source import NotInMemory
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.tables.kept_cursors import KeptCursors
 from shardkv_node.ownership import Ownership
+from shardkv_node.reads.hash_scans import HashScanTime
 from shardkv_node.reads.long_calls import STEP_BYTES, STEP_ROWS, LongCalls, Stepped
 from shardkv_node.reads.marks import MarkReader
 from shardkv_node.reads.read_gate import ReadGate
@@ -51,7 +52,7 @@ class PagesBuilder:
     ) -> None:
         self._store = store
         self._request = request
-        self._shards = shards
+        self.shards = shards
         self.pages: list[Page] = []
         self.bytes = 0
         self._bytes_max = min(request.page_bytes, PAGE_BYTES_MAX)
@@ -90,7 +91,7 @@ class PagesBuilder:
                     keys_only=request.keys_only,
                     with_expiries=request.for_transaction,
                     with_versions=request.for_transaction,
-                    shards=self._shards[chosen],
+                    shards=self.shards[chosen],
                     cursors=cursors,
                 )
             except NotInMemory:
@@ -156,6 +157,7 @@ class ManyScans:
         gate: ReadGate,
         topology: Callable[[], Topology],
         disk: DiskReads,
+        hash_scans: HashScanTime,
     ) -> None:
         self._store = store
         self._ownership = ownership
@@ -165,6 +167,7 @@ class ManyScans:
         self._gate = gate
         self._topology = topology
         self._disk = disk
+        self._hash_scans = hash_scans
         self._marks = MarkReader(store, ownership, claims)
 
     def handle(self, opened: OpenRequest, call: Call) -> None:
@@ -192,8 +195,9 @@ class ManyScans:
             is_ready = self._store.ready_to_scan(tablets)
             return builder.read_step(tablets, cursors, partial(self._mark, request)) if is_ready else None
 
+        timed_step = self._hash_scans.timed(read_step, builder.shards) if None in request.places else read_step
         while True:
-            pages = yield from self._disk.steps(read_step, deadline)
+            pages = yield from self._disk.steps(timed_step, deadline)
             if self._gate.may_delay and self._gate.delays(opened, tablets):
                 return
             if pages is None:

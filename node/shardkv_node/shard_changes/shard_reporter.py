@@ -53,6 +53,8 @@ SAMPLED_BUSY_MIN = 0.1
 FULL_LOAD_DISK_READS_S = 500
 """Disk reads per second that count as much as a whole core. Far below what an SSD can do: the point is that the cache
 is too small for the reads, while those of the followers are unused."""
+REPORTED_SHARE_MIN = 0.01
+"""A keyspace whose scans of all shards take less of a core is left out of the report."""
 JUDGED_SHARDS = 3
 """The busiest shards, for which the report says whether a split would divide their load."""
 
@@ -116,6 +118,9 @@ class ShardReporter:
         self.live_bytes: Callable[[int], int | None] = lambda tablet: None
         """Returns the exact size of a tablet whose keyspace has a maximum."""
         self.evicted_keys: Mapping[str, int] = {}
+        self.hash_scan_seconds: Callable[[], dict[str, float]] = dict
+        """Returns the time of scans of all shards since its last call, by keyspace."""
+        self._hash_scans: dict[str, _Mean] = {}
         self.slowdowns: list[str] = []
         self._disk_use: dict[str, Any] = {}
         self._waiting = Tasks()
@@ -140,6 +145,7 @@ class ShardReporter:
         if now > self._cpu_at:
             self._busy.add(cpu_s - self._cpu_s, now - self._cpu_at)
             self._measure_load(cpu_s - self._cpu_s, now - self._cpu_at)
+            self._measure_hash_scans(now - self._cpu_at)
         self._cpu_s = cpu_s
         self._cpu_at = now
         self._load_splits = {}
@@ -161,6 +167,14 @@ class ShardReporter:
         loaded_s = max(cpu_s / min(1.0, cpu_quota()), (self._disk_reads - before) / FULL_LOAD_DISK_READS_S)
         self._load = loaded_s / seconds
         self._mean_load.add(loaded_s, seconds)
+
+    def _measure_hash_scans(self, seconds: float) -> None:
+        used_s = self.hash_scan_seconds()
+        for keyspace in {*used_s, *self._hash_scans}:
+            mean = self._hash_scans.setdefault(keyspace, _Mean(covered_s=MEAN_S))
+            mean.add(used_s.get(keyspace, 0.0), seconds)
+            if keyspace not in used_s and mean.rate < REPORTED_SHARE_MIN:
+                del self._hash_scans[keyspace]
 
     def _measure_shards(self) -> None:
         served = self._ownership.request_counts()
@@ -260,6 +274,7 @@ class ShardReporter:
             mean_load=None if self._load is None else self._mean_load.rate,
             evicted_keys=dict(self.evicted_keys),
             slowdowns=self.slowdowns,
+            hash_scans={name: mean.rate for name, mean in self._hash_scans.items() if mean.rate >= REPORTED_SHARE_MIN},
             damaged=self._damaged_shards(),
             **self._disk(),
             **(self._disk_use or self.disk_use()),

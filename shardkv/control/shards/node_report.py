@@ -212,3 +212,5 @@ class NodeReport(msgspec.Struct, frozen=True):
     share, whichever is higher. Only measured with the setting `gather_primaries`."""
     mean_load: float | None = None
     """`load` over about the last 15 seconds."""
+    hash_scans: dict[str, float] = {}
+    """By hash keyspace: the part of `busy` that went to scans of all its shards. 0.9.0 does not send it."""

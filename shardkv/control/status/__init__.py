@@ -6,7 +6,7 @@
     advice                      each problem, with what to do about it
     copy_advice, balance_advice, certificate_expiry, disk_advice, growth_advice, link_advice, machine_advice,
     damage_advice, log_notes, repair_advice, slow_nodes, stalled_follow, zone_status,
-    absent_machines, secret_change, shard_count_advice, slowdown_notes
+    absent_machines, secret_change, shard_count_advice, slowdown_notes, hash_scan_notes
                                 one subject of advice each
     machine_names, machine_status
                                 the machine of each process, and whether its loss is survived

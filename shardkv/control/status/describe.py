@@ -25,6 +25,7 @@ from shardkv.control.status.advice import advise
 from shardkv.control.status.balance_advice import balance_notes, gathering_notes
 from shardkv.control.status.copy_advice import disk_problem
 from shardkv.control.status.damage_advice import damaged_shards
+from shardkv.control.status.hash_scan_notes import hash_scan_notes
 from shardkv.control.status.job_progress import job_progress, resized_shards
 from shardkv.control.status.keyspace_sizes import size_fields
 from shardkv.control.status.link_advice import link_problems
@@ -267,6 +268,7 @@ def describe_status(
             *gathering_notes(topology),
             *name_notes(nodes),
             *slowdown_notes(cluster),
+            *hash_scan_notes(cluster),
             *lease_notes(nodes, is_on=cluster.settings.read_leases),
         ],
         reads_depend_on_clocks=depends_on_clocks(nodes, is_on=cluster.settings.read_leases),

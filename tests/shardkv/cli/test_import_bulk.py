@@ -42,11 +42,23 @@ def test_a_new_keyspace_and_its_replacement(importer, jobs):
         importer(*words, "--replace", "--prefix", "p:")
         assert f"replaces keyspace {name}" in importer.messages
         assert "rows, tables and queues will be deleted, also those outside --prefix" in importer.messages
-        assert db.count() == db.count(prefix="p:") == 501
+        assert db.count() == db.count(prefix="p:") == 501 and "changes from" not in importer.messages
         assert db.get("p:7", with_version=True)[1] != version
         assert [each.partition for each in admin.keyspaces() if each.name == name] == ["range"]
         admin.drop_keyspace(name)
     assert os.listdir() == ["in"]
+
+
+def test_a_change_of_the_kind_is_warned_of(importer):
+    write("in/a.csv", "id\n1\n")
+    name = f"{importer.db.keyspace}-kind"
+    with Admin(importer.cluster.address) as admin:
+        admin.create_keyspace(name, shards=1)
+        for kind, advice in ("range", "{tag} no longer keeps a batch"), ("hash", "need a {tag} or atomic=True"):
+            importer(*BULK, "--keyspace", name, "--replace", "--partition", kind, "--shards", 1)
+            for part in f"to {kind}.", "since the export are lost, versions change, and watches expire", advice:
+                assert part in importer.messages
+        admin.drop_keyspace(name)
 
 
 def test_a_failed_load_changes_nothing_and_resumes(importer):
