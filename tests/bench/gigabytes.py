@@ -1,13 +1,15 @@
 """What a gigabyte costs as a node fills, and how a large cluster reads from disk, grows and recovers.
 
     python -m tests.bench.gigabytes [--gigabytes 20] [--nodes 1] [--stores shardkv rocksdb] [--checkout DIR] [--json]
+                                    [--row-bytes 500] [--random-bytes N] [--convert]
 
-One client loads random keys into a cluster with default settings. A row has 500 bytes and does not compress.
+One client loads random keys into a cluster with default settings. By default, its rows do not compress.
 Throughout, a reader and a writer check their results. Then the same rows go into RocksDB, for the steps marked *. Each
 store is deleted before the next one starts, and the run stops before less than 10 GB are free.
 
 load *                  a line for each GB, or each twentieth. The total compares the 9th and later parts with the first
 settle *                the compactions that the load has left; per GB of the whole load
+pages                   20 rows from a random key on, with an empty page cache: right after the load, and after settling
 gets *                  random keys, in batches of 1,000 and singly, with the page cache as the load has left it
 cold gets               the same after the tables have left the page cache: one caller *, and 32
 gets beside batches     a key in memory, while two callers get batches of 1,000 cold keys. `longest_per_batch_ms` is the
@@ -15,6 +17,8 @@ gets beside batches     a key in memory, while two callers get batches of 1,000 
 add a node              until the cluster is balanced; per GB that has moved
 overwrite, kill a node  the recovery lasts until every shard answers. Only in this step may calls fail
 read everything         one scan, which checks every row
+back up, export, import with --convert: the change to a range keyspace, with pages before and after it. Their disk
+                        includes the files of the commands, and `command_cpu_s` is the time of those
 
 CPU time and memory (PSS) are those of all servers and their workers, or of the process that RocksDB runs in. Memory and
 disk are the peaks of a step. The longest call is that of any client. It exits with 1 after a wrong answer, or if a call
@@ -38,13 +42,16 @@ from tests.bench.engine_contenders import Budget, installed, open_store
 from tests.bench.gigabytes_callers import TIMEOUT_S
 from tests.bench.gigabytes_cluster import ClusterRun
 from tests.bench.gigabytes_meter import GB, StepMeter, print_heading, require_space
+from tests.bench.gigabytes_rows import KEY_BYTES, ROW_BYTES_MAX, SHAPE
 from tests.bench.gigabytes_steps import LoadedStore
 from tests.worlds.cluster import cluster_world
 
 STORES = ("shardkv", "rocksdb")
-GIGABYTES_MIN = 0.001
+ROWS_MIN = 2000
 DISK_PER_GB = 1.6
 """A move keeps its source until the copy is complete."""
+CONVERSION_DISK_PER_GB = 8
+"""Both versions, the backup, the export, and the build. Both figures are for rows that do not compress."""
 ROCKSDB_BUDGET = Budget(memtable_bytes=64 << 20, cache_bytes=64 << 20, sync=True)
 IN_OTHER_CHECKOUT = """
 import sys, tests.bench
@@ -64,7 +71,7 @@ def run_cluster(directory: Path, options: argparse.Namespace) -> int:
     ):
         if options.setting:
             admin.change_settings(**dict(options.setting))
-        return ClusterRun(world, db, admin, as_json=options.json).run(options.gigabytes)
+        return ClusterRun(world, db, admin, as_json=options.json).run(options.gigabytes, converts=options.convert)
 
 
 def run_rocksdb(directory: Path, options: argparse.Namespace) -> None:
@@ -104,6 +111,9 @@ def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add = parser.add_argument
     add("--gigabytes", type=float, default=20, help="size of the keys and values; default: 20")
+    add("--row-bytes", type=int, default=SHAPE.row_bytes, help="size of a key and its value; default: 500")
+    add("--random-bytes", type=int, help="how much of a value does not compress; default: all of it")
+    add("--convert", action="store_true", help="end with a change to a range keyspace; needs pyarrow")
     add("--nodes", type=int, default=1, help="nodes during the load; default: 1")
     add("--stores", nargs="+", choices=STORES, default=STORES)
     add("--directory", type=to_path, default=tempfile.gettempdir(), help="where the stores are created")
@@ -112,8 +122,14 @@ def parse_options() -> argparse.Namespace:
     add("--config", type=to_path, help="a configuration file for `cluster up`")
     add("--json", action="store_true", help="print a line of JSON for each step")
     options = parser.parse_args()
-    if options.gigabytes < GIGABYTES_MIN:
-        parser.error(f"--gigabytes must be at least {GIGABYTES_MIN}")
+    if not KEY_BYTES < options.row_bytes <= ROW_BYTES_MAX:
+        parser.error(f"--row-bytes must be between {KEY_BYTES + 1} and {ROW_BYTES_MAX}")
+    if options.gigabytes * GB < ROWS_MIN * options.row_bytes:
+        parser.error(f"--gigabytes must be enough for {ROWS_MIN} rows")
+    if options.random_bytes is None:
+        options.random_bytes = options.row_bytes - KEY_BYTES
+    if not 0 <= options.random_bytes <= options.row_bytes - KEY_BYTES:
+        parser.error(f"--random-bytes must be between 0 and {options.row_bytes - KEY_BYTES}, the size of a value")
     if not options.directory.is_dir():
         parser.error(f"{options.directory} is not a directory")
     if options.checkout and options.checkout != Path(sys.prefix).resolve().parent:
@@ -127,7 +143,9 @@ def parse_options() -> argparse.Namespace:
 
 def main() -> None:
     options = parse_options()
-    require_space(options.directory, options.gigabytes * DISK_PER_GB * GB)
+    SHAPE.row_bytes, SHAPE.random_bytes = options.row_bytes, options.random_bytes
+    stored_bytes = options.gigabytes * GB * (KEY_BYTES + SHAPE.random_bytes) / SHAPE.row_bytes
+    require_space(options.directory, stored_bytes * (CONVERSION_DISK_PER_GB if options.convert else DISK_PER_GB))
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("Stopped by a signal."))  # so that the store is deleted
     if not options.json:
         print_heading()

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import statistics
+import subprocess
 import time
 from collections import defaultdict
 from collections.abc import Callable, Sequence
@@ -17,9 +19,9 @@ from shardkv import Admin, AsyncClient, Client, DeadlineExceeded, ShardKVError
 from shardkv.loadgen.cpu import cpu_s
 from tests.bench.gigabytes_callers import BATCH_KEYS, TIMEOUT_S, BatchReader, CheckingReader, CheckingWriter
 from tests.bench.gigabytes_meter import GB, Figures, StepMeter
-from tests.bench.gigabytes_rows import KEY_BYTES, ROW_BYTES, KeyTally, WrongAnswer, check, random_keys
+from tests.bench.gigabytes_rows import KEY_BYTES, SHAPE, KeyTally, WrongAnswer, check, random_keys
 from tests.bench.gigabytes_steps import BATCH_ROWS, BATCHES, LoadedStore, forget_pages, latencies
-from tests.worlds.cluster import ClusterWorld
+from tests.worlds.cluster import ClusterWorld, shardkv
 
 CALLERS = 32
 CONCURRENT_GETS = 10_000
@@ -29,6 +31,9 @@ ROWS_BEFORE_KILL = 400_000
 KILL_STEP = "kill a node"
 KILLED = "node-1"
 WAIT_S_MAX = 3600
+PAGE_STARTS, PAGE_ROWS = 400, 20
+"""Fewer than half of the starts are used."""
+CONVERSION_JOBS = "2"
 
 
 class ClusterRun:
@@ -41,7 +46,7 @@ class ClusterRun:
         self._meter.describe = self._describe_shards
         self._store = LoadedStore(self._meter, self._write, db.get, self._get_many)
 
-    def run(self, gigabytes: float) -> int:
+    def run(self, gigabytes: float, *, converts: bool = False) -> int:
         """Run all steps. Returns the number of calls that have failed although every node was up."""
         with ExitStack() as stack:
             for kind in CheckingReader, CheckingWriter:
@@ -49,13 +54,18 @@ class ClusterRun:
                 stack.enter_context(caller.running())
                 self._meter.callers.append(caller)
             self._store.load(gigabytes)
+            self._time_pages("pages after the load")
             self._store.settle()
+            self._time_pages("pages")
             self._store.time_gets()
             self._time_concurrent_gets()
             self._time_gets_beside_batches()
             self._add_node()
             self._kill_node()
             self._read_back()
+        if converts:
+            self._meter.callers.clear()
+            self._convert()
         return sum(step["failed_calls"] for name, step in self._meter.steps.items() if name not in ("load", KILL_STEP))
 
     def _write(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
@@ -72,6 +82,57 @@ class ClusterRun:
 
     def _describe_shards(self) -> Figures:
         return {"shards": len(self._admin.shards())}
+
+    def _time_pages(self, name: str) -> None:
+        """Read pages from random keys on, with an empty page cache. CPU time includes any compactions beside them."""
+        # The keys of the writer start with "w".
+        starts = [key for key in random_keys(self._store.rows(), min(PAGE_STARTS, self._store.rows())) if key < b"p"]
+        forget_pages(self._world.data_dir)
+        with self._meter.step(name) as figures:
+            times_s, before = [], (self._meter.cpu_s(), self._blocks_read())
+            for start in starts:
+                started = time.perf_counter()
+                rows = self._meter.calls.timed(list, self._db.scan(start, b"w", limit=PAGE_ROWS))
+                times_s.append(time.perf_counter() - started)
+                keys = [key for key, _ in rows]
+                if len(keys) != PAGE_ROWS or keys[0] != start or not all(map(lt, keys, keys[1:])):
+                    raise WrongAnswer(f"The page from the key {start.hex()} on has wrong keys.")
+                check(keys, [value for _, value in rows])
+                self._meter.tick()
+            figures["cpu_ms_per_page"] = 1e3 * (self._meter.cpu_s() - before[0]) / len(starts)
+            figures["blocks_per_page"] = (self._blocks_read() - before[1]) / len(starts)
+            figures |= latencies(times_s)
+
+    def _blocks_read(self) -> int:
+        return sum(node["engine"]["blocks_read"] for node in self._db.status()["nodes"].values() if node["up"])
+
+    def _convert(self) -> None:
+        """Change the keyspace to a range keyspace, as docs/ordered-data.md describes it."""
+        self._time_pages("pages before")
+        self._meter.directory = self._world.directory  # with the files of the commands
+        jobs = "--jobs", CONVERSION_JOBS
+        self._command("back up", "backup", "create", "backups")
+        self._command("export", "export", "--snapshot", "--format", "parquet", *jobs, "rows")
+        self._command("import", "import", "rows", "--bulk", "--replace", "--partition", "range", *jobs)
+        self._time_pages("pages by range")
+        self._read_back("read it again")
+
+    def _command(self, name: str, *words: str) -> None:
+        with self._meter.step(name) as figures:
+            before = os.times()
+            command = shardkv(*words, "--router", self._world.address)
+            with subprocess.Popen(command, cwd=self._world.directory, stdout=subprocess.DEVNULL) as process:
+                try:
+                    while process.poll() is None:
+                        self._meter.tick()
+                        time.sleep(0.05)
+                finally:
+                    process.terminate()
+            if process.returncode:
+                raise SystemExit(f"Stopped: `shardkv {' '.join(words)}` has failed.")
+            after = os.times()
+            figures["command_cpu_s"] = sum(after[2:4]) - sum(before[2:4])
+            figures["gb"] = self._store.rows() * SHAPE.row_bytes / GB
 
     def _time_concurrent_gets(self) -> None:
         async def get_each(db: AsyncClient, keys: list[bytes], times_s: list[float]) -> None:
@@ -127,7 +188,7 @@ class ClusterRun:
             self._admin.wait_job(added.job)
             shards = self._admin.shards()
             moved = figures["moved_shards"] = sum(shard.node == added.node for shard in shards)
-            figures["gb"] = self._store.rows() * ROW_BYTES / GB * moved / len(shards)
+            figures["gb"] = self._store.rows() * SHAPE.row_bytes / GB * moved / len(shards)
 
     def _is_ready(self) -> bool:
         try:
@@ -140,7 +201,7 @@ class ClusterRun:
         rows = self._store.rows()
         with self._meter.step("overwrite") as figures:
             count = sum(map(len, self._store.write_rows(range(min(rows, ROWS_BEFORE_KILL)))))
-            figures["gb"] = count * ROW_BYTES / GB
+            figures["gb"] = count * SHAPE.row_bytes / GB
         with self._meter.step(KILL_STEP) as figures:
             node = psutil.Process(self._world.pid(KILLED))
             # Nothing in the cluster waits for the workers of a killed node, so their time would leave the total.
@@ -162,9 +223,9 @@ class ClusterRun:
             return False
         return True
 
-    def _read_back(self) -> None:
+    def _read_back(self, name: str = "read everything") -> None:
         """Scan everything: the keys must be in order, and exactly those that were loaded, each with its value."""
-        with self._meter.step("read everything") as figures:
+        with self._meter.step(name) as figures:
             found, last = KeyTally(), b""
             scan = iter(self._db.scan())
             while rows := self._meter.calls.timed(list, islice(scan, BATCH_ROWS)):
@@ -178,7 +239,7 @@ class ClusterRun:
                 self._meter.tick(f"{found.count / self._store.rows():.0%}")
             found.require_same(self._store.written)
             figures["rows"] = found.count
-            figures["gb"] = found.count * ROW_BYTES / GB
+            figures["gb"] = found.count * SHAPE.row_bytes / GB
 
     def _wait_for(self, is_done: Callable[[], bool], what: str) -> None:
         deadline = time.monotonic() + WAIT_S_MAX

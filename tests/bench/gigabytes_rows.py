@@ -4,14 +4,26 @@ from __future__ import annotations
 
 import random
 from collections.abc import Sequence
+from dataclasses import dataclass
 
 from xxhash import xxh3_128_digest
 
 KEY_BYTES = 16
-ROW_BYTES = 500
-VALUE_BYTES = ROW_BYTES - KEY_BYTES
-_NOISE = random.Random(0).randbytes(2**24 + VALUE_BYTES)
-"""Values are slices of this. It is so long that the rows of a block almost never overlap, and so do not compress."""
+ROW_BYTES_MAX = 65536
+_NOISE = random.Random(0).randbytes(2**24 + ROW_BYTES_MAX)
+"""Values start with a slice of this. It is so long that the slices of a block almost never overlap."""
+
+
+@dataclass
+class RowShape:
+    """The size of a key and its value, and how much of the value does not compress."""
+
+    row_bytes: int = 500
+    random_bytes: int = row_bytes - KEY_BYTES
+
+
+SHAPE = RowShape()
+"""That of this run. Set it before any caller is forked."""
 
 
 class WrongAnswer(Exception):
@@ -20,7 +32,8 @@ class WrongAnswer(Exception):
 
 def values_of(keys: Sequence[bytes]) -> list[bytes]:
     starts = [int.from_bytes(key[-3:]) for key in keys]
-    return [_NOISE[start : start + VALUE_BYTES] for start in starts]
+    size, rest = SHAPE.random_bytes, b"." * (SHAPE.row_bytes - KEY_BYTES - SHAPE.random_bytes)
+    return [_NOISE[start : start + size] + rest for start in starts]
 
 
 def keys_of(numbers: range | list[int]) -> list[bytes]:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from tests.bench.gigabytes_callers import BATCH_KEYS, FORK
 from tests.bench.gigabytes_meter import GB, Figures, StepMeter
-from tests.bench.gigabytes_rows import ROW_BYTES, KeyTally, check, keys_of, random_keys, values_of
+from tests.bench.gigabytes_rows import SHAPE, KeyTally, check, keys_of, random_keys, values_of
 
 BATCH_ROWS = 2000
 PARTS_MIN = 20
@@ -52,7 +52,7 @@ class LoadedStore:
 
     def load(self, gigabytes: float) -> None:
         parts = max(PARTS_MIN, round(gigabytes))
-        bounds = [round(gigabytes * GB / ROW_BYTES * part / parts) for part in range(parts + 1)]
+        bounds = [round(gigabytes * GB / SHAPE.row_bytes * part / parts) for part in range(parts + 1)]
         lines = []
         for part, (first, end) in enumerate(pairwise(bounds), start=1):
             name = f"load {part}/{parts}"
@@ -60,7 +60,7 @@ class LoadedStore:
                 for keys in self.write_rows(range(first, end)):
                     self.written.add(keys)
                     self._rows.value = self.written.count
-                figures["gb"] = (end - first) * ROW_BYTES / GB
+                figures["gb"] = (end - first) * SHAPE.row_bytes / GB
             lines.append(self.meter.steps[name])
         self.meter.report("load", _total(lines))
 
@@ -80,7 +80,7 @@ class LoadedStore:
         """Wait for the compactions that the load has left to do. `flush`: for a store that does not flush when idle."""
         with self.meter.step("settle") as figures:
             flush()
-            figures["gb"] = self.rows() * ROW_BYTES / GB
+            figures["gb"] = self.rows() * SHAPE.row_bytes / GB
             deadline = time.monotonic() + 2 * QUIET_S + SETTLE_S_PER_GB * figures["gb"]
             figures["is_quiet"] = False
             while not figures["is_quiet"] and time.monotonic() < deadline:
@@ -122,7 +122,7 @@ class LoadedStore:
             figures["gets_per_s"] = len(keys) / (time.perf_counter() - started)
             figures["cpu_us_per_get"] = 1e6 * (self.meter.cpu_s() - cpu_s) / len(keys)
             figures["disk_kb_per_get"] = (self.meter.read_bytes() - read_bytes) / 1e3 / len(keys)
-            figures["gb"] = len(keys) * ROW_BYTES / GB
+            figures["gb"] = len(keys) * SHAPE.row_bytes / GB
 
 
 def latencies(times_s: Sequence[float]) -> Figures:

@@ -5,6 +5,7 @@ import os
 import shutil
 import subprocess
 import sys
+import zlib
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -13,7 +14,7 @@ import pytest
 from shardkv import OutcomeUnknown
 from tests.bench.gigabytes_callers import CheckingWriter
 from tests.bench.gigabytes_meter import GB, StepMeter
-from tests.bench.gigabytes_rows import KeyTally, WrongAnswer, check, keys_of, values_of
+from tests.bench.gigabytes_rows import SHAPE, KeyTally, WrongAnswer, check, keys_of, values_of
 
 
 @pytest.mark.long
@@ -22,6 +23,7 @@ def test_a_small_run_has_every_step_and_leaves_nothing(tmp_path):
     if shutil.disk_usage(tmp_path).free < 13 * GB:
         pytest.skip("the benchmark needs 13 GB of free disk space")
     options = ["--gigabytes", "0.01", "--stores", "shardkv", "--directory", str(tmp_path), "--json"]
+    options += ["--row-bytes", "1000", "--random-bytes", "400", "--convert"]
     command = [sys.executable, "-m", "tests.bench.gigabytes", *options]
     done = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
@@ -30,7 +32,9 @@ def test_a_small_run_has_every_step_and_leaves_nothing(tmp_path):
     assert steps["gets beside batches"]["longest_per_batch_ms"] > 0
     assert steps["add a node"]["moved_shards"] == 8
     assert steps["kill a node"]["recovery_s"] > 0
-    assert steps["read everything"]["rows"] == 20_000
+    assert steps["read everything"]["rows"] == steps["read it again"]["rows"] == 10_000
+    assert steps["pages"]["cpu_ms_per_page"] > 0 and steps["pages by range"]["p50_ms"] > 0
+    assert steps["import"]["command_cpu_s"] > 0
     assert not list(tmp_path.iterdir())
 
 
@@ -47,6 +51,13 @@ def test_a_wrong_value_and_a_wrong_set_of_keys_are_found():
     found.add(keys_of([0, 1, 7]))
     with pytest.raises(WrongAnswer):
         found.require_same(written)
+
+
+def test_rows_compress_as_their_shape_says(monkeypatch):
+    monkeypatch.setattr(SHAPE, "row_bytes", 1000)
+    monkeypatch.setattr(SHAPE, "random_bytes", 400)
+    values = b"".join(values_of(keys_of(range(100))))
+    assert len(values) == 98_400 and 40_000 < len(zlib.compress(values)) < 44_000
 
 
 def test_the_writer_accepts_a_failed_put_but_no_lost_one():
