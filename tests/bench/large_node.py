@@ -23,6 +23,7 @@ import multiprocessing
 import os
 import random
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
@@ -163,7 +164,7 @@ def measure(read: ModelRead, nodes: list[ModelNode]) -> list[dict[str, float]]:
 
 
 def measure_beside_scans(node: ModelNode) -> dict[str, float]:
-    """Return the times of gets, while each of SCANS callers reads two pages."""
+    """Return the times of gets, while each of SCANS callers reads a page."""
     node.clients["default"].put("hot", "1")
     node.cool()
     times_s, before = [], node.usage()[0]
@@ -176,7 +177,8 @@ def measure_beside_scans(node: ModelNode) -> dict[str, float]:
                 raise WrongAnswer("The row in memory has a wrong value.")
             times_s.append(time.perf_counter() - started)
             time.sleep(0.005)
-        cpu_ms = (node.usage()[0] - before) / scanning.result()
+        scanning.result()
+    cpu_ms = (node.usage()[0] - before) / SCANS
     return {"cpu_ms": cpu_ms, **latencies(times_s), "peak_mib": node.peak_mib()}
 
 
@@ -239,6 +241,7 @@ def main() -> None:
         parser.error(f"--rows must be at least {ROWS_MIN}")
     if options.against and not (options.against / ".venv/bin/python").exists():
         parser.error(f"{options.against} has no .venv: run tests/run.sh there")
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("Stopped by a signal."))  # so that the clusters stop
     with tempfile.TemporaryDirectory(prefix="shardkv-large-") as temporary:
         folder = Path(options.keep or temporary).resolve()
         folder.mkdir(exist_ok=True)

@@ -87,20 +87,18 @@ def pages_at_once(db: Client) -> None:
         list(pool.map(page, [db] * 8))
 
 
-def pages_of_callers(address: str, callers: int) -> int:
-    """Let each caller read two pages, and return the number of pages."""
+def pages_of_callers(address: str, callers: int) -> None:
+    """Let each caller read a page, all at once."""
 
     async def call(db: AsyncClient) -> None:
-        for _ in range(2):
-            rows = db.scan(b"%s%016x" % (PREFIX, some_rank()), PREFIX + b"g", limit=PAGE_ROWS)
-            check([row async for row in rows], PAGE_ROWS)
+        rows = db.scan(b"%s%016x" % (PREFIX, some_rank()), PREFIX + b"g", limit=PAGE_ROWS)
+        check([row async for row in rows], PAGE_ROWS)
 
     async def call_all() -> None:
         async with AsyncClient(address, timeout=300) as db:
             await asyncio.gather(*(call(db) for _ in range(callers)))
 
     asyncio.run(call_all())
-    return 2 * callers
 
 
 def page_in_snapshot(db: Client) -> None:
