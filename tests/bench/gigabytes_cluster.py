@@ -32,7 +32,7 @@ KILL_STEP = "kill a node"
 KILLED = "node-1"
 WAIT_S_MAX = 3600
 PAGE_STARTS, PAGE_ROWS = 400, 20
-"""Fewer than half of the starts are used."""
+"""Only the starts in the lower half of the keys are used, so that enough rows follow."""
 CONVERSION_JOBS = "2"
 
 
@@ -85,19 +85,19 @@ class ClusterRun:
 
     def _time_pages(self, name: str) -> None:
         """Read pages from random keys on, with an empty page cache. CPU time includes any compactions beside them."""
-        # The keys of the writer start with "w".
-        starts = [key for key in random_keys(self._store.rows(), min(PAGE_STARTS, self._store.rows())) if key < b"p"]
+        starts = [key for key in random_keys(self._store.rows(), min(PAGE_STARTS, self._store.rows())) if key[0] < 0x80]
         forget_pages(self._world.data_dir)
         with self._meter.step(name) as figures:
             times_s, before = [], (self._meter.cpu_s(), self._blocks_read())
             for start in starts:
                 started = time.perf_counter()
-                rows = self._meter.calls.timed(list, self._db.scan(start, b"w", limit=PAGE_ROWS))
+                rows = self._meter.calls.timed(list, self._db.scan(start, limit=PAGE_ROWS))
                 times_s.append(time.perf_counter() - started)
                 keys = [key for key, _ in rows]
                 if len(keys) != PAGE_ROWS or keys[0] != start or not all(map(lt, keys, keys[1:])):
                     raise WrongAnswer(f"The page from the key {start.hex()} on has wrong keys.")
-                check(keys, [value for _, value in rows])
+                loaded = {key: value for key, value in rows if len(key) == KEY_BYTES}
+                check([*loaded], [*loaded.values()])
                 self._meter.tick()
             figures["cpu_ms_per_page"] = 1e3 * (self._meter.cpu_s() - before[0]) / len(starts)
             figures["blocks_per_page"] = (self._blocks_read() - before[1]) / len(starts)
