@@ -87,7 +87,7 @@ def test_rows_expiries_tables_queues_logs_and_the_maximum_size_stay(shared_clust
     with Admin(shared_cluster.address) as admin:
         admin.create_keyspace("converted", max_bytes="1G")
         try:
-            with shared_cluster.client(keyspace="converted", codec="json", timeout=60) as db:
+            with shared_cluster.client(keyspace="converted", codec="json", decode_responses=True, timeout=60) as db:
                 fill(db)
                 version = db.get("row:0001", with_version=True)[1]
                 assert "changes from hash to range" in convert(shared_cluster, tmp_path, "converted")
@@ -119,7 +119,7 @@ def test_rights_watches_redis_a_standby_and_connected_clients_of_the_last_releas
         east = stack.enter_context(cluster_world(tmp_path / "east", "--nodes", "3", "--replicas", "3"))
         west = stack.enter_context(cluster_world(tmp_path / "west", "--nodes", "1"))
         admin, west_admin = (stack.enter_context(Admin(world.address, timeout=60)) for world in (east, west))
-        db = stack.enter_context(east.client(codec="json", timeout=60))
+        db = stack.enter_context(east.client(codec="json", decode_responses=True, timeout=60))
         fill(db)
         password = admin.add_user("reader")
         admin.grant("reader", "read", prefix="row:00")
@@ -149,6 +149,6 @@ def test_rights_watches_redis_a_standby_and_connected_clients_of_the_last_releas
         assert cache.incr("page") == 2 and 3000 < cache.ttl("page") <= 3600
         assert sorted(cache.scan_iter("row:*", count=500)) == [key.encode() for key in ROWS]
         wait_for_standby()
-        assert [each.partition for each in west_admin.keyspaces()] == ["range"]
+        until(lambda: [each.partition for each in west_admin.keyspaces()] == ["range"], what="the drop of the old copy")
         with west.client(timeout=60) as copy, east.client(timeout=60) as source:
             assert list(copy.scan()) == list(source.scan())
