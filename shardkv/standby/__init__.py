@@ -3,7 +3,7 @@
 `Admin` has the calls, docs/standby.md is for operators, and STANDBY.md has the rules.
 
     results      what the calls return
-    writer       changes the role of a cluster, and writes as the only client that may
+    writer       stores the changes of a cluster's role, and writes as the only client that may
     positions    the stored moment of each keyspace
     ages         how old the data is, without a wall clock
     arrivals     the marks that a late location has
@@ -22,6 +22,7 @@
     checking     `standby check`
 
 The servers' part starts at shardkv/topology/role.py, and that of the source at shardkv/backup/following/successor.py.
+shardkv/topology/role_changes.py has every change of a role.
 
 Invariants: a keyspace without a goal has exactly the data of its mark. Any command may be killed at any step.
 

@@ -20,7 +20,6 @@ from shardkv.backup.location.changes_format import Change
 from shardkv.backup.location.ends import SeriesEnd
 from shardkv.backup.location.format import BackupDamage, MissingObject
 from shardkv.backup.times import format_time
-from shardkv.control.commands.roles import role_changed
 from shardkv.control.status.role_status import HELD
 from shardkv.errors import DiskFull, InvalidArgument, ShardKVError, StorageError
 from shardkv.standby.arrivals import before_gap, last_whole
@@ -33,6 +32,7 @@ from shardkv.standby.steps import STEP_BYTES, ApplierStep
 from shardkv.standby.writer import SiteAccess, SoleWriter, displacing
 from shardkv.topology.remedies import Step, advised, node_addition
 from shardkv.topology.role import RoleDocument
+from shardkv.topology.role_changes import role_changed
 from shardkv.topology.view import Topology
 
 COPY_POLL_S = 0.5
@@ -50,7 +50,7 @@ def taking_over(
     site: SiteAccess, role: RoleDocument, source: StandbySource, *, gap_s: float = GAP_S
 ) -> Iterator[Applier]:
     """Become the applier of a standby, in the place of any other."""
-    with closing(displacing(site, replace(role, location=source.where))) as writer:
+    with closing(displacing(site, role, source.cluster_id, source.where)) as writer:
         writer.start()
         yield Applier(writer, source, gap_s)
 

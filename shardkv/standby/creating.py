@@ -5,16 +5,15 @@ from __future__ import annotations
 import time
 from contextlib import closing
 
-from msgspec.structs import replace
-
 from shardkv.backup.cut import caches_of, saved_keyspaces
 from shardkv.backup.following.series_writer import cluster_id_of
 from shardkv.backup.location.changes_format import MarkedRole
 from shardkv.backup.location.repository import Location
-from shardkv.errors import ConditionFailed, InvalidArgument
+from shardkv.errors import InvalidArgument
 from shardkv.standby.source import LastMarks, StandbySource
 from shardkv.standby.telling import withdraw_claim, withdraw_from
 from shardkv.standby.writer import SiteAccess, SoleWriter, new_keyspace_name
+from shardkv.topology import role_changes
 from shardkv.topology.role import RoleDocument
 from shardkv.topology.succession import is_taken_over
 
@@ -28,65 +27,50 @@ def create(
 ) -> str:
     """Return the id of the source."""
     topology = site.cluster.topology()
-    before, own_id = topology.role, cluster_id_of(topology)
+    seen, own_id = topology.role, cluster_id_of(topology)
     source = StandbySource(site.cluster, location, source_id)
     marks = source.last_marks()
     _check_source(source, marks, own_id)
-    if before.is_standby and before.peer == source.cluster_id and not replaces:
+    if seen.is_standby and seen.peer == source.cluster_id and not replaces:
         return source.cluster_id
-    _check_no_circle(source, marks.role, before, own_id)
-    if not replaces:
-        _check_empty(site)
-    elif not accepts_no_writable:
-        _check_no_own_rehearsal(source, marks.role, before, own_id)
-        if _has_taken_over(before):
-            marks = _wait_for_writable_source(site, source, before)
-            _check_no_circle(source, marks.role, before, own_id)  # the writable site may be this one
-    frozen = replace(
-        before,
-        state="frozen",
-        peer=source.cluster_id,
-        location=source.where,
-        keyspace=new_keyspace_name(),
-        rehearsed_source="",
-    )
-    has_served = before.state in ("writable", "superseded") and not before.is_rehearsal
-    if has_served and own_id in marks.role.ancestors:  # its successor got all its users
-        frozen = replace(frozen, users=sorted(topology.users))
-    try:
-        writer = SoleWriter(site, replace(frozen, is_switching=False).with_new_since())
-    except ConditionFailed:  # `run` and `follow` change the role too, and the checks above may be outdated
-        if _is_changed_by_operator(before, site.cluster.topology().role):
-            raise
-        return create(site, location, replaces=replaces, source_id=source_id, accepts_no_writable=accepts_no_writable)
-    with closing(writer):
+
+    def freeze(role: RoleDocument) -> RoleDocument:
+        """`run` and `follow` change the role too, so each attempt repeats the checks."""
+        nonlocal marks
+        role_changes.check_same_time(role, seen)
+        marks = source.last_marks()
+        _check_no_circle(source, marks.role, role, own_id)
+        if not replaces:
+            _check_empty(site)
+        elif not accepts_no_writable:
+            _check_no_own_rehearsal(source, marks.role, role, own_id)
+            if _has_taken_over(role):
+                marks = _wait_for_writable_source(site, source, role)
+                _check_no_circle(source, marks.role, role, own_id)  # the writable site may be this one
+        has_all_users = _has_served(role) and own_id in marks.role.ancestors  # its successor got them
+        users = sorted(topology.users) if has_all_users else role.users
+        return role_changes.freeze_to_follow(role, source.cluster_id, source.where, new_keyspace_name(), users)
+
+    with closing(SoleWriter(site, freeze)) as writer:
+        before = writer.role_before
         writer.start()
         try:
             if not replaces:
                 _check_empty(site)  # a program may have written since the first look
         except InvalidArgument:
-            writer.role = site.set_role(replace(before, changes=writer.role.changes))
+            writer.change_role(lambda role: role_changes.cancel_freeze(role, before))
             raise
         _withdraw(site, source, marks.role, before, own_id)
         writer.drop_stagings()
         for name in _keyspaces(site):  # also the empty ones, whose readers would find keys missing
             writer.drop_keyspace(name)
-        writer.change_role(
-            state="standby",
-            writer=b"",
-            ancestors=[],
-            taken_over={},
-            promotion=None,
-            is_rehearsal=False,
-            was_source=before.was_source or (replaces and has_served),
-        )
+        writer.change_role(lambda role: role_changes.become_standby(role, has_served=replaces and _has_served(before)))
     site.confirm_role()
     return source.cluster_id
 
 
-def _is_changed_by_operator(before: RoleDocument, now: RoleDocument) -> bool:
-    """Only a command starts a new time in a role, or changes the state to anything but `superseded`."""
-    return now.state not in (before.state, "superseded") or now.since != before.since
+def _has_served(role: RoleDocument) -> bool:
+    return role.state in ("writable", "superseded") and not role.is_rehearsal
 
 
 def _check_source(source: StandbySource, marks: LastMarks, own_id: str) -> None:

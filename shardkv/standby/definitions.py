@@ -8,6 +8,7 @@ from shardkv.backup.cut import caches_of
 from shardkv.standby.positions import Positions
 from shardkv.standby.writer import SoleWriter
 from shardkv.topology.documents import KeyspaceDocument, SizeLimit
+from shardkv.topology.role_changes import set_users
 from shardkv.topology.view import Topology
 
 
@@ -20,12 +21,12 @@ def copy_users(writer: SoleWriter, own: Topology, source: Topology) -> None:
     """Users that the source has never had stay. The role names the others, since it outlasts a rehearsal."""
     names = sorted({*writer.role.users, *source.users})
     if names != writer.role.users:  # first, or after a crash a new user would count as one of the standby
-        writer.change_role(users=names)
+        writer.change_role(lambda role: set_users(role, names))
     for name in names:
         if own.users.get(name) != source.users.get(name):
             writer.cluster.change("copy_user", name=name, user=source.users.get(name))
     if names != sorted(source.users):
-        writer.change_role(users=sorted(source.users))
+        writer.change_role(lambda role: set_users(role, sorted(source.users)))
 
 
 def copy_caches(writer: SoleWriter, own: Topology, source: Topology, positions: Positions) -> None:

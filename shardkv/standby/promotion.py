@@ -26,8 +26,9 @@ from shardkv.standby.positions import POSITIONS_ROW, Positions
 from shardkv.standby.results import Promotion
 from shardkv.standby.source import LastMarks, StandbySource
 from shardkv.standby.telling import TellingResult, note_siblings, tell, tell_untold
-from shardkv.standby.writer import POLL_S, SiteAccess, SoleWriter, displacing, new_keyspace_name
-from shardkv.topology.role import SETTLED_KEPT, RoleDocument
+from shardkv.standby.writer import POLL_S, SiteAccess, SoleWriter, displacing
+from shardkv.topology import role_changes
+from shardkv.topology.role import RoleDocument
 from shardkv.topology.succession import PromotionClaim, Rival, Upstream
 from shardkv.topology.view import Topology
 from shardkv.units import time_text
@@ -84,7 +85,6 @@ def promote(site: SiteAccess, role: RoleDocument, location: Location, *, is_rehe
     source = _open_source(site, location, role.peer)
     with _naming_the_other_way():
         first_marks = source.last_marks()
-    role = replace(role, state="standby", peer=source.cluster_id, keyspace=role.keyspace or new_keyspace_name())
     with advising_on_room(site), taking_over(site, role, source, gap_s=GAP_WAIT_S) as applier:
         with _naming_the_other_way():  # first, so that a standby that cannot take over does not stop its source
             marks = applier.catch_up(accepts_gaps=True)
@@ -189,7 +189,7 @@ def promote_as_it_is(site: SiteAccess, role: RoleDocument, *, is_rehearsal: bool
     while (positions := complete_positions(site, role)).between(site.cluster.topology()) and time.monotonic() < end:
         time.sleep(POLL_S)
     _check_whole(positions, site.cluster.topology())  # an applier that has its step in memory must not be ended
-    with advising_on_room(site), closing(displacing(site, replace(role, state="standby"))) as writer:
+    with advising_on_room(site), closing(displacing(site, role)) as writer:
         writer.start()
         positions, claim = complete_positions(site, role), None
         if not is_rehearsal:
@@ -246,18 +246,9 @@ def open_standby(
     upstream = positions.upstream(own_id, role)
     # After a loss, the source may have used terms that no mark shows.
     term = _opening_term(role, upstream, TERM_GAP if is_switch else FOREIGN_TERM_GAP)
-    opened = replace(
-        writable(replace(role, rehearsed_source=role.peer if is_rehearsal else "")),
-        term_min=term,
-        ancestors=[] if is_rehearsal else [each for each in upstream.ancestors if each != own_id],
-        is_rehearsal=is_rehearsal,
-        promotion=claim,
-        taken_over=upstream.taken_over,
-        settled=upstream.settled[-SETTLED_KEPT:],
-    )
     warnings += [_successor_warning(each) for each in topology.role.successors(upstream)]
-    # After a switch, the other site must be able to supersede it even before its next mark.
-    writer.role = writer.site.set_role(opened if is_switch else opened.with_new_since())
+    kind = {"is_rehearsal": is_rehearsal, "is_switch": is_switch}
+    writer.change_role(lambda now: role_changes.open_for_writes(now, own_id, upstream, term, claim, **kind))
     warnings = [*unconfirmed(writer.site), *warnings]
     return Promotion(own_id, role.peer, positions.taken_ms, source_is_told=is_switch, warnings=warnings)
 
@@ -267,12 +258,6 @@ def _successor_warning(rival: Rival) -> str:
         f"Cluster {rival.cluster_id} was promoted in the place of this one, so this one may become read-only again. "
         "If that cluster is not to take the writes, run `shardkv standby promote --accept-two-writable-sites` then."
     )
-
-
-def writable(role: RoleDocument) -> RoleDocument:
-    """A rehearsal keeps its positions (Y17)."""
-    role = replace(role, state="writable", writer=b"", peer=role.rehearsed_source, is_switching=False)
-    return role if role.rehearsed_source else replace(role, location="", keyspace="")
 
 
 def unconfirmed(site: SiteAccess) -> Iterator[str]:

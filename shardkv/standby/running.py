@@ -6,8 +6,6 @@ import time
 from contextlib import closing
 from math import inf
 
-from msgspec.structs import replace
-
 from shardkv.backoff import backoff_s
 from shardkv.backup.following.follow import Stop
 from shardkv.backup.location.repository import Location, open_objects
@@ -29,6 +27,7 @@ from shardkv.standby.source import StandbySource
 from shardkv.standby.watching import OtherSiteWatch
 from shardkv.standby.writer import LEASE_ROW, LEASE_S, RELEASED, SiteAccess, SoleWriter
 from shardkv.topology.role import RoleDocument
+from shardkv.topology.role_changes import start_applier
 from shardkv.topology.view import Topology
 
 PAUSE_SHARE = 0.1
@@ -137,7 +136,7 @@ class StandbyRun:
             self._ages.forget()
         source = StandbySource(self._site.cluster, self._location, role.peer, self._ages)
         source.last_marks()  # with a wrong location, it must not take the place of another applier
-        with closing(SoleWriter(self._site, replace(role, location=source.where))) as writer:
+        with closing(SoleWriter(self._site, lambda now: start_applier(now, role, source.where))) as writer:
             self._own_id = writer.id
             writer.start()
             self._tell(f"Applying the changes of cluster {role.peer} from {source.where}.")

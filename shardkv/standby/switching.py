@@ -39,11 +39,13 @@ from shardkv.standby.applier import Applier, note_source, taking_over
 from shardkv.standby.definitions import defined_by
 from shardkv.standby.expiry import compare_clocks, read_clocks
 from shardkv.standby.positions import FORMAT, KeyspacePosition, Positions, own_identity
-from shardkv.standby.promotion import complete_positions, open_standby, standby_role, writable
+from shardkv.standby.promotion import complete_positions, open_standby, standby_role
 from shardkv.standby.results import Promotion
 from shardkv.standby.source import LastMarks, StandbySource
 from shardkv.standby.writer import POLL_S, SiteAccess, SoleWriter, displacing, new_keyspace_name, unfinished_work
+from shardkv.topology import role_changes
 from shardkv.topology.role import RoleDocument
+from shardkv.topology.succession import PromotionClaim
 from shardkv.topology.view import Topology
 
 
@@ -64,8 +66,7 @@ def switch(
         with closing(displacing(standby, role)) as writer:
             writer.start()
             return _finish(writer, locate(role)[0])
-    is_frozen_for_us = theirs.role.state == "frozen" and theirs.role.is_switching and theirs.role.peer == own_id
-    if not (theirs.role.is_writable or is_frozen_for_us):
+    if not role_changes.can_switch_to(theirs.role, own_id):
         hint = "If a switch to it was interrupted, repeat that one there."
         if theirs.role.is_stopped_by_hand:
             hint = "Run `shardkv standby resume-writes` there first."
@@ -79,9 +80,8 @@ def switch(
     with taking_over(standby, role, forward, gap_s=standby.cluster.timeout_s) as applier:
         applier.catch_up()
         _check_lossless(standby, source, applier.positions)
-        frozen_at = _Switch(applier, source, back, limit).hand_over(theirs.role)
+        frozen_at, claim = _Switch(applier, source, back, limit).hand_over(theirs.role)
         result = open_standby(applier.writer, applier.positions, is_switch=True)
-    claim = theirs.role.promotion
     untold = [] if claim is None or claim.is_dismissed else [each for each in claim.untold if each != own_id]
     warnings = [f"Cluster {each} was never told to stop. If it still runs, stop its writes." for each in untold]
     return replace(result, pause_ms=round(1000 * (time.monotonic() - frozen_at)), warnings=result.warnings + warnings)
@@ -195,19 +195,18 @@ class _Switch:
         self._source = source
         self._back = back
 
-    def hand_over(self, role: RoleDocument) -> float:
-        """`role`: that of the source. Returns when that was frozen."""
+    def hand_over(self, seen: RoleDocument) -> tuple[float, PromotionClaim | None]:
+        """`seen`: the role of the source. Returns when that was frozen, and the promotion that it had."""
         applier, ours, back = self._applier, self._ours, self._back
         ours.site.report(notice="Waiting for a moment from `backup follow` at each site.")
-        ours.change_role(is_switching=True)
+        ours.change_role(role_changes.announce_switch)
         try:
             _wait_for_marks(ours, back, back.last_marks)
+            theirs = self._announce_at_source(seen)
         except BaseException:
             self._end_announcement()
             raise
-        role = replace(role, is_switching=True, peer=back.cluster_id, location=back.where, keyspace=new_keyspace_name())
-        role = replace(role, rehearsed_source="")
-        with closing(self._announce_at_source(role)) as theirs:
+        with closing(theirs):
             try:
                 theirs.start()
                 _wait_for_marks(theirs, applier.source, applier.catch_up)
@@ -217,54 +216,51 @@ class _Switch:
                 self._limit.start(lambda: self._reopen(theirs))
                 self._freeze(theirs)
                 _wait_for_marks(theirs, applier.source, applier.catch_up, self._limit.check)
-                ours.role = ours.site.set_role(ours.role.with_new_since())
+                ours.change_role(role_changes.start_new_time)
                 self._give_positions(theirs, _wait_for_marks(ours, back, back.last_marks, self._limit.check))
                 self._limit.check()
             except BaseException as error:
                 self._thaw(theirs, error)
                 raise
+            claim = theirs.role.promotion
             self._yield(theirs)
-        return frozen_at
+        return frozen_at, claim
 
     def _yield(self, theirs: SoleWriter) -> None:
-        """Step 4. It and `_reopen` both replace the frozen role, so only one of them can succeed."""
-        fields = {"is_switching": False, "was_source": True, "is_rehearsal": False, "promotion": None}
+        """Step 4."""
         try:
-            theirs.change_role(state="standby", writer=b"", users=self._ours.role.users, **fields)
+            theirs.change_role(lambda role: role_changes.yield_to_standby(role, self._ours.role.users))
         except ConditionFailed as error:
             self._thaw(theirs, error)
             raise
         finally:
             self._limit.cancel()
 
-    def _announce_at_source(self, role: RoleDocument) -> SoleWriter:
+    def _announce_at_source(self, seen: RoleDocument) -> SoleWriter:
+        fields = self._back.cluster_id, self._back.where, new_keyspace_name()
         try:
-            return SoleWriter(self._source, role)
+            return SoleWriter(self._source, lambda role: role_changes.offer_switch(role, seen, *fields))
         except (InvalidArgument, AuthError) as error:  # it is too old, or a right is missing
             error.message = f"The source refuses the switch. {error.message}"
-            self._end_announcement()
             raise
 
     def _freeze(self, theirs: SoleWriter) -> None:
-        theirs.change_role(state="frozen")
+        theirs.change_role(role_changes.freeze_for_switch)
         self._source.confirm_role()
         if work := unfinished_work(theirs.cluster.topology()):
             raise ShardUnavailable(f"The source is busy. {work}", hint="Repeat the switch after that.")
-        theirs.change_role()
+        theirs.change_role(role_changes.confirm_freeze)
 
     def _reopen(self, theirs: SoleWriter) -> RoleDocument:
-        """Return the role of the source. It must not change `theirs`, whose next change of the role has to fail."""
-        role = theirs.cluster.topology().role  # its last change may have had an unknown outcome
-        return self._source.set_role(writable(role)) if role.writer == theirs.id else role
+        """Return the role of the source. Any thread may call this."""
+        return self._source.change_role(lambda role: role_changes.cancel_switch(role, theirs.id)).after
 
     def _thaw(self, theirs: SoleWriter, cause: BaseException) -> None:
         """Cancel the switch. Raises the error of the timeout if `cause` may be only a result of that."""
         warning = "The source may be read-only now. Repeat this command, or see `shardkv cluster status` there."
         try:
             with suppress(ShardKVError):
-                with suppress(ConditionFailed):  # the limit has just reopened it
-                    self._reopen(theirs)
-                theirs.role = theirs.cluster.topology().role
+                theirs.role = self._reopen(theirs)
                 if theirs.role.is_writable:
                     self._source.confirm_role()
                     warning = "The switch was cancelled. The source takes writes."
@@ -278,7 +274,7 @@ class _Switch:
 
     def _end_announcement(self) -> None:
         with suppress(ShardKVError):
-            self._ours.change_role(is_switching=False)
+            self._ours.change_role(role_changes.end_announcement)
 
     def _give_positions(self, theirs: SoleWriter, marks: LastMarks) -> None:
         topology = theirs.cluster.topology()

@@ -8,8 +8,6 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 
-from msgspec.structs import replace
-
 from shardkv.backup.following.series_writer import cluster_id_of
 from shardkv.backup.following.successor import note_rival
 from shardkv.backup.location.key_file import KeyedLocation, with_key
@@ -20,6 +18,7 @@ from shardkv.backup.results import OnProgress, Progress
 from shardkv.errors import InvalidArgument, StorageError
 from shardkv.standby.source import stored_clusters
 from shardkv.standby.writer import SiteAccess
+from shardkv.topology import role_changes
 from shardkv.topology.succession import SIBLING, Origin, PromotionClaim, Rival, Upstream, is_taken_over
 from shardkv.topology.view import Topology
 
@@ -116,17 +115,17 @@ def siblings_in(standing: Iterable[PromotionRecord], own_id: str, origin: Origin
 
 
 def tell_untold(site: SiteAccess, topology: Topology, given: Location | None) -> TellingResult:
-    """Write the records that a promoted cluster owes, and store the result in its role, unless that has changed."""
+    """Write the records that a promoted cluster owes, and store the result in its role."""
     role, own_id = topology.role, cluster_id_of(topology)
     claim = role.promotion
     if claim is None or not claim.untold:
         return TellingResult()
+    promotion = claim.id
     if not claim.stops:  # first, so that `run` and the marks continue if this fails
-        role = site.set_role(replace(role, promotion=(claim := replace(claim, stops=True, is_dismissed=False))))
+        site.change_role(lambda now: role_changes.start_telling(now, promotion))
     result = tell(own_id, claim, given, Upstream(ancestors=role.ancestors, taken_over=role.taken_over))
     note_siblings(site, result.siblings, role.settled)
-    if result.untold != claim.untold:
-        site.set_role(replace(role, promotion=replace(claim, untold=result.untold)))
+    site.change_role(lambda now: role_changes.note_untold(now, promotion, result.untold))
     return result
 
 

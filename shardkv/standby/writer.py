@@ -12,8 +12,9 @@ import time
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass
+from math import inf
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -28,11 +29,13 @@ from shardkv.client.core import requests
 from shardkv.client.core.calls import WriteCall
 from shardkv.client.core.retries import SessionPool
 from shardkv.control.commands.restore import stagings
-from shardkv.control.commands.roles import DATA_COMMANDS, role_changed
+from shardkv.control.commands.roles import DATA_COMMANDS
 from shardkv.control.state.drops import unfinished_drops
 from shardkv.control.status.status import Job, Status
 from shardkv.errors import ConditionFailed, InvalidArgument, ShardKVError, ShardUnavailable, UnknownOperation
+from shardkv.topology import role_changes
 from shardkv.topology.role import AGE_ROW, WRITER_BYTES, RoleDocument, StandbyAge
+from shardkv.topology.role_changes import check_writer, role_changed
 from shardkv.topology.view import Topology
 from shardkv.wire.checks import DELETE, PUT
 from shardkv.wire.frames import EXPIRES_AT
@@ -50,6 +53,17 @@ CLIENTS_MAX = 16
 """Each has a connection to every node."""
 
 T = TypeVar("T")
+Transition = Callable[[RoleDocument], RoleDocument | None]
+"""A function of shardkv/topology/role_changes.py, with its other arguments."""
+
+
+class RoleChange(NamedTuple):
+    before: RoleDocument
+    after: RoleDocument
+
+    @property
+    def is_stored(self) -> bool:
+        return self.after is not self.before
 
 
 @dataclass(frozen=True)
@@ -61,8 +75,25 @@ class SiteAccess:
     job: Callable[[int], Job]
     status: Callable[[], Status]
 
+    def change_role(self, decide: Transition) -> RoleChange:
+        """Read the role, decide, and store the result. If another process was faster, decide again.
+
+        Raises what `decide` raises, and ConditionFailed if it loses the race for longer than the timeout.
+        """
+        end = inf
+        while True:
+            before = self.cluster.topology().role
+            if (after := decide(before)) is None:
+                return RoleChange(before, before)
+            try:
+                return RoleChange(before, self.set_role(after))
+            except ConditionFailed:
+                end = min(end, time.monotonic() + self.cluster.timeout_s)
+                if time.monotonic() > end:
+                    raise
+
     def set_role(self, role: RoleDocument) -> RoleDocument:
-        """Store a changed copy of the role, and return the result. Raises ConditionFailed if that was outdated."""
+        """Make one attempt of `change_role`. Raises ConditionFailed if the role is a copy of an outdated one."""
         try:
             return msgspec.convert(self.cluster.change("set_role", role=role)["role"], RoleDocument)
         except UnknownOperation:
@@ -98,18 +129,18 @@ def unfinished_work(topology: Topology) -> str:
 
 
 class SoleWriter:
-    """Stores `role` with a new id, which ends the writer before it. Then call `start`, and in any case `close`."""
+    """Changes the role, with a new id that ends the writer before it. Then call `start`, and in any case `close`."""
 
-    def __init__(self, site: SiteAccess, role: RoleDocument) -> None:
+    def __init__(self, site: SiteAccess, decide: Callable[[RoleDocument], RoleDocument]) -> None:
         self.site = site
         self.id = os.urandom(WRITER_BYTES)
-        self.role = site.set_role(replace(role, writer=self.id))
+        self.role_before, self.role = site.change_role(lambda role: replace(decide(role), writer=self.id))
         self.cluster = dataclasses.replace(site.cluster, connection=_WriterConnection(site.cluster.connection, self.id))
         self._sessions = SessionPool()
         """Of all its clients. A second pool would repeat write ids, and nodes would skip those writes as retries."""
         self._sessions._client = self.id
         self._clients: dict[str, Client[bytes]] = {}
-        self.positions = self._new_client(role.keyspace)
+        self.positions = self._new_client(self.role.keyspace)
         self._has_lease = False
         self.age_s: Callable[[], float | None] = lambda: None
         """Returns the age of the standby's data, which it stores with its lease and the positions. For any thread."""
@@ -151,8 +182,9 @@ class SoleWriter:
         for client in (self.positions, *self._clients.values()):
             client.close()
 
-    def change_role(self, **fields: Any) -> None:
-        self.role = self.site.set_role(replace(self.role, **fields))
+    def change_role(self, decide: Transition) -> None:
+        """Raises ConditionFailed if this writer has been replaced."""
+        self.role = self.site.change_role(lambda role: decide(check_writer(role, self.id))).after
 
     def _new_client(self, keyspace: str) -> Client[bytes]:
         client = self.site.client(keyspace)
@@ -206,16 +238,10 @@ class SoleWriter:
             self.drop_keyspace(keyspace.name)
 
 
-def displacing(site: SiteAccess, role: RoleDocument) -> SoleWriter:
-    """Become the writer of a standby, even if an applier has taken a new id since `role` was read."""
-    while True:
-        try:
-            return SoleWriter(site, role)
-        except ConditionFailed:
-            now = site.cluster.topology().role
-            if (now.state, now.keyspace, now.is_switching) != (role.state, role.keyspace, role.is_switching):
-                raise
-            role = replace(now, location=role.location)
+def displacing(site: SiteAccess, seen: RoleDocument, source: str = "", location: str = "") -> SoleWriter:
+    """Become the writer of a standby or a rehearsal. By default, it keeps its source and its location."""
+    fields = source or seen.peer, location or seen.location, new_keyspace_name()
+    return SoleWriter(site, lambda role: role_changes.displace_applier(role, seen, *fields))
 
 
 @dataclass(frozen=True)

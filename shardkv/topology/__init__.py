@@ -3,6 +3,7 @@
     tokens              the position of a key in its keyspace. A shard is a range of tokens
     documents, users    the stored documents of keyspaces, shards, nodes, jobs and users
     role                whether the cluster is writable or a standby
+    role_changes        each change of that role, with its precondition
     succession          what it stores about promotions and other sites
     machines            the machine that an address belongs to
     view, shard_map     `Topology`, all documents at one revision, with indexes

@@ -15,11 +15,13 @@ from shardkv.control.recovery.terms import grant_term, safe_term
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.control.state import keyspaces
 from shardkv.control.state.cluster_state import ClusterState
-from shardkv.errors import ConditionFailed, InvalidArgument, ShardUnavailable
+from shardkv.errors import InvalidArgument, ShardUnavailable
 from shardkv.names import check_name
+from shardkv.topology import role_changes
 from shardkv.topology.documents import KEYSPACES, READ_ONLY_KEY, ROLE_KEY, USERS
 from shardkv.topology.remedies import Step, refusal
 from shardkv.topology.role import RIVALS_KEPT, SETTLED_KEPT, RoleDocument
+from shardkv.topology.role_changes import role_changed
 from shardkv.topology.succession import Rival
 from shardkv.topology.users import UserDocument
 from shardkv.topology.view import Topology
@@ -47,12 +49,6 @@ def check_writer(topology: Topology, command: str, arguments: dict[str, Any]) ->
     if not (role.is_writable or writer or frees_staging):
         raise role.refusal()
     return MetaCompare(ROLE_KEY, topology.revision_of(ROLE_KEY))
-
-
-def role_changed() -> ConditionFailed:
-    return ConditionFailed(
-        "Another command has changed who may write to this cluster.", hint="See `shardkv cluster status`, and retry."
-    )
 
 
 def set_role(cluster: ClusterState, *, role: RoleDocument) -> tuple[MetaTxn, dict[str, Any]]:
@@ -123,11 +119,9 @@ def confirm_role(cluster: ClusterState) -> tuple[MetaTxn, dict[str, Any]]:
 def supersede(topology: Topology, *, successor: str, changes: int) -> MetaTxn:
     """Make the cluster read-only, because its standby was promoted (Y7). `changes`: of the role that was judged."""
     role = topology.role
-    if changes != role.changes or role.is_standby:
+    if changes != role.changes:
         raise role_changed()
-    after = replace(
-        role, state="superseded", peer=successor, writer=b"", is_switching=False, was_source=True, changes=changes + 1
-    )
+    after = replace(role_changes.supersede(role, successor), changes=changes + 1)
     return _storing(MetaTxnBuilder(topology), after)
 
 

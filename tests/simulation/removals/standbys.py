@@ -15,6 +15,7 @@ from shardkv.standby.source import StandbySource
 from shardkv.standby.switching import _Switch
 from shardkv.standby.watching import OtherSiteWatch
 from shardkv.standby.writer import SoleWriter
+from shardkv.topology import role_changes
 from shardkv.topology.role import RoleDocument
 from shardkv_node.process import NodeProcess
 from shardkv_node.writes.committer import Committer
@@ -34,7 +35,7 @@ _CHAIN, _CHAIN_AGE = "standby_of_a_standby_is_promoted", "source_of_a_standby_st
 _CLOCK_AHEAD, _LATE = "clock_of_the_standby_was_ahead", "objects_arrive_late_and_in_any_order"
 _NODE_DOWN, _REAL = "standby_gets_a_keyspace_while_a_node_is_down", "source_is_lost_during_a_rehearsal"
 OLD, ACCEPTED, HIDES, LOW = "An old record", "An accepted promotion", "status hides", "too low"
-_DEMOTE = "self._site.set_role(replace(role, state='standby', keyspace='p', peer='x'))"
+_DEMOTE = "self._site.set_role(__import__('msgspec').structs.replace(role, state='standby', keyspace='p', peer='x'))"
 
 STANDBY_REMOVALS = {
     "Y1": (
@@ -100,7 +101,7 @@ STANDBY_REMOVALS = {
     ),
     "Y7/untold": (_UNTOLD, "without the location has", (OtherSiteWatch._heed_promotion, "claim.stops", "True")),
     "Y7/chain": (_CHAIN, BOTH, (promotion._new_claim, "upstream.origins", "upstream.origins[:1]")),
-    "Y7/accepted": (_BY_MARKS, ACCEPTED, (stopping.reopen, "if each.term]", "if False]")),
+    "Y7/accepted": (_BY_MARKS, ACCEPTED, (role_changes.reopen, "if each.term]", "if False]")),
     "Y7/unread": (
         "source_is_reopened_before_it_has_read_a_record",
         ACCEPTED,
@@ -144,9 +145,9 @@ STANDBY_REMOVALS = {
         "An upgrade",
         (successor.judge, "role.since_by_old_rule", "0"),
     ),
-    "Y7/by-hand": ("writes_are_stopped_by_hand", BOTH, (stopping.resume_writes, "role.is_stopped_by_hand", "True")),
+    "Y7/by-hand": ("writes_are_stopped_by_hand", BOTH, (role_changes.resume, "role.is_stopped_by_hand", "True")),
     "Y8": (_SWITCH, "is lost", (_Switch.hand_over, _LAST_WAIT, "self._freeze(theirs)")),
-    "Y8/thaw": ("follow_dies_during_a_switch", "No site", (_Switch._reopen, "== theirs.id", "is None")),
+    "Y8/thaw": ("follow_dies_during_a_switch", "No site", (role_changes.cancel_switch, "== writer", "is None")),
     "Y8/timeout": ("location_hangs_during_a_switch", "No site", (_Switch.hand_over, "self._limit.start(", "(")),
     "Y8/successor": (
         "promotion_of_a_lost_third_site_would_stop_a_switch",
@@ -158,7 +159,7 @@ STANDBY_REMOVALS = {
     "Y10/rehearsal": (
         _REHEARSAL,
         "has used a rehearsal",
-        (promotion.open_standby, "ancestors=[] if is_rehearsal else ", "ancestors="),
+        (role_changes.open_for_writes, "ancestors=[] if is_rehearsal else ", "ancestors="),
     ),
     "Y10/chain": (
         _CHAIN,
@@ -211,12 +212,12 @@ STANDBY_REMOVALS = {
     "Y14": (
         "site_that_has_taken_over_is_told_to_follow_its_stopped_source",
         "No site",
-        (creating.create, "_has_taken_over(before)", "False"),
+        (creating.create, "_has_taken_over(role)", "False"),
     ),
     "Y14/circle": (
         "site_that_has_taken_over_is_told_to_follow_its_new_standby",
         "No site",
-        (creating.create, "_check_no_circle(source, marks.role, before, own_id)  #", "pass  #"),
+        (creating.create, "_check_no_circle(source, marks.role, role, own_id)  #", "pass  #"),
     ),
     "Y14/rehearsal": (
         "rehearsal_is_ended_at_the_wrong_site",

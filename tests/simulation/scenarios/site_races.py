@@ -155,3 +155,26 @@ def rehearsal_is_promoted_while_it_is_ended():
         is_refused(ConditionFailed, s.west.admin.create_standby, s.east.location, replace=True)
     expect(s.west.state == "writable", "A promotion was undone.")
     return s
+
+
+def writes_are_resumed_twice_at_once():
+    s = Sites(is_small=True)
+    s.east.admin.stop_writes()
+    with _before_storing(lambda role: role.is_writable, s.east.new_admin().resume_writes):
+        result = s.east.admin.resume_writes()
+    expect(s.east.state == "writable" and not result.is_changed, "The second command had something to do.")
+    return s
+
+
+def source_tells_its_own_source_during_a_switch():
+    s = _promoted_untold()
+    s.east.admin.stop_writes()
+    s.west.follow()
+    s.wait(lambda: (s.west.location / "ends/all").exists())
+    s.east.admin.create_standby(s.west.location, replace=True)
+    s.east.apply()
+    s.wait_current(s.east)
+    with _before_storing(lambda role: role.is_writable and role.is_switching, _run_starts(s.west)):
+        s.east.admin.switch_standby(s.west.admin)
+    expect((s.east.state, s.west.state) == ("writable", "standby"), "The switch has not ended.")
+    return s

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from shardkv.backup.location.objects import Directory
+from shardkv.topology.role_changes import violations
 from tests.simulation.story import expect
 from tests.simulation.three_sites.world import LATE_S_MAX, is_same
 from tests.simulation.world import scheduler
@@ -134,6 +135,8 @@ class PromotionLedger:
     # What the clusters do
 
     def _observe(self, site, before, after):
+        for violation in violations(after):
+            scheduler.found(f"The role of {site} is illegal: {violation}. {after}")
         if after.changes != before.changes + 1:
             return
         self._role_at[site] = scheduler.peek()
