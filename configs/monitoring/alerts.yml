@@ -244,6 +244,13 @@ groups:
           summary: "The clock of the standby was ahead, so it lacks keys that its source still has."
           description: "See `shardkv cluster status`."
 
+      - alert: ShardkvStandbyPaused
+        expr: max by (job) (shardkv_standby_paused) == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "The source was emptied or put back, so the standby has paused. It may have the only copy of some data."
+          description: "Promote the standby, or let it copy the source again. See `shardkv cluster status`."
+
       - alert: ShardkvTwoWritableSites
         expr: max by (job) (shardkv_other_writable_sites) > 0
         labels: {severity: critical}

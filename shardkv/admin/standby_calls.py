@@ -41,7 +41,8 @@ class StandbyCalls(BackupCalls):
         """Make this cluster a read-only standby, and return the id of its source. `run_standby` then fills it.
 
         The cluster must have no keys. `replace`: delete all its data instead. If it has taken over from another site,
-        that first waits until new moments show a writable source, unless `accept_no_writable_site` is true.
+        or takes writes that `follow_backup` stores, that first waits for new moments of the source. It is refused if
+        this cluster may be the only one for its programs, unless `accept_no_writable_site` is true.
         `source_id`: the source, if the location has several clusters of which none has replaced the others.
         """
         from shardkv.backup.location.key_file import with_key
@@ -56,6 +57,15 @@ class StandbyCalls(BackupCalls):
             source_id=source_id or "",
             accepts_no_writable=accept_no_writable_site,
         )
+
+    def cancel_standby(self) -> SiteChange:
+        """Make a standby whose first copy is not complete an ordinary cluster again. Its source notices nothing.
+
+        It keeps the keyspaces and users that it has copied so far. Raises InvalidArgument if the copy is complete.
+        """
+        from shardkv.standby.creating import cancel
+
+        return cancel(self._site(None))
 
     def run_standby(
         self,

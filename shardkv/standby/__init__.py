@@ -12,9 +12,10 @@
     steps        the changes between two marks
     copies       restores keyspaces whose changes cannot be continued
     definitions  carries users, maximum sizes, caches and the end of keyspaces
+    pausing      notices a source whose marks no longer continue the standby's data
     applier      one round of all that
     telling      writes and withdraws the records of a promotion
-    creating     `standby create`
+    creating     `standby create` and `cancel`; `replacing` decides which clusters it may delete
     running      `standby run`; `watching` is its part while the cluster is no standby
     promotion    `standby promote`
     switching    `standby switch`

@@ -16,16 +16,18 @@ from msgspec.structs import replace
 from shardkv.backup.background import BackgroundCall
 from shardkv.backup.cluster import RETRIED
 from shardkv.backup.cut import saved_keyspaces
+from shardkv.backup.following.series_writer import cluster_id_of
 from shardkv.backup.location.changes_format import Change
 from shardkv.backup.location.ends import SeriesEnd
 from shardkv.backup.location.format import BackupDamage, MissingObject
 from shardkv.backup.times import format_time
-from shardkv.control.status.role_status import HELD
+from shardkv.control.status.role_status import HELD, paused_finding
 from shardkv.errors import DiskFull, InvalidArgument, ShardKVError, StorageError
 from shardkv.standby.arrivals import before_gap, last_whole
 from shardkv.standby.copies import KeyspaceCopy, possible_replicas
 from shardkv.standby.definitions import copy_caches, copy_limit, copy_users, defined_by
 from shardkv.standby.expiry import ClockReading, note_early_expiry, read_clocks
+from shardkv.standby.pausing import reason_to_pause
 from shardkv.standby.positions import POSITIONS_ROW, KeyspacePosition, Positions, own_identity
 from shardkv.standby.source import LastMarks, StandbySource, stored_as
 from shardkv.standby.steps import STEP_BYTES, ApplierStep
@@ -133,6 +135,9 @@ class Applier:
                 break
             elif all(map(self._must_wait, self._behind)):
                 time.sleep(GAP_POLL_S / 5)
+        if self.positions.paused_for and not accepts_gaps:
+            fact, remedy = paused_finding(self.positions.paused_for)
+            raise StorageError(fact, hint=remedy)
         if self.positions.is_held and not accepts_gaps:
             raise StorageError(HELD, hint="Wait until it is a standby with a complete copy again.")
         return marks
@@ -140,7 +145,7 @@ class Applier:
     def shortfalls(self, marks: LastMarks) -> Iterator[str]:
         """Yield what an operator should know after `catch_up`."""
         if self.positions.is_held:
-            yield HELD
+            yield paused_finding(self.positions.paused_for)[0] if self.positions.paused_for else HELD
         elif marks.role.is_rehearsal:
             yield "The source is a rehearsal. This cluster has the writes of its test, and replaces no other site."
         for name in sorted(self._behind & self.problems.keys()):
@@ -170,7 +175,8 @@ class Applier:
             self._check_identity(name)
             self._add_replicas(name)
         before_ms = positions.source_ms
-        positions.is_held = self._must_hold(marks)
+        positions.paused_for = reason_to_pause(positions, marks, self._topology.role, cluster_id_of(self._topology))
+        positions.is_held = bool(positions.paused_for) or self._must_hold(marks)
         if not positions.is_held and not self._are_outdated(marks):
             self._follow_definitions(marks, copying)
         ends = self._ends_to_reach(marks)

@@ -15,7 +15,7 @@ from shardkv.backup.location.objects import Objects
 from shardkv.backup.location.promotions import PROMOTED, PromotionRecords
 from shardkv.backup.location.repository import Location
 from shardkv.control.state.standby import CLOCK_TOLERANCE_MS
-from shardkv.control.status.role_status import BEHIND_AFTER_S, HELD, early_expiry_finding
+from shardkv.control.status.role_status import BEHIND_AFTER_S, HELD, early_expiry_finding, paused_finding
 from shardkv.errors import ShardKVError, StorageError
 from shardkv.standby.expiry import compare_clocks, read_clocks
 from shardkv.standby.positions import POSITIONS_ROW, Positions
@@ -124,7 +124,9 @@ class _Checks:
             yield "The age of the standby's data is unknown.", remedy
         elif site.age_ms > 1000 * BEHIND_AFTER_S:
             yield f"The standby's data is {time_text(site.age_ms / 1000)} old.", f"{remedy} Check the clocks too."
-        if self._positions().is_held:
+        if (positions := self._positions()).paused_for:
+            yield paused_finding(positions.paused_for)
+        elif positions.is_held:
             yield HELD, "Wait until that is a standby with a complete copy again, or follow the first source instead."
         if site is not None and site.taken_ms and site.copying:
             yield f"It is copying {', '.join(site.copying)} again, which a promotion would wait for.", "Let it finish."

@@ -1,25 +1,25 @@
-"""`standby create`: makes a cluster a standby. Rule Y14 says which clusters it refuses to delete."""
+"""`standby create` makes a cluster a standby, and `standby cancel` undoes that before the first copy is complete."""
 
 from __future__ import annotations
 
-import time
 from contextlib import closing
 
 from shardkv.backup.cut import caches_of, saved_keyspaces
 from shardkv.backup.following.series_writer import cluster_id_of
 from shardkv.backup.location.changes_format import MarkedRole
 from shardkv.backup.location.repository import Location
+from shardkv.control.state.keyspaces import DEFAULT_KEYSPACE
 from shardkv.errors import InvalidArgument
+from shardkv.standby.positions import POSITIONS_ROW, Positions
+from shardkv.standby.promotion import unconfirmed
+from shardkv.standby.replacing import SourceCheck
+from shardkv.standby.results import SiteChange
 from shardkv.standby.source import LastMarks, StandbySource
 from shardkv.standby.telling import withdraw_claim, withdraw_from
-from shardkv.standby.writer import SiteAccess, SoleWriter, new_keyspace_name
+from shardkv.standby.writer import SiteAccess, SoleWriter, displacing, new_keyspace_name
 from shardkv.topology import role_changes
 from shardkv.topology.role import RoleDocument
 from shardkv.topology.succession import is_taken_over
-
-MARK_POLL_S = 0.2
-NEW_MARKS = 2
-"""The first new mark may be from before `follow` has read the record of a promotion."""
 
 
 def create(
@@ -38,15 +38,13 @@ def create(
         """`run` and `follow` change the role too, so each attempt repeats the checks."""
         nonlocal marks
         role_changes.check_same_time(role, seen)
-        marks = source.last_marks()
-        _check_no_circle(source, marks.role, role, own_id)
+        check = SourceCheck(site, source, role, own_id)
+        check.check_no_circle()
         if not replaces:
             _check_empty(site)
         elif not accepts_no_writable:
-            _check_no_own_rehearsal(source, marks.role, role, own_id)
-            if _has_taken_over(role):
-                marks = _wait_for_writable_source(site, source, role)
-                _check_no_circle(source, marks.role, role, own_id)  # the writable site may be this one
+            check.check_deletion()
+        marks = check.marks
         has_all_users = _has_served(role) and own_id in marks.role.ancestors  # its successor got them
         users = sorted(topology.users) if has_all_users else role.users
         return role_changes.freeze_to_follow(role, source.cluster_id, source.where, new_keyspace_name(), users)
@@ -82,64 +80,6 @@ def _check_source(source: StandbySource, marks: LastMarks, own_id: str) -> None:
         raise InvalidArgument(f"A `backup follow` without standbys has written {source.where}.", hint=hint)
 
 
-def _check_no_circle(source: StandbySource, theirs: MarkedRole, ours: RoleDocument, own_id: str) -> None:
-    """Each would delete the keyspaces that the other lacks."""
-    further = [] if theirs.upstream is None else [each.cluster_id for each in theirs.upstream.origins]
-    if own_id in (theirs.follows, *further):
-        hint = "Run this command on the other cluster. To exchange the roles, use `standby switch` there."
-        if not ours.is_writable:
-            hint = "Finish the promotion or switch there, and wait until its `backup follow` has stored a moment."
-        raise InvalidArgument(f"{source.where} has the changes of this cluster's own standby.", hint=hint)
-
-
-def _check_no_own_rehearsal(source: StandbySource, theirs: MarkedRole, ours: RoleDocument, own_id: str) -> None:
-    """The command that ends a rehearsal must not delete its source, if it is typed at the wrong site."""
-    if theirs.is_rehearsal and own_id in theirs.taken_over and ours.may_be_superseded and not ours.is_rehearsal:
-        raise InvalidArgument(
-            f"{source.where} has the changes of a rehearsal of this very cluster. Deleting this one would leave no "
-            "site for its programs. Nothing was changed.",
-            hint=f"To end the rehearsal, run this command on cluster {source.cluster_id}, with the location of this "
-            "one. To delete this cluster's data anyway, pass --accept-no-writable-site.",
-        )
-
-
-def _has_taken_over(role: RoleDocument) -> bool:
-    """Whether it has taken another site's place, and none has taken its own."""
-    return role.may_be_superseded and bool(role.ancestors) and not role.is_rehearsal
-
-
-def _wait_for_writable_source(site: SiteAccess, source: StandbySource, ours: RoleDocument) -> LastMarks:
-    """Return new marks that show a writable site. Raises InvalidArgument."""
-    site.report(notice=f"Waiting for a new moment of cluster {source.cluster_id}, to see whether it takes writes.")
-    end = time.monotonic() + site.cluster.timeout_s
-    marks, new_marks = source.last_marks(), 0
-    while new_marks < NEW_MARKS and marks.role.state and time.monotonic() < end:
-        time.sleep(MARK_POLL_S)
-        earlier, marks = marks, source.last_marks()
-        new_marks += marks.taken_ms != earlier.taken_ms
-        if new_marks and ours.promotion is not None and ours.promotion.id in marks.role.settled:
-            new_marks = NEW_MARKS  # the record cannot stop it any more
-    theirs = marks.role  # if the source is a standby itself, its first source counts
-    is_writable = theirs.is_serving or (theirs.upstream is not None and theirs.upstream.state == "writable")
-    if new_marks >= NEW_MARKS and is_writable:
-        return marks
-    problem = f"cluster {source.cluster_id} takes no writes"
-    hint = (
-        "To make that cluster the standby, run this command there, with the location of this one. To undo a mistaken "
-        "promotion, first run `shardkv standby promote --accept-two-writable-sites` there."
-    )
-    if not theirs.state:
-        problem = f"the `backup follow` of cluster {source.cluster_id} is too old to show whether that takes writes"
-        hint = "Upgrade it, or check that with `shardkv cluster status` there."
-    elif is_writable:
-        problem = f"{source.where} gets no new moments of cluster {source.cluster_id}"
-        hint = "If that cluster takes writes, start its `backup follow`. --timeout must be twice its --every, or more."
-    raise InvalidArgument(
-        f"This cluster has taken over, and {problem}. Deleting it could leave no site writable. Nothing was changed.",
-        hint=f"{hint} To delete this cluster's data anyway, pass --accept-no-writable-site.",
-    )
-
-
 def _withdraw(site: SiteAccess, source: StandbySource, theirs: MarkedRole, ours: RoleDocument, own_id: str) -> None:
     """A promotion stands if the new source continues it."""
     taken_over = theirs.taken_over if theirs.upstream is None else theirs.upstream.taken_over
@@ -161,3 +101,44 @@ def _check_empty(site: SiteAccess) -> None:
             if list(db.scan(keys_only=True, limit=1)):
                 hint = "Check that this is the right cluster. To delete all its data, pass --replace."
                 raise InvalidArgument(f"A standby must start empty, but keyspace {name!r} has data.", hint=hint)
+
+
+def cancel(site: SiteAccess) -> SiteChange:
+    """Make a standby without a complete copy an ordinary cluster. It deletes no keyspace, and tells no other site."""
+    topology = site.cluster.topology()
+    seen, own_id = topology.role, cluster_id_of(topology)
+    if seen.is_writable and not seen.is_rehearsal:
+        return SiteChange(own_id, is_changed=False)
+    _check_incomplete(site, seen)  # first, so that a refusal does not disturb the applier
+    with closing(displacing(site, seen)) as writer:
+        writer.start()
+        _check_incomplete(site, seen)
+        writer.drop_stagings()
+        topology, copied = site.cluster.topology(), _keyspaces(site)
+        if DEFAULT_KEYSPACE not in topology.keyspace_documents and (first := topology.cluster) is not None:
+            shape = {"shards": first.shards} if first.partition == "hash" or not first.split_at else {}
+            split = {} if shape else {"split_at": first.split_at}
+            writer.cluster.change("create_keyspace", name=DEFAULT_KEYSPACE, partition=first.partition, **shape, **split)
+        writer.change_role(role_changes.cancel_standby)
+    warnings = [
+        f"It keeps these {what}, which it has copied from cluster {seen.peer}: {', '.join(names)}."
+        for what, names in (("keyspaces", copied), ("users", writer.role_before.users))
+        if names
+    ]
+    if seen.was_source:
+        warnings.append("Programs may still know this cluster, and can write to it unless a promotion stops it.")
+    return SiteChange(own_id, is_changed=True, warnings=[*warnings, *unconfirmed(site)])
+
+
+def _check_incomplete(site: SiteAccess, role: RoleDocument) -> None:
+    if not role.is_standby or role.is_rehearsal:
+        raise InvalidArgument(
+            "This cluster is no standby without a complete copy. Nothing was changed.",
+            hint="`shardkv cluster status` names the command that lets it take writes.",
+        )
+    if Positions.decode(site.read_row(role, POSITIONS_ROW)).is_complete:
+        raise InvalidArgument(
+            f"This standby has a complete copy of cluster {role.peer}. Nothing was changed.",
+            hint="To take writes here and leave that cluster alone, run `shardkv standby promote --rehearsal`. To "
+            "take its place, run `shardkv standby promote`.",
+        )

@@ -77,6 +77,8 @@ class Positions(msgspec.Struct, omit_defaults=True):
     early: EarlyExpiry | None = None
     is_held: bool = False
     """Whether it keeps its data, since its source is a standby that is rehearsing or has no complete copy."""
+    paused_for: str = ""
+    """Why it keeps its data until the operator decides (Y18). It is then held too."""
 
     @classmethod
     def decode(cls, row: bytes | None) -> Positions:
@@ -114,9 +116,9 @@ class Positions(msgspec.Struct, omit_defaults=True):
         taken_over = {name: max((each[name] for each in known if name in each), default=term) for name in ancestors}
         state = "rehearsal" if source.is_rehearsal else source.state
         settled = [*dict.fromkeys([*further.settled, *source.settled])]
-        return Upstream(
-            [*origins.values()], further.state if len(origins) > 1 else state, term, ancestors, taken_over, settled
-        )
+        state = further.state if len(origins) > 1 else state
+        tested = sorted({*source.tested} - {*ancestors})
+        return Upstream([*origins.values()], state, term, ancestors, taken_over, settled, tested)
 
     def between(self, topology: Topology) -> list[str]:
         """Return the keyspaces that are not known to be at a whole moment."""
@@ -141,6 +143,7 @@ class Positions(msgspec.Struct, omit_defaults=True):
             unfollowed=sorted({*self.existing} - {*self.followed}),
             early=self.early,
             is_held=self.is_held,
+            paused_for=self.paused_for,
         )
         return {POSITIONS_ROW: msgspec.msgpack.encode(self), SUMMARY_ROW: msgspec.msgpack.encode(summary)}
 

@@ -14,10 +14,9 @@ from shardkv.backup.cluster import RETRIED
 from shardkv.backup.following.series_writer import cluster_id_of
 from shardkv.backup.location.objects import Outage
 from shardkv.backup.location.repository import Location
-from shardkv.backup.restoring.states import FOREIGN_TERM_GAP
 from shardkv.backup.results import Progress
 from shardkv.backup.times import format_time
-from shardkv.control.recovery.terms import TERM_GAP, skip_terms
+from shardkv.control.recovery.terms import FOREIGN_TERM_GAP, TERM_GAP, skip_terms, term_above
 from shardkv.control.status.role_status import BEHIND_AFTER_S, early_expiry_finding
 from shardkv.errors import DiskFull, InvalidArgument, StorageError
 from shardkv.standby.applier import advising_on_room, taking_over
@@ -25,7 +24,7 @@ from shardkv.standby.expiry import note_early_expiry, read_clocks
 from shardkv.standby.positions import POSITIONS_ROW, Positions
 from shardkv.standby.results import Promotion
 from shardkv.standby.source import LastMarks, StandbySource
-from shardkv.standby.telling import TellingResult, note_siblings, tell, tell_untold
+from shardkv.standby.telling import TellingResult, note_siblings, recorded_term, tell, tell_untold
 from shardkv.standby.writer import POLL_S, SiteAccess, SoleWriter, displacing
 from shardkv.topology import role_changes
 from shardkv.topology.role import RoleDocument
@@ -71,7 +70,8 @@ def complete_positions(site: SiteAccess, role: RoleDocument) -> Positions:
     if not positions.is_complete:
         raise InvalidArgument(
             "The first copy of this standby is not complete. Nothing was changed.",
-            hint="Let `standby run` finish it; see `shardkv cluster status`.",
+            hint="Let `standby run` finish it; see `shardkv cluster status`. To give up this standby instead, run "
+            "`shardkv standby cancel`.",
         )
     return positions
 
@@ -95,7 +95,7 @@ def promote(site: SiteAccess, role: RoleDocument, location: Location, *, is_rehe
         claim, telling = None, TellingResult()
         if not is_rehearsal:
             upstream = positions.upstream(own_id, applier.writer.role)
-            claim = _new_claim(applier.writer.role, upstream)
+            claim = _new_claim(applier.writer.role, upstream, recorded_term(source.objects, source.cluster_id))
             telling = tell(own_id, claim, location, upstream)
             claim = replace(claim, untold=telling.untold)
             note_siblings(site, telling.siblings, upstream.settled)
@@ -140,9 +140,12 @@ def _naming_the_other_way(kind: type[StorageError] | None = None) -> Iterator[No
         raise
 
 
-def _new_claim(role: RoleDocument, upstream: Upstream) -> PromotionClaim:
+def _new_claim(role: RoleDocument, upstream: Upstream, other_term: int = 0) -> PromotionClaim:
+    """`other_term`: of an earlier promotion for the source, which may have continued above that since (Y19)."""
     origins = upstream.origins
-    term = _opening_term(role, upstream, FOREIGN_TERM_GAP)
+    other_term = max([other_term, *(each.term for each in role.rivals)])
+    is_past = other_term <= max(upstream.taken_over.values(), default=0)
+    term = max(_opening_term(role, upstream, FOREIGN_TERM_GAP), 0 if is_past else term_above(term_above(other_term)))
     ids = [each.cluster_id for each in origins]
     return PromotionClaim(os.urandom(ID_BYTES).hex(), term, origins, untold=ids, unseen=ids[-1:])
 
@@ -245,7 +248,7 @@ def open_standby(
     writer.drop_stagings()
     upstream = positions.upstream(own_id, role)
     # After a loss, the source may have used terms that no mark shows.
-    term = _opening_term(role, upstream, TERM_GAP if is_switch else FOREIGN_TERM_GAP)
+    term = max(_opening_term(role, upstream, TERM_GAP if is_switch else FOREIGN_TERM_GAP), claim.term if claim else 0)
     warnings += [_successor_warning(each) for each in topology.role.successors(upstream)]
     kind = {"is_rehearsal": is_rehearsal, "is_switch": is_switch}
     writer.change_role(lambda now: role_changes.open_for_writes(now, own_id, upstream, term, claim, **kind))

@@ -9,6 +9,7 @@ from math import inf
 from shardkv.backoff import backoff_s
 from shardkv.backup.following.follow import Stop
 from shardkv.backup.location.repository import Location, open_objects
+from shardkv.control.status.role_status import paused_finding
 from shardkv.errors import (
     AuthError,
     ClientClosed,
@@ -159,6 +160,8 @@ class StandbyRun:
                 reached = marks if applier.advance(marks) else None
             applier.check_clocks()
             self._failures = 0
+            if applier.positions.paused_for:
+                self._site.report(problem=" ".join(paused_finding(applier.positions.paused_for)))
             for name, problem in applier.problems.items():
                 self._site.report(problem=f"keyspace {name!r}: {problem}")
             if applier.positions.is_complete and applier.positions.taken_ms != reported_ms and not applier.problems:

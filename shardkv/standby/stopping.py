@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from shardkv.backup.following.series_writer import cluster_id_of
 from shardkv.backup.following.successor import note_rival
 from shardkv.backup.location.promotions import PromotionRecords
+from shardkv.control.recovery.terms import highest_term, term_above
 from shardkv.standby.promotion import unconfirmed
 from shardkv.standby.results import Promotion, SiteChange
 from shardkv.standby.telling import LOCATION_ERRORS, open_other
@@ -44,10 +45,21 @@ def reopen(site: SiteAccess) -> Promotion:
     role_changes.check_reopening(seen)
     for rival in _unread_promotions(seen, own_id):
         note_rival(site.cluster, rival)
-    role = site.change_role(lambda role: role_changes.reopen(role, seen)).before
+    own_term = highest_term(topology)
+    role = site.change_role(lambda role: role_changes.reopen(role, seen, _term_above_rivals(role, own_term))).before
     accepted = role_changes.accepted_by_reopening(role)
     others = sorted({role.peer, *(each.cluster_id for each in accepted)} - {"", role.rehearsed_source})
     return Promotion(own_id, role.peer, 0, source_is_told=False, warnings=[*_two_sites(others), *unconfirmed(site)])
+
+
+def _term_above_rivals(role: RoleDocument, own_term: int) -> int:
+    """Return a term above those of the promotions that a cluster knows of (Y19). 0: there is none.
+
+    0.8.0 has not recorded the term of a promotion, but has taken it from this cluster's marks.
+    """
+    terms = [each.term or term_above(own_term) for each in role.current_rivals]
+    is_stopped_by_0_8_0 = role.state == "superseded" and role.peer and not terms
+    return term_above(term_above(own_term) if is_stopped_by_0_8_0 else max(terms, default=0))
 
 
 def _unread_promotions(role: RoleDocument, own_id: str) -> list[Rival]:
@@ -75,6 +87,8 @@ def dismiss(site: SiteAccess) -> SiteChange:
     change = site.change_role(role_changes.dismiss_sources)
     role = change.after
     rivals = [each for each in role.current_rivals if role.is_standby or not each.is_dismissed]
+    term = term_above(max((each.term for each in rivals), default=0))
+    site.change_role(lambda now: role_changes.raise_term(now, term))
     for rival in rivals:
         note_rival(site.cluster, replace(rival, is_dismissed=True), has_ended=role.is_standby)
     return SiteChange(own_id, bool(rivals) or change.is_stored)

@@ -101,6 +101,14 @@ def tell(own_id: str, claim: PromotionClaim, given: Location | None, upstream: U
     return result
 
 
+def recorded_term(objects: Objects, source: str) -> int:
+    """Return the highest term of the promotions for a source, also of withdrawn ones. 0: none can be read."""
+    records = PromotionRecords(objects, source)
+    with suppress(StorageError):  # `tell` reports it
+        records.refresh(lists=True)
+    return max((each.term for each in (*records.standing, *records.withdrawn)), default=0)
+
+
 def siblings_in(standing: Iterable[PromotionRecord], own_id: str, origin: Origin, upstream: Upstream) -> list[Rival]:
     """Return the other promotions for an origin that it has not taken over from since."""
 

@@ -20,10 +20,12 @@ from shardkv.backup.location.ends import SeriesEnd
 from shardkv.backup.location.format import MissingObject, number_of
 from shardkv.backup.location.promotions import PromotionRecord, PromotionRecords, is_withdrawn
 from shardkv.backup.location.repository import Location
+from shardkv.control.recovery.terms import term_above
 from shardkv.errors import UnknownOperation
 from shardkv.standby.source import StandbySource
 from shardkv.standby.telling import note_siblings, siblings_in, tell_untold
 from shardkv.standby.writer import SiteAccess
+from shardkv.topology import role_changes
 from shardkv.topology.role import RoleDocument
 from shardkv.topology.succession import SEEN, Rival, Upstream
 from shardkv.topology.view import Topology
@@ -166,6 +168,8 @@ class OtherSiteWatch:
             return
         for rival in known:
             if rival.is_writable != theirs.is_serving:
+                if role.is_writable and not theirs.is_serving and theirs.term_min >= role.term_min:  # Y19
+                    self._site.change_role(lambda now: role_changes.raise_term(now, term_above(theirs.term_min)))
                 note_rival(self._site.cluster, replace(rival, is_writable=theirs.is_serving, is_dismissed=False))
         is_related = cluster_id in role.ancestors or own_id in theirs.ancestors
         if theirs.is_serving and role.is_writable and is_related and not (known or role.is_rehearsal):

@@ -1,6 +1,7 @@
 """The role of a cluster among sites, and what a standby says about its data. shardkv/standby/STANDBY.md has the rules.
 
     writable -> frozen -> standby -> writable       `standby create` or `switch`; then `promote` or `switch`
+    standby -> writable                             `standby cancel`, before its first copy is complete
     writable -> superseded -> frozen, or writable   its standby was promoted, or `standby stop-writes`
 
 All documents are stored formats: a new field needs a default.
@@ -67,6 +68,10 @@ class RoleDocument(msgspec.Struct, frozen=True, omit_defaults=True):
     """The `peer` of a rehearsal that still has its positions. That field changes if its writes are stopped."""
     known_since: tuple[int, int] = (0, 0)
     """The last `since` that a release after 0.8.0 has set, and the `since_by_old_rule` of that time."""
+    emptied: int = 0
+    """The `changes` at which `standby create` last deleted its data. 0.9.0 drops this field and the next one."""
+    tested: list[str] = []
+    """The clusters whose data it has through the rehearsal of another cluster. It does not replace them."""
 
     @property
     def since_by_old_rule(self) -> int:
@@ -177,7 +182,8 @@ class StandbySummary(msgspec.Struct, frozen=True):
     """The keyspaces of the source that its `follow` leaves out."""
     early: EarlyExpiry | None = None
     is_held: bool = False
-    """As in the positions."""
+    paused_for: str = ""
+    """Both as in the positions."""
     age_ms: int | None = None
     """Not stored: its reader adds this from AGE_ROW. None: unknown."""
 

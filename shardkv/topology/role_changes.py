@@ -4,12 +4,12 @@ Each function checks its precondition, and raises ConditionFailed if another com
 None has found nothing to do. `SiteAccess.change_role` reads the role, calls one of them, stores the result, and
 retries. The notes of shardkv/control/commands/roles.py do not count as changes.
 
-    create    freeze_to_follow, then become_standby or cancel_freeze
+    create    freeze_to_follow, then become_standby or cancel_freeze; later cancel_standby
     run       start_applier, set_users
     promote   displace_applier, open_for_writes; later start_telling, note_untold
     switch    at the standby: displace_applier, announce_switch, start_new_time; open_for_writes or end_announcement
               at the source: offer_switch, freeze_for_switch, confirm_freeze; yield_to_standby or cancel_switch
-    others    stop_by_hand, resume, supersede, reopen, dismiss_sources
+    others    stop_by_hand, resume, supersede, reopen, dismiss_sources, raise_term
 
 Invariant: from a role without `violations`, each function leads to another such role.
 """
@@ -91,7 +91,14 @@ def become_standby(role: RoleDocument, *, has_served: bool) -> RoleDocument:
     """Requires: the data is deleted. `has_served`: programs may know its id."""
     _require(role.state == "frozen" and not role.is_switching)
     role = replace(role, state="standby", writer=b"", was_source=role.was_source or has_served)
-    return replace(role, ancestors=[], taken_over={}, promotion=None, is_rehearsal=False)
+    role = replace(role, ancestors=[], taken_over={}, tested=[], promotion=None, is_rehearsal=False)
+    return replace(role, emptied=role.changes + 1)
+
+
+def cancel_standby(role: RoleDocument) -> RoleDocument:
+    """Let a standby take writes as a cluster of its own. Requires: its first copy is not complete."""
+    _require(role.is_standby and not role.is_rehearsal)
+    return replace(_writable(role), users=[], ancestors=[], emptied=role.changes + 1).with_new_since()
 
 
 # The applier
@@ -141,6 +148,7 @@ def open_for_writes(
         promotion=claim,
         taken_over=upstream.taken_over,
         settled=upstream.settled[-SETTLED_KEPT:],
+        tested=upstream.tested,
     )
     # After a switch, the other site must be able to supersede it even before its next mark.
     return opened if is_switch else opened.with_new_since()
@@ -271,12 +279,18 @@ def accepted_by_reopening(role: RoleDocument) -> list[Rival]:
     return [each for each in role.current_rivals if each.evidence in (SUCCESSOR, IGNORED)]
 
 
-def reopen(role: RoleDocument, seen: RoleDocument) -> RoleDocument:
-    """Let a stopped or frozen cluster take writes, and accept the promotions that it knows of."""
+def reopen(role: RoleDocument, seen: RoleDocument, term: int = 0) -> RoleDocument:
+    """Let a stopped or frozen cluster take writes, and accept the promotions that it knows of. `term`: above those."""
     check_reopening(role)
     check_same_time(role, seen)
     accepted = accepted_by_reopening(role)
     opened = replace(_writable(role), settled=[each.promotion for each in accepted if each.term])
+    opened = replace(opened, term_min=max(role.term_min, term))
     if role.state == "superseded" and role.peer not in ("", *(each.cluster_id for each in accepted)):
         return replace(opened, since=role.changes + 1)  # 0.8.0 has stopped it, and has not noted for which promotion
     return opened.with_new_since()
+
+
+def raise_term(role: RoleDocument, term: int) -> RoleDocument | None:
+    """Continue with versions from this term on (Y19)."""
+    return replace(role, term_min=term) if term > role.term_min else None

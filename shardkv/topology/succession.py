@@ -35,6 +35,8 @@ class Upstream(msgspec.Struct, frozen=True, omit_defaults=True):
     taken_over: dict[str, int] = {}
     settled: list[str] = []
     """These three are as in a `RoleDocument`, and include the origins themselves."""
+    tested: list[str] = []
+    """As in a `RoleDocument`."""
 
 
 class PromotionClaim(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -255,6 +255,7 @@ def _add_cluster(out: _Families, snapshot: ClusterSample, status: Status) -> Non
             out.add("standby_lag_unknown", {}, int(site.age_ms is None))
         if site.role == "standby":
             out.add("standby_expired_early", {}, len(site.expired_early))
+            out.add("standby_paused", {}, int(site.is_paused))
         out.add("other_writable_sites", {}, len(site.rivals))
         out.add("untold_sources", {}, len(site.untold))
     if status.last_backup is not None:

@@ -117,6 +117,7 @@ CLUSTER = {
     "standby_lag_seconds": "Age of the data of a standby; missing until its first copy is complete.",
     "standby_lag_unknown": "1 if a standby cannot tell the age of its data, so that its lag may be too low.",
     "standby_expired_early": "Keyspaces in which a standby has expired keys too early, since its clock was ahead.",
+    "standby_paused": "1 if a standby keeps its data, because its source was emptied or has another history now.",
     "other_writable_sites": "Other sites that take writes beside this one, or may.",
     "untold_sources": "Sources that this promoted standby has not notified of its promotion.",
     "certificate_expiry_timestamp_seconds": "With TLS, the earliest expiry in the certificate chain of each `process`.",

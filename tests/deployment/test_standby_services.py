@@ -52,7 +52,8 @@ def test_the_alerts_fire(tmp_path):
     roles = {"well": "standby", "late": "standby", "empty": "standby", "old": "superseded", "new": "writable"}
     series = {f'shardkv_role{{job="{job}",role="{role}"}}': "1x70" for job, role in roles.items()}
     series |= {'shardkv_standby_lag_seconds{job="well"}': "2x70", 'shardkv_standby_lag_seconds{job="late"}': "61x70"}
-    for metric in ("standby_lag_unknown", "standby_expired_early", "other_writable_sites", "untold_sources"):
+    of_standbys = "standby_lag_unknown", "standby_expired_early", "standby_paused"
+    for metric in (*of_standbys, "other_writable_sites", "untold_sources"):
         series |= {f'shardkv_{metric}{{job="well"}}': "0x70", f'shardkv_{metric}{{job="{metric}"}}': "1x70"}
     checks = [
         {
@@ -66,6 +67,7 @@ def test_the_alerts_fire(tmp_path):
             ("ReadOnly", "2m", "old"),
             ("StandbyAgeUnknown", "3m", "standby_lag_unknown"),
             ("StandbyExpiredEarly", "1m", "standby_expired_early"),
+            ("StandbyPaused", "1m", "standby_paused"),
             ("TwoWritableSites", "1m", "other_writable_sites"),
             ("SourceNotTold", "2m", "untold_sources"),
         )

@@ -234,6 +234,11 @@ class Sites:
         ours, theirs = standby.contents(), standby.other.contents()
         expect(ours == theirs, "The standby differs from its source.")
 
+    def expect_paused(self, standby, contents):
+        scheduler.run(8)
+        expect(standby.contents() == contents, "The standby has given up its data.")
+        expect(standby.admin.status().site.is_paused and advises(standby, "has paused"), "The standby raises no alert.")
+
     def expect_receipts(self, site):
         rows = dict(site.db.scan())
         check_sum(rows.items(), "The writable cluster")

@@ -96,6 +96,8 @@ class WriterContext:
             settled=role.settled,
             promotion=role.promotion,
             upstream=upstream,
+            emptied=role.emptied,
+            tested_before=role.tested,
         )
 
 

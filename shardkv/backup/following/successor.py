@@ -51,7 +51,7 @@ def forget_withdrawn(cluster: Cluster, role: RoleDocument, records: Iterable[Pro
     """Settle promotions that were withdrawn, so that an outdated copy of their records stops nothing."""
     for record in [*records][-RIVALS_KEPT:]:
         if record.id and record.id not in role.settled:
-            note_rival(cluster, Rival(record.standby, SUCCESSOR, record.id), has_ended=True)
+            note_rival(cluster, Rival(record.standby, SUCCESSOR, record.id, record.term), has_ended=True)
             continue
         for rival in [each for each in role.rivals if each.promotion and each.cluster_id == record.standby]:
             # A withdrawal by 0.8.0 has overwritten a part of the key.

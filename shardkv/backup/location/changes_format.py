@@ -234,6 +234,23 @@ class MarkedRole(msgspec.Struct, frozen=True, omit_defaults=True):
     promotion: PromotionClaim | None = None
     upstream: Upstream | None = None
     """If it is a standby itself."""
+    emptied: int = 0
+    tested_before: list[str] = []
+    """`emptied` and `tested` of the `RoleDocument`. 0.9.0 stores neither."""
+
+    @property
+    def forebears(self) -> list[str]:
+        """The other clusters from which its data stems, unless that came through a rehearsal."""
+        if self.follows:
+            return [] if self.upstream is None else self.upstream.ancestors
+        return self.ancestors
+
+    @property
+    def tested(self) -> list[str]:
+        """The clusters from which its data stems only through a rehearsal, its own or an earlier one."""
+        if self.follows:
+            return [] if self.upstream is None else self.upstream.tested
+        return [*self.tested_before, *(self.taken_over if self.is_rehearsal else ())]
 
     @property
     def is_serving(self) -> bool:

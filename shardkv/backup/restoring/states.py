@@ -19,12 +19,9 @@ from shardkv.backup.location.series import Moment, StoredChanges, Stretch
 from shardkv.backup.location.series_parts import changes_to_restore
 from shardkv.backup.restoring.replay import ChangesReplay, Spool
 from shardkv.backup.times import format_time
-from shardkv.control.recovery.terms import skip_terms
+from shardkv.control.recovery.terms import FOREIGN_TERM_GAP, skip_terms
 from shardkv.errors import StorageError, UnsupportedFormat
 from shardkv.topology.documents import KEYSPACES, Loss
-
-FOREIGN_TERM_GAP = 65_536
-"""Store terms to skip in another cluster, which cannot know how many the original used after the backup."""
 
 
 @dataclass(frozen=True)

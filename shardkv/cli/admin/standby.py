@@ -62,7 +62,7 @@ def standby() -> None:
 @location_argument
 @key_option
 @click.option("--replace", is_flag=True, help="Delete all data of this cluster first.")
-@click.option("--accept-no-writable-site", is_flag=True, help="With --replace: even if the source takes no writes.")
+@click.option("--accept-no-writable-site", is_flag=True, help="With --replace: even if no site is seen to take writes.")
 @click.option("--source", "source_id", metavar="ID", help="The source, if LOCATION has several clusters.")
 @yes_option
 @json_option()
@@ -83,6 +83,22 @@ def create(admin: Admin, /, location: str, replace: bool, yes: bool, key_file: s
         source = admin.create_standby(location, replace=replace, key_file=key_file, on_progress=progress, **options)
     command = shlex.join(["shardkv", "standby", "run", location, *(["--key-file", key_file] if key_file else [])])
     show({"source": source}, escaped(f"This cluster is now a standby of cluster {source}. Keep `{command}` running."))
+
+
+@standby.command(short_help="Undo create, before the first copy is complete.")
+@json_option()
+@with_admin
+def cancel(admin: Admin, /) -> None:
+    """Make a standby whose first copy is not complete an ordinary cluster again, as after `create` with a wrong
+    location. It keeps what it has copied so far, and its source notices nothing.
+
+    \b
+    Example:
+      shardkv standby cancel
+    """
+    result = admin.cancel_standby()
+    state = "is no standby any more, and takes" if result.is_changed else "already takes"
+    _show(result, f"Cluster {result.cluster_id} {state} writes.")
 
 
 @standby.command(short_help="Keep applying the changes of the source.")

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from shardkv.control.commands.restore import SCRATCH, stagings
 from shardkv.control.planning.placement import outdated_processes, upgrade_hint
-from shardkv.control.recovery.terms import grant_term, safe_term
+from shardkv.control.recovery.terms import grant_term, safe_term, term_above
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.control.state import keyspaces
 from shardkv.control.state.cluster_state import ClusterState
@@ -59,6 +59,7 @@ def set_role(cluster: ClusterState, *, role: RoleDocument) -> tuple[MetaTxn, dic
     if role.changes != before.changes:
         raise role_changed()
     builder = MetaTxnBuilder(topology)
+    role = replace(role, term_min=max(role.term_min, before.term_min))  # `note_rival` may have raised it
     if role.term_min != before.term_min:  # Y5
         role = replace(role, term_min=max(role.term_min, safe_term(cluster)))
         grant_term(builder, role.term_min)
@@ -134,15 +135,21 @@ def note_location(topology: Topology, *, location: str) -> MetaTxn:
 
 
 def note_rival(topology: Topology, *, rival: Rival, has_ended: bool = False) -> MetaTxn:
-    """Add or replace what is known of another cluster (Y11). `has_ended`: remove it, and settle its promotion."""
-    role = topology.role
+    """Add or replace what is known of another cluster (Y11). `has_ended`: remove it, and settle its promotion.
+
+    Versions then continue above those of that promotion (Y19). They must not while it may still take the writes.
+    """
+    role, builder = topology.role, MetaTxnBuilder(topology)
+    if has_ended and (term := term_above(rival.term)) > role.term_min:
+        role = replace(role, term_min=term)
+        grant_term(builder, term)
     rivals, settled = [each for each in role.rivals if each.key != rival.key], role.settled
     if not has_ended:
         rivals.append(rival)
     elif rival.promotion and rival.promotion not in settled:
         settled = [*settled, rival.promotion]
     after = replace(role, changes=role.changes or 1, rivals=rivals[-RIVALS_KEPT:], settled=settled[-SETTLED_KEPT:])
-    return _storing(MetaTxnBuilder(topology), after)
+    return _storing(builder, after)
 
 
 def note_stopped_source(topology: Topology, *, source: str, promotion: str, is_told: bool) -> MetaTxn:

@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 TERM_MAX = 2**24 - 1
 TERM_GAP = 1_000
 """Terms to skip for a node that does not answer: a start that failed before its registration also takes one."""
+FOREIGN_TERM_GAP = 65_536
+"""Terms to skip for another cluster, since this one cannot know how many that has used."""
 TERM_GAP_MIN = 4
 """A node can restart between a decision and its transaction."""
 
@@ -58,6 +60,12 @@ def skip_terms(term: int, gap: int) -> int:
     65,536 is still 1,000 after 1,800 in a row, and there is room for more than 300,000.
     """
     return term + max(TERM_GAP_MIN, round(gap * (1 - term / TERM_MAX) ** 4))
+
+
+def term_above(term: int) -> int:
+    """Return a term above those of another cluster that was promoted with this one. 0: it had none, or none is left."""
+    above = skip_terms(term, FOREIGN_TERM_GAP) if 0 < term < TERM_MAX else 0
+    return above if above < TERM_MAX else 0
 
 
 def grant_term(builder: MetaTxnBuilder, term: int) -> None:

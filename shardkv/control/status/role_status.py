@@ -73,6 +73,7 @@ def _site(role: RoleDocument, summary: StandbySummary | None, now_ms: int) -> Si
         rivals=sorted({each.cluster_id for each in successors if each.is_writable}),
         age_ms=max(summary.age_ms or 0, now_ms - summary.taken_ms) if is_known else None,
         expired_early=summary.early.keyspaces if summary.early is not None and summary.early.is_proven else [],
+        is_paused=bool(summary.paused_for),
     )
 
 
@@ -90,7 +91,9 @@ def _standby(site: SiteStatus, now_ms: int) -> Finding:
     if site.taken_ms is None:
         return f"{fact} Its position cannot be read.", "Check that all its nodes run."
     if not site.taken_ms:
-        return f"{fact} Its first copy is not complete.", remedy
+        return f"{fact} Its first copy is not complete.", f"{remedy} To give it up, run `shardkv standby cancel`."
+    if site.is_paused:  # that has a finding of its own
+        return fact, ""
     remedy += " Check the clocks of both sites too."
     if site.age_ms is not None:
         age_s = site.age_ms / 1000
@@ -116,7 +119,9 @@ def _standby_risks(role: RoleDocument, site: SiteStatus, summary: StandbySummary
             f"Cluster {rival} was promoted in the place of this one, and both it and the source take writes.",
             "Run `shardkv standby stop-writes` on one of the two. If one is gone, run `shardkv standby dismiss` here.",
         )
-    if summary.is_held:
+    if summary.paused_for:
+        yield paused_finding(summary.paused_for)
+    elif summary.is_held:
         yield HELD, ""
     elif summary.upstream is not None and summary.upstream.state == "rehearsal":
         yield "Its source is a rehearsal, so it has the writes of a test.", ""
@@ -133,6 +138,14 @@ def _standby_risks(role: RoleDocument, site: SiteStatus, summary: StandbySummary
             "If another site takes them, run `shardkv standby create LOCATION --replace` with the location of that "
             "one. Otherwise run `shardkv standby promote` here, or see `shardkv cluster status` there.",
         )
+
+
+def paused_finding(reason: str) -> Finding:
+    return (
+        f"This standby has paused, and keeps the data that it had. {reason}",
+        "To continue with this data, run `shardkv standby promote`. To delete it, and copy what the source has now, "
+        "run `shardkv standby create LOCATION --replace`.",
+    )
 
 
 def early_expiry_finding(early: EarlyExpiry) -> Finding:

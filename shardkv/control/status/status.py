@@ -335,6 +335,8 @@ class SiteStatus(msgspec.Struct, frozen=True):
     """After its promotion: the ids of the sources that it has not notified yet, and that may still take writes."""
     expired_early: list[str] = []
     """The keyspaces in which a standby may have expired keys that its source still has, since its clock was ahead."""
+    is_paused: bool = False
+    """Whether a standby keeps its data, because its source was emptied or has another history now."""
 
 
 class Status(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -10,8 +10,8 @@ from shardkv.backup.location.format import Manifest, SavedFile, SavedKeyspace, S
 from shardkv.backup.location.objects import Directory
 from shardkv.backup.restoring.choice import choose_backup, choose_latest, saved_states
 from shardkv.backup.restoring.lost_keys import choose_before, narrow_to_losses, pending_losses
-from shardkv.backup.restoring.states import FOREIGN_TERM_GAP
 from shardkv.backup.transfer import ignore
+from shardkv.control.recovery.terms import FOREIGN_TERM_GAP
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import ClusterDocument, KeyspaceDocument, Loss, ShardDocument, encode_document
 from shardkv.topology.view import Topology

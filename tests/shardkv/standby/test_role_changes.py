@@ -23,6 +23,8 @@ def opening(claim, **kind):
 STEPS = {
     "freeze": lambda role, seen: changes.freeze_to_follow(role, "east", "there", "positions", []),
     "become_standby": lambda role, seen: changes.become_standby(role, has_served=True),
+    "cancel": lambda role, seen: changes.cancel_standby(role),
+    "raise_term": lambda role, seen: changes.raise_term(role, role.term_min + 1),
     "start_applier": lambda role, seen: replace(changes.start_applier(role, seen, "there"), writer=b"a"),
     "displace": lambda role, seen: replace(changes.displace_applier(role, seen, "east", "there", "p"), writer=b"d"),
     "promote": opening(CLAIM),

@@ -6,10 +6,11 @@ from shardkv.backup.location.promotions import PromotionRecords
 from shardkv.client.core.cluster_bond import ClusterBond
 from shardkv.control.commands import roles
 from shardkv.control.status import role_status
-from shardkv.standby import copies, creating, expiry, promotion, steps, stopping, switching, telling
+from shardkv.standby import copies, creating, expiry, pausing, promotion, steps, stopping, switching, telling
 from shardkv.standby.ages import MarkAges
 from shardkv.standby.applier import Applier
 from shardkv.standby.positions import Positions
+from shardkv.standby.replacing import SourceCheck
 from shardkv.standby.running import StandbyRun
 from shardkv.standby.source import StandbySource
 from shardkv.standby.switching import _Switch
@@ -34,6 +35,11 @@ _UNTOLD, _TWO = "promotion_without_the_location_is_repeated", "two_standbys_are_
 _CHAIN, _CHAIN_AGE = "standby_of_a_standby_is_promoted", "source_of_a_standby_stops_following_its_own_source"
 _CLOCK_AHEAD, _LATE = "clock_of_the_standby_was_ahead", "objects_arrive_late_and_in_any_order"
 _NODE_DOWN, _REAL = "standby_gets_a_keyspace_while_a_node_is_down", "source_is_lost_during_a_rehearsal"
+_EMPTIED, _UNHEARD = (
+    "source_is_emptied_to_follow_an_unrelated_cluster",
+    "promotion_is_undone_before_it_stops_its_source",
+)
+GIVEN_UP, FALLEN = "given up its data", "has fallen"
 OLD, ACCEPTED, HIDES, LOW = "An old record", "An accepted promotion", "status hides", "too low"
 _DEMOTE = "self._site.set_role(__import__('msgspec').structs.replace(role, state='standby', keyspace='p', peer='x'))"
 
@@ -212,17 +218,27 @@ STANDBY_REMOVALS = {
     "Y14": (
         "site_that_has_taken_over_is_told_to_follow_its_stopped_source",
         "No site",
-        (creating.create, "_has_taken_over(role)", "False"),
+        (creating.create, "check.check_deletion()", "pass"),
     ),
     "Y14/circle": (
         "site_that_has_taken_over_is_told_to_follow_its_new_standby",
         "No site",
-        (creating.create, "_check_no_circle(source, marks.role, role, own_id)  #", "pass  #"),
+        (SourceCheck.check_deletion, "self.check_no_circle()", "pass"),
     ),
     "Y14/rehearsal": (
         "rehearsal_is_ended_at_the_wrong_site",
         "No site",
-        (creating.create, "_check_no_own_rehearsal(", "("),
+        (creating.create, "check.check_deletion()", "pass"),
+    ),
+    "Y14/old-marks": (
+        "source_is_told_to_follow_old_marks_of_its_standby",
+        "No site",
+        (SourceCheck._check_followed_source, "if not self._are_fresh:", "if False:"),
+    ),
+    "Y14/tested": (
+        "source_is_told_to_follow_a_standby_of_its_rehearsal",
+        "No site",
+        (Positions.upstream, "{*source.tested}", "set()"),
     ),
     "Y15": (_LATE, "stands still", (StandbySource.arrived, "last_arrived(self.objects, end.stored)", "None")),
     "Y15/gap": (_LATE, "copies again", (Applier._step, "if whole is None:", "if True:")),
@@ -238,6 +254,28 @@ STANDBY_REMOVALS = {
         "source_of_a_standby_rehearses",
         "writes of a test",
         (Applier._must_hold, "has_started_rehearsal or ", ""),
+    ),
+    "Y18": (_EMPTIED, GIVEN_UP, (pausing._is_unrelated, "had.isdisjoint(has)", "False")),
+    "Y18/cancelled": (
+        "emptied_source_is_made_an_ordinary_cluster",
+        GIVEN_UP,
+        (pausing._is_unrelated, " and now.emptied <= before.emptied", ""),
+    ),
+    "Y19": (
+        "promotion_is_undone_after_it_has_issued_versions",
+        FALLEN,
+        (stopping._term_above_rivals, "return ", "return 0 and "),
+    ),
+    "Y19/withdrawn": (_UNHEARD, FALLEN, (roles.note_rival, "if has_ended and", "if False and")),
+    "Y19/reopened": (
+        "reopened_source_is_stopped_after_all",
+        FALLEN,
+        (OtherSiteWatch._note_state, "theirs.term_min >= role.term_min", "False"),
+    ),
+    "Y19/sibling": (
+        "second_standby_is_promoted_after_the_first",
+        FALLEN,
+        (promotion._new_claim, "0 if is_past", "0 if True"),
     ),
     "Y11/third": (
         "source_switches_to_a_third_site_before_it_is_told",

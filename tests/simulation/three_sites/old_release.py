@@ -3,7 +3,7 @@
 import json
 from base64 import b64encode
 
-from shardkv.backup.restoring.states import FOREIGN_TERM_GAP
+from shardkv.control.recovery.terms import FOREIGN_TERM_GAP
 from shardkv.errors import InvalidArgument
 from shardkv.standby.applier import taking_over
 from shardkv.standby.promotion import complete_positions, standby_role

@@ -1,0 +1,36 @@
+"""Decides whether the marks of a source still continue the data that a standby has (Y18). Pure."""
+
+from __future__ import annotations
+
+from shardkv.backup.location.changes_format import MarkedRole
+from shardkv.standby.positions import Positions
+from shardkv.standby.source import LastMarks
+from shardkv.topology.role import RoleDocument
+
+
+def reason_to_pause(positions: Positions, marks: LastMarks, role: RoleDocument, own_id: str) -> str:
+    """Return a sentence that says why the standby must keep its data. Empty: it can apply these marks."""
+    if not positions.source_ms:
+        return ""
+    before, now = positions.source_role, marks.role
+    if now.follows == own_id and before.follows != own_id and not role.is_switching:
+        return f"Its source, cluster {role.peer}, has been made a standby of this cluster."
+    if _is_unrelated(before, now, role.peer):
+        return f"Its source, cluster {role.peer}, has been emptied, and has other data now."
+    return ""
+
+
+def _is_unrelated(before: MarkedRole, now: MarkedRole, source: str) -> bool:
+    """Return whether the source's data stems from none of the clusters that its earlier data stemmed from."""
+    if not (_names_its_forebears(before) and _names_its_forebears(now)):
+        return False
+    if not now.follows and now.emptied <= before.emptied:
+        return False
+    had = {*before.forebears, *before.tested, *(() if before.follows else [source])}
+    has = {*now.forebears, *(now.taken_over if now.is_rehearsal else ())}
+    return had.isdisjoint(has)
+
+
+def _names_its_forebears(role: MarkedRole) -> bool:
+    """The marks of 0.8.0 do not, nor those of a standby before its applier has read a mark."""
+    return bool(role.state) and not (role.follows and not role.forebears)
