@@ -120,7 +120,8 @@ class StandbyCalls(BackupCalls):
             return reopen(site)
         topology = site.cluster.topology()
         claim = topology.role.promotion
-        if claim is not None and claim.untold and topology.role.is_writable and not (rehearsal or without_location):
+        is_owed = claim is not None and claim.untold and not claim.is_switch and topology.role.is_writable
+        if claim is not None and is_owed and not (rehearsal or without_location):
             return promote_again(site, claim, with_key(location or claim.origins[0].location, key_file))
         if accept_rehearsal_writes and rehearsal:
             raise InvalidArgument("--accept-rehearsal-writes makes a real promotion, so it takes no --rehearsal.")

@@ -58,7 +58,7 @@ def is_worth_retrying(error: ShardKVError) -> bool:
 class Connection(Protocol):
     """The connection of an `Admin`."""
 
-    def query(self, command: str, kind: type[T], /, *, field: str = "") -> T: ...
+    def query(self, command: str, kind: type[T], /, *, field: str = "", **args: Any) -> T: ...
 
     def change(self, command: str, args: dict[str, Any], token: str | None, kind: type[T]) -> T: ...
 
@@ -141,6 +141,11 @@ class Cluster:
 
     def topology(self) -> Topology:
         return self.view()[0]
+
+    def nodes(self) -> Topology:
+        """Return a current topology that may have only the nodes. Its cost does not grow with the shards."""
+        viewed = self.connection.query("backup_view", tuple[int, list[tuple[str, bytes, int]]], only_nodes=True)
+        return Topology().with_entries(*viewed)
 
     def limits(self) -> Limits:
         """Return the limits on the sizes of keys, values and frames: the cluster's, if they are above the defaults."""

@@ -43,6 +43,8 @@ from shardkv.client.core.retries import overload_pause_s
 from shardkv.control.commands.losses import losses_of
 from shardkv.errors import InvalidArgument, Overloaded, ShardKVError, StorageError, StoreLocked
 from shardkv.names import check_name
+from shardkv.topology.starts import all_starts, kinship, starts_to_store
+from shardkv.topology.view import Topology
 from shardkv.wire.backup import DUMP, BackupPiece, BackupRead, BackupShard, PinnedShard
 from shardkv.wire.messages import Op
 
@@ -110,11 +112,25 @@ def create(
         is_free = for_series and format.number_of(for_series) > repository.last_number
         id = for_series if is_free else format.new_id(repository.last_number + 1)
         run = _BackupRun(cluster, repository, check_lock, id, full=full)
+        if warning := _other_history(run.earlier, topology, objects.location):
+            report(Progress("preparing", warning=warning))
         manifest = run.run(keyspaces, by_follow=bool(for_series), is_interim=is_interim)
     if not manifest.omitted:  # else it would hide how old the backups of the others are
         with suppress(*RETRIED, StorageError):  # the backup is complete; only its reported age stays too high
             cluster.change("backup_done", id=manifest.id, taken_ms=manifest.taken_ms)
     return msgspec.structs.replace(describe(manifest, []), warnings=warnings)
+
+
+def _other_history(earlier: list[Manifest], topology: Topology, where: str) -> str:
+    """Return a warning if the last backup with this cluster's id is that of a copy."""
+    own = [each for each in earlier if topology.cluster is not None and each.cluster_id == topology.cluster.cluster_id]
+    if not own or kinship(own[-1].starts, all_starts(topology)) != "forked":
+        return ""
+    return (
+        f"Backup {own[-1].id} in {where} has this cluster's id, but another history: one of the two is a clone, or "
+        "this cluster was put back to a snapshot. A clone needs a location of its own, or `restore` and `prune` take "
+        "its backups for those of the original."
+    )
 
 
 class _BackupRun:
@@ -126,7 +142,8 @@ class _BackupRun:
         self._objects = repository.objects
         self._check_lock = check_lock
         self._id = id
-        saved = {name: file for each in repository.readable_manifests().values() for name, file in each.files.items()}
+        self.earlier = sorted(repository.readable_manifests().values(), key=lambda each: format.number_of(each.id))
+        saved = {name: file for each in self.earlier for name, file in each.files.items()}
         self._shared = {} if full else {name: file for name, file in saved.items() if not repository.known_error(file)}
         """The files of earlier backups that nothing speaks against."""
         self._candidates = {} if full else repository.sizes
@@ -286,6 +303,7 @@ class _BackupRun:
             pause_ms=cut.pause_ms,
             omitted=[name for name in existing_keyspaces(topology) if name not in cut.keyspaces],
             caches=caches_of(topology),
+            starts=starts_to_store(topology),
         )
 
     def _copy_node(

@@ -266,7 +266,7 @@ class AdminHandlers:
 
     async def _backup_view(self, arguments: dict[str, Any]) -> dict[str, Any]:
         await self._service.catch_up()
-        return backup_view(self._view) | {"limits": self._service.limits}
+        return backup_view(self._view, only_nodes=bool(arguments.get("only_nodes"))) | {"limits": self._service.limits}
 
     async def _standby_summary(self, arguments: dict[str, Any]) -> dict[str, Any]:
         """Read it for a backup, which may lack the right to read keys."""

@@ -39,8 +39,11 @@ class _Document(msgspec.Struct, forbid_unknown_fields=True):
     value: bytes
 
 
-def backup_view(view: StoreView) -> dict[str, Any]:
+def backup_view(view: StoreView, *, only_nodes: bool = False) -> dict[str, Any]:
     """Return the revision, and the entries that a backup or restore needs, as they are stored."""
+    if only_nodes:
+        nodes = [(entry.key, entry.value, entry.revision) for entry in view.entries(NODES)]
+        return {"backup_view": (view.topology.revision, nodes)}
     drops = {f"{JOBS}{job.id}" for job in unfinished_drops(view.topology)}  # `backup follow` awaits their end
     viewed = (entry for entry in view.entries() if entry.key.startswith(_VIEWED) or entry.key in drops)
     entries = [(entry.key, entry.value, entry.revision) for entry in viewed]

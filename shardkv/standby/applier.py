@@ -82,6 +82,7 @@ def note_source(positions: Positions, marks: LastMarks) -> None:
     positions.source_ms = marks.taken_ms
     positions.revision = marks.newest.revision
     positions.source_role = marks.role
+    positions.starts = marks.starts
     positions.existing = [*marks.ends] if marks.newest.existing is None else marks.newest.existing
     positions.term = max(positions.term, marks.newest.term)
 

@@ -1,23 +1,38 @@
-"""Decides whether the marks of a source still continue the data that a standby has (Y18). Pure."""
+"""Decides whether the marks of a source still continue the data that a standby has (Y18 and Y20). Pure."""
 
 from __future__ import annotations
 
 from shardkv.backup.location.changes_format import MarkedRole
 from shardkv.standby.positions import Positions
-from shardkv.standby.source import LastMarks
+from shardkv.standby.source import LastMarks, stored_as
 from shardkv.topology.role import RoleDocument
+from shardkv.topology.starts import kinship
 
 
 def reason_to_pause(positions: Positions, marks: LastMarks, role: RoleDocument, own_id: str) -> str:
     """Return a sentence that says why the standby must keep its data. Empty: it can apply these marks."""
     if not positions.source_ms:
         return ""
+    history = kinship(positions.starts, marks.starts)
+    if history == "forked":
+        return (
+            f"Its source, cluster {role.peer}, has another history now: it was put back to a snapshot, or is a clone."
+        )
+    if history == "unknown" and not _continues_a_series(positions, marks):
+        return f"Its source, cluster {role.peer}, has started over, and its nodes do not show whether it was put back."
     before, now = positions.source_role, marks.role
     if now.follows == own_id and before.follows != own_id and not role.is_switching:
         return f"Its source, cluster {role.peer}, has been made a standby of this cluster."
     if _is_unrelated(before, now, role.peer):
         return f"Its source, cluster {role.peer}, has been emptied, and has other data now."
     return ""
+
+
+def _continues_a_series(positions: Positions, marks: LastMarks) -> bool:
+    """If so, `follow` has had the proof (F17)."""
+    reached = {stored_as(each.mark).series for each in positions.keyspaces.values() if each.mark}
+    ends = [end for end in marks.ends.values() if end.stored.series in reached]
+    return any(end.last_ms >= marks.newest_end.stored.taken_ms for end in ends)
 
 
 def _is_unrelated(before: MarkedRole, now: MarkedRole, source: str) -> bool:

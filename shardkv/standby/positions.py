@@ -14,6 +14,7 @@ from shardkv.backup.following.series_writer import cluster_id_of, identity_of
 from shardkv.backup.location.changes_format import Identity, MarkedRole
 from shardkv.errors import StorageError, UnsupportedFormat
 from shardkv.topology.role import SUMMARY_ROW, EarlyExpiry, RoleDocument, StandbySummary
+from shardkv.topology.starts import KnownStarts
 from shardkv.topology.succession import Origin, Upstream
 from shardkv.topology.view import Topology
 
@@ -79,6 +80,8 @@ class Positions(msgspec.Struct, omit_defaults=True):
     """Whether it keeps its data, since its source is a standby that is rehearsing or has no complete copy."""
     paused_for: str = ""
     """Why it keeps its data until the operator decides (Y18). It is then held too."""
+    starts: KnownStarts | None = None
+    """Of the source's nodes, as in the newest mark."""
 
     @classmethod
     def decode(cls, row: bytes | None) -> Positions:
@@ -114,6 +117,7 @@ class Positions(msgspec.Struct, omit_defaults=True):
         known = [source.taken_over, further.taken_over, {role.peer: source.term_min} if source.state else {}]
         # 0.8.0 keeps no terms of ancestors. But theirs were no higher than those of the data that came from them.
         taken_over = {name: max((each[name] for each in known if name in each), default=term) for name in ancestors}
+        taken_over[role.peer] = max(taken_over[role.peer], role.taken_over.get(role.peer, 0))  # from a switch
         state = "rehearsal" if source.is_rehearsal else source.state
         settled = [*dict.fromkeys([*further.settled, *source.settled])]
         state = further.state if len(origins) > 1 else state

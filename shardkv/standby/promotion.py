@@ -150,6 +150,12 @@ def _new_claim(role: RoleDocument, upstream: Upstream, other_term: int = 0) -> P
     return PromotionClaim(os.urandom(ID_BYTES).hex(), term, origins, untold=ids, unseen=ids[-1:])
 
 
+def switch_claim(role: RoleDocument, upstream: Upstream, term: int = 0) -> PromotionClaim:
+    """Return the claim of a switch. `term`: the one that its source has recorded, if it has yielded already."""
+    term, origins = term or _opening_term(role, upstream, TERM_GAP), upstream.origins[:1]
+    return PromotionClaim(os.urandom(ID_BYTES).hex(), term, origins, untold=[role.peer], is_switch=True)
+
+
 def _opening_term(role: RoleDocument, upstream: Upstream, gap: int) -> int:
     return skip_terms(max(upstream.term, role.term_min, *upstream.taken_over.values()), gap)
 

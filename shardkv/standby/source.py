@@ -35,6 +35,7 @@ from shardkv.errors import InvalidArgument, StorageError
 from shardkv.limits import MIB
 from shardkv.standby.ages import MarkAges
 from shardkv.standby.arrivals import last_arrived
+from shardkv.topology.starts import KnownStarts, kinship
 
 KEPT_BYTES_MAX = 64 * MIB
 CHUNK_BYTES = MIB // 16
@@ -60,6 +61,8 @@ class LastMarks:
     """The time of the latest data. 0: the source is a standby without a complete copy."""
     late: dict[str, int]
     """By keyspace: the time of a later moment, which has not arrived."""
+    starts: KnownStarts | None = None
+    """Those of the newest mark."""
 
     @property
     def role(self) -> MarkedRole:
@@ -143,13 +146,23 @@ class StandbySource:
         own = [end for end in arrived if self.header(end.name).cluster_id == self.cluster_id]
         if not own:
             raise self._no_source([*arrived])
+        own = self._of_last_history(own)
         by_keyspace = {name: end for end in own for name in self.header(end.name).cursors}
         newest = self._newest(own)
         existing = self.mark(newest.name).existing
         current = [end for name, end in by_keyspace.items() if existing is None or name in existing] or [newest]
         late = {name: arrived[end].data_ms for name, end in by_keyspace.items() if arrived[end] != end}
         taken_ms = 0 if newest.source_ms == 0 else max(current, key=self._recency).data_ms
-        return LastMarks(by_keyspace, newest, self.mark(newest.name), taken_ms, late)
+        return LastMarks(by_keyspace, newest, self.mark(newest.name), taken_ms, late, self.header(newest.name).starts)
+
+    def _of_last_history(self, ends: list[SeriesEnd]) -> list[SeriesEnd]:
+        """Leave out the series from before the source was put back (Y20). Their revisions may be the higher ones.
+
+        Only the series that the last `follow` has written have an age.
+        """
+        last = max(ends, key=lambda end: (end.age_ms is not None, number_of(end.stored.series)))
+        starts = self.header(last.name).starts
+        return [end for end in ends if kinship(self.header(end.name).starts, starts) != "forked"]
 
     def read_ends(self) -> list[SeriesEnd]:
         """Return the record of the ends, and forget which objects of earlier ones were missing."""

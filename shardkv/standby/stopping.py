@@ -22,7 +22,11 @@ def stop_writes(site: SiteAccess) -> SiteChange:
     change = site.change_role(role_changes.stop_by_hand)
     site.confirm_role()
     claim = change.before.promotion
-    told = [] if claim is None else [each.cluster_id for each in claim.origins if each.cluster_id not in claim.untold]
+    told = (
+        []
+        if claim is None or claim.is_switch
+        else [each.cluster_id for each in claim.origins if each.cluster_id not in claim.untold]
+    )
     warnings = [
         f"The promotion of this cluster still stops cluster {each}. If that is to take the writes, and is read-only, "
         "run `shardkv standby promote --accept-two-writable-sites` there."

@@ -4,7 +4,7 @@
     2. The source is frozen. Once all its nodes know that, its role changes again: a mark with that has all its writes.
     3. The standby applies those marks, and changes its role too: a mark with that has the data of both clusters.
     4. The source becomes a standby at these marks.
-    5. The standby takes writes.
+    5. The standby takes writes. It leaves a record like a promotion, for a source that is put back to a snapshot.
 
 Invariant: at most one of them is writable. Before step 4, a failure or the timeout makes the source writable again.
 After it, or after a kill, the same command continues.
@@ -13,10 +13,12 @@ After it, or after a kill, the same command continues.
 from __future__ import annotations
 
 import dataclasses
+import os
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from math import inf
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -39,13 +41,14 @@ from shardkv.standby.applier import Applier, note_source, taking_over
 from shardkv.standby.definitions import defined_by
 from shardkv.standby.expiry import compare_clocks, read_clocks
 from shardkv.standby.positions import FORMAT, KeyspacePosition, Positions, own_identity
-from shardkv.standby.promotion import complete_positions, open_standby, standby_role
+from shardkv.standby.promotion import complete_positions, open_standby, standby_role, switch_claim
 from shardkv.standby.results import Promotion
 from shardkv.standby.source import LastMarks, StandbySource
+from shardkv.standby.telling import tell
 from shardkv.standby.writer import POLL_S, SiteAccess, SoleWriter, displacing, new_keyspace_name, unfinished_work
 from shardkv.topology import role_changes
 from shardkv.topology.role import RoleDocument
-from shardkv.topology.succession import PromotionClaim
+from shardkv.topology.succession import PromotionClaim, Upstream
 from shardkv.topology.view import Topology
 
 
@@ -65,7 +68,7 @@ def switch(
     if has_yielded and role.is_switching:
         with closing(displacing(standby, role)) as writer:
             writer.start()
-            return _finish(writer, locate(role)[0])
+            return _finish(writer, locate(role)[0], theirs.role.taken_over.get(own_id, 0))
     if not role_changes.can_switch_to(theirs.role, own_id):
         hint = "If a switch to it was interrupted, repeat that one there."
         if theirs.role.is_stopped_by_hand:
@@ -80,11 +83,30 @@ def switch(
     with taking_over(standby, role, forward, gap_s=standby.cluster.timeout_s) as applier:
         applier.catch_up()
         _check_lossless(standby, source, applier.positions)
-        frozen_at, claim = _Switch(applier, source, back, limit).hand_over(theirs.role)
-        result = open_standby(applier.writer, applier.positions, is_switch=True)
-    untold = [] if claim is None or claim.is_dismissed else [each for each in claim.untold if each != own_id]
+        handover = _Switch(applier, source, back, limit).hand_over(theirs.role)
+        result = open_standby(applier.writer, applier.positions, handover.claim, is_switch=True)
+        pause_ms = round(1000 * (time.monotonic() - handover.frozen_at))
+    claim = handover.earlier_claim
+    untold = (
+        []
+        if claim is None or claim.is_dismissed or claim.is_switch
+        else [each for each in claim.untold if each != own_id]
+    )
     warnings = [f"Cluster {each} was never told to stop. If it still runs, stop its writes." for each in untold]
-    return replace(result, pause_ms=round(1000 * (time.monotonic() - frozen_at)), warnings=result.warnings + warnings)
+    warnings += _leave_record(standby, own_id, handover.claim, location)
+    return replace(result, pause_ms=pause_ms, warnings=result.warnings + warnings)
+
+
+def _leave_record(site: SiteAccess, own_id: str, claim: PromotionClaim, location: Location) -> list[str]:
+    """Return a warning if that fails. It comes last, or it could stop the source of a switch that never ends."""
+    if tell(own_id, claim, location, Upstream()).untold:
+        return [
+            f"The switch could not leave its record in {os.fspath(location)}. If the other site is put back to a "
+            "snapshot, only its `standby run` stops its writes."
+        ]
+    with suppress(ShardKVError):  # `run` repeats it
+        site.change_role(lambda role: role_changes.note_untold(role, claim.id, []))
+    return []
 
 
 def topology_of_source(source: SiteAccess) -> Topology:
@@ -125,11 +147,17 @@ def stopping_promotions(standby: SiteAccess, positions: Positions) -> Iterator[t
         )
 
 
-def _finish(writer: SoleWriter, location: Location) -> Promotion:
-    """Take step 5 alone. An applier that has run since may have left a goal, although it had no change to write."""
+def _finish(writer: SoleWriter, location: Location, term: int) -> Promotion:
+    """Take step 5 alone. An applier that has run since may have left a goal, although it had no change to write.
+
+    `term`: the one that the source has recorded for this switch. After a switch of 0.9.0, it is outdated.
+    """
     applier = Applier(writer, StandbySource(writer.cluster, location, writer.role.peer))
     applier.catch_up()
-    return open_standby(writer, applier.positions, is_switch=True)
+    own_id, role = cluster_id_of(writer.cluster.topology()), writer.role
+    claim = switch_claim(role, applier.positions.upstream(own_id, role), term if term > role.term_min else 0)
+    result = open_standby(writer, applier.positions, claim, is_switch=True)
+    return replace(result, warnings=result.warnings + _leave_record(writer.site, own_id, claim, location))
 
 
 def way_back_of(role: RoleDocument) -> str:
@@ -185,6 +213,13 @@ class _PauseLimit:
         self._cluster.on_progress(progress)
 
 
+class _Handover(NamedTuple):
+    frozen_at: float
+    claim: PromotionClaim
+    earlier_claim: PromotionClaim | None
+    """The one that the source had."""
+
+
 class _Switch:
     """Steps 1 to 4."""
 
@@ -195,8 +230,8 @@ class _Switch:
         self._source = source
         self._back = back
 
-    def hand_over(self, seen: RoleDocument) -> tuple[float, PromotionClaim | None]:
-        """`seen`: the role of the source. Returns when that was frozen, and the promotion that it had."""
+    def hand_over(self, seen: RoleDocument) -> _Handover:
+        """`seen`: the role of the source."""
         applier, ours, back = self._applier, self._ours, self._back
         ours.site.report(notice="Waiting for a moment from `backup follow` at each site.")
         ours.change_role(role_changes.announce_switch)
@@ -222,14 +257,15 @@ class _Switch:
             except BaseException as error:
                 self._thaw(theirs, error)
                 raise
-            claim = theirs.role.promotion
-            self._yield(theirs)
-        return frozen_at, claim
+            claim = switch_claim(ours.role, applier.positions.upstream(back.cluster_id, ours.role))
+            handover = _Handover(frozen_at, claim, theirs.role.promotion)
+            self._yield(theirs, claim.term)
+        return handover
 
-    def _yield(self, theirs: SoleWriter) -> None:
+    def _yield(self, theirs: SoleWriter, term: int) -> None:
         """Step 4."""
         try:
-            theirs.change_role(lambda role: role_changes.yield_to_standby(role, self._ours.role.users))
+            theirs.change_role(lambda role: role_changes.yield_to_standby(role, self._ours.role.users, term))
         except ConditionFailed as error:
             self._thaw(theirs, error)
             raise

@@ -15,12 +15,12 @@ from msgspec.structs import replace
 
 from shardkv.backup.following.series_writer import cluster_id_of
 from shardkv.backup.following.successor import forget_withdrawn, heed, note_rival
-from shardkv.backup.location.changes_format import MarkedRole
+from shardkv.backup.location.changes_format import Mark, MarkedRole
 from shardkv.backup.location.ends import SeriesEnd
 from shardkv.backup.location.format import MissingObject, number_of
 from shardkv.backup.location.promotions import PromotionRecord, PromotionRecords, is_withdrawn
 from shardkv.backup.location.repository import Location
-from shardkv.control.recovery.terms import term_above
+from shardkv.control.recovery.terms import FOREIGN_TERM_GAP, highest_term, term_above
 from shardkv.errors import UnknownOperation
 from shardkv.standby.source import StandbySource
 from shardkv.standby.telling import note_siblings, siblings_in, tell_untold
@@ -53,6 +53,10 @@ class _OtherSite:
     """How many it was seen to store with this role."""
     has_new_data: bool = False
     """Whether the time of its data has changed since the last read."""
+    term: int = 0
+    """As in the mark with its role."""
+    series: frozenset[str] = frozenset()
+    """Those of its ends then. A restore starts new ones, and raises its term."""
 
 
 class OtherSiteWatch:
@@ -92,9 +96,9 @@ class OtherSiteWatch:
                 self._note_missing_role(source, cluster_id, ends)
             else:
                 self._warn_at.pop(cluster_id, None)
-                role = self._site.cluster.topology().role
+                role = (now := self._site.cluster.topology()).role
                 self._heed_promotion(source, role, own_id, cluster_id, other.role)
-                self._note_state(role, own_id, cluster_id, other)
+                self._note_state(now, cluster_id, other)
                 self._note_third_site(role, own_id, cluster_id, other)
                 self._read_siblings(source, role, own_id, cluster_id)
 
@@ -108,27 +112,33 @@ class OtherSiteWatch:
             and other.role.follows not in ("", own_id)
             and now > other.fetched_at + UPSTREAM_INTERVAL_S
         )
-        if other is None or other.role.changes != changes or is_due:
-            if (role := self._fetch_role(source, [end for end in ends if end.role_changes == changes])) is None:
+        series = frozenset(end.stored.series for end in ends)
+        if other is None or other.role.changes != changes or is_due or not (changes or series <= other.series):
+            newest = sorted((end for end in ends if end.role_changes == changes), key=lambda end: -end.last_ms)
+            if (mark := self._fetch_role(source, newest)) is None:
                 return None
             other = self._others[cluster_id] = _OtherSite(
-                role, last_ms, data_ms, now, new_moments=int(other is not None)
+                mark.role or MarkedRole(), last_ms, data_ms, now, int(other is not None), term=mark.term, series=series
             )
         other.new_moments += bool(last_ms - other.last_ms)
         other.has_new_data = data_ms != other.data_ms
         other.last_ms, other.data_ms = last_ms, data_ms
         return other
 
-    def _fetch_role(self, source: StandbySource, newest: list[SeriesEnd]) -> MarkedRole | None:
-        """In a location that lags, the newest marks may never be there. An earlier one with the same role will do."""
+    def _fetch_role(self, source: StandbySource, newest: list[SeriesEnd]) -> Mark | None:
+        """Return a mark with the newest role.
+
+        In a location that lags, the newest marks may never be there. An earlier one with the same role will do.
+        """
         outdated = []
         try:
             for end in newest:
                 with suppress(MissingObject):
                     if (arrived := source.arrived(end, LATE_PAUSE_MAX_S)) is not None:
-                        role = source.mark(arrived.name).role or MarkedRole()
+                        mark = source.mark(arrived.name)
+                        role = mark.role or MarkedRole()
                         if arrived == end or role.changes == end.role_changes:
-                            return role
+                            return mark
                         outdated.append(arrived.name)
             source.raise_damage(newest)
             return None
@@ -161,8 +171,9 @@ class OtherSiteWatch:
         elif warning := heed(self._site.cluster, role, record, b"", stops=claim.stops):
             self.warn(warning)
 
-    def _note_state(self, role: RoleDocument, own_id: str, cluster_id: str, other: _OtherSite) -> None:
+    def _note_state(self, topology: Topology, cluster_id: str, other: _OtherSite) -> None:
         """Only new marks count: the last ones of a lost site show it writable forever."""
+        role, own_id = topology.role, cluster_id_of(topology)
         theirs, known = other.role, [each for each in role.current_rivals if each.cluster_id == cluster_id]
         if other.new_moments < (WRITABLE_MOMENTS if theirs.is_serving else 1):
             return
@@ -172,6 +183,8 @@ class OtherSiteWatch:
                     self._site.change_role(lambda now: role_changes.raise_term(now, term_above(theirs.term_min)))
                 note_rival(self._site.cluster, replace(rival, is_writable=theirs.is_serving, is_dismissed=False))
         is_related = cluster_id in role.ancestors or own_id in theirs.ancestors
+        is_related |= _is_rebuilt_beside(highest_term(topology), role.ancestors, theirs.ancestors)
+        is_related |= _is_rebuilt_beside(other.term, theirs.ancestors, role.ancestors)
         if theirs.is_serving and role.is_writable and is_related and not (known or role.is_rehearsal):
             note_rival(self._site.cluster, Rival(cluster_id, SEEN))
             self.warn(f"Cluster {cluster_id} takes writes too. See `shardkv cluster status`.")
@@ -218,3 +231,12 @@ class OtherSiteWatch:
         if warning and warning not in self._warnings:
             self._warnings.append(warning)
             self._site.report(warning=warning)
+
+
+def _is_rebuilt_beside(term: int, ancestors: list[str], other_ancestors: list[str]) -> bool:
+    """Return whether a site was restored from another cluster's backup, while the other site has taken over.
+
+    Without a promotion, only such a restore makes the terms jump that far. An empty cluster that waits to become a
+    standby is no rival.
+    """
+    return term >= FOREIGN_TERM_GAP and not ancestors and bool(other_ancestors)

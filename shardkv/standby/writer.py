@@ -251,8 +251,8 @@ class _WriterConnection:
     connection: Connection
     writer: bytes
 
-    def query(self, command: str, kind: type[T], /, *, field: str = "") -> T:
-        return self.connection.query(command, kind, field=field)
+    def query(self, command: str, kind: type[T], /, *, field: str = "", **args: Any) -> T:
+        return self.connection.query(command, kind, field=field, **args)
 
     def change(self, command: str, args: dict[str, Any], token: str | None, kind: type[T]) -> T:
         own = {"writer": self.writer} if command in DATA_COMMANDS else {}

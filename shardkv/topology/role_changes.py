@@ -178,7 +178,7 @@ def note_untold(role: RoleDocument, promotion: str, untold: list[str]) -> RoleDo
 def dismiss_sources(role: RoleDocument) -> RoleDocument | None:
     """End the warnings about the sources that were not told, or not seen to stop."""
     claim = role.promotion
-    if claim is None or claim.is_dismissed or not (claim.untold or claim.unseen):
+    if claim is None or claim.is_dismissed or claim.is_switch or not (claim.untold or claim.unseen):
         return None
     return replace(role, promotion=replace(claim, is_dismissed=True))
 
@@ -227,11 +227,16 @@ def confirm_freeze(role: RoleDocument) -> RoleDocument:
     return role
 
 
-def yield_to_standby(role: RoleDocument, users: list[str]) -> RoleDocument:
-    """Requires: the source has its positions. This and `cancel_switch` both end the writer, so only one succeeds."""
+def yield_to_standby(role: RoleDocument, users: list[str], term: int) -> RoleDocument:
+    """Requires: the source has its positions. This and `cancel_switch` both end the writer, so only one succeeds.
+
+    `term`: that of the standby's claim. It counts as taken over, so that its record stops only an earlier copy.
+    """
     _require(role.state == "frozen" and role.is_switching)
     role = replace(role, state="standby", writer=b"", users=users, is_switching=False)
-    return replace(role, was_source=True, is_rehearsal=False, promotion=None)
+    return replace(
+        role, was_source=True, is_rehearsal=False, promotion=None, taken_over=role.taken_over | {role.peer: term}
+    )
 
 
 def cancel_switch(role: RoleDocument, writer: bytes) -> RoleDocument | None:

@@ -40,7 +40,7 @@ class Upstream(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class PromotionClaim(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A real promotion, as the promoted cluster keeps it."""
+    """A real promotion or a switch, as the promoted cluster keeps it."""
 
     id: str
     term: int
@@ -55,6 +55,8 @@ class PromotionClaim(msgspec.Struct, frozen=True, omit_defaults=True):
     """Whether the operator wants no more warnings about `untold` and `unseen`."""
     unseen: list[str] = []
     """The first source, until a new mark has shown it read-only."""
+    is_switch: bool = False
+    """Whether its source has become its standby. The record then stops only a source that is put back."""
 
     def origin(self, cluster_id: str) -> Origin | None:
         return next((each for each in self.origins if each.cluster_id == cluster_id), None)

@@ -119,6 +119,30 @@ class SimulatedSite:
         self.faults = Faults(self.cluster)
         self.admin.wait_ready(timeout=30)
 
+    def restart(self, while_down=lambda: None):
+        """Kill and start all servers, but neither `follow` nor `run`. Return the result of `while_down`."""
+        for name in self.cluster.machines:
+            self.cluster.take_down(name)
+        result = while_down()
+        for name in self.cluster.machines:
+            self.cluster.bring_up(name)
+        scheduler.run(3)
+        return result
+
+    def snapshot(self):
+        """Copy all data directories at one instant."""
+        return {name: self.cluster.save_directory(name) for name in (self.cluster.store_host, *self.cluster.nodes)}
+
+    def put_back(self, snapshot):
+        def replace_directories():
+            self.cluster.history.is_void = True
+            for name in self.cluster.nodes:
+                self.cluster.copies.lose(name, whole_disk=True)
+            for name, saved in snapshot.items():
+                self.cluster.replace_directory(name, saved)
+
+        self.restart(replace_directories)
+
 
 class Sites:
     """`is_large`: with three replicas at both sites. `is_small`: with one node. `west`: fields of its shape."""

@@ -19,7 +19,14 @@ from shardkv.backup.following.confirming import (
     first_tag_of,
     is_foreign,
 )
-from shardkv.backup.following.series_writer import LATE_S, SeriesWriter, WriterContext, cluster_id_of, identity_of
+from shardkv.backup.following.series_writer import (
+    LATE_S,
+    SeriesWriter,
+    WriterContext,
+    cluster_id_of,
+    identity_of,
+    why_no_proof,
+)
 from shardkv.backup.location.changes_format import is_format_1
 from shardkv.backup.location.ends import SeriesEnd, lost_ends
 from shardkv.backup.location.format import (
@@ -44,6 +51,7 @@ from shardkv.backup.location.series_parts import changes_up_to, last_changes, se
 from shardkv.backup.results import OnProgress, Progress
 from shardkv.client.core.watch_cursor import decode_watch_cursor
 from shardkv.errors import CursorExpired, ShardKVError, StoreLocked, UnknownKeyspace
+from shardkv.topology.starts import kinship
 from shardkv.topology.view import Topology
 
 S3_REFRESH_INTERVAL_S = 30.0
@@ -59,7 +67,9 @@ class BackupIndex:
 
     def __init__(self, objects: Objects, known: Iterable[Manifest]) -> None:
         self._objects = objects
+        known = [*known]
         self._contents = {manifest.id: _contents_of(manifest) for manifest in known}
+        self._starts = {manifest.id: manifest.starts for manifest in known}
         self.complete: list[str] = []
         """Oldest first."""
         self._interval_s = S3_REFRESH_INTERVAL_S if S3Address.parse(objects.location) else 0.0
@@ -84,27 +94,36 @@ class BackupIndex:
         complete = {id for id, kind in records if kind == COMPLETE and (id, DELETING) not in records}
         self.complete = sorted(complete, key=lambda id: (number_of(id), id))
         self._contents = {id: contents for id, contents in self._contents.items() if id in complete}
+        self._starts = {id: starts for id, starts in self._starts.items() if id in complete}
         for id in [id for id in self.complete if id not in self._contents]:
             name = name_in(id, MANIFEST)
             with unless_outage():
                 try:
-                    self._contents[id] = _contents_of(decode_manifest(b"".join(self._objects.read(name)), name))
+                    manifest = decode_manifest(b"".join(self._objects.read(name)), name)
+                    self._contents[id], self._starts[id] = _contents_of(manifest), manifest.starts
                 except BackupDamage:
                     self._contents[id] = {}
 
     def newest_for(self, writer: SeriesWriter) -> str:
         """Return the newest backup that a series can build on. Empty: there is none."""
         for id in reversed(self.complete):
-            if is_during(writer.last.series, id) and writer.keyspace in self._contents.get(id, {}).get(
-                writer.cluster_id, ()
-            ):
+            has_rows = writer.keyspace in self._contents.get(id, {}).get(writer.cluster_id, ())
+            if is_during(writer.last.series, id) and has_rows and self._is_own(id, writer):
                 return id
         return ""
+
+    def _is_own(self, id: str, writer: SeriesWriter) -> bool:
+        """A clone may have stored it (F17)."""
+        return kinship(self._starts.get(id), writer.starts) != "forked"
 
     def newest_before(self, writer: SeriesWriter) -> str:
         """Return the backup that the marks of a series with all rows name until then. Empty: there is none."""
         for id in reversed(self.complete):
-            if not is_during(writer.last.series, id) and writer.cluster_id in self._contents.get(id, ()):
+            if (
+                not is_during(writer.last.series, id)
+                and writer.cluster_id in self._contents.get(id, ())
+                and self._is_own(id, writer)
+            ):
                 return id
         return ""
 
@@ -166,14 +185,18 @@ def resume_series(context: WriterContext, topology: Topology, keyspaces: list[st
     if any(is_foreign(reader, context.tag) for name, reader in readers.items() if name not in mistagged):
         on_progress(Progress("following", notice=COPY_NOTICE))
     newest = {name: each.series for name, each in predecessors.items()}
-    writers = []
+    writers, reasons = [], set[str]()
     for name in [name for name in keyspaces if name in newest and not is_format_1(newest[name])]:
         writer = SeriesWriter(context, topology, name)
         if loss := lost.get(newest[name]):
             on_progress(Progress("following", warning=f"{loss} Starting over with a new backup."))
             continue
         last = changes.continuable(repository, newest[name], trusts_unlisted=True)
-        if last is not None and writer.can_continue(changes.header(last)):
+        if last is not None and (reason := why_no_proof(changes.header(last).starts, topology)):
+            if reason not in reasons:
+                on_progress(Progress("following", warning=f"{reason} Starting over with a new backup."))
+            reasons.add(reason)
+        elif last is not None and writer.can_continue(changes.header(last)):
             writer.resume(last, changes.header(last), changes.quiet_ms(last))
             writer.untagged_reader = mistagged.get(name, writer.untagged_reader)
             writers.append(writer)

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from shardkv.backup.cluster import RETRIED
 from shardkv.backup.cut import Cut, existing_keyspaces
 from shardkv.backup.following.confirming import READER_BYTES, Predecessor, reader_of, tagged
 from shardkv.backup.following.drops import drops_up_to, joined
@@ -39,6 +40,7 @@ from shardkv.control.planning.placement import outdated_processes
 from shardkv.control.state.drops import dropped_keys, unfinished_drops
 from shardkv.errors import ShardKVError, ShardUnavailable, StorageError
 from shardkv.limits import MIB
+from shardkv.topology.starts import KnownStarts, all_starts, kinship, starts_to_store
 from shardkv.topology.succession import Origin, Upstream
 from shardkv.topology.tokens import TOKEN_OF
 from shardkv.topology.view import Topology
@@ -71,6 +73,8 @@ class WriterContext:
     timeout_s: float
     tag: bytes
     """See `tag_of`."""
+    nodes: Callable[[], Topology]
+    """See `Cluster.nodes`."""
     chosen: frozenset[str] | None = None
 
     @property
@@ -118,6 +122,16 @@ def identity_of(topology: Topology, keyspace: str) -> Identity:
     return topology.keyspace_documents[keyspace].first_id, max(shard.term_min for shard in shards)
 
 
+def why_no_proof(stored: KnownStarts | None, topology: Topology) -> str:
+    """Return why a cluster may not have the history in which it had these starts (F17). Empty: it has."""
+    return {
+        "same": "",
+        "forked": "The cluster has another history now: it was put back to a snapshot, or is a clone.",
+        "unknown": "The cluster cannot prove that it has the same history: its nodes are others, or were started "
+        "too often.",
+    }[kinship(stored, all_starts(topology))]
+
+
 class SeriesWriter:
     """Call `resume`, or `watch` and `begin`; then `store_changes` or `store_moment` for each cut.
 
@@ -130,6 +144,8 @@ class SeriesWriter:
         self.keyspace = keyspace
         self.cluster_id = cluster_id_of(topology)
         self.identity = identity_of(topology, keyspace)
+        self.starts = starts_to_store(topology)
+        """The last starts that the cluster was seen to have. It must keep them (F17)."""
         self.last = Stored("", 0)
         self._context = context
         self._resources = ExitStack()
@@ -224,11 +240,12 @@ class SeriesWriter:
     def begin(self, backup: str) -> None:
         """Start a series. Requires: no backup with this id or a higher number had started when the watch did."""
         self.last = Stored(f"{backup}.{self.identity[0]}", 0)
-        with suppress(StorageError):  # the next cut repeats the write, and reports its failure
+        with suppress(StorageError, SeriesEnded, *RETRIED):  # the next cut repeats the write, and reports its failure
             self._store(None)
 
     def check_identity(self, topology: Topology) -> None:
         """Raises SeriesEnded."""
+        self._check_history(topology)
         if self.keyspace not in topology.keyspaces:
             what = "is being replaced" if self.keyspace in existing_keyspaces(topology) else "was dropped"
             raise SeriesEnded(f"It {what}.")
@@ -239,6 +256,15 @@ class SeriesWriter:
             raise SeriesEnded("It was replaced.")
         if identity != self.identity:
             raise SeriesEnded("It may have lost data.")
+
+    def _check_history(self, topology: Topology) -> None:
+        if reason := why_no_proof(self.starts, topology):
+            raise SeriesEnded(reason)
+        known, now = self.starts, starts_to_store(topology)
+        if now is not None and (known is None or not now.is_behind(known)):
+            self.starts = now
+            if known is None or now.nodes != known.nodes:
+                self._end = None  # an idle keyspace needs the new proof too
 
     def store_changes(self, cut: Cut) -> None:
         """Store the changes up to a cut, but no mark: there is no backup to build on yet (F12)."""
@@ -350,6 +376,7 @@ class SeriesWriter:
 
     def _store(self, mark: Mark | None, taken_ms: int = 0, closed: Collection[ShardDrop] = ()) -> None:
         context = self._context
+        self._check_history(context.nodes())  # the watch may have continued in a cluster that was put back
         stored = Stored(self.last.series, self.last.number + 1)
         if mark is not None:
             stands_ms = round(1000 * (context.every_s + max(2 * context.every_s, LATE_S)))
@@ -365,6 +392,7 @@ class SeriesWriter:
             open_drops=[part for part in self._open_drops if part not in closed],
             last_drops=self._last_drops,
             has_all_rows=self.has_all_rows,
+            starts=self.starts,
         )
         chunks = encode_object(header, [*encode_changes(self.keyspace, self._unstored)])
         stored = sized(stored, chunks)

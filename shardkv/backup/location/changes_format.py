@@ -50,6 +50,7 @@ from shardkv.backup.location.format import ID, BackupDamage, SavedKeyspace
 from shardkv.errors import StorageError, UnsupportedFormat
 from shardkv.limits import DEFAULT_LIMITS, MIB, Limits
 from shardkv.topology.documents import KeyspaceDocument, Loss, Partition, TopologyBound
+from shardkv.topology.starts import KnownStarts
 from shardkv.topology.succession import PromotionClaim, Upstream
 from shardkv.topology.tokens import TOKEN_OF, has_one_tag, hash_token
 from shardkv.wire.frames import encode
@@ -307,6 +308,8 @@ class ChangesHeader(msgspec.Struct, frozen=True):
     """The number of the last object before this one whose mark has `drops`; 0: none."""
     has_all_rows: bool = False
     """Whether the first object of the series has all rows that its keyspace had then, as changes."""
+    starts: KnownStarts | None = None
+    """As of after its changes were read (F17). None: it or the nodes are of 0.9.0 or earlier."""
 
 
 def encode_frame(data: bytes) -> bytes:

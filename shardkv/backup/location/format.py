@@ -44,6 +44,7 @@ from msgspec.structs import replace
 from shardkv.control.shards.node_steps import parse_label
 from shardkv.errors import StorageError, UnsupportedFormat
 from shardkv.topology.documents import Loss, Partition, SizeLimit, TopologyBound
+from shardkv.topology.starts import KnownStarts
 from shardkv.wire.spans import outside
 
 FORMAT = 1
@@ -234,6 +235,8 @@ class Manifest(msgspec.Struct, frozen=True):
     """The keyspaces that it leaves out because they are caches. A backup without them is still whole."""
     is_interim: bool = False
     """Whether `follow` took it of the unprotected keyspaces alone, ahead of a whole one."""
+    starts: KnownStarts | None = None
+    """They tell it from the backup of a copy of the cluster. None: it or the nodes are of 0.9.0 or earlier."""
 
     @property
     def files(self) -> dict[str, SavedFile]:

@@ -130,7 +130,9 @@ class PromotionRecords:
         """Keep a promotion from stopping a source that has not read it yet. Its record need not exist."""
         self.refresh(lists=True)
         _write(self._objects, record.name + WITHDRAWN_SUFFIX, record)
-        if self._newest is not None and self._newest.key == record.key:
+        last = self._newest  # a source that finds it unchanged would learn of the withdrawal only with its next listing
+        is_free = self.problem is None and (last is None or (last.changes == WITHDRAWN and bool(last.id)))
+        if is_free or (last is not None and last.key == record.key):
             others = [each for each in self.standing if each.key != record.key]
             newest = others[-1] if others else replace(record, changes=WITHDRAWN)
             _write(self._objects, f"{PROMOTED}/{self._source}", newest)

@@ -44,6 +44,7 @@ from shardkv.backup.location.repository import Repository
 from shardkv.backup.results import Period
 from shardkv.errors import StorageError, UnsupportedFormat
 from shardkv.limits import DEFAULT_LIMITS, MIB, Limits
+from shardkv.topology.starts import kinship
 
 SMALL_OBJECT_BYTES = 8 * MIB
 """An object up to this size is read with one request."""
@@ -399,6 +400,7 @@ class StoredChanges:
         run = stretch.run[: last.number - stretch.run[0].number + 1]
         for manifest in reversed([*self._bases(repository, run)]):
             is_possible = _is_before(manifest, mark) and id in (None, manifest.id)
+            is_possible = is_possible and kinship(manifest.starts, self.header(last).starts) != "forked"  # F17
             if is_possible and (first := self._first_needed(manifest, run)) is not None:
                 return Moment(manifest, run[first - run[0].number :], mark, min(at_ms, last_ms))
         return None

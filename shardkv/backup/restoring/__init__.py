@@ -1,6 +1,7 @@
 """`backup restore`: chooses a saved state, and brings it back into a running cluster.
 
     states, choice     the backups and moments in a location, and which one to restore
+    successors         warns of a cluster that has replaced the restored one, and of the backups of clones
     restore            the steps: fill a staging keyspace, then swap it in (shardkv/control/commands/restore.py)
     replay             turns a backup and the changes after it into a backup of a later moment (F3)
     clipped_dump       takes the keys of dropped ranges out of a dump

@@ -58,7 +58,7 @@ def _site(role: RoleDocument, summary: StandbySummary | None, now_ms: int) -> Si
             None,
             [],
             rivals=[each.cluster_id for each in _active_rivals(role)],
-            untold=[] if claim is None or claim.is_dismissed else claim.untold,
+            untold=[] if claim is None or claim.is_dismissed or claim.is_switch else claim.untold,
         )
     site = SiteStatus(role.state, role.peer, role.location, role.is_rehearsal, None, [])
     if summary is None:

@@ -37,7 +37,7 @@ STEPS = {
     "new_time": lambda role, seen: changes.start_new_time(role),
     "offer": lambda role, seen: replace(changes.offer_switch(role, seen, "east", "there", "p"), writer=b"s"),
     "freeze_for_switch": lambda role, seen: changes.freeze_for_switch(role),
-    "yield": lambda role, seen: changes.yield_to_standby(role, []),
+    "yield": lambda role, seen: changes.yield_to_standby(role, [], 1000),
     "cancel_switch": lambda role, seen: changes.cancel_switch(role, b"s"),
     "stop": lambda role, seen: changes.stop_by_hand(role),
     "resume": lambda role, seen: changes.resume(role),

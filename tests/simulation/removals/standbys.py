@@ -1,12 +1,12 @@
 """The rules of shardkv/standby/STANDBY.md, in the form of __init__.py."""
 
 from shardkv.backup import cut
-from shardkv.backup.following import follow, series_writer, successor
+from shardkv.backup.following import follow, series_upkeep, series_writer, successor
 from shardkv.backup.location.promotions import PromotionRecords
 from shardkv.client.core.cluster_bond import ClusterBond
 from shardkv.control.commands import roles
 from shardkv.control.status import role_status
-from shardkv.standby import copies, creating, expiry, pausing, promotion, steps, stopping, switching, telling
+from shardkv.standby import copies, creating, expiry, pausing, promotion, steps, stopping, switching, telling, watching
 from shardkv.standby.ages import MarkAges
 from shardkv.standby.applier import Applier
 from shardkv.standby.positions import Positions
@@ -16,7 +16,7 @@ from shardkv.standby.source import StandbySource
 from shardkv.standby.switching import _Switch
 from shardkv.standby.watching import OtherSiteWatch
 from shardkv.standby.writer import SoleWriter
-from shardkv.topology import role_changes
+from shardkv.topology import role_changes, starts
 from shardkv.topology.role import RoleDocument
 from shardkv_node.process import NodeProcess
 from shardkv_node.writes.committer import Committer
@@ -39,6 +39,7 @@ _EMPTIED, _UNHEARD = (
     "source_is_emptied_to_follow_an_unrelated_cluster",
     "promotion_is_undone_before_it_stops_its_source",
 )
+_PUT_BACK = "source_is_put_back_and_repeats_its_versions"
 GIVEN_UP, FALLEN = "given up its data", "has fallen"
 OLD, ACCEPTED, HIDES, LOW = "An old record", "An accepted promotion", "status hides", "too low"
 _DEMOTE = "self._site.set_role(__import__('msgspec').structs.replace(role, state='standby', keyspace='p', peer='x'))"
@@ -276,6 +277,38 @@ STANDBY_REMOVALS = {
         "second_standby_is_promoted_after_the_first",
         FALLEN,
         (promotion._new_claim, "0 if is_past", "0 if True"),
+    ),
+    "Y20": (_PUT_BACK, GIVEN_UP, (pausing.reason_to_pause, 'history == "forked"', "False")),
+    "Y20/follow": (
+        _PUT_BACK,
+        GIVEN_UP,
+        (series_upkeep.resume_series, "(reason := why_no_proof(", "0 and (reason := why_no_proof("),
+        (
+            pausing.reason_to_pause,
+            'history == "forked"',
+            "history == 'forked' and not _continues_a_series(positions, marks)",
+        ),
+    ),
+    "Y20/running": (
+        "source_is_put_back_to_a_snapshot_of_its_running_nodes",
+        GIVEN_UP,
+        (starts._kinship_of, "if has_missed_a_start", "if False"),
+    ),
+    "Y20/new": (_PUT_BACK, DIFFERS, (StandbySource.last_marks, "self._of_last_history(own)", "own")),
+    "Y8/record": (
+        "source_is_put_back_to_before_a_switch",
+        BOTH,
+        (switching._leave_record, "tell(own_id, claim, location, Upstream()).untold", "False"),
+    ),
+    "Y8/yielded": (
+        "former_source_rehearses_right_after_a_switch",
+        OLD,
+        (role_changes.yield_to_standby, "{role.peer: term}", "{}"),
+    ),
+    "Y11/restored": (
+        "lost_source_is_restored_beside_its_successor",
+        HIDES,
+        (watching._is_rebuilt_beside, "return term", "return 0 and term"),
     ),
     "Y11/third": (
         "source_switches_to_a_third_site_before_it_is_told",

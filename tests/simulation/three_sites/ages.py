@@ -7,6 +7,7 @@ from typing import NamedTuple
 from shardkv import Client, ShardKVError
 from tests.simulation.sites import start_program
 from tests.simulation.story import expect
+from tests.simulation.three_sites.moments import MomentLog
 from tests.simulation.world import scheduler
 from tests.simulation.world.scheduler import rng
 
@@ -22,7 +23,7 @@ class LoggedWrite(NamedTuple):
 class WriteLog:
     def __init__(self, ledger):
         self._ledger = ledger
-        self.is_paused = False
+        self.is_paused, self.moments = False, MomentLog()
         self._writes, self._linked_at = {}, {}
         """By site: its acknowledged writes, and when it last started to take writes or got another source."""
 
@@ -43,6 +44,11 @@ class WriteLog:
                 with suppress(ShardKVError), Client(site.cluster.addresses, keyspace=keyspace, timeout=2) as db:
                     db.put(key, "x")
                     self._writes[site].append(LoggedWrite(scheduler.peek(), keyspace, key))
+                    self.moments.note_write(site, db, key)
+
+    def forget(self, site):
+        """Its writes so far may have been undone."""
+        self._writes[site], self._linked_at[site] = [], scheduler.peek()
 
     def check_age(self, site, *, may_hide):
         """`may_hide`: whether late objects can hide a wrong clock."""

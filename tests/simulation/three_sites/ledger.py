@@ -49,6 +49,7 @@ class SeenPromotion:
     """Whether a location was copied while it stood. The withdrawal may not reach both."""
     is_forgotten: bool = False
     """Whether 0.8.0 has since stored the role of its cluster. Only its records show it then, and no marks."""
+    is_switch: bool = False
 
 
 class PromotionLedger:
@@ -87,17 +88,27 @@ class PromotionLedger:
 
     # What the operator does
 
-    def start_promotion(self, site, *, is_old=False, stops=True):
+    def start_promotion(self, site, *, is_old=False, stops=True, is_switch=False):
         others = {each.id for each in self.sites} - {site.id}  # its marks may show any earlier chain
         self.running = SeenPromotion(site, is_old, stops, others, site.role.peer, scheduler.peek(), self.has_copies)
+        self.running.is_switch = is_switch
         self.promotions.append(self.running)
+
+    def note_put_back(self, site):
+        """It forgets what it has accepted or taken over from. It may have a promotion again that it had ended."""
+        site.was_put_back = True
+        for promotion in self.promotions:
+            promotion.ended_for.discard(site)
+            promotion.stopped.discard(site)
+            if promotion.standby is site:
+                promotion.was_copied, promotion.undone_at = True, promotion.undone_at or scheduler.peek()
 
     def _note_record(self, location, record):
         own = [each for each in self.promotions if each.standby.id == record["standby"]]
         writer = getattr(scheduler.current(), "name", "")
         if record["changes"] >= 0 and not writer.startswith("create"):
-            promotion = self.running if self.running in own else self.own_promotion(own[-1].standby)
-            if promotion is not None:
+            promotion = self.running if self.running in own else own and self.own_promotion(own[-1].standby)
+            if promotion:
                 promotion.locations.setdefault((location, record["source"]), scheduler.peek())
 
     def note_copy(self, original, copy):
@@ -153,12 +164,14 @@ class PromotionLedger:
             self._standby_since[site] = scheduler.peek()
             for promotion in [each for each in self.promotions if each.standby is site and not before.is_rehearsal]:
                 promotion.undone_at = promotion.undone_at or scheduler.peek()
-        elif before.is_standby and after.is_writable:
+        elif before.is_standby and after.is_writable and after.emptied != after.changes:  # else it was cancelled
             self._note_takeover(site, self.site_of(before.peer), after)
 
     def _note_takeover(self, site, source, role):
         if self.running is not None and self.running.standby is site:
             self.running.opened_at = scheduler.peek()
+            if self.running.is_switch:  # it stops only a copy of its source from before that
+                self.running.open_for.add(source), self.running.ended_for.add(source)
         for promotion in [each for each in self.promotions if each.standby is not site]:
             is_inherited = any(each in promotion.open_for for each in self.sites)
             if promotion.is_old or is_inherited or promotion.standby.id in role.ancestors:

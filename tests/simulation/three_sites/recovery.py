@@ -52,6 +52,10 @@ def _stored_data(story, site):
         return None
     if site.role.is_rehearsal and source.role.is_standby:
         return None
+    if site.role.is_rehearsal and (site.was_put_back or source.was_put_back or source.role.emptied):
+        return None  # it may keep its own data
+    if site.role.is_standby and site.admin.status().site.is_paused:
+        return None
     if source.role.is_rehearsal:  # its standby must not get the writes of the test
         return None
     stored = source.contents()
@@ -75,7 +79,7 @@ def _follow(story, site, advice):
     elif "`shardkv standby promote --accept-two-writable-sites`" in advice:
         result = story.reopening(site, lambda admin: admin.promote_standby(accept_two_writable_sites=True))
     elif "If `standby switch` was interrupted, repeat it here" in advice and not other.is_lost:
-        result = story.command("switch", site, lambda admin: admin.switch_standby(other.new_admin()), may_kill=False)
+        result = story.switching(site, lambda admin: admin.switch_standby(other.new_admin()), may_kill=False)
     elif "Let `standby run` finish" in advice:
         scheduler.run(12)
         if not site.admin.status().site.taken_ms:

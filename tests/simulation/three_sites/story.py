@@ -8,6 +8,7 @@ from tests.simulation.story import expect
 from tests.simulation.three_sites import old_release
 from tests.simulation.three_sites.ages import WriteLog
 from tests.simulation.three_sites.ledger import NOTICE_S, PromotionLedger
+from tests.simulation.three_sites.slips import Slips
 from tests.simulation.three_sites.world import LateLocations, OperatedSite, is_same
 from tests.simulation.world import scheduler
 from tests.simulation.world.cluster import Shape
@@ -27,6 +28,9 @@ COMMANDS = {
     "resume_writes": 1,
     "dismiss": 1,
     "check": 1,
+    "cancel": 1,
+    "slip": 5,
+    "restore": 1,
 }
 FAULTS = {
     "lose_site": 2,
@@ -37,6 +41,7 @@ FAULTS = {
     "delay_objects": 1,
     "copy_location": 1,
     "change_keyspaces": 2,
+    "take_snapshot": 1,
 }
 """Both with their weights. A seed leaves out some of each, so that the others meet more often."""
 
@@ -48,7 +53,7 @@ class _NoFittingSite(Exception):
 class ThreeSites:
     def __init__(self):
         self.ledger, self.late = PromotionLedger(), LateLocations()
-        self.log = WriteLog(self.ledger)
+        self.log, self.slips = WriteLog(self.ledger), Slips(self)
         self.sites, self.has_wrong_clock = self.ledger.sites, False
         self.steps = {name: weight for name, weight in (COMMANDS | FAULTS).items() if rng.random() < 0.75}
         self.steps |= {name: (COMMANDS | FAULTS)[name] for name in ("promote", "create", "repair")}
@@ -93,6 +98,7 @@ class ThreeSites:
             self.ledger.check_two_are_reported()
             for site in self.sites:
                 self.log.check_age(site, may_hide=self.late.was_late and self.has_wrong_clock)
+                self.log.moments.check(site)
 
     def _step(self):
         while True:
@@ -140,7 +146,7 @@ class ThreeSites:
         own = self.ledger.own_promotion(site)
         if site.role.is_standby or site.role.is_rehearsal:
             self.ledger.start_promotion(site, **kind)
-        elif own is not None and not kind:  # it tells the source now
+        elif own is not None and not (kind or own.is_switch):  # it tells the source now
             was_stopping, own.stops, own.opened_at = own.stops, True, scheduler.peek()
             if not isinstance(result := self.command("promote", site, call, may_kill=False), ShardKVError):
                 return result
@@ -173,9 +179,15 @@ class ThreeSites:
         site = self._pick("standby")
         source = self.ledger.site_of(site.role.peer)
         if source is not None and not source.is_lost:
-            self.command("switch", site, lambda admin: admin.switch_standby(source.new_admin(), back=site.location))
+            self.switching(site, lambda admin: admin.switch_standby(source.new_admin(), back=site.location))
             if source.role.is_standby and source.role.peer == site.id:
                 self._point(source, site.location, is_current=True)
+
+    def switching(self, site, call, *, may_kill=True):
+        self.ledger.start_promotion(site, is_switch=True)
+        result = self.command("switch", site, call, may_kill=may_kill)
+        self.ledger.running = None
+        return result
 
     def _point(self, site, location, *, is_current):
         site.is_current_copy = is_current
@@ -186,8 +198,14 @@ class ThreeSites:
     def create(self):
         site = self._pick("superseded", "rehearsal", "frozen", *["writable", "standby"] * (rng.random() < 0.5))
         source = rng.choice([each for each in self.sites if each is not site and not each.is_clone])
-        accepts, warnings = rng.random() < 0.25, []
-        has_taken_over = site.is_serving and (site.role.ancestors or source.role.rehearsed_source == site.id)
+        self.recreate(site, source, accepts=rng.random() < 0.25)
+
+    def recreate(self, site, source, *, accepts):
+        warnings = []
+        has_taken_over = site.is_serving and (
+            site.role.ancestors or source.cluster.topology.role.rehearsed_source == site.id
+        )
+        has_taken_over = has_taken_over and source in self.sites
         was_settled = not self.late.was_late and all(
             scheduler.peek() > each.changed_at + NOTICE_S for each in self.sites
         )
@@ -199,6 +217,17 @@ class ThreeSites:
         self.ledger.note_recreation(site, has_succeeded=has_succeeded and not any(each.warning for each in warnings))
         if has_succeeded and has_taken_over and was_settled and not accepts:
             expect(any(each.is_serving for each in self.sites), f"{site} was deleted, and no site is writable.")
+
+    def cancel(self, site=None):
+        site = site or self._pick("standby")
+        self.command("cancel", site, lambda admin: admin.cancel_standby())
+        site.changed_at = scheduler.peek()
+
+    def slip(self):
+        self.slips.slip(self._pick("writable") if rng.random() < 0.6 else self._pick())
+
+    def restore(self):
+        self.slips.restore(self._pick("writable"))
 
     def reopening(self, site, call, **kind):
         self.ledger.note_acceptance(site, **kind)
@@ -239,6 +268,9 @@ class ThreeSites:
         self.command("check", site, lambda admin: admin.check_standby(other), may_kill=False)
 
     # Faults
+
+    def take_snapshot(self):
+        self.slips.take_snapshot(self._pick())
 
     def lose_site(self):
         if len(running := [each for each in self.sites if not (each.is_lost or each.is_clone)]) > 1:

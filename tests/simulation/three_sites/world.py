@@ -27,7 +27,7 @@ class OperatedSite(SimulatedSite):
             super().__init__(name, shape, offset)
         self.name, self.is_clone = name, bool(cluster_id)
         self.clock, self.reads = scheduler.Clock(), None
-        self.is_lost = self.has_old_rule = self.has_dismissed = False
+        self.is_lost = self.has_old_rule = self.has_dismissed = self.was_put_back = False
         self.is_current_copy = True
         """As a standby: whether it has read the location that its source was writing."""
         self.changed_at = scheduler.peek()
