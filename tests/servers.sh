@@ -55,8 +55,10 @@ if [ "${1:-}" = --long ]; then
     from_debian sysctl procps
     from_debian systemd-nspawn systemd-container
     from_conda_forge actionlint actionlint
+    from_conda_forge garage garage
     from_conda_forge helm kubernetes-helm
     from_conda_forge kube-apiserver kubernetes-server=1.34
+    from_conda_forge minio minio-server
     from_conda_forge weed seaweedfs
 fi
 

@@ -215,6 +215,13 @@ groups:
           summary: "The last backup is {{ $value | humanizeDuration }} old."
           description: "Check the command that takes the daily backup."
 
+      - alert: ShardkvBackupDamaged
+        expr: max by (job) (shardkv_last_backup_damaged) == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "The last backup has failed its verification."
+          description: "Check the location, and run `shardkv backup verify LOCATION --repair`."
+
       - alert: ShardkvFollowBehind
         expr: min by (job) (shardkv_backup_follow_lag_seconds) > 600
         labels: {severity: warning}

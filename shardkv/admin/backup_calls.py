@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from typing import TYPE_CHECKING
 
 from shardkv.admin.admin_connection import AdminConnection
@@ -83,6 +84,8 @@ class BackupCalls:
         on_progress: OnProgress | None = None,
         key_file: KeyFile | None = None,
         wait_for_lock: bool = False,
+        location_id: str | None = None,
+        rotate_ends: bool = False,
     ) -> None:
         """Store all changes continuously, so that `restore_backup(at=...)` can go back to any moment.
 
@@ -92,7 +95,9 @@ class BackupCalls:
 
         It reports failures to `on_progress` and retries; in the meantime, it keeps storing the keyspaces that are
         available. Raises StoreLocked if another one is using the location. `wait_for_lock`: instead, wait until that
-        one has ended, and take over.
+        one has ended, and take over. `location_id`: raise StorageError instead of writing, unless the location has the
+        id that `shardkv host service` has printed. `rotate_ends`: for a bucket with versions; rewrite the record of the
+        last moment only 100 times under one name. Releases up to 0.9.0 cannot read such a location.
 
         With glibc, it needs less memory if the program starts with `MALLOC_ARENA_MAX=1`.
         """
@@ -101,6 +106,7 @@ class BackupCalls:
 
         location = with_key(location, key_file)
         how = Following.checked(every, keep, keyspaces, wait_for_lock=wait_for_lock)
+        how = dataclasses.replace(how, location_id=location_id or "", rotates_ends=rotate_ends)
         follow(self._for_backup(rate_bytes_s, on_progress), location, how, self._backup_client, stop)
 
     def unfollow_backup(self, location: Location | None = None, *, key_file: KeyFile | None = None) -> bool:

@@ -80,12 +80,19 @@ class ReplicaCalls:
         running = [self._connection.query("jobs", list[Job], id=job)[0] for job in work.jobs]
         return [*running, *(self.set_replicas(name, replicas, accept_clocks=accept_clocks) for name in work.keyspaces)]
 
-    def wait_ready(self, *, timeout: float | None = None, on_wait: Callable[[str], object] | None = None) -> Status:
+    def wait_ready(
+        self,
+        *,
+        timeout: float | None = None,
+        on_wait: Callable[[str], object] | None = None,
+        ignore_restores: bool = False,
+    ) -> Status:
         """Wait until every process serves, every replica is in sync and no job runs. Paused jobs do not count.
 
         `on_wait` is called with the reason after each check that fails. Raises DeadlineExceeded with the last one.
+        `ignore_restores`: do not wait for the temporary keyspaces of a restore, which may have been abandoned.
         """
-        return self._wait_until("ready", timeout, on_wait)
+        return self._wait_until("ready", timeout, on_wait, ignores_restores=ignore_restores)
 
     def wait_safe(self, *, timeout: float | None = None, on_wait: Callable[[str], object] | None = None) -> Status:
         """Wait as `wait_ready` does, and until the cluster survives the loss of any one machine.
@@ -97,7 +104,12 @@ class ReplicaCalls:
         return self._wait_until("safe", timeout, on_wait)
 
     def _wait_until(
-        self, goal: Literal["ready", "safe"], timeout: float | None, on_wait: Callable[[str], object] | None
+        self,
+        goal: Literal["ready", "safe"],
+        timeout: float | None,
+        on_wait: Callable[[str], object] | None,
+        *,
+        ignores_restores: bool = False,
     ) -> Status:
         timeout_s = to_timeout_s(timeout, self._timeout_s)
         started = time.monotonic()
@@ -106,7 +118,7 @@ class ReplicaCalls:
         while True:
             try:
                 status = self._connection.query("status", Status, timeout_s=status_s, fresh=True)
-                reason = next(_unready(status), "")
+                reason = next(_unready(status, ignores_restores=ignores_restores), "")
                 if goal == "safe" and not reason:
                     status = self._with_verdict(status, status_s)
                     reason = _unsafe(status)
@@ -224,7 +236,7 @@ def _unsafe(status: Status) -> str:
     return ""
 
 
-def _unready(status: Status) -> Iterator[str]:
+def _unready(status: Status, *, ignores_restores: bool = False) -> Iterator[str]:
     """Yield the reasons why a cluster is not ready."""
     if status.store_problem:
         yield status.store_problem
@@ -246,6 +258,8 @@ def _unready(status: Status) -> Iterator[str]:
         progress = progress_text(repair.bytes_done, repair.bytes_total, repair.bytes_s)
         yield f"Node {repair.node} fetches {counted(repair.shards, 'shard')}: {progress}."
     for each in status.keyspaces:
+        if ignores_restores and each.state == "being made" and each.name.startswith("restore-"):
+            continue
         if each.state != "serving":
             yield f"Keyspace {each.name} is {each.state}."
         elif each.fully_replicated not in (None, each.shards):

@@ -10,6 +10,7 @@ docs/backup-rules.md has the exact behavior of each command.
     followers             chooses the replica of each shard whose files the location has
     create                takes a backup
     maintenance, prune    list, verify and delete backups
+    repair                replaces a backup that has failed its verification
     following             `backup follow`, which stores the changes between backups
     restoring             `backup restore`
     transfer, background  the threads that copy files

@@ -107,7 +107,7 @@ def create(
                     f"{KEY_VARIABLE} is empty, so {objects.location} is not encrypted. To encrypt your backups, "
                     "start another location with a key."
                 )
-            for concern in concerns:
+            for concern in [*concerns, *objects.try_server()]:
                 report(Progress("preparing", warning=concern))
         is_free = for_series and format.number_of(for_series) > repository.last_number
         id = for_series if is_free else format.new_id(repository.last_number + 1)

@@ -202,9 +202,14 @@ def _read_all(
     return errors
 
 
-def unlock_backups(location: Location, *, on_progress: OnProgress | None = None) -> bool:
-    """Remove the lock of a backup, prune or follow that was killed on another machine. Return whether there was one."""
+def unlock_backups(
+    location: Location, *, on_progress: OnProgress | None = None, on_holder: Callable[[str, bool], object] | None = None
+) -> bool:
+    """Remove the lock of a backup, prune or follow that was killed on another machine. Return whether there was one.
+
+    `on_holder` first gets a description of its holder, and whether that may still run. Raise an error in it to cancel.
+    """
     storage = open_storage(location, on_progress or ignore)
     if is_encrypted(storage):  # its locks need no key
         storage = open_storage(location, on_progress or ignore, ENCRYPTED)
-    return storage.unlock()
+    return storage.unlock(on_holder or (lambda holder, may_run: None))

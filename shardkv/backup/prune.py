@@ -7,8 +7,8 @@ known to be usable. A backup that is being read remains. No manifest outlives it
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable, Iterable
-from contextlib import nullcontext, suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 
 from shardkv.backup.location.ends import obsolete_ends
 from shardkv.backup.location.format import (
@@ -22,9 +22,10 @@ from shardkv.backup.location.format import (
     record_of,
 )
 from shardkv.backup.location.key_file import KeyFile, with_key
-from shardkv.backup.location.objects import Outage
+from shardkv.backup.location.objects import Objects, Outage
 from shardkv.backup.location.records import doubts
 from shardkv.backup.location.repository import Location, Repository, open_objects
+from shardkv.backup.location.s3_address import S3Address
 from shardkv.backup.location.series import StoredChanges
 from shardkv.backup.results import OnProgress, Pruned
 from shardkv.backup.transfer import ignore
@@ -42,6 +43,7 @@ def prune_backups(
     force: bool = False,
     on_progress: OnProgress | None = None,
     key_file: KeyFile | None = None,
+    without_lock: bool = False,
 ) -> Pruned:
     """Delete incomplete backups, those in `ids`, and all but the newest `keep` of each cluster.
 
@@ -54,14 +56,16 @@ def prune_backups(
 
     Raises StorageError, and deletes nothing, if a backup that would remain is damaged, or if files of the location are
     unaccounted for. `force`: continue in the latter case, which destroys all backups whose manifest is missing. Raises
-    StoreLocked while a backup runs.
+    StoreLocked while a backup runs, and DiskFull if the location is too full to store the lock. `without_lock`: then
+    start without it, and take it as soon as there is room. Other holders and readers are still respected.
     """
     if keep is not None and keep < 1:
         raise InvalidArgument(f"Cannot keep {keep} backups.", hint="Keep at least one, or name those to delete.")
     objects = open_objects(with_key(location, key_file), on_progress or ignore)
     if not (repository := Repository(objects)).sizes and not repository.ids:
         raise InvalidArgument(f"There are no backups in {objects.location}.")
-    with nullcontext(lambda: None) if dry_run else objects.locked() as check_lock:
+    check_lock: Callable[[], None]
+    with nullcontext(lambda: None) if dry_run else _locked(objects, may_lack=without_lock) as check_lock:
         repository = Repository(objects)
         unwanted = {*map(repository.find, [ids] if isinstance(ids, str) else ids)}
         if force:
@@ -75,6 +79,8 @@ def prune_backups(
         spared = objects.being_read(expired)
         if not dry_run:
             check_lock()
+            if S3Address.parse(objects.location):  # if its keys may not delete, the records would only do harm
+                objects.delete([record_of(id, "trial") for id in expired[:1]])
             _record(repository, COMPLETE, retained)
             _record(repository, DELETING, {*expired} - spared)
             spared |= objects.being_read(expired)  # a reader that comes later than this sees the record
@@ -94,6 +100,28 @@ def prune_backups(
         regular = [id for id in kept if id in retained and id not in before_loss]
         uncounted = [id for id in regular if keep is not None and not _counts(repository.manifest(id))]
         return Pruned(removed, kept, freed_bytes, sorted(spared), changes_bytes, uncounted, before_loss)
+
+
+@contextmanager
+def _locked(objects: Objects, *, may_lack: bool) -> Iterator[Callable[[], None]]:
+    """Yield the check of the lock. If that `may_lack`, each check tries to take it, and so notices another holder."""
+    with ExitStack() as stack:
+        check_held: Callable[[], None] | None = None
+
+        def check() -> None:
+            nonlocal check_held
+            try:
+                if check_held is None:
+                    check_held = stack.enter_context(objects.locked())
+                else:
+                    check_held()
+            except DiskFull as error:
+                if not may_lack:
+                    error.hint = "The lock needs room too. Free some space, or repeat this command with --without-lock."
+                    raise
+
+        check()
+        yield check
 
 
 def _counts(manifest: Manifest) -> bool:

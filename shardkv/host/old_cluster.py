@@ -128,7 +128,7 @@ def read_heritage(directory: str, peers: Sequence[str]) -> Heritage:
         routers=len(routers),
         replicas=max([status.default_replicas or 1, *(each.replicas for each in status.keyspaces)]),
         copy_bytes=_copy_bytes(status),
-        launcher_unit=_launcher_unit(paths),
+        launcher_unit=launcher_unit(paths),
     )
     return Heritage(
         old=old,
@@ -168,7 +168,7 @@ def _copy_bytes(status: Status) -> int:
     return on_disk * sum(each.bytes or 0 for each in status.keyspaces) // max(1, all_copies)
 
 
-def _launcher_unit(paths: ClusterPaths) -> str:
+def launcher_unit(paths: ClusterPaths) -> str:
     """Return the enabled unit that exists to run the launcher; not one like cron, which has merely started it."""
     pid, units = launcher_pid(paths), []
     with suppress(OSError):

@@ -53,6 +53,8 @@ def backup_view(view: StoreView, *, only_nodes: bool = False) -> dict[str, Any]:
 def backup_done(view: StoreView, cluster: ClusterState, arguments: dict[str, Any], wall_ms: int) -> CommandResult:
     """Record a backup for monitoring, unless a newer one is known."""
     new, known = parse_arguments(LastBackupDocument, arguments), last_backup(view)
+    if known is not None and new.id == known.id and not new.taken_ms:  # its manifest is damaged
+        new = msgspec.structs.replace(new, taken_ms=known.taken_ms)
     if known is not None and new.taken_ms < known.taken_ms <= wall_ms:
         return MetaTxn([], []), {}
     return _put(view, LAST_BACKUP_KEY, encode_document(new)), {}

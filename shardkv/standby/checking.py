@@ -1,4 +1,4 @@
-"""`standby check`: tries what a promotion and a switch need. Its only write is a probe, which it deletes again."""
+"""`standby check`: tries what a promotion and a switch need. It writes only probes, which it deletes again."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def check(site: SiteAccess, source: SiteAccess | None, forward: Locate, back: Lo
             problems.append(StandbyProblem(subject, error.message, error.hint or _SEE_STATUS))
     failed = {each.subject for each in problems}
     passed = [subject for subject in ("role", *tried) if subject not in failed]
-    return StandbyCheck(problems, passed, ["source"] * (source is None))
+    return StandbyCheck(problems, passed, ["source"] * (source is None), checks.warnings)
 
 
 class _Checks:
@@ -78,6 +78,7 @@ class _Checks:
         self._role = role
         self._status = site.status()
         self._own_id = cluster_id_of(site.cluster.topology())
+        self.warnings: list[str] = []
 
     def _positions(self) -> Positions:
         return Positions.decode(self._site.read_row(self._role, POSITIONS_ROW))
@@ -104,6 +105,7 @@ class _Checks:
                 if records.problem is not None:
                     raise records.problem
                 _try_writing(objects)
+                self.warnings += objects.try_server()
             except ShardKVError as error:
                 remedy = f"Let this site list, read and write {origin.location or 'its location'}. {error.hint}"
                 yield f"A promotion could not stop cluster {origin.cluster_id}. {error.message}", remedy.strip()
@@ -171,6 +173,7 @@ class _Checks:
 
     def way_back(self, location: Location) -> Problems:
         back = open_way_back(self._impatient_cluster(), location, self._own_id)
+        self.warnings += back.objects.try_server()
         marks = self._new_marks(back)
         remedy = f"Run `shardkv backup follow {back.where} --every 1s` here."
         if marks is None:

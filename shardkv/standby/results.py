@@ -53,3 +53,5 @@ class StandbyCheck(msgspec.Struct, frozen=True):
     """The subjects without a problem."""
     unchecked: list[str]
     """The subjects that it could not try: `source` without access to that, and those that depend on a problem."""
+    warnings: list[str] = []
+    """What the servers of the locations lack, without preventing a promotion or a switch."""

@@ -27,7 +27,7 @@ from shardkv.standby.telling import note_siblings, siblings_in, tell_untold
 from shardkv.standby.writer import SiteAccess
 from shardkv.topology import role_changes
 from shardkv.topology.role import RoleDocument
-from shardkv.topology.succession import SEEN, Rival, Upstream
+from shardkv.topology.succession import SEEN, SIBLING, Rival, Upstream
 from shardkv.topology.view import Topology
 
 WRITABLE_MOMENTS = 3
@@ -212,7 +212,7 @@ class OtherSiteWatch:
             note_rival(self._site.cluster, Rival(third, SEEN))
             self.warn(f"Cluster {third} takes writes too. See `shardkv cluster status`.")
         for rival in known:
-            if rival.evidence == SEEN and rival.is_writable != is_writable:
+            if rival.evidence in (SEEN, SIBLING) and rival.is_writable != is_writable:
                 note_rival(self._site.cluster, replace(rival, is_writable=is_writable, is_dismissed=False))
 
     def _read_siblings(self, source: StandbySource, role: RoleDocument, own_id: str, cluster_id: str) -> None:

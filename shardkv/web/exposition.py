@@ -261,6 +261,7 @@ def _add_cluster(out: _Families, snapshot: ClusterSample, status: Status) -> Non
     if status.last_backup is not None:
         age_s = max(0, snapshot.at_ms - status.last_backup.taken_ms) / 1000
         out.add("last_backup_age_seconds", {}, age_s)
+        out.add("last_backup_damaged", {}, int(status.last_backup.is_damaged))
     if status.followed is not None:
         lag_s = max(0, snapshot.at_ms - status.followed.taken_ms - status.followed.every_ms) / 1000
         out.add("backup_follow_lag_seconds", {}, lag_s)

@@ -112,6 +112,7 @@ CLUSTER = {
         "Age of the data in the newest complete backup. It is missing until the first backup, so its alert cannot "
         "fire before that."
     ),
+    "last_backup_damaged": "1 if `backup verify --repair` has found that the newest backup cannot be restored.",
     "backup_follow_lag_seconds": "How far `backup follow` is behind, accurate to a minute; missing until it has run.",
     "role": "1 for the `role`: writable, standby, frozen, superseded or rehearsal; missing if it was never read-only.",
     "standby_lag_seconds": "Age of the data of a standby; missing until its first copy is complete.",

@@ -129,6 +129,30 @@ def test_a_repeated_command_changes_only_what_it_names(box):
     assert [(each["name"], each["state"]) for each in listed] == [("backup", "scheduled"), ("follow", "running")]
 
 
+def test_a_service_records_and_prints_its_cluster_and_its_location(box):
+    changes.probe.side_effect = lambda service, variables: ["cluster_id=shop", "location_id=00ff"]
+    for name in ("backup", "follow", "standby"):
+        os.makedirs("vault", exist_ok=True)
+        printed = box.service(f"{name} vault")
+        assert f"cluster shop in {box.directory}/shardkv-data, and location 00ff" in printed and "at boot" in printed
+        assert "--cluster-id shop --location-id 00ff" in (box.units / f"shardkv-{name}.service").read_text()
+    changes.probe.side_effect = lambda service, variables: ["cluster_id=blog", f"location_id={service.location_id}"]
+    assert "no longer serves cluster shop" in box.service("backup")
+    assert read_service("backup").location_id == "00ff", "the probe must get the id, to check it"
+
+
+def test_the_folder_of_a_second_cluster_does_not_get_the_backups_of_the_first(box, monkeypatch):
+    box.service("backup vault")
+    shutil.copytree("shardkv-data", "blog/shardkv-data")
+    monkeypatch.chdir("blog")
+    before = box.files()
+    with pytest.raises(InvalidArgument, match="Choose one with --data-dir"):
+        box.service("backup other")
+    assert box.files() == before
+    box.service("backup --keep 3")
+    assert "no longer serves the cluster in" in box.service("backup other --data-dir shardkv-data")
+
+
 def test_secrets_are_only_in_a_file_of_root(box):
     printed = box.service("follow s3://bucket/kv --env-file -", S3_FILE) + box.service("") + box.service("--json")
     assert "$ecret" not in printed + str(box.commands)
@@ -400,5 +424,10 @@ def test_the_probe_tries_the_key_and_each_right_and_leaves_nothing(shared_cluste
     for variables, message in (({}, "no key was given"), ({KEY_VARIABLE: str(other_key)}, "another key")):
         with pytest.raises(InvalidArgument, match=message):
             probe.probe(service, variables)
+    service, warnings = probe.with_ids(service, probe.probe(service, {KEY_VARIABLE: str(key), probe.SETUP: "write"}))
+    assert service.cluster_id and service.location_id and not warnings
+    for field, message in (("cluster_id", "was set up for cluster"), ("location_id", "is not the location")):
+        with pytest.raises(InvalidArgument, match=message):
+            probe.probe(replace(service, **{field: "other"}), {KEY_VARIABLE: str(key)})
     with pytest.raises(InvalidArgument, match="no cluster in"):
         probe.probe(replace(service, data_dir=str(tmp_path)), {KEY_VARIABLE: str(key)})

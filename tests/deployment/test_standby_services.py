@@ -53,7 +53,7 @@ def test_the_alerts_fire(tmp_path):
     series = {f'shardkv_role{{job="{job}",role="{role}"}}': "1x70" for job, role in roles.items()}
     series |= {'shardkv_standby_lag_seconds{job="well"}': "2x70", 'shardkv_standby_lag_seconds{job="late"}': "61x70"}
     of_standbys = "standby_lag_unknown", "standby_expired_early", "standby_paused"
-    for metric in (*of_standbys, "other_writable_sites", "untold_sources"):
+    for metric in (*of_standbys, "last_backup_damaged", "other_writable_sites", "untold_sources"):
         series |= {f'shardkv_{metric}{{job="well"}}': "0x70", f'shardkv_{metric}{{job="{metric}"}}': "1x70"}
     checks = [
         {
@@ -68,6 +68,7 @@ def test_the_alerts_fire(tmp_path):
             ("StandbyAgeUnknown", "3m", "standby_lag_unknown"),
             ("StandbyExpiredEarly", "1m", "standby_expired_early"),
             ("StandbyPaused", "1m", "standby_paused"),
+            ("BackupDamaged", "1m", "last_backup_damaged"),
             ("TwoWritableSites", "1m", "other_writable_sites"),
             ("SourceNotTold", "2m", "untold_sources"),
         )

@@ -76,6 +76,7 @@ class WriterContext:
     nodes: Callable[[], Topology]
     """See `Cluster.nodes`."""
     chosen: frozenset[str] | None = None
+    rotates_ends: bool = False
 
     @property
     def keep_ms(self) -> int:

@@ -10,6 +10,8 @@
                                   its form for S3
     encryption_format, encrypted, key_file
                                   the format of encrypted locations; their form of the interface; the key
+    identity                      the id by which a service knows its location
+    s3_trial                      tries what backups need of a server
     new_location                  warns of a location that was probably mistyped, and chooses its owner
 
 Invariant: what a release has stored stays readable. Readers ignore unknown fields; any other change needs a new format

@@ -29,7 +29,7 @@ from shardkv.backup.location.format import (
     MissingObject,
 )
 from shardkv.backup.location.key_file import KEY_VARIABLE, KeyedLocation
-from shardkv.backup.location.objects import NameSpans, ObjectStorage, Outage
+from shardkv.backup.location.objects import NameSpans, ObjectStorage, OnHolder, Outage
 from shardkv.backup.results import OnProgress, Progress
 from shardkv.errors import InvalidArgument, StoreLocked
 
@@ -174,8 +174,14 @@ class EncryptedObjects:
                 self._claim_for_follow()
             yield check
 
-    def unlock(self) -> bool:
-        return self._storage.unlock()
+    def unlock(self, on_holder: OnHolder) -> bool:
+        return self._storage.unlock(on_holder)
+
+    def try_server(self) -> list[str]:
+        return self._storage.try_server()
+
+    def keeps_versions(self) -> bool:
+        return self._storage.keeps_versions()
 
     def reading(self, id: str) -> AbstractContextManager[None]:
         return self._storage.reading(id)

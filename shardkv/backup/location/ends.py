@@ -1,9 +1,14 @@
 """Where the stored changes end. A gap shows that objects are lost, but only these records show it for the last ones.
 
     ends/all        "shardkv-ends 2 " sha256 "\\n" body      body: a `SeriesEnd` per series, as JSON; sha256: its hash
+    ends/n<number>  with `follow --rotate-ends`: the same. The highest number counts, and ends/all has format 3
     ends/<backup>   only in format 1: a line with the name of the last object whose mark has this backup
 
 `follow` rewrites the first at each moment. That is all it stores for a keyspace without writes.
+
+A bucket with versions keeps each rewrite, and MinIO then rewrites all of them. So a numbered record is retired after
+REWRITES_MAX. A record of format 3 has an empty list, and means: look for the highest number. Releases up to 0.9.0
+refuse it.
 
 Invariant: a record is written after the objects that it names, and `prune` keeps each of them or a later one for as
 long as it keeps the backup of its mark.
@@ -15,6 +20,7 @@ import hashlib
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
+from weakref import WeakKeyDictionary
 
 import msgspec
 
@@ -25,9 +31,12 @@ from shardkv.backup.location.repository import Repository, unless_outage
 from shardkv.backup.times import format_time
 from shardkv.errors import UnsupportedFormat
 
-FORMAT = 2
+FORMAT, FORMAT_MOVED = 2, 3
+REWRITES_MAX = 100
+READ_ATTEMPTS = 3
 ALL_ENDS = f"{ENDS}/all"
 _FIRST_LINE = re.compile(rb"shardkv-ends ([1-9][0-9]{0,5}) ([0-9a-f]{64})\n")
+_NUMBERED = re.compile(rf"{ENDS}/n([0-9]{{12}})")
 _FORMAT_1_NAME = re.compile(rf"{ENDS}/{ID}(?:\.part)?")
 
 
@@ -72,25 +81,79 @@ class SeriesEnd(msgspec.Struct, frozen=True, omit_defaults=True):
         return msgspec.structs.replace(self, age_ms=None if data_at is None else round(1000 * (now - data_at)))
 
 
-def write_ends(objects: Objects, ends: Iterable[SeriesEnd]) -> None:
+_numbered_record: WeakKeyDictionary[Objects, str] = WeakKeyDictionary()
+"""The one that was last read in a location. It saves a listing for each read."""
+
+
+class EndsWriter:
+    """Requires: the lock of `follow`, and `read_ends` was called. Its methods raise StorageError."""
+
+    def __init__(self, objects: Objects, *, rotates: bool) -> None:
+        self._objects = objects
+        self._rotates = rotates
+        self._name, self._rewrites = "", 0
+
+    def write(self, ends: Iterable[SeriesEnd]) -> None:
+        if self._name and not (self._rotates and self._rewrites >= REWRITES_MAX):
+            write_ends(self._objects, ends, self._name)
+            self._rewrites += 1
+            return
+        objects, earlier = self._objects, [self._name] * bool(self._name)
+        if not earlier and (self._rotates or objects in _numbered_record):
+            earlier = _numbered_records(objects)
+        number = int(earlier[-1].rpartition("/n")[2]) + 1 if earlier else 1
+        name = f"{ENDS}/n{number:012d}" if self._rotates else ALL_ENDS
+        write_ends(objects, ends, name)
+        # A kill may have left two that are not retired.
+        for retired in [*earlier[-2:], *([ALL_ENDS] if self._rotates and not self._name else [])]:
+            write_ends(objects, [], retired, FORMAT_MOVED)  # the keys may not be allowed to delete it
+        with unless_outage():
+            objects.delete(earlier)
+        self._name, self._rewrites = name, 1
+
+
+def write_ends(objects: Objects, ends: Iterable[SeriesEnd], name: str = ALL_ENDS, format: int = FORMAT) -> None:
     body = msgspec.json.encode([*ends]) + b"\n"
-    objects.write(ALL_ENDS, [f"shardkv-ends {FORMAT} {hashlib.sha256(body).hexdigest()}\n".encode() + body])
+    objects.write(name, [f"shardkv-ends {format} {hashlib.sha256(body).hexdigest()}\n".encode() + body])
+
+
+def _numbered_records(objects: Objects) -> list[str]:
+    return sorted(filter(_NUMBERED.fullmatch, objects.sizes(ENDS)))
 
 
 def read_ends(objects: Objects) -> list[SeriesEnd]:
     """Raises StorageError."""
-    where = f"{objects.location}/{ALL_ENDS}"
-    try:
-        data = objects.read_whole(ALL_ENDS, HEADER_BYTES_MAX)
-    except MissingObject:
-        return []
+    with suppress(MissingObject):
+        if (name := _numbered_record.get(objects)) and (ends := _read_record(objects, name)) is not None:
+            return ends
+    for _ in range(READ_ATTEMPTS):  # `follow` may retire a record just now
+        try:
+            if (ends := _read_record(objects, ALL_ENDS)) is not None:
+                _numbered_record.pop(objects, None)
+                return ends
+        except MissingObject:
+            return []
+        for name in _numbered_records(objects)[-1:]:
+            _numbered_record[objects] = name
+            with suppress(MissingObject):
+                if (ends := _read_record(objects, name)) is not None:
+                    return ends
+    raise BackupDamage(f"{objects.location}/{ALL_ENDS} names a numbered record, but the current one is missing.")
+
+
+def _read_record(objects: Objects, name: str) -> list[SeriesEnd] | None:
+    """None: it has moved."""
+    where, data = f"{objects.location}/{name}", objects.read_whole(name, HEADER_BYTES_MAX)
     first = _FIRST_LINE.match(data)
-    if first is not None and int(first[1]) > FORMAT:
+    if first is not None and int(first[1]) > FORMAT_MOVED:
         raise UnsupportedFormat(
-            f"{where} has format {int(first[1])}, but this version reads only up to {FORMAT}.", hint="Upgrade shardkv."
+            f"{where} has format {int(first[1])}, but this version reads only up to {FORMAT_MOVED}.",
+            hint="Upgrade shardkv.",
         )
     if first is None or hashlib.sha256(data[first.end() :]).hexdigest().encode() != first[2]:
         raise BackupDamage(f"{where} is damaged: it does not match its checksum.")
+    if int(first[1]) == FORMAT_MOVED:
+        return None
     try:
         return msgspec.json.decode(data[first.end() :], type=list[SeriesEnd])
     except (msgspec.MsgspecError, UnicodeError, RecursionError) as error:
@@ -125,7 +188,18 @@ def lost_ends(
             name = f"{repository.location}/{end.name}"
             until = format_time(end.last_ms)
             lost[last.series] = f"The last changes, up to {until}, are missing: {name} and perhaps earlier ones."
+            if _can_be_read(repository.objects, end.name):
+                lost[last.series] = (
+                    f"The server's listing omits the last changes, up to {until}, although {name} can be read. Copy "
+                    "the location to another server, or to a bucket without versions, and restore from there."
+                )
     return lost
+
+
+def _can_be_read(objects: Objects, name: str) -> bool:
+    with unless_outage():
+        return next(objects.read(name), None) is not None
+    return False
 
 
 def obsolete_ends(objects: Objects, kept: Collection[str]) -> list[str]:
@@ -135,7 +209,7 @@ def obsolete_ends(objects: Objects, kept: Collection[str]) -> list[str]:
     if ALL_ENDS in names:
         with unless_outage():
             try:
-                read_ends(objects)
+                _read_record(objects, ALL_ENDS)
             except BackupDamage:
                 obsolete.append(ALL_ENDS)
     return sorted(obsolete)

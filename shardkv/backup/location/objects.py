@@ -34,6 +34,8 @@ PROBE_WAIT_S = 1.0
 WAITING_FOR_LOCK = "Waiting for the lock"
 """Starts the reports of `locked` while it finds out whether the holder is alive."""
 
+OnHolder = Callable[[str, bool], object]
+"""Gets a description of the holder of a lock, and whether that may still run."""
 NameSpans = Mapping[str, tuple[str, str]]
 """By folder: the names in it from the first bound up to the second. No object has a bound as its whole name."""
 
@@ -83,8 +85,14 @@ class Objects(Protocol):
     def locked(self, name: str = LOCK) -> AbstractContextManager[Callable[[], None]]:
         """Take a lock, and yield a function that checks that it is still held. Both raise StoreLocked."""
 
-    def unlock(self) -> bool:
+    def unlock(self, on_holder: OnHolder) -> bool:
         """Remove a lock that was left behind. Return whether there was one."""
+
+    def try_server(self) -> list[str]:
+        """Try what backups need of the server, and return warnings. Raises StorageError if reads fail."""
+
+    def keeps_versions(self) -> bool:
+        """Return whether the server keeps the earlier versions of an object. Requires: it has written a small one."""
 
     def reading(self, id: str) -> AbstractContextManager[None]:
         """Make `being_read` report this backup, if the location allows that."""
@@ -269,7 +277,13 @@ class Directory:
             if holds_only(self._root, (LOCK, f"*.{LOCK}", f"*{LOCK}{ENCRYPTED}", f"{IGNORE_FILE}{PART}")):
                 self.write(IGNORE_FILE, [IGNORE_TEXT])
 
-    def unlock(self) -> bool:
+    def try_server(self) -> list[str]:
+        return []
+
+    def keeps_versions(self) -> bool:
+        return False
+
+    def unlock(self, on_holder: OnHolder) -> bool:
         if os.path.exists(self._root / (LOCK + self._suffix)):
             with self.locked(LOCK + self._suffix):
                 pass

@@ -16,11 +16,12 @@ from obstore.store import S3Store
 
 from shardkv.backup.location.changes_format import FOLLOW_LOCK
 from shardkv.backup.location.format import LOCK, READER_NAME, READERS, BackupDamage
-from shardkv.backup.location.objects import CHUNK_BYTES, NameSpans, Outage, UploadInterrupted
+from shardkv.backup.location.objects import CHUNK_BYTES, NameSpans, OnHolder, Outage, UploadInterrupted
 from shardkv.backup.location.s3_address import S3Address
-from shardkv.backup.location.s3_lease import BAR, Lease, read_lease, server_time
+from shardkv.backup.location.s3_lease import BAR, Lease, holder_of, read_lease, server_time
 from shardkv.backup.location.s3_requests import Requests, Transient
 from shardkv.backup.location.s3_settings import settings_of
+from shardkv.backup.location.s3_trial import keeps_versions, try_server
 from shardkv.backup.results import OnProgress, Progress
 from shardkv.errors import StorageError
 from shardkv.limits import KIB, MIB
@@ -51,6 +52,7 @@ class Bucket:
         self._upload_stores: dict[float, S3Store] = {}
         self._is_sorted = not address.bucket.endswith("--x-s3")
         """Directory buckets (S3 Express) list their objects in no order."""
+        self._names_versions = False
         self.location = self._requests.location
 
     def sizes(self, prefix: str) -> dict[str, int]:
@@ -129,7 +131,8 @@ class Bucket:
                 self._upload(name, itertools.chain([bytes(start)], rest))
                 return
         if len(start) <= SMALL_BYTES:
-            self._requests.retrying("write", name, partial(self._store.put, name, bytes(start)))
+            result = self._requests.retrying("write", name, partial(self._store.put, name, bytes(start)))
+            self._names_versions = result["version"] not in (None, "null")
             return
         for attempts_left in reversed(range(4)):
             try:
@@ -169,12 +172,20 @@ class Bucket:
         with lease.held():
             yield lease.check
 
-    def unlock(self) -> bool:
-        for name in (LOCK + self._suffix, FOLLOW_LOCK + self._suffix):  # only one: `follow` may be running
-            if read_lease(self._requests, name) is not None:
-                self.delete([name])
+    def unlock(self, on_holder: OnHolder) -> bool:
+        # Only one: `follow` may be running.
+        for name, command in ((LOCK, "`backup create` or `prune`"), (FOLLOW_LOCK, "`backup follow`")):
+            if (lease := read_lease(self._requests, name + self._suffix)) is not None:
+                on_holder(f"{command}, {holder_of(lease)}", lease.holder.is_alive is not False)
+                self.delete([name + self._suffix])
                 return True
         return False
+
+    def try_server(self) -> list[str]:
+        return try_server(self._requests, self.sizes)
+
+    def keeps_versions(self) -> bool:
+        return self._names_versions and keeps_versions(self._requests)
 
     def bar(self, name: str) -> None:
         self.write(name, [msgspec.json.encode(BAR)])

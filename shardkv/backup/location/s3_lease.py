@@ -24,7 +24,7 @@ from shardkv.backup.location.format import READERS, MissingObject
 from shardkv.backup.location.objects import WAITING_FOR_LOCK
 from shardkv.backup.location.s3_requests import Conflict, Requests, Unimplemented
 from shardkv.backup.results import Progress
-from shardkv.errors import StorageError, StoreLocked
+from shardkv.errors import DiskFull, StorageError, StoreLocked
 
 LEASE_S = 180.0
 RENEW_INTERVAL_S = 10.0
@@ -164,18 +164,27 @@ class Lease:
         found = read_lease(self._requests, self._name)
         if found is not None and found.holder.is_alive is not False:
             found = self._wait_for_expiry(found)
-        self._put(found)
+        try:
+            self._put(found)
+        except DiskFull:  # `prune --without-lock` tries again and again, and must not wait for this lease each time
+            if found is not None and read_lease(self._requests, self._name) == found:
+                self._requests.delete([self._name])
+            raise
         self.check()
 
     def _wait_for_expiry(self, first: StoredLease) -> StoredLease | None:
         """Return the expired lease, or None if it was freed. Raises StoreLocked at the first sign of life."""
-        holder, server_s, started = first.holder, server_time(self._requests), time.monotonic()
-        server_s = max(server_s, first.written_s)
+        holder, server_s = first.holder, first.written_s
+        with suppress(DiskFull):  # it then watches the lease for its whole time
+            server_s = max(server_time(self._requests), server_s)
+        started = time.monotonic()
         found: StoredLease | None = first
         while found is not None and not first.has_expired(server_s + time.monotonic() - started):
             if found.holder != holder or holder.is_alive or holder.lease_s > LEASE_S:
                 raise self._taken_by(found)
-            waiting = f"{WAITING_FOR_LOCK} of {_who(found)}, which expires within {holder.lease_s:g} s unless renewed."
+            waiting = (
+                f"{WAITING_FOR_LOCK} of {holder_of(found)}, which expires within {holder.lease_s:g} s unless renewed."
+            )
             self._requests.report(Progress("preparing", problem=waiting))
             time.sleep(POLL_INTERVAL_S)
             found = read_lease(self._requests, self._name)
@@ -267,7 +276,7 @@ class Lease:
     def _taken_by(self, found: StoredLease | None) -> StoreLocked:
         location = self._requests.location
         return StoreLocked(
-            f"The lock of {location} was taken by {_who(found)}.",
+            f"The lock of {location} was taken by {holder_of(found)}.",
             hint=f"Wait for it. If it no longer runs, its lock expires; or use `shardkv backup unlock {location}`.",
         )
 
@@ -281,5 +290,5 @@ def _needing_conditional_puts() -> Iterator[None]:
         raise
 
 
-def _who(found: StoredLease | None) -> str:
+def holder_of(found: StoredLease | None) -> str:
     return f"process {found.holder.pid} on {found.holder.host}" if found and found.holder.pid else "another command"

@@ -168,7 +168,7 @@ class Requests:
             return Transient(message, hint=NETWORK_HINT)
         if status == 501 or "<Code>NotImplemented<" in text:
             return Unimplemented(message, hint="The server lacks a feature of S3 that backups need.")
-        if status == 507 or re.search(r"<Code>\w*(QuotaExceeded|StorageFull)<", text):
+        if status == 507 or re.search(r"<Code>\w*(QuotaExceeded|StorageFull)<|quota is reached", text):
             hint = "Free some space on the server, for example with `shardkv backup prune LOCATION --keep N`."
             return DiskFull(message, hint=hint)
         other = HINT if status in (0, 400, 401, 403, 404) else "The server refused the request. See its log."

@@ -35,6 +35,7 @@ TOKENS = ("AWS_SESSION_TOKEN", "AWS_TOKEN")
 STORE_OPTIONS = """checksum_algorithm request_payer server_side_encryption sse_bucket_key_enabled
     sse_customer_key_base64 sse_kms_key_id unsigned_payload virtual_hosted_style_request""".split()  # noqa: SIM905
 """The further options of obstore that a single location can have."""
+VIRTUAL_HOSTS = "AWS_VIRTUAL_HOSTED_STYLE_REQUEST"
 SET_KEYS = "Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY."
 HINT = "Check the bucket, and AWS_ENDPOINT_URL, AWS_REGION, AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY."
 HINTS = {
@@ -60,6 +61,18 @@ class S3Settings:
 
 def settings_of(address: S3Address, variables: Mapping[str, str]) -> S3Settings:
     """Return the settings of a location, whose own variables replace the general ones. Raises InvalidArgument."""
+    settings = _settings_of(address, variables)
+    host = urlsplit(settings.config.get("endpoint", "")).hostname
+    is_virtual = _is_true({**variables, **address.own_variables(variables)}, VIRTUAL_HOSTS)
+    if host and is_virtual and not f"{host}.".startswith(f"{address.bucket.lower()}."):
+        raise InvalidArgument(
+            f"With {VIRTUAL_HOSTS}, the endpoint selects the bucket, but {host} does not name {address.bucket}.",
+            hint=f"Use the host {address.bucket}.{host} in AWS_ENDPOINT_URL, or unset {VIRTUAL_HOSTS}.",
+        )
+    return settings
+
+
+def _settings_of(address: S3Address, variables: Mapping[str, str]) -> S3Settings:
     own, start = address.own_variables(variables), address.variable_prefix
     if not own:
         return read_settings(variables)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
+import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
@@ -15,24 +16,37 @@ import click
 
 from shardkv.backoff import backoff_s
 from shardkv.cli.admin.restore import run_restore
-from shardkv.cli.admin_options import parse_rate, plain, size_text, with_admin
+from shardkv.cli.admin_options import parse_rate, plain, selected_address, size_text, with_admin
 from shardkv.cli.ending_signals import unwinding_on_signals
 from shardkv.cli.main import NOT_FOUND, UNAVAILABLE
-from shardkv.cli.options import BYTES, SECONDS, confirm, in_shell, json_option, quiet_option, show, yes_option
+from shardkv.cli.options import (
+    BYTES,
+    SECONDS,
+    confirm,
+    in_shell,
+    json_option,
+    quiet_option,
+    router_address,
+    router_options,
+    show,
+    yes_option,
+)
 from shardkv.cli.progress import FIRST_LINE_S, LINE_INTERVAL_S, ByteProgress, cancel_slow_message, message_when_slow
 from shardkv.cli.terminal import escaped
-from shardkv.errors import StoreLocked
+from shardkv.errors import ClusterMismatch, StoreLocked
 from shardkv.platform.system import share_heaps_among_threads
 from shardkv.units import counted, table, time_text
 
 if TYPE_CHECKING:
     from shardkv.admin import Admin
-    from shardkv.backup import Backup, Period, Progress
+    from shardkv.backup import Backup, Period, Progress, Verified
     from shardkv.backup.location.repository import Location
 
 PROBLEMS_SHOWN = 20
 NAMES_SHOWN = 3
 LOCK_PAUSE_MIN_S, LOCK_PAUSE_MAX_S = 0.2, 30.0
+REPAIR_WAIT_S = 6 * 3600.0
+"""`follow` holds the lock while it takes a backup of its own."""
 
 T = TypeVar("T")
 
@@ -71,6 +85,29 @@ wait_option = click.option(
     metavar="TIME",
     help="Wait this long, such as 10m, while another backup or prune holds the lock. Default: fail at once.",
 )
+
+
+def identity_options(command: Callable[..., T]) -> Callable[..., T]:
+    """Add the options with which a service names what it was set up for. Pass them to `check_identity`."""
+    cluster = click.option("--cluster-id", metavar="ID", help="Fail unless the cluster has this id.")
+    location = click.option("--location-id", metavar="ID", help="Fail unless LOCATION has this id of `host service`.")
+    return cluster(location(command))
+
+
+def check_identity(admin: Admin, location: str, cluster_id: str | None, location_id: str | None) -> None:
+    """The `Admin` keeps to the cluster that it has reached first."""
+    from shardkv.backup.following.series_writer import cluster_id_of
+    from shardkv.backup.location.identity import check_location_id
+    from shardkv.backup.location.repository import open_storage
+    from shardkv.backup.transfer import ignore
+
+    if cluster_id is not None and (found := cluster_id_of(admin._for_backup(0, None).topology())) != cluster_id:
+        raise ClusterMismatch(
+            f"The cluster at {selected_address()} is {found}, not {cluster_id}. Nothing was written.",
+            hint="If a service is to use this cluster from now on, repeat its `shardkv host service NAME`.",
+        )
+    if location_id is not None:
+        check_location_id(open_storage(location, ignore), location_id)
 
 
 class BackupProgress(ByteProgress):
@@ -162,6 +199,11 @@ def _running(*, quiet: bool = False, when_slow: str = "") -> Iterator[BackupProg
         yield progress
 
 
+def _confirm_on_terminal(message: str, *, yes: bool) -> None:
+    """Without a terminal, only print the message: scripts of earlier releases pass no --yes."""
+    confirm(escaped(message), yes=yes or not (sys.stdin.isatty() and sys.stderr.isatty()))
+
+
 def _keyed(location: str, key_file: str | None) -> Location:
     """Read the key once for several calls: its file may be a pipe."""
     from shardkv.backup.location.key_file import with_key
@@ -213,6 +255,7 @@ def backup() -> None:
 @key_option
 @click.option("--keyspace", "keyspaces", metavar="NAME", multiple=True, help="Only this keyspace. Can be repeated.")
 @click.option("--full", is_flag=True, help="Also copy the files that LOCATION already has.")
+@identity_options
 @rate_option
 @wait_option
 @quiet_option
@@ -228,8 +271,13 @@ def create(
       shardkv backup create /mnt/backups --rate 50
     """
     keyed = _keyed(location, options.pop("key_file"))
+    ids = options.pop("cluster_id"), options.pop("location_id")
     with _running(quiet=quiet) as progress:
-        call = partial(admin.create_backup, keyed, keyspaces=keyspaces or None, on_progress=progress, **options)
+
+        def call() -> Backup:
+            check_identity(admin, location, *ids)
+            return admin.create_backup(keyed, keyspaces=keyspaces or None, on_progress=progress, **options)
+
         made = _when_unlocked(call, wait_s, progress)
     sizes = f"{size_text(made.bytes)}, {size_text(made.copied_bytes)} of it new"
     saved = _keyspaces_of(made, counted(len(made.keyspaces) + len(made.omitted), "keyspace"))
@@ -246,6 +294,8 @@ def create(
 @click.option("--keep", type=SECONDS, default="1d", metavar="TIME", help="How long it may be down and still continue.")
 @click.option("--keyspace", "keyspaces", metavar="NAME", multiple=True, help="Only this keyspace. Can be repeated.")
 @click.option("--wait-for-lock", is_flag=True, help="If another `follow` uses LOCATION, wait to take over from it.")
+@click.option("--rotate-ends", is_flag=True, help="For a bucket with versions. 0.9.0 cannot read LOCATION then.")
+@identity_options
 @rate_option
 @quiet_option
 @json_option("Print a JSON object for each stored moment.")
@@ -261,6 +311,7 @@ def follow(admin: Admin, /, location: str, keyspaces: tuple[str, ...], quiet: bo
     """
     selected = None if in_shell() else (click.get_current_context().find_root().obj or {}).get("keyspace")
     names = keyspaces or (None if selected is None else [selected])
+    check_identity(admin, location, options.pop("cluster_id"), None)
     with _running(quiet=quiet) as progress:
         admin.follow_backup(location, keyspaces=names, on_progress=progress, **options)
 
@@ -339,6 +390,8 @@ def list_command(location: str, key_file: str | None) -> int:
     help="Read only the K-th of N shares of the files, and compare the sizes of the others. `daily/28` chooses K by "
     "the date, so that a nightly run reads everything in 28 days.",
 )
+@click.option("--repair", is_flag=True, help="If the cluster's newest backup fails, report that, and create one more.")
+@router_options
 @quiet_option
 @json_option()
 def verify(location: str, quiet: bool, **options: Any) -> int:
@@ -356,6 +409,8 @@ def verify(location: str, quiet: bool, **options: Any) -> int:
     until the next backup. Until `verify` has run, `list` notices files that are missing or have another size, but not
     changed bytes.
 
+    With --repair, the status and the alert `ShardkvBackupDamaged` report a failed backup until there is a good one.
+
     \b
     Example:
       shardkv backup verify /mnt/backups
@@ -363,8 +418,19 @@ def verify(location: str, quiet: bool, **options: Any) -> int:
     """
     from shardkv.backup import verify_backups
 
+    selected, repairs = (options.pop("router"), options.pop("data_dir")), options.pop("repair")
+    if any(selected) and not repairs:
+        raise click.UsageError("Only --repair needs a cluster. Add that, or leave out --router and --data-dir.")
+    if repairs and options["id"] is not None:
+        raise click.UsageError("--repair checks the newest backup, so it takes no --id.")
+    keyed = _keyed(location, options["key_file"])
     with _running(quiet=quiet) as progress:
-        result = verify_backups(location, on_progress=progress, **options)
+        check = partial(
+            verify_backups, keyed, options["id"], quick=options["quick"], share=options["share"], on_progress=progress
+        )
+        result = check()
+        if repairs:
+            result = _repaired(selected, keyed, result, check, progress)
     states = [each.state for each in result.backups]
     lines = [_listing(result.backups, location)]
     damaged = [each for each in result.backups if each.state == "damaged"]
@@ -393,6 +459,24 @@ def verify(location: str, quiet: bool, **options: Any) -> int:
     return UNAVAILABLE if ("unreadable" in states or result.unreadable_changes) and not is_damaged else NOT_FOUND
 
 
+def _repaired(
+    selected: tuple[str | None, str | None],
+    location: Location,
+    found: Verified,
+    check: Callable[[], Verified],
+    progress: BackupProgress,
+) -> Verified:
+    """`selected`: --router and --data-dir."""
+    from shardkv.admin import Admin
+    from shardkv.backup.repair import repaired
+
+    with Admin(router_address(click.get_current_context(), *selected)) as admin:
+        last, is_unmarked = admin.status().last_backup, bool(progress.warnings)  # it warns if it cannot mark damage
+        create = partial(admin.create_backup, location, full=is_unmarked, on_progress=progress)
+        waiting = partial(_when_unlocked, create, REPAIR_WAIT_S, progress)
+        return repaired(admin._for_backup(0, progress), found, "" if last is None else last.id, waiting, check)
+
+
 @backup.command(short_help="Delete old backups and unused files.")
 @location_argument
 @key_option
@@ -409,10 +493,12 @@ def verify(location: str, quiet: bool, **options: Any) -> int:
     is_flag=True,
     help="Prune although files are unaccounted for. Backups whose manifest is missing are lost.",
 )
+@click.option("--without-lock", is_flag=True, help="Start although LOCATION is too full to store the lock.")
+@yes_option
 @wait_option
 @quiet_option
 @json_option()
-def prune(location: str, wait_s: float, quiet: bool, **options: Any) -> None:
+def prune(location: str, wait_s: float, quiet: bool, yes: bool, **options: Any) -> None:
     """Delete old and incomplete backups, the files that no remaining one uses, and the changes before them.
 
     Deletes nothing if LOCATION does not look as it was left. Spares backups that are being restored or verified.
@@ -427,6 +513,9 @@ def prune(location: str, wait_s: float, quiet: bool, **options: Any) -> None:
     from shardkv.backup import prune_backups
 
     keyed = _keyed(location, options.pop("key_file"))
+    chosen = {name: options[name] for name in ("keep", "ids", "force")}
+    if options["ids"] and not options["dry_run"] and not prune_backups(keyed, dry_run=True, **chosen).kept:
+        _confirm_on_terminal(f"Warning: this leaves no backup in {location}. To keep N, pass --keep N.", yes=yes)
     with _running(quiet=quiet, when_slow="Pruning ...") as progress:
         result = _when_unlocked(partial(prune_backups, keyed, on_progress=progress, **options), wait_s, progress)
     verb = "Would delete" if options["dry_run"] else "Deleted"
@@ -499,10 +588,11 @@ def restore(admin: Admin, /, location: str, keyspace: str | None, yes: bool, qui
 
 @backup.command(short_help="Remove the lock of a command that was killed.")
 @location_argument
+@yes_option
 @json_option()
-def unlock(location: str) -> None:
+def unlock(location: str, yes: bool) -> None:
     """Remove the lock that a killed `create`, `prune` or `follow` left on S3, without waiting for it to expire. First
-    make sure that the command no longer runs.
+    make sure that the command no longer runs. It names the holder. On a terminal, it asks unless that has ended.
 
     \b
     Example:
@@ -510,8 +600,12 @@ def unlock(location: str) -> None:
     """
     from shardkv.backup import unlock_backups
 
+    def on_holder(holder: str, may_run: bool) -> None:
+        effect = "If that still runs, this ends it." if may_run else "That has ended."
+        _confirm_on_terminal(f"The lock belongs to {holder}. {effect}", yes=yes or not may_run)
+
     with _running(when_slow="Reading the lock ...") as progress:
-        removed = unlock_backups(location, on_progress=progress)
+        removed = unlock_backups(location, on_progress=progress, on_holder=on_holder)
     show({"unlocked": removed}, "Removed the lock." if removed else "There is no lock.")
 
 

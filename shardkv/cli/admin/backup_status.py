@@ -13,6 +13,11 @@ def backup_lines(cluster: dict[str, Any], now_s: float) -> list[str]:
     lines = []
     if backup := cluster.get("last_backup"):
         lines.append(f"Last backup: {backup['id']}, {time_text(now_s - backup['taken_ms'] / 1000)} ago.")
+        if backup.get("is_damaged"):
+            lines.append(
+                "  It has failed its verification, and cannot be restored. Check the location, and run "
+                "`shardkv backup verify LOCATION --repair`."
+            )
     if followed := cluster.get("followed"):
         age_s = now_s - (followed.get("others_ms") or followed["taken_ms"]) / 1000
         if stall := describe_stall(age_s, followed["every_ms"] / 1000, followed.get("behind", ())):

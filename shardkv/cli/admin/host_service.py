@@ -46,6 +46,7 @@ def _verify(ctx: click.Context, option: click.Parameter, text: str | None) -> st
 @click.option("--keep", type=click.IntRange(1), metavar="N", help="backup: how many to keep.  [default: 14]")
 @click.option("--verify", metavar="all|quick|daily/N", callback=_verify, help="backup: what it reads.  [default: all]")
 @click.option("--every", "every_s", type=SECONDS, metavar="TIME", help="follow: time between moments.  [default: 10s]")
+@click.option("--rotate-ends/--no-rotate-ends", default=None, help="follow: for a bucket with versions.")
 @click.option("--port", type=click.IntRange(1024, 65535), help="monitoring: its port.  [default: 7481]")
 @click.option("--data-dir", metavar="DIR", help="The cluster, on the single machine of `cluster up`.")
 @click.option("--remove", is_flag=True, help="Stop and remove the service. Backups and their key stay.")
@@ -68,7 +69,7 @@ def service(
     \f
     # What the services run
 
-    - `backup`: `backup create`, `verify` and `prune`, from a timer.
+    - `backup`: `backup create`, `verify --repair` and `prune`, from a timer.
     - `follow`: `backup follow --wait-for-lock`.
     - `standby`: `standby run`.
     - `monitoring`: `shardkv web`; on a machine of `host up` with HTTPS at its address, and otherwise on 127.0.0.1.
@@ -79,6 +80,12 @@ def service(
     On the machine of `cluster up`, they run as the owner of the cluster. By default, that is the one of the other
     services, or in `./shardkv-data`, or in `/var/lib/shardkv/shardkv-data`. After `host up --adopt`, repeat the command
     for each service, which moves it to the user `shardkv`.
+
+    # Its cluster and its location
+
+    A service records the ids of both, and writes nothing if either is another one, as when a share is not mounted. The
+    id of a location is in its file `shardkv-location`. To accept another cluster, repeat the command. To accept another
+    location at the same path, remove the service first. A service of 0.9.0 gets the ids when you repeat its command.
 
     # Keys and variables
 
@@ -113,7 +120,8 @@ def _check_options(name: str | None, *, remove: bool) -> None:
     ctx = click.get_current_context()
     for parameter in ctx.command.params:
         value = ctx.params.get(parameter.name or "")
-        if value is None or value is False or parameter.name in allowed:
+        is_absent = value is None or (value is False and parameter.name != "rotate_ends")
+        if is_absent or parameter.name in allowed:
             continue
         given = parameter.opts[0] if isinstance(parameter, click.Option) else "LOCATION"
         if name is None:
@@ -123,7 +131,8 @@ def _check_options(name: str | None, *, remove: bool) -> None:
 
 def _described(service: ServiceRecord) -> dict[str, Any]:
     settings = {key: getattr(service, key) for key in SETTINGS[service.name]}
-    return {"name": service.name, "user": service.user_name, "data_dir": service.data_dir, **settings}
+    ids = {"cluster_id": service.cluster_id, "location_id": service.location_id} if service.location else {}
+    return {"name": service.name, "user": service.user_name, "data_dir": service.data_dir, **settings, **ids}
 
 
 def _work_of(service: ServiceRecord) -> str:
@@ -147,18 +156,33 @@ def _list() -> None:
     from shardkv.host.optional.record import read_services
 
     found = [(each, state_of(each)) for each in read_services()]
-    rows = [(each.name, state, each.user_name, _work_of(each)) for each, state in found]
-    text = table(("service", "state", "user", "work"), rows) if rows else "`host service` has set up no service here."
+    rows = [(each.name, state, each.user_name, each.cluster_id[:8] or "-", _work_of(each)) for each, state in found]
+    text = (
+        table(("service", "state", "user", "cluster", "work"), rows)
+        if rows
+        else "`host service` has set up no service here."
+    )
     show({"services": [_described(each) | {"state": state} for each, state in found]}, text)
 
 
 def _set_up(machine: Machine, request: ServiceRequest) -> None:
+    from shardkv.host.old_cluster import launcher_unit
     from shardkv.host.optional.changes import set_up
     from shardkv.host.optional.record import read_service
+    from shardkv.launcher.state import ClusterPaths
 
     before = read_service(request.name)
     after = set_up(machine, request)
     lines = [f"The service {after.name} {_work_of(after)}."]
+    if after.location:
+        lines.append(
+            f"It is for {after.cluster}" + f", and location {after.location_id}" * bool(after.location_id) + "."
+        )
+    if after.data_dir and not launcher_unit(ClusterPaths(after.data_dir)):
+        lines.append(
+            "Warning: no unit starts this cluster at boot, so after a reboot the service finds none. Enable "
+            "shardkv-cluster.service, as docs/manual-setup.md describes."
+        )
     if before is None or before.location != after.location:
         lines += _next_steps(before, after)
     if machine.dry_run:

@@ -111,10 +111,13 @@ def confirm_clocks(ttl_cut_ms: int, *, yes: bool) -> None:
 @click.command(short_help="Wait until the cluster is healthy and idle.")
 @router_options
 @click.option("--timeout", type=SECONDS, default=600.0, metavar="SECONDS", help="How long to wait.")
+@click.option("--ignore-restores", is_flag=True, help="Do not wait for the temporary keyspaces of a restore.")
 @click.option("--safe", is_flag=True, help="Also wait until the cluster survives the loss of any one machine.")
 @json_option("Print the cluster's status as JSON.")
 @click.pass_context
-def wait(ctx: click.Context, router: str | None, data_dir: str | None, timeout: float, *, safe: bool) -> None:
+def wait(
+    ctx: click.Context, router: str | None, data_dir: str | None, timeout: float, *, safe: bool, ignore_restores: bool
+) -> None:
     """Wait until every process serves, every replica is in sync and no job runs. Exits with 3 after the timeout.
 
     Pass --safe before you stop a machine. It names keyspaces with one copy, but does not wait for them. If only you can
@@ -125,11 +128,14 @@ def wait(ctx: click.Context, router: str | None, data_dir: str | None, timeout: 
       shardkv cluster wait --timeout 60
       shardkv cluster wait --safe
     """
+    from functools import partial
     from time import monotonic
 
     from shardkv.admin import Admin
     from shardkv.cli.admin.cluster_status import machine_verdict
 
+    if safe and ignore_restores:
+        raise click.UsageError("--safe waits for all keyspaces, so it takes no --ignore-restores.")
     shown, shown_at = "", monotonic()
 
     def on_wait(reason: str) -> None:
@@ -139,7 +145,7 @@ def wait(ctx: click.Context, router: str | None, data_dir: str | None, timeout: 
             click.echo(f"Waiting: {reason}", err=True)
 
     with Admin(router_address(ctx, router, data_dir)) as admin:
-        wait_for = admin.wait_safe if safe else admin.wait_ready
+        wait_for = admin.wait_safe if safe else partial(admin.wait_ready, ignore_restores=ignore_restores)
         status = plain(wait_for(timeout=timeout, on_wait=on_wait))
     verdict = f"\n{machine_verdict(status['machine_survival'])}" if safe else ""
     show(status, f"The cluster is ready.{verdict}")

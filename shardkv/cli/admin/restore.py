@@ -19,7 +19,7 @@ from shardkv.units import table
 
 if TYPE_CHECKING:
     from shardkv.admin import Admin
-    from shardkv.backup import Restored, RestoredKeyspace, RestorePlan
+    from shardkv.backup import Progress, Restored, RestoredKeyspace, RestorePlan
     from shardkv.cli.admin.backup import BackupProgress
 
 
@@ -42,8 +42,9 @@ def run_restore(
     with running as progress:
         asks = options["replace"] or options["lost"] or options["prefix"] is not None
         on_plan = functools.partial(_confirm, progress, read_as, yes=yes, quiet=quiet) if asks else None
+        report = functools.partial(_report, progress, yes=yes)
         try:
-            result = admin.restore_backup(location, on_progress=progress, on_plan=on_plan, **options)
+            result = admin.restore_backup(location, on_progress=report, on_plan=on_plan, **options)
         except InvalidArgument:
             if read_as:
                 progress.print(read_as)
@@ -69,6 +70,17 @@ def run_restore(
                 err=True,
             )
     return NOT_FOUND if result.still_lost else 0
+
+
+def _report(progress: BackupProgress, report: Progress, *, yes: bool) -> None:
+    from shardkv.backup.restoring.restore import DELETES_ALL
+
+    progress(report)
+    if report.warning.endswith(DELETES_ALL) and not yes and sys.stdin.isatty() and sys.stderr.isatty():
+        with progress.hidden():
+            if not click.confirm("Continue?", err=True):
+                click.echo("This keyspace and the remaining ones were not changed.", err=True)
+                click.get_current_context().exit(1)
 
 
 def _has_saved_keys(result: Restored) -> bool:

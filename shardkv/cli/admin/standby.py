@@ -10,7 +10,14 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from shardkv.cli.admin.backup import BackupProgress, key_option, location_argument, rate_option
+from shardkv.cli.admin.backup import (
+    BackupProgress,
+    check_identity,
+    identity_options,
+    key_option,
+    location_argument,
+    rate_option,
+)
 from shardkv.cli.admin_options import plain, selected_address, with_admin
 from shardkv.cli.ending_signals import unwinding_on_signals
 from shardkv.cli.main import NOT_FOUND
@@ -104,6 +111,7 @@ def cancel(admin: Admin, /) -> None:
 @standby.command(short_help="Keep applying the changes of the source.")
 @location_argument
 @key_option
+@identity_options
 @rate_option
 @quiet_option
 @json_option("Print a JSON object for each applied moment.")
@@ -118,6 +126,7 @@ def run(admin: Admin, /, location: str, quiet: bool, **options: Any) -> None:
     Example:
       shardkv standby run s3://west/from-east
     """
+    check_identity(admin, location, options.pop("cluster_id"), options.pop("location_id"))
     with _running(quiet=quiet) as progress:
         admin.run_standby(location, on_progress=progress, **options)
 
@@ -228,6 +237,7 @@ def check(
     with other as source_admin, _running() as progress:
         result = admin.check_standby(source_admin, on_progress=progress, **options)
     lines = [f"Problem ({each.subject}): {each.problem} {each.remedy}" for each in result.problems]
+    lines += [f"Warning: {warning}" for warning in result.warnings]
     lines += [f"Passed: {', '.join(result.passed)}."] if result.passed else []
     if result.unchecked:
         lines.append(f"Not checked: {', '.join(result.unchecked)}." + " For that, pass --from." * bool(result.passed))

@@ -19,7 +19,7 @@ from shardkv.host.checks import listens
 from shardkv.host.layout import HostRecord, unit_of
 from shardkv.host.machine import Machine, other_unit_property, record_text
 from shardkv.host.optional import record, units
-from shardkv.host.optional.probe import probe
+from shardkv.host.optional.probe import SETUP, probe, with_ids
 from shardkv.host.optional.record import ServiceRecord, read_service, read_services, record_file, variables_file
 from shardkv.host.optional.request import ServiceRequest, wanted_service
 from shardkv.host.optional.variables import variables_text
@@ -47,15 +47,17 @@ def set_up(machine: Machine, request: ServiceRequest) -> ServiceRecord:
         )
     host = layout.read_host()
     service, variables = wanted_service(request, host)
-    _check(machine, service, host, variables)
+    service = _check(machine, service, host, variables)
     _install(machine, service, host, variables)
     if service.name == "monitoring" and not machine.dry_run:
         _wait_for_page(service, host)
     return service
 
 
-def _check(machine: Machine, service: ServiceRecord, host: HostRecord | None, variables: Mapping[str, str]) -> None:
-    """Try the new settings. A directory that was created for that goes again if they fail."""
+def _check(
+    machine: Machine, service: ServiceRecord, host: HostRecord | None, variables: Mapping[str, str]
+) -> ServiceRecord:
+    """Try the new settings, and return them with their ids. A directory that was created for that goes if they fail."""
     stored, is_created = read_service(service.name), False
     if service.name == "monitoring" and not (
         stored and stored.port == service.port and services.is_active(stored.name)
@@ -71,15 +73,30 @@ def _check(machine: Machine, service: ServiceRecord, host: HostRecord | None, va
             os.mkdir(service.location, 0o700)
             os.chown(service.location, service.user, service.group, follow_symlinks=False)
     try:
-        warnings = probe(service, {**variables, **units.cluster_variables(service, host)})
+        setup = {SETUP: "read" if machine.dry_run else "write"}
+        service, warnings = with_ids(
+            service, probe(service, {**variables, **units.cluster_variables(service, host), **setup})
+        )
     except InvalidArgument as error:
         if is_created:
             _remove_empty(Path(service.location))
         raise InvalidArgument(f"Nothing was changed. {error.message}", hint=error.hint) from None
     if any(name.endswith("AWS_SESSION_TOKEN") for name in variables):
         warnings.append("The service will fail once its AWS_SESSION_TOKEN expires. Give it permanent keys, or a role.")
+    if stored is not None and (earlier := _other_cluster(stored, service)):
+        warnings.append(
+            f"The service {service.name} no longer serves {earlier}. A machine has one service of each name."
+        )
     for warning in warnings:
         machine.report(f"Warning: {warning}")
+    return service
+
+
+def _other_cluster(stored: ServiceRecord, service: ServiceRecord) -> str:
+    """Describe the cluster that a service had, if it gets another one. An adoption keeps the cluster."""
+    if stored.cluster_id:
+        return stored.cluster if stored.cluster_id != service.cluster_id else ""
+    return stored.cluster if service.data_dir and stored.data_dir not in ("", service.data_dir) else ""
 
 
 def _remove_empty(location: Path) -> None:

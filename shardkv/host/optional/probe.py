@@ -2,7 +2,7 @@
 
     python -m shardkv.host.optional.probe     reads a `ServiceRecord`, and prints warnings, or fails with the reason
 
-Its only write is an object that readers ignore, and that it deletes again.
+It writes an object that readers ignore, and deletes it again. At a setup, it also gives the location an id.
 """
 
 from __future__ import annotations
@@ -22,6 +22,16 @@ from shardkv.host.optional.record import ServiceRecord
 CLUSTER_TIMEOUT_S = 30.0
 TIMEOUT_S = 120.0
 """A network file system that hangs reports no error."""
+SETUP = "SHARDKV_PROBE_SETUP"
+"""With this variable, it also prints the ids. If that is "write", it gives the location one."""
+_IDS = ("cluster_id", "location_id")
+
+
+def with_ids(service: ServiceRecord, lines: list[str]) -> tuple[ServiceRecord, list[str]]:
+    """Return the service with the ids that a probe with SETUP has printed, and its warnings."""
+    pairs = {line: line.partition("=")[::2] for line in lines}
+    ids = {name: value for name, value in pairs.values() if name in _IDS}
+    return msgspec.structs.replace(service, **ids), [line for line in lines if pairs[line][0] not in _IDS]
 
 
 def probe(service: ServiceRecord, variables: Mapping[str, str]) -> list[str]:
@@ -59,11 +69,14 @@ def probe(service: ServiceRecord, variables: Mapping[str, str]) -> list[str]:
 
 
 def _try_location(service: ServiceRecord) -> Iterator[str]:
+    from shardkv.backup.location.identity import check_location_id
     from shardkv.backup.location.key_file import with_key
     from shardkv.backup.location.repository import Repository, open_objects, open_storage
     from shardkv.standby.checking import PROBE
     from shardkv.standby.telling import impatient
 
+    if service.location_id:  # first, so that nothing is written to another one
+        check_location_id(open_storage(service.location, impatient()), service.location_id)
     is_empty = not Repository(open_objects(with_key(service.location, None), impatient())).ids
     if is_empty and service.name == "standby":
         yield f"{service.location} has no backup yet. It must be where the other site runs `backup follow`."
@@ -79,7 +92,16 @@ def _try_location(service: ServiceRecord) -> Iterator[str]:
             raise
 
 
-def _try_cluster(service: ServiceRecord) -> None:
+def _location_id(service: ServiceRecord, *, writes: bool) -> str:
+    from shardkv.backup.location.identity import ensure_location_id, read_location_id
+    from shardkv.backup.location.repository import open_storage
+    from shardkv.standby.telling import impatient
+
+    return (ensure_location_id if writes else read_location_id)(open_storage(service.location, impatient()))
+
+
+def _try_cluster(service: ServiceRecord) -> str:
+    """Return its id."""
     from shardkv.admin import Admin
     from shardkv.client.core.arguments import address_in
     from shardkv.client.core.target import to_target
@@ -89,6 +111,7 @@ def _try_cluster(service: ServiceRecord) -> None:
         raise InvalidArgument(f"There is no cluster in {service.data_dir}.", hint="Pass its directory with --data-dir.")
     with Admin(to_target(address, data_dir=service.data_dir or None), timeout=CLUSTER_TIMEOUT_S) as admin:
         admin.users()  # only the owner may
+        return admin.status().cluster_id
 
 
 def main() -> None:
@@ -101,7 +124,15 @@ def main() -> None:
         else:
             for warning in _try_location(service):
                 print(warning)
-        _try_cluster(service)
+        cluster_id = _try_cluster(service)
+        if SETUP in os.environ and service.location:
+            print(f"cluster_id={cluster_id}")
+            print(f"location_id={_location_id(service, writes=os.environ[SETUP] == 'write')}")
+        elif service.cluster_id not in ("", cluster_id):
+            raise InvalidArgument(
+                f"It was set up for cluster {service.cluster_id}, but finds cluster {cluster_id}.",
+                hint=f"To use this cluster from now on, run `{service.command}`.",
+            )
     except ShardKVError as error:
         sys.exit(str(error))
 

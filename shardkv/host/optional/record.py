@@ -15,7 +15,7 @@ from shardkv.platform.data_directory import decode_state
 FORMAT = 1
 SETTINGS = {
     "backup": ("location", "key_file", "schedule", "keep", "verify"),
-    "follow": ("location", "key_file", "every_s"),
+    "follow": ("location", "key_file", "every_s", "rotate_ends"),
     "standby": ("location", "key_file"),
     "monitoring": ("port",),
 }
@@ -37,8 +37,12 @@ class ServiceRecord(msgspec.Struct, frozen=True, kw_only=True):
     verify: str = "all"
     """Or "quick", or a share such as "daily/28"."""
     every_s: float = 10.0
+    rotate_ends: bool = False
     port: int = 7481
     """The page of `cluster up --web` has 7480, and keeps it in an adoption."""
+    cluster_id: str = ""
+    location_id: str = ""
+    """It writes nothing if its cluster or its location has another id. Empty: 0.9.0 has set it up."""
 
     @property
     def user_name(self) -> str:
@@ -46,6 +50,12 @@ class ServiceRecord(msgspec.Struct, frozen=True, kw_only=True):
             return pwd.getpwuid(self.user).pw_name
         except KeyError:
             return str(self.user)
+
+    @property
+    def cluster(self) -> str:
+        """Its cluster, for messages."""
+        name = f"cluster {self.cluster_id}" if self.cluster_id else "the cluster"
+        return f"{name} in {self.data_dir}" if self.data_dir else f"{name} of `host up`"
 
     @property
     def command(self) -> str:

@@ -53,6 +53,9 @@ def wanted_service(request: ServiceRequest, host: HostRecord | None) -> tuple[Se
             hint=f"Run `shardkv host service {service.name} LOCATION`, with a directory or s3://BUCKET/PREFIX.",
         )
     service = replace(service, location=_checked_location(service.location, stored))
+    if stored is None or stored.location != service.location:
+        service = replace(service, location_id="")
+        _check_meant_cluster(request, service)
     key_file, variables = _access(request, service, stored)
     if key_file is not None:
         with_key(service.location, key_file)  # before a message or a file gets a key that was passed as its path
@@ -82,6 +85,20 @@ def _data_dir(request: ServiceRequest, stored: ServiceRecord | None, host: HostR
         f"There is no cluster in {' or '.join(map(str, candidates))}, and `host up` has not set up this machine.",
         hint="Pass the directory of your cluster with --data-dir.",
     )
+
+
+def _check_meant_cluster(request: ServiceRequest, service: ServiceRecord) -> None:
+    """Refuse a new location if other commands would take it for that of the cluster in this folder."""
+    here = ClusterPaths(DATA_DIR)
+    if request.data_dir is not None or not service.data_dir or not os.path.exists(here.cluster_file):
+        return
+    if os.path.realpath(here.directory) != os.path.realpath(service.data_dir):
+        raise InvalidArgument(
+            f"Nothing was changed: the services of this machine serve the cluster in {service.data_dir}, but this "
+            f"folder has another one, in {here.directory}.",
+            hint="Choose one with --data-dir. A machine has one service of each name, so run the commands for the "
+            "other cluster from cron, or from a unit of your own.",
+        )
 
 
 def _owner(data_dir: str) -> tuple[int, int]:

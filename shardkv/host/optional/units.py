@@ -135,11 +135,17 @@ def _command(service: ServiceRecord, host: HostRecord | None) -> list[str]:
         return ["/bin/sh", "-c", _backup_script(service, cluster), "sh", *shardkv]
     if service.name == "follow":
         options = ["--quiet", "--wait-for-lock", "--every", str(service.every_s)]
-        return [*shardkv, "backup", "follow", *options, *cluster, service.location]
+        options += ["--rotate-ends"] * service.rotate_ends
+        return [*shardkv, "backup", "follow", *options, *_identity(service), *cluster, service.location]
     if service.name == "standby":
-        return [*shardkv, "standby", "run", *cluster, service.location]
+        return [*shardkv, "standby", "run", *_identity(service), *cluster, service.location]
     options = ["--bind", page_address(service, host), "--port", str(service.port)]
     return [*shardkv, "web", *options, *(cluster or ["--config", layout.CONFIG_FILE])]
+
+
+def _identity(service: ServiceRecord) -> list[str]:
+    ids = {"--cluster-id": service.cluster_id, "--location-id": service.location_id}
+    return [word for option, id in ids.items() if id for word in (option, id)]
 
 
 def _backup_script(service: ServiceRecord, cluster: list[str]) -> str:
@@ -150,10 +156,10 @@ def _backup_script(service: ServiceRecord, cluster: list[str]) -> str:
 
     how = {"all": [], "quick": ["--quick"]}.get(service.verify, ["--share", service.verify])
     # After a boot, the cluster may still be starting. If it stays degraded, the backup is tried anyway.
-    wait = run("cluster", "wait", "--timeout", "300", *cluster)
+    wait = run("cluster", "wait", "--timeout", "300", "--ignore-restores", *cluster)
     # --wait: `follow` holds the lock while it takes a backup of its own.
-    create = run("backup", "create", "--wait", "6h", *cluster, service.location)
-    verify = run("backup", "verify", "--quiet", *how, service.location)
+    create = run("backup", "create", "--wait", "6h", *_identity(service), *cluster, service.location)
+    verify = run("backup", "verify", "--quiet", "--repair", *how, *cluster, service.location)
     # Pruning is safe after damage was found: it deletes nothing until the damaged backups are old enough to go.
     prune = run("backup", "prune", "--wait", "6h", "--keep", str(service.keep), service.location)
     return f"{wait}; {create} || exit; {verify}; verified=$?; {prune} && exit $verified"

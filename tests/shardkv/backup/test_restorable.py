@@ -1,0 +1,199 @@
+"""A backup that is reported as created can be restored: it is intact, in the right place, on a working server."""
+
+import json
+import threading
+
+import pytest
+from click.testing import CliRunner
+
+from shardkv import ClusterMismatch, DiskFull, InvalidArgument, StorageError, StoreLocked
+from shardkv.backup import prune_backups, unlock_backups, verify_backups
+from shardkv.backup.location import ends, identity
+from shardkv.backup.location.changes_format import Stored
+from shardkv.backup.location.ends import EndsWriter, SeriesEnd, read_ends
+from shardkv.backup.location.repository import open_objects
+from shardkv.cli.admin.backup import backup
+from shardkv.cli.admin.backup_status import backup_lines
+from shardkv.cli.admin_options import plain
+from tests.shardkv.backup.world import GOLDEN, fill, flip, states
+from tests.worlds import s3_mock
+from tests.worlds.s3_mock import LOCATION
+
+
+def run(*arguments):
+    return CliRunner().invoke(backup, [*map(str, arguments)], catch_exceptions=False, standalone_mode=False)
+
+
+def test_nothing_is_written_for_another_cluster_or_into_another_location(world, tmp_path):
+    own, vault = world.admin.status().cluster_id, tmp_path / "vault"
+    vault.mkdir()
+    create = ["create", vault, "--router", world.addresses[0], "--cluster-id"]
+    with pytest.raises(StorageError, match="Mount its disk"):
+        run(*create, own, "--location-id", "0" * 16)
+    with pytest.raises(StorageError, match="Mount its disk"):
+        world.admin.follow_backup(vault, location_id="0" * 16, stop=threading.Event())
+    with pytest.raises(ClusterMismatch):
+        run(*create, "another")
+    assert not [*vault.iterdir()]
+    id = identity.ensure_location_id(open_objects(vault))
+    assert identity.ensure_location_id(open_objects(vault)) == id
+    run(*create, own, "--location-id", id)
+    assert states(vault) == ["complete"]
+
+
+def test_the_id_of_a_location_in_format_1(tmp_path):
+    (tmp_path / identity.NAME).write_text("shardkv-location 1\n0123456789abcdef\n")
+    assert identity.read_location_id(open_objects(tmp_path)) == "0123456789abcdef"
+    (tmp_path / identity.NAME).write_text("shardkv-location 1\n0123")
+    with pytest.raises(StorageError, match="damaged"):
+        identity.read_location_id(open_objects(tmp_path))
+
+
+def test_a_damaged_backup_is_created_again_and_reported_until_one_is_good(world, tmp_path, monkeypatch):
+    def create_and_damage(admin, *arguments, **options):
+        made = create(admin, *arguments, **options)
+        assert len(damaged) < 2, "It is repeated only once."
+        damaged.append(flip(max(tmp_path.rglob("*.sst"), key=lambda path: path.stat().st_size)))
+        return made
+
+    repair = ["verify", tmp_path, "--repair", "--router", world.addresses[0]]
+    fill(world, "default")
+    create, damaged = type(world.admin).create_backup, []
+    with monkeypatch.context() as patches:
+        patches.setattr(type(world.admin), "create_backup", create_and_damage)
+        world.admin.create_backup(tmp_path)
+        assert run(*repair).return_value == 1
+    status = world.admin.status()
+    assert status.last_backup.is_damaged and "failed its verification" in backup_lines(plain(status), 0)[0]
+    assert run(*repair).return_value == 0
+    assert not world.admin.status().last_backup.is_damaged and states(tmp_path) == ["complete"] * 3
+    assert run(*repair).return_value == 0 and len(states(tmp_path)) == 3
+
+
+def fill_up(s3):
+    """Refuse each write for as long as the first backup is there."""
+    s3.code = "XMinioAdminBucketQuotaExceeded"
+    s3.fault = lambda method, key: 400 if method == "PUT" and s3.names("kv/backups/000001") else None
+
+
+def lease(**fields):
+    return json.dumps({"host": "there", "pid": 7, "pid_space": "", "token": "t"} | fields).encode()
+
+
+def test_a_full_bucket_is_pruned_with_the_option_that_the_error_names(s3):
+    s3.load(GOLDEN)
+    fill_up(s3)
+    with pytest.raises(DiskFull, match="--without-lock"):
+        prune_backups(LOCATION, keep=1)
+    s3.put("kv/lock", lease())
+    with pytest.raises(StoreLocked):
+        prune_backups(LOCATION, keep=1, without_lock=True)
+    del s3.objects["kv/lock"]
+    first = s3.names("kv/backups/000001")[0].split("/")[2]
+    s3.put(reader := f"kv/readers/{first}.00", lease())
+    assert prune_backups(LOCATION, keep=1, without_lock=True).spared == [first]
+    del s3.objects[reader]
+    assert prune_backups(LOCATION, keep=1, without_lock=True).removed == [first]
+    assert verify_backups(LOCATION).ok and "kv/lock" not in s3.objects
+
+
+def test_a_prune_that_may_not_delete_leaves_each_backup_usable(s3):
+    s3.load(GOLDEN)
+    s3.fault = lambda method, key: 403 if method == "DELETE" else None
+    with pytest.raises(StorageError):
+        prune_backups(LOCATION, keep=1)
+    assert states(LOCATION) == ["complete"] * 2
+
+
+def test_a_prune_of_the_last_backups_warns(golden):
+    assert "leaves no backup" not in run("prune", golden, "--id", "1").output
+    assert "leaves no backup" in run("prune", golden, "--id", "2").output
+    assert not states(golden)
+
+
+def test_unlock_names_the_holder_and_can_be_cancelled(s3):
+    def decline(holder, may_run):
+        raise InterruptedError(holder, may_run)
+
+    s3.put("kv/follow.lock", lease())
+    with pytest.raises(InterruptedError, match=r"backup follow.*process 7 on there.*True"):
+        unlock_backups(LOCATION, on_holder=decline)
+    assert s3.objects and "process 7 on there" in run("unlock", LOCATION).output and not s3.objects
+
+
+@pytest.mark.parametrize("lack", ["", "ranges", "conditions", "listing", "delete"])
+def test_the_server_of_a_new_location_is_tried(s3, monkeypatch, lack):
+    def result(handler, method, key, query, body):
+        for name in {"ranges": ["Range"], "conditions": ["If-Match", "If-None-Match"]}.get(lack, ()):
+            del handler.headers[name]
+        return real(handler, method, key, query, body)
+
+    real = s3_mock._Handler.result
+    monkeypatch.setattr(s3_mock._Handler, "result", result)
+    s3.fault = lambda method, key: 403 if (method, lack) == ("DELETE", "delete") else None
+    if lack == "listing":
+        s3.names = lambda prefix: []
+    if lack == "ranges":
+        with pytest.raises(StorageError, match="could not be read back"):
+            open_objects(LOCATION).try_server()
+    else:
+        words = {"conditions": "ignores conditional puts", "listing": "does not list", "delete": "refuses a delete"}
+        assert [words[lack] in each for each in open_objects(LOCATION).try_server()] == [True] * bool(lack)
+    assert bool(s3.objects) == (lack == "delete")
+
+
+def test_only_the_first_backup_tries_the_server(world, s3):
+    tried = []
+    s3.fault = lambda method, key: tried.append(key) if method == "PUT" and "/clock." in key else None
+    world.admin.create_backup(LOCATION)
+    assert len({*tried}) == 1
+    world.admin.create_backup(LOCATION)
+    assert len({*tried}) == 1
+
+
+def test_an_endpoint_for_virtual_hosts_must_name_the_bucket(s3, monkeypatch):
+    monkeypatch.setenv("AWS_VIRTUAL_HOSTED_STYLE_REQUEST", "true")
+    with pytest.raises(InvalidArgument, match="does not name bucket"):
+        open_objects(LOCATION)
+
+
+def end_number(number):
+    return [SeriesEnd(Stored("000001-20270101T000000Z.1", number).name, "")]
+
+
+@pytest.mark.parametrize("may_delete", [True, False])
+def test_rotated_ends_are_always_current_and_no_name_is_rewritten_without_bound(s3, monkeypatch, may_delete):
+    def note(method, key):
+        written.extend([key] * (method == "PUT"))
+        return 403 if method == "DELETE" and not may_delete else None
+
+    monkeypatch.setattr(ends, "REWRITES_MAX", 3)
+    reader, written, s3.fault, number = open_objects(LOCATION), [], note, 0
+    for rotates, moments in ((False, 1), (True, 11), (True, 1), (False, 1)):
+        read_ends(objects := open_objects(LOCATION))
+        writer = EndsWriter(objects, rotates=rotates)
+        for _ in range(moments):
+            writer.write(current := end_number(number := number + 1))
+            assert read_ends(reader) == current
+    assert max(map(written.count, written)) <= 3 + 2
+    assert not may_delete or s3.names("") == ["kv/ends/all"]
+
+
+def test_a_listing_that_omits_the_last_changes_is_blamed(s3):
+    s3.load(GOLDEN.with_name("changes-2"))
+    last = f"kv/{read_ends(open_objects(LOCATION))[-1].name}"
+    s3.names = lambda prefix: sorted(name for name in s3.objects if name.startswith(prefix) and name != last)
+    assert "listing omits" in " ".join(verify_backups(LOCATION).damaged_changes)
+
+
+def test_a_prefix_that_the_backup_lacks_is_reported_before_its_keys_are_deleted(world, tmp_path):
+    def cancel(progress):
+        if "deletes all its current keys" in progress.warning:
+            raise InterruptedError
+
+    world.admin.create_backup(tmp_path)
+    with world.client() as db:
+        db.put("new", "x")
+        with pytest.raises(InterruptedError):
+            world.admin.restore_backup(tmp_path, prefix="n", on_progress=cancel)
+        assert db.get("new")
