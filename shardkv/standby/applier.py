@@ -104,6 +104,7 @@ class Applier:
         self._copied_expiries: dict[str, tuple[int, int]] = {}
         self._retry_at: dict[str, float] = {}
         """By keyspace: when a step or a copy that has failed is tried again."""
+        self._copy_retry_s: dict[str, float] = {}
         self._gaps: dict[str, tuple[str, float]] = {}
         """By keyspace that waits for a missing object: its mark, and since when."""
         self._damaged: set[str] = set()
@@ -264,6 +265,7 @@ class Applier:
             return
         self._ahead.pop(name, None)
         if position.copy and identity[0] > position.identity[0]:  # only that copy can have replaced it
+            self._copy_retry_s.pop(name, None)
             expiries = self._copied_expiries.pop(name, None)
             position = replace(self._at(position, position.copy), identity=identity, expiries=expiries, early_ms=0)
         else:
@@ -446,5 +448,7 @@ class Applier:
             position.copy = earlier.name
             return
         position.copy = ""
-        self._note_problem(name, "Its backup or some changes are missing or damaged.", COPY_RETRY_S)
+        # A late object is there within seconds. Each attempt lists the location, so later ones wait longer.
+        self._copy_retry_s[name] = min(2 * self._copy_retry_s.get(name, COPY_POLL_S), COPY_RETRY_S)
+        self._note_problem(name, "Its backup or some changes are missing or damaged.", self._copy_retry_s[name])
         self._unreachable |= {name} - self._damaged
