@@ -127,7 +127,9 @@ def main() -> None:
         cluster_id = _try_cluster(service)
         if SETUP in os.environ and service.location:
             print(f"cluster_id={cluster_id}")
-            print(f"location_id={_location_id(service, writes=os.environ[SETUP] == 'write')}")
+            # The other site gives its location the id. In a replicated bucket, that would replace one from here.
+            writes = os.environ[SETUP] == "write" and service.name != "standby"
+            print(f"location_id={_location_id(service, writes=writes)}")
         elif service.cluster_id not in ("", cluster_id):
             raise InvalidArgument(
                 f"It was set up for cluster {service.cluster_id}, but finds cluster {cluster_id}.",
