@@ -123,6 +123,7 @@ STANDBY_REMOVALS = {
         "source_takes_over_again_from_its_promoted_standby",
         OLD,
         (successor.judge, "is_taken_over(role.taken_over,", "is_taken_over({},"),
+        (successor.judge, "and is_mutual", "and False"),  # the claim of the switch would cover it
     ),
     "Y7/mutual": (
         "both_sites_are_promoted_after_an_interrupted_switch",
