@@ -25,7 +25,7 @@ CHANGE_NOTHING = {
     "watch_compaction",  # `compact` runs it
 }
 NEED_TWO_CLUSTERS = {
-    *["create_standby", "promote_standby", "run_standby", "switch_standby", "check_standby"],
+    *["create_standby", "cancel_standby", "promote_standby", "run_standby", "switch_standby", "check_standby"],
     *["stop_writes", "resume_writes", "dismiss_site_warnings"],
 }
 """three_sites/ runs them in random order, beside faults."""
