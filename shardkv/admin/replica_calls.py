@@ -118,7 +118,7 @@ class ReplicaCalls:
         while True:
             try:
                 status = self._connection.query("status", Status, timeout_s=status_s, fresh=True)
-                reason = next(_unready(status, ignores_restores=ignores_restores), "")
+                reason = next(_unready(_without_restores(status) if ignores_restores else status), "")
                 if goal == "safe" and not reason:
                     status = self._with_verdict(status, status_s)
                     reason = _unsafe(status)
@@ -236,7 +236,14 @@ def _unsafe(status: Status) -> str:
     return ""
 
 
-def _unready(status: Status, *, ignores_restores: bool = False) -> Iterator[str]:
+def _without_restores(status: Status) -> Status:
+    keyspaces = [
+        each for each in status.keyspaces if not (each.state == "being made" and each.name.startswith("restore-"))
+    ]
+    return msgspec.structs.replace(status, keyspaces=keyspaces)
+
+
+def _unready(status: Status) -> Iterator[str]:
     """Yield the reasons why a cluster is not ready."""
     if status.store_problem:
         yield status.store_problem
@@ -258,8 +265,6 @@ def _unready(status: Status, *, ignores_restores: bool = False) -> Iterator[str]
         progress = progress_text(repair.bytes_done, repair.bytes_total, repair.bytes_s)
         yield f"Node {repair.node} fetches {counted(repair.shards, 'shard')}: {progress}."
     for each in status.keyspaces:
-        if ignores_restores and each.state == "being made" and each.name.startswith("restore-"):
-            continue
         if each.state != "serving":
             yield f"Keyspace {each.name} is {each.state}."
         elif each.fully_replicated not in (None, each.shards):

@@ -390,7 +390,9 @@ def list_command(location: str, key_file: str | None) -> int:
     help="Read only the K-th of N shares of the files, and compare the sizes of the others. `daily/28` chooses K by "
     "the date, so that a nightly run reads everything in 28 days.",
 )
-@click.option("--repair", is_flag=True, help="If the cluster's newest backup fails, report that, and create one more.")
+@click.option(
+    "--repair", is_flag=True, help="If the cluster's newest backup fails, say so in its status, and create one more."
+)
 @router_options
 @quiet_option
 @json_option()
@@ -408,8 +410,6 @@ def verify(location: str, quiet: bool, **options: Any) -> int:
     `verify` also checks the changes that `follow` has stored. If some are lost, you cannot restore any time from there
     until the next backup. Until `verify` has run, `list` notices files that are missing or have another size, but not
     changed bytes.
-
-    With --repair, the status and the alert `ShardkvBackupDamaged` report a failed backup until there is a good one.
 
     \b
     Example:

@@ -127,7 +127,13 @@ def test_the_manual_lists_exactly_the_metrics(world):
     only_with_a_size = {"keyspace_max_bytes", "keyspace_used_bytes", "evicted_keys_total"}  # see test_sizes.py
     only_with_tls = {"certificate_expiry_timestamp_seconds"}
     listed -= {"role", "standby_lag_seconds"}  # for these two lines, see ../standby/test_commands.py
-    listed -= {"standby_lag_unknown", "standby_expired_early", "other_writable_sites", "untold_sources"}
+    listed -= {
+        "standby_lag_unknown",
+        "standby_expired_early",
+        "standby_paused",
+        "other_writable_sites",
+        "untold_sources",
+    }
     scraped = set(re.findall(r"^# TYPE shardkv_(\w+)", world.web.get("/metrics"), re.M))
     assert listed == scraped | only_with_a_size | only_with_tls | {"machine_loss_survived"}
 
