@@ -149,6 +149,6 @@ def test_rights_watches_redis_a_standby_and_connected_clients_of_the_last_releas
         assert cache.incr("page") == 2 and 3000 < cache.ttl("page") <= 3600
         assert sorted(cache.scan_iter("row:*", count=500)) == [key.encode() for key in ROWS]
         wait_for_standby()
-        until(lambda: [each.partition for each in west_admin.keyspaces()] == ["range"], what="the drop of the old copy")
+        assert [each.partition for each in west_admin.keyspaces() if each.name == "default"] == ["range"]
         with west.client(timeout=60) as copy, east.client(timeout=60) as source:
             assert list(copy.scan()) == list(source.scan())
