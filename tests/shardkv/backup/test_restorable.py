@@ -2,6 +2,7 @@
 
 import json
 import threading
+from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner
@@ -12,6 +13,7 @@ from shardkv.backup.location import ends, identity
 from shardkv.backup.location.changes_format import Stored
 from shardkv.backup.location.ends import EndsWriter, SeriesEnd, read_ends
 from shardkv.backup.location.repository import open_objects
+from shardkv.backup.restoring.restore import _RestoreRun
 from shardkv.cli.admin.backup import backup
 from shardkv.cli.admin.backup_status import backup_lines
 from shardkv.cli.admin_options import plain
@@ -197,3 +199,13 @@ def test_a_prefix_that_the_backup_lacks_is_reported_before_its_keys_are_deleted(
         with pytest.raises(InterruptedError):
             world.admin.restore_backup(tmp_path, prefix="n", on_progress=cancel)
         assert db.get("new")
+
+
+def test_the_wait_before_a_backup_can_ignore_an_abandoned_restore(world, tmp_path, monkeypatch):
+    fill(world, "default")
+    world.admin.create_backup(tmp_path)
+    monkeypatch.setattr(_RestoreRun, "_upload", Mock(side_effect=StorageError("Interrupted.")))
+    with pytest.raises(StorageError):
+        world.admin.restore_backup(tmp_path, keyspace="default", as_name="copy")
+    status = world.admin.wait_ready(timeout=60, ignore_restores=True)
+    assert [each.state for each in status.keyspaces if each.name.startswith("restore-")] == ["being made"]
