@@ -33,6 +33,24 @@ def test_a_failed_test_fails_the_default_run(project):
 
 
 @pytest.mark.long
+def test_a_quick_run_leaves_out_slow_files(project):
+    files = "tests/test_fast.py", "tests/test_slow.py", "tests/test_readme.py"
+    for file in files:
+        project.write(file, TESTS)
+    project.write(DURATIONS, json.dumps(dict.fromkeys(files[1:], 9)))
+    assert project.run("tests/run.sh", "--quick").endswith("\n4 passed, 0 failed, 0 skipped\n")
+
+
+@pytest.mark.long
+def test_the_jobs_of_a_divided_file_run_each_test_once(project):
+    cases = "@pytest.mark.long\n@pytest.mark.parametrize('number', range(9))\ndef test_it(number): pass"
+    project.write("tests/simulation/test_scenarios.py", IMPORTS + cases)
+    assert "\n9 passed, 0 failed" in project.battery()
+    passed = [result["passed"] for result in project.results().values() if result["passed"]]
+    assert len(passed) == 4 and len({test for tests in passed for test in tests}) == 9
+
+
+@pytest.mark.long
 def test_a_repeat_runs_only_what_is_missing_or_has_failed(project):
     project.write("tests/test_a.py", TESTS)
     project.run("tests/run.sh", code=1, UNLUCKY="1")
