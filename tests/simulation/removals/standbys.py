@@ -295,7 +295,6 @@ STANDBY_REMOVALS = {
         GIVEN_UP,
         (starts._kinship_of, "if has_missed_a_start", "if False"),
     ),
-    "Y20/new": (_PUT_BACK, DIFFERS, (StandbySource.last_marks, "self._of_last_history(own)", "own")),
     "Y8/record": (
         "source_is_put_back_to_before_a_switch",
         BOTH,
