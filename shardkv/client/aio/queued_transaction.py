@@ -122,14 +122,17 @@ class _QueuedRequest(QueuedCall):
 
     async def _wait_for_window(self, window: Window, key: bytes | None, request: Message) -> None:
         """Many requests with the same first key get a window of their own, so that others need not wait for them."""
+        rank = self._rank()
         if key is not None:
             by_key, first_keys, self._first_key = self._windows.by_key, self._windows.first_keys, key
             first_keys[key] = first_keys.get(key, 0) + 1
             if key not in by_key and first_keys[key] > SAME_KEY_PLACES and len(by_key) < KEY_WINDOWS_MAX:
                 by_key[key] = Window(SAME_KEY_PLACES, KEY_SILENCE_S)
             window = by_key.get(key, window)
-        if not self._try_enter(window, self._rank()):
-            if not await self._enter(window, self._rank()):
+            if key in by_key and type(request) is Write:  # ahead of the reads, which it would outdate
+                rank = self._called_at
+        if not self._try_enter(window, rank):
+            if not await self._enter(window, rank):
                 raise self._refusal(window)
             if self._windows.lines:
                 await self._wait_for_busy_key(request)
@@ -140,7 +143,7 @@ class _QueuedRequest(QueuedCall):
         if origin is None or not (type(request) is Read or type(request) is Write):
             return False
         for at, key in enumerate(request.keys):
-            if (line := lines.get(key)) is None or not line.waiting:
+            if (line := lines.get(key)) is None or not line.is_long:
                 continue
             if not self._has_started and origin in line.origins:
                 self.leave()
@@ -161,7 +164,7 @@ class _QueuedRequest(QueuedCall):
         self._note_conflict()
         if conflict_key is None or conflict_key not in claim.exclusive:
             return
-        key = next((each for each in claim.exclusive if each in lines and lines[each].waiting), conflict_key)
+        key = next((each for each in claim.exclusive if each in lines and lines[each].is_long), conflict_key)
         (lines.get(key) or lines.setdefault(key, KeyLine())).origins.add(self._retries.origin)
         left_s = self._deadline - self._sent_at
         if not await self._enter_line(key):

@@ -274,6 +274,11 @@ class KeyLine(Window):
         self.origins: set[object] = set()
         """The functions that have reserved the key."""
 
+    @property
+    def is_long(self) -> bool:
+        """Whether more calls wait, here or at the node, than it has places."""
+        return self.waiting + self.unanswered > KEY_PLACES
+
     def note_answer(self, place: Place, kind: type, took_s: float, timeout_s: float) -> None:
         """Grow with each request of a first attempt, since it may not need the key for long."""
         self._note_latency(took_s)

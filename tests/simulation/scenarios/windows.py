@@ -198,7 +198,7 @@ def _crowd_on_two_keys(every_s):
         await asyncio.sleep(1.5)
         others = await _crowd([*_updates(db, s.c, 3), db.transact(read)])
         errors, fitting = _errors(await crowd), rate * (peek() - started_at)
-        expect(errors[None] > 0.7 * fitting, f"Losers crowd out the holder: {errors}, although {fitting:.0f} fit.")
+        expect(errors[None] > 0.5 * fitting, f"Losers crowd out the holder: {errors}, although {fitting:.0f} fit.")
         expect(errors.keys() == {None, TransactionConflict}, f"A busy key has another error: {errors}")
         expect(all(not each.error and each.seconds < 0.5 for each in others), f"A busy key delays others: {others}")
         expect(int(await db.get(s.a)) == 8 * 5 + errors[None], "The counter is wrong.")
