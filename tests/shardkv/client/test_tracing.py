@@ -271,14 +271,14 @@ def test_a_job_has_a_span_that_links_to_its_put(spans, traced, in_block):
 @pytest.mark.parametrize("cause", ["job_failed", "TimeoutError"])
 def test_a_job_that_fails_without_an_exception_has_an_error_span(spans, traced, cause):
     def handle(job):
+        stop.set()  # first, since the time limit may cancel the rest
         if cause == "job_failed":
             job.fail("PRIVATE")
         until(lambda: queue.counts().dead)
-        stop.set()
 
     stop, queue = threading.Event(), traced.queue("mail", max_attempts=1)
     queue.put("ann")
-    queue.work(handle, stop=stop, time_limit=0.01 if cause == "TimeoutError" else None)
+    queue.work(handle, stop=stop, time_limit=0.3 if cause == "TimeoutError" else None)
     until(lambda: "process" in operations(spans()))
     (run,) = [span for span in spans() if span.name == "process mail"]
     assert (run.status.is_ok, run.status.description, run.attributes["error.type"]) == (False, None, cause)

@@ -188,7 +188,7 @@ def test_every_call_is_overlapped(db):
         owners = {"": tx, "table.": tx.table(ORDERS), "queue.": tx.queue("jobs")}
         return {prefix + name for prefix, owner in owners.items() for name in dir(type(owner)) if name[0] != "_"}
 
-    accessors = {"table", "table.index", "queue", "topic"}
+    accessors = {"table", "table.index", "queue", "topic", "log"}
     apart = {"commit", "abort", "require_lock", "append"}  # see below, and test_logs.py
     assert db.transact(names) - CALLS.keys() - accessors == apart
 
