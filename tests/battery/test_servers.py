@@ -31,7 +31,8 @@ def test_only_what_is_missing_is_installed(tmp_path):
 def test_the_long_battery_also_needs_conda_forge_and_npm(tmp_path):
     calls, _ = install(tmp_path, [*DEFAULT_PROGRAMS, "apt-get", "micromamba", "npm", "helm"], "--long")
     assert calls[-3].endswith(" systemd-container")
-    assert calls[-2].endswith("--override-channels -c conda-forge actionlint kubernetes-server=1.34 seaweedfs")
+    packages = "actionlint garage kubernetes-server=1.34 minio-server seaweedfs"
+    assert calls[-2].endswith(f"--override-channels -c conda-forge {packages}")
     assert calls[-1].startswith(f"npm install --silent --prefix {tmp_path}/.venv/servers/npm ioredis")
 
 

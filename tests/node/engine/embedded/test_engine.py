@@ -87,7 +87,7 @@ def test_a_client_has_no_everyday_call_that_an_engine_lacks() -> None:
     def calls(kind: type) -> set[str]:
         return {name for name in dir(kind) if not name.startswith("_")}
 
-    assert calls(Client) - calls(Engine) == {"partitions", "ping", "scan_partition", "status", "watch"}
+    assert calls(Client) - calls(Engine) == {"log", "partitions", "ping", "scan_partition", "status", "watch"}
 
 
 def a_batch() -> WriteBatch:
