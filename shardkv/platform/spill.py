@@ -74,12 +74,12 @@ class SpillSpace:
             if shutil.disk_usage(self._directory).free < FREE_BYTES_MIN + total_bytes:
                 return None
             with tempfile.TemporaryFile(buffering=0, dir=self._directory) as file:
-                # A new descriptor has the lowest free number.
-                if 0 < descriptors - file.fileno() < FREE_DESCRIPTORS_MIN:
-                    return None
                 descriptor = os.dup(file.fileno())
         except OSError as error:
             self.note_failure(error)
+            return None
+        if 0 < descriptors - descriptor < FREE_DESCRIPTORS_MIN:  # a new descriptor has the lowest free number
+            os.close(descriptor)
             return None
         self._sizes[descriptor] = size
         spill = SpillFile(self, descriptor)

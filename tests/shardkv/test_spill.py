@@ -57,9 +57,12 @@ def test_data_that_the_disk_refuses_does_not_count_as_stored(tmp_path, monkeypat
 
 
 def test_spills_leave_the_last_descriptors_to_the_store(tmp_path):
+    """Also if a closed connection has left one low descriptor free."""
     space = spill_space(tmp_path)
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
-    limit = max(map(int, os.listdir("/dev/fd"))) + 100  # earlier tests may have left gaps
+    used = [os.open(os.devnull, os.O_RDONLY) for _ in range(2 * spill.FREE_DESCRIPTORS_MIN)]
+    os.close(used.pop(0))
+    limit = max(map(int, os.listdir("/dev/fd"))) + 100
     resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limits[1]))
     try:
         held = [space.create(1) for _ in range(limit)]
@@ -68,6 +71,8 @@ def test_spills_leave_the_last_descriptors_to_the_store(tmp_path):
                 files.enter_context(open(os.devnull))
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+        for descriptor in used:
+            os.close(descriptor)
     assert None in held
     assert space.create(1) is not None
 
