@@ -19,7 +19,7 @@ SEND_S = 0.002
 TIMEOUT_S = 2
 
 
-class Ended(NamedTuple):
+class _Ended(NamedTuple):
     error: type | None
     seconds: float
 
@@ -54,8 +54,8 @@ async def _end_of(call, after_s=0.0):
     try:
         await call
     except ShardKVError as error:
-        return Ended(type(error), peek() - started_at)
-    return Ended(None, peek() - started_at)
+        return _Ended(type(error), peek() - started_at)
+    return _Ended(None, peek() - started_at)
 
 
 async def _crowd(calls, every_s=0.0):
