@@ -164,6 +164,7 @@ CLAIMS = {
     "grows to many machines while it runs": ["deployment/test_story.py::test_from_one_machine_to_many"],
     "Tables": [GUIDES],
     "job queues": [GUIDES],
+    "logs": [GUIDES],
     "watches and topics": [GUIDES],
     "caches of a fixed size": [
         "cluster/test_sizes.py::test_a_redis_database_is_a_cache_in_commands_metrics_and_backups"
