@@ -68,7 +68,7 @@ class Safekeeping:
             return
         if term != granted_term(self._cluster.topology):  # a job has accepted a loss since the read
             return
-        if any(each.waiver == "power_loss" and each.end > read_at for each in self._cluster.history.events):
+        if self._has_lost_power(since=read_at):
             return
         for key, value in values.items():
             if value is None and is_whole:  # of the deletes that may have done it, the first one counts
@@ -76,6 +76,9 @@ class Safekeeping:
                 value = next(later, 0)
             self._stored[key] = max(self._stored[key], value or 0)
         note(f"STORED {self._stored}")
+
+    def _has_lost_power(self, *, since):
+        return any(each.waiver == "power_loss" and each.end > since for each in self._cluster.history.events)
 
     def work(self):
         attempt(self.write)
@@ -98,7 +101,10 @@ class Safekeeping:
         for key, value in self._read().items():
             if not self._is_at_least(key, value, before[key] or 0):
                 finding = f"The restore of the lost keys took {key} back from {before[key]} to {value}."
-                self._cluster.history.suspect(finding, since=read_at, keys=[key], waivers={"power_loss"})
+                if self._has_lost_power(since=read_at) or self._cluster.history.is_void:
+                    self._cluster.history.suspect(finding, since=read_at, keys=[key], waivers={"power_loss"})
+                else:  # at once, since later findings follow from it
+                    scheduler.found(finding)
 
     def interrupt_restore_lost(self):
         """Stop `backup restore --lost` when it turns to a second backup or moment."""
