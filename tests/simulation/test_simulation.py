@@ -149,3 +149,8 @@ def test_the_standby_of_a_rehearsal_may_lack_its_writes(simulator):
 @pytest.mark.long
 def test_a_merge_that_pauses_its_writers_may_stall_a_tiny_queue(simulator):
     simulator.assert_no_finding(1, "--seed", 320357662605, "--seeds", 1)
+
+
+@pytest.mark.long
+def test_an_increment_may_meet_the_text_that_a_power_loss_has_brought_back(simulator):
+    simulator.assert_no_finding(1, "--seed", 352702379956, "--seeds", 1)

@@ -202,7 +202,7 @@ class Owner:
     async def attempt(self, call, **options):
         async def checked():
             try:
-                await call()
+                await self._with_numbers_checked(call)
             except Mismatch as error:
                 note(f"MISMATCH {error}")
                 finding, keys = f"A wrong result in {call.__name__}: {error}", error.keys or self.keys.all
@@ -214,6 +214,13 @@ class Owner:
         self._history.checked_calls += 1
         if len(self.keys.rows.unknown) > len(self.keys.all) / 2:
             self._open()
+
+    async def _with_numbers_checked(self, call):
+        """An increment that is refused has met another value than the model has."""
+        try:
+            await call()
+        except errors.InvalidNumber as error:
+            raise Mismatch(str(error), [key for key in self.keys.all if repr(key) in error.message]) from error
 
     @contextmanager
     def _writing(self, keys, *, is_atomic=True):
