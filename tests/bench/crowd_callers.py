@@ -3,6 +3,7 @@
 import asyncio
 import random
 import time
+from asyncio.selector_events import _SelectorSocketTransport as SocketTransport
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack
@@ -13,6 +14,8 @@ from shardkv import AsyncClient, Client, ShardKVError, Table
 from shardkv.units import DEFAULT_TIMEOUT_S
 
 KEYS = [f"user:{number:06}" for number in range(20_000)]
+EVENTS = 400_000
+"""So many that a router counts them in several steps."""
 VALUE = bytes(100)
 HOT = {"one": ["stock"], "two": ["account:ann", "account:bob"], "add": ["stock"], "add_home": ["stock"]}
 """By kind: the counters that each call increases."""
@@ -38,12 +41,16 @@ class Ended(NamedTuple):
 
 
 class Plan(NamedTuple):
-    """What one program does. `seconds`: for how long it starts calls, unless they are a burst."""
+    """What one program does. `seconds`: for how long it starts calls, unless they are a burst.
+
+    `delay_s`: what its link adds to each round trip.
+    """
 
     kind: str
     mode: str
     number: int
     seconds: float
+    delay_s: float = 0
 
 
 async def increase(tx, keys):
@@ -82,6 +89,7 @@ KINDS = {
     "put_many": lambda db: db.put_many(dict.fromkeys(random.choice(BATCHES), VALUE)),
     "scan": scan,
     "count": lambda db: db.count(prefix="user:"),
+    "long_count": lambda db: db.count(prefix="event:"),
 }
 POSTGRES_KINDS = ("one", "two", "distinct")
 
@@ -112,7 +120,20 @@ async def drive(call: Callable[[], Awaitable[Any]], plan: Plan, ready: Any) -> l
     return ended
 
 
+def delay_all_writes(delay_s: float) -> None:
+    """Make the link of this process slow. Not every kernel has a queueing discipline that could."""
+    loop, write = asyncio.get_running_loop(), SocketTransport.write
+
+    def write_later(transport, *parts):
+        loop.call_later(delay_s, write, transport, b"".join(parts))
+
+    SocketTransport.write = write_later
+    SocketTransport.writelines = lambda transport, parts: write_later(transport, *parts)
+
+
 async def with_shardkv(address: str, options: dict[str, Any], plan: Plan, ready: Any) -> list[Ended]:
+    if plan.delay_s:
+        delay_all_writes(plan.delay_s)
     async with AsyncClient(address, **options) as db:
         for _ in range(30):  # it connects to the nodes
             await db.get_many(KEYS[:20], timeout=60)

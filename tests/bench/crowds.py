@@ -93,6 +93,7 @@ class Contender:
     store: BenchStore
     db: Client | None
     scale: float = 1
+    delay_s: float = 0
     peaks: dict[str, float] = field(default_factory=dict)
 
     def measure(self, run: str, **options: Any) -> Result:
@@ -101,10 +102,12 @@ class Contender:
         calls = float(number[:-1]) * self.peaks[kind] if number.endswith("x") else int(number)
         calls *= self.scale if mode == "burst" else 1
         since, until = self.scale * WARM_UP_S, self.scale * (WARM_UP_S + MEASURED_S)
-        plan = Plan(kind, mode, max(1, int(calls) // int(programs)), until)
+        plan = Plan(kind, mode, max(1, int(calls) // int(programs)), until, self.delay_s)
         counters = HOT.get(kind, []) if self.db else []
         if self.db:
             self.db.put_many(dict.fromkeys(counters, "0"))
+            if kind == "long_count" and kind not in self.peaks:
+                self.db.put_many({f"event:{number:06}": b"" for number in range(callers.EVENTS)})
         ended, client_s, server_s, light = self._run_programs(plan, int(programs), options)
         outcomes = Counter(call.outcome for call in ended)
         for key in counters:
@@ -154,11 +157,11 @@ def _program(address: str, options: dict[str, Any] | None, plan: Plan) -> tuple[
 
 
 @contextmanager
-def contender(name: str, replicas: int, scale: float = 1) -> Iterator[Contender]:
+def contender(name: str, replicas: int, scale: float = 1, nodes: int = 3) -> Iterator[Contender]:
     logging.getLogger("shardkv").setLevel(logging.ERROR)
     if name == "shardkv":
         with (
-            launched("--nodes=3", f"--replicas={replicas}") as store,
+            launched(f"--nodes={nodes}", f"--replicas={replicas}") as store,
             Client(store.address, timeout=60, direct=False) as db,
         ):
             db.put_many(dict.fromkeys(KEYS, callers.VALUE))
@@ -207,6 +210,8 @@ def main(arguments: list[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("runs", nargs="+", metavar="RUN")
     parser.add_argument("--replicas", type=int, default=1)
+    parser.add_argument("--nodes", type=int, default=3)
+    parser.add_argument("--delay-ms", type=float, default=0, help="add this to each round trip of an asyncio client")
     parser.add_argument("--postgres", action="store_true", help=f"only {', '.join(callers.POSTGRES_KINDS)}")
     parser.add_argument("--timeout", type=float, help="of the clients")
     parser.add_argument("--queue-timeout", type=float, help="of the clients")
@@ -218,14 +223,15 @@ def main(arguments: list[str] | None = None) -> None:
         "direct": False if options.routed else None,
     }
     given = {name: value for name, value in given.items() if value is not None}
-    if options.postgres and given:
-        parser.error("--postgres takes no option of shardkv's clients.")
+    if options.postgres and (given or options.delay_ms or options.nodes != 3):
+        parser.error("--postgres takes no option of shardkv's nodes or clients.")
     for run in options.runs:
         kind, mode, *numbers = [*run.split(":"), ""]
         kinds = callers.POSTGRES_KINDS if options.postgres else ("one", "two") if mode == "threads" else callers.KINDS
         if kind not in kinds or mode not in callers.MODES or len(numbers) not in (2, 3):
             parser.error(f"{run} is not KIND:MODE:NUMBER[:PROGRAMS]. The kinds are {', '.join(kinds)}.")
-    with contender("PostgreSQL" if options.postgres else "shardkv", options.replicas) as running:
+    with contender("PostgreSQL" if options.postgres else "shardkv", options.replicas, nodes=options.nodes) as running:
+        running.delay_s = options.delay_ms / 1000
         for run in options.runs:
             result = running.measure(run, **given)
             print(
