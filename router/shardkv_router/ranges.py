@@ -18,6 +18,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, cast
 
+from msgspec.structs import replace
+
 from shardkv.errors import InvalidArgument, OutcomeUnknown, ShardKVError, ShardUnavailable
 from shardkv.topology.coverage import check_progress
 from shardkv.topology.documents import ShardDocument
@@ -57,7 +59,7 @@ class Ranges:
             with suppress(ShardReplaced):
                 return await self._count(await self._after_swap(view, deadline), request, deadline, is_cancelled)
             if request.so_far is not None:
-                request = Count(request.start, request.stop, request.partial, CountSoFar(0, None))
+                request = replace(request, so_far=CountSoFar(0, None))
 
     async def _count(
         self, view: KeyspaceView, request: Count, deadline: float | None, is_cancelled: Callable[[], bool]
@@ -69,7 +71,7 @@ class Ranges:
             raise ShardReplaced("A shard was split or merged while it was counted.")
         waiting, remaining = iter(starts.items()), list[tuple[int, bytes]]()
         problems: list[Any] = [*so_far.problems]  # these are still encoded
-        is_due = self._answer_timer(deadline) if request.so_far is not None else lambda: False
+        is_due = self._answer_timer(deadline, request.answer_ms) if request.so_far is not None else lambda: False
         finished = 0
 
         async def count_one(shard: ShardDocument, start: bytes) -> int:
@@ -121,11 +123,12 @@ class Ranges:
                 if self._calls.draining or not await self._calls.pause(wait):
                     raise
 
-    def _answer_timer(self, deadline: float | None) -> Callable[[], bool]:
+    def _answer_timer(self, deadline: float | None, answer_ms: int | None) -> Callable[[], bool]:
         """Return a function that tells whether it is time to answer."""
         time = asyncio.get_running_loop().time
         now = time()
-        answer_at = now + (COUNT_ANSWER_S if deadline is None else min(COUNT_ANSWER_S, (deadline - now) / 2))
+        after_s = COUNT_ANSWER_S if answer_ms is None else min(COUNT_ANSWER_S, answer_ms / 1000)
+        answer_at = now + (after_s if deadline is None else min(after_s, (deadline - now) / 2))
         return lambda: time() >= answer_at
 
     async def delete(

@@ -46,16 +46,16 @@ async def test_every_shard_is_counted_to_its_end(partition: Partition) -> None:
         assert len(shards.asked) - asked == (5 if partition == "hash" else 1)
 
 
-@pytest.mark.parametrize("partition", PARTITIONS)
-async def test_a_long_count_says_how_far_it_came(partition: Partition, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ranges, "COUNT_ANSWER_S", 0)
+@pytest.mark.parametrize(("partition", "answer_ms"), [*((each, None) for each in PARTITIONS), ("hash", 0)])
+async def test_a_long_count_says_how_far_it_came(partition, answer_ms, monkeypatch):
+    monkeypatch.setattr(ranges, "COUNT_ANSWER_S", 0 if answer_ms is None else 1000)
     monkeypatch.setattr(ranges, "SHARDS_AT_ONCE", 2)
 
     shards = Shards(s1="ABC", s2="b", s3="", s4="d", s5="efghijkl")
     async with router_world(*two_nodes(shards), partition=partition, shards=5) as world:
         told = [CountReply(0, None)]
         while len(told) == 1 or told[-1].left:
-            asked = Count(b"", None, so_far=told[-1])
+            asked = Count(b"", None, so_far=told[-1], answer_ms=answer_ms)
             told.append(await world.ranges.count(world.view, asked, world.loop.time() + 5, lambda: False))
         assert told[-1].count == 13
         assert len(told) > 5
@@ -63,7 +63,7 @@ async def test_a_long_count_says_how_far_it_came(partition: Partition, monkeypat
 
         overtaken = CountReply(99, None, [], [(77, b"x")])  # shard 77 was split since
         reply = await world.ranges.count(
-            world.view, Count(b"", None, so_far=overtaken), world.loop.time() + 5, lambda: False
+            world.view, Count(b"", None, so_far=overtaken, answer_ms=answer_ms), world.loop.time() + 5, lambda: False
         )
         assert reply.count < 13
 
