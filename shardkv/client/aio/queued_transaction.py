@@ -93,7 +93,7 @@ class _QueuedRequest(QueuedCall):
     def __init__(self, windows: Windows, retries: Retries) -> None:
         super().__init__(windows, retries.timeout_s)
         self._retries = retries
-        self._called_at = self._loop.time()
+        self._called_at = windows.time_of_call()
         self._window: Window | None = None
         self._first_key: bytes | None = None
         self._line_key: bytes | None = None
@@ -129,32 +129,41 @@ class _QueuedRequest(QueuedCall):
             if key not in by_key and first_keys[key] > SAME_KEY_PLACES and len(by_key) < KEY_WINDOWS_MAX:
                 by_key[key] = Window(SAME_KEY_PLACES, KEY_SILENCE_S)
             window = by_key.get(key, window)
-            if key in by_key and type(request) is Write:  # ahead of the reads, which it would outdate
-                rank = self._called_at
+            if key in by_key and (self._has_started or type(request) is Write):
+                rank = self._called_at  # ahead of the first reads, which its commit would outdate
         if not self._try_enter(window, rank):
             if not await self._enter(window, rank):
-                raise self._refusal(window)
+                busy_key = self._busy_key_of(request)
+                raise self._refusal(window) if busy_key is None else self._retries.timed_out_on(busy_key)
             if self._windows.lines:
                 await self._wait_for_busy_key(request)
 
+    def _busy_key_of(self, request: Message) -> bytes | None:
+        """Return the key of a first request for which many calls of the same function already wait."""
+        if self._has_started or not (type(request) is Read or type(request) is Write):
+            return None
+        origin, lines = self._retries.origin, self._windows.lines
+        if origin is not None:
+            for key in request.keys:
+                if (line := lines.get(key)) is not None and line.is_long and origin in line.origins:
+                    return key
+        return None
+
     async def _wait_for_busy_key(self, request: Message) -> bool:
         """Return whether a request has waited in the line of a key. Raises TransactionConflict for a doomed commit."""
-        origin, lines = self._retries.origin, self._windows.lines
-        if origin is None or not (type(request) is Read or type(request) is Write):
-            return False
-        for at, key in enumerate(request.keys):
-            if (line := lines.get(key)) is None or not line.is_long:
-                continue
-            if not self._has_started and origin in line.origins:
-                self.leave()
-                self._first_line = line
-                if not await self._enter_line(key):
-                    raise self._retries.timed_out_on(key)
-                return True
-            if self._has_started and type(request) is Write and at and _changes_what_it_read(request, at):
-                self._refused_key = key
-                self._note_conflict()
-                raise TransactionConflict(_OTHERS_WAIT, detail={"key": key})
+        lines = self._windows.lines
+        if (key := self._busy_key_of(request)) is not None:
+            self.leave()
+            self._first_line = lines[key]
+            if not await self._enter_line(key):
+                raise self._retries.timed_out_on(key)
+            return True
+        if self._has_started and type(request) is Write and self._retries.origin is not None:
+            for at, key in enumerate(request.keys):
+                if at and key in lines and lines[key].is_long and _changes_what_it_read(request, at):
+                    self._refused_key = key
+                    self._note_conflict()
+                    raise TransactionConflict(_OTHERS_WAIT, detail={"key": key})
         return False
 
     async def _wait_to_reserve(self, claim: ClaimRequest) -> None:

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from heapq import heappop, heappush
-from itertools import count
+from itertools import count, takewhile
 from math import inf
 from typing import NamedTuple
 
@@ -33,7 +33,7 @@ SILENCE_GROWTH = 1.5
 SILENCE_FACTOR_MAX = 10
 """Each silence that opens the window is longer than the last one, up to this multiple of the shortest."""
 MARGIN_S = 0.1
-"""A request needs this much time, plus twice that of the slowest recent one."""
+"""A request needs this much time, plus that of the slowest recent one."""
 SLOWEST_DECAY = 0.95
 """With each answer."""
 SHEDDING_S = 1.0
@@ -45,6 +45,7 @@ class Place(msgspec.Struct, eq=False):
     """The permission to send one request. Return it with `Window.leave`."""
 
     window: Window
+    rank: float
     is_among_few: bool
     """Whether the window had its smallest size. The time of the answer is then the usual one."""
 
@@ -97,10 +98,9 @@ class Window:
         """Whether no call waits, and no request is unanswered."""
         return not (self.waiting or self.unanswered)
 
-    @property
-    def is_silent(self) -> bool:
-        """Whether the answers have stopped, as in an outage."""
-        return self._silences > 1
+    def is_silent_for(self, seconds: float) -> bool:
+        """Return whether no answer has come for this long, although the program was free to read one."""
+        return self._silences > 1 and self._loop.time() > self._answered_at + seconds
 
     def try_enter(self, rank: float) -> Place | None:
         """Return a place, if one is free and no waiter is ahead."""
@@ -112,7 +112,7 @@ class Window:
                 self._used_at = now
         if len(self._counted) >= self._size or (self.waiting and not (self._line and rank < self._line[0].rank)):
             return None
-        return self._new_place()
+        return self._new_place(rank)
 
     async def enter(self, rank: float, deadline: float, timeout_s: float, *, has_started: bool) -> Place | None:
         """Wait for a place. None: too little time is left before `deadline`."""
@@ -175,8 +175,8 @@ class Window:
     def _note_first_tick(self, since: float) -> None:
         self._first_tick = since, self._loop.time()
 
-    def _new_place(self) -> Place:
-        place = Place(self, self._size <= self._size_min and self.unanswered < self._size_min)
+    def _new_place(self, rank: float) -> Place:
+        place = Place(self, rank, self._size <= self._size_min and self.unanswered < self._size_min)
         self._counted[place] = None
         self.unanswered += 1
         return place
@@ -225,11 +225,11 @@ class Window:
         if waiter.deadline - now <= self._needed_s(waiter):
             self._refuse(waiter.turn)
         elif not waiter.turn.done():
-            waiter.turn.set_result(self._new_place())
+            waiter.turn.set_result(self._new_place(waiter.rank))
 
     def _needed_s(self, waiter: WindowWaiter) -> float:
         """Return the time without which a request is not sent. Its outcome might stay unknown."""
-        return min(MARGIN_S + 2 * self._slowest_s, waiter.timeout_s / 2)
+        return min(MARGIN_S + self._slowest_s, waiter.timeout_s / 2)
 
     # Requests that are stuck
 
@@ -290,9 +290,14 @@ class KeyLine(Window):
         self._size = max(self._size_min, self._size - 2)
 
     def note_reserved(self, place: Place) -> None:
-        """Stop counting the reservations that this one has passed. They wait for another key."""
-        while place in self._counted:
-            del self._counted[next(iter(self._counted))]
+        """Stop counting the older reservations that this one has passed. They wait for another key.
+
+        The node lets it pass younger ones, so those still wait for this key.
+        """
+        if place in self._counted:
+            for earlier in [*takewhile(lambda each: each is not place, self._counted)]:
+                if earlier.rank < place.rank:
+                    del self._counted[earlier]
 
     def _is_late(self, waiter: WindowWaiter, now: float) -> bool:
         """Its turn would come too late, and only keep the key from the next one."""

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from math import inf
+from math import inf, nextafter
 from typing import Any
 
 from shardkv.client.aio.window import KeyLine, Place, Window
-from shardkv.client.core.calls import ClientCall, CountCall, PageCall, ReadCall, RowsCall
+from shardkv.client.core.calls import ClientCall, CountCall, PageCall, ReadCall, RowsCall, WriteCall
 from shardkv.client.core.direct import NodeDirectory
 from shardkv.client.core.retries import Attempts
 from shardkv.client.core.scan_many import ManyPagesCall
@@ -34,6 +34,8 @@ KEYS_SAMPLED = 8
 HEAD_START_SHARE = 0.2
 """A later request of a call passes the first ones that have waited less than this share of a timeout longer. If it
 passed all of them, a crowd would have one timeout for all its requests together, instead of one for each."""
+COUNT_ROUND_SHARE = 0.2
+"""One request of each count of a window takes about this share of a timeout in all."""
 RETRY_AFTER_MS = 250
 
 
@@ -51,6 +53,7 @@ class Windows:
         self.by_key: dict[bytes, Window] = {}
         """The windows of those keys that many requests have."""
         self.lines: dict[bytes, KeyLine] = {}
+        self._last_called_at = -inf
 
     @property
     def are_empty(self) -> bool:
@@ -61,7 +64,14 @@ class Windows:
         """Return the running loop, and forget the calls of an earlier one, or of the parent of a fork."""
         if (loop := asyncio.get_running_loop()) is not self._loop:
             self._loop, self._by_node, self.first_keys, self.by_key, self.lines = loop, {}, {}, {}, {}
+            self._last_called_at = -inf
         return loop
+
+    def time_of_call(self) -> float:
+        """Return the time, but never the same twice: it orders calls, and some loops count only milliseconds."""
+        now = self.running_loop().time()
+        self._last_called_at = max(now, nextafter(self._last_called_at, inf))
+        return self._last_called_at
 
     def of(self, kind: str, node: str) -> Window:
         return self._by_node.get((kind, node)) or self._by_node.setdefault((kind, node), Window(*SHAPES[kind]))
@@ -137,12 +147,17 @@ class QueuedCall:
 
     def _window_to_blame(self) -> Window | None:
         """Return the window in which the current request has spent most of its timeout, except in an outage."""
-        is_late = self._deadline - self._sent_at < self._timeout_s / 2
-        return self._place.window if is_late and self._place and not self._place.window.is_silent else None
+        if self._place is None or self._deadline - self._sent_at >= self._timeout_s / 2:
+            return None
+        return None if self._is_outage(self._place.window) else self._place.window
+
+    def _is_outage(self, window: Window) -> bool:
+        """Return whether the answers have stopped for so long that this explains a timeout. A short stall does not."""
+        return window.is_silent_for(self._timeout_s / 2)
 
     def _refusal(self, window: Window) -> ShardKVError:
         """Return the error of a call whose time has passed in a window."""
-        if window.is_silent:
+        if self._is_outage(window):
             return DeadlineExceeded(
                 f"No answer came within {self._timeout_s:g} s. The request waited behind others, and had no effect.",
                 hint="`shardkv cluster status` shows whether a node is unavailable.",
@@ -181,10 +196,13 @@ class QueuedRequests(QueuedCall):
         call = attempts.next_call
         if call is None or call.error is not None or (window := self._windows.of_call(call)) is None:
             return
-        self._deadline = attempts.deadline
-        if not (self._try_enter(window, self._rank()) or await self._enter(window, self._rank())):
+        self._deadline, is_count = attempts.deadline, isinstance(call, CountCall)
+        rank = self._deadline + self.patience_s if is_count else self._rank()  # a count may need hundreds of turns
+        if not (self._try_enter(window, rank) or await self._enter(window, rank)):
             self.leave()
             attempts.abort(self._refusal(window))
+        elif isinstance(call, CountCall):
+            call.answer_after(COUNT_ROUND_SHARE * self._timeout_s / (window.waiting + window.unanswered))
         attempts.deadline, self._sent_at = self._deadline, self._loop.time()
 
     def try_ahead(self, call: ClientCall) -> bool:
@@ -196,8 +214,14 @@ class QueuedRequests(QueuedCall):
         """Report the outcomes, and return the place."""
         if self._place and not any(call.timed_out for call in calls):
             self._note_outcome(type(calls[0]), next((call.error for call in calls if call.error), None))
-        elif window := self._window_to_blame():
-            for call in calls:
-                if call.timed_out and call.error is None:  # a write has OutcomeUnknown
-                    call.error = self._refusal(window)
+        for call in filter(_has_expired_without_effect, calls):
+            if window := self._window_to_blame():
+                call.error = self._refusal(window)
         self.leave()
+
+
+def _has_expired_without_effect(call: ClientCall) -> bool:
+    """A write without an answer has OutcomeUnknown instead. One that a server has ended may be partly applied."""
+    if call.error is None:
+        return call.timed_out
+    return isinstance(call.error, DeadlineExceeded) and not isinstance(call, WriteCall)

@@ -8,7 +8,7 @@ import pytest
 from shardkv import AsyncClient, Client, ClientClosed, InvalidArgument, Overloaded, Table, WriteBatch
 from shardkv.client.aio import window, windows
 from shardkv.client.aio.window import KeyLine, Window
-from shardkv.errors import TransactionConflict
+from shardkv.errors import DeadlineExceeded, TransactionConflict
 from shardkv.limits import Limits
 from shardkv.transactions.cluster import ClusterBackend
 from shardkv.transactions.retries import Retries
@@ -39,6 +39,29 @@ async def test_the_waiters_for_a_key_go_oldest_first(monkeypatch):
         order.append(waiters.pop(done))
         places.append(done.result())
     assert order == [1, 2, 3, 4]
+
+
+async def test_a_reservation_that_waits_for_its_turn_keeps_its_place():
+    line = KeyLine()
+    waits_for_another_key, _younger, granted, _ = (line.try_enter(rank) for rank in (1, 3, 2, 4))
+    line.note_reserved(granted)
+    line.leave(granted)
+    assert [bool(line.try_enter(5)) for _ in range(3)] == [True, True, False]
+    line.leave(waits_for_another_key)
+    assert not line.try_enter(5)
+
+
+async def test_calls_have_an_order_on_a_loop_with_a_coarse_clock(monkeypatch):
+    now, of_client = asyncio.get_running_loop().time(), windows.Windows()
+    monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: now)
+    assert now == of_client.time_of_call() < of_client.time_of_call() < of_client.time_of_call() < now + 0.001
+
+
+@pytest.mark.parametrize(("silent_s", "error"), [(0.2, Overloaded), (3, DeadlineExceeded)])
+async def test_a_short_stall_does_not_turn_a_full_window_into_an_outage(silent_s, error):
+    stalled = Window(1, NEVER_S)
+    stalled._silences, stalled._answered_at = 5, asyncio.get_running_loop().time() - silent_s
+    assert type(windows.QueuedCall(windows.Windows(), timeout_s=5)._refusal(stalled)) is error
 
 
 @pytest.mark.parametrize("ticks", range(3))

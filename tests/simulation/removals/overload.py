@@ -2,7 +2,7 @@
 
 from shardkv.client.aio.queued_transaction import _QueuedRequest
 from shardkv.client.aio.window import Window
-from shardkv.client.aio.windows import QueuedCall
+from shardkv.client.aio.windows import QueuedCall, QueuedRequests
 from shardkv.transport.frame_connection import FrameConnection
 from shardkv.transport.open_requests import OpenRequests
 from shardkv.transport.restraint import Restraint
@@ -78,6 +78,16 @@ OVERLOAD_REMOVALS = {
         "crowd_of_transactions_needs_a_timeout_for_each_request",
         "fit into their timeouts",
         (QueuedCall._rank, "HEAD_START_SHARE", "1000"),
+    ),
+    "O16/counts": (
+        "crowd_of_long_counts_takes_turns",
+        "keep others from their turn",
+        (QueuedRequests.wait, "elif isinstance(call, CountCall):", "elif False:"),
+    ),
+    "O17/started": (
+        "crowd_on_two_keys_takes_seconds_to_start",
+        "Losers crowd out",
+        (_QueuedRequest._wait_for_window, "self._has_started or ", ""),
     ),
     "O17": (
         "crowd_waits_for_a_frozen_node_through_a_router",

@@ -8,6 +8,8 @@ from typing import NamedTuple
 from shardkv import AsyncClient, Overloaded, ShardKVError, TransactionConflict
 from shardkv.client.aio.request_batcher import RequestBatcher
 from shardkv.client.core.direct import CALLS_BEFORE_DIRECT
+from shardkv_node.engine.store import Store
+from shardkv_node.reads import long_calls
 from tests.simulation.stage import Stage
 from tests.simulation.story import expect
 from tests.simulation.world import network, scheduler
@@ -122,6 +124,26 @@ def crowd_of_transactions_needs_a_timeout_for_each_request():
     return _in_client(s, program, send_s=SEND_S, timeout=5).end()
 
 
+def crowd_of_long_counts_takes_turns():
+    """The first steps of all fit into one timeout. All steps take three timeouts."""
+    s, step_s, counts, keys = Stage(), 0.01, 20, 300
+    scan_page, long_calls.STEP_ROWS = Store.scan_page, 10
+
+    def scan_slowly(*arguments, **options):
+        scheduler.block(step_s)
+        return scan_page(*arguments, **options)
+
+    async def program(db):
+        await db.put_many({prefix + b"%d" % number: "" for prefix in (s.a, s.b, s.c) for number in range(keys)})
+        Store.scan_page = scan_slowly
+        ended = await _crowd(db.count() for _ in range(counts))
+        Store.scan_page = scan_page
+        expect(_errors(ended).keys() == {None}, f"Long counts keep others from their turn: {_errors(ended)}")
+        expect(max(each.seconds for each in ended) > 2 * TIMEOUT_S, "The crowd is too small.")
+
+    return _in_client(s, program).end()
+
+
 def client_is_offered_three_times_what_it_can_send():
     s = Stage()
 
@@ -180,38 +202,49 @@ def crowd_waits_for_a_frozen_node_through_a_router():
     return _crowd_for_a_frozen_node(direct=False, prompt_s=0.3)
 
 
-def _crowd_on_two_keys(every_s):
-    s = Stage()
+def _crowd_on_two_keys(*, every=0.0, start_s=0.001, share=0.5):
+    """At least this `share` of what fits must commit. A collapse leaves a few percent; tests/bench has the figures.
+
+    `every`: the time between two calls, in commits. `start_s`: the CPU time in which the program starts a call.
+    """
+    s, timeout_s = Stage(), 5
 
     async def read(tx):
         await tx.get(s.a)
 
     async def program(db):
+        async def start():
+            scheduler.block(start_s)
+            await db.transact(_increase, s.a, s.b)
+
         async def repeat():
             for _ in range(5):
                 await db.transact(_increase, s.a, s.b)
 
         rate = 8 * 5 / max(each.seconds for each in await _crowd(repeat() for _ in range(8)))
-        calls = (db.transact(_increase, s.a, s.b) for _ in range(int(rate * 25)))
-        started_at = peek()
-        crowd = asyncio.ensure_future(_crowd(calls, every_s / rate))
-        await asyncio.sleep(1.5)
+        calls = [start() for _ in range(int(rate * 25))]
+        crowd = asyncio.ensure_future(_crowd(calls, every / rate))
+        await asyncio.sleep(1.5 + len(calls) * start_s)
         others = await _crowd([*_updates(db, s.c, 3), db.transact(read)])
-        errors, fitting = _errors(await crowd), rate * (peek() - started_at)
-        expect(errors[None] > 0.5 * fitting, f"Losers crowd out the holder: {errors}, although {fitting:.0f} fit.")
+        errors, fitting = _errors(await crowd), rate * timeout_s + len(calls) * every
+        expect(errors[None] > share * fitting, f"Losers crowd out the holder: {errors}, although {fitting:.0f} fit.")
         expect(errors.keys() == {None, TransactionConflict}, f"A busy key has another error: {errors}")
-        expect(all(not each.error and each.seconds < 0.5 for each in others), f"A busy key delays others: {others}")
+        expect(all(not each.error and each.seconds < 0.6 for each in others), f"A busy key delays others: {others}")
         expect(int(await db.get(s.a)) == 8 * 5 + errors[None], "The counter is wrong.")
 
-    return _in_client(s, program, send_s=2 * SEND_S, timeout=5).end()
+    return _in_client(s, program, send_s=2 * SEND_S, timeout=timeout_s).end()
 
 
 def crowd_on_two_keys_comes_at_once():
-    return _crowd_on_two_keys(0)
+    return _crowd_on_two_keys()
+
+
+def crowd_on_two_keys_takes_seconds_to_start():
+    return _crowd_on_two_keys(start_s=0.003, share=1 / 3)
 
 
 def crowd_on_two_keys_comes_at_three_times_their_rate():
-    return _crowd_on_two_keys(1 / 3)
+    return _crowd_on_two_keys(every=1 / 3)
 
 
 def crowd_of_blind_commits_on_one_key_delays_no_other():
