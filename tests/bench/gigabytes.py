@@ -1,7 +1,7 @@
 """What a gigabyte costs as a node fills, and how a large cluster reads from disk, grows and recovers.
 
     python -m tests.bench.gigabytes [--gigabytes 20] [--nodes 1] [--stores shardkv rocksdb] [--checkout DIR] [--json]
-                                    [--row-bytes 500] [--random-bytes N] [--convert]
+                                    [--row-bytes 500] [--random-bytes N] [--convert] [--settle-s N] [--read-share 1]
 
 One client loads random keys into a cluster with default settings. By default, its rows do not compress.
 Throughout, a reader and a writer check their results. Then the same rows go into RocksDB, for the steps marked *. Each
@@ -9,19 +9,21 @@ store is deleted before the next one starts, and the run stops before less than 
 
 load *                  a line for each GB, or each twentieth. The total compares the 9th and later parts with the first
 settle *                the compactions that the load has left; per GB of the whole load
-pages                   20 rows from a random key on, with an empty page cache: right after the load, and after settling
+pages                   20 rows from a random key on, with an empty page cache: after the load, and after settling.
+                        `node_cpu_ms_per_page` leaves out the router, and the workers that compact meanwhile
 gets *                  random keys, in batches of 1,000 and singly, with the page cache as the load has left it
 cold gets               the same after the tables have left the page cache: one caller *, and 32
 gets beside batches     a key in memory, while two callers get batches of 1,000 cold keys. `longest_per_batch_ms` is the
                         median of the longest get between the ends of two batches
 add a node              until the cluster is balanced; per GB that has moved
 overwrite, kill a node  the recovery lasts until every shard answers. Only in this step may calls fail
-read everything         one scan, which checks every row
+read everything         one scan, which checks every row, or those of `--read-share`
 back up, export, import with --convert: the change to a range keyspace, with pages before and after it. Their disk
                         includes the files of the commands, and `command_cpu_s` is the time of those
 
 CPU time and memory (PSS) are those of all servers and their workers, or of the process that RocksDB runs in. Memory and
-disk are the peaks of a step. The longest call is that of any client. It exits with 1 after a wrong answer, or if a call
+disk are the peaks of a step. The longest call is that of any client. Each line is printed when its step ends. A wrong
+answer ends the run; after a step that fails otherwise, the next one starts. It exits with 1 after either, or if a call
 has failed while all nodes were up.
 """
 
@@ -34,6 +36,7 @@ import signal
 import sys
 import tempfile
 from contextlib import closing
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -48,8 +51,8 @@ from tests.worlds.cluster import cluster_world
 
 STORES = ("shardkv", "rocksdb")
 ROWS_MIN = 2000
-DISK_PER_GB = 1.6
-"""A move keeps its source until the copy is complete."""
+DISK_PER_GB = 1.25
+"""The peak of a run with 20 GB, while its shards were split."""
 CONVERSION_DISK_PER_GB = 8
 """Both versions, the backup, the export, and the build. Both figures are for rows that do not compress."""
 ROCKSDB_BUDGET = Budget(memtable_bytes=64 << 20, cache_bytes=64 << 20, sync=True)
@@ -71,7 +74,8 @@ def run_cluster(directory: Path, options: argparse.Namespace) -> int:
     ):
         if options.setting:
             admin.change_settings(**dict(options.setting))
-        return ClusterRun(world, db, admin, as_json=options.json).run(options.gigabytes, converts=options.convert)
+        run = ClusterRun(world, db, admin, read_share=options.read_share, as_json=options.json)
+        return run.run(options.gigabytes, settle_s=options.settle_s, converts=options.convert)
 
 
 def run_rocksdb(directory: Path, options: argparse.Namespace) -> None:
@@ -81,7 +85,7 @@ def run_rocksdb(directory: Path, options: argparse.Namespace) -> None:
             meter, lambda *rows: meter.calls.timed(db.write_batch, *rows), db.get, db.get_many, is_embedded=True
         )
         store.load(options.gigabytes)
-        store.settle(flush=db.settle)
+        store.settle(options.settle_s, flush=db.settle)
         store.time_gets()
 
 
@@ -114,6 +118,8 @@ def parse_options() -> argparse.Namespace:
     add("--row-bytes", type=int, default=SHAPE.row_bytes, help="size of a key and its value; default: 500")
     add("--random-bytes", type=int, help="how much of a value does not compress; default: all of it")
     add("--convert", action="store_true", help="end with a change to a range keyspace; needs pyarrow")
+    add("--settle-s", type=float, help="wait at most this long for compactions after the load; default: 30 per GB")
+    add("--read-share", type=float, default=1, help="the share of the keys that the last scan checks; default: 1")
     add("--nodes", type=int, default=1, help="nodes during the load; default: 1")
     add("--stores", nargs="+", choices=STORES, default=STORES)
     add("--directory", type=to_path, default=tempfile.gettempdir(), help="where the stores are created")
@@ -130,6 +136,8 @@ def parse_options() -> argparse.Namespace:
         options.random_bytes = options.row_bytes - KEY_BYTES
     if not 0 <= options.random_bytes <= options.row_bytes - KEY_BYTES:
         parser.error(f"--random-bytes must be between 0 and {options.row_bytes - KEY_BYTES}, the size of a value")
+    if not 0 < options.read_share <= 1:
+        parser.error("--read-share must be above 0, and at most 1")
     if not options.directory.is_dir():
         parser.error(f"{options.directory} is not a directory")
     if options.checkout and options.checkout != Path(sys.prefix).resolve().parent:
@@ -138,6 +146,8 @@ def parse_options() -> argparse.Namespace:
         continue_in(options.checkout, options)
     if "rocksdb" in options.stores and not installed("rocksdb"):
         parser.error(f"rocksdict is not installed: run `{sys.executable} -m pip install rocksdict`, or pass --stores")
+    if options.convert and find_spec("pyarrow") is None:
+        parser.error(f"--convert needs pyarrow: run `{sys.executable} -m pip install pyarrow`")
     return options
 
 
@@ -157,7 +167,7 @@ def main() -> None:
             else:
                 run_rocksdb(Path(directory), options)
     if failures:
-        raise SystemExit(f"{failures} calls have failed although all nodes were up.")
+        raise SystemExit(f"{failures} calls or steps have failed although all nodes were up.")
 
 
 if __name__ == "__main__":

@@ -7,9 +7,11 @@ import os
 import statistics
 import subprocess
 import time
+import traceback
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
+from functools import partial
 from itertools import chain, islice
 from operator import lt
 
@@ -36,37 +38,54 @@ PAGE_STARTS, PAGE_ROWS = 400, 20
 CONVERSION_JOBS = "2"
 
 
+def run_each(*steps: Callable[[], None]) -> int:
+    """Run steps, and return how many have failed. The others must not be lost, since a load can take an hour."""
+    failed = 0
+    for step in steps:
+        try:
+            step()
+        except WrongAnswer:
+            raise
+        except Exception:  # noqa: BLE001  # it is printed and counted
+            traceback.print_exc()
+            failed += 1
+    return failed
+
+
 class ClusterRun:
-    def __init__(self, world: ClusterWorld, db: Client, admin: Admin, *, as_json: bool) -> None:
+    def __init__(self, world: ClusterWorld, db: Client, admin: Admin, *, read_share: float, as_json: bool) -> None:
         self._world = world
         self._db = db
         self._admin = admin
         launcher = psutil.Process(world.pid(KILLED)).ppid()
         self._meter = StepMeter("shardkv", launcher, world.data_dir, as_json=as_json)
         self._meter.describe = self._describe_shards
-        self._store = LoadedStore(self._meter, self._write, db.get, self._get_many)
+        self._store = LoadedStore(self._meter, self._write, db.get, self._get_many, read_share=read_share)
 
-    def run(self, gigabytes: float, *, converts: bool = False) -> int:
-        """Run all steps. Returns the number of calls that have failed although every node was up."""
+    def run(self, gigabytes: float, *, settle_s: float | None, converts: bool) -> int:
+        """Run all steps. Returns the number of calls and steps that have failed although every node was up."""
         with ExitStack() as stack:
             for kind in CheckingReader, CheckingWriter:
                 caller = kind(self._world.address, self._store.rows)
                 stack.enter_context(caller.running())
                 self._meter.callers.append(caller)
             self._store.load(gigabytes)
-            self._time_pages("pages after the load")
-            self._store.settle()
-            self._time_pages("pages")
-            self._store.time_gets()
-            self._time_concurrent_gets()
-            self._time_gets_beside_batches()
-            self._add_node()
-            self._kill_node()
-            self._read_back()
+            failed_steps = run_each(
+                partial(self._time_pages, "pages after the load"),
+                partial(self._store.settle, settle_s),
+                partial(self._time_pages, "pages"),
+                self._store.time_gets,
+                self._time_concurrent_gets,
+                self._time_gets_beside_batches,
+                self._add_node,
+                self._kill_node,
+                self._read_back,
+            )
         if converts:
             self._meter.callers.clear()
             self._convert()
-        return sum(step["failed_calls"] for name, step in self._meter.steps.items() if name not in ("load", KILL_STEP))
+        steps = [step for name, step in self._meter.steps.items() if name not in ("load", KILL_STEP)]
+        return failed_steps + sum(step["failed_calls"] for step in steps)
 
     def _write(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
         """Repeat a batch that has failed. It is counted, and need not end a run of an hour."""
@@ -84,11 +103,11 @@ class ClusterRun:
         return {"shards": len(self._admin.shards())}
 
     def _time_pages(self, name: str) -> None:
-        """Read pages from random keys on, with an empty page cache. CPU time includes any compactions beside them."""
+        """Read pages from random keys on, with an empty page cache."""
         starts = [key for key in random_keys(self._store.rows(), min(PAGE_STARTS, self._store.rows())) if key[0] < 0x80]
         forget_pages(self._world.data_dir)
         with self._meter.step(name) as figures:
-            times_s, before = [], (self._meter.cpu_s(), self._blocks_read())
+            times_s, before = [], (self._meter.cpu_s(), self._blocks_read(), self._nodes_cpu_s())
             for start in starts:
                 started = time.perf_counter()
                 rows = self._meter.calls.timed(list, self._db.scan(start, limit=PAGE_ROWS))
@@ -100,8 +119,14 @@ class ClusterRun:
                 check([*loaded], [*loaded.values()])
                 self._meter.tick()
             figures["cpu_ms_per_page"] = 1e3 * (self._meter.cpu_s() - before[0]) / len(starts)
+            figures["node_cpu_ms_per_page"] = 1e3 * (self._nodes_cpu_s() - before[2]) / len(starts)
             figures["blocks_per_page"] = (self._blocks_read() - before[1]) / len(starts)
             figures |= latencies(times_s)
+
+    def _nodes_cpu_s(self) -> float:
+        """Return the CPU time of the nodes without their workers."""
+        pids = [record["pid"] for record in self._world.records().values() if record["role"] == "node"]
+        return sum(sum(psutil.Process(pid).cpu_times()[:2]) for pid in pids)
 
     def _blocks_read(self) -> int:
         return sum(node["engine"]["blocks_read"] for node in self._db.status()["nodes"].values() if node["up"])
@@ -121,7 +146,8 @@ class ClusterRun:
         with self._meter.step(name) as figures:
             before = os.times()
             command = shardkv(*words, "--router", self._world.address)
-            with subprocess.Popen(command, cwd=self._world.directory, stdout=subprocess.DEVNULL) as process:
+            nothing = subprocess.DEVNULL  # on a terminal, the import would ask
+            with subprocess.Popen(command, cwd=self._world.directory, stdin=nothing, stdout=nothing) as process:
                 try:
                     while process.poll() is None:
                         self._meter.tick()
@@ -226,8 +252,8 @@ class ClusterRun:
     def _read_back(self, name: str = "read everything") -> None:
         """Scan everything: the keys must be in order, and exactly those that were loaded, each with its value."""
         with self._meter.step(name) as figures:
-            found, last = KeyTally(), b""
-            scan = iter(self._db.scan())
+            found, last = KeyTally(self._store.written.share), b""
+            scan = iter(self._db.scan(b"", found.stop))
             while rows := self._meter.calls.timed(list, islice(scan, BATCH_ROWS)):
                 keys = [key for key, _ in rows]
                 if not all(map(lt, [last, *keys], keys)):
@@ -236,7 +262,7 @@ class ClusterRun:
                 loaded = [key for key in keys if len(key) == KEY_BYTES]
                 check(loaded, [value for key, value in rows if len(key) == KEY_BYTES])
                 found.add(loaded)
-                self._meter.tick(f"{found.count / self._store.rows():.0%}")
+                self._meter.tick(f"{found.count / max(1, self._store.written.count):.0%}")
             found.require_same(self._store.written)
             figures["rows"] = found.count
             figures["gb"] = found.count * SHAPE.row_bytes / GB
@@ -245,6 +271,6 @@ class ClusterRun:
         deadline = time.monotonic() + WAIT_S_MAX
         while not is_done():
             if time.monotonic() > deadline:
-                raise SystemExit(f"Stopped after waiting {WAIT_S_MAX} s for {what}.\n{self._world.logs()}")
+                raise TimeoutError(f"Gave up after waiting {WAIT_S_MAX} s for {what}.\n{self._world.logs()}")
             self._meter.tick(f"waiting for {what}")
             time.sleep(0.02)

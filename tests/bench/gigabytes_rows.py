@@ -53,13 +53,20 @@ def check(keys: Sequence[bytes], found: Sequence[bytes | None]) -> None:
 
 
 class KeyTally:
-    """The number and a checksum of keys, whatever their order. Compare only tallies of the same process."""
+    """The number and a checksum of keys, whatever their order. Compare only tallies of the same process.
 
-    def __init__(self) -> None:
+    It counts the keys below `stop`, which are this `share` of all.
+    """
+
+    def __init__(self, share: float = 1) -> None:
+        self.share = share
+        self.stop = None if share == 1 else int(share * 2**32).to_bytes(4)
         self.count = 0
         self.checksum = 0
 
     def add(self, keys: Sequence[bytes]) -> None:
+        if (stop := self.stop) is not None:
+            keys = [key for key in keys if key < stop]
         self.count += len(keys)
         self.checksum += sum(map(hash, keys))
 

@@ -37,9 +37,10 @@ class LoadedStore:
         get_many: Callable[[list[bytes]], Sequence[bytes | None]],
         *,
         is_embedded: bool = False,
+        read_share: float = 1,
     ) -> None:
         self.meter = meter
-        self.written = KeyTally()
+        self.written = KeyTally(read_share)
         self._write = write
         self._get = get
         self._get_many = get_many
@@ -59,7 +60,7 @@ class LoadedStore:
             with self.meter.step(name) as figures:
                 for keys in self.write_rows(range(first, end)):
                     self.written.add(keys)
-                    self._rows.value = self.written.count
+                    self._rows.value += len(keys)
                 figures["gb"] = (end - first) * SHAPE.row_bytes / GB
             lines.append(self.meter.steps[name])
         self.meter.report("load", _total(lines))
@@ -76,12 +77,14 @@ class LoadedStore:
             self._write(keys, values)
             yield keys
 
-    def settle(self, flush: Callable[[], object] = bool) -> None:
+    def settle(self, seconds_max: float | None, flush: Callable[[], object] = bool) -> None:
         """Wait for the compactions that the load has left to do. `flush`: for a store that does not flush when idle."""
         with self.meter.step("settle") as figures:
             flush()
             figures["gb"] = self.rows() * SHAPE.row_bytes / GB
-            deadline = time.monotonic() + 2 * QUIET_S + SETTLE_S_PER_GB * figures["gb"]
+            if seconds_max is None:
+                seconds_max = 2 * QUIET_S + SETTLE_S_PER_GB * figures["gb"]
+            deadline = time.monotonic() + seconds_max
             figures["is_quiet"] = False
             while not figures["is_quiet"] and time.monotonic() < deadline:
                 before_s = self.meter.cpu_s()

@@ -13,6 +13,7 @@ import pytest
 
 from shardkv import OutcomeUnknown
 from tests.bench.gigabytes_callers import CheckingWriter
+from tests.bench.gigabytes_cluster import run_each
 from tests.bench.gigabytes_meter import GB, StepMeter
 from tests.bench.gigabytes_rows import SHAPE, KeyTally, WrongAnswer, check, keys_of, values_of
 
@@ -33,7 +34,7 @@ def test_a_small_run_has_every_step_and_leaves_nothing(tmp_path):
     assert steps["add a node"]["moved_shards"] == 8
     assert steps["kill a node"]["recovery_s"] > 0
     assert steps["read everything"]["rows"] == steps["read it again"]["rows"] == 10_000
-    assert steps["pages"]["cpu_ms_per_page"] > 0 and steps["pages by range"]["p50_ms"] > 0
+    assert steps["pages"]["node_cpu_ms_per_page"] > 0 and steps["pages by range"]["p50_ms"] > 0
     assert steps["import"]["command_cpu_s"] > 0
     assert not list(tmp_path.iterdir())
 
@@ -51,6 +52,23 @@ def test_a_wrong_value_and_a_wrong_set_of_keys_are_found():
     found.add(keys_of([0, 1, 7]))
     with pytest.raises(WrongAnswer):
         found.require_same(written)
+
+
+def test_a_tally_of_a_share_counts_only_its_keys():
+    keys, tally = keys_of(range(1000)), KeyTally(1 / 4)
+    tally.add(keys)
+    assert tally.stop == b"\x40\0\0\0" and tally.count == sum(key[0] < 0x40 for key in keys)
+
+
+def test_only_a_wrong_answer_ends_the_steps(capsys):
+    def fail(error):
+        raise error
+
+    done = []
+    assert run_each(lambda: fail(OutcomeUnknown("The answer is lost.")), lambda: done.append(1)) == 1
+    with pytest.raises(WrongAnswer):
+        run_each(lambda: fail(WrongAnswer()), lambda: done.append(2))
+    assert done == [1] and "The answer is lost." in capsys.readouterr().err
 
 
 def test_rows_compress_as_their_shape_says(monkeypatch):
