@@ -9,7 +9,7 @@ the large node, but only 3 million rows. It needs 4 GB of memory, and 4 GB on ex
   - before each call, 30% of the tables are dropped from the page cache.
 The range keyspace, the tags and the table have as many runs, but few rows. The reads marked "cached" follow a restart
 with a large cache, and repeat a few ranges. For the last line, a node with the budgets for 256 MiB answers gets of a
-row in memory beside 100 callers of pages.
+row in memory beside 100 callers of pages, for 20 s. There, the checkouts run one after the other.
 
 The figures are those of the node, for one call. With `--against`, a second cluster runs another checkout on the same
 tables, and the two take turns call by call. So the ratio of their CPU times also holds on a busy machine.
@@ -64,7 +64,7 @@ compaction_bytes_per_s = 1
 scrub_bytes_per_s = 0
 {node}"""
 SMALL_NODE = f"[node]\nmemory_bytes = {256 << 20}\n"
-SCANS = 100
+SCANS, SCANS_S = 100, 20
 BESIDE_SCANS = f"get beside {SCANS} scans"
 COLUMNS = ("cpu_ms", "ms", "reads", "disk_kb", "blocks")
 
@@ -99,6 +99,9 @@ class ModelNode:
 
     def peak_mib(self) -> float:
         return status_bytes(self._process.pid, "VmHWM") / 2**20
+
+    def kill(self) -> None:
+        self._process.kill()
 
     def cool(self) -> None:
         for path in random.sample(self.tables, int(COLD_SHARE * len(self.tables))):
@@ -164,22 +167,22 @@ def measure(read: ModelRead, nodes: list[ModelNode]) -> list[dict[str, float]]:
 
 
 def measure_beside_scans(node: ModelNode) -> dict[str, float]:
-    """Return the times of gets, while each of SCANS callers reads a page."""
+    """Return the times of gets, while each of SCANS callers reads pages. `cpu_ms` is that of a page."""
     node.clients["default"].put("hot", "1")
     node.cool()
     times_s, before = [], node.usage()[0]
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
         pool.submit(some_rank).result()
-        scanning = pool.submit(pages_of_callers, node.address, SCANS)
+        scanning = pool.submit(pages_of_callers, node.address, SCANS, SCANS_S)
         while not scanning.done():
             started = time.perf_counter()
             if node.clients["default"].get("hot") != b"1":
                 raise WrongAnswer("The row in memory has a wrong value.")
             times_s.append(time.perf_counter() - started)
             time.sleep(0.005)
-        scanning.result()
-    cpu_ms = (node.usage()[0] - before) / SCANS
-    return {"cpu_ms": cpu_ms, **latencies(times_s), "peak_mib": node.peak_mib()}
+        pages = scanning.result()
+    cpu_ms = (node.usage()[0] - before) / max(1, pages)
+    return {"cpu_ms": cpu_ms, "pages": pages, **latencies(times_s), "peak_mib": node.peak_mib()}
 
 
 def show(name: str, figures: list[dict[str, float]], *, as_json: bool) -> None:
@@ -202,12 +205,12 @@ def run(folder: Path, options: argparse.Namespace) -> None:
         (folder / "loading").rename(model)
 
     @contextmanager
-    def started(cache_bytes: int) -> Iterator[list[ModelNode]]:
+    def started(cache_bytes: int, checkouts: list[Path] = checkouts) -> Iterator[list[ModelNode]]:
         with ExitStack() as stack:
             copies = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=folder)))
             yield [
                 stack.enter_context(running(checkout, copy_of(model, copies / str(port)), port, rows, cache_bytes))
-                for checkout, port in zip(checkouts, ports, strict=True)
+                for checkout, port in zip(checkouts, ports, strict=False)
             ]
 
     def is_chosen(name: str) -> bool:
@@ -222,8 +225,12 @@ def run(folder: Path, options: argparse.Namespace) -> None:
                 for read in reads:
                     report(read.name, measure(read, nodes))
     if is_chosen(BESIDE_SCANS):
-        with started(SMALL_CACHE_BYTES) as nodes:
-            report(BESIDE_SCANS, [*map(measure_beside_scans, nodes)])
+        figures = []
+        for checkout in checkouts:
+            with started(SMALL_CACHE_BYTES, [checkout]) as [node]:
+                figures.append(measure_beside_scans(node))
+                node.kill()  # 0.9.0 would work on its unfinished pages for minutes
+        report(BESIDE_SCANS, figures)
 
 
 def main() -> None:

@@ -6,6 +6,7 @@ import asyncio
 import random
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import cycle
@@ -87,18 +88,25 @@ def pages_at_once(db: Client) -> None:
         list(pool.map(page, [db] * 8))
 
 
-def pages_of_callers(address: str, callers: int) -> None:
-    """Let each caller read a page, all at once."""
+def pages_of_callers(address: str, callers: int, seconds: float) -> int:
+    """Let each caller read pages for this long, and return how many were finished."""
+    pages = 0
 
     async def call(db: AsyncClient) -> None:
-        rows = db.scan(b"%s%016x" % (PREFIX, some_rank()), PREFIX + b"g", limit=PAGE_ROWS)
-        check([row async for row in rows], PAGE_ROWS)
+        nonlocal pages
+        while True:
+            rows = db.scan(b"%s%016x" % (PREFIX, some_rank()), PREFIX + b"g", limit=PAGE_ROWS)
+            check([row async for row in rows], PAGE_ROWS)
+            pages += 1
 
     async def call_all() -> None:
         async with AsyncClient(address, timeout=300) as db:
-            await asyncio.gather(*(call(db) for _ in range(callers)))
+            with suppress(TimeoutError):
+                async with asyncio.timeout(seconds):
+                    await asyncio.gather(*(call(db) for _ in range(callers)))
 
     asyncio.run(call_all())
+    return pages
 
 
 def page_in_snapshot(db: Client) -> None:
