@@ -73,6 +73,11 @@ CONSTANTS = {
     "shardkv.transport.open_requests": {"BULK_BYTES": 1000},
 }
 """By module: the small value of each."""
+COMPANIONS = {
+    "WINDOW_BYTES_MAX": (f"{ENGINE}.tables.scan_places", "CURSOR_BYTES_MAX", 2000),
+    "GROUP_BLOCKS": ("shardkv_node.reads.warming", "TABLES_PER_CACHE_MIN", 0),
+}
+"""Constants that shrink together with one of those. A draw of their own would shift the later ones."""
 MOSTLY_SMALL = {"NODE_PAGE_BYTES_MIN", "STEP_ROWS", "STALLED_QUEUE_DIVISOR"}
 """Otherwise each node fills a whole small page, every call on a range takes one step, and no write is ever shed."""
 
@@ -94,13 +99,19 @@ def draw_engine_options():
 def shrink_constants(chance):
     """Shrink each constant with this chance, also where it was imported by name."""
     for module_name, constants in CONSTANTS.items():
-        owner = importlib.import_module(module_name)
+        importlib.import_module(module_name)
         for name, small in constants.items():
             if rng.random() < (0.8 if name in MOSTLY_SMALL else chance):
-                note(f"LIMIT {name} = {small}")
-                replace_constant(name, getattr(owner, name), small)
+                _shrink(module_name, name, small)
+                if name in COMPANIONS:
+                    _shrink(*COMPANIONS[name])
     # Snapshots may keep a few memtables, which would be next to nothing.
     importlib.import_module("shardkv_node.snapshots.service").MEMTABLES_MAX = 1 << 20
+
+
+def _shrink(module_name, name, small):
+    note(f"LIMIT {name} = {small}")
+    replace_constant(name, getattr(importlib.import_module(module_name), name), small)
 
 
 def stalled_queues_keep_one_write():
