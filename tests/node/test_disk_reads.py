@@ -237,17 +237,22 @@ async def test_a_page_reads_all_its_tables_at_once(tmp_path):
 
 
 @pytest.mark.parametrize("name", ["reverse scan", "many scans"])
-@pytest.mark.parametrize("is_abandoned", [False, True])
-async def test_the_cursors_of_a_waiting_page_end_with_its_call(tmp_path, name, is_abandoned):
+@pytest.mark.parametrize("end", ["answered", "abandoned", "late", "unreadable"])
+async def test_the_cursors_of_a_waiting_page_end_with_its_call(tmp_path, name, end):
     if pages.compiled is None:
         pytest.skip("the merge in Python keeps no cursors for a single shard")
     async with cold_node(tmp_path, ROWS) as node:
         places = node.store.catalog.cache.places
-        await hang(node, COLD[name][0])
-        assert places.cursor_bytes > 0
-        if is_abandoned:
-            node.client.writer.close()
-        node.disk.answers.set()
+        if end == "late":
+            node.disk.answers.clear()
+            assert (await node.ask(replace(COLD[name][0], deadline_ms=100))).code == "deadline_exceeded"
+        else:
+            await hang(node, COLD[name][0])
+            assert places.cursor_bytes > 0
+            if end == "abandoned":
+                node.client.writer.close()
+            node.disk.is_broken = end == "unreadable"
+            node.disk.answers.set()
         await async_until(lambda: places.cursor_bytes == 0)
 
 

@@ -113,6 +113,7 @@ def test_a_page_reads_about_one_block_of_each_run_and_each_index_once(store, mon
 
 def test_a_reverse_page_opens_no_block_that_it_does_not_reach(tmp_path):
     keys = [key for key in KEYS if key.startswith(b"k")]
+    random.Random(0).shuffle(keys)  # otherwise the blocks of all runs start at the same places
     with opened(tmp_path, block_bytes=512) as store:
         for first in range(RUNS):
             commit(store, store.tablets.create(b"%d" % first), [(key, bytes(100)) for key in keys[first::RUNS]])
