@@ -90,9 +90,14 @@ def test_rows_expiries_tables_queues_logs_and_the_maximum_size_stay(shared_clust
             with shared_cluster.client(keyspace="converted", codec="json", decode_responses=True, timeout=60) as db:
                 fill(db)
                 version = db.get("row:0001", with_version=True)[1]
+                with db.lock("report", ttl=600) as lock:
+                    fence = lock.fence
                 assert "changes from hash to range" in convert(shared_cluster, tmp_path, "converted")
                 check(db)
                 assert db.get("row:0001", with_version=True)[1] != version
+                db.put("row:0001", 1)
+                with db.lock("report", ttl=600) as lock:
+                    assert lock.fence > fence and db.get("row:0001", with_version=True)[1] > version
             [keyspace] = [each for each in admin.keyspaces() if each.name == "converted"]
             assert (keyspace.partition, keyspace.when_full) == ("range", "refuse") and keyspace.max_bytes >= 10**9
         finally:
