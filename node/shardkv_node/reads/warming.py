@@ -18,11 +18,10 @@ from shardkv.errors import ShardKVError
 from shardkv_node.disk_reads import DiskReads
 from shardkv_node.engine.rows.source import MissingPiece, NotInMemory
 from shardkv_node.engine.store import Store
+from shardkv_node.engine.tables.block_cache import TABLES_PER_CACHE_MIN
 from shardkv_node.engine.tables.table_index import SSTableIndex
 
 WARM_SHARE = 3 / 4
-TABLES_PER_CACHE_MIN = 16
-"""A decoded index takes about 6% of its partition. With fewer tables than this many caches, most indexes fit."""
 STEP_PARTITIONS = 8
 """Their filters and indexes are fetched together. With the kernels, that takes the event loop about 0.3 ms."""
 IDLE_REST_FACTOR = 1

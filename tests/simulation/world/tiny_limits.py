@@ -75,7 +75,7 @@ CONSTANTS = {
 """By module: the small value of each."""
 COMPANIONS = {
     "WINDOW_BYTES_MAX": (f"{ENGINE}.tables.scan_places", "CURSOR_BYTES_MAX", 2000),
-    "GROUP_BLOCKS": ("shardkv_node.reads.warming", "TABLES_PER_CACHE_MIN", 0),
+    "GROUP_BLOCKS": (f"{ENGINE}.tables.block_cache", "TABLES_PER_CACHE_MIN", 0),
 }
 """Constants that shrink together with one of those. A draw of their own would shift the later ones."""
 MOSTLY_SMALL = {"NODE_PAGE_BYTES_MIN", "STEP_ROWS", "STALLED_QUEUE_DIVISOR"}

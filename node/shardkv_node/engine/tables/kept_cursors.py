@@ -12,10 +12,11 @@ Invariants:
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any
 
 from shardkv_node.engine.rows.source import RangeSource
-from shardkv_node.engine.tables.block_cache import BlockCache
+from shardkv_node.engine.tables.block_cache import TABLES_PER_CACHE_MIN, BlockCache
 
 
 class KeptCursors:
@@ -40,10 +41,13 @@ class KeptCursors:
         """How much `keep` may get."""
         return self._places.cursor_bytes_max - self._places.cursor_bytes
 
-    @property
-    def prefers_sketches(self) -> bool:
-        """Whether the cache is too full for the indexes and blocks that reads in batches would add to it."""
-        return self._cache.lacks_room_for_indexes()
+    def prefers_sketches(self, table_sizes: Iterable[int]) -> bool:
+        """Return whether the cache is too full and too small for the indexes of these tables.
+
+        Otherwise the merge in Python is faster without cursors, since it then reads in batches.
+        """
+        cache = self._cache
+        return cache.lacks_room_for_indexes() and sum(table_sizes) > TABLES_PER_CACHE_MIN * cache.bytes_max
 
     def take(self) -> dict[RangeSource, Any]:
         """Return the cursors by their runs, and release their memory."""

@@ -67,8 +67,8 @@ def read_page(
         (start, stop), shards = clip(only, start, stop), ()
     sources = [tablet.sources() for tablet in tablets]
     gaps = ClearedGaps(tablets, start, stop, reverse=options.reverse)
+    keeper = _keeper_in_python(sources, options) if compiled is None else None
     # A long page of one tablet is faster in batches: it needs many consecutive blocks of the same table.
-    keeper = options.cursors if len(tablets) > 1 and options.cursors and options.cursors.prefers_sketches else None
     is_batched = len(tablets) == 1 and not options.is_short and _row_bytes(sources[0]) <= LARGE_ROW_BYTES
     if is_batched or (compiled is None and keeper is None):
         return merge_page(sources, start, stop, options, shards=shards, now_ms=now_ms, gaps=gaps)
@@ -88,6 +88,15 @@ def read_page(
     else:
         return page
     return merge_page(sources, start, stop, options, shards=shards, now_ms=now_ms, gaps=gaps)
+
+
+def _keeper_in_python(sources: list[list[RangeSource]], options: PageOptions) -> CursorKeeper | None:
+    """Return the keeper of the call if the merge in Python should use cursors."""
+    if len(sources) < 2 or options.cursors is None:
+        return None
+    runs = (run for each in sources for run in each if isinstance(run, SortedRun))
+    sizes = (table.meta.size for run in runs for table in run.whole_tables)
+    return options.cursors if options.cursors.prefers_sketches(sizes) else None
 
 
 @contextmanager

@@ -12,7 +12,7 @@ from shardkv_node.engine.options import Options
 from shardkv_node.engine.rows import source
 from shardkv_node.engine.rows.source import NotInMemory
 from shardkv_node.engine.store import Store
-from shardkv_node.engine.tables import scan_blocks, scan_places, writer
+from shardkv_node.engine.tables import kept_cursors, scan_blocks, scan_places, writer
 from shardkv_node.engine.tables.block_cache import BlockCache
 from shardkv_node.engine.tables.kept_cursors import KeptCursors
 from shardkv_node.engine.tables.table_index import SSTableIndex
@@ -37,6 +37,7 @@ def merge(request, monkeypatch):
         pytest.skip("scans are not compiled")
     monkeypatch.setattr(BlockCache, "has_room", lambda _: False)
     monkeypatch.setattr(BlockCache, "lacks_room_for_indexes", lambda _: True)
+    monkeypatch.setattr(kept_cursors, "TABLES_PER_CACHE_MIN", 0)
 
 
 def opened(path, **options):
@@ -140,6 +141,13 @@ def test_waiting_pages_share_one_budget_and_release_it(store, monkeypatch):
                 calls.pop(place).take()
             most_bytes = max(most_bytes, places.cursor_bytes)
     assert 300_000 < most_bytes <= 400_000 and places.cursor_bytes == 0
+
+
+def test_the_merge_in_python_reads_a_small_store_in_batches(store, monkeypatch):
+    monkeypatch.setattr(kept_cursors, "TABLES_PER_CACHE_MIN", 16)
+    with KeptCursors(store.catalog.cache) as cursors:
+        assert attempt(store, [*store.tablets.labels], KEYS[4000], None, limit=20, cursors=cursors) is None
+        assert bool(cursors.take()) == (pages.compiled is not None)
 
 
 class Shards:
