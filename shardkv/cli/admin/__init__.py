@@ -6,7 +6,10 @@
                                    the other `cluster` commands, and `keyspace set`
     admin_commands                 `keyspace`, `shard` and `job`
     keyspace_sizes                 their options and output for the maximum size of a keyspace
-    backup, restore                `backup`
+    backup, backup_maintenance, restore
+                                   `backup`
+    backup_options, backup_progress
+                                   what it shares with `standby`
     standby                        `standby`
     users, host, meta, monitoring  `user`, `host`, `meta`, `web` and `cluster slow`
     host_rebuild, host_service     `host rebuild-metadata` and `host service`

@@ -22,7 +22,7 @@ ENV_FILE_CHARS_MAX = 1 << 20
 
 
 def _verify(ctx: click.Context, option: click.Parameter, text: str | None) -> str | None:
-    from shardkv.cli.admin.backup import parse_share
+    from shardkv.cli.admin.backup_options import parse_share
 
     if text is None or text in ("all", "quick"):
         return text

@@ -20,7 +20,7 @@ from shardkv.units import table
 if TYPE_CHECKING:
     from shardkv.admin import Admin
     from shardkv.backup import Progress, Restored, RestoredKeyspace, RestorePlan
-    from shardkv.cli.admin.backup import BackupProgress
+    from shardkv.cli.admin.backup_progress import BackupProgress
 
 
 def run_restore(

@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from shardkv.cli.admin.backup import (
-    BackupProgress,
+from shardkv.cli.admin.backup_options import (
     check_identity,
     identity_options,
     key_option,
     location_argument,
     rate_option,
 )
+from shardkv.cli.admin.backup_progress import BackupProgress
 from shardkv.cli.admin_options import plain, selected_address, with_admin
 from shardkv.cli.ending_signals import unwinding_on_signals
 from shardkv.cli.main import NOT_FOUND

@@ -13,7 +13,7 @@ import pytest
 from shardkv.backup import Progress, list_backups, list_periods, verify_backups
 from shardkv.backup.location.objects import Directory
 from shardkv.cli import progress
-from shardkv.cli.admin import backup as commands
+from shardkv.cli.admin import backup_progress as commands
 from shardkv.cli.main import main
 from shardkv.errors import InvalidArgument, StoreLocked
 from tests.shardkv.backup.world import GOLDEN, GOLDEN_CHANGES, GOLDEN_KEY, contents, write_key

@@ -15,7 +15,7 @@ from shardkv.backup.location.new_location import concerns_about
 from shardkv.backup.location.objects import Directory
 from shardkv.backup.location.repository import Repository
 from shardkv.backup.transfer import Transfer
-from shardkv.cli.admin.backup import BackupProgress
+from shardkv.cli.admin.backup_progress import BackupProgress
 from shardkv.cli.main import main
 from shardkv.errors import DiskFull, InvalidArgument, StorageError
 from tests.shardkv.backup.world import GOLDEN, Interrupted, cluster, contents, files, fill, flip, states

@@ -260,7 +260,7 @@ def test_a_promotion_warns_of_a_source_that_runs_and_of_an_old_moment(s):
 
 
 def test_the_log_of_run_says_when_it_is_current_again(capsys, monkeypatch):
-    monkeypatch.setattr("shardkv.cli.admin.backup.show", Mock())
+    monkeypatch.setattr("shardkv.cli.admin.backup_progress.show", Mock())
     moment, notice = Progress("following", stored_ms=1), Progress("following", notice="Copying.")
     with StandbyProgress(quiet=False, has_bar=False) as show:
         for progress in (moment, moment, notice, moment, moment):
