@@ -141,6 +141,15 @@ def test_a_service_records_and_prints_its_cluster_and_its_location(box):
     assert read_service("backup").location_id == "00ff", "the probe must get the id, to check it"
 
 
+def test_a_second_service_expects_the_id_of_its_location(box):
+    """If the share is unmounted, it must not give the bare mount point another id."""
+    changes.probe.side_effect = lambda service, variables: ["location_id=00ff"]
+    box.service("backup vault")
+    changes.probe.side_effect = lambda service, variables: [f"location_id={service.location_id or 'new'}"]
+    box.service("follow vault")
+    assert read_service("follow").location_id == "00ff"
+
+
 def test_the_folder_of_a_second_cluster_does_not_get_the_backups_of_the_first(box, monkeypatch):
     box.service("backup vault")
     shutil.copytree("shardkv-data", "blog/shardkv-data")

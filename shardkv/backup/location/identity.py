@@ -44,6 +44,6 @@ def check_location_id(storage: Objects, expected: str) -> None:
         has = f"the id {found}" if found else f"no file {NAME}"
         raise StorageError(
             f"{storage.location} is not the location {expected}: it has {has}. Nothing was written.",
-            hint="Mount its disk, or check its server. To use what is there now, remove the service with `shardkv host "
-            "service NAME --remove`, and set it up again.",
+            hint="Mount its disk, or check its server. To use what is there now, remove each service that uses it with "
+            "`shardkv host service NAME --remove`, and then set them up again.",
         )

@@ -56,6 +56,8 @@ def wanted_service(request: ServiceRequest, host: HostRecord | None) -> tuple[Se
     if stored is None or stored.location != service.location:
         service = replace(service, location_id="")
         _check_meant_cluster(request, service)
+    if not service.location_id and (sibling := _sibling(service)) is not None:  # its share may be unmounted now
+        service = replace(service, location_id=sibling.location_id)
     key_file, variables = _access(request, service, stored)
     if key_file is not None:
         with_key(service.location, key_file)  # before a message or a file gets a key that was passed as its path
