@@ -55,7 +55,7 @@ def test_the_job_fails_if_any_step_does(tmp_path, values, fails, steps):
 
 def test_the_job_verifies_a_share_only_if_it_is_asked_to(tmp_path):
     assert started(tmp_path, ",backup.verifyShare=daily/28", LOCATION="there").wait(30) == 0
-    assert "backup verify there --share=daily/28\n" in (tmp_path / "arguments").read_text()
+    assert "backup verify there --repair --share=daily/28\n" in (tmp_path / "arguments").read_text()
     assert "--share" not in rendered() + rendered(",backup.verifyShare=null")
     for values in ("28", "daily/28,backup.verify=false"):
         with pytest.raises(subprocess.CalledProcessError) as refusal:
@@ -93,3 +93,11 @@ def test_the_job_and_follow_get_the_key(tmp_path):
         assert '{name: backup-key, secret: {secretName: "mine", defaultMode: 0440}}' in text
         assert "{name: backup-key, mountPath: /etc/shardkv/backup-key, readOnly: true}" in text
     assert "backup-key" not in rendered() + rendered(values, "nodes.yaml")
+
+
+def test_the_job_and_follow_keep_to_one_cluster(tmp_path):
+    values = ",backup.follow=true,backup.clusterId=a1b2,backup.rotateEnds=true"
+    assert started(tmp_path, values, LOCATION="there").wait(30) == 0
+    assert "backup create there --cluster-id=a1b2\n" in (tmp_path / "arguments").read_text()
+    assert '"--cluster-id=a1b2", --rotate-ends]' in rendered(values, "follow.yaml")
+    assert '"s3://bucket"]' in rendered(",backup.follow=true,backup.rotateEnds=null", "follow.yaml")

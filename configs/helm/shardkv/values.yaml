@@ -73,6 +73,8 @@ web:
 backup:
   # Such as s3://bucket/path. If empty, there are no backups.
   location: ""
+  # The id that `shardkv cluster status` prints. If set, no other cluster is stored, such as a new one on empty volumes.
+  clusterId: ""
   schedule: "0 3 * * *"
   keep: 14
   # Also store all changes, so that any moment can be restored. A claim must then allow two pods: ReadWriteMany.
@@ -81,7 +83,9 @@ backup:
   followPods: 1
   # The time between two moments of `follow`, such as 1s for a standby. If empty, it is 10s.
   every: ""
-  # Read all backups after each new one, so that the next one replaces damaged and archived files.
+  # Pass --rotate-ends to `follow`, for a bucket with versions. See docs/backup-rules.md.
+  rotateEnds: false
+  # Read all backups after each new one. If that one is damaged, say so in the status, and create one more.
   verify: true
   # Read only a share of the files each night, such as daily/28. If empty, all are read.
   verifyShare: ""

@@ -37,10 +37,10 @@ spec:
                   # As process 1, the shell must pass signals on, so that the command can free its lock.
                   trap 'kill $!; wait; exit 143' TERM INT
                   run() { shardkv backup "$@"{{ with include "shardkv.backupKeyOption" . }} {{ . }}{{ end }} & wait $!; }
-                  run create "$LOCATION" || exit
+                  run create "$LOCATION"{{ with .Values.backup.clusterId }} --cluster-id={{ toString . | squote }}{{ end }} || exit
                   {{- /* With --reuse-values, a release from before this setting lacks it. */}}
                   {{- if include "shardkv.isOn" (list "backup.verify" (dig "verify" true .Values.backup)) }}
-                  run verify "$LOCATION"{{ with $share }} --share={{ . }}{{ end }} || failed=$?
+                  run verify "$LOCATION" --repair{{ with $share }} --share={{ . }}{{ end }} || failed=$?
                   {{- else if $share }}
                   {{- fail "`backup.verifyShare` needs `backup.verify`." }}
                   {{- end }}

@@ -36,7 +36,7 @@ spec:
         {{- end }}
       containers:
         - name: follow
-          command: [shardkv, backup, follow, {{ required "`backup.follow` needs `backup.location`." .Values.backup.location | quote }}{{ with .Values.backup.every }}, {{ printf "--every=%v" . | quote }}{{ end }}{{ with include "shardkv.backupKeyOption" . }}, {{ . }}{{ end }}{{ if ne $pods "1" }}, --wait-for-lock{{ end }}]
+          command: [shardkv, backup, follow, {{ required "`backup.follow` needs `backup.location`." .Values.backup.location | quote }}{{ with .Values.backup.every }}, {{ printf "--every=%v" . | quote }}{{ end }}{{ with .Values.backup.clusterId }}, {{ printf "--cluster-id=%v" . | quote }}{{ end }}{{ if include "shardkv.isOn" (list "backup.rotateEnds" (dig "rotateEnds" false .Values.backup)) }}, --rotate-ends{{ end }}{{ with include "shardkv.backupKeyOption" . }}, {{ . }}{{ end }}{{ if ne $pods "1" }}, --wait-for-lock{{ end }}]
           env:
             {{- include "shardkv.ownerVariables" . | nindent 12 }}
           {{- with .Values.backup.envSecretName }}
