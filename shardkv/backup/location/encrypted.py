@@ -166,8 +166,8 @@ class EncryptedObjects:
         self._storage.delete([*map(_stored_name, names)])
 
     @contextmanager
-    def locked(self, name: str = LOCK) -> Iterator[Callable[[], None]]:
-        with self._storage.locked(name + ENCRYPTED) as check:
+    def locked(self, name: str = LOCK, *, rotates: bool = False) -> Iterator[Callable[[], None]]:
+        with self._storage.locked(name + ENCRYPTED, rotates=rotates) as check:
             if name == LOCK:
                 self._claim()
             else:

@@ -82,8 +82,11 @@ class Objects(Protocol):
     def delete(self, names: list[str]) -> None:
         """Delete objects, durably, if they exist."""
 
-    def locked(self, name: str = LOCK) -> AbstractContextManager[Callable[[], None]]:
-        """Take a lock, and yield a function that checks that it is still held. Both raise StoreLocked."""
+    def locked(self, name: str = LOCK, *, rotates: bool = False) -> AbstractContextManager[Callable[[], None]]:
+        """Take a lock, and yield a function that checks that it is still held. Both raise StoreLocked.
+
+        `rotates`: on S3, renew it under changing names (s3_lease.py).
+        """
 
     def unlock(self, on_holder: OnHolder) -> bool:
         """Remove a lock that was left behind. Return whether there was one."""
@@ -247,7 +250,7 @@ class Directory:
                     directory.rmdir()
 
     @contextmanager
-    def locked(self, name: str = LOCK) -> Iterator[Callable[[], None]]:
+    def locked(self, name: str = LOCK, *, rotates: bool = False) -> Iterator[Callable[[], None]]:
         path = self._root / name
 
         def check() -> None:

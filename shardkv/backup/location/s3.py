@@ -167,8 +167,8 @@ class Bucket:
             self._requests.delete(names)
 
     @contextmanager
-    def locked(self, name: str = LOCK) -> Iterator[Callable[[], None]]:
-        lease = Lease(self._requests, name)
+    def locked(self, name: str = LOCK, *, rotates: bool = False) -> Iterator[Callable[[], None]]:
+        lease = Lease(self._requests, name, rotates=rotates)
         with lease.held():
             yield lease.check
 

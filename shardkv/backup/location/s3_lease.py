@@ -3,10 +3,15 @@
 A lease has expired if its process is known to be dead, or if it was not rewritten for `lease_s`. Only the server's
 clock and durations measure that, so the clocks of the machines may differ. A holder checks its lease before each step
 that needs it, and no request is retried for as long as a checked lease lasts.
+
+A bucket with versions keeps each rewrite. So a lease that *rotates* is rewritten only after SIDE_RENEWALS_MAX
+renewals of a *side object*, whose name follows from its contents. Those exclude no other process, so they count only
+while the lease is far from expiring. Releases up to 0.9.0 see a lease that lasts for a day.
 """
 
 from __future__ import annotations
 
+import hashlib
 import os
 import socket
 import threading
@@ -28,6 +33,8 @@ from shardkv.errors import DiskFull, StorageError, StoreLocked
 
 LEASE_S = 180.0
 RENEW_INTERVAL_S = 10.0
+SIDE_RENEWALS_MAX = 360
+"""An hour of renewals."""
 UNRENEWED_LEASE_S = 86_400.0
 """For the lock of version 0.2.0, which does not renew it, and for one that cannot be decoded."""
 POLL_INTERVAL_S = 1.0
@@ -47,6 +54,12 @@ class Holder(msgspec.Struct, frozen=True):
     token: str
     lease_s: float = UNRENEWED_LEASE_S
     renewals: int = 0
+    rotates: bool = False
+
+    @property
+    def side_name(self) -> str:
+        """The side object, until the lease itself is rewritten. `prune` deletes one that has expired."""
+        return f"{READERS}/clock.{hashlib.sha256(f'{self.token} {self.renewals}'.encode()).hexdigest()[:16]}"
 
     @property
     def is_alive(self) -> bool | None:
@@ -129,9 +142,10 @@ def repeat_in_background(function: Callable[[], None], interval_s: float) -> Cal
 
 
 class Lease:
-    def __init__(self, requests: Requests, name: str) -> None:
+    def __init__(self, requests: Requests, name: str, *, rotates: bool = False) -> None:
         self._requests = requests
         self._name = name
+        self._rotates = rotates
         self._me = Holder(socket.gethostname(), os.getpid(), _pid_space(), os.urandom(8).hex(), LEASE_S)
         self._renewing = threading.Lock()
         self._renewed_at = 0.0
@@ -172,15 +186,22 @@ class Lease:
             raise
         self.check()
 
-    def _wait_for_expiry(self, first: StoredLease) -> StoredLease | None:
+    def _last_renewal(self, lease: StoredLease) -> StoredLease:
+        if not lease.holder.rotates:
+            return lease
+        unrenewed = StoredLease(msgspec.structs.replace(lease.holder, lease_s=LEASE_S), lease.e_tag, lease.written_s)
+        return read_lease(self._requests, lease.holder.side_name) or unrenewed
+
+    def _wait_for_expiry(self, lease: StoredLease) -> StoredLease | None:
         """Return the expired lease, or None if it was freed. Raises StoreLocked at the first sign of life."""
+        first = self._last_renewal(lease)
         holder, server_s = first.holder, first.written_s
         with suppress(DiskFull):  # it then watches the lease for its whole time
             server_s = max(server_time(self._requests), server_s)
         started = time.monotonic()
-        found: StoredLease | None = first
+        found: StoredLease | None = lease
         while found is not None and not first.has_expired(server_s + time.monotonic() - started):
-            if found.holder != holder or holder.is_alive or holder.lease_s > LEASE_S:
+            if holder.is_alive or holder.lease_s > LEASE_S or self._last_renewal(found).holder != holder:
                 raise self._taken_by(found)
             waiting = (
                 f"{WAITING_FOR_LOCK} of {holder_of(found)}, which expires within {holder.lease_s:g} s unless renewed."
@@ -188,14 +209,15 @@ class Lease:
             self._requests.report(Progress("preparing", problem=waiting))
             time.sleep(POLL_INTERVAL_S)
             found = read_lease(self._requests, self._name)
-        if found is not None and found.holder != holder:
+        if found is not None and self._last_renewal(found).holder != holder:
             raise self._taken_by(found)
         return found
 
     def _put(self, old: StoredLease | None) -> None:
         """Replace exactly `old`. A conflict proves nothing: an earlier try of this put may have arrived."""
         self._me = msgspec.structs.replace(self._me, renewals=self._me.renewals + 1)
-        name, data, store, started = self._name, msgspec.json.encode(self._me), self._requests.store, time.monotonic()
+        me = msgspec.structs.replace(self._me, rotates=True, lease_s=UNRENEWED_LEASE_S) if self._rotates else self._me
+        name, data, store, started = self._name, msgspec.json.encode(me), self._requests.store, time.monotonic()
         self._may_exist = True
         with suppress(Conflict, MissingObject), _needing_conditional_puts():
             if old is None:
@@ -203,6 +225,24 @@ class Lease:
             else:
                 self._replace(old, data)
             self._renewed_at = started
+            self._delete_side(old)
+
+    def _put_beside(self, mine: StoredLease) -> bool:
+        """Renew a lease that rotates. False: the lease itself must be rewritten."""
+        if not mine.holder.rotates or self._me.renewals - mine.holder.renewals >= SIDE_RENEWALS_MAX:
+            return False
+        self._me = msgspec.structs.replace(self._me, renewals=self._me.renewals + 1)
+        name, data, started = mine.holder.side_name, msgspec.json.encode(self._me), time.monotonic()
+        self._requests.retrying("write", name, lambda: self._requests.store.put(name, data))
+        if time.monotonic() - self._renewed_at > LEASE_S / 3:  # another process may have seen it expire
+            return False
+        self._renewed_at = started
+        return True
+
+    def _delete_side(self, lease: StoredLease | None) -> None:
+        if lease is not None and lease.holder.rotates:
+            with suppress(StorageError):  # left for `prune`
+                self._requests.delete([lease.holder.side_name], patience_s=0)
 
     def _replace(self, old: StoredLease, data: bytes) -> None:
         """Raises Conflict if the lease has changed, and StorageError if the server accepts no form of its ETag."""
@@ -249,8 +289,8 @@ class Lease:
     def _renew(self) -> None:
         with self._renewing:
             try:
-                if self._may_exist:
-                    self._put(self._mine())
+                if self._may_exist and not self._put_beside(mine := self._mine()):
+                    self._put(mine)
                 self._problem = ""
             except StorageError as error:  # `check` reports it
                 self._problem = str(error)
@@ -264,6 +304,7 @@ class Lease:
             found = read_lease(requests, name, patience_s)
             if found is not None and found.holder.token == self._me.token:
                 requests.delete([name], patience_s=patience_s)
+                self._delete_side(found)
             self._may_exist = False
         except StorageError as error:
             if self._renewed_at:

@@ -411,8 +411,8 @@ def follow_cannot_renew_its_lock():
             raise StorageError("The lock cannot be renewed.")
 
     @contextmanager
-    def failing(directory, *name):
-        with locked(directory, *name):
+    def failing(directory, *name, **options):
+        with locked(directory, *name, **options):
             yield check
 
     with patch.object(Directory, "locked", failing):
