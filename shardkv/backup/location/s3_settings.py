@@ -62,9 +62,10 @@ class S3Settings:
 def settings_of(address: S3Address, variables: Mapping[str, str]) -> S3Settings:
     """Return the settings of a location, whose own variables replace the general ones. Raises InvalidArgument."""
     settings = _settings_of(address, variables)
-    host = urlsplit(settings.config.get("endpoint", "")).hostname
+    endpoint = urlsplit(settings.config.get("endpoint", ""))
+    host, is_in_path = endpoint.hostname, endpoint.path.rstrip("/").endswith(f"/{address.bucket}")
     is_virtual = _is_true({**variables, **address.own_variables(variables)}, VIRTUAL_HOSTS)
-    if host and is_virtual and not f"{host}.".startswith(f"{address.bucket.lower()}."):
+    if host and is_virtual and not (is_in_path or f"{host}.".startswith(f"{address.bucket.lower()}.")):
         raise InvalidArgument(
             f"With {VIRTUAL_HOSTS}, the endpoint selects the bucket, but {host} does not name {address.bucket}.",
             hint=f"Use the host {address.bucket}.{host} in AWS_ENDPOINT_URL, or unset {VIRTUAL_HOSTS}.",

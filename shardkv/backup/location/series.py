@@ -40,7 +40,7 @@ from shardkv.backup.location.format import (
     number_of,
 )
 from shardkv.backup.location.objects import Objects, Outage
-from shardkv.backup.location.repository import Repository
+from shardkv.backup.location.repository import Repository, unless_outage
 from shardkv.backup.results import Period
 from shardkv.errors import StorageError, UnsupportedFormat
 from shardkv.limits import DEFAULT_LIMITS, MIB, Limits
@@ -143,6 +143,8 @@ class StoredChanges:
                 self.damaged.add(stored)
             elif stored := Stored.parse(name.removesuffix(PART)):
                 self.unfinished.add(stored)
+        for end in self.ends.values():
+            self._add_unlisted(end.stored)
         self.damaged &= self.sizes.keys()
         by_series = defaultdict[str, list[Stored]](list)
         for stored in sorted(self.sizes, key=lambda each: (number_of(each.series), each)):
@@ -152,6 +154,16 @@ class StoredChanges:
         self._headers: dict[Stored, ChangesHeader] = {}
         self._unusable: dict[Stored, BackupDamage] = {}
         """The objects whose headers were found damaged or missing since the listing."""
+
+    def _add_unlisted(self, last: Stored) -> None:
+        """Add the last objects of a series that the listing omits, as SeaweedFS can in a bucket with versions."""
+        wanted = range(NUMBER_MAX) if self._numbers is None else self._numbers.get(last.series, range(0))
+        stored: Stored | None = last
+        with unless_outage():  # it is really missing, or damaged
+            while stored is not None and stored.number in wanted and stored not in self.sizes:
+                header = decode_header(self._objects.read(stored.name), stored.name, self.location)[0]
+                self.sizes[stored] = stored.size
+                stored = Stored.parse(header.previous)
 
     # Reading
 

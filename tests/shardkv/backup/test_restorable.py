@@ -1,6 +1,7 @@
 """A backup that is reported as created can be restored: it is intact, in the right place, on a working server."""
 
 import json
+import sys
 import threading
 from unittest.mock import Mock
 
@@ -8,7 +9,7 @@ import pytest
 from click.testing import CliRunner
 
 from shardkv import ClusterMismatch, DiskFull, InvalidArgument, StorageError, StoreLocked
-from shardkv.backup import prune_backups, unlock_backups, verify_backups
+from shardkv.backup import list_periods, prune_backups, unlock_backups, verify_backups
 from shardkv.backup.location import ends, identity
 from shardkv.backup.location.changes_format import Stored
 from shardkv.backup.location.ends import EndsWriter, SeriesEnd, read_ends
@@ -17,8 +18,11 @@ from shardkv.backup.restoring.restore import _RestoreRun
 from shardkv.cli.admin.backup import backup
 from shardkv.cli.admin.backup_status import backup_lines
 from shardkv.cli.admin_options import plain
-from tests.shardkv.backup.world import GOLDEN, fill, flip, states
+from shardkv.cli.main import main
+from shardkv.topology.starts import KnownStarts, starts_to_store
+from tests.shardkv.backup.world import GOLDEN, contents, fill, flip, states
 from tests.worlds import s3_mock
+from tests.worlds.following import following
 from tests.worlds.s3_mock import LOCATION
 
 
@@ -157,6 +161,9 @@ def test_an_endpoint_for_virtual_hosts_must_name_the_bucket(s3, monkeypatch):
     monkeypatch.setenv("AWS_VIRTUAL_HOSTED_STYLE_REQUEST", "true")
     with pytest.raises(InvalidArgument, match="does not name bucket"):
         open_objects(LOCATION)
+    s3.load(GOLDEN)
+    monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{s3.server_port}/bucket")
+    assert states(LOCATION) == ["complete"] * 2
 
 
 def end_number(number):
@@ -181,11 +188,20 @@ def test_rotated_ends_are_always_current_and_no_name_is_rewritten_without_bound(
     assert not may_delete or s3.names("") == ["kv/ends/all"]
 
 
-def test_a_listing_that_omits_the_last_changes_is_blamed(s3):
+@pytest.mark.parametrize("listed", [0, 2])
+def test_changes_that_a_listing_omits_are_found_from_their_end(s3, listed):
+    def is_listed(name):
+        return not (stored := Stored.parse(name.removeprefix("kv/"))) or stored.number <= listed
+
     s3.load(GOLDEN.with_name("changes-2"))
-    last = f"kv/{read_ends(open_objects(LOCATION))[-1].name}"
-    s3.names = lambda prefix: sorted(name for name in s3.objects if name.startswith(prefix) and name != last)
-    assert "listing omits" in " ".join(verify_backups(LOCATION).damaged_changes)
+    periods, last = (
+        list_periods(LOCATION),
+        max((end.stored for end in read_ends(open_objects(LOCATION))), key=lambda each: each.number),
+    )
+    s3.names = lambda prefix: sorted(name for name in s3.objects if name.startswith(prefix) and is_listed(name))
+    assert last.number > listed and list_periods(LOCATION) == periods and verify_backups(LOCATION).ok
+    del s3.objects[f"kv/{last.name}"]
+    assert "are missing" in " ".join(verify_backups(LOCATION).damaged_changes)
 
 
 def test_a_prefix_that_the_backup_lacks_is_reported_before_its_keys_are_deleted(world, tmp_path):
@@ -209,3 +225,82 @@ def test_the_wait_before_a_backup_can_ignore_an_abandoned_restore(world, tmp_pat
         world.admin.restore_backup(tmp_path, keyspace="default", as_name="copy")
     status = world.admin.wait_ready(timeout=60, ignore_restores=True)
     assert [each.state for each in status.keyspaces if each.name.startswith("restore-")] == ["being made"]
+
+
+@pytest.fixture
+def answer(monkeypatch):
+    """Return a function that runs a command on a terminal with one answer per question, and returns its exit code."""
+
+    def run_answering(answers, *arguments):
+        left = [*answers]
+        for stream in (sys.stdin, sys.stderr):
+            monkeypatch.setattr(stream, "isatty", lambda: True)
+        monkeypatch.setattr("click.confirm", lambda *_, **__: left.pop(0))
+        code = main([*map(str, arguments)])
+        assert not left
+        return code
+
+    return run_answering
+
+
+def test_a_terminal_asks_only_before_the_last_backup_is_pruned(golden, answer):
+    assert answer([], "backup", "prune", golden, "--id", "1") == 0
+    assert answer([], "backup", "prune", golden, "--id", "2", "--dry-run") == 0
+    assert answer([False], "backup", "prune", golden, "--id", "2") == 1 and states(golden) == ["complete"]
+    assert answer([True], "backup", "prune", golden, "--id", "2") == 0 and not states(golden)
+
+
+def test_a_terminal_asks_before_unlock_ends_a_holder_that_may_run(s3, answer, monkeypatch):
+    s3.put("kv/follow.lock", lease())
+    assert answer([False], "backup", "unlock", LOCATION) == 1 and s3.objects
+    assert answer([True], "backup", "unlock", LOCATION) == 0 and not s3.objects
+    s3.put("kv/follow.lock", lease())
+    assert answer([], "backup", "unlock", LOCATION, "--yes") == 0 and not s3.objects
+    s3.put("kv/follow.lock", lease())
+    monkeypatch.setattr("shardkv.backup.location.s3_lease.Holder.is_alive", False)
+    assert answer([], "backup", "unlock", LOCATION) == 0 and not s3.objects
+
+
+def test_a_terminal_asks_again_before_a_restore_deletes_all_keys_of_a_prefix(world, tmp_path, answer):
+    restore = ["--router", world.addresses[0], "backup", "restore", tmp_path, "--prefix", "n", "--quiet"]
+    world.admin.create_backup(tmp_path)
+    with world.client() as db:
+        db.put("new", "x")
+        assert answer([True, False], *restore) == 1 and db.get("new")
+        assert answer([True, True], *restore) == 0 and not db.get("new")
+
+
+def back_up_as_clone(world, location, monkeypatch):
+    def other_starts(topology):
+        own = starts_to_store(topology)
+        return KnownStarts(own.revision, {name: [(starts[-1][0], "clone", 0)] for name, starts in own.nodes.items()})
+
+    with monkeypatch.context() as patches:
+        patches.setattr("shardkv.backup.create.starts_to_store", other_starts)
+        return world.admin.create_backup(location).id
+
+
+def test_create_and_restore_warn_of_the_backup_of_a_clone(world, tmp_path, monkeypatch):
+    def warns_of(id):
+        restored = world.admin.restore_backup(tmp_path, id, replace=True)
+        return any("another history" in each.text for each in restored.remedies)
+
+    clone = back_up_as_clone(world, tmp_path, monkeypatch)
+    own = world.admin.create_backup(tmp_path)
+    assert any(clone in each and "another history" in each for each in own.warnings)
+    assert not world.admin.create_backup(tmp_path).warnings
+    assert warns_of(clone) and not warns_of(own.id)
+
+
+def test_no_moment_builds_on_the_backup_of_a_clone(world, tmp_path, monkeypatch):
+    with following(world, tmp_path) as moment, world.client() as db:
+        [own] = {end.backup for end in read_ends(open_objects(tmp_path))}
+        back_up_as_clone(world, tmp_path, monkeypatch)
+        db.put("later", "x")
+        moment(), moment()
+        assert {end.backup for end in read_ends(open_objects(tmp_path))} == {own}
+        later = world.admin.create_backup(tmp_path).id
+        moment(), moment()
+    prune_backups(tmp_path, ids=[later])
+    assert world.admin.restore_backup(tmp_path, at="latest", keyspace="default", as_name="copy").id == own
+    assert contents(world, "copy") == contents(world, "default")
