@@ -21,6 +21,7 @@ from shardkv.topology.documents import (
     LAST_BACKUP_KEY,
     NODES,
     ROLE_KEY,
+    SHARD_ID_COUNTER,
     SHARDS,
     USERS,
     WANTED,
@@ -31,7 +32,7 @@ from shardkv.topology.documents import (
 )
 from shardkv.wire.messages import MetaCompare, MetaPut, MetaTxn
 
-_VIEWED = (CLUSTER_KEY, CONTROLLER_SETTINGS, KEYSPACES, NODES, ROLE_KEY, SHARDS, USERS, WANTED)
+_VIEWED = (CLUSTER_KEY, CONTROLLER_SETTINGS, KEYSPACES, NODES, ROLE_KEY, SHARD_ID_COUNTER, SHARDS, USERS, WANTED)
 
 
 class _Document(msgspec.Struct, forbid_unknown_fields=True):

@@ -82,6 +82,8 @@ class Positions(msgspec.Struct, omit_defaults=True):
     """Why it keeps its data until the operator decides (Y18). It is then held too."""
     starts: KnownStarts | None = None
     """Of the source's nodes, as in the newest mark."""
+    is_undone: bool = False
+    """Whether the source has lost changes of a series that it has applied (Y20). It outlasts a `prune` of that."""
 
     @classmethod
     def decode(cls, row: bytes | None) -> Positions:

@@ -63,6 +63,8 @@ class LastMarks:
     """By keyspace: the time of a later moment, which has not arrived."""
     starts: KnownStarts | None = None
     """Those of the newest mark."""
+    undone: frozenset[str] = frozenset()
+    """The series whose changes the source has lost (F18). `ends` has none of them."""
 
     @property
     def role(self) -> MarkedRole:
@@ -148,12 +150,15 @@ class StandbySource:
             raise self._no_source([*arrived])
         own = self._of_last_history(own)
         by_keyspace = {name: end for end in own for name in self.header(end.name).cursors}
+        by_keyspace = {name: end for name, end in by_keyspace.items() if not end.is_undone}
+        undone = frozenset(end.stored.series for end in recorded if end.is_undone)
         newest = self._newest(own)
         existing = self.mark(newest.name).existing
         current = [end for name, end in by_keyspace.items() if existing is None or name in existing] or [newest]
         late = {name: arrived[end].data_ms for name, end in by_keyspace.items() if arrived[end] != end}
         taken_ms = 0 if newest.source_ms == 0 else max(current, key=self._recency).data_ms
-        return LastMarks(by_keyspace, newest, self.mark(newest.name), taken_ms, late, self.header(newest.name).starts)
+        starts = self.header(newest.name).starts
+        return LastMarks(by_keyspace, newest, self.mark(newest.name), taken_ms, late, starts, undone)
 
     def _of_last_history(self, ends: list[SeriesEnd]) -> list[SeriesEnd]:
         """Leave out the series from before the source was put back (Y20). Their revisions may be the higher ones.

@@ -110,8 +110,13 @@ def problem_of(shard: int, part: WatchPart, error: ShardKVError) -> ShardProblem
     return ShardProblem(shard, error.code, error.message, detail, error.hint)
 
 
-def cursor_expired(reason: str) -> CursorExpired:
+UNDONE = "undone"
+"""The key in the `detail` of a CursorExpired that proves that the shard has never been at the cursor's position."""
+
+
+def cursor_expired(reason: str, *, is_undone: bool = False) -> CursorExpired:
     return CursorExpired(
         f"The watch cannot continue from its cursor: {reason}",
+        detail={UNDONE: True} if is_undone else None,
         hint="Start a new watch with initial=True, and build your state from scratch.",
     )

@@ -61,6 +61,10 @@ class SeriesEnded(Exception):
     """A series cannot be continued. The argument says why, as a sentence."""
 
 
+class SeriesUndone(SeriesEnded):
+    """The cluster lacks changes that the series has stored (F18)."""
+
+
 @dataclass(frozen=True)
 class WriterContext:
     """What the writers of one `follow` share."""

@@ -120,6 +120,11 @@ def first_backup_of(series: str) -> str:
     return series.partition(".")[0]
 
 
+def first_id_of(series: str) -> int:
+    """Return the `first_id` of its keyspace. 0: unknown."""
+    return int(series.partition(".")[2] or 0)
+
+
 class Versions(msgspec.Struct, frozen=True):
     """The last version of each shard of a keyspace at some moment. The versions of a key only rise."""
 

@@ -56,6 +56,8 @@ class SeriesEnd(msgspec.Struct, frozen=True, omit_defaults=True):
     cluster_id: str = ""
     role_changes: int = 0
     """Both as in the object, so that a reader who needs only the role can tell when to fetch it."""
+    is_undone: bool = False
+    """The cluster has lost changes of this series without an accepted loss (F18). 0.9.0 ignores it."""
 
     def __post_init__(self) -> None:
         if Stored.parse(self.name) is None:
@@ -188,18 +190,7 @@ def lost_ends(
             name = f"{repository.location}/{end.name}"
             until = format_time(end.last_ms)
             lost[last.series] = f"The last changes, up to {until}, are missing: {name} and perhaps earlier ones."
-            if _can_be_read(repository.objects, end.name):
-                lost[last.series] = (
-                    f"The server's listing omits the last changes, up to {until}, although {name} can be read. Copy "
-                    "the location to another server, or to a bucket without versions, and restore from there."
-                )
     return lost
-
-
-def _can_be_read(objects: Objects, name: str) -> bool:
-    with unless_outage():
-        return next(objects.read(name), None) is not None
-    return False
 
 
 def obsolete_ends(objects: Objects, kept: Collection[str]) -> list[str]:

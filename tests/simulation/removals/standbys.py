@@ -1,7 +1,7 @@
 """The rules of shardkv/standby/STANDBY.md, in the form of __init__.py."""
 
 from shardkv.backup import cut
-from shardkv.backup.following import follow, series_upkeep, series_writer, successor
+from shardkv.backup.following import ends_record, follow, series_upkeep, series_writer, successor
 from shardkv.backup.location.promotions import PromotionRecords
 from shardkv.client.core.cluster_bond import ClusterBond
 from shardkv.control.commands import roles
@@ -19,6 +19,7 @@ from shardkv.standby.writer import SoleWriter
 from shardkv.topology import role_changes, starts
 from shardkv.topology.role import RoleDocument
 from shardkv_node.process import NodeProcess
+from shardkv_node.watch.reader import HistoryReader
 from shardkv_node.writes.committer import Committer
 from shardkv_router.snapshots import Snapshots
 
@@ -26,6 +27,7 @@ DIFFERS, CHANGED, SUM, BOTH = "differs from", "has changed the standby", "wrong 
 _PROGRAMS, _READ = "programs_try_to_change_a_standby", "standby_is_read_within_a_moment"
 _HALF, _RETURN = "source_and_applier_are_lost_within_a_moment", "source_returns_after_a_promotion"
 _REHEARSAL, _SWITCH = "standby_rehearses_and_is_promoted_from_a_copy", "sites_switch_there_and_back"
+_NOT_UNDONE = pausing.has_undone_series, "return ", "return False and "
 _SKIP_GAP = "setattr(position, 'mark' if position.mark else 'copy', end.name)"
 _LAST_WAIT = (
     "self._freeze(theirs)\n            _wait_for_marks(theirs, applier.source, applier.catch_up, self._limit.check)"
@@ -279,7 +281,7 @@ STANDBY_REMOVALS = {
         FALLEN,
         (promotion._new_claim, "0 if is_past", "0 if True"),
     ),
-    "Y20": (_PUT_BACK, GIVEN_UP, (pausing.reason_to_pause, 'history == "forked"', "False")),
+    "Y20": (_PUT_BACK, GIVEN_UP, (pausing.reason_to_pause, 'history == "forked"', "False"), _NOT_UNDONE),
     "Y20/follow": (
         _PUT_BACK,
         GIVEN_UP,
@@ -289,11 +291,29 @@ STANDBY_REMOVALS = {
             'history == "forked"',
             "history == 'forked' and not _continues_a_series(positions, marks)",
         ),
+        _NOT_UNDONE,
     ),
     "Y20/running": (
         "source_is_put_back_to_a_snapshot_of_its_running_nodes",
         GIVEN_UP,
         (starts._kinship_of, "if has_missed_a_start", "if False"),
+        _NOT_UNDONE,
+    ),
+    "Y20/beyond-head": ("running_source_is_put_back_at_once", GIVEN_UP, _NOT_UNDONE),
+    "Y20/skipped": (
+        "running_source_is_put_back_at_once_and_takes_writes",
+        GIVEN_UP,
+        (HistoryReader._is_undone, "return bool(keys) and", "return False and"),
+    ),
+    "Y20/keyspace": (
+        "running_source_is_put_back_to_just_before_a_new_keyspace",
+        GIVEN_UP,
+        (ends_record.EndsRecord.check_keyspaces, "counter is not None", "False"),
+    ),
+    "Y20/last-history": (
+        "source_is_put_back_by_many_revisions",
+        "raises no alert",
+        (StandbySource._of_last_history, '!= "forked"', '!= ""'),
     ),
     "Y8/record": (
         "source_is_put_back_to_before_a_switch",

@@ -1,6 +1,6 @@
 """A source is put back to a snapshot, or rebuilt by a restore. Its id and its versions then prove nothing."""
 
-from tests.simulation.sites import SimulatedSite, Sites, new_keyspace
+from tests.simulation.sites import SimulatedSite, Sites, check_sum, new_keyspace
 from tests.simulation.story import expect
 from tests.simulation.world import scheduler
 from tests.simulation.world.cluster import Shape
@@ -52,6 +52,64 @@ def source_is_put_back_to_a_snapshot_of_its_running_nodes():
     for number in range(8):  # as the reports of `follow` do in some minutes
         s.east.admin.add_user(f"user-{number}")
     return _put_back_under_a_standby(s, snapshot, stops_follow=True)
+
+
+def _put_back_at_once(s, change, *, writes, stops_follow):
+    """Unless `change` raises them, the revisions of the metadata do not show the snapshot."""
+    snapshot = s.east.snapshot()
+    change()
+    s.expect_equal(s.west)
+    stored = s.west.contents()
+    s.east.follower.kill() if stops_follow else s.east.follower.pause()
+    s.east.put_back(snapshot)
+    _write(s.east, "new", writes)
+    s.east.follow() if stops_follow else s.east.follower.resume()
+    scheduler.run(3)
+    s.expect_paused(s.west, stored)
+    s.west.admin.create_standby(s.east.location, replace=True)
+    s.expect_equal(s.west)
+    return s
+
+
+def running_source_is_put_back_at_once():
+    s = Sites(is_small=True)
+    return _put_back_at_once(s, lambda: _write(s.east, "undone", 4), writes=0, stops_follow=True)
+
+
+def running_source_is_put_back_at_once_and_takes_writes():
+    s = Sites(is_small=True)
+    return _put_back_at_once(s, lambda: _write(s.east, "undone", 4), writes=8, stops_follow=False)
+
+
+def running_source_is_put_back_to_just_before_a_new_keyspace():
+    s = Sites(is_small=True)
+    return _put_back_at_once(s, lambda: new_keyspace(s.east, "undone").put("key", "x"), writes=0, stops_follow=True)
+
+
+def source_is_put_back_by_many_revisions():
+    """The last marks of the old history then look newer than those of the new one."""
+
+    def change():
+        for number in range(40):
+            s.east.admin.add_user(f"user-{number}")
+        _write(s.east, "undone", 4)
+
+    s = Sites(is_small=True)
+    return _put_back_at_once(s, change, writes=2, stops_follow=True)
+
+
+def history_of_a_restarted_source_has_expired():
+    """That undoes nothing, so the standby copies again."""
+    s = Sites(is_small=True)
+    s.east.follower.kill()
+    _write(s.east, "missed", 4)
+    s.east.admin.unfollow_backup()
+    s.east.restart()
+    with s.east.client() as db, db.watch():  # its range records the keys again
+        _write(s.east, "later", 4)
+        s.east.follow()
+        s.expect_equal(s.west)
+    return s
 
 
 def restarts_of_the_source_cause_no_new_copy():
@@ -124,4 +182,27 @@ def lost_source_is_restored_beside_its_successor():
     for site, other in ((new, s.west), (s.west, new)):
         rivals = (status := site.admin.status().site) and status.rivals
         expect(rivals == [other.id], "The status hides that two sites take writes.")
+    return s
+
+
+def standby_is_promoted_after_a_busy_source_was_put_back():
+    s = Sites(is_small=True)
+    s.keep_transferring()
+    scheduler.run(2)
+    snapshot = s.east.snapshot()
+    scheduler.run(3)
+    s.east.put_back(snapshot)
+    scheduler.run(3)
+    s.stop_programs()
+    expect(s.west.admin.status().site.is_paused, "The standby raises no alert.")
+    s.west.admin.promote_standby()
+    check_sum(s.west.db.scan(), "The promoted standby")
+    return s
+
+
+def latest_moment_is_that_of_the_last_history():
+    s = running_source_is_put_back_at_once_and_takes_writes()
+    s.east.admin.restore_backup(s.east.location, at="latest", keyspace="default", as_name="copy")
+    found = s.east.contents()
+    expect(found["copy"] == found["default"], "The restore has another history.")
     return s

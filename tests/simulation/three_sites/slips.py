@@ -23,7 +23,7 @@ class Slips:
         """Of a stopped cluster, or of a running one."""
         is_stopped = rng.random() < 0.7
         note(f"SNAPSHOT of {site}, which is stopped: {is_stopped}")
-        self._snapshots[site] = (site.restart(site.snapshot) if is_stopped else site.snapshot()), is_stopped
+        self._snapshots[site] = site.restart(site.snapshot) if is_stopped else site.snapshot()
         site.changed_at = scheduler.peek()
 
     def restore(self, site):
@@ -46,7 +46,7 @@ class Slips:
             others = [each for each in story.sites if each is not site and not each.is_clone]
             story.recreate(site, rng.choice([*others, None]) or self._unrelated(), accepts=False)
         elif kind == "put_back":
-            stored = stored if self._put_back(site) else None
+            self._put_back(site)
         elif kind == "cancel":
             story.cancel(site)
         elif kind == "promote":
@@ -70,12 +70,10 @@ class Slips:
         return self._stranger
 
     def _put_back(self, site):
-        """Return whether its standbys can always tell. They cannot for a snapshot of running nodes, if the metadata has
-        hardly changed since."""
         if site not in self._snapshots:
             self.take_snapshot(site)
             scheduler.run(4)
-        snapshot, was_stopped = self._snapshots.pop(site)
+        snapshot = self._snapshots.pop(site)
         if was_following := site.follower is not None and rng.random() < 0.7:
             site.stop("follower")
         self._story.ledger.note_put_back(site)
@@ -85,7 +83,6 @@ class Slips:
         if was_following:
             site.follow()
         site.changed_at = scheduler.peek()
-        return was_stopped
 
     def _stored_twice(self):
         """Return the keys that the only serving site shares with a standby that has no problem. None: there is none."""
