@@ -27,7 +27,7 @@ from shardkv.standby.arrivals import before_gap, last_whole
 from shardkv.standby.copies import KeyspaceCopy, possible_replicas
 from shardkv.standby.definitions import copy_caches, copy_limit, copy_users, defined_by
 from shardkv.standby.expiry import ClockReading, note_early_expiry, read_clocks
-from shardkv.standby.pausing import has_undone_series, reason_to_pause
+from shardkv.standby.pausing import reason_to_pause
 from shardkv.standby.positions import POSITIONS_ROW, KeyspacePosition, Positions, own_identity
 from shardkv.standby.source import LastMarks, StandbySource, stored_as
 from shardkv.standby.steps import STEP_BYTES, ApplierStep
@@ -85,6 +85,12 @@ def note_source(positions: Positions, marks: LastMarks) -> None:
     positions.starts = marks.starts
     positions.existing = [*marks.ends] if marks.newest.existing is None else marks.newest.existing
     positions.term = max(positions.term, marks.newest.term)
+
+
+def note_undone(positions: Positions, marks: LastMarks) -> None:
+    for position in positions.keyspaces.values():
+        if marks.undone and position.mark and stored_as(position.mark).series in marks.undone:
+            position.is_undone = True
 
 
 class Applier:
@@ -177,7 +183,7 @@ class Applier:
             self._check_identity(name)
             self._add_replicas(name)
         before_ms = positions.source_ms
-        positions.is_undone |= has_undone_series(positions, marks)
+        note_undone(positions, marks)
         positions.paused_for = reason_to_pause(positions, marks, self._topology.role, cluster_id_of(self._topology))
         positions.is_held = bool(positions.paused_for) or self._must_hold(marks)
         if not positions.is_held and not self._are_outdated(marks):

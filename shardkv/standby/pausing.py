@@ -13,7 +13,7 @@ def reason_to_pause(positions: Positions, marks: LastMarks, role: RoleDocument, 
     """Return a sentence that says why the standby must keep its data. Empty: it can apply these marks."""
     if not positions.source_ms:
         return ""
-    if positions.is_undone:
+    if any(each.is_undone for each in positions.keyspaces.values()):
         return (
             f"Its source, cluster {role.peer}, lacks changes that it has had: it was put back to a snapshot, or all "
             "replicas of a shard have lost their last writes."
@@ -31,12 +31,6 @@ def reason_to_pause(positions: Positions, marks: LastMarks, role: RoleDocument, 
     if _is_unrelated(before, now, role.peer):
         return f"Its source, cluster {role.peer}, has been emptied, and has other data now."
     return ""
-
-
-def has_undone_series(positions: Positions, marks: LastMarks) -> bool:
-    """A keyspace that is still being copied has nothing to lose."""
-    reached = (stored_as(each.mark).series for each in positions.keyspaces.values() if each.mark)
-    return not marks.undone.isdisjoint(reached)
 
 
 def _continues_a_series(positions: Positions, marks: LastMarks) -> bool:

@@ -43,6 +43,8 @@ class KeyspacePosition(msgspec.Struct, omit_defaults=True):
     """By how much a clock has expired its keys too early (Y13)."""
     replicas: int = 0
     """The number that it should have, if it was copied with fewer since nodes were down."""
+    is_undone: bool = False
+    """Whether the source has lost changes of the series of `mark` (Y20). It outlasts a `prune` of that series."""
 
     def may_expire_after(self, start_ms: int) -> bool:
         return self.expiries is None or self.expiries[1] > start_ms
@@ -82,8 +84,6 @@ class Positions(msgspec.Struct, omit_defaults=True):
     """Why it keeps its data until the operator decides (Y18). It is then held too."""
     starts: KnownStarts | None = None
     """Of the source's nodes, as in the newest mark."""
-    is_undone: bool = False
-    """Whether the source has lost changes of a series that it has applied (Y20). It outlasts a `prune` of that."""
 
     @classmethod
     def decode(cls, row: bytes | None) -> Positions:

@@ -13,7 +13,7 @@ import pytest
 from shardkv.backup import Progress, list_backups, list_periods, verify_backups
 from shardkv.backup.location.objects import Directory
 from shardkv.cli import progress
-from shardkv.cli.admin import backup_progress as commands
+from shardkv.cli.admin import backup_options, backup_progress
 from shardkv.cli.main import main
 from shardkv.errors import InvalidArgument, StoreLocked
 from tests.shardkv.backup.world import GOLDEN, GOLDEN_CHANGES, GOLDEN_KEY, contents, write_key
@@ -24,7 +24,7 @@ from tests.worlds.following import following
 def test_each_phase_shows_bytes_the_rate_and_the_time_left(monkeypatch, capsys, quiet):
     clock = SimpleNamespace(now=0)
     monkeypatch.setattr(progress, "time", SimpleNamespace(monotonic=lambda: clock.now))
-    with commands.BackupProgress(quiet=quiet, has_bar=True) as show:
+    with backup_progress.BackupProgress(quiet=quiet, has_bar=True) as show:
         for phase in ("copying", "verifying", "replaying", "replicating", "comparing", "writing"):
             for done in (0, 20_000_000):
                 clock.now += done / 2_000_000
@@ -72,7 +72,9 @@ def test_one_share_finds_damage_and_the_later_ones_keep_reporting_it(tmp_path, p
 def test_daily_shares_follow_the_date(monkeypatch, capsys):
     numbers = []
     for day in range(3):
-        monkeypatch.setattr(commands, "date", SimpleNamespace(today=lambda day=day: date(2027, 2, 27) + timedelta(day)))
+        monkeypatch.setattr(
+            backup_options, "date", SimpleNamespace(today=lambda day=day: date(2027, 2, 27) + timedelta(day))
+        )
         assert main(["backup", "verify", str(GOLDEN), "--share", "daily/3", "--json"]) == 0
         numbers.append(json.loads(capsys.readouterr().out)["share"])
     assert sorted(numbers) == [[1, 3], [2, 3], [3, 3]]

@@ -8,7 +8,7 @@ from shardkv.control.commands import roles
 from shardkv.control.status import role_status
 from shardkv.standby import copies, creating, expiry, pausing, promotion, steps, stopping, switching, telling, watching
 from shardkv.standby.ages import MarkAges
-from shardkv.standby.applier import Applier
+from shardkv.standby.applier import Applier, note_undone
 from shardkv.standby.positions import Positions
 from shardkv.standby.replacing import SourceCheck
 from shardkv.standby.running import StandbyRun
@@ -27,7 +27,7 @@ DIFFERS, CHANGED, SUM, BOTH = "differs from", "has changed the standby", "wrong 
 _PROGRAMS, _READ = "programs_try_to_change_a_standby", "standby_is_read_within_a_moment"
 _HALF, _RETURN = "source_and_applier_are_lost_within_a_moment", "source_returns_after_a_promotion"
 _REHEARSAL, _SWITCH = "standby_rehearses_and_is_promoted_from_a_copy", "sites_switch_there_and_back"
-_NOT_UNDONE = pausing.has_undone_series, "return ", "return False and "
+_NOT_UNDONE = note_undone, "is_undone = True", "is_undone = False"
 _SKIP_GAP = "setattr(position, 'mark' if position.mark else 'copy', end.name)"
 _LAST_WAIT = (
     "self._freeze(theirs)\n            _wait_for_marks(theirs, applier.source, applier.catch_up, self._limit.check)"
@@ -300,6 +300,11 @@ STANDBY_REMOVALS = {
         _NOT_UNDONE,
     ),
     "Y20/beyond-head": ("running_source_is_put_back_at_once", GIVEN_UP, _NOT_UNDONE),
+    "Y20/lasting": (
+        "pause_outlasts_the_series_that_was_undone",
+        GIVEN_UP,
+        (note_undone, "if marks.undone and", "position.is_undone = False\n        if marks.undone and"),
+    ),
     "Y20/skipped": (
         "running_source_is_put_back_at_once_and_takes_writes",
         GIVEN_UP,

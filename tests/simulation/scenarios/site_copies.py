@@ -1,5 +1,7 @@
 """A source is put back to a snapshot, or rebuilt by a restore. Its id and its versions then prove nothing."""
 
+import shutil
+
 from tests.simulation.sites import SimulatedSite, Sites, check_sum, new_keyspace
 from tests.simulation.story import expect
 from tests.simulation.world import scheduler
@@ -74,6 +76,21 @@ def _put_back_at_once(s, change, *, writes, stops_follow):
 def running_source_is_put_back_at_once():
     s = Sites(is_small=True)
     return _put_back_at_once(s, lambda: _write(s.east, "undone", 4), writes=0, stops_follow=True)
+
+
+def pause_outlasts_the_series_that_was_undone():
+    s = Sites(is_small=True)
+    snapshot = s.east.snapshot()
+    _write(s.east, "undone", 4)
+    s.expect_equal(s.west)
+    stored = s.west.contents()
+    s.east.put_back(snapshot)
+    s.expect_paused(s.west, stored)
+    s.east.follower.kill()
+    shutil.rmtree(s.east.location)
+    s.east.follow()
+    s.expect_paused(s.west, stored)
+    return s
 
 
 def running_source_is_put_back_at_once_and_takes_writes():
