@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
+from math import inf
 from typing import Any, Protocol, TypeVar, cast
 
 from shardkv.limits import DEFAULT_LIMITS
@@ -23,6 +24,20 @@ def bookkeeping() -> Iterator[None]:
         yield
     finally:
         IS_BOOKKEEPING.reset(token)
+
+
+LEASE_ENDS_AT = ContextVar("shardkv_lease_ends_at", default=inf)
+
+
+@contextmanager
+def before_lease_ends(ends_at: float) -> Iterator[None]:
+    """Mark calls that are useless after this `time.monotonic()`. They pass a crowd that would keep them too long."""
+    outer = LEASE_ENDS_AT.get()
+    LEASE_ENDS_AT.set(ends_at)
+    try:
+        yield
+    finally:
+        LEASE_ENDS_AT.set(outer)  # `reset` fails if the collector closes a coroutine, in another context
 
 
 class LockWakeups(Protocol):

@@ -12,9 +12,10 @@ from typing import Any, Generic, Literal, Self
 
 from shardkv.errors import InvalidArgument, KeyspaceFull, LeaseLost, ShardKVError
 from shardkv.layers.aio import AsyncRawStore
+from shardkv.layers.contexts import before_lease_ends
 from shardkv.queues import job_changes
 from shardkv.queues.aio.background import current_owner
-from shardkv.queues.aio.keeper import AsyncJobBatch, AsyncJobKeeper, batches_of
+from shardkv.queues.aio.keeper import AsyncJobBatch, AsyncJobKeeper, batches_of, first_lease_end
 from shardkv.queues.aio.listener import AsyncQueueListeners
 from shardkv.queues.aio.store import AsyncQueueStore, wall_us
 from shardkv.queues.aio.taker import AsyncQueueTaker
@@ -244,7 +245,8 @@ class AsyncQueueWorkers:
         batches = batches_of(jobs)
         self.keeper.discard(jobs)
         held = {job: change for job, change in zip(jobs, changes, strict=True) if job._state == "held"}
-        outdated = await self.store.apply_each(list(held.values()))
+        with before_lease_ends(first_lease_end(held)):
+            outdated = await self.store.apply_each(list(held.values()))
         for job in held:
             job._state = "lost" if job._stored.key in outdated else "ended"
         if missed := [job for job in jobs if job not in held or job._stored.key in outdated]:

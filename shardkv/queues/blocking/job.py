@@ -12,10 +12,11 @@ from typing import Any, Generic, Literal, Self
 
 from shardkv.errors import InvalidArgument, KeyspaceFull, LeaseLost, ShardKVError
 from shardkv.layers.blocking import RawStore
+from shardkv.layers.contexts import before_lease_ends
 from shardkv.queues import job_changes
 from shardkv.queues.arguments import RetryPolicy, to_delay_s, to_lease_s
 from shardkv.queues.blocking.background import current_owner
-from shardkv.queues.blocking.keeper import JobBatch, JobKeeper, batches_of
+from shardkv.queues.blocking.keeper import JobBatch, JobKeeper, batches_of, first_lease_end
 from shardkv.queues.blocking.listener import QueueListeners
 from shardkv.queues.blocking.store import QueueStore, wall_us
 from shardkv.queues.blocking.taker import QueueTaker
@@ -244,7 +245,8 @@ class QueueWorkers:
         batches = batches_of(jobs)
         self.keeper.discard(jobs)
         held = {job: change for job, change in zip(jobs, changes, strict=True) if job._state == "held"}
-        outdated = self.store.apply_each(list(held.values()))
+        with before_lease_ends(first_lease_end(held)):
+            outdated = self.store.apply_each(list(held.values()))
         for job in held:
             job._state = "lost" if job._stored.key in outdated else "ended"
         if missed := [job for job in jobs if job not in held or job._stored.key in outdated]:

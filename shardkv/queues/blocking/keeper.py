@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary, ref
 
 from shardkv.errors import ClientClosed, ShardKVError, StoreClosed
+from shardkv.layers.contexts import before_lease_ends
 from shardkv.queues import job_changes
 from shardkv.queues.blocking.background import Wakeup, spawn
 from shardkv.queues.blocking.store import QueueStore
@@ -51,6 +52,10 @@ class JobBatch:
 
 def batches_of(jobs: Iterable[QueueJob[Any]]) -> list[JobBatch]:
     return list(filter(None, dict.fromkeys([job._batch for job in jobs])))
+
+
+def first_lease_end(jobs: Iterable[QueueJob[Any]]) -> float:
+    return min([job._held_until for job in jobs], default=math.inf)
 
 
 class JobKeeper:
@@ -94,7 +99,8 @@ class JobKeeper:
         waiting = _due([job for batch in batches for job in batch.members()], started_at)
         leases_s = {job: job._lease_s for job in (*jobs, *waiting)}
         changes = [job_changes.extend(self._store.keys, job._stored, lease_s) for job, lease_s in leases_s.items()]
-        outdated = self._store.apply_each(changes)
+        with before_lease_ends(first_lease_end(leases_s)):
+            outdated = self._store.apply_each(changes)
         for job, lease_s in leases_s.items():
             if job._stored.key not in outdated:
                 job._held_until = started_at + lease_s

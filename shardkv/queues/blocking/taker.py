@@ -12,6 +12,7 @@ from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
 from shardkv.errors import KeyspaceFull, OutcomeUnknown, ShardKVError, UnsupportedFormat
+from shardkv.layers.contexts import before_lease_ends
 from shardkv.queues import job_changes
 from shardkv.queues.arguments import JOBS_PER_WRITE_MAX, RetryPolicy, WantedJobs
 from shardkv.queues.blocking.background import Wakeup, spawn
@@ -114,15 +115,16 @@ class QueueTaker:
         try:
             moved = self._mover.move(move, wanted.lease_s, deletes)
             on_deleted()
-            jobs = self._jobs_of(move, moved)
-            self.store.drop_waiting_rows(jobs)
-            if jobs and wanted.count > 1:
-                jobs = self._before_suspects(jobs, policy, is_solo=move.limit == 1)
-            if jobs and not policy.max_interruptions:
-                token = os.urandom(8).hex().encode()
-                targets.append(self.store.keys.running_key(token, b""))
-                jobs = self._count_attempts(jobs, token, wanted.lease_s)
-            take = QueueTake(jobs, self.store.payloads_of(jobs), leased_at)
+            with before_lease_ends(leased_at + wanted.lease_s):
+                jobs = self._jobs_of(move, moved)
+                self.store.drop_waiting_rows(jobs)
+                if jobs and wanted.count > 1:
+                    jobs = self._before_suspects(jobs, policy, is_solo=move.limit == 1)
+                if jobs and not policy.max_interruptions:
+                    token = os.urandom(8).hex().encode()
+                    targets.append(self.store.keys.running_key(token, b""))
+                    jobs = self._count_attempts(jobs, token, wanted.lease_s)
+                take = QueueTake(jobs, self.store.payloads_of(jobs), leased_at)
         except UnsupportedFormat:
             raise
         except ShardKVError as error:
