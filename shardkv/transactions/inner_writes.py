@@ -77,6 +77,11 @@ def _open_attempts() -> list[tuple[InnerWrites, Attempt]]:
     return [(call, attempt) for call, weak in RUNNING.get() if (attempt := weak()) and not attempt.has_ended]
 
 
+def is_inside_attempt() -> bool:
+    """Return whether the current code belongs to the function or block of a running attempt."""
+    return bool(RUNNING.get() and _still_running())
+
+
 def check_inner_writes(scope: object, writes: Iterable[InnerWrite]) -> None:
     """Call this before a write, if `RUNNING` is not empty. Raises InvalidArgument; see `InnerWrites.check`."""
     if IS_BOOKKEEPING.get():

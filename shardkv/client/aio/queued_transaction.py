@@ -1,7 +1,7 @@
 """`QueuedTransaction`: sends the requests of one transaction, each when it is its turn (O14, O18).
 
     a reservation of a key on which it has conflicted    waits in the line of that key
-    a first request with such a key, of such a function  too, since its attempt would only conflict
+    a first request with such a key, of such a function  too, since its attempt would only conflict; not if it is nested
     a commit that has read such a key                    conflicts without being sent
     any other read, check or commit                      waits for the window of its first request
 
@@ -11,23 +11,26 @@ Invariants: a request ends within its timeout, including these waits; a transact
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from typing import Any
 
 from shardkv.client.aio.window import KEY_SILENCE_S, KeyLine, Window
 from shardkv.client.aio.windows import QueuedCall, Windows
 from shardkv.errors import DeadlineExceeded, TransactionConflict
 from shardkv.transactions.aio import Send
+from shardkv.transactions.inner_writes import is_inside_attempt
 from shardkv.transactions.retries import Retries
 from shardkv.wire.checks import CHECK
 from shardkv.wire.frames import Message, Read, Write
 from shardkv.wire.messages import ScanRequest
 from shardkv.wire.scan_many import ScanMany
-from shardkv.wire.transactions import ClaimKind, ClaimRequest, Release
+from shardkv.wire.transactions import RANGE, ClaimKind, ClaimRequest, Release
 
 _QUEUED = Read, Write, ScanRequest, ScanMany, ClaimRequest
 _OTHERS_WAIT = "Other calls of this client wait for the key."
 SAME_KEY_PLACES = 8
-"""The smallest window for requests with the same first key."""
+"""The smallest window for requests that share one of their first keys."""
+FIRST_KEYS_MAX = 8
 KEY_WINDOWS_MAX = 16
 """With more such windows, the client would start too much at once."""
 TIMEOUT_MIN_S = 0.001
@@ -45,6 +48,7 @@ class QueuedTransaction:
         self._after_wait: asyncio.Event | None = None
         self._may_hold = False
         """Whether a node may have a reservation of this call."""
+        self._is_nested = is_inside_attempt()
 
     async def __call__(self, request: Message, timeout_s: float) -> Any:
         is_reservation = type(request) is ClaimRequest and request.kind is ClaimKind.RESERVATION
@@ -56,7 +60,7 @@ class QueuedTransaction:
         if self._is_busy or (self._may_hold and not is_reservation) or type(request) not in _QUEUED:
             self._may_hold |= is_reservation
             return await self._send(request, timeout_s)
-        queued = self._queued = self._queued or _QueuedRequest(self._windows, self._retries)
+        queued = self._queued = self._queued or _QueuedRequest(self._windows, self._retries, is_nested=self._is_nested)
         self._is_busy = self._is_waiting = True
         try:
             try:
@@ -90,12 +94,14 @@ class QueuedTransaction:
 class _QueuedRequest(QueuedCall):
     """The waits of a transaction's requests, one at a time."""
 
-    def __init__(self, windows: Windows, retries: Retries) -> None:
+    def __init__(self, windows: Windows, retries: Retries, *, is_nested: bool) -> None:
         super().__init__(windows, retries.timeout_s)
         self._retries = retries
+        self._is_nested = is_nested
+        """Whether the function of another transaction waits for it. That one may hold a busy key."""
         self._called_at = windows.time_of_call()
         self._window: Window | None = None
-        self._first_key: bytes | None = None
+        self._first_keys: Sequence[bytes] = ()
         self._line_key: bytes | None = None
         """Both as the current request has entered them in `Windows`."""
         self._first_line: KeyLine | None = None
@@ -110,9 +116,9 @@ class _QueuedRequest(QueuedCall):
             await self._wait_to_reserve(request)
         elif not (self._windows.lines and await self._wait_for_busy_key(request)):
             window = self._window = self._window or self._windows.of("transactions", self._node_of(request))
-            key = request.keys[0] if type(request) is Read or type(request) is Write else None
-            if key in self._windows.by_key or not self._try_enter(window, self._rank()):
-                await self._wait_for_window(window, key, request)
+            by_key = self._windows.by_key
+            if (by_key and by_key.keys() & _first_keys_of(request)) or not self._try_enter(window, self._rank()):
+                await self._wait_for_window(window, request)
         return timeout_s if self._sent_at == asked_at else max(self._deadline - self._sent_at, TIMEOUT_MIN_S)
 
     def _node_of(self, request: Message) -> str:
@@ -120,12 +126,14 @@ class _QueuedRequest(QueuedCall):
             return self._windows.node_of_keys(request.keys)
         return self._windows.node_of(request.start, request.stop) if type(request) is ScanRequest else ""
 
-    async def _wait_for_window(self, window: Window, key: bytes | None, request: Message) -> None:
-        """Many requests with the same first key get a window of their own, so that others need not wait for them."""
+    async def _wait_for_window(self, window: Window, request: Message) -> None:
+        """Many requests with the same key get a window of their own, so that others need not wait for them."""
         rank = self._rank()
-        if key is not None:
-            by_key, first_keys, self._first_key = self._windows.by_key, self._windows.first_keys, key
-            first_keys[key] = first_keys.get(key, 0) + 1
+        if keys := _first_keys_of(request):
+            by_key, first_keys, self._first_keys = self._windows.by_key, self._windows.first_keys, keys
+            for key in keys:
+                first_keys[key] = first_keys.get(key, 0) + 1
+            key = next(filter(by_key.__contains__, keys), None) or max(keys, key=first_keys.__getitem__)
             if key not in by_key and first_keys[key] > SAME_KEY_PLACES and len(by_key) < KEY_WINDOWS_MAX:
                 by_key[key] = Window(SAME_KEY_PLACES, KEY_SILENCE_S)
             window = by_key.get(key, window)
@@ -140,7 +148,7 @@ class _QueuedRequest(QueuedCall):
 
     def _busy_key_of(self, request: Message) -> bytes | None:
         """Return the key of a first request for which many calls of the same function already wait."""
-        if self._has_started or not (type(request) is Read or type(request) is Write):
+        if self._has_started or self._is_nested or not (type(request) is Read or type(request) is Write):
             return None
         origin, lines = self._retries.origin, self._windows.lines
         if origin is not None:
@@ -212,14 +220,23 @@ class _QueuedRequest(QueuedCall):
     def leave(self) -> None:
         super().leave()
         windows = self._windows
-        if (key := self._first_key) in windows.first_keys:
+        for key in filter(windows.first_keys.__contains__, self._first_keys):
             windows.first_keys[key] -= 1
             if not windows.first_keys[key]:
                 del windows.first_keys[key]
                 windows.by_key.pop(key, None)
-        if (key := self._line_key) in windows.lines and windows.lines[key].is_empty:
-            del windows.lines[key]
-        self._first_key = self._line_key = None
+        if (line_key := self._line_key) in windows.lines and windows.lines[line_key].is_empty:
+            del windows.lines[line_key]
+        self._first_keys, self._line_key = (), None
+
+
+def _first_keys_of(request: Message) -> Sequence[bytes]:
+    """Return the first key of a read, or the first ones that a commit changes."""
+    if type(request) is not Write:
+        return request.keys[:1] if type(request) is Read else ()
+    assert isinstance(request.kinds, bytes)
+    rows = zip(request.keys, request.kinds[: 1 + FIRST_KEYS_MAX], strict=False)  # the first row repeats the home key
+    return [*{key: None for key, kind in rows if kind not in (CHECK, RANGE)}]
 
 
 def _changes_what_it_read(commit: Write, at: int) -> bool:

@@ -6,6 +6,7 @@ A call on one key has no window: those of one tick share a frame.
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Sequence
 from math import inf, nextafter
 from typing import Any
@@ -16,6 +17,7 @@ from shardkv.client.core.direct import NodeDirectory
 from shardkv.client.core.retries import Attempts
 from shardkv.client.core.scan_many import ManyPagesCall
 from shardkv.errors import DeadlineExceeded, OutcomeUnknown, Overloaded, ShardKVError, UnavailableError
+from shardkv.layers.contexts import LEASE_ENDS_AT
 from shardkv.wire.operations import SHORT_ROWS
 
 SHAPES = {
@@ -34,6 +36,8 @@ KEYS_SAMPLED = 8
 HEAD_START_SHARE = 0.2
 """A later request of a call passes the first ones that have waited less than this share of a timeout longer. If it
 passed all of them, a crowd would have one timeout for all its requests together, instead of one for each."""
+LEASE_SHARE = 0.25
+"""A request for a leased job ranks as if its deadline came after this share of what is left of the lease."""
 COUNT_ROUND_SHARE = 0.2
 """One request of each count of a window takes about this share of a timeout in all."""
 RETRY_AFTER_MS = 250
@@ -74,6 +78,7 @@ class Windows:
         return self._last_called_at
 
     def of(self, kind: str, node: str) -> Window:
+        self.running_loop()  # a call from another loop, which is refused, may have come since this call began
         return self._by_node.get((kind, node)) or self._by_node.setdefault((kind, node), Window(*SHAPES[kind]))
 
     def of_call(self, call: ClientCall) -> Window | None:
@@ -123,9 +128,10 @@ class QueuedCall:
 
     def _rank(self) -> float:
         """Return the position of the current request in a window: the earliest deadline goes first."""
-        if self._has_started:
-            return self._deadline - HEAD_START_SHARE * self._timeout_s
-        return self._deadline + self.patience_s
+        rank = self._deadline + (-HEAD_START_SHARE * self._timeout_s if self._has_started else self.patience_s)
+        if (ends_at := LEASE_ENDS_AT.get()) == inf:
+            return rank
+        return min(rank, self._loop.time() + LEASE_SHARE * (ends_at - time.monotonic()))
 
     def _try_enter(self, window: Window, rank: float) -> bool:
         self._place = window.try_enter(rank)

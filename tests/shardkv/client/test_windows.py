@@ -2,6 +2,7 @@
 
 import asyncio
 from dataclasses import dataclass
+from functools import partial, wraps
 
 import pytest
 
@@ -11,7 +12,7 @@ from shardkv.client.aio.window import KeyLine, Window
 from shardkv.errors import DeadlineExceeded, TransactionConflict
 from shardkv.limits import Limits
 from shardkv.transactions.cluster import ClusterBackend
-from shardkv.transactions.retries import Retries
+from shardkv.transactions.retries import Retries, origin_of
 
 NEVER_S = 1000
 CROWD = 50
@@ -157,6 +158,55 @@ async def test_closing_ends_the_calls_that_wait(db):
     await asyncio.sleep(0)
     await db.close()
     assert {type(result) for result in await calls} - {int} == {ClientClosed}
+
+
+async def test_a_call_that_gets_its_turn_after_the_close_opens_no_connection(db):
+    await db.ping()
+    nodes = db._transport._nodes
+    await nodes._fetch_routes(db._transport._peer)
+    await db.close()
+    for node, channel in nodes._known[1].items():
+        assert nodes.channel_to(node) is None and not channel.started
+    assert nodes.has_routes
+
+
+async def test_a_call_from_another_loop_leaves_no_window_behind():
+    async def intrude():
+        of_client.running_loop()
+        of_client.of("reads", "")
+
+    of_client = windows.Windows()
+    of_client.running_loop()
+    await asyncio.to_thread(asyncio.run, intrude())
+    assert of_client.of("reads", "")._loop is asyncio.get_running_loop()
+
+
+def test_functions_with_one_decorator_have_different_origins():
+    def logged(function):
+        return wraps(function)(lambda tx: function(tx))
+
+    assert origin_of(logged(put_in)) == origin_of(partial(logged(put_in))) != origin_of(logged(read_twice))
+
+
+def test_a_block_has_its_origin_also_behind_a_wrapper(db):
+    def wrapped():  # as with tracing
+        return db.transaction()
+
+    def first():
+        return aiter(wrapped())
+
+    def second():
+        return aiter(wrapped())
+
+    assert first()._retries.origin == first()._retries.origin != second()._retries.origin
+
+
+def test_a_call_that_gets_no_turn_for_a_key_is_not_repeated():
+    """Its turn is refused a little before its timeout. It would ask again in each tick until then."""
+    retries = Retries(ClusterBackend(bytes(24), Limits(), 1), Limits(), 1, lambda: 0)
+    retries.restart_timeout()
+    with pytest.raises(TransactionConflict, match="last on the key b'key'"):
+        retries.require_time_after(retries.timed_out_on(b"key"))
 
 
 def test_a_check_that_outlasts_its_lease_is_no_conflict():

@@ -84,6 +84,11 @@ OVERLOAD_REMOVALS = {
         "keep others from their turn",
         (QueuedRequests.wait, "elif isinstance(call, CountCall):", "elif False:"),
     ),
+    "O16/lease": (
+        "job_keeps_its_lease_beside_a_crowd",
+        "until its lease has ended",
+        (QueuedCall._rank, "LEASE_ENDS_AT.get()", "inf"),
+    ),
     "O17/started": (
         "crowd_on_two_keys_takes_seconds_to_start",
         "Losers crowd out",
@@ -97,7 +102,12 @@ OVERLOAD_REMOVALS = {
     "O17/key": (
         "crowd_of_blind_commits_on_one_key_delays_no_other",
         "A busy key delays",
-        (_QueuedRequest._wait_for_window, "if key is not None:", "if False:"),
+        (_QueuedRequest._wait_for_window, "if keys := _first_keys_of(request):", "if False:"),
+    ),
+    "O18/nested": (
+        "holder_of_a_busy_key_reads_it_in_a_nested_transaction",
+        "waits behind those",
+        (_QueuedRequest._busy_key_of, "self._is_nested or ", ""),
     ),
     "O18": (
         "crowd_on_two_keys_comes_at_once",

@@ -247,14 +247,14 @@ def crowd_on_two_keys_comes_at_three_times_their_rate():
     return _crowd_on_two_keys(every=1 / 3)
 
 
-def crowd_of_blind_commits_on_one_key_delays_no_other():
+def _crowd_of_blind_commits(keys_of):
     s = Stage(sync_s=0.005)
 
-    async def overwrite(tx):
-        tx.put_many({s.a: "x", s.b: "x"})
+    async def overwrite(tx, number):
+        tx.put_many(dict.fromkeys(keys_of(s, number), "x"))
 
     async def program(db):
-        calls = [db.transact(overwrite) for _ in range(300)]
+        calls = [db.transact(overwrite, number) for number in range(300)]
         blind = asyncio.ensure_future(_crowd(calls))
         await asyncio.sleep(1)
         others = await _crowd(db.transact(_increase, s.a + b"%d" % number, s.b + b"-%d" % number) for number in (0, 1))
@@ -264,3 +264,55 @@ def crowd_of_blind_commits_on_one_key_delays_no_other():
         expect(errors.keys() == {None}, "A crowd that fits into its timeouts fails.")
 
     return _in_client(s, program, timeout=10).end()
+
+
+def crowd_of_blind_commits_on_one_key_delays_no_other():
+    return _crowd_of_blind_commits(lambda s, number: [s.a, s.b])
+
+
+def crowd_of_commits_that_share_their_second_key_delays_no_other():
+    return _crowd_of_blind_commits(lambda s, number: [s.a + b"/%d" % number, s.a + b"last", s.b + b"/%d" % number])
+
+
+def holder_of_a_busy_key_reads_it_in_a_nested_transaction():
+    """Both come from one function, as with a helper of the program."""
+    s = Stage()
+
+    async def program(db):
+        async def step(tx, is_outer):
+            if is_outer:
+                await _increase(tx, s.a)
+                await db.transact(step, False)
+            else:
+                await tx.get(s.a)
+
+        errors = _errors(await _crowd(db.transact(step, True) for _ in range(60)))
+        expect(errors.keys() == {None}, f"The holder of a key waits behind those that wait for it: {errors}")
+
+    return _in_client(s, program).end()
+
+
+def job_keeps_its_lease_beside_a_crowd():
+    """It is taken, renewed and finished while a crowd waits for longer than its lease."""
+    s, lease_s = Stage(), 4
+
+    async def program(db):
+        async def work():
+            first, second = await queue.take_many(2, lease=lease_s)  # reads their payloads in a batch
+            async with first:
+                await asyncio.sleep(lease_s)
+                first.check()
+            await second.finish()
+
+        queue = db.queue("jobs")
+        await queue.put_many([bytes(100_000)] * 2)
+        key = queue._store.keys.payloads
+        prefix = next(each for each in (s.a, s.b, s.c) if s.node_of(each) == s.node_of(key))
+        reads = [db.get_many([prefix, prefix + b"warm"]) for _ in range(1500)]
+        crowd = asyncio.ensure_future(_crowd([*reads, *_batches(db, prefix, 5000)]))
+        ended = await _end_of(work(), after_s=0.1)
+        expect(ended.error is None and ended.seconds < 2.5 * lease_s, f"A job waits until its lease has ended: {ended}")
+        expect(not crowd.done(), "The crowd is too small.")
+        await crowd
+
+    return _in_client(s, program, send_s=SEND_S, queue_timeout=60).end()
