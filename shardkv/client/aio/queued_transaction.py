@@ -163,7 +163,7 @@ class _QueuedRequest(QueuedCall):
         if (key := self._busy_key_of(request)) is not None:
             self.leave()
             self._first_line = lines[key]
-            if not await self._enter_line(key):
+            if not await self._enter_line(key, may_pass=type(request) is Read):  # the key's holder may wait for it
                 raise self._retries.timed_out_on(key)
             return True
         if self._has_started and type(request) is Write and self._retries.origin is not None:
@@ -184,7 +184,7 @@ class _QueuedRequest(QueuedCall):
         key = next((each for each in claim.exclusive if each in lines and lines[each].is_long), conflict_key)
         (lines.get(key) or lines.setdefault(key, KeyLine())).origins.add(self._retries.origin)
         left_s = self._deadline - self._sent_at
-        if not await self._enter_line(key):
+        if not await self._enter_line(key, may_pass=False):
             raise TransactionConflict(_OTHERS_WAIT, detail=self._retries.obstacle)
         claim.age_ms += max(0, round(1000 * (left_s - (self._deadline - self._sent_at))))
 
@@ -193,9 +193,9 @@ class _QueuedRequest(QueuedCall):
         if line is not None:
             line.note_conflict()
 
-    async def _enter_line(self, key: bytes) -> bool:
+    async def _enter_line(self, key: bytes, *, may_pass: bool) -> bool:
         line, self._line_key = self._windows.lines[key], key
-        return self._try_enter(line, self._called_at) or await self._enter(line, self._called_at)
+        return self._try_enter(line, self._called_at) or await self._enter(line, self._called_at, may_pass=may_pass)
 
     def _note_wait(self, since: float, free_s: float) -> None:
         super()._note_wait(since, free_s)

@@ -114,12 +114,15 @@ class Window:
             return None
         return self._new_place(rank)
 
-    async def enter(self, rank: float, deadline: float, timeout_s: float, *, has_started: bool) -> Place | None:
-        """Wait for a place. None: too little time is left before `deadline`."""
+    async def enter(
+        self, rank: float, deadline: float, timeout_s: float, *, has_started: bool, may_pass: bool = True
+    ) -> Place | None:
+        """Wait for a place. None: too little time is left before `deadline`. `may_pass`: the others, in a silence."""
         turn: asyncio.Future[Place | None] = self._loop.create_future()
         waiter = WindowWaiter(rank, next(self._numbers), deadline, timeout_s, has_started, turn)
         heappush(self._line, waiter)
-        self._newest.append(waiter)
+        if may_pass:
+            self._newest.append(waiter)
         if not self.waiting:
             self._loop.call_soon(self._note_first_tick, self._loop.time())
         self.waiting += 1
@@ -270,7 +273,6 @@ class KeyLine(Window):
 
     def __init__(self) -> None:
         super().__init__(KEY_PLACES, KEY_SILENCE_S)
-        self._newest = deque(maxlen=0)  # they keep their order
         self.origins: set[object] = set()
         """The functions that have reserved the key."""
 

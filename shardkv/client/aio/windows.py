@@ -137,12 +137,14 @@ class QueuedCall:
         self._place = window.try_enter(rank)
         return self._place is not None
 
-    async def _enter(self, window: Window, rank: float) -> bool:
+    async def _enter(self, window: Window, rank: float, *, may_pass: bool = True) -> bool:
         """Wait for a place, and return whether there is one in time."""
         since = self._loop.time()
         deadline = self._deadline + self.patience_s
         try:
-            self._place = await window.enter(rank, deadline, self._timeout_s, has_started=self._has_started)
+            self._place = await window.enter(
+                rank, deadline, self._timeout_s, has_started=self._has_started, may_pass=may_pass
+            )
         finally:
             self._note_wait(since, min(self.patience_s, self._loop.time() - since))
         return self._place is not None and self._loop.time() < self._deadline  # a busy program wakes it late

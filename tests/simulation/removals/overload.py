@@ -109,6 +109,11 @@ OVERLOAD_REMOVALS = {
         "waits behind those",
         (_QueuedRequest._busy_key_of, "self._is_nested or ", ""),
     ),
+    "O18/awaited": (
+        "holder_of_a_busy_key_waits_for_a_task_that_reads_it",
+        "waits behind those",
+        (_QueuedRequest._wait_for_busy_key, "may_pass=type(request) is Read", "may_pass=False"),
+    ),
     "O18": (
         "crowd_on_two_keys_comes_at_once",
         "Losers crowd out",

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections import Counter
+from contextvars import Context
 from statistics import median
 from typing import NamedTuple
 
@@ -286,10 +287,31 @@ def holder_of_a_busy_key_reads_it_in_a_nested_transaction():
             else:
                 await tx.get(s.a)
 
-        errors = _errors(await _crowd(db.transact(step, True) for _ in range(60)))
+        errors = _errors(await _crowd(db.transact(step, True) for _ in range(100)))
         expect(errors.keys() == {None}, f"The holder of a key waits behind those that wait for it: {errors}")
 
     return _in_client(s, program).end()
+
+
+def holder_of_a_busy_key_waits_for_a_task_that_reads_it():
+    """That task runs the same function, and nothing shows that it is awaited."""
+    s = Stage()
+
+    async def program(db):
+        async def step(tx, is_outer):
+            if is_outer:
+                await _increase(tx, s.a)
+                await asyncio.create_task(read(), context=Context())
+            else:
+                await tx.get(s.a)
+
+        async def read():
+            await db.transact(step, False)
+
+        errors = _errors(await _crowd(db.transact(step, True) for _ in range(60)))
+        expect(errors.keys() == {None}, f"The holder of a key waits behind those that wait for it: {errors}")
+
+    return _in_client(s, program, timeout=5).end()
 
 
 def job_keeps_its_lease_beside_a_crowd():
