@@ -153,7 +153,7 @@ class _QueuedRequest(QueuedCall):
         origin, lines = self._retries.origin, self._windows.lines
         if origin is not None:
             for key in request.keys:
-                if (line := lines.get(key)) is not None and line.is_long and origin in line.origins:
+                if (line := lines.get(key)) is not None and line.holds_back(origin, self._timeout_s):
                     return key
         return None
 
@@ -182,7 +182,7 @@ class _QueuedRequest(QueuedCall):
         if conflict_key is None or conflict_key not in claim.exclusive:
             return
         key = next((each for each in claim.exclusive if each in lines and lines[each].is_long), conflict_key)
-        (lines.get(key) or lines.setdefault(key, KeyLine())).origins.add(self._retries.origin)
+        (lines.get(key) or lines.setdefault(key, KeyLine())).timeouts_s[self._retries.origin] = self._timeout_s
         left_s = self._deadline - self._sent_at
         if not await self._enter_line(key, may_pass=False):
             raise TransactionConflict(_OTHERS_WAIT, detail=self._retries.obstacle)

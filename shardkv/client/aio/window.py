@@ -273,13 +273,20 @@ class KeyLine(Window):
 
     def __init__(self) -> None:
         super().__init__(KEY_PLACES, KEY_SILENCE_S)
-        self.origins: set[object] = set()
-        """The functions that have reserved the key."""
+        self.timeouts_s: dict[object, float] = {}
+        """For each function that has reserved the key: the timeout of its latest such call."""
 
     @property
     def is_long(self) -> bool:
         """Whether more calls wait, here or at the node, than it has places."""
         return self.waiting + self.unanswered > KEY_PLACES
+
+    def holds_back(self, origin: object, timeout_s: float) -> bool:
+        """Return whether a new call of this function waits here before its first request.
+
+        One with a shorter timeout does not. It may only read the key, and would fail behind a crowd that finishes.
+        """
+        return self.is_long and timeout_s >= (1 - LAST_SHARE) * self.timeouts_s.get(origin, inf)
 
     def note_answer(self, place: Place, kind: type, took_s: float, timeout_s: float) -> None:
         """Grow with each request of a first attempt, since it may not need the key for long."""

@@ -1,7 +1,7 @@
 """The rules of OVERLOAD.md, removed by edits of the real code. waiting.py has O10."""
 
 from shardkv.client.aio.queued_transaction import _QueuedRequest
-from shardkv.client.aio.window import Window
+from shardkv.client.aio.window import KeyLine, Window
 from shardkv.client.aio.windows import QueuedCall, QueuedRequests
 from shardkv.transport.frame_connection import FrameConnection
 from shardkv.transport.open_requests import OpenRequests
@@ -113,6 +113,11 @@ OVERLOAD_REMOVALS = {
         "holder_of_a_busy_key_waits_for_a_task_that_reads_it",
         "waits behind those",
         (_QueuedRequest._wait_for_busy_key, "may_pass=type(request) is Read", "may_pass=False"),
+    ),
+    "O18/readers": (
+        "hurried_readers_of_a_busy_key_share_a_function_with_its_writers",
+        "only read a busy key",
+        (KeyLine.holds_back, "(1 - LAST_SHARE)", "0.01"),
     ),
     "O18": (
         "crowd_on_two_keys_comes_at_once",

@@ -314,6 +314,24 @@ def holder_of_a_busy_key_waits_for_a_task_that_reads_it():
     return _in_client(s, program, timeout=5).end()
 
 
+def hurried_readers_of_a_busy_key_share_a_function_with_its_writers():
+    s = Stage()
+
+    async def step(tx, is_writer):
+        await (_increase(tx, s.a) if is_writer else tx.get(s.a))
+
+    async def program(db):
+        calls = [db.transact(step, True) for _ in range(400)]
+        writers = asyncio.ensure_future(_crowd(calls))
+        await asyncio.sleep(0.7)
+        errors = _errors(await _crowd((db.transact(step, False, timeout=0.5) for _ in range(20)), 0.01))
+        expect(errors.keys() == {None}, f"Calls that only read a busy key fail: {errors}")
+        expect(not writers.done(), "The crowd is too small.")
+        await writers
+
+    return _in_client(s, program, send_s=SEND_S, timeout=5).end()
+
+
 def job_keeps_its_lease_beside_a_crowd():
     """It is taken, renewed and finished while a crowd waits for longer than its lease."""
     s, lease_s = Stage(), 4
