@@ -2,6 +2,7 @@
 
 0.3.0 has transactions, watchers and `backup follow`. 0.4.0 has a table, a queue and Celery's workers.
 0.7.0 gets both loads, and then read leases and a standby. 0.8.0 has both already, and switches sites afterward.
+So does 0.9.0, which also has a log.
 With UPGRADE_MB=2000, the first test upgrades that much data at the default sizes.
 """
 
@@ -25,7 +26,7 @@ from tests.releases import upgrade_load
 from tests.releases.launched_cluster import LaunchedCluster, old_cluster, scrape
 from tests.shardkv.contrib.celery_world import CeleryWorld
 from tests.worlds.ports import free_port
-from tests.worlds.releases import EIGHTH, FIFTH, FOURTH, NINTH, ROOT, SEVENTH, SIXTH, release
+from tests.worlds.releases import EIGHTH, FIFTH, FOURTH, NINTH, ROOT, SEVENTH, SIXTH, TENTH, release
 from tests.worlds.waiting import until
 from tests.worlds.web import total
 
@@ -290,13 +291,13 @@ def test_no_order_job_or_task_is_lost_or_doubled(tmp_path, version):
 
 
 class Site:
-    """A cluster of 0.8.0 with read leases, and with the two commands that docs/standby.md runs at each site."""
+    """An earlier cluster with read leases, and with the two commands that docs/standby.md runs at each site."""
 
-    def __init__(self, stack, directory, other):
+    def __init__(self, stack, commit, directory, other):
         directory.mkdir()
         self.web_port = free_port()
         options = f"--replicas 3 --secure --web-port {self.web_port}"
-        self.cluster = stack.enter_context(old_cluster(NINTH, directory, options))
+        self.cluster = stack.enter_context(old_cluster(commit, directory, options))
         self.cluster.run("cluster settings read_leases=true")
         self.data = directory / "shardkv-data"
         self._location = directory.with_name(f"from-{directory.name}")
@@ -352,11 +353,12 @@ def wait_for_copy(db, copy):
 
 
 @pytest.mark.parametrize("first", ["standby", "source"])
-def test_two_sites_are_upgraded_one_after_the_other_and_then_switch(tmp_path, first):
-    """All loads are clients of 0.8.0."""
-    python = release(NINTH).python
+@pytest.mark.parametrize("commit", [NINTH, TENTH])
+def test_two_sites_are_upgraded_one_after_the_other_and_then_switch(tmp_path, commit, first):
+    """All loads are clients of the earlier release."""
+    python = release(commit).python
     with ExitStack() as stack:
-        east, west = Site(stack, tmp_path / "east", "west"), Site(stack, tmp_path / "west", "east")
+        east, west = Site(stack, commit, tmp_path / "east", "west"), Site(stack, commit, tmp_path / "west", "east")
         (tmp_path / "cas.pem").write_text("".join((site.data / "tls/ca.pem").read_text() for site in (east, west)))
         login = east.cluster.add_user("admin") | {"ca_file": str(tmp_path / "cas.pem")}
         east_id = json.loads((east.data / "node-1/node.json").read_text())["cluster_id"]
@@ -368,6 +370,7 @@ def test_two_sites_are_upgraded_one_after_the_other_and_then_switch(tmp_path, fi
         west.start_run()
         load = stack.enter_context(running_load(python, both, "{}", "0.1"))
         shop = stack.enter_context(running_load(python, both, "--orders", "east"))
+        log = stack.enter_context(running_load(python, both, "--log", "sales")) if commit == TENTH else None
         wait_for_copy(db, copy)
         west.start_follow()
         reader = stack.enter_context(running_load(python, url_of(login, west), "--standby"))
@@ -379,7 +382,8 @@ def test_two_sites_are_upgraded_one_after_the_other_and_then_switch(tmp_path, fi
         east.wait_for_leased_reads(db, login)
         finish(reader), finish(load)
         reports = {"east": json.loads(finish(shop))}
-        db.append("log:{a}:", "only upgraded servers take this")
+        entries = int(finish(log)) if log else 0
+        db.append(upgrade_load.log_prefix("sales"), str(entries))  # servers of 0.8.0 would refuse it
         db.queue("mail").put("waits through the switch")
         expected = dict(db.scan())
 
@@ -390,6 +394,8 @@ def test_two_sites_are_upgraded_one_after_the_other_and_then_switch(tmp_path, fi
         assert dict(copy.scan()) == expected
         with pytest.raises(ReadOnly):
             db.put("probe", "0")
+        copy.append(upgrade_load.log_prefix("sales"), str(entries + 1))
+        assert [int(value) for _, value in copy.scan(prefix=upgrade_load.log_prefix("sales"))] == [*range(entries + 2)]
         with copy.queue("mail").take() as job:
             assert job.payload == "waits through the switch"
         with running_load(python, both, "--orders", "west") as shop:

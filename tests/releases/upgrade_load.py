@@ -3,6 +3,7 @@
     PYTHON -I upgrade_load.py ADDRESS LOGIN_AS_JSON PAUSE_S    writes, transfers and watchers; from 0.3.0 on
     PYTHON -I upgrade_load.py URL --shop NAME                  a table, a queue and Celery's tasks; from 0.4.0 on
     PYTHON -I upgrade_load.py URL --orders NAME                the same without Celery
+    PYTHON -I upgrade_load.py URL --log NAME                   appends, and a reader of them; from 0.9.0 on
     PYTHON -I upgrade_load.py URL --standby                    reads of the first load's rows on a standby
 
 It prints a line once all its parts have made progress. Any error of a call is a failure.
@@ -206,6 +207,34 @@ class ShopLoad(OrderLoad):
         assert chord(header, app=self.app)(self.app.signature("total")).get(WAIT_S) == 3 * number + 3
 
 
+class LogLoad(RepeatedCalls):
+    """A writer of a log under a plain prefix, and a reader that continues from its last key."""
+
+    def __init__(self, url, name):
+        super().__init__(url, {}, pause_s=0.1)
+        self.prefix, self.read_values = log_prefix(name), []
+        self.position = self.prefix
+
+    def append(self, db, name, number):
+        db.append(self.prefix, str(number))
+
+    def read(self, db, name=None, number=None):
+        for key, value in db.scan(self.position + b"\0", self.prefix + b"\xff"):
+            self.position = key
+            self.read_values.append(int(value))
+
+    def run(self):
+        """At the end, print the number of entries."""
+        self.repeat_until_stdin_closes({"appends": self.append, "reads": self.read})
+        self.read(self.clients[0])
+        assert self.read_values == [*range(self.acknowledged["appends"])], "an entry was lost, doubled or passed"
+        print(len(self.read_values))
+
+
+def log_prefix(name):
+    return b"log:{%b}:" % name.encode()
+
+
 class StandbyLoad(RepeatedCalls):
     """A reader of the counter of `UpgradeLoad`, which must never go back."""
 
@@ -263,6 +292,8 @@ if __name__ == "__main__":
         ShopLoad(sys.argv[1], sys.argv[3]).run()
     elif sys.argv[2] == "--orders":
         OrderLoad(sys.argv[1], sys.argv[3]).run()
+    elif sys.argv[2] == "--log":
+        LogLoad(sys.argv[1], sys.argv[3]).run()
     elif sys.argv[2] == "--standby":
         StandbyLoad(sys.argv[1], {}, pause_s=0.1).run()
     else:
