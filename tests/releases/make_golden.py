@@ -9,6 +9,7 @@ From 0.6.0 on, the bounds of the keyspace `future` await their data, and the set
 From 0.7.0 on, the keyspace `loaded` comes from a bulk load, and a range of it was dropped.
 From 0.8.0 on, reads use leases, and a second cluster in `standby` has the rows of `backups`.
 From 0.9.0 on, the primaries are gathered, and `layers` has a log.
+From 0.10.0 on, it also has a named log, whose first entries are trimmed.
 
 Formats whose data expires or is large, and encrypted backups, have their golden copies beside their own tests.
 Each release also needs `make_pickles.py`.
@@ -48,6 +49,8 @@ DROPPED = "k1"
 HAS_STANDBY = hasattr(Admin, "create_standby")
 HAS_LOGS = hasattr(Client, "append")
 LOG, LOG_ENTRIES = "log:{shop}:", [b"opened", b"sold"]
+HAS_NAMED_LOGS = hasattr(Client, "log")
+NAMED_LOG = "room:{1}"
 MAX_BYTES = 1 << 20
 CACHED = {"number": 7, "pickled": {"day": date(2027, 1, 31)}}
 PAYLOADS = [{"to": "ann"}, "text", b"large" * 20_000]
@@ -153,6 +156,15 @@ def fill_sizes_and_reports(admin, address):
         return db.queue("reports").put("unique", unique="january", delay=CENTURY_S / 2)
 
 
+def fill_named_log(address):
+    """Return the positions of its entries, including the two trimmed ones."""
+    with Client(address, keyspace="layers", timeout=60) as db:
+        log = db.log(NAMED_LOG)
+        positions = [log.append(entry) for entry in (b"trimmed", b"trimmed too", *LOG_ENTRIES)]
+        log.trim(positions[1])
+        return positions
+
+
 def load_and_drop(admin):
     from shardkv_node.bulk import bulk_load
 
@@ -221,6 +233,7 @@ def fill_cluster(address, node):
             with Client(address, keyspace="layers", timeout=60) as db:
                 for entry in LOG_ENTRIES:
                     db.append(LOG, entry)
+        positions = fill_named_log(address) if HAS_NAMED_LOGS else None
         unique_job = fill_sizes_and_reports(admin, address) if HAS_SIZES else None
         cursors = {name: watched_transaction(db) for name, db in clients.items() if hasattr(db, "watch")}
         for db in clients.values():
@@ -231,7 +244,7 @@ def fill_cluster(address, node):
         }
         shards = [[shard.id, shard.node, shard.epoch] for shard in admin.shards()]
         rows = {name: read(db) for name, db in clients.items()}
-        return {"rows": rows, "shards": shards, "watches": watches, "unique_job": unique_job}
+        return {"rows": rows, "shards": shards, "watches": watches, "unique_job": unique_job, "positions": positions}
 
 
 def fill_standby(address):

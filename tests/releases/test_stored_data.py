@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from shardkv import Admin, KeyspaceFull, Periodic, ReadOnly, UnsupportedFormat, __version__
+from shardkv import Admin, EntriesTrimmed, KeyspaceFull, Periodic, ReadOnly, UnsupportedFormat, __version__
 from shardkv.contrib.celery.chords import ChordProgress
 from shardkv.launcher.state import ClusterFile, read_state
 from shardkv.metadata.sqlite_store import SqliteStore
@@ -21,7 +21,8 @@ from tests.worlds.cluster import ClusterWorld
 from tests.worlds.releases import FIRST, SECOND, THIRD
 
 GOLDEN = Path(__file__).with_name("golden")
-WITH_STANDBY = ("0.8.0", "0.9.0")
+WITH_LOGS = ("0.9.0", "0.10.0")
+WITH_STANDBY = ("0.8.0", *WITH_LOGS)
 AFTER_0_4_0 = ("0.5.0", "0.6.0", "0.7.0", *WITH_STANDBY)
 
 
@@ -71,9 +72,11 @@ def test_the_data_of_a_release_opens_whole_with_its_layers_and_stored_changes(re
         assert status.default_replicas == 3 and status.followed is not None
         assert (settings.auto_balance, settings.balance_after_ms) == (False, 12_345)
         assert settings.read_leases == settings.refill_bytes_fixed == (release in WITH_STANDBY)
-        assert settings.gather_primaries == (release == "0.9.0")
+        assert settings.gather_primaries == (release in WITH_LOGS)
         with world.client(keyspace="layers", timeout=30) as db:
-            check_log(db, make_golden.LOG_ENTRIES if release == "0.9.0" else [])
+            check_log(db, make_golden.LOG_ENTRIES if release in WITH_LOGS else [])
+            if release == "0.10.0":
+                check_named_log(db, json.loads((tmp_path / "expected.json").read_text())["positions"])
             check_table(make_golden.orders_in(db))
             check_queue(db.queue("mail"))
             check_chord(ChordProgress(db, "celery-chord-", "group", ttl=None))
@@ -157,6 +160,14 @@ def check_reports(world, unique_job):
 def check_log(db, stored):
     db.append(make_golden.LOG, "later")
     assert [value for _, value in db.scan(prefix=make_golden.LOG)] == [*stored, b"later"]
+
+
+def check_named_log(db, positions):
+    log = db.log(make_golden.NAMED_LOG)
+    expected = [*zip(positions[2:], make_golden.LOG_ENTRIES, strict=True), (log.append("later"), b"later")]
+    assert [(entry.position, entry.value) for entry in log.read(after=positions[1])] == expected
+    with pytest.raises(EntriesTrimmed):
+        log.read(after=positions[0])
 
 
 def check_table(orders):
