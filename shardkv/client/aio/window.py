@@ -21,7 +21,7 @@ import msgspec
 from shardkv.wire.transactions import ClaimRequest
 
 DELAY_TARGET_S = 0.1
-"""The window shrinks if answers take this much longer than twice their usual time."""
+"""The window shrinks if answers take this much longer than twice their usual time. Some windows allow more."""
 GROWTH_MAX = 2.0
 SHRINKAGE_MAX = 3.0
 """Both in places for each answer."""
@@ -66,13 +66,15 @@ class Window:
     """The places for one kind of request. Belongs to one event loop.
 
     `silence_s`: the shortest time without an answer after which it opens further.
+    `delay_share`: it allows this share of the time that calls have left as a delay, or at least DELAY_TARGET_S.
     """
 
-    def __init__(self, size_min: int, silence_s: float) -> None:
+    def __init__(self, size_min: int, silence_s: float, delay_share: float = 0.0) -> None:
         self.unanswered = 0
         self.waiting = 0
         self._loop = asyncio.get_running_loop()
         self._size_min = size_min
+        self._delay_share = delay_share
         self._size: float = size_min
         self._counted: dict[Place, None] = {}
         """The places that fill the window, oldest first. A request that seems stuck is no longer among them."""
@@ -148,13 +150,13 @@ class Window:
         if self.waiting:
             self._advance_soon()  # not now: the next request of this call may rank higher
 
-    def note_answer(self, place: Place, kind: type, took_s: float, timeout_s: float) -> None:
-        """Adapt to the time that an answer took. Call this before `leave`."""
+    def note_answer(self, place: Place, kind: type, took_s: float, timeout_s: float, left_s: float) -> None:
+        """Adapt to the time that an answer took. `left_s`: until its deadline. Call this before `leave`."""
         took_s = self._note_latency(took_s)
         usual_s = self._usual_s.get(kind, took_s)
         usual_s = usual_s + ANSWER_WEIGHT * (took_s - usual_s) if place.is_among_few else min(usual_s, took_s)
         self._usual_s[kind] = usual_s = min(usual_s, timeout_s / 4)
-        delay = (took_s - usual_s) / (DELAY_TARGET_S + usual_s)
+        delay = (took_s - usual_s) / (max(DELAY_TARGET_S, self._delay_share * left_s) + usual_s)
         if delay > 1:
             self._size = max(self._size_min, self._size - min(delay - 1, SHRINKAGE_MAX))
         elif self.waiting:
@@ -238,7 +240,8 @@ class Window:
 
     def _silence_s(self) -> float:
         silence_s = max(self._silence_min_s * SILENCE_GROWTH ** min(self._silences, 10), 2 * self._latency_s)
-        return min(silence_s, SILENCE_FACTOR_MAX * self._silence_min_s)
+        silence_s = min(silence_s, SILENCE_FACTOR_MAX * self._silence_min_s)
+        return max(silence_s, 2 * self._latency_s) if self._delay_share else silence_s  # its answers may come in bulk
 
     def _set_timer(self, due: float, *, may_postpone: bool = True) -> None:
         self._timer = self._loop.call_at(due, self._check_silence, due if may_postpone else inf)
@@ -288,7 +291,7 @@ class KeyLine(Window):
         """
         return self.is_long and timeout_s >= (1 - LAST_SHARE) * self.timeouts_s.get(origin, inf)
 
-    def note_answer(self, place: Place, kind: type, took_s: float, timeout_s: float) -> None:
+    def note_answer(self, place: Place, kind: type, took_s: float, timeout_s: float, left_s: float) -> None:
         """Grow with each request of a first attempt, since it may not need the key for long."""
         self._note_latency(took_s)
         self._size = self._size_min if kind is ClaimRequest else self._size + bool(self.waiting)

@@ -20,17 +20,20 @@ from shardkv.errors import DeadlineExceeded, OutcomeUnknown, Overloaded, ShardKV
 from shardkv.layers.contexts import LEASE_ENDS_AT
 from shardkv.wire.operations import SHORT_ROWS
 
+DELAY_SHARE = 0.15
+"""Requests that are sent together share frames and syncs. With many nodes, few at a time cost twice the CPU time."""
 SHAPES = {
-    "transactions": (32, 0.05),
-    "short reads": (32, 0.05),
-    "short writes": (32, 0.05),
-    "short pages": (32, 0.05),
-    "reads": (16, 0.05),
-    "writes": (16, 0.05),
-    "pages": (16, 0.05),
-    "counts": (4, 0.25),
+    "transactions": (32, 0.05, DELAY_SHARE),
+    "short reads": (32, 0.05, DELAY_SHARE),
+    "short writes": (32, 0.05, DELAY_SHARE),
+    "short pages": (32, 0.05, DELAY_SHARE),
+    "reads": (16, 0.05, DELAY_SHARE),
+    "writes": (16, 0.05, DELAY_SHARE),
+    "pages": (16, 0.05, DELAY_SHARE),
+    "counts": (4, 0.25, 0.0),
 }
-"""For each kind of window: its smallest size, and its shortest silence in seconds."""
+"""For each kind of window: its smallest size, its shortest silence in seconds, and the `delay_share` of a
+`Window`. Counts gain nothing from each other, and delay other callers."""
 KEYS_SAMPLED = 8
 """If this many keys of a request are on one node, all are taken to be."""
 HEAD_START_SHARE = 0.2
@@ -184,7 +187,7 @@ class QueuedCall:
         if isinstance(error, Overloaded):
             place.window.note_overload(took_s)
         elif error is None or (isinstance(error, ShardKVError) and not isinstance(error, _NO_ANSWER)):
-            place.window.note_answer(place, kind, took_s, self._timeout_s)
+            place.window.note_answer(place, kind, took_s, self._timeout_s, self._deadline - self._loop.time())
 
     def leave(self) -> None:
         """Return the place of the current request."""

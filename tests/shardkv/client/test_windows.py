@@ -65,6 +65,23 @@ async def test_a_short_stall_does_not_turn_a_full_window_into_an_outage(silent_s
     assert type(windows.QueuedCall(windows.Windows(), timeout_s=5)._refusal(stalled)) is error
 
 
+@pytest.mark.parametrize(
+    ("kind", "left_s", "grows"), [("writes", 4.5, True), ("writes", 0.5, False), ("counts", 4.5, False)]
+)
+async def test_answers_may_be_slow_while_their_calls_have_time_left(kind, left_s, grows):
+    """With many nodes, the throughput depends on how many requests share a frame."""
+    size_min, _, delay_share = windows.SHAPES[kind]
+    full = Window(size_min, NEVER_S, delay_share)
+    usual, *_ = (full.try_enter(0) for _ in range(size_min))
+    waiter = wait_in(full, 1)
+    await asyncio.sleep(0)
+    full.note_answer(usual, bytes, 0.01, 5, 5)
+    slow, size = full.try_enter(0), full._size
+    full.note_answer(slow, bytes, 0.5, 5, left_s)
+    assert full._size > size if grows else full._size < size
+    waiter.cancel()
+
+
 @pytest.mark.parametrize("ticks", range(3))
 async def test_a_cancelled_waiter_passes_its_place_on(ticks):
     line = Window(1, NEVER_S)
