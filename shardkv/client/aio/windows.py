@@ -137,7 +137,8 @@ class QueuedCall:
         return min(rank, self._loop.time() + LEASE_SHARE * (ends_at - time.monotonic()))
 
     def _try_enter(self, window: Window, rank: float) -> bool:
-        self._place = window.try_enter(rank)
+        """With `queue_timeout`, a first request always waits one tick: the program may still be starting its crowd."""
+        self._place = None if self.patience_s and not self._has_started else window.try_enter(rank)
         return self._place is not None
 
     async def _enter(self, window: Window, rank: float, *, may_pass: bool = True) -> bool:
@@ -219,7 +220,9 @@ class QueuedRequests(QueuedCall):
     def try_ahead(self, call: ClientCall) -> bool:
         """Take a place for a prefetched call, if no other call needs it."""
         self._sent_at, self._deadline = self._loop.time(), inf
-        return (window := self._windows.of_call(call)) is None or self._try_enter(window, inf)
+        if (window := self._windows.of_call(call)) is not None:
+            self._place = window.try_enter(inf)
+        return window is None or self._place is not None
 
     def note_exchanged(self, calls: Sequence[ClientCall]) -> None:
         """Report the outcomes, and return the place."""

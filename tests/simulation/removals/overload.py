@@ -68,6 +68,11 @@ OVERLOAD_REMOVALS = {
         "outlasts its timeout",
         (Window.try_enter, "if len(self._counted) >= self._size or", "if False and"),
     ),
+    "O14/start": (
+        "crowd_with_a_queue_timeout_takes_longer_to_start_than_a_timeout",
+        "first calls of a crowd fail",
+        (QueuedCall._try_enter, "if self.patience_s and", "if False and"),
+    ),
     "O15": ("many_callers_behind_a_slow_link", "too small", (Window.note_answer, "elif self.waiting:", "elif False:")),
     "O16/fresh": (
         "client_is_offered_three_times_what_it_can_send",

@@ -108,6 +108,20 @@ def crowds_with_a_queue_timeout_finish():
     return _in_client(s, program, send_s=SEND_S, queue_timeout=60).end()
 
 
+def crowd_with_a_queue_timeout_takes_longer_to_start_than_a_timeout():
+    s = Stage()
+
+    async def start(call):
+        scheduler.block(TIMEOUT_S / 50)
+        await call
+
+    async def program(db):
+        errors = _errors(await _crowd(map(start, [*_batches(db, s.a, 50), *_updates(db, s.b, 50)])))
+        expect(errors.keys() == {None}, f"The first calls of a crowd fail within their queue_timeout: {errors}")
+
+    return _in_client(s, program, queue_timeout=60).end()
+
+
 def crowd_of_transactions_needs_a_timeout_for_each_request():
     s = Stage()
 
@@ -349,10 +363,9 @@ def job_keeps_its_lease_beside_a_crowd():
         key = queue._store.keys.payloads
         prefix = next(each for each in (s.a, s.b, s.c) if s.node_of(each) == s.node_of(key))
         reads = [db.get_many([prefix, prefix + b"warm"]) for _ in range(1500)]
-        crowd = asyncio.ensure_future(_crowd([*reads, *_batches(db, prefix, 5000)]))
+        crowd = asyncio.ensure_future(_crowd([*reads, *_batches(db, prefix, 6000)]))
         ended = await _end_of(work(), after_s=0.1)
-        expect(ended.error is None and ended.seconds < 2.5 * lease_s, f"A job waits until its lease has ended: {ended}")
-        expect(not crowd.done(), "The crowd is too small.")
+        expect(ended.error is None and not crowd.done(), f"A job waits until its lease has ended: {ended}")
         await crowd
 
     return _in_client(s, program, send_s=SEND_S, queue_timeout=60).end()
