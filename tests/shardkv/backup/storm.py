@@ -94,8 +94,8 @@ class Storm:
             for name in names:
                 original(objects, [name])
 
-        def new_lease(original, lease, *args):
-            original(lease, *args)
+        def new_lease(original, lease, *args, **options):
+            original(lease, *args, **options)
             if self.command is not None:
                 self.command.leases.append(lease._me.token)
 

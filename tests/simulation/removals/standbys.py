@@ -337,7 +337,7 @@ STANDBY_REMOVALS = {
     ),
     "Y11/third": (
         "source_switches_to_a_third_site_before_it_is_told",
-        HIDES,
+        "outlasted its cause",
         (OtherSiteWatch.read_location, "self._note_third_site(", "("),
     ),
 }
