@@ -97,7 +97,7 @@ def create(admin: Admin, /, location: str, replace: bool, yes: bool, key_file: s
 @with_admin
 def cancel(admin: Admin, /) -> None:
     """Make a standby whose first copy is not complete an ordinary cluster again, as after `create` with a wrong
-    location. It keeps what it has copied so far, and its source notices nothing.
+    location. It keeps the keyspaces that it has copied completely, and its source notices nothing.
 
     \b
     Example:
