@@ -105,7 +105,7 @@ OVERLOAD_REMOVALS = {
         (Window._check_silence, "self._silences += 1", "return"),
     ),
     "O17/key": (
-        "crowd_of_blind_commits_on_one_key_delays_no_other",
+        "patient_crowd_of_blind_commits_on_one_key_delays_no_other",
         "A busy key delays",
         (_QueuedRequest._wait_for_window, "if keys := _first_keys_of(request):", "if False:"),
     ),

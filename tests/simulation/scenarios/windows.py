@@ -262,14 +262,14 @@ def crowd_on_two_keys_comes_at_three_times_their_rate():
     return _crowd_on_two_keys(every=1 / 3)
 
 
-def _crowd_of_blind_commits(keys_of):
+def _crowd_of_blind_commits(keys_of, count=300, **options):
     s = Stage(sync_s=0.005)
 
     async def overwrite(tx, number):
         tx.put_many(dict.fromkeys(keys_of(s, number), "x"))
 
     async def program(db):
-        calls = [db.transact(overwrite, number) for number in range(300)]
+        calls = [db.transact(overwrite, number) for number in range(count)]
         blind = asyncio.ensure_future(_crowd(calls))
         await asyncio.sleep(1)
         others = await _crowd(db.transact(_increase, s.a + b"%d" % number, s.b + b"-%d" % number) for number in (0, 1))
@@ -278,11 +278,16 @@ def _crowd_of_blind_commits(keys_of):
         errors = _errors(await blind)
         expect(errors.keys() == {None}, "A crowd that fits into its timeouts fails.")
 
-    return _in_client(s, program, timeout=10).end()
+    return _in_client(s, program, **options or {"timeout": 10}).end()
 
 
 def crowd_of_blind_commits_on_one_key_delays_no_other():
     return _crowd_of_blind_commits(lambda s, number: [s.a, s.b])
+
+
+def patient_crowd_of_blind_commits_on_one_key_delays_no_other():
+    """It is larger than a window becomes."""
+    return _crowd_of_blind_commits(lambda s, number: [s.a, s.b], 600, timeout=5, queue_timeout=60)
 
 
 def crowd_of_commits_that_share_their_second_key_delays_no_other():
