@@ -33,7 +33,7 @@ SILENCE_GROWTH = 1.5
 SILENCE_FACTOR_MAX = 10
 """Each silence that opens the window is longer than the last one, up to this multiple of the shortest."""
 MARGIN_S = 0.1
-"""A request needs this much time, plus that of the slowest recent one."""
+"""A request needs this much time, plus that of the slowest recent one. Less, if fewer are ahead of it."""
 SLOWEST_DECAY = 0.95
 """With each answer."""
 SHEDDING_S = 1.0
@@ -46,6 +46,8 @@ class Place(msgspec.Struct, eq=False):
 
     window: Window
     rank: float
+    ahead: int
+    """The number of requests that were unanswered."""
     is_among_few: bool
     """Whether the window had its smallest size. The time of the answer is then the usual one."""
 
@@ -84,6 +86,7 @@ class Window:
         self._newest: deque[WindowWaiter] = deque(maxlen=size_min)
         self._numbers = count()
         self._latency_s = self._slowest_s = 0.0
+        self._ahead_of_slowest = 0
         self._usual_s: dict[type, float] = {}
         """By type of request: how long an answer takes without a crowd."""
         self._answered_at = self._used_at = self._refused_at = -inf
@@ -153,6 +156,8 @@ class Window:
     def note_answer(self, place: Place, kind: type, took_s: float, timeout_s: float, left_s: float) -> None:
         """Adapt to the time that an answer took. `left_s`: until its deadline. Call this before `leave`."""
         took_s = self._note_latency(took_s)
+        if took_s >= self._slowest_s:
+            self._ahead_of_slowest = place.ahead
         usual_s = self._usual_s.get(kind, took_s)
         usual_s = usual_s + ANSWER_WEIGHT * (took_s - usual_s) if place.is_among_few else min(usual_s, took_s)
         self._usual_s[kind] = usual_s = min(usual_s, timeout_s / 4)
@@ -181,7 +186,7 @@ class Window:
         self._first_tick = since, self._loop.time()
 
     def _new_place(self, rank: float) -> Place:
-        place = Place(self, rank, self._size <= self._size_min and self.unanswered < self._size_min)
+        place = Place(self, rank, self.unanswered, self._size <= self._size_min and self.unanswered < self._size_min)
         self._counted[place] = None
         self.unanswered += 1
         return place
@@ -234,7 +239,8 @@ class Window:
 
     def _needed_s(self, waiter: WindowWaiter) -> float:
         """Return the time without which a request is not sent. Its outcome might stay unknown."""
-        return min(MARGIN_S + self._slowest_s, waiter.timeout_s / 2)
+        share = min(1.0, (1 + self.unanswered) / (1 + self._ahead_of_slowest))
+        return min(MARGIN_S + share * self._slowest_s, waiter.timeout_s / 2)
 
     # Requests that are stuck
 
