@@ -166,11 +166,15 @@ def node_behind_a_slow_link_gives_way_and_returns():
 
 def even_delay_and_one_bad_pair_remove_no_replica():
     s = _Links(replicas=3)
+
+    def isr_changes():
+        return sum(node.isr_changes for node in s.story.admin.nodes())
+
+    at_start = isr_changes()  # a node that connects late has left the ISRs, and joined them again
     for names, others in ((s.story.cluster.nodes, None), ([SLOW], [s.primary])):
         network.delays_s.clear()
         s.slow_down(names, others)
         run(8)
-        changes = sum(node.isr_changes for node in s.story.admin.nodes())
-        expect(not changes, f"A delay between {names} and {others or 'all'} removes replicas.")
+        expect(isr_changes() == at_start, f"A delay between {names} and {others or 'all'} removes replicas.")
         expect({*s.slow_nodes()} == ({SLOW, s.primary} if others else set()), f"The status names {s.slow_nodes()}.")
     return s.end()
