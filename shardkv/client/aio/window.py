@@ -37,6 +37,8 @@ MARGIN_S = 0.1
 SLOWEST_DECAY = 0.95
 """With each answer."""
 SHEDDING_S = 1.0
+SHEDDING_CAUTION = 2.0
+"""For SHEDDING_S after a refusal, a request needs this multiple of the slowest time: some calls fail in any case."""
 FRESH_SHARE = 0.1
 """For SHEDDING_S after a refusal, calls that have used less than this share of their timeouts go first."""
 
@@ -169,8 +171,10 @@ class Window:
             self._used_at = self._answered_at
 
     def note_overload(self, took_s: float) -> None:
-        """Adapt to a server's refusal for overload."""
-        self._note_latency(took_s)
+        """Adapt to a server's refusal for overload. It comes sooner the less time was left, so it lowers no margin."""
+        slowest_s = self._slowest_s
+        self._slowest_s = max(self._note_latency(took_s), slowest_s)
+        self._refused_at = self._answered_at
         self._size = max(self._size_min, self._size - SHRINKAGE_MAX)
 
     def _note_latency(self, took_s: float) -> float:
@@ -239,8 +243,11 @@ class Window:
 
     def _needed_s(self, waiter: WindowWaiter) -> float:
         """Return the time without which a request is not sent. Its outcome might stay unknown."""
-        share = min(1.0, (1 + self.unanswered) / (1 + self._ahead_of_slowest))
-        return min(MARGIN_S + share * self._slowest_s, waiter.timeout_s / 2)
+        if self._loop.time() < self._refused_at + SHEDDING_S:
+            factor = SHEDDING_CAUTION
+        else:
+            factor = min(1.0, (1 + self.unanswered) / (1 + self._ahead_of_slowest))
+        return min(MARGIN_S + factor * self._slowest_s, waiter.timeout_s / 2)
 
     # Requests that are stuck
 

@@ -82,6 +82,19 @@ async def test_answers_may_be_slow_while_their_calls_have_time_left(kind, left_s
     waiter.cancel()
 
 
+@pytest.mark.parametrize("refusals", [0, 1, 50])
+async def test_after_a_servers_refusal_no_request_is_sent_at_its_last_moment(refusals):
+    """A server refuses such requests quickly, so the next waiters would follow them, and none would expire."""
+    busy = Window(1, NEVER_S)
+    place = busy.try_enter(0)
+    busy.note_answer(place, bytes, 100, NEVER_S, NEVER_S)
+    for _ in range(refusals):
+        busy.note_overload(0.01)
+    busy.leave(place)
+    turn = await busy.enter(0, asyncio.get_running_loop().time() + 150, NEVER_S, has_started=False)
+    assert (turn is None) == bool(refusals)
+
+
 @pytest.mark.parametrize("ticks", range(3))
 async def test_a_cancelled_waiter_passes_its_place_on(ticks):
     line = Window(1, NEVER_S)

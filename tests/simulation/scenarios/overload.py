@@ -134,7 +134,7 @@ def router_spares_an_overloaded_node():
 def refused_writes_and_commits_have_no_effect():
     # An idle node starts a burst at once. Rows are very slow here, so one of the usual size would silence it for
     # seconds, and it would lose its shards like a frozen node.
-    waiting_room.IDLE_ROWS = 128
+    waiting_room.IDLE_ROWS = 64
     s = Stage(3)
     restore = _let_requests_take_time()
 
