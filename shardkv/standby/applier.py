@@ -28,7 +28,7 @@ from shardkv.standby.copies import KeyspaceCopy, possible_replicas
 from shardkv.standby.definitions import copy_caches, copy_limit, copy_users, defined_by
 from shardkv.standby.expiry import ClockReading, note_early_expiry, read_clocks
 from shardkv.standby.pausing import reason_to_pause
-from shardkv.standby.positions import POSITIONS_ROW, KeyspacePosition, Positions, own_identity
+from shardkv.standby.positions import KeyspacePosition, Positions, own_identity
 from shardkv.standby.source import LastMarks, StandbySource, stored_as
 from shardkv.standby.steps import STEP_BYTES, ApplierStep
 from shardkv.standby.writer import SiteAccess, SoleWriter, displacing
@@ -99,7 +99,7 @@ class Applier:
     def __init__(self, writer: SoleWriter, source: StandbySource, gap_s: float = GAP_S) -> None:
         self.writer = writer
         self.source = source
-        self.positions = Positions.decode(writer.positions.get(POSITIONS_ROW))
+        self.positions = writer.read_positions()
         self.problems: dict[str, str] = {}
         """By keyspace: why it does not advance."""
         self._gap_s = gap_s

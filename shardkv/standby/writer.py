@@ -33,12 +33,13 @@ from shardkv.control.commands.roles import DATA_COMMANDS
 from shardkv.control.state.drops import unfinished_drops
 from shardkv.control.status.status import Job, Status
 from shardkv.errors import ConditionFailed, InvalidArgument, ShardKVError, ShardUnavailable, UnknownOperation
+from shardkv.standby.positions import POSITIONS_ROW, Positions
 from shardkv.topology import role_changes
 from shardkv.topology.role import AGE_ROW, WRITER_BYTES, RoleDocument, StandbyAge
 from shardkv.topology.role_changes import check_writer, role_changed
 from shardkv.topology.view import Topology
 from shardkv.wire.checks import DELETE, PUT
-from shardkv.wire.frames import EXPIRES_AT
+from shardkv.wire.frames import EXPIRES_AT, WANT_VERSIONS
 
 if TYPE_CHECKING:
     from shardkv.client.blocking.client import Client
@@ -141,6 +142,8 @@ class SoleWriter:
         self._sessions._client = self.id
         self._clients: dict[str, Client[bytes]] = {}
         self.positions = self._new_client(self.role.keyspace)
+        self._positions_version: int | None = None
+        """With which it has last read or written the positions. None: it has done neither."""
         self._has_lease = False
         self.age_s: Callable[[], float | None] = lambda: None
         """Returns the age of the standby's data, which it stores with its lease and the positions. For any thread."""
@@ -209,13 +212,34 @@ class SoleWriter:
         )
         db._run([WriteCall(frame, may_cut=True) for frame in frames], None)
 
+    def read_positions(self) -> Positions:
+        row, self._positions_version = self.positions.get(POSITIONS_ROW, with_version=True) or (None, 0)
+        return Positions.decode(row)
+
     def write_positions(self, rows: dict[bytes, bytes], *, timeout_s: float | None = None) -> None:
-        """Write rows with one tag and the age, atomically. The age and the lease expire."""
+        """Write rows with one tag and the age, atomically. The age and the lease expire.
+
+        Positions only replace those that this writer knows (Y3): it can outlive a standby that is put back to a
+        snapshot, where it has the same id.
+        """
         at_ms, age_s = time.time_ns() // 1_000_000, self.age_s()
         age = StandbyAge(None if age_s is None else round(1000 * age_s), at_ms)
         rows = rows | {AGE_ROW: msgspec.msgpack.encode(age)}
         ttls = [round(1000 * LEASE_S) if key in (LEASE_ROW, AGE_ROW) else 0 for key in rows]
-        self.positions._run([WriteCall(requests._write(PUT, [*rows], [*rows.values()], ttl_ms=ttls))], timeout_s)
+        version = self._positions_version if POSITIONS_ROW in rows else None
+        expected = None if version is None else [version if key == POSITIONS_ROW else None for key in rows]
+        call = WriteCall(
+            requests._write(PUT, [*rows], [*rows.values()], want=WANT_VERSIONS, ttl_ms=ttls, expected=expected)
+        )
+        try:
+            self.positions._run([call], timeout_s)
+        except ConditionFailed:
+            raise ShardUnavailable(
+                "The standby has lost changes that this command has applied, as after it was put back to a snapshot.",
+                hint="`standby run` applies them again by itself. Repeat any other command.",
+            ) from None
+        if POSITIONS_ROW in rows:
+            self._positions_version = requests.version_of(call)
 
     def drop_range(self, keyspace: str, start: bytes, stop: bytes | None) -> None:
         """It does not wait for absent replicas, since all later changes wait for it."""

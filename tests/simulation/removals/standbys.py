@@ -67,6 +67,11 @@ STANDBY_REMOVALS = {
     ),
     "Y2/confirm": ("node_of_the_source_misses_the_freeze", BOTH, (roles.confirm_role, "unreported & in_sync", "()")),
     "Y3": (_HALF, SUM, (Applier._apply, "self._save()", "")),
+    "Y3/snapshot": (
+        "standby_is_put_back_while_its_applier_runs",
+        DIFFERS,
+        (SoleWriter.write_positions, ", expected=expected", ""),
+    ),
     "Y3/sync": ("standby_without_syncs_loses_power", DIFFERS, (Committer._commit, "group.sync = True", "pass")),
     "Y3/drop": (
         "range_is_written_while_its_drop_waits_for_a_shard",

@@ -217,6 +217,19 @@ def standby_is_promoted_after_a_busy_source_was_put_back():
     return s
 
 
+def standby_is_put_back_while_its_applier_runs():
+    s = Sites(is_small=True)
+    snapshot = s.west.restart(s.west.snapshot)
+    _write(s.east, "applied", 4)
+    s.expect_equal(s.west)
+    s.west.applier.pause()  # so none of its calls fails, and it keeps its id
+    s.west.put_back(snapshot)
+    s.west.applier.resume()
+    _write(s.east, "later", 4)
+    s.expect_equal(s.west)
+    return s
+
+
 def latest_moment_is_that_of_the_last_history():
     s = running_source_is_put_back_at_once_and_takes_writes()
     s.east.admin.restore_backup(s.east.location, at="latest", keyspace="default", as_name="copy")
