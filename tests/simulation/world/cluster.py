@@ -9,7 +9,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 from shardkv import Admin
-from shardkv.errors import ShardKVError, StorageError, StorePoisoned
+from shardkv.errors import ShardKVError, StorageError, StorePoisoned, WritesBlocked
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.metadata import service
 from shardkv.server.config import NodeSection, RouterSection
@@ -174,7 +174,8 @@ class Cluster:
     def is_io_error(self, error, *, since):
         """Whether a failed write or sync explains the error of a call that has started at this time."""
         failed_at = max(machine.disk.failed_at for machine in self.machines.values())
-        return type(error) in (StorageError, StorePoisoned) and self.progress.excuses_io_error(failed_at, since)
+        is_of_a_disk = type(error) in (StorageError, StorePoisoned, WritesBlocked)
+        return is_of_a_disk and self.progress.excuses_io_error(failed_at, since)
 
     # Processes
 
