@@ -1,6 +1,5 @@
 """The replication protocol under directed schedules and random faults, and that these notice each missing rule."""
 
-from collections import Counter
 from itertools import islice
 
 import pytest
@@ -38,8 +37,7 @@ def test_a_directed_schedule(scenario, seed):
 
 @pytest.mark.parametrize("first", seeds(0, long=1))
 def test_random_faults_and_changes_lose_nothing(first):
-    counts = sum((Storm(seed).run() for seed in range(first, first + STORMS)), Counter())
-    assert counts.keys() >= {
+    missing = {
         "reads",
         "writes",
         "wipes",
@@ -51,6 +49,11 @@ def test_random_faults_and_changes_lose_nothing(first):
         "splits",
         "merges",
     }
+    for number in range(4 * STORMS):  # only one in twelve has a merge
+        missing -= Storm(first + number).run().keys()
+        if number + 1 >= STORMS and not missing:
+            break
+    assert not missing
 
 
 @pytest.mark.parametrize("name", RARE_STORMS)

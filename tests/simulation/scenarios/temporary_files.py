@@ -82,13 +82,15 @@ def groups_wait_in_files_through_crashes():
         writes = {key: s.db.write(key, value) for key, value in values.items()}
         s.story.wait(lambda: s.descriptors_of(follower))  # noqa: B023
         run(rng.uniform(0, 0.03))
-        rng.choice([s.faults.kill, s.faults.power_loss, s.faults.pause])(primary if number else follower, 3)
+        victim = primary if number else follower
+        spared = {key for key in values if s.node_of(key) != victim}
+        rng.choice([s.faults.kill, s.faults.power_loss, s.faults.pause])(victim, 3)
         acknowledged |= {key: values[key] for key, write in writes.items() if write.succeeds}
+        expect(spared <= acknowledged.keys(), "A write fails, although its shard has only lost a follower.")
         run(4)
         s.expect_unchanged(acknowledged)
         s.admin.wait_ready(timeout=30)
     s.expect_files("spilled_groups")
-    expect(len(acknowledged) >= 9, f"Only {len(acknowledged)} writes succeed.")
     expect(run(5, lambda: not any(map(s.descriptors_of, s.cluster.nodes))), "A temporary file is left.")
     return s.end()
 
