@@ -102,7 +102,11 @@ class Losses:
 
     def _wait_stored(self):
         later_ms = 1000 * time.time() + 100  # a cut may start before this call, and be timed after it
-        until(lambda: any(each.to_ms > later_ms for each in list_periods("backups")), timeout_s=90)
+
+        def is_stored():  # each keyspace gets its moment separately
+            return any(each.to_ms > later_ms and "default" in each.keyspaces for each in list_periods("backups"))
+
+        until(is_stored, timeout_s=90)
 
 
 @pytest.mark.long
