@@ -3,6 +3,7 @@
 import asyncio
 from contextlib import asynccontextmanager, suppress
 from functools import partial
+from itertools import count
 
 from shardkv.errors import MetadataUnavailable, OutcomeUnknown
 from shardkv.metadata.sqlite_store import SqliteStore
@@ -54,8 +55,10 @@ class Etcd:
     def __init__(self):
         self.store = self.loop = None
         self.trouble = 0.0
+        self._lease_ids = count(1)
 
     async def serve(self, store, stop):
+        store._lease_ids = self._lease_ids  # as in etcd, or an old holder could renew a new lease
         self.store, self.loop = store, scheduler.current()
         await stop.wait()
 
