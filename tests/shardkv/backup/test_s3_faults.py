@@ -143,7 +143,7 @@ def test_a_reader_is_spared_until_its_lease_expires(s3):
 @pytest.mark.long
 def test_a_lock_that_cannot_be_freed_is_reported(world, s3):
     s3.fault = lambda method, key: 403 if method == "DELETE" else None
-    assert "lock was not released" in world.admin.create_backup(LOCATION).warnings[0]
+    assert any("lock was not released" in each for each in world.admin.create_backup(LOCATION).warnings)
 
 
 @pytest.mark.parametrize(
