@@ -74,6 +74,8 @@ def test_the_runbook(server, tmp_path, monkeypatch):
         assert prune_backups(EAST, keep=1).removed and verify_backups(EAST).ok
         east.admin.restore_backup(EAST, at="latest", keyspace="default", as_name="copy")
         east.admin.drop_keyspace("copy")
+        east_db.put("pruned", "x")  # the standby copies its keyspace again if `prune` has overtaken it
+        until(lambda: has(west_db, "pruned"), timeout_s=WAIT_S)
 
         assert not west.admin.switch_standby(east.admin).warnings
         west_db.put("second", "x")
