@@ -30,9 +30,11 @@ from shardkv.backup.following.series_writer import (
 from shardkv.backup.location.changes_format import is_format_1
 from shardkv.backup.location.ends import SeriesEnd, lost_ends
 from shardkv.backup.location.format import (
+    BACKUPS,
     COMPLETE,
     DELETING,
     MANIFEST,
+    OPEN,
     PART,
     RECORD_NAME,
     RECORDS,
@@ -91,7 +93,10 @@ class BackupIndex:
     def _list(self) -> None:
         found = filter(None, map(RECORD_NAME.fullmatch, self._objects.sizes(RECORDS)))
         records = {(record["id"], record["kind"]) for record in found}
-        complete = {id for id, kind in records if kind == COMPLETE and (id, DELETING) not in records}
+        complete = {id for id, kind in records if kind == COMPLETE}
+        # `create` may have ended before its record. `prune` keeps that backup, and only the marks that name it.
+        complete |= {id for id, kind in sorted(records) if kind == OPEN and id not in complete and self._is_written(id)}
+        complete -= {id for id, kind in records if kind == DELETING}
         self.complete = sorted(complete, key=lambda id: (number_of(id), id))
         self._contents = {id: contents for id, contents in self._contents.items() if id in complete}
         self._starts = {id: starts for id, starts in self._starts.items() if id in complete}
@@ -103,6 +108,9 @@ class BackupIndex:
                     self._contents[id], self._starts[id] = _contents_of(manifest), manifest.starts
                 except BackupDamage:
                     self._contents[id] = {}
+
+    def _is_written(self, id: str) -> bool:
+        return id in self._contents or name_in(id, MANIFEST) in self._objects.sizes(f"{BACKUPS}/{id}")
 
     def newest_for(self, writer: SeriesWriter) -> str:
         """Return the newest backup that a series can build on. Empty: there is none."""
