@@ -397,6 +397,24 @@ def test_prune_beside_follow_keeps_what_its_oldest_backup_needs(world, tmp_path)
 
 
 @pytest.mark.long
+def test_prune_keeps_the_moments_after_a_backup_that_failed_at_its_last_step(world, tmp_path, monkeypatch):
+    def write(objects, name, *arguments, write=Directory.write, **options):
+        if name.endswith(".complete"):
+            raise StorageError("The share is gone.")
+        return write(objects, name, *arguments, **options)
+
+    with world.client(timeout=60) as db, following(world, tmp_path, keyspaces=["default"]) as moment:
+        with monkeypatch.context() as patch, pytest.raises(StorageError, match="share is gone"):
+            patch.setattr(Directory, "write", write)
+            world.admin.create_backup(tmp_path)
+        moment()
+        db.put("after", "1")
+        last = moment()
+    assert prune_backups(tmp_path, keep=1).removed
+    assert restored(world, tmp_path, last) == contents(world, "default")
+
+
+@pytest.mark.long
 @pytest.mark.timeout(600)
 def test_a_kill_at_any_file_operation_loses_no_moment(world, tmp_path):
     location = tmp_path / "backups"
