@@ -8,8 +8,9 @@ from shardkv.control.shards.node_steps import label_on
 from shardkv_node.replication.comparing import ABANDONED_S
 from tests.simulation.world import scheduler
 
-CLEAN_UP_S = ABANDONED_S + 5
-"""An interrupted comparison keeps its tables for the longest time."""
+SNAPSHOT_KEEP_S = 60
+CLEAN_UP_S = max(ABANDONED_S, SNAPSHOT_KEEP_S) + 5
+"""An interrupted comparison keeps its tables for that long, and so does a snapshot whose client could not end it."""
 APPLY_S = 5
 """For the followers of a ready cluster to apply what has committed."""
 COMPARISONS_MAX = 3
