@@ -125,8 +125,9 @@ def test_appends_and_bounds_wait_for_the_last_upgrade(tmp_path, order):
                 for call in calls_of(direct) + calls_of(routed):
                     with pytest.raises(InvalidArgument, match=r"without appends and bounded.* Upgrade and restart"):
                         call()
-                assert not direct.count()
                 world.upgrade(name)
+                # A read reconnects. A write on a broken connection, whose retry is refused, has an unknown outcome.
+                assert not direct.count() and not routed.count()
             for call in calls_of(direct) + calls_of(routed):
                 until(lambda call=call: succeeds(call))  # the nodes learn of the last upgrade a moment later
         assert release(NINTH).run(READ_LOG, world.addresses[0]) == "2 4\n"
