@@ -8,8 +8,9 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
+from shardkv.admin.admin_connection import AdminConnection
 from shardkv.control.shards import replicas
-from shardkv.errors import ShardUnavailable
+from shardkv.errors import AuthError, InvalidArgument, ShardUnavailable
 from shardkv.topology import documents
 from shardkv.topology.documents import JobDocument, KeyspaceDocument, Loss, NodeDocument, ShardDocument
 from shardkv.topology.view import Topology
@@ -190,6 +191,34 @@ def _apply_twice(world, event):
 @case("replaced_keyspace")
 def a_restore_replaces_the_keyspace_of_a_retry(world, is_inside):
     _apply_twice(world, lambda: world.replace_keyspace("replaced_keyspace") if is_inside else world.drop_range(b"a"))
+
+
+def _refuse(world, since, *, is_command=True, error=InvalidArgument):
+    def send(*_):
+        raise error("There is no keyspace.")
+
+    with pytest.raises(error) as raised:
+        AdminConnection.change(SimpleNamespace(_send=send), "drop_keyspace", {}, None, dict) if is_command else send()
+    if not world.progress.excuses_refusal(raised.value, since):
+        scheduler.found("An unexpected error.")
+
+
+@case("forgotten_token")
+def the_rebuild_is_during_the_call(world, is_inside):
+    before, _, after = world.tick(), world.progress.on_rebuild(), world.tick()
+    _refuse(world, before if is_inside else after)
+
+
+@case("forgotten_token")
+def the_refused_call_is_an_admin_command(world, is_inside):
+    since, _ = world.tick(), world.progress.on_rebuild()
+    _refuse(world, since, is_command=is_inside)
+
+
+@case("forgotten_token")
+def the_error_is_a_refusal(world, is_inside):
+    since, _ = world.tick(), world.progress.on_rebuild()
+    _refuse(world, since, error=InvalidArgument if is_inside else AuthError)
 
 
 @case("changed_range")

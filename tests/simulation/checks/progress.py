@@ -8,8 +8,10 @@ drop or restore.
 """
 
 import math
+from traceback import walk_tb
 
-from shardkv.errors import OutcomeUnknown, ShardUnavailable
+from shardkv.admin.admin_connection import AdminConnection
+from shardkv.errors import InvalidArgument, OutcomeUnknown, ShardUnavailable
 from tests.simulation.checks import waivers
 from tests.simulation.world import scheduler, tiny_limits
 
@@ -36,6 +38,7 @@ class Progress:
         self._outage_end = 0.0
         """Of a node that the cluster can do without."""
         self._changed_at = 0.0
+        self._rebuilt_at = -math.inf
         self._replaced_at = {}
         """By keyspace: when the last command ended that creates, drops or restores it."""
 
@@ -111,6 +114,17 @@ class Progress:
         """Whether a write or sync that has failed at this time can reach a call that has started at `since`."""
         if is_excused := failed_at > self.before_delays(scheduler.peek() - since + IO_ERROR_S):
             waivers.apply("failed_sync")
+        return is_excused
+
+    def on_rebuild(self):
+        self.on_trouble()
+        self._rebuilt_at = scheduler.peek()
+
+    def excuses_refusal(self, error, since):
+        """Whether the error can be that of an admin command whose retry came after a rebuild of the metadata."""
+        is_of_a_command = AdminConnection.change.__code__ in {frame.f_code for frame, _ in walk_tb(error.__traceback__)}
+        if is_excused := type(error) is InvalidArgument and is_of_a_command and self._rebuilt_at >= since:
+            waivers.apply("forgotten_token")
         return is_excused
 
     def on_failure(self, what, started_at, error, keyspace="default"):

@@ -13,6 +13,7 @@ WAIVERS = {
     "accepted_loss": "If all in-sync replicas are lost, the shard waits until you",
     "power_loss": "a power failure takes a shard back to an earlier state",
     "replaced_keyspace": "if a restore replaces the keyspace between a write and its retry",
+    "forgotten_token": "A rebuild of the metadata forgets the tokens.",
     "changed_range": "A drop or a restore of a range changes only the keys in that range.",
     "new_keyspace": "They can also fall, as versions can, if you drop the keyspace and create it again.",
     "revival": "a keyspace whose drop none of them has seen comes back",

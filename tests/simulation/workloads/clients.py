@@ -91,12 +91,17 @@ class Clients:
 
         `since`: from when the cluster must have been calm, if that is before the call. `is_alone`: see `Progress`.
         """
-        started_at, progress = since or scheduler.peek(), self._cluster.progress
+        called_at, progress = scheduler.peek(), self._cluster.progress
+        started_at = since or called_at
         self.busy += 1
         try:
             await call
         except Exception as error:  # noqa: BLE001
-            if not isinstance(error, expected) and not self._cluster.is_io_error(error, since=started_at):
+            if not (
+                isinstance(error, expected)
+                or self._cluster.is_io_error(error, since=started_at)
+                or progress.excuses_refusal(error, called_at)
+            ):
                 scheduler.found(f"An unexpected error reached a client: {''.join(traceback.format_exception(error))}")
             elif type(error) is not errors.ConditionFailed:
                 progress.on_failure(what, started_at, error, keyspace)

@@ -358,7 +358,7 @@ class Cluster:
 
     def rebuild(self, accepted=()):
         """Stop the cluster, run `meta rebuild`, and start the cluster."""
-        self.progress.on_trouble()
+        self.progress.on_rebuild()
         for name in self.machines:
             self.kill(name)
         if self.shape.etcd and any(ROOT.glob(f"*/{TOPOLOGY_FILE}")):  # the manual has it emptied first
