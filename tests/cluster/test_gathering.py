@@ -21,6 +21,7 @@ CALLERS = (32, 128, 512)
 """The peak is the best of their rates: more callers make larger groups."""
 STEP_S = 8
 """Longer than the spread and the default timeout together."""
+FULL_LOAD_S = 30
 
 
 def primaries(admin):
@@ -64,4 +65,9 @@ async def test_a_step_from_idleness_to_70_percent_of_the_peak_fails_no_call(tmp_
         await callers.offer(0.7 * peak, STEP_S)
         await callers.finish()
         assert callers.outcomes == {"done": callers.started}, f"The peak was {peak:.0f} per second."
+
+        # On a busy machine, the peak is that of this program, and one node may bear 70% of it.
+        for _ in range(FULL_LOAD_S):
+            if primaries(admin) < 3:
+                await callers.peak(CALLERS[0], 1)
         assert primaries(admin) == 3 and admin.status().primaries_gathered is False
