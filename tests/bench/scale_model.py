@@ -161,7 +161,7 @@ class Model:
 
     def _carried_out(self, shard: ShardDocument) -> ShardDocument:
         if shard.change is not None:
-            moved = replicas.moved(replicas.with_isr(shard, shard.holders))
+            moved = replicas.moved(replicas.with_isr(shard, shard.holders), shard.holders)
             assert moved is not None
             return moved
         return replicas.appointed(shard, self._book.topology.nodes[shard.successor]) if shard.successor else shard
