@@ -157,8 +157,18 @@ def _program(address: str, options: dict[str, Any] | None, plan: Plan) -> tuple[
 
 
 @contextmanager
+def _without_warnings() -> Iterator[None]:
+    logger = logging.getLogger("shardkv")
+    level = logger.level
+    logger.setLevel(logging.ERROR)
+    try:
+        yield
+    finally:
+        logger.setLevel(level)
+
+
+@contextmanager
 def contender(name: str, replicas: int, scale: float = 1, nodes: int = 3) -> Iterator[Contender]:
-    logging.getLogger("shardkv").setLevel(logging.ERROR)
     if name == "shardkv":
         with (
             launched(f"--nodes={nodes}", f"--replicas={replicas}") as store,
@@ -181,7 +191,7 @@ def contender(name: str, replicas: int, scale: float = 1, nodes: int = 3) -> Ite
 def figures_of(name: str, replicas: int, scale: float) -> dict[str, float]:
     """Measure the rows of the table that a store has, on a new instance."""
     figures = {}
-    with contender(name, replicas, scale) as running:
+    with _without_warnings(), contender(name, replicas, scale) as running:
         for title, (run, figure) in ROWS.items():
             if running.db or (run.startswith(callers.POSTGRES_KINDS) and figure != "patient"):
                 options = {"queue_timeout": QUEUE_TIMEOUT_S} if figure == "patient" else {}
@@ -230,7 +240,8 @@ def main(arguments: list[str] | None = None) -> None:
         kinds = callers.POSTGRES_KINDS if options.postgres else ("one", "two") if mode == "threads" else callers.KINDS
         if kind not in kinds or mode not in callers.MODES or len(numbers) not in (2, 3):
             parser.error(f"{run} is not KIND:MODE:NUMBER[:PROGRAMS]. The kinds are {', '.join(kinds)}.")
-    with contender("PostgreSQL" if options.postgres else "shardkv", options.replicas, nodes=options.nodes) as running:
+    name = "PostgreSQL" if options.postgres else "shardkv"
+    with _without_warnings(), contender(name, options.replicas, nodes=options.nodes) as running:
         running.delay_s = options.delay_ms / 1000
         for run in options.runs:
             result = running.measure(run, **given)
