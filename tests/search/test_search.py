@@ -28,7 +28,8 @@ PRINTS_EXAMPLES = (
 def project(tmp_path):
     project = Project(tmp_path)
     shutil.copytree(ROOT / "tests/search", tmp_path / "tests/search", ignore=shutil.ignore_patterns("test_*"))
-    shutil.copy(ROOT / "tests/cases.py", tmp_path / "tests")
+    for name in "tests/cases.py", "tests/simulation/checks/waivers.py":
+        project.write(name, (ROOT / name).read_text("utf-8"))
     return project
 
 
@@ -56,7 +57,7 @@ def test_each_finding_has_a_new_seed_and_a_command_that_repeats_it(project):
 
 @pytest.mark.long
 def test_it_ends_in_time_and_reports_no_success_without_a_run(project):
-    project.write("tests/simulation.py", "import time\ntime.sleep(1000)")
+    project.write("tests/simulation/__main__.py", "import time\ntime.sleep(1000)")
     output = project.run(sys.executable, "-m", "tests.search", "--only=schedules", "--minutes=0.02", code=2)
     assert "No run has finished" in output
 
