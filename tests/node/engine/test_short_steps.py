@@ -216,7 +216,7 @@ def test_a_scan_does_not_hold_all_versions_of_a_large_value(reverse):
     assert peak_bytes < 6 * 1_100_000
 
 
-@pytest.mark.parametrize("seed", seeds(3, long=20))
+@pytest.mark.parametrize("seed", seeds(3, long=20, only_deletes_at_first=502129284262))
 def test_dropping_large_values_changes_no_scan(decoded, monkeypatch, seed):
     monkeypatch.setattr(large_values, "KEPT_VALUE_BYTES_MAX", 100)
     rng = random.Random(seed)
@@ -224,6 +224,7 @@ def test_dropping_large_values_changes_no_scan(decoded, monkeypatch, seed):
         {key: rng.choice([None, b"", rng.randbytes(9), rng.randbytes(LARGE)]) for key in rng.sample(KEYS[:12], 7)}
         for _ in range(5)
     ]
+    runs[0][KEYS[12]] = b""  # the first flush drops deletes, and would write no run without a value
     store, tablet = store_with_runs(runs)
     newest = {key: value for run in runs for key, value in run.items()}
     for reverse in (False, True):
