@@ -86,7 +86,8 @@ class TimedStage(Stage):
         if amount <= 1.5 * self._least or is_one_request or seconds < self._unloaded_s:
             self._unloaded_s = max(0.0, seconds - slack_s)
         queueing_s = QUEUEING_S * self.pace
-        allowed_s = self._unloaded_s + max(self._unloaded_s, queueing_s)
+        # The pace applies to the whole time, since a quick call waits for one group and then for its own.
+        allowed_s = max(2 * self._unloaded_s, (self._unloaded_s + QUEUEING_S) * self.pace)
         fitting = amount * allowed_s / seconds if seconds else inf
         if seconds > allowed_s:
             self.limit = max(self._least, min(self.limit, fitting))
