@@ -35,7 +35,7 @@ from shardkv.control.status.status import Job, Status
 from shardkv.errors import ConditionFailed, InvalidArgument, ShardKVError, ShardUnavailable, UnknownOperation
 from shardkv.standby.positions import POSITIONS_ROW, Positions
 from shardkv.topology import role_changes
-from shardkv.topology.role import AGE_ROW, WRITER_BYTES, RoleDocument, StandbyAge
+from shardkv.topology.role import AGE_ROW, WRITER_BYTES, WRITER_MARK, RoleDocument, StandbyAge
 from shardkv.topology.role_changes import check_writer, role_changed
 from shardkv.topology.view import Topology
 from shardkv.wire.checks import DELETE, PUT
@@ -134,7 +134,7 @@ class SoleWriter:
 
     def __init__(self, site: SiteAccess, decide: Callable[[RoleDocument], RoleDocument]) -> None:
         self.site = site
-        self.id = os.urandom(WRITER_BYTES)
+        self.id = WRITER_MARK + os.urandom(WRITER_BYTES - len(WRITER_MARK))
         self.role_before, self.role = site.change_role(lambda role: replace(decide(role), writer=self.id))
         self.cluster = dataclasses.replace(site.cluster, connection=_WriterConnection(site.cluster.connection, self.id))
         self._sessions = SessionPool()

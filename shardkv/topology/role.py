@@ -19,6 +19,8 @@ from shardkv.wire.messages import Lineage
 
 RoleState = Literal["writable", "frozen", "standby", "superseded"]
 WRITER_BYTES = 12
+WRITER_MARK = b"\xffsole"
+"""How the id of each `writer` starts, so that a writable cluster can tell an ended one from a program."""
 SUMMARY_ROW = b"{standby}summary"
 AGE_ROW = SUMMARY_ROW + b" age"
 """It follows the summary, so one scan reads both."""

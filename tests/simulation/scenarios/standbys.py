@@ -155,6 +155,30 @@ def frozen_applier_wakes_after_its_successor():
     return s
 
 
+def _wake_an_applier_after(s, take_over):
+    s.stop_within_a_moment(1)
+    frozen = s.west.applier
+    frozen.pause()
+    take_over()
+    s.west.db.put_many(dict.fromkeys(ACCOUNTS, "0"))
+    before = s.west.contents()
+    frozen.resume()
+    scheduler.run(2)
+    expect(s.west.contents() == before, "An old applier has changed the writable cluster.")
+    return s
+
+
+def frozen_applier_wakes_after_a_promotion():
+    s = Sites()
+    return _wake_an_applier_after(s, lambda: s.west.admin.promote_standby(rehearsal=rng.random() < 0.3))
+
+
+def frozen_applier_wakes_after_a_switch():
+    s = Sites()
+    s.prepare_switch()
+    return _wake_an_applier_after(s, lambda: s.west.admin.switch_standby(s.east.admin))
+
+
 def standby_without_syncs_loses_power():
     s = Sites(durability="os")
     s.east.db.put_many({f"key:{number}": "x" for number in range(20)})
