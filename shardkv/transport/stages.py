@@ -86,8 +86,10 @@ class TimedStage(Stage):
         if amount <= 1.5 * self._least or is_one_request or seconds < self._unloaded_s:
             self._unloaded_s = max(0.0, seconds - slack_s)
         queueing_s = QUEUEING_S * self.pace
-        # The pace applies to the whole time, since a quick call waits for one group and then for its own.
-        allowed_s = max(2 * self._unloaded_s, (self._unloaded_s + QUEUEING_S) * self.pace)
+        # A quick call waits for one group and then for its own, so the pace also takes from the unloaded time. It
+        # leaves room for the slack, without which even the smallest work could be too slow.
+        base_s = min(self._unloaded_s, self._unloaded_s * self.pace + slack_s)
+        allowed_s = max(2 * self._unloaded_s, base_s + queueing_s)
         fitting = amount * allowed_s / seconds if seconds else inf
         if seconds > allowed_s:
             self.limit = max(self._least, min(self.limit, fitting))

@@ -142,13 +142,15 @@ def test_a_stage_takes_less_while_a_caller_is_in_a_hurry():
     assert stage.limit == pytest.approx(100 * QUEUEING_S, rel=0.1), "the end of a hurry proves nothing"
 
 
-@pytest.mark.parametrize(("unloaded_s", "allowed_s"), [(0.01, 0.026), (0.1, 0.2)])
-def test_a_hurry_shortens_the_whole_group_but_leaves_half_of_the_time_for_work(unloaded_s, allowed_s):
+@pytest.mark.parametrize(
+    ("unloaded_s", "slack_s", "allowed_s"), [(0.01, 0, 0.026), (0.1, 0, 0.2), (0.028, 0.02, 0.033)]
+)
+def test_a_hurry_shortens_the_whole_group_but_leaves_time_for_work(unloaded_s, slack_s, allowed_s):
     stage = TimedStage("writes", 1, 10_000_000, int)
     stage.set_pace(0.1)
-    stage.note_finished(1, unloaded_s, 0)
+    stage.note_finished(1, unloaded_s, slack_s)
     for _ in range(200):
-        stage.note_finished(stage.limit, unloaded_s + stage.limit / 100_000, 0)
+        stage.note_finished(stage.limit, unloaded_s + stage.limit / 100_000, slack_s)
     assert unloaded_s + stage.limit / 100_000 == pytest.approx(allowed_s, rel=0.02)
 
 
