@@ -171,7 +171,8 @@ class AdminHandlers:
                 reply: dict[str, Any] = msgspec.msgpack.decode(stored.value)["answer"]
                 return reply
             own = dict(arguments)
-            guards = [check_writer(cluster.topology, _DATA_COMMANDS[command], own)] if command in _DATA_COMMANDS else []
+            is_guarded = command in _DATA_COMMANDS or own.get("writer")
+            guards = [check_writer(cluster.topology, _DATA_COMMANDS.get(command, ""), own)] if is_guarded else []
             txn, reply = command(cluster, own, wall_ms())
             txn = MetaTxn([*txn.compares, *guards], txn.puts)
             result = await self._service.apply(self._with_reply(txn, token, reply))

@@ -418,9 +418,7 @@ class Applier:
         position = self.positions.keyspaces[name]
         if position.replicas and position.mark and not position.copy:
             with suppress(InvalidArgument):  # the job of an earlier attempt is running, or there are too few nodes
-                self.writer.cluster.change(
-                    "set_replicas", keyspace=name, replicas=position.replicas, accept_clocks=True
-                )
+                self.writer.set_replicas(name, position.replicas)
             if self.writer.cluster.topology().keyspace_documents[name].replicas == position.replicas:
                 position.replicas = 0
 

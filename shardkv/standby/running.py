@@ -28,7 +28,7 @@ from shardkv.standby.source import StandbySource
 from shardkv.standby.watching import OtherSiteWatch
 from shardkv.standby.writer import LEASE_ROW, LEASE_S, RELEASED, SiteAccess, SoleWriter
 from shardkv.topology.role import RoleDocument
-from shardkv.topology.role_changes import start_applier
+from shardkv.topology.role_changes import check_writer, start_applier
 from shardkv.topology.view import Topology
 
 PAUSE_SHARE = 0.1
@@ -139,9 +139,13 @@ class StandbyRun:
         source.last_marks()  # with a wrong location, it must not take the place of another applier
         with closing(SoleWriter(self._site, lambda now: start_applier(now, role, source.where))) as writer:
             self._own_id = writer.id
-            writer.start()
-            self._tell(f"Applying the changes of cluster {role.peer} from {source.where}.")
-            self._keep_up(Applier(writer, source))
+            try:
+                writer.start()
+                self._tell(f"Applying the changes of cluster {role.peer} from {source.where}.")
+                self._keep_up(Applier(writer, source))
+            except UnknownKeyspace:
+                check_writer(self._site.cluster.topology().role, writer.id)  # a promotion drops the positions
+                raise
 
     def _keep_up(self, applier: Applier) -> None:
         reached = None

@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from math import inf
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
@@ -255,6 +256,16 @@ class SoleWriter:
     def drop_keyspace(self, name: str, timeout: float | None = None) -> None:
         """Return once it refuses requests. The nodes delete it later, so that needs no `timeout`."""
         self.cluster.change("drop_keyspace", name=name)
+
+    def set_replicas(self, keyspace: str, replicas: int) -> None:
+        """An operator may do that on a standby too, so the metadata checks the writer only if one is named."""
+        change = partial(self.cluster.change, "set_replicas", keyspace=keyspace, replicas=replicas, accept_clocks=True)
+        try:
+            change(writer=self.id)
+        except InvalidArgument as error:
+            if "unknown field `writer`" not in error.message:
+                raise
+            change()  # the metadata process is of 0.9.0 or older
 
     def drop_stagings(self) -> None:
         """Free the unfinished copies."""

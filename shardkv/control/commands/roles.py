@@ -31,7 +31,7 @@ from shardkv.wire.messages import MetaCompare, MetaPut, MetaTxn
 DATA_COMMANDS = frozenset(
     ("create_keyspace", "drop_keyspace", "drop_range", "set_size", "restore_begin", "restore_swap", "copy_user")
 )
-"""In a read-only cluster, these need the argument `writer`."""
+"""In a read-only cluster, these need the argument `writer`. Any other command may have it too."""
 LOCATIONS_KEPT = 4
 
 

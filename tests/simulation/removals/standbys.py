@@ -70,6 +70,11 @@ STANDBY_REMOVALS = {
         "An old applier",
         (SoleWriter.__init__, "WRITER_MARK + ", "bytes(len(WRITER_MARK)) + "),
     ),
+    "Y2/replicas": (
+        "frozen_applier_wakes_before_it_adds_replicas",
+        "An old applier",
+        (SoleWriter.set_replicas, "change(writer=self.id)", "change()"),
+    ),
     "Y2/confirm": ("node_of_the_source_misses_the_freeze", BOTH, (roles.confirm_role, "unreported & in_sync", "()")),
     "Y3": (_HALF, SUM, (Applier._apply, "self._save()", "")),
     "Y3/snapshot": (

@@ -1,6 +1,7 @@
 """Two clusters: a standby through faults, switches, rehearsals and the loss of its source."""
 
 import shutil
+import time
 from contextlib import suppress
 from itertools import count
 
@@ -8,8 +9,9 @@ from shardkv import InvalidArgument, OutcomeUnknown, ReadOnly, ShardKVError, Try
 from shardkv.backup import prune_backups
 from shardkv.standby import source as standby_source
 from shardkv.standby import steps as standby_steps
-from shardkv.standby.writer import SiteAccess
-from tests.simulation.sites import ACCOUNTS, Sites, check_sum, is_refused, start_program
+from shardkv.standby.positions import POSITIONS_ROW
+from shardkv.standby.writer import SiteAccess, SoleWriter
+from tests.simulation.sites import ACCOUNTS, Sites, check_sum, is_refused, new_keyspace, start_program
 from tests.simulation.story import expect
 from tests.simulation.world import network, scheduler, threads
 from tests.simulation.world.cluster import SPARE
@@ -177,6 +179,76 @@ def frozen_applier_wakes_after_a_switch():
     s = Sites()
     s.prepare_switch()
     return _wake_an_applier_after(s, lambda: s.west.admin.switch_standby(s.east.admin))
+
+
+def _delay_next_call(owner, name, is_due=lambda *_: True):
+    """Let an applier sleep before it, so that it can be frozen there. Returns a function that tells whether it does."""
+    method, sleeps = getattr(owner, name), []
+
+    def late(*arguments):
+        if is_due(*arguments):
+            setattr(owner, name, method)
+            sleeps.append(True)
+            time.sleep(1)
+        return method(*arguments)
+
+    setattr(owner, name, late)
+    return lambda: sleeps
+
+
+def frozen_applier_wakes_before_it_stores_its_position():
+    s = Sites()
+    sleeps = _delay_next_call(SoleWriter, "write_positions", lambda _, rows: POSITIONS_ROW in rows)
+    s.transfer(s.east.db)
+    s.wait(sleeps)
+    s.west.applier.pause()
+    s.west.admin.promote_standby()
+    scheduler.run(3)
+    s.west.applier.resume()
+    scheduler.run(15)
+    expect(not any("keyspace create" in text for text in s.west.reports), "It advises to create its positions.")
+    return s
+
+
+def frozen_applier_wakes_in_a_snapshot_that_never_was_a_standby():
+    s = Sites()
+    scheduler.run(1)
+    snapshot = s.east.snapshot()
+    s.prepare_switch()
+    s.west.admin.switch_standby(s.east.admin)
+    s.wait_current(s.east)
+    sleeps = _delay_next_call(SoleWriter, "write")
+    s.west.db.put("key", "of west")
+    s.wait(sleeps)
+    s.east.applier.pause()
+    s.east.follower.kill()
+    s.east.put_back(snapshot)
+    s.east.db.put("key", "of east")
+    s.east.applier.resume()
+    scheduler.run(3)
+    expect(s.east.client().get("key") == b"of east", "An old applier has changed the writable cluster.")
+    return s
+
+
+def frozen_applier_wakes_before_it_adds_replicas():
+    s = Sites(nodes=3, replicas=3)
+    sleeps = _delay_next_call(SoleWriter, "set_replicas")
+    absent = rng.choice(s.west.cluster.nodes)
+    s.west.cluster.take_down(absent)
+    scheduler.run(8)
+    new_keyspace(s.east, "late").put("key", "value")
+    s.wait(sleeps, 90)
+    s.west.applier.pause()
+    s.west.cluster.bring_up(absent)
+    scheduler.run(8)
+    s.west.admin.promote_standby()
+    s.wait(lambda: all(job.ended for job in s.west.admin.jobs()), 60)
+    s.west.admin.wait_job(s.west.admin.set_replicas("late", 1).id)
+    s.west.applier.resume()
+    scheduler.run(10)
+    replicas = s.west.cluster.topology.keyspace_documents["late"].replicas
+    expect(replicas == 1, "An old applier has changed the writable cluster.")
+    return s
 
 
 def standby_without_syncs_loses_power():
