@@ -180,6 +180,18 @@ def no_backup_has_the_write(world, is_inside):
     world.see(b"a", first)
 
 
+@case("power_loss", "A")
+def a_crowd_of_increments_gets_a_number_twice(world, is_inside):
+    call, increment = world.tick(), Action("incr", "default")
+    world.see(b"a")
+    for number in 1, 2:
+        world.history.add(b"a", increment, number, call)
+    world.copies.lose_unsynced("A")
+    for number in range(2, 30 if is_inside else 5):
+        world.history.add(b"a", increment, number, call)
+    world.see(b"a", 29 if is_inside else 1)
+
+
 def _apply_twice(world, event):
     """The first increment is read, and then applied again by its retry."""
     call = world.tick()

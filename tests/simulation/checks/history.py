@@ -7,6 +7,7 @@ backup if that is later.
 """
 
 from collections import defaultdict
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -226,7 +227,13 @@ class History:
                 return
             except (NotLinearizable, Undecided):
                 waivers.apply(*({each.waiver for each in events} & LOSSES or causes))
-        linearizability.check(operations + _on(key, events) + repeated, _Places(), steps_max=STEPS_MAX)
+        operations += _on(key, events)
+        # A repeated increment can stand in for any other, so a crowd of them has too many orders. Most are not needed.
+        for count in (each for each in (0, 1, 2, 4) if each < len(repeated)):
+            with suppress(NotLinearizable, Undecided):
+                linearizability.check(operations + repeated[:count], _Places(), steps_max=STEPS_MAX // 20)
+                return
+        linearizability.check(operations + repeated, _Places(), steps_max=STEPS_MAX)
 
 
 def _on(key, events):
