@@ -44,7 +44,7 @@ def live_rows(store, tablet, shard):
 
 class _NodeInvariants:
     def __init__(self, machine):
-        self._loop, process = machine.loop, machine.process
+        self._loop, self._disk, process = machine.loop, machine.disk, machine.process
         self._store, self._views = process._store, process._views
         self._shards = process._transactions._shards
         self._sizes, self._committer = process._sizes, process._committer
@@ -67,6 +67,7 @@ class _NodeInvariants:
             return
         if self._store.health.poisoned:  # it has given up in the middle of a step, and only its disk counts
             return
+        reads_on_loop = self._disk.reads_on_loop
         try:
             for check in self._in_memory:
                 check()
@@ -81,6 +82,7 @@ class _NodeInvariants:
         except AssertionError as error:
             self._loop.after_step = None  # it would be found again after each step
             scheduler.found(f"{FINDING}: {error}, on {self._loop.name}.")
+        self._disk.reads_on_loop = reads_on_loop  # those of the checks are not the node's
 
     def _check_size(self, served):
         tablet, shard = served.tablet, self._views.newest.shards.get(served.period.shard)
