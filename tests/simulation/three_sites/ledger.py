@@ -164,18 +164,8 @@ class PromotionLedger:
             self._standby_since[site] = scheduler.peek()
             for promotion in [each for each in self.promotions if each.standby is site and not before.is_rehearsal]:
                 promotion.undone_at = promotion.undone_at or scheduler.peek()
-            if before.state == "frozen" and not before.is_switching:
-                self._note_emptied(site, self.site_of(after.peer))
         elif before.is_standby and after.is_writable and after.emptied != after.changes:  # else it was cancelled
             self._note_takeover(site, self.site_of(before.peer), after)
-
-    def _note_emptied(self, site, source):
-        """What it has accepted or taken over from goes with its data. It inherits that of its new source instead."""
-        sources = {source, *self.chain_of(source)} if source else set()
-        for promotion in self.promotions:
-            if not sources & {promotion.standby, *promotion.ended_for}:
-                promotion.ended_for.discard(site)
-                promotion.stopped.discard(site)
 
     def _note_takeover(self, site, source, role):
         if self.running is not None and self.running.standby is site:
