@@ -38,8 +38,6 @@ def _too_late() -> ReadOnly:
 def _has_no_ended_writer(role: RoleDocument, write: Writes) -> bool:
     """An applier that was frozen during a promotion would overwrite the programs' values with old ones."""
     sessions = (write.sessions or ()) if isinstance(write, PlainWrites) else (write.token or ())[:1]
-    if WRITER_MARK not in b"".join(sessions):
-        return True
     return all(each[:WRITER_BYTES] == role.writer for each in sessions if each.startswith(WRITER_MARK))
 
 
