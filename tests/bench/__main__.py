@@ -31,10 +31,16 @@ from tests.bench.figures import PAGE, Effort
 SECTION = re.compile(r"(?s)(?P<start><!-- measured: (?P<name>\S+) -->\n).*?(?=<!-- end -->)")
 
 
+def processor() -> str:
+    described = Path("/proc/cpuinfo").read_text("utf-8") if sys.platform == "linux" else ""
+    found = re.search(r"(?m)^model name\s*: (.+)", described)
+    return found[1] if found else platform.machine()
+
+
 def label(name: str, effort: Effort) -> str:
     """Return the command that repeats a section, and what its figures depend on."""
     options = "" if effort == Effort() else f" --scale {effort.scale:g} --rounds {effort.rounds}"
-    facts = [__version__, f"Python {platform.python_version()}", f"{os.cpu_count()} cores"]
+    facts = [__version__, f"Python {platform.python_version()}", f"{os.cpu_count()} cores of {processor()}"]
     if not all(load_kernel(kernel)[0] for kernel in KERNELS):
         facts.append("without the compiled modules")
     return f"`python -m tests.bench {name}{options}` ({', '.join(facts)})"
