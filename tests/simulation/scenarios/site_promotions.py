@@ -91,6 +91,7 @@ def source_sees_a_promotion_in_a_location_that_always_lags():
 def promotion_is_withdrawn_but_its_last_marks_remain():
     s = Sites(is_small=True)
     s.west.follow()
+    s.wait(lambda: s.west.cluster.topology.role.followed_into)
     s.east.follower.kill()
     s.west.admin.promote_standby()
     scheduler.run(3)
