@@ -1,11 +1,13 @@
 """Gathered primaries on real processes."""
 
-from contextlib import AsyncExitStack, ExitStack
+from contextlib import AsyncExitStack, ExitStack, suppress
 
+import psutil
 import pytest
 
 from shardkv import Admin, AsyncClient, Client
 from shardkv.admin import Settings
+from shardkv_node.engine.store import QUIET_LOG_BYTES
 from tests.worlds import flood
 from tests.worlds.cluster import cluster_world
 from tests.worlds.control_groups import ControlGroup
@@ -26,6 +28,21 @@ FULL_LOAD_S = 30
 
 def primaries(admin):
     return len({shard.node for shard in admin.shards()})
+
+
+def has_worker(node):
+    with suppress(psutil.NoSuchProcess):
+        return any("compaction.worker" in " ".join(child.cmdline()) for child in node.children())
+    return False
+
+
+def await_idle_flush(world, admin):
+    """Idle nodes flush a long log. At a tenth of a core, that halves their rate for seconds, which the peak lacks."""
+    with Client(world.address, timeout=60) as db:
+        db.put_many({b"filler:%d" % number: bytes(QUIET_LOG_BYTES // 64) for number in range(64)})
+    nodes = [psutil.Process(world.pid(node.name)) for node in admin.nodes()]
+    until(lambda: all(map(has_worker, nodes)), timeout_s=60)
+    until(lambda: not any(map(has_worker, nodes)), timeout_s=60)
 
 
 @pytest.mark.parametrize(
@@ -55,6 +72,8 @@ async def test_a_step_from_idleness_to_70_percent_of_the_peak_fails_no_call(tmp_
         for node in admin.nodes():
             groups.enter_context(ControlGroup(cores=CORES)).add_with_children(world.pid(node.name))
         peak = max([await flood.Flood(clients, flood.KINDS[kind]).peak(count, 2) for count in CALLERS])
+        if kind == "put":
+            await_idle_flush(world, admin)
 
         # With so small a quota, the polls of `primaries` alone disturb the calm.
         admin.change_settings(gather_primaries=True, split_busy_share=100)
