@@ -86,7 +86,7 @@ def _withdraw(site: SiteAccess, source: StandbySource, theirs: MarkedRole, ours:
     withdraw_from(source.objects, source.cluster_id, own_id, taken_over)
     claim = ours.promotion
     if claim is not None and not is_taken_over(taken_over, own_id, claim.term):
-        for warning in withdraw_claim(own_id, claim, ours.followed_into, source.location):
+        for warning in withdraw_claim(own_id, claim, ours.promotion_locations, source.location):
             site.report(warning=warning)
 
 

@@ -44,7 +44,7 @@ class RoleDocument(msgspec.Struct, frozen=True, omit_defaults=True):
     keyspace: str = ""
     """The keyspace that has the positions of a standby."""
     followed_into: list[str] = []
-    """The locations in which `backup follow` has stored this standby."""
+    """The locations in which `backup follow` has stored this cluster as a standby, or since its promotion."""
     is_switching: bool = False
     since: int = 0
     """The `changes` from which its marks count. By the rule of 0.8.0, a standby that has seen only earlier ones cannot
@@ -71,9 +71,12 @@ class RoleDocument(msgspec.Struct, frozen=True, omit_defaults=True):
     known_since: tuple[int, int] = (0, 0)
     """The last `since` that a release after 0.8.0 has set, and the `since_by_old_rule` of that time."""
     emptied: int = 0
-    """The `changes` at which `standby create` last deleted its data. 0.9.0 drops this field and the next one."""
+    """The `changes` at which `standby create` last deleted its data. 0.9.0 drops this field and the next ones."""
     tested: list[str] = []
     """The clusters whose data it has through the rehearsal of another cluster. It does not replace them."""
+    taken_over_before: dict[str, int] = {}
+    """`taken_over` from before it was emptied. Those promotions no longer stop it, but its data has nothing of theirs,
+    so its standbys do not inherit this."""
 
     @property
     def since_by_old_rule(self) -> int:
@@ -95,10 +98,23 @@ class RoleDocument(msgspec.Struct, frozen=True, omit_defaults=True):
         """Whether it takes writes, or could again without accepting a promotion."""
         return self.is_writable or self.is_stopped_by_hand or (self.state == "frozen" and self.is_switching)
 
+    def has_taken_over(self, cluster_id: str, term: int) -> bool:
+        """Return whether it has ever taken over from the promotion with this term."""
+        return any(is_taken_over(terms, cluster_id, term) for terms in (self.taken_over, self.taken_over_before))
+
     @property
     def current_rivals(self) -> list[Rival]:
         """The rivals that this cluster has not taken over from."""
         return [each for each in self.rivals if not is_taken_over(self.taken_over, each.cluster_id, each.term)]
+
+    def lacks_location(self, location: str) -> bool:
+        """Return whether a location of its `backup follow` must be added to `followed_into`."""
+        return bool(self.keyspace or self.promotion) and location not in self.followed_into
+
+    @property
+    def promotion_locations(self) -> list[str]:
+        """Its own locations whose marks may show its promotion."""
+        return [] if self.promotion is None else [*dict.fromkeys([*self.promotion.shown_in, *self.followed_into])]
 
     def successors(self, upstream: Upstream) -> list[Rival]:
         """Return the promotions that would stop a standby once it takes writes."""
@@ -108,6 +124,7 @@ class RoleDocument(msgspec.Struct, frozen=True, omit_defaults=True):
             for each in self.rivals
             if each.evidence == SUCCESSOR and each.term and each.promotion not in settled
             if not is_taken_over(upstream.taken_over, each.cluster_id, each.term) and each.cluster_id not in origins
+            if not is_taken_over(self.taken_over_before, each.cluster_id, each.term)
         ]
 
     @property

@@ -19,7 +19,7 @@ from shardkv.backup.location.promotions import WITHDRAWN, PromotionRecord, Promo
 from shardkv.backup.results import Progress
 from shardkv.errors import ShardKVError, UnknownOperation
 from shardkv.topology.role import RIVALS_KEPT, RoleDocument
-from shardkv.topology.succession import IGNORED, SUCCESSOR, Rival, is_taken_over
+from shardkv.topology.succession import IGNORED, SUCCESSOR, Rival
 from shardkv.topology.view import Topology
 
 HURRIED_EVERY_S = 0.1
@@ -29,7 +29,7 @@ HURRY_S = 120.0
 
 def judge(role: RoleDocument, record: PromotionRecord, tag: bytes) -> Literal["stops", "ignored", "past"]:
     """Decide what a promotion that is not withdrawn means for its source. `tag`: of the location with the record."""
-    if record.id in role.settled or is_taken_over(role.taken_over, record.standby, record.term):
+    if record.id in role.settled or role.has_taken_over(record.standby, record.term):
         return "past"
     if record.changes < (role.since_by_old_rule if record.id else role.since):
         return "past" if record.standby in role.ancestors else "ignored"
@@ -99,8 +99,8 @@ class SuccessorWatch:
         self._every_s = every_s
         self._records: PromotionRecords | None = None
         self._changes = -1
-        self._noted_in = ""
-        """The `keyspace` of the role that has its location."""
+        self._noted_at = -1
+        """The `changes` of the role in which it has last noted its location."""
         self._hurried_until = -inf
         self._warnings: list[str] = []
 
@@ -116,10 +116,10 @@ class SuccessorWatch:
             self._changes = role.changes
             self._hurried_until = time.monotonic() + HURRY_S if role.is_switching else -inf
         self.read_records(cluster_id_of(topology), lambda: role)
-        with suppress(ShardKVError):  # it is tried again before the next moment
-            if role.keyspace not in ("", self._noted_in):
+        if role.lacks_location(self._objects.location) and self._noted_at != role.changes:
+            with suppress(ShardKVError):  # it is tried again before the next moment
                 self._cluster.change("note_location", location=self._objects.location)
-                self._noted_in = role.keyspace
+                self._noted_at = role.changes
 
     def read_records(self, own_id: str, get_role: Callable[[], RoleDocument]) -> None:
         """Act on the records of promotions. That needs no lock."""

@@ -127,9 +127,9 @@ def supersede(topology: Topology, *, successor: str, changes: int) -> MetaTxn:
 
 
 def note_location(topology: Topology, *, location: str) -> MetaTxn:
-    """Record where a standby is being followed, so that a switch finds its way back."""
+    """Record where a cluster is being followed, so that a switch finds its way back, and a withdrawal its marks."""
     role, builder = topology.role, MetaTxnBuilder(topology)
-    if role.keyspace and location not in role.followed_into:
+    if role.lacks_location(location):
         builder.put(ROLE_KEY, replace(role, followed_into=[*role.followed_into, location][-LOCATIONS_KEPT:]))
     return builder.txn()
 

@@ -88,17 +88,68 @@ def source_sees_a_promotion_in_a_location_that_always_lags():
     return s
 
 
-def promotion_is_withdrawn_but_its_last_marks_remain():
+def _with_last_marks_of_a_promotion():
+    """The source has heard nothing of it. The `follow` of the promoted site has started only afterwards."""
     s = Sites(is_small=True)
-    s.west.follow()
-    s.wait(lambda: s.west.cluster.topology.role.followed_into)
     s.east.follower.kill()
     s.west.admin.promote_standby()
-    scheduler.run(3)
+    s.west.follow()
+    s.wait(lambda: (s.west.location / "ends/all").exists())
     s.west.follower.kill()
-    s.west.admin.create_standby(s.east.location, replace=True, accept_no_writable_site=True)
+    return s
+
+
+def _withdraw(s, admin):
+    admin.create_standby(s.east.location, replace=True, accept_no_writable_site=True)
+
+
+def promotion_is_withdrawn_but_its_last_marks_remain():
+    s = _with_last_marks_of_a_promotion()
+    _withdraw(s, s.west.admin)
     s.east.apply()
     _expect_writable(s.east, "An old record has stopped the source.")
+    return s
+
+
+def withdrawal_is_interrupted_and_repeated():
+    s = _with_last_marks_of_a_promotion()
+    loop = start_program("create", lambda: _withdraw(s, s.west.new_admin()))
+    s.wait(lambda: s.west.state == "frozen")
+    loop.kill()
+    _withdraw(s, s.west.admin)
+    s.east.apply()
+    _expect_writable(s.east, "An old record has stopped the source.")
+    return s
+
+
+def _with_an_emptied_former_source():
+    """The east has switched to the west, whose record stays. It is now a standby of the north, which forked before."""
+    s = Sites(is_small=True)
+    north = s.add_north(s.east)
+    north.admin.promote_standby(without_location=True)
+    north.follow()
+    s.prepare_switch()
+    s.west.admin.switch_standby(s.east.admin)
+    s.east.applier.kill()
+    s.east.admin.create_standby(north.location, replace=True)
+    return s, north
+
+
+def former_source_follows_a_third_site_and_is_promoted():
+    s, north = _with_an_emptied_former_source()
+    s.west.lose()
+    s.east.other = north
+    s.east.apply()
+    s.wait_current(s.east)
+    s.east.admin.promote_standby()
+    _expect_writable(s.east, "An old record has stopped the source.")
+    return s
+
+
+def former_source_is_emptied_and_its_copy_is_cancelled():
+    s, _ = _with_an_emptied_former_source()
+    s.east.admin.cancel_standby()
+    _expect_stopped(s.east)
     return s
 
 

@@ -40,6 +40,8 @@ class SeenPromotion:
     """When that had succeeded without a warning."""
     ended_for: set = field(default_factory=set)
     """The sites that it must no longer stop."""
+    accepted_by: set = field(default_factory=set)
+    """Those of them that were reopened from it. The others have taken over from it."""
     open_for: set = field(default_factory=set)
     """The sites that it need no longer stop."""
     stopped: set = field(default_factory=set)
@@ -98,7 +100,7 @@ class PromotionLedger:
         """It forgets what it has accepted or taken over from. It may have a promotion again that it had ended."""
         site.was_put_back = True
         for promotion in self.promotions:
-            promotion.ended_for.discard(site)
+            promotion.ended_for.discard(site), promotion.accepted_by.discard(site)
             promotion.stopped.discard(site)
             if promotion.standby is site:
                 promotion.was_copied, promotion.undone_at = True, promotion.undone_at or scheduler.peek()
@@ -141,7 +143,7 @@ class PromotionLedger:
     def note_reopening(self, site):
         for promotion in self.promotions:
             if site in promotion.stopped:
-                promotion.ended_for.add(site)
+                promotion.ended_for.add(site), promotion.accepted_by.add(site)
 
     # What the clusters do
 
@@ -164,8 +166,11 @@ class PromotionLedger:
             self._standby_since[site] = scheduler.peek()
             for promotion in [each for each in self.promotions if each.standby is site and not before.is_rehearsal]:
                 promotion.undone_at = promotion.undone_at or scheduler.peek()
-        elif before.is_standby and after.is_writable and after.emptied != after.changes:  # else it was cancelled
+        elif before.is_standby and after.is_writable and after.emptied != after.changes:
             self._note_takeover(site, self.site_of(before.peer), after)
+        elif before.is_standby and after.is_writable:  # it was cancelled, so it is in nobody's place
+            for promotion in [each for each in self.promotions if site not in each.accepted_by]:
+                promotion.ended_for.discard(site)
 
     def _note_takeover(self, site, source, role):
         if self.running is not None and self.running.standby is site:
