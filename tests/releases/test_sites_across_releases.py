@@ -1,4 +1,4 @@
-"""Promotions between this version and 0.8.0, whose servers, `follow` and commands judge records by their own rule."""
+"""Sites with earlier releases. The servers, `follow` and commands of 0.8.0 judge promotions by their own rule."""
 
 import subprocess
 from contextlib import ExitStack, closing, contextmanager
@@ -6,9 +6,10 @@ from contextlib import ExitStack, closing, contextmanager
 import pytest
 
 from shardkv import Admin, InvalidArgument, ReadOnly
+from shardkv.standby.writer import displacing
 from tests.releases.mixed_cluster import MixedCluster
 from tests.worlds.following import following
-from tests.worlds.releases import NINTH, release
+from tests.worlds.releases import NINTH, TENTH, release
 from tests.worlds.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
@@ -17,15 +18,15 @@ WAIT_S = 90
 
 
 @pytest.fixture
-def sites(tmp_path):
-    """Two clusters of 0.8.0."""
+def sites(tmp_path, request):
+    """Two clusters of 0.8.0, unless the test names another release."""
     with ExitStack() as stack:
         worlds = []
         for name in ("east", "west"):
             (tmp_path / name).mkdir()
             world = MixedCluster(tmp_path / name, partition="hash", nodes=1, routers=1, config="")
             worlds.append(stack.enter_context(closing(world)))
-            world.commit = NINTH
+            world.commit = getattr(request, "param", NINTH)
             world.start()
             world.admin = stack.enter_context(Admin(world.addresses, timeout=WAIT_S))
             world.location = tmp_path / f"from-{name}"
@@ -33,7 +34,7 @@ def sites(tmp_path):
 
 
 def old_command(world, *arguments):
-    return [release(NINTH).shardkv, *map(str, arguments), "--router", world.addresses[0], f"--timeout={WAIT_S}"]
+    return [release(world.commit).shardkv, *map(str, arguments), "--router", world.addresses[0], f"--timeout={WAIT_S}"]
 
 
 @contextmanager
@@ -105,3 +106,16 @@ def test_a_promotion_by_0_8_0_stops_a_new_source_and_a_switch_returns(sites):
         moment(), moment()
         assert takes_writes(east) and not takes_writes(west)
         assert not east.admin.status().advice
+
+
+@pytest.mark.parametrize("sites", [TENTH], indirect=True)
+def test_a_new_applier_can_change_the_replicas_in_a_standby_of_0_9_0(sites):
+    """That release knows no writer for this command."""
+    east, west = sites
+    with running_old(east, "backup", "follow", east.location, "--every=0.2s"):
+        stand_by(west, east)
+    site = west.admin._site(None)
+    with closing(displacing(site, site.cluster.topology().role)) as writer:
+        writer.start()
+        with pytest.raises(InvalidArgument, match="3 replicas"):  # it has judged the request: there is only one node
+            writer.set_replicas("default", 3)
