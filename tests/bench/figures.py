@@ -89,10 +89,10 @@ def cost_comparison(peers: Sequence[str], rows: dict[str, list[list[float]]]) ->
 
 
 def lease_comparison(unit: str, peer: str, rows: dict[str, list[list[float]]]) -> str:
-    """Do the same for four sides: shardkv, with read leases, with gathered primaries as well, and a peer."""
+    """Do the same for these sides: shardkv, with read leases, perhaps with gathered primaries as well, and a peer."""
     lines = []
     for title, sides in rows.items():
         *ours, theirs = sides
         lines.append([title, *(rounded(median(figures)) for figures in sides), *(ratio(each, theirs) for each in ours)])
-    columns = [unit, "shardkv", "with leases", "also gathered", peer]
-    return table([*columns, f"ratio to {peer}", "ratio with leases", "ratio also gathered"], lines)
+    variants = ["with leases", "also gathered"][: len(ours) - 1]
+    return table([unit, "shardkv", *variants, peer, f"ratio to {peer}", *(f"ratio {each}" for each in variants)], lines)

@@ -8,7 +8,7 @@ from functools import partial
 from tests.bench.figures import Effort, lease_comparison
 from tests.bench.postgres import postgres_store
 from tests.bench.stores import BenchStore, networked
-from tests.bench.ycsb import GATHERED_METHOD, YcsbContender, create_ranged
+from tests.bench.ycsb import YcsbContender, create_ranged
 from tests.bench.ycsb_workloads import ACCOUNTS, PAGE_ROWS
 
 RECORDS = 10_000
@@ -28,6 +28,8 @@ WRITES = {
 """The workload, our keyspace, and the calls of a turn. Reads run first, so that no flush falls into their turns."""
 APPLIED_AFTER_S = 0.3
 """By then, followers and standbys have applied the writes of a turn."""
+GATHERED_METHOD = """The columns "also gathered" show a second cluster with leases and
+    [gathered primaries](replication.md#gathered-primaries), which stay on two nodes however busy these are."""
 
 
 def turn(title: str, callers: int, effort: Effort, side: tuple[YcsbContender, bool]) -> float:

@@ -30,8 +30,6 @@ TURNS = {
 hold. D and E run last, because they add records."""
 SMALL_FILE_BYTES = 16 * 1024
 IDLE_S = 3
-GATHERED_METHOD = """The columns "also gathered" show a second cluster with leases and
-    [gathered primaries](replication.md#gathered-primaries), which stay on two nodes however busy these are."""
 
 
 def load_into_page_cache(directory: Path) -> None:
@@ -102,9 +100,9 @@ def create_ranged(cluster: BenchStore) -> None:
 
 
 def compare(
-    effort: Effort, cluster: BenchStore, peers: dict[str, BenchStore], *, gathered: BenchStore | None = None
+    effort: Effort, cluster: BenchStore, peers: dict[str, BenchStore], *, with_leases: bool = False
 ) -> Iterator[str]:
-    """`gathered`: a second cluster. With it, the table has columns for leases, and for gathered primaries."""
+    """`with_leases`: the cluster runs each turn a second time, with read leases."""
 
     def load(kind: str, store: BenchStore) -> YcsbContender:
         contender = YcsbContender(stack, kind, store, effort.scaled(RECORDS))
@@ -113,14 +111,9 @@ def compare(
 
     def sides_of(kind: str, store: BenchStore) -> list[tuple[YcsbContender, bool]]:
         contender = load(kind, store)
-        if gathered is None or store is not cluster:
-            return [(contender, False)]
-        return [(contender, False), (contender, True), (load(kind, gathered), True)]
+        return [(contender, False), (contender, True)] if with_leases and store is cluster else [(contender, False)]
 
     create_ranged(cluster)
-    if gathered is not None:
-        create_ranged(gathered)
-        gathered.gather_primaries()
     with ExitStack() as stack:
         sides = [side for kind, store in {"default": cluster, **peers}.items() for side in sides_of(kind, store)]
         rows, jobs_before, ranged = {}, cluster.background_jobs(), []
@@ -133,7 +126,7 @@ def compare(
             if ranged:
                 rows["E: the same in a range keyspace"] = figures[len(sides) :] + row[-len(peers) :]
     unit, rows = "operations per second of server CPU time", dict(sorted(rows.items()))
-    yield lease_comparison(unit, *peers, rows) if gathered else comparison(unit, [*peers], rows)
+    yield lease_comparison(unit, *peers, rows) if with_leases else comparison(unit, [*peers], rows)
     yield f"In all turns but E, shardkv ran {jobs['flushes']:,} flushes and {jobs['compactions']:,} compactions."
 
 
@@ -151,6 +144,5 @@ def replicated(effort: Effort) -> Iterator[str]:
     yield """The same workloads run on four nodes with three replicas, and on PostgreSQL with two synchronous standbys.
         All connections use TLS and a login, also those between servers. Without read leases, shardkv confirms each read
         with its followers. PostgreSQL confirms no read, since it has no failover of its own."""
-    yield GATHERED_METHOD
-    with networked() as ours, networked() as gathered, postgres_store(secure=True) as postgres:
-        yield from compare(effort, ours, {"PostgreSQL": postgres}, gathered=gathered)
+    with networked() as ours, postgres_store(secure=True) as postgres:
+        yield from compare(effort, ours, {"PostgreSQL": postgres}, with_leases=True)
