@@ -77,8 +77,6 @@ def check_same_time(role: RoleDocument, seen: RoleDocument) -> None:
 
 def freeze_to_follow(role: RoleDocument, source: str, location: str, keyspace: str, users: list[str]) -> RoleDocument:
     """Refuse all writes, so that the data can be deleted. Requires: `check_same_time`."""
-    if role.promotion is not None:
-        role = replace(role, promotion=replace(role.promotion, shown_in=role.promotion_locations))
     role = replace(role, state="frozen", peer=source, location=location, keyspace=keyspace, users=users)
     return replace(role, rehearsed_source="", is_switching=False).with_new_since()
 
@@ -93,20 +91,14 @@ def become_standby(role: RoleDocument, *, has_served: bool) -> RoleDocument:
     """Requires: the data is deleted. `has_served`: programs may know its id."""
     _require(role.state == "frozen" and not role.is_switching)
     role = replace(role, state="standby", writer=b"", was_source=role.was_source or has_served)
-    before = role.taken_over_before
-    before = before | {name: max(term, before.get(name, 0)) for name, term in role.taken_over.items()}
     role = replace(role, ancestors=[], taken_over={}, tested=[], promotion=None, is_rehearsal=False)
-    return replace(role, emptied=role.changes + 1, taken_over_before=before)
+    return replace(role, emptied=role.changes + 1)
 
 
 def cancel_standby(role: RoleDocument) -> RoleDocument:
-    """Let a standby take writes as a cluster of its own. Requires: its first copy is not complete.
-
-    It has taken nobody's place, so the promotions that have replaced it stop it again: programs may still know it.
-    """
+    """Let a standby take writes as a cluster of its own. Requires: its first copy is not complete."""
     _require(role.is_standby and not role.is_rehearsal)
-    role = replace(_writable(role), users=[], ancestors=[], taken_over_before={})
-    return replace(role, emptied=role.changes + 1).with_new_since()
+    return replace(_writable(role), users=[], ancestors=[], emptied=role.changes + 1).with_new_since()
 
 
 # The applier

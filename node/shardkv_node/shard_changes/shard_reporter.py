@@ -165,7 +165,7 @@ class ShardReporter:
             self._load, self._mean_load = None, _Mean()
             return
         # Under a quota, a storage worker takes half of the time. A loop that has no time left must still count as busy.
-        cores = min(1.0, cpu_quota() / (2 if self._store.jobs.runner.worker_pids else 1))
+        cores = min(1.0, cpu_quota() / (2 if self._store.jobs.runner.is_working else 1))
         loaded_s = max(cpu_s / cores, (self._disk_reads - before) / FULL_LOAD_DISK_READS_S)
         self._load = loaded_s / seconds
         self._mean_load.add(loaded_s, seconds)

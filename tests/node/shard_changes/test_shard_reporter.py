@@ -29,24 +29,24 @@ def test_requests_are_sampled_whenever_the_node_may_count_as_busy(monkeypatch, s
 
 
 @pytest.mark.parametrize(
-    ("gathers", "quota", "workers", "cpu_s", "disk_reads", "load"),
+    ("gathers", "quota", "flushes", "cpu_s", "disk_reads", "load"),
     [
-        (True, 8, [7], 0.9, 0, 0.9),
-        (True, 0.25, [], 0.2, 0, 0.8),
-        (True, 0.25, [7], 0.1, 0, 0.8),
-        (True, 1, [], 0.1, 400, 0.8),
-        (False, 1, [], 0.9, 400, None),
+        (True, 8, True, 0.9, 0, 0.9),
+        (True, 0.25, False, 0.2, 0, 0.8),
+        (True, 0.25, True, 0.1, 0, 0.8),
+        (True, 1, False, 0.1, 400, 0.8),
+        (False, 1, False, 0.9, 400, None),
     ],
 )
 def test_the_load_shows_one_second_of_cpu_time_or_disk_reads(
-    monkeypatch, gathers, quota, workers, cpu_s, disk_reads, load
+    monkeypatch, gathers, quota, flushes, cpu_s, disk_reads, load
 ):
     now_s = used_s = 0.0
     monkeypatch.setattr(shard_reporter, "monotonic", lambda: now_s)
     monkeypatch.setattr(shard_reporter, "thread_time", lambda: used_s)
     monkeypatch.setattr(shard_reporter, "cpu_quota", lambda: quota)
     context = MagicMock()
-    context.disk.fetcher.pieces, context.store.jobs.runner.worker_pids = 0, workers
+    context.disk.fetcher.pieces, context.store.jobs.runner.is_working = 0, flushes
     context.ownership.request_counts.return_value = {}
     context.views.newest.settings = ControllerSettings(gather_primaries=gathers)
     reporter = shard_reporter.ShardReporter(context, MagicMock(), dict)

@@ -120,6 +120,7 @@ def test_a_worker_does_jobs_and_ends_with_the_runner(tmp_path: Path) -> None:
         result = check_result(tmp_path, owner.wait()[0])
         assert result.tables[1][0].file_name == "000007-0badcafe.sst"
         (pid,) = runner.worker_pids
+        assert not runner.is_working, "its worker is idle"
         assert psutil.Process(pid).nice() > psutil.Process().nice()
     assert not psutil.pid_exists(pid)
     assert owner.posted.empty()
@@ -309,6 +310,7 @@ def test_close_does_not_wait_for_a_job(tmp_path: Path) -> None:
         runner.submit(some_job(tmp_path / "out"), owner.outcomes.append)
         until(lambda: bool(runner.worker_pids))
         (pid,) = runner.worker_pids
+        assert runner.is_working
         started = time.monotonic()
         runner.close()
         assert time.monotonic() - started < 20, "the job never ends"
