@@ -71,12 +71,9 @@ class RoleDocument(msgspec.Struct, frozen=True, omit_defaults=True):
     known_since: tuple[int, int] = (0, 0)
     """The last `since` that a release after 0.8.0 has set, and the `since_by_old_rule` of that time."""
     emptied: int = 0
-    """The `changes` at which `standby create` last deleted its data. 0.9.0 drops this field and the next ones."""
+    """The `changes` at which `standby create` last deleted its data. 0.9.0 drops this field and the next one."""
     tested: list[str] = []
     """The clusters whose data it has through the rehearsal of another cluster. It does not replace them."""
-    taken_over_before: dict[str, int] = {}
-    """`taken_over` from before it was emptied. Those promotions no longer stop it, but its data has nothing of theirs,
-    so its standbys do not inherit this."""
 
     @property
     def since_by_old_rule(self) -> int:
@@ -97,10 +94,6 @@ class RoleDocument(msgspec.Struct, frozen=True, omit_defaults=True):
     def may_be_superseded(self) -> bool:
         """Whether it takes writes, or could again without accepting a promotion."""
         return self.is_writable or self.is_stopped_by_hand or (self.state == "frozen" and self.is_switching)
-
-    def has_taken_over(self, cluster_id: str, term: int) -> bool:
-        """Return whether it has ever taken over from the promotion with this term."""
-        return any(is_taken_over(terms, cluster_id, term) for terms in (self.taken_over, self.taken_over_before))
 
     @property
     def current_rivals(self) -> list[Rival]:
@@ -124,7 +117,6 @@ class RoleDocument(msgspec.Struct, frozen=True, omit_defaults=True):
             for each in self.rivals
             if each.evidence == SUCCESSOR and each.term and each.promotion not in settled
             if not is_taken_over(upstream.taken_over, each.cluster_id, each.term) and each.cluster_id not in origins
-            if not is_taken_over(self.taken_over_before, each.cluster_id, each.term)
         ]
 
     @property

@@ -58,7 +58,7 @@ class PromotionClaim(msgspec.Struct, frozen=True, omit_defaults=True):
     is_switch: bool = False
     """Whether its source has become its standby. The record then stops only a source that is put back."""
     shown_in: list[str] = []
-    """Once `create` has frozen the cluster: its `followed_into` until then, for a `create` that must be repeated."""
+    """The cluster's earlier `followed_into`, which `create` and a switch reset even if they then fail."""
 
     def origin(self, cluster_id: str) -> Origin | None:
         return next((each for each in self.origins if each.cluster_id == cluster_id), None)

@@ -19,7 +19,7 @@ from shardkv.backup.location.promotions import WITHDRAWN, PromotionRecord, Promo
 from shardkv.backup.results import Progress
 from shardkv.errors import ShardKVError, UnknownOperation
 from shardkv.topology.role import RIVALS_KEPT, RoleDocument
-from shardkv.topology.succession import IGNORED, SUCCESSOR, Rival
+from shardkv.topology.succession import IGNORED, SUCCESSOR, Rival, is_taken_over
 from shardkv.topology.view import Topology
 
 HURRIED_EVERY_S = 0.1
@@ -29,7 +29,7 @@ HURRY_S = 120.0
 
 def judge(role: RoleDocument, record: PromotionRecord, tag: bytes) -> Literal["stops", "ignored", "past"]:
     """Decide what a promotion that is not withdrawn means for its source. `tag`: of the location with the record."""
-    if record.id in role.settled or role.has_taken_over(record.standby, record.term):
+    if record.id in role.settled or is_taken_over(role.taken_over, record.standby, record.term):
         return "past"
     if record.changes < (role.since_by_old_rule if record.id else role.since):
         return "past" if record.standby in role.ancestors else "ignored"

@@ -63,6 +63,8 @@ def set_role(cluster: ClusterState, *, role: RoleDocument) -> tuple[MetaTxn, dic
     if role.term_min != before.term_min:  # Y5
         role = replace(role, term_min=max(role.term_min, safe_term(cluster)))
         grant_term(builder, role.term_min)
+    if role.promotion is not None and before.promotion is not None and role.promotion.id == before.promotion.id:
+        role = replace(role, promotion=replace(role.promotion, shown_in=before.promotion_locations))
     role = replace(  # `note_location` and `note_rival` do not count as changes, so the sender may not have seen them
         role,
         changes=role.changes + 1,

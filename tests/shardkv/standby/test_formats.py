@@ -100,12 +100,10 @@ def test_the_golden_role_is_read_and_written():
     assert role.since_by_old_rule == 1 and msgspec.structs.replace(role, since=6).since_by_old_rule == 6
 
 
-def test_the_golden_role_of_an_emptied_site_is_read_and_written():
+def test_the_golden_fields_of_a_role_that_0_9_0_drops_are_read_and_written():
     claim = {"id": "0a", "term": 7, "origins": [], "shown_in": ["/from-west"]}
-    golden = {"changes": 5, "promotion": claim, "emptied": 3, "tested": ["north"], "taken_over_before": {"east": 2}}
-    role = msgspec.convert(golden, RoleDocument)
-    assert msgspec.to_builtins(role) == golden
-    assert role.has_taken_over("east", 2) and not role.has_taken_over("east", 3)
+    golden = {"changes": 5, "promotion": claim, "emptied": 3, "tested": ["north"]}
+    assert msgspec.to_builtins(msgspec.convert(golden, RoleDocument)) == golden
 
 
 GOLDEN_UPSTREAM = {

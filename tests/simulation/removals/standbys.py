@@ -139,7 +139,7 @@ STANDBY_REMOVALS = {
     "Y7/taken-over": (
         "source_takes_over_again_from_its_promoted_standby",
         OLD,
-        (successor.judge, "role.has_taken_over(", "False and ("),
+        (successor.judge, "is_taken_over(role.taken_over,", "is_taken_over({},"),
         (successor.judge, "and is_mutual", "and False"),  # the claim of the switch would cover it
     ),
     "Y7/mutual": (
@@ -165,17 +165,17 @@ STANDBY_REMOVALS = {
     "Y7/withdrawn-again": (
         "withdrawal_is_interrupted_and_repeated",
         OLD,
-        (role_changes.freeze_to_follow, "role.promotion_locations", "[]"),
+        (roles.set_role, "before.promotion_locations", "[]"),
+    ),
+    "Y7/withdrawn-after-switch": (
+        "promotion_is_withdrawn_after_a_failed_switch",
+        OLD,
+        (roles.set_role, "before.promotion_locations", "[]"),
     ),
     "Y7/emptied": (
-        "former_source_follows_a_third_site_and_is_promoted",
-        OLD,
-        (role_changes.become_standby, ", taken_over_before=before", ""),
-    ),
-    "Y7/cancelled": (
         "former_source_is_emptied_and_its_copy_is_cancelled",
         BOTH,
-        (role_changes.cancel_standby, ", taken_over_before={}", ""),
+        (role_changes.become_standby, " taken_over={},", ""),
     ),
     "Y7/others": (
         _TWO,

@@ -122,6 +122,20 @@ def withdrawal_is_interrupted_and_repeated():
     return s
 
 
+def promotion_is_withdrawn_after_a_failed_switch():
+    s = _with_last_marks_of_a_promotion()
+    s.west.follow()
+    north = s.add_north(s.west)
+    north.follow()
+    s.wait(lambda: (north.location / "ends/all").exists())
+    s.west.follower.kill()
+    assert is_refused(TryAgain, north.new_admin(timeout=5).switch_standby, s.west.admin)
+    _withdraw(s, s.west.admin)
+    s.east.apply()
+    _expect_writable(s.east, "An old record has stopped the source.")
+    return s
+
+
 def _with_an_emptied_former_source():
     """The east has switched to the west, whose record stays. It is now a standby of the north, which forked before."""
     s = Sites(is_small=True)
@@ -132,22 +146,39 @@ def _with_an_emptied_former_source():
     s.west.admin.switch_standby(s.east.admin)
     s.east.applier.kill()
     s.east.admin.create_standby(north.location, replace=True)
-    return s, north
+    s.east.other = north
+    return s
 
 
 def former_source_follows_a_third_site_and_is_promoted():
-    s, north = _with_an_emptied_former_source()
-    s.west.lose()
-    s.east.other = north
+    """The west still takes writes, which the east lacks."""
+    s = _with_an_emptied_former_source()
     s.east.apply()
     s.wait_current(s.east)
+    s.wait(lambda: s.east.cluster.topology.role.rivals)  # its `follow` reads the records between moments
+    warnings = s.east.admin.promote_standby().warnings
+    expect(any(s.west.id in each for each in warnings), "The promotion does not name the one that will stop it.")
+    _expect_stopped(s.east)
+    s.east.admin.promote_standby(accept_two_writable_sites=True)
+    _expect_writable(s.east, "An accepted promotion has stopped the source again.")
+    return s
+
+
+def former_source_follows_a_third_site_and_dismisses_the_lost_one():
+    s = _with_an_emptied_former_source()
+    s.west.lose()
+    s.east.apply()
+    s.wait_current(s.east)
+    s.wait(lambda: s.east.cluster.topology.role.rivals)  # its `follow` reads the records between moments
+    expect(advises(s.east, s.west.id), "The status hides a promotion that would stop the standby.")
+    s.east.admin.dismiss_site_warnings()
     s.east.admin.promote_standby()
-    _expect_writable(s.east, "An old record has stopped the source.")
+    _expect_writable(s.east, "An accepted promotion has stopped the source again.")
     return s
 
 
 def former_source_is_emptied_and_its_copy_is_cancelled():
-    s, _ = _with_an_emptied_former_source()
+    s = _with_an_emptied_former_source()
     s.east.admin.cancel_standby()
     _expect_stopped(s.east)
     return s

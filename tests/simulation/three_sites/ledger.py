@@ -44,6 +44,8 @@ class SeenPromotion:
     """Those of them that were reopened from it. The others have taken over from it."""
     open_for: set = field(default_factory=set)
     """The sites that it need no longer stop."""
+    due_again_for: set = field(default_factory=set)
+    """Those of them that it must stop after all, since they were emptied."""
     stopped: set = field(default_factory=set)
     followers: set = field(default_factory=set)
     """The ids of the sites that have become its standbys since, or have stopped for it."""
@@ -60,7 +62,8 @@ class PromotionLedger:
         self.running = None
         """The promotion whose command runs."""
         self.has_copies = False
-        self._standby_since, self._role_at = {}, {}
+        self._standby_since, self._role_at, self._stopped_at, self._emptied_at = {}, {}, {}, {}
+        self._have_accepted = set()
         write = Directory.write
 
         def noting(directory, name, chunks):
@@ -101,6 +104,7 @@ class PromotionLedger:
         site.was_put_back = True
         for promotion in self.promotions:
             promotion.ended_for.discard(site), promotion.accepted_by.discard(site)
+            promotion.due_again_for.discard(site)
             promotion.stopped.discard(site)
             if promotion.standby is site:
                 promotion.was_copied, promotion.undone_at = True, promotion.undone_at or scheduler.peek()
@@ -133,8 +137,9 @@ class PromotionLedger:
         """Before `--accept-two-writable-sites` or `dismiss`."""
         if site.role.is_writable:  # it is refused, or accepts nothing
             return
+        self._have_accepted.add(site)
         for promotion in self.promotions:
-            promotion.open_for.add(site)
+            promotion.open_for.add(site), promotion.due_again_for.discard(site)
         if is_old:  # the rule of 0.8.0 also ignores later promotions, until they have seen a new mark
             site.has_old_rule = True
             if (own := self.own_promotion(site)) is not None:
@@ -166,11 +171,19 @@ class PromotionLedger:
             self._standby_since[site] = scheduler.peek()
             for promotion in [each for each in self.promotions if each.standby is site and not before.is_rehearsal]:
                 promotion.undone_at = promotion.undone_at or scheduler.peek()
-        elif before.is_standby and after.is_writable and after.emptied != after.changes:
+            if after.emptied == after.changes:
+                self._note_emptying(site)
+        elif before.is_standby and after.is_writable and after.emptied != after.changes:  # else it was cancelled
             self._note_takeover(site, self.site_of(before.peer), after)
-        elif before.is_standby and after.is_writable:  # it was cancelled, so it is in nobody's place
-            for promotion in [each for each in self.promotions if site not in each.accepted_by]:
+
+    def _note_emptying(self, site):
+        """What it had taken over from must stop it again, unless its new data continues that too."""
+        self._emptied_at[site] = scheduler.peek()
+        for promotion in self.promotions:
+            if site not in promotion.accepted_by:
                 promotion.ended_for.discard(site)
+            if site in promotion.open_for and site not in self._have_accepted:
+                promotion.due_again_for.add(site)
 
     def _note_takeover(self, site, source, role):
         if self.running is not None and self.running.standby is site:
@@ -178,9 +191,9 @@ class PromotionLedger:
             if self.running.is_switch:  # it stops only a copy of its source from before that
                 self.running.open_for.add(source), self.running.ended_for.add(source)
         for promotion in [each for each in self.promotions if each.standby is not site]:
-            is_inherited = any(each in promotion.open_for for each in self.sites)
+            is_inherited = bool(promotion.open_for - (promotion.due_again_for & {site}))
             if promotion.is_old or is_inherited or promotion.standby.id in role.ancestors:
-                promotion.open_for.add(site)
+                promotion.open_for.add(site), promotion.due_again_for.discard(site)
             since = self._standby_since.get(site, 0)
             is_seen = promotion.opened_at is not None and promotion.opened_at + NOTICE_S < since
             is_current = site.is_current_copy and not promotion.undone_at
@@ -195,7 +208,10 @@ class PromotionLedger:
         for promotion in standing if len(standing) == 1 else ():
             promotion.stopped.add(site)
         is_mutual = (successor.role.state, successor.role.peer) == ("superseded", site.id) and not site.is_clone
-        expect(not is_mutual, f"{site} and {successor} have stopped each other.")
+        # If it was emptied since, it has given up the promotion that stopped the other, which may have been reopened.
+        was_emptied = self._emptied_at.get(site, 0) > self._stopped_at.get(successor, 0)
+        expect(was_emptied or not is_mutual, f"{site} and {successor} have stopped each other.")
+        self._stopped_at[site] = scheduler.peek()
         scheduler.reached("a source stops for a promotion")
 
     def _stands(self, promotion):
@@ -209,7 +225,8 @@ class PromotionLedger:
             if not (promotion.opened_at and promotion.stops and not promotion.undone_at) or standby.is_lost:
                 continue
             for site in self.sites:
-                is_due = site is not standby and site not in promotion.open_for and self._has_seen(site, promotion)
+                is_open = site in promotion.open_for - promotion.due_again_for
+                is_due = site is not standby and not is_open and self._has_seen(site, promotion)
                 if is_due and site.is_serving and standby.is_serving:
                     are_both = site.takes_writes() and standby.takes_writes()
                     expect(not are_both, f"Both sites take writes: {site} and {standby}, after {promotion}")
