@@ -51,6 +51,8 @@ class SeenPromotion:
     """The ids of the sites that have become its standbys since, or have stopped for it."""
     was_copied: bool = False
     """Whether a location was copied while it stood. The withdrawal may not reach both."""
+    may_be_back: bool = False
+    """Whether its cluster has been put back to a snapshot, which may have it."""
     is_forgotten: bool = False
     """Whether 0.8.0 has since stored the role of its cluster. Only its records show it then, and no marks."""
     is_switch: bool = False
@@ -108,6 +110,12 @@ class PromotionLedger:
             promotion.stopped.discard(site)
             if promotion.standby is site:
                 promotion.was_copied, promotion.undone_at = True, promotion.undone_at or scheduler.peek()
+                promotion.may_be_back = True
+
+    def note_telling_after_put_back(self, site):
+        """A repeated `promote` lets the promotion in the snapshot stop its source, whichever that is."""
+        for promotion in [each for each in self.promotions if each.standby is site and each.may_be_back]:
+            promotion.stops = True
 
     def _note_record(self, location, record):
         own = [each for each in self.promotions if each.standby.id == record["standby"]]

@@ -153,6 +153,8 @@ class ThreeSites:
             has_nobody_to_tell = "it already takes writes" in result.message and own.source in own.followers
             own.stops = was_stopping or (site.role.is_writable and not has_nobody_to_tell)
             return result
+        elif own is None and not kind:
+            self.ledger.note_telling_after_put_back(site)
         result = self.command("promote", site, call, may_kill=may_kill)
         self.ledger.running = None
         return result
