@@ -15,6 +15,7 @@ TOLERANCE_S = 5
 
 
 class LoggedWrite(NamedTuple):
+    started_at: float
     at: float
     keyspace: str
     key: bytes
@@ -42,12 +43,13 @@ class WriteLog:
             if site.role.is_writable and site.keyspaces and not (site.is_lost or self.is_paused):
                 keyspace, key = rng.choice(site.keyspaces), b"write:%d" % next(scheduler.serial)
                 with suppress(ShardKVError), Client(site.cluster.addresses, keyspace=keyspace, timeout=2) as db:
+                    started_at = scheduler.peek()
                     db.put(key, "x")
-                    self._writes[site].append(LoggedWrite(scheduler.peek(), keyspace, key))
+                    self._writes[site].append(LoggedWrite(started_at, scheduler.peek(), keyspace, key))
                     self.moments.note_write(site, db, key)
 
     def forget(self, site):
-        """Its writes so far may have been undone."""
+        """Its writes so far may have been undone, also one whose answer is still on its way."""
         self._writes[site], self._linked_at[site] = [], scheduler.peek()
 
     def check_age(self, site, *, may_hide):
@@ -61,7 +63,7 @@ class WriteLog:
                 return
             first = chain[-1]
             since = max(self._linked_at[each] for each in chain)
-            due = [each for each in self._writes[first] if each.at > since and each.keyspace in first.keyspaces]
+            due = [each for each in self._writes[first] if each.started_at > since and each.keyspace in first.keyspaces]
             due = [each for each in due if each.at < asked_at - reported.age_ms / 1000 - TOLERANCE_S]
             found = site.contents()
             lacking = [each for each in due if each.key not in found.get(each.keyspace, ())]
