@@ -101,7 +101,7 @@ class KeyspaceSize:
         """By node: the call that it has not answered yet."""
         self._silent: set[str] = set()
         self._told: dict[str, dict[int, int]] = {}
-        """By node: the sizes of this node's shards that it has confirmed."""
+        """By node: the sizes of this node's shards that it has confirmed. Any other is called within a second."""
         self._is_due = asyncio.Event()
         self._tasks = Tasks()
         self._tasks.start(self._keep_exchanging())
@@ -340,8 +340,12 @@ class KeyspaceSize:
         if isinstance(call.result(), ShardKVError):
             self._silent.add(node)
             return
-        self._hear(node, msgspec.convert(call.result(), ExchangedSizes).uses)
-        self._told[node] = sizes
+        uses = msgspec.convert(call.result(), ExchangedSizes).uses
+        if any(use.shard in self._heard and use.bytes != self._heard[use.shard].bytes for use in uses):
+            self._told.pop(node, None)  # Z11: so the next exchange asks again
+        else:
+            self._told[node] = sizes
+        self._hear(node, uses)
         if self._loop.time() - sent_at < PATIENCE_S:
             self._silent.discard(node)
 

@@ -96,4 +96,9 @@ SIZE_REMOVALS = {
         FINDING,
         (ShardSize.write, "if old_size:", "if old_size > 100:"),
     ),
+    "Z11": (
+        "old_size_arrives_after_a_newer_one",
+        "keeps an old size",
+        (KeyspaceSize._on_answer, "self._told.pop(node, None)", "self._told[node] = sizes"),
+    ),
 }

@@ -243,6 +243,21 @@ def room_is_made_on_another_node():
     return s.end()
 
 
+def old_size_arrives_after_a_newer_one():
+    s = Stage()
+    s.admin.set_size("default", 20_000)
+    scheduler.run(2.5)
+    network.delays_s[s.node_of(s.a), s.node_of(s.b)] = 0.2
+    s.db.put(s.b, bytes(600))  # its node asks for the other sizes
+    scheduler.run(0.03)
+    network.delays_s.clear()
+    s.db.put(s.a, bytes(15_000))
+    scheduler.run(1.5)
+    expect(isinstance(s.db.write(s.b, bytes(9000)).wait(), errors.KeyspaceFull), "A node keeps an old size.")
+    s.admin.set_size("default", 0)
+    return s.end()
+
+
 def one_batch_is_larger_than_a_cache():
     """Its rows are the last ones of each shard, and no further write is admitted until some of them are gone."""
     full = FullKeyspace(_quiet_story(), cache=True)
