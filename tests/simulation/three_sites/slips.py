@@ -61,6 +61,10 @@ class Slips:
             expect(any(stored <= keys for keys in found), f"After one slip, no site has all stored data: {stored}")
             scheduler.reached("a slip is checked")
 
+    def follows_stranger(self, site):
+        """That cluster is none of the story's sites, and always takes writes."""
+        return self._stranger is not None and site.role.is_standby and site.role.peer == self._stranger.id
+
     def _unrelated(self):
         if self._stranger is None:
             self._stranger = SimulatedSite("stranger", Shape(nodes=1, replicas=1, shards=1), 90)

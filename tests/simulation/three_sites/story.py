@@ -218,7 +218,9 @@ class ThreeSites:
             self._point(site, source.location, is_current=source.follower is not None)
         self.ledger.note_recreation(site, has_succeeded=has_succeeded and not any(each.warning for each in warnings))
         if has_succeeded and has_taken_over and was_settled and not accepts:
-            expect(any(each.is_serving for each in self.sites), f"{site} was deleted, and no site is writable.")
+            first = [site, *self.ledger.chain_of(site)][-1]
+            is_served = any(each.is_serving for each in self.sites) or self.slips.follows_stranger(first)
+            expect(is_served, f"{site} was deleted, and no site is writable.")
 
     def cancel(self, site=None):
         site = site or self._pick("standby")
