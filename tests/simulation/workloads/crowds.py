@@ -50,16 +50,24 @@ class Crowds:
         self._turn_s = turn_s = 0.01 + 8 * network.latency_s + 4 * story.cluster.shape.sync_s
         self.size = min(20, int(1.5 / turn_s))
         """As many callers as can take their turns well within a timeout."""
-        self._patient = None
+        self._patient, self._users = None, 0
         self._connections = [RedisConnection() for _ in range(8)]
 
     async def run(self, name, **options):
         note(f"CROWD {name}")
         self._started_at, self._names = scheduler.peek(), []
-        await getattr(self, name)(**options)
-        for program in filter(None, [*self.programs, self._patient]):
+        await self._use_clients(getattr(self, name)(**options), f"the crowd {name}")
+
+    async def _use_clients(self, calls, what):
+        """The final read may overlap with the last crowd. The one that ends later checks the windows."""
+        self._users += 1
+        try:
+            await calls
+        finally:
+            self._users -= 1
+        for program in [] if self._users else filter(None, [*self.programs, self._patient]):
             if not (program.is_blocking or program.db._transport.windows.are_empty):
-                scheduler.found(f"A window of a client is not empty after the crowd {name}.")
+                scheduler.found(f"A window of a client is not empty after {what}.")
 
     def _expect(self, condition, finding):
         self._history.checked_calls += 1
@@ -106,7 +114,7 @@ class Crowds:
             for key, value in (await db.get_many(SEATS)).items():
                 self._history.add(key, Action("get", "default"), value and int(value), started_at, "crowd")
 
-        await self._one(read)
+        await self._use_clients(self._one(read), "the final read")
 
     # Plain calls
 
