@@ -27,7 +27,7 @@ class Commands(OperatingSolo):
 
     def __init__(self, story):
         super().__init__(story, shards=1)
-        self._numbers, self._rows = count(), {}
+        self._numbers, self._rows, self._moved = count(), {}, set()
 
     def calls(self):
         shards = [self._move, self._split, self._split, self._merge, self._pause, self._split_by_size]
@@ -71,16 +71,21 @@ class Commands(OperatingSolo):
             self._finish(partial(self.admin.move_shard, shard.id, target, source=source))
         except errors.InvalidArgument:
             # The controller spreads the primaries, and may just have made the same handover.
-            is_moved_by_hand = shard.id in self.admin.status().pinned_shards
-            if self.cluster.topology.shards[shard.id].node != target or is_moved_by_hand:
+            if self.cluster.topology.shards[shard.id].node != target or self._keeps_its_primary(shard.id):
                 raise
             return
+        self._moved.add(shard.id)
         after = self._holders(shard.id)
         require(target in after and len(after) == len(before), f"A move to {target} takes {before} to {after}.")
         require(source not in after, f"A move from {source} takes {before} to {after}.")
         require(shard.id in self.admin.status().pinned_shards, "A shard that was moved by hand is not pinned.")
         if source is None:
             equal(self.cluster.topology.shards[shard.id].node, target, "The primary after a move")
+
+    def _keeps_its_primary(self, id):
+        """Only automatic balance extends that to the halves of a shard that was moved by hand."""
+        is_pinned = id in self.admin.status().pinned_shards
+        return is_pinned and (id in self._moved or self.cluster.topology.settings.auto_balance)
 
     def _split(self):
         before = self._shards()
