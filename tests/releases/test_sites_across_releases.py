@@ -109,7 +109,7 @@ def test_a_promotion_by_0_8_0_stops_a_new_source_and_a_switch_returns(sites):
 
 
 @pytest.mark.parametrize("sites", [TENTH], indirect=True)
-def test_a_new_applier_can_change_the_replicas_in_a_standby_of_0_9_0(sites):
+def test_a_standby_of_0_9_0_understands_a_new_applier_that_sets_replicas(sites):
     """That release knows no writer for this command."""
     east, west = sites
     with running_old(east, "backup", "follow", east.location, "--every=0.2s"):

@@ -49,8 +49,8 @@ Z9  A write is refused only after an exchange that began after its arrival, and 
     transactions in progress. Otherwise it is refused although its sender has just made room in another shard.
 Z10 The refusal of a retry is recorded with its write id, and says so. Otherwise the caller cannot rule out that an
     earlier copy is still applied, and a failover turns the refusal into an unknown outcome.
-Z11 An answer that changes a size is asked for again. Otherwise one that a later request of the same node has overtaken
-    leaves an old size, which that node believes to have corrected.
+Z11 If an answer changes a size, the node asks again. Otherwise a late answer overwrites a newer size from the same
+    sender, which has no reason to send that again.
 
 The tests are in tests/node/sizes/ and tests/cluster/test_sizes.py, and the removals in
 tests/simulation/removals/sizes.py.

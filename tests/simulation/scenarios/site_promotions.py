@@ -103,12 +103,16 @@ def _withdraw(s, admin):
     admin.create_standby(s.east.location, replace=True, accept_no_writable_site=True)
 
 
-def promotion_is_withdrawn_but_its_last_marks_remain():
-    s = _with_last_marks_of_a_promotion()
+def _expect_withdrawal(s):
     _withdraw(s, s.west.admin)
     s.east.apply()
     _expect_writable(s.east, "An old record has stopped the source.")
     return s
+
+
+def promotion_is_withdrawn_but_its_last_marks_remain():
+    s = _with_last_marks_of_a_promotion()
+    return _expect_withdrawal(s)
 
 
 def withdrawal_is_interrupted_and_repeated():
@@ -116,10 +120,7 @@ def withdrawal_is_interrupted_and_repeated():
     loop = start_program("create", lambda: _withdraw(s, s.west.new_admin()))
     s.wait(lambda: s.west.state == "frozen")
     loop.kill()
-    _withdraw(s, s.west.admin)
-    s.east.apply()
-    _expect_writable(s.east, "An old record has stopped the source.")
-    return s
+    return _expect_withdrawal(s)
 
 
 def promotion_is_withdrawn_after_a_failed_switch():
@@ -130,10 +131,7 @@ def promotion_is_withdrawn_after_a_failed_switch():
     s.wait(lambda: (north.location / "ends/all").exists())
     s.west.follower.kill()
     assert is_refused(TryAgain, north.new_admin(timeout=5).switch_standby, s.west.admin)
-    _withdraw(s, s.west.admin)
-    s.east.apply()
-    _expect_writable(s.east, "An old record has stopped the source.")
-    return s
+    return _expect_withdrawal(s)
 
 
 def _with_an_emptied_former_source():
@@ -181,6 +179,9 @@ def former_source_is_emptied_and_its_copy_is_cancelled():
     s = _with_an_emptied_former_source()
     s.east.admin.cancel_standby()
     _expect_stopped(s.east)
+    if not scheduler.findings:
+        s.east.admin.promote_standby(accept_two_writable_sites=True)
+        _expect_writable(s.east, "An accepted promotion has stopped the source again.")
     return s
 
 
