@@ -37,10 +37,11 @@ class Archive(OperatingSolo):
     keyspace = "archived"
     calls_max = 10
 
-    def __init__(self, story, *, is_encrypted, has_failing_uploads):
+    def __init__(self, story, *, is_encrypted, has_failing_uploads, has_ttls):
         super().__init__(story)
         keepers.FIRST_MINUTE_MS = keepers.RETURN_MS = 0  # so that only holds keep the history
         self._location = Location(PATH)
+        self._ttls_s = TTLS_S if has_ttls else [None]
         self._failure_chance = 0.06 * has_failing_uploads
         self._key = {"key_file": KEY_FILE} if is_encrypted else {}
         if is_encrypted:
@@ -94,7 +95,8 @@ class Archive(OperatingSolo):
 
     def _write(self):
         for _ in range(rng.choice([1, 2])):
-            keys, ttl, started_at, batch = rng.sample(KEYS, 5), rng.choice(TTLS_S), scheduler.peek(), WriteBatch()
+            keys, ttl = rng.sample(KEYS, 5), rng.choice(self._ttls_s)
+            started_at, batch = scheduler.peek(), WriteBatch()
             values = [SECRET + b"%d" % next(self._numbers) + rng.randbytes(rng.choice([0, 1500])) for _ in keys[1:]]
             batch.put_many(keys[1:], values, ttl=ttl)
             batch.delete(keys[0])

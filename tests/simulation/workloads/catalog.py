@@ -52,7 +52,7 @@ def _retries(story, plan):
 
 def _archive(story, plan):
     drawn = {"is_encrypted": "encryption" in plan.features, "has_failing_uploads": "failing_uploads" in plan.features}
-    story.load.add_solo(Archive(story, **drawn))
+    story.load.add_solo(Archive(story, has_ttls=plan.has_ttls, **drawn))
 
 
 def _deep(story, plan):
