@@ -160,13 +160,20 @@ class TableWorld:
         self._tables = 0
 
     def table(self, rows: Rows, *, start: bytes = b"", stop: bytes | None = None) -> SSTable | ClippedTable:
-        """A table of the rows, seen in [start, stop), newer than all tables made before. The formats take turns."""
+        """A table of the rows, seen in [start, stop), newer than all tables made before."""
+        return self.clip(self.file(rows), rows, start, stop)
+
+    def file(self, rows: Rows) -> SSTable:
+        """A file that no reader sees yet. The formats take turns."""
         path = f"/{self._tables:06d}-00000000.sst"
         self._tables += 1
         meta = WRITERS[1 + self._tables % 2](self.vfs, path, rows, options=options(block_bytes=128))
-        table = SSTable.open(self.vfs, path, meta, self.cache)
+        return SSTable.open(self.vfs, path, meta, self.cache)
+
+    def clip(self, file: SSTable, rows: Rows, start: bytes, stop: bytes | None) -> SSTable | ClippedTable:
+        """Show [start, stop) of a file with these rows, as the newest table."""
         self.rows |= {key: value for key, value in rows.items() if key >= start and (stop is None or key < stop)}
-        return view(table, msgspec.structs.replace(meta, start=start, stop=stop))
+        return view(file, msgspec.structs.replace(file.meta, start=start, stop=stop))
 
     def expected(self, start: bytes, stop: bytes | None) -> list[tuple[bytes, bytes | None]]:
         wanted = sorted(key for key in self.rows if key >= start and (stop is None or key < stop))

@@ -23,15 +23,16 @@ from tests.node.engine.table_builders import KEYS, TableWorld, some_rows
 
 
 def level_of_clips(world, chance, keys):
-    """Its clips touch or leave gaps. Some neighbors show the same rows, and some files have few."""
+    """Its clips touch or leave gaps. Some neighbors share a file, and some files have few rows."""
     edges = [key + chance.choice([b"", b"\0"]) for key in sorted(chance.sample(keys[1:], 10))]
     tables, rows = [], {}
     for start, stop in pairwise([b"", *edges, None]):
-        if not rows or chance.random() < 0.8:
-            drawn = some_rows(chance, chance.choice([40, 200, 900]))
+        if not rows or chance.random() < 0.7:
+            drawn = some_rows(chance, chance.choice([100, 200, 900]))
             rows = {key: value for key, value in drawn.items() if key <= keys[-1]}
+            file = world.file(rows)
         if chance.random() < 0.9 and any(start <= key and (stop is None or key < stop) for key in rows):
-            tables.append(world.table(rows, start=start, stop=stop))
+            tables.append(world.clip(file, rows, start, stop))
     return tables
 
 
