@@ -37,8 +37,6 @@ class Quota(OperatingSolo):
         self._rows = {}
         """Those that may exist, the least recently used first."""
         self._numbers = count()
-        self._evicted_keys = None
-        """As reported together with the right size."""
         self._has_overflowed = False
         """Whether it was above the maximum while it evicted, since the model has last seen all rows."""
         self._freed_bytes = 0
@@ -101,19 +99,28 @@ class Quota(OperatingSolo):
                 pass
             return
         self.check_everything()
-        used = list(self._rows)[:5]
+        used, evicted = list(self._rows)[:5], self._reported_evictions()
         self._apply(self.db.get_many(used))
         time.sleep(0.3)
         while self._size < 1.1 * self._max_bytes:
             self._write(self._new_rows(8))
-        recent, number, evicted = {*used, *list(self._rows)[-8:]}, len(self._rows), self._evicted_keys
+        recent, number = {*used, *list(self._rows)[-8:]}, len(self._rows)
         self.check_everything()
+        evicted = self._reported_evictions() - evicted
         if self.cluster.progress.is_steady(started_at - SETTLE_S):
             equal(sorted(recent - self._rows.keys()), [], "The list of evicted keys that were just used")
-            if evicted is not None and self._evicted_keys is not None:
-                equal(self._evicted_keys - evicted, number - len(self._rows), "The reported number of evicted keys")
+            equal(evicted, number - len(self._rows), "The reported number of evicted keys")
             least = (EVICTED_TO - MARGIN) * self._max_bytes  # each node evicts by sizes that are a moment old
             require(self._size >= least, f"Eviction leaves {self._size} of {self._max_bytes} bytes.")
+
+    def _reported_evictions(self):
+        """Wait for new reports. One that is made during an eviction has the new size, but does not count it yet."""
+        time.sleep(SETTLE_S)
+        return self._listed().evicted_keys
+
+    def _listed(self):
+        [listed] = (each for each in self.admin.keyspaces() if each.name == self.keyspace)
+        return listed
 
     def _delete(self):
         if self._has_overflowed:
@@ -165,7 +172,7 @@ class Quota(OperatingSolo):
         self._resize()
 
     def check_everything(self):
-        started_at, self._evicted_keys = scheduler.peek(), None
+        started_at = scheduler.peek()
         if self._has_overflowed:  # a keyspace evicts only once its size is known
             self._wait_until_counted(started_at)
         time.sleep(SETTLE_S)
@@ -177,8 +184,7 @@ class Quota(OperatingSolo):
             equal(sorted(self._rows.keys() - found.keys()), [], f"At {self._size} bytes, the list of evicted keys")
         self._rows = {key: value for key, value in self._rows.items() if key in found}
         if self.cluster.progress.is_steady(started_at):
-            [listed] = (each for each in self.admin.keyspaces() if each.name == self.keyspace)
-            mode = "evict" if self._evicts else "refuse"
+            listed, mode = self._listed(), "evict" if self._evicts else "refuse"
             equal((listed.max_bytes, listed.when_full), (self._max_bytes, mode), "The listed limit")
             require(not self._evicts or self._size <= self._max_bytes, f"It stays at {self._size} bytes.")
             self._expect_reported_size(started_at)
@@ -187,16 +193,14 @@ class Quota(OperatingSolo):
     def _wait_until_counted(self, started_at):
         """These nodes count slowly, most of all with short pages."""
         while self.cluster.progress.is_steady(started_at):
-            [listed] = (each for each in self.admin.keyspaces() if each.name == self.keyspace)
-            if listed.used_bytes is not None:
+            if self._listed().used_bytes is not None:
                 return
             require(scheduler.peek() < started_at + COUNT_S_MAX, "The size is never counted.")
             time.sleep(0.2)
 
     def _expect_reported_size(self, started_at):
         for _ in range(6):
-            [listed] = (each for each in self.admin.keyspaces() if each.name == self.keyspace)
-            used, self._evicted_keys = listed.used_bytes, listed.evicted_keys
+            used = self._listed().used_bytes
             if used == self._size or not self.cluster.progress.is_steady(started_at):
                 return
             time.sleep(0.5)
