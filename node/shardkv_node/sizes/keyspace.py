@@ -309,7 +309,7 @@ class KeyspaceSize:
             commits = self._commits_in_progress() if self.admission.has_waiters else []
             await self._exchange(with_all=is_due)
             await asyncio.gather(*commits)
-            self._decide()
+            self._decide(has_asked_all=is_due)
             await asyncio.sleep(PAUSE_S)
 
     async def _exchange(self, *, with_all: bool) -> None:
@@ -349,14 +349,17 @@ class KeyspaceSize:
         if self._loop.time() - sent_at < PATIENCE_S:
             self._silent.discard(node)
 
-    def _decide(self) -> None:
+    def _decide(self, *, has_asked_all: bool) -> None:
         """Order evictions, and give this node its next step if the total allows it (Z6)."""
         uses, admission = self.add_up(), self.admission
         self._heard = {use.shard: self._heard[use.shard] for use in uses if use.shard in self._heard}
         limit = admission.limit
         may_evict = limit.evicts and not self._tools.context.committer.read_only
         if may_evict and admission.total - self._owed_bytes > limit.max_bytes:
-            self._order_evictions(uses)
+            if has_asked_all:
+                self._order_evictions(uses)
+            else:
+                self._is_due.set()  # Z12
         if self._loop.time() >= self._unsure_until or not any(use.is_counting for use in uses):
             admission.is_unsure = False
         is_behind = limit.evicts and admission.total > max(self._ceiling, (1 + MARGIN) * limit.max_bytes)

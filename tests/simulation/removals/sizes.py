@@ -101,4 +101,9 @@ SIZE_REMOVALS = {
         "keeps an old size",
         (KeyspaceSize._on_answer, "self._told.pop(node, None)", "self._told[node] = sizes"),
     ),
+    "Z12": (
+        "cache_exceeds_its_maximum_by_a_few_bytes",
+        "free bytes goes on",
+        (KeyspaceSize._decide, "if has_asked_all:", "if True:"),
+    ),
 }

@@ -243,6 +243,31 @@ def room_is_made_on_another_node():
     return s.end()
 
 
+def cache_exceeds_its_maximum_by_a_few_bytes():
+    """Such a small change, and the eviction that follows it, reach the other nodes only once a second."""
+    s = Stage()
+    s.admin.set_size("default", 20_000, when_full="evict")
+    with Client(ROUTERS, timeout=10) as db:
+
+        def room():
+            return 20_000 - sum(len(key + value) for key, value in db.scan())
+
+        for turn in range(6):
+            keys = [b"%b%d%03d" % (rng.choice([s.a, s.b]), turn, number) for number in range(room() // 50)]
+            db.put_many({key: bytes(50 - len(key)) for key in keys})
+            scheduler.run(2 + rng.random())
+            db.put(rng.choice(keys), bytes(100))
+            for _ in range(15):
+                if room() < 0:
+                    scheduler.run(0.1)
+            scheduler.run(0.1)  # several nodes may have seen the excess at once
+            made = room()
+            scheduler.run(2)
+            expect(0 < made == room(), f"A cache with {made} free bytes goes on to have {room()}.")
+    s.admin.set_size("default", 0)
+    return s.end()
+
+
 def old_size_arrives_after_a_newer_one():
     s = Stage()
     s.admin.set_size("default", 20_000)
