@@ -172,7 +172,7 @@ def cuts_of_follow_time_out():
 
     def delay(step):
         if step == "backup.pinned" and scheduler.current().name == slow:
-            scheduler.block(0.6)
+            scheduler.block(0.7)  # the hold grows to 0.6 s
 
     seams.on_failpoint.append(delay)
     held_s, end = 0, scheduler.peek() + 18
