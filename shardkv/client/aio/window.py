@@ -273,6 +273,9 @@ class Window:
         self._size = min(2 * self._size, self._size_min + self.waiting)
         self._used_at = now
         self._advance()
+        self._start_newest(now)
+
+    def _start_newest(self, now: float) -> None:
         while self._newest:
             self._start(self._newest.pop(), now)
 
@@ -291,6 +294,7 @@ class KeyLine(Window):
         super().__init__(KEY_PLACES, KEY_SILENCE_S)
         self.timeouts_s: dict[object, float] = {}
         """For each function that has reserved the key: the timeout of its latest such call."""
+        self._is_watching_holder = False
 
     @property
     def is_long(self) -> bool:
@@ -303,6 +307,28 @@ class KeyLine(Window):
         One with a shorter timeout does not. It may only read the key, and would fail behind a crowd that finishes.
         """
         return self.is_long and timeout_s >= (1 - LAST_SHARE) * self.timeouts_s.get(origin, inf)
+
+    async def enter(
+        self, rank: float, deadline: float, timeout_s: float, *, has_started: bool, may_pass: bool = True
+    ) -> Place | None:
+        """As `Window.enter`. `may_pass`: it is a read for which the holder of the key may wait."""
+        if may_pass and not self._is_watching_holder:
+            self._is_watching_holder = True
+            self._loop.call_later(KEY_SILENCE_S, self._watch_holder)
+        return await super().enter(rank, deadline, timeout_s, has_started=has_started, may_pass=may_pass)
+
+    def _watch_holder(self) -> None:
+        """Start the newest reads once the key stays with one holder.
+
+        The line's own silence may never come. It grows with the waits of the reservations, and can then be longer than
+        a reservation lasts. Each one that runs out brings an answer to the next.
+        """
+        now = self._loop.time()
+        if self._newest and (due := self._answered_at + KEY_SILENCE_S) > now + 0.001:
+            self._loop.call_at(due, self._watch_holder)
+        else:
+            self._is_watching_holder = False
+            self._start_newest(now)
 
     def note_answer(self, place: Place, kind: type, took_s: float, timeout_s: float, left_s: float) -> None:
         """Grow with each request of a first attempt, since it may not need the key for long."""

@@ -119,6 +119,11 @@ OVERLOAD_REMOVALS = {
         "waits behind those",
         (_QueuedRequest._wait_for_busy_key, "may_pass=type(request) is Read", "may_pass=False"),
     ),
+    "O18/held": (
+        "holder_of_a_busy_key_waits_for_a_task_that_reads_it",
+        "waits behind those",
+        (KeyLine._watch_holder, "self._start_newest(now)", "pass"),
+    ),
     "O18/readers": (
         "hurried_readers_of_a_busy_key_share_a_function_with_its_writers",
         "only read a busy key",
