@@ -68,7 +68,8 @@ def _expect_errors_in_time(stage, keys):
 def stopped_node_delays_only_its_own_rows():
     stage, keys = _stage()
     stage.faults.pause(stage.node_of(stage.b), FOREVER_S)
-    answers = _ask(stage, Read(0, 0, 0, None, keys, apart=True), timeout_s=2)
+    with network.without_slow_messages():
+        answers = _ask(stage, Read(0, 0, 0, None, keys, apart=True), timeout_s=2)
     for key, (seconds, is_error) in zip(keys, answers, strict=False):
         is_right = is_error and seconds > 1.85 if key == stage.b else not is_error and seconds < 0.06
         expect(is_right, f"The row {key} is answered after {seconds:.2f} s, {'with' if is_error else 'no'} error.")
@@ -170,7 +171,8 @@ def reads_pass_more_writes_for_a_hung_disk_than_a_connection_holds():
         writer.write(stage.b, bytes(10 * KIB))
         scheduler.run(0.002)
     scheduler.run(1.2)
-    [(seconds, is_error)] = _ask(stage, Read(0, 0, 0, None, [stage.b]), timeout_s=1)
+    with network.without_slow_messages():
+        [(seconds, is_error)] = _ask(stage, Read(0, 0, 0, None, [stage.b]), timeout_s=1)
     expect(seconds < 0.1 and not is_error, "A read waits behind the writes for a hung disk.")
     scheduler.run(5)
     return stage.end()

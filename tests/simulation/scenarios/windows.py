@@ -204,7 +204,8 @@ def _crowd_for_a_frozen_node(*, direct, prompt_s):
         errors = _errors(await frozen)
         expect(not errors.keys() & {Overloaded, TransactionConflict}, f"An outage has another error: {errors}")
 
-    _in_client(s, program, direct=direct)
+    with network.without_slow_messages():
+        _in_client(s, program, direct=direct)
     scheduler.run(3)
     return s.end()
 
