@@ -256,17 +256,20 @@ class Window:
         silence_s = min(silence_s, SILENCE_FACTOR_MAX * self._silence_min_s)
         return max(silence_s, 2 * self._latency_s) if self._delay_share else silence_s  # its answers may come in bulk
 
-    def _set_timer(self, due: float, *, may_postpone: bool = True) -> None:
-        self._timer = self._loop.call_at(due, self._check_silence, due if may_postpone else inf)
+    def _set_timer(self, due: float, postponed_at: float = -inf) -> None:
+        self._timer = self._loop.call_at(due, self._check_silence, due, postponed_at)
 
-    def _check_silence(self, due: float) -> None:
-        """O17: all that fill the window may wait for a frozen node or a lock, which the waiters may not need."""
+    def _check_silence(self, due: float, postponed_at: float) -> None:
+        """O17: all that fill the window may wait for a frozen node or a lock, which the waiters may not need.
+
+        A program that was busy may not have read its answers yet. It gets one more look after each answer.
+        """
         now, self._timer = self._loop.time(), None
         if (ends_at := self._answered_at + self._silence_s()) > now + 0.001:
             self._set_timer(ends_at)
             return
-        if now > due + self._silence_min_s:  # the program was busy, and may not have read its answers yet
-            self._set_timer(now + self._silence_min_s, may_postpone=False)
+        if now > due + self._silence_min_s and self._answered_at >= postponed_at:
+            self._set_timer(now + self._silence_min_s, postponed_at=now)
             return
         self._silences += 1
         self._counted.clear()

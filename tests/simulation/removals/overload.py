@@ -99,6 +99,11 @@ OVERLOAD_REMOVALS = {
         "Losers crowd out",
         (_QueuedRequest._wait_for_window, "self._has_started or ", ""),
     ),
+    "O17/busy": (
+        "first_answers_of_a_crowd_are_late",
+        "outlasts its timeout",
+        (Window._check_silence, "self._answered_at >= postponed_at", "postponed_at < 0"),
+    ),
     "O17": (
         "crowd_waits_for_a_frozen_node_through_a_router",
         "A frozen node delays",

@@ -15,7 +15,7 @@ from tests.simulation.stage import Stage
 from tests.simulation.story import expect
 from tests.simulation.world import network, scheduler
 from tests.simulation.world.cluster import ROUTERS
-from tests.simulation.world.scheduler import peek
+from tests.simulation.world.scheduler import peek, rng
 
 SEND_S = 0.002
 """The CPU time of a request in a slow client."""
@@ -83,6 +83,7 @@ def _updates(db, prefix, count):
 
 
 def client_has_more_batches_than_it_can_send():
+    """A write that is sent with just enough time may end in OutcomeUnknown if its message is slow."""
     s, fitting = Stage(), int(TIMEOUT_S / SEND_S)
 
     async def program(db):
@@ -92,6 +93,19 @@ def client_has_more_batches_than_it_can_send():
         expect(errors.keys() == {None, Overloaded}, f"A full window is not named: {errors}")
         expect(max(each.seconds for each in ended) < TIMEOUT_S + 0.2, "A call outlasts its timeout.")
         expect(await db.count(prefix=s.a) == 1 + 2 * errors[None], "A refused batch has had an effect.")
+
+    with network.without_slow_messages():
+        return _in_client(s, program, send_s=SEND_S).end()
+
+
+def first_answers_of_a_crowd_are_late():
+    """So the window grows, and the program sends for a long time in one tick. That is no silence of the node."""
+    s = Stage()
+
+    async def program(db):
+        scheduler.after(rng.uniform(0.03, 0.1), s.faults.pause, s.node_of(s.a), rng.uniform(0.1, 0.2))
+        longest_s = max(each.seconds for each in await _crowd(_batches(db, s.a, int(3 * TIMEOUT_S / SEND_S))))
+        expect(longest_s < TIMEOUT_S + 0.5, f"A call outlasts its timeout: {longest_s:.1f} s")
 
     return _in_client(s, program, send_s=SEND_S).end()
 
