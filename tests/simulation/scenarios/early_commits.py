@@ -10,6 +10,7 @@ from shardkv.wire.frames import KEEP_TTL, WANT_TTLS, Read
 from tests.simulation.scenarios.commits import ADD, _stuck_on_full_disks
 from tests.simulation.stage import DELETION, Stage, put
 from tests.simulation.story import expect
+from tests.simulation.world import network
 from tests.simulation.world.cluster import ROUTERS
 from tests.simulation.world.scheduler import Loop, rng, run
 
@@ -216,6 +217,7 @@ def addition_is_overtaken():
     return s.end()
 
 
+@network.without_slow_messages()
 def addition_follows_an_early_commit():
     """Or one that would be early, if it did not share its lock."""
     s = Stage()

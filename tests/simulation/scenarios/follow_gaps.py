@@ -15,6 +15,7 @@ from shardkv.backup.times import format_time
 from shardkv.client.core import watch, watch_groups
 from tests.simulation.story import Story, expect
 from tests.simulation.workloads.following import CHECKED, FOLLOWED
+from tests.simulation.world import network
 from tests.simulation.world.cluster import ROUTERS, Shape
 from tests.simulation.world.location import Location
 from tests.simulation.world.scheduler import rng, run
@@ -148,6 +149,7 @@ def restored_keyspace_waits_only_for_its_own_backup():
     return story
 
 
+@network.without_slow_messages()
 def writers_are_faster_than_follow():
     """For each object that it stores, they write more than another."""
     story, db = _story()

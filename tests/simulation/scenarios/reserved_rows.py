@@ -13,7 +13,7 @@ from shardkv.wire.snapshot import OpenSnapshot
 from shardkv.wire.transactions import ClaimedRows, ClaimKind, ClaimRequest, Release
 from tests.simulation.stage import Stage, put
 from tests.simulation.story import FOREVER_S, expect
-from tests.simulation.world import scheduler
+from tests.simulation.world import network, scheduler
 from tests.simulation.world.cluster import ROUTERS
 from tests.simulation.world.redis_connection import RedisConnection
 from tests.simulation.world.scheduler import peek, rng, run
@@ -136,6 +136,7 @@ def far_off_ttl_delays_no_reader():
     return s.end()
 
 
+@network.without_slow_messages()
 def reservation_ends_before_its_rows_are_read():
     s = Stage()
     s.db.put(s.a, b"1"), s.db.put(s.b, b"1")

@@ -9,7 +9,7 @@ from shardkv.standby import copies
 from tests.simulation.sites import SimulatedSite, Sites, advises, is_refused, new_keyspace
 from tests.simulation.story import FOREVER_S, expect
 from tests.simulation.three_sites.world import LateLocations
-from tests.simulation.world import scheduler
+from tests.simulation.world import network, scheduler
 from tests.simulation.world.cluster import Shape
 
 TOO_LOW = "The age is too low."
@@ -171,6 +171,7 @@ def objects_arrive_late_and_in_any_order():
     return s
 
 
+@network.without_slow_messages()
 def object_never_arrives():
     s = Sites(is_small=True)
     s.west.applier.kill()

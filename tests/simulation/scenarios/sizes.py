@@ -268,6 +268,7 @@ def cache_exceeds_its_maximum_by_a_few_bytes():
     return s.end()
 
 
+@network.without_slow_messages()
 def old_size_arrives_after_a_newer_one():
     s = Stage()
     s.admin.set_size("default", 20_000)

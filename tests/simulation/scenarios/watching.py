@@ -544,6 +544,7 @@ def keys_expire_around_a_merge():
     return _expire_around(_merge, nodes=2, replicas=1, shards=2)
 
 
+@network.without_slow_messages()
 def keys_expire_unless_they_are_deleted_or_extended():
     story, db = _story(**ONE_NODE)
     db.put("before", "v", ttl=2)

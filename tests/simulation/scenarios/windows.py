@@ -82,6 +82,7 @@ def _updates(db, prefix, count):
     return [db.transact(_increase, prefix + b"%d" % number) for number in range(count)]
 
 
+@network.without_slow_messages()
 def client_has_more_batches_than_it_can_send():
     """A write that is sent with just enough time may end in OutcomeUnknown if its message is slow."""
     s, fitting = Stage(), int(TIMEOUT_S / SEND_S)
@@ -94,8 +95,7 @@ def client_has_more_batches_than_it_can_send():
         expect(max(each.seconds for each in ended) < TIMEOUT_S + 0.2, "A call outlasts its timeout.")
         expect(await db.count(prefix=s.a) == 1 + 2 * errors[None], "A refused batch has had an effect.")
 
-    with network.without_slow_messages():
-        return _in_client(s, program, send_s=SEND_S).end()
+    return _in_client(s, program, send_s=SEND_S).end()
 
 
 def first_answers_of_a_crowd_are_late():

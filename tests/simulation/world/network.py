@@ -33,7 +33,7 @@ def latency():
 
 
 def without_slow_messages():
-    """Return a context for the steps of a story that must win a race."""
+    """Return a context, or a decorator, for the steps of a story that must win a race."""
     return patch(f"{__name__}.SLOW_SHARE", 0)
 
 
