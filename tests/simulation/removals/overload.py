@@ -99,10 +99,15 @@ OVERLOAD_REMOVALS = {
         "Losers crowd out",
         (_QueuedRequest._wait_for_window, "self._has_started or ", ""),
     ),
-    "O17/busy": (
+    "O15/ticks": (
+        "program_stays_responsive_while_it_sends_a_crowd",
+        "stands still",
+        (Window._advance, "self.unanswered >= enough", "False"),
+    ),
+    "O15/deadlines": (
         "first_answers_of_a_crowd_are_late",
         "outlasts its timeout",
-        (Window._check_silence, "self._answered_at >= postponed_at", "postponed_at < 0"),
+        (Window._advance, "self.unanswered >= enough", "False"),
     ),
     "O17": (
         "crowd_waits_for_a_frozen_node_through_a_router",
