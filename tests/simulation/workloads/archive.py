@@ -263,7 +263,9 @@ class Archive(OperatingSolo):
         if "Starting over" in progress.warning and repr(self.keyspace) in progress.warning:
             watchers = self.story.watchers
             is_short_of_room = self.cluster.had_full_disk or (watchers and watchers.history_is_small)
-            if not self._may_start_over and not is_short_of_room:
+            operations = self.story.operations
+            was_freed = (operations.has_unfollowed or operations.history_freed_until) and "cursor" in progress.warning
+            if not (self._may_start_over or is_short_of_room or was_freed):
                 scheduler.found(f"`follow` starts over without a reason: {progress.warning}")
             self._may_start_over = True
 
