@@ -12,10 +12,13 @@ from types import SimpleNamespace
 from shardkv import Client, WriteBatch, errors
 from shardkv.backup import Differences, list_backups, list_periods, prune_backups, verify_backups
 from shardkv.backup.background import BackgroundCall
-from shardkv.backup.location.key_file import create_key_file
+from shardkv.backup.location.format import ENCRYPTED
+from shardkv.backup.location.key_file import create_key_file, with_key
+from shardkv.backup.location.repository import Repository, open_objects
 from shardkv.backup.restoring.put_back import wait_usable
 from shardkv.backup.times import format_time
 from shardkv_node.watch import keepers
+from tests.simulation.checks.history import LOSSES
 from tests.simulation.workloads.ledger import TIMEOUT_S, since
 from tests.simulation.workloads.rows import PRECISION_S, Rows, require
 from tests.simulation.workloads.solo import OperatingSolo, equal, refused
@@ -31,6 +34,11 @@ TTLS_S = [None] * 4 + [0.3, 1000, 9000]
 SECRET = b"not for strangers"
 FREED_BYTES = 8000
 """Less than a few rounds of writes."""
+
+
+def _blames_metadata(error):
+    texts = "The metadata store is outdated", "which this restore was filling, was dropped"
+    return isinstance(error, errors.InvalidArgument) and any(text in error.message for text in texts)
 
 
 class Archive(OperatingSolo):
@@ -82,6 +90,10 @@ class Archive(OperatingSolo):
                 if self.is_known:
                     await super().attempt(each)
             self._location.chance = self._failure_chance
+
+    def excuses(self):
+        """Metadata that was put back refuses commands, and lacks the keyspace that a restore was filling."""
+        return super().excuses() | {"is_explained": lambda error: self.cluster.was_outdated and _blames_metadata(error)}
 
     def on_mismatch(self, finding, keys):
         """A loss excuses its keys. The model no longer knows the rows then, so the workload ends."""
@@ -209,6 +221,7 @@ class Archive(OperatingSolo):
         self._stop_follow()
         backup = rng.choice(self._backups())
         paths = sorted(path for top in ("backups", "tables", "changes") for path in (PATH / top).rglob("*"))
+        paths = sorted({*paths} - self._unused_tables())
         path = rng.choice([path for path in paths if path.is_file() and path.stat().st_size > 500])
         intact, self._location.chance = path.read_bytes(), 0
         known = {*PATH.rglob("*")}
@@ -223,6 +236,14 @@ class Archive(OperatingSolo):
             if mark.is_file():
                 mark.unlink()
         note(f"DAMAGED {path}, beside {backup.id}")
+
+    def _unused_tables(self):
+        """A backup that has lost its node tries again, and leaves the first copies to the next prune."""
+        manifests = Repository(open_objects(with_key(PATH, self._key.get("key_file")))).readable_manifests()
+        used = {PATH / (name + ENCRYPTED * bool(self._key)) for each in manifests.values() for name in each.files}
+        tables = {path for path in (PATH / "tables").rglob("*") if path.is_file()}
+        require(used & tables or not any("tables" in path.parts for path in used), "The tables of backups are missing.")
+        return tables - used
 
     # Following
 
@@ -261,13 +282,17 @@ class Archive(OperatingSolo):
         if text := progress.warning or progress.problem or progress.stored_ms:
             note(f"FOLLOW {text}")
         if "Starting over" in progress.warning and repr(self.keyspace) in progress.warning:
-            watchers = self.story.watchers
-            is_short_of_room = self.cluster.had_full_disk or (watchers and watchers.history_is_small)
-            operations = self.story.operations
-            was_freed = (operations.has_unfollowed or operations.history_freed_until) and "cursor" in progress.warning
-            if not (self._may_start_over or is_short_of_room or was_freed):
+            if not (self._may_start_over or self._explains_a_new_start(progress.warning)):
                 scheduler.found(f"`follow` starts over without a reason: {progress.warning}")
             self._may_start_over = True
+
+    def _explains_a_new_start(self, warning):
+        watchers, operations = self.story.watchers, self.story.operations
+        is_short_of_room = self.cluster.had_full_disk or (watchers and watchers.history_is_small)
+        was_freed = (operations.has_unfollowed or operations.history_freed_until) and "cursor" in warning
+        events = [each for each in self.cluster.history.events if each.action.place == self.keyspace]
+        has_loss = any(each.waiver in LOSSES for each in events)
+        return is_short_of_room or was_freed or has_loss or self.cluster.may_have_gone_back
 
     def _periods(self):
         return [each for each in list_periods(PATH, **self._key) if self.keyspace in each.keyspaces]

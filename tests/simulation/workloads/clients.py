@@ -85,10 +85,19 @@ class Clients:
         await rng.choice([*calls, self._scan])(db, keyspace)
 
     async def attempt(
-        self, call, *, what="a call", keyspace="default", expected=TRANSACTION_FAILURES, since=None, is_alone=False
+        self,
+        call,
+        *,
+        what="a call",
+        keyspace="default",
+        expected=TRANSACTION_FAILURES,
+        is_explained=lambda error: False,
+        since=None,
+        is_alone=False,
     ):
         """Await a call, and note its failure. On a calm cluster, that is a finding.
 
+        `is_explained`: gets an error that is not `expected`, and returns whether an injected fault causes it.
         `since`: from when the cluster must have been calm, if that is before the call. `is_alone`: see `Progress`.
         """
         called_at, progress = scheduler.peek(), self._cluster.progress
@@ -99,6 +108,7 @@ class Clients:
         except Exception as error:  # noqa: BLE001
             if not (
                 isinstance(error, expected)
+                or is_explained(error)
                 or self._cluster.is_io_error(error, since=started_at)
                 or progress.excuses_refusal(error, called_at)
             ):

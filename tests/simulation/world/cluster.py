@@ -124,7 +124,7 @@ class Cluster:
         self.metas = ["meta-1", "meta-2"] if shape.etcd else [self._meta]
         self.store_host = ETCD if shape.etcd else self._meta
         self.store, self.metadata_lost = None, False
-        self.was_outdated = False
+        self.was_outdated = self._was_rebuilt = False
         """Whether a fault has put the metadata back."""
         self.had_full_disk = False
         self.is_strict = True
@@ -312,6 +312,11 @@ class Cluster:
         if all(self._suffered.values()) and any("put back" in each for each in self._suffered.values()):
             self.end_promises()
 
+    @property
+    def may_have_gone_back(self):
+        """Whether a directory was put back, or the metadata was put back, lost or rebuilt."""
+        return bool("put back" in self._suffered["directory"] or self._suffered["metadata"] or self._was_rebuilt)
+
     def end_promises(self):
         """From now on, data may go back. The advice must still lead to a ready cluster with equal replicas."""
         if not self.is_strict and not self.history.is_void:
@@ -359,6 +364,7 @@ class Cluster:
     def rebuild(self, accepted=()):
         """Stop the cluster, run `meta rebuild`, and start the cluster."""
         self.progress.on_rebuild()
+        self._was_rebuilt = True
         for name in self.machines:
             self.kill(name)
         if self.shape.etcd and any(ROOT.glob(f"*/{TOPOLOGY_FILE}")):  # the manual has it emptied first
