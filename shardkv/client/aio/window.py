@@ -25,11 +25,6 @@ DELAY_TARGET_S = 0.1
 GROWTH_MAX = 2.0
 SHRINKAGE_MAX = 3.0
 """Both in places for each answer."""
-TICK_S = 0.05
-"""A window starts as many requests at once as keep a tick of the event loop this short."""
-STARTS_PER_TICK_MIN = 8
-STARTS_GROWTH = 1.25
-"""With each tick. Requests are sent two ticks after their start, so their cost shows late."""
 ANSWER_WEIGHT = 0.2
 """Weight of the newest answer in the averages."""
 IDLE_S = 1.0
@@ -104,9 +99,6 @@ class Window:
         """How often it has opened since the last answer."""
         self._timer: asyncio.TimerHandle | None = None
         self._is_advance_due = False
-        self._starts_per_tick: float = max(STARTS_PER_TICK_MIN, size_min)
-        self._paused_at: float | None = None
-        """When it has left free places for the next tick."""
 
     @property
     def is_empty(self) -> bool:
@@ -226,12 +218,7 @@ class Window:
     def _advance(self) -> None:
         self._is_advance_due = False
         now = self._loop.time()
-        enough = self.unanswered + self._starts_in_this_tick(now)
         while len(self._counted) < self._size and (heap := self._line or self._late):
-            if self.unanswered >= enough:
-                self._paused_at = now
-                self._advance_soon()
-                break
             waiter = heappop(heap)
             if heap is self._line and self._is_late(waiter, now):
                 heappush(self._late, waiter)
@@ -242,14 +229,6 @@ class Window:
                 heappop(heap)
         if self._timer is None and (self._line or self._late):
             self._set_timer(now + self._silence_s())
-
-    def _starts_in_this_tick(self, now: float) -> float:
-        """O15: a program that sends reads no answers and sees no deadlines, so a large window fills in steps."""
-        paused_at, self._paused_at = self._paused_at, None
-        if paused_at is not None:
-            factor = TICK_S / max(now - paused_at, TICK_S / STARTS_GROWTH)
-            self._starts_per_tick = max(STARTS_PER_TICK_MIN, factor * self._starts_per_tick)
-        return self._starts_per_tick
 
     def _is_late(self, waiter: WindowWaiter, now: float) -> bool:
         """O16: in a lasting overload, the oldest calls would all start at their last moment."""
@@ -277,17 +256,20 @@ class Window:
         silence_s = min(silence_s, SILENCE_FACTOR_MAX * self._silence_min_s)
         return max(silence_s, 2 * self._latency_s) if self._delay_share else silence_s  # its answers may come in bulk
 
-    def _set_timer(self, due: float, *, may_postpone: bool = True) -> None:
-        self._timer = self._loop.call_at(due, self._check_silence, due if may_postpone else inf)
+    def _set_timer(self, due: float, postponed_at: float = -inf) -> None:
+        self._timer = self._loop.call_at(due, self._check_silence, due, postponed_at)
 
-    def _check_silence(self, due: float) -> None:
-        """O17: all that fill the window may wait for a frozen node or a lock, which the waiters may not need."""
+    def _check_silence(self, due: float, postponed_at: float) -> None:
+        """O17: all that fill the window may wait for a frozen node or a lock, which the waiters may not need.
+
+        A program that was busy may not have read its answers yet. It gets one more look after each answer.
+        """
         now, self._timer = self._loop.time(), None
         if (ends_at := self._answered_at + self._silence_s()) > now + 0.001:
             self._set_timer(ends_at)
             return
-        if now > due + self._silence_min_s:  # the program was busy, and may not have read its answers yet
-            self._set_timer(now + self._silence_min_s, may_postpone=False)
+        if now > due + self._silence_min_s and self._answered_at >= postponed_at:
+            self._set_timer(now + self._silence_min_s, postponed_at=now)
             return
         self._silences += 1
         self._counted.clear()

@@ -99,15 +99,10 @@ OVERLOAD_REMOVALS = {
         "Losers crowd out",
         (_QueuedRequest._wait_for_window, "self._has_started or ", ""),
     ),
-    "O15/ticks": (
-        "program_stays_responsive_while_it_sends_a_crowd",
-        "stands still",
-        (Window._advance, "self.unanswered >= enough", "False"),
-    ),
-    "O15/deadlines": (
+    "O17/busy": (
         "first_answers_of_a_crowd_are_late",
         "outlasts its timeout",
-        (Window._advance, "self.unanswered >= enough", "False"),
+        (Window._check_silence, "self._answered_at >= postponed_at", "postponed_at < 0"),
     ),
     "O17": (
         "crowd_waits_for_a_frozen_node_through_a_router",
