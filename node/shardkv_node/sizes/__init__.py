@@ -51,8 +51,8 @@ Z10 The refusal of a retry is recorded with its write id, and says so. Otherwise
     earlier copy is still applied, and a failover turns the refusal into an unknown outcome.
 Z11 If an answer changes a size, the node asks again. Otherwise a late answer overwrites a newer size from the same
     sender, which has no reason to send that again.
-Z12 A node orders evictions only after an exchange with all other primaries. Otherwise it evicts for an excess that
-    another node has removed up to a second ago.
+Z12 A node orders evictions only after an exchange with all other primaries that answer. Otherwise it evicts for an
+    excess that another node has removed up to a second ago.
 
 The tests are in tests/node/sizes/ and tests/cluster/test_sizes.py, and the removals in
 tests/simulation/removals/sizes.py.

@@ -232,8 +232,8 @@ def crowd_waits_for_a_frozen_node_through_a_router():
     return _crowd_for_a_frozen_node(direct=False, prompt_s=0.3)
 
 
-def _crowd_on_two_keys(*, every=0.0, start_s=0.001):
-    """A third of what fits must commit. Seeds give from half of it to all, and a collapse leaves a few percent.
+def _crowd_on_two_keys(*, every=0.0, start_s=0.001, share=1 / 3):
+    """This `share` of what fits must commit. A burst gets from half of it to all, and a collapse a few percent.
 
     `every`: the time between two calls, in commits. `start_s`: the CPU time in which the program starts a call.
     """
@@ -257,7 +257,7 @@ def _crowd_on_two_keys(*, every=0.0, start_s=0.001):
         await asyncio.sleep(1.5 + len(calls) * start_s)
         others = await _crowd([*_updates(db, s.c, 3), db.transact(read)])
         errors, fitting = _errors(await crowd), rate * timeout_s + len(calls) * every
-        expect(errors[None] > fitting / 3, f"Losers crowd out the holder: {errors}, although {fitting:.0f} fit.")
+        expect(errors[None] > share * fitting, f"Losers crowd out the holder: {errors}, although {fitting:.0f} fit.")
         expect(errors.keys() == {None, TransactionConflict}, f"A busy key has another error: {errors}")
         expect(all(not each.error and each.seconds < 0.6 for each in others), f"A busy key delays others: {others}")
         expect(int(await db.get(s.a)) == 8 * 5 + errors[None], "The counter is wrong.")
@@ -274,7 +274,7 @@ def crowd_on_two_keys_takes_seconds_to_start():
 
 
 def crowd_on_two_keys_comes_at_three_times_their_rate():
-    return _crowd_on_two_keys(every=1 / 3)
+    return _crowd_on_two_keys(every=1 / 3, share=0.5)
 
 
 def _crowd_of_blind_commits(keys_of, count=300, **options):

@@ -7,6 +7,7 @@ reports, and which backups `prune` must keep.
 import time
 from contextlib import contextmanager
 from itertools import count
+from math import inf
 from types import SimpleNamespace
 
 from shardkv import Client, WriteBatch, errors
@@ -62,7 +63,7 @@ class Archive(OperatingSolo):
         self._completed_ms = {}
         self._follow, self._is_following, self._moments = None, False, []
         self._followed = rng.choice([None, [self.keyspace], [self.keyspace]])
-        self._may_start_over = False
+        self._followed_since, self._may_start_over = inf, False
         self._calls_made = 0
 
     def calls(self):
@@ -250,7 +251,7 @@ class Archive(OperatingSolo):
     def _restart_follow(self):
         self._stop_follow()
         self._write()
-        self._is_following = True
+        self._is_following, self._followed_since = True, min(self._followed_since, scheduler.peek())
         stop = SimpleNamespace(is_set=lambda: not self._is_following)
         options = {"every": 0.3, "keyspaces": self._followed, "stop": stop, "on_progress": self._on_progress}
 
@@ -289,10 +290,10 @@ class Archive(OperatingSolo):
     def _explains_a_new_start(self, warning):
         watchers, operations = self.story.watchers, self.story.operations
         is_short_of_room = self.cluster.had_full_disk or (watchers and watchers.history_is_small)
-        was_freed = (operations.has_unfollowed or operations.history_freed_until) and "cursor" in warning
+        was_freed = operations.has_unfollowed or operations.history_freed_until > self._followed_since
         events = [each for each in self.cluster.history.events if each.action.place == self.keyspace]
         has_loss = any(each.waiver in LOSSES for each in events)
-        return is_short_of_room or was_freed or has_loss or self.cluster.may_have_gone_back
+        return is_short_of_room or (was_freed and "cursor" in warning) or has_loss or self.cluster.may_have_gone_back
 
     def _periods(self):
         return [each for each in list_periods(PATH, **self._key) if self.keyspace in each.keyspaces]

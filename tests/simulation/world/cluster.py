@@ -124,7 +124,7 @@ class Cluster:
         self.metas = ["meta-1", "meta-2"] if shape.etcd else [self._meta]
         self.store_host = ETCD if shape.etcd else self._meta
         self.store, self.metadata_lost = None, False
-        self.was_outdated = self._was_rebuilt = False
+        self.was_outdated = self._was_rebuilt_in_part = False
         """Whether a fault has put the metadata back."""
         self.had_full_disk = False
         self.is_strict = True
@@ -314,8 +314,8 @@ class Cluster:
 
     @property
     def may_have_gone_back(self):
-        """Whether a directory was put back, or the metadata was put back, lost or rebuilt."""
-        return bool("put back" in self._suffered["directory"] or self._suffered["metadata"] or self._was_rebuilt)
+        """Whether a directory or the metadata was put back, or the metadata was rebuilt without some nodes."""
+        return self._was_rebuilt_in_part or any("put back" in fates for fates in self._suffered.values())
 
     def end_promises(self):
         """From now on, data may go back. The advice must still lead to a ready cluster with equal replicas."""
@@ -364,7 +364,7 @@ class Cluster:
     def rebuild(self, accepted=()):
         """Stop the cluster, run `meta rebuild`, and start the cluster."""
         self.progress.on_rebuild()
-        self._was_rebuilt = True
+        self._was_rebuilt_in_part |= bool(accepted)
         for name in self.machines:
             self.kill(name)
         if self.shape.etcd and any(ROOT.glob(f"*/{TOPOLOGY_FILE}")):  # the manual has it emptied first
