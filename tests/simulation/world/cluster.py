@@ -144,6 +144,8 @@ class Cluster:
         self.admin = Admin(self.addresses, timeout=6)
         scheduler.run(0.3)
         self.admin.wait_ready(timeout=20)
+        routers = [name for name in self.machines if name.startswith("router")]
+        assert scheduler.run(5, lambda: all(network.is_listening(name, 1) for name in routers)), "A router is missing."
 
     def add_machine(self, name):
         self.machines[name] = Machine(name, self.shape.sync_s)

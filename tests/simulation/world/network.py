@@ -145,10 +145,15 @@ class _Listener:
         self.factory = None
 
 
-def _connect(loop, host, port, protocol):
+def is_listening(host, port):
     listener = _listeners.get((host, port))
-    if listener is None or listener.loop.dead or listener.factory is None:
+    return listener is not None and not listener.loop.dead and listener.factory is not None
+
+
+def _connect(loop, host, port, protocol):
+    if not is_listening(host, port):
         raise ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")
+    listener = _listeners[host, port]
     mine, theirs = _Pipe(loop, (loop.name, next(scheduler.serial))), _Pipe(listener.loop, (host, port))
     mine.peer, theirs.peer, theirs.is_accepted = theirs, mine, True
     mine.firewall = theirs.firewall = opened_by(loop.name, host)
