@@ -172,7 +172,7 @@ def busy_log_is_sampled_for_a_split():
         sample.start_round()
         for _ in range(20):
             s.db.commit(_entry(log))
-            s.db.read(s.b + b"key", s.b + b"key")
+            s.db.read(s.b + b"key", s.b + b"key").wait()  # reads that are joined count for less
         run(0.3)
     middle = sample.judge(s.shard_of(log).id, bytes).middle
     stop()
@@ -188,7 +188,7 @@ def busy_named_log_is_sampled_for_a_split():
         sample.start_round()
         for _ in range(20):
             s.db.commit(_entry(keys.prefix_of(FIRST_GENERATION)), keys.conditions_of(FIRST_GENERATION))
-            s.db.read(keys.trimmed)
+            s.db.read(keys.trimmed).wait()
         run(0.3)
     middle = sample.judge(s.shard_of(keys.entries).id, bytes).middle
     stop()
