@@ -123,11 +123,12 @@ async def test_reads_and_writes_pass_a_disk_that_hangs_when_a_flush_is_finished(
         writer = Writer(router)
         while not disk.hangs:
             await asyncio.sleep(0)
-        acknowledged, operations = writer.acknowledged, disk.operations
+        operations = disk.operations
         await read_while_it_hangs(disk, router)
         while writer.acknowledged < 100:
             await asyncio.sleep(0.001)
-        assert disk.hangs and acknowledged < 100
+        last = await sent(router, put(b"0099", value=bytes(500)))  # the writer may have ended before the flush
+        assert disk.hangs and error_of(last) is None
         assert not any(line.startswith("remove") for line in disk.journal[operations:])
         assert rows_after_power_loss(disk) == 100
         disk.continues.set()
