@@ -192,15 +192,15 @@ async def test_only_light_callers_share_a_frame_and_its_turn():
         assert {frame.ctx: frame.keys for frame in node.asked} == {7: [b"7", b"7"], 8: [b"8", b"9"]}
 
 
-async def test_a_get_never_shares_the_turn_of_a_batch():
+async def test_a_get_never_shares_the_frame_of_a_batch():
     async with router_world(node := Node("node-1", hold)) as world:
         requests = []
-        for number, size in (7, 100), (8, 1), (9, 100), (10, 1):
-            rows = read(*[b"%d" % each for each in range(size)])
-            requests.append(ClientRequest(Caller(rows, world.limits), rows, None, "default", 0, 0, number, False))
+        for number, size in (7, 100), (8, 1), (9, 100), (10, 1), (11, 100), (11, 1):
+            rows, is_heavy = read(*[b"%d" % each for each in range(size)]), number == 11
+            requests.append(ClientRequest(Caller(rows, world.limits), rows, None, "default", 0, 0, number, is_heavy))
         world.forwarder.place([(request, None) for request in requests])
-        await async_until(lambda: len(node.rows) == 202)
-        assert {frame.ctx: len(frame.keys) for frame in node.asked} == {7: 200, 8: 2}
+        await async_until(lambda: len(node.rows) == 303)
+        assert [(frame.ctx, len(frame.keys)) for frame in node.asked] == [(7, 200), (8, 2), (11, 100), (11, 1)]
 
 
 async def test_frames_that_wait_on_a_node_are_not_part_of_every_check():
