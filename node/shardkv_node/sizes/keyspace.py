@@ -346,6 +346,7 @@ class KeyspaceSize:
         else:
             self._told[node] = sizes
         self._hear(node, uses)
+        self.add_up()  # its exchange may have stopped waiting for it
         if self._loop.time() - sent_at < PATIENCE_S:
             self._silent.discard(node)
 

@@ -101,6 +101,11 @@ SIZE_REMOVALS = {
         "keeps an old size",
         (KeyspaceSize._on_answer, "self._told.pop(node, None)", "self._told[node] = sizes"),
     ),
+    "Z11/total": (
+        "old_size_arrives_after_a_newer_one",
+        "keeps an old size",
+        (KeyspaceSize._on_answer, "self.add_up()", "pass"),
+    ),
     "Z12": (
         "cache_exceeds_its_maximum_by_a_few_bytes",
         "free bytes goes on",

@@ -268,12 +268,11 @@ def cache_exceeds_its_maximum_by_a_few_bytes():
     return s.end()
 
 
-@network.without_slow_messages()
 def old_size_arrives_after_a_newer_one():
     s = Stage()
     s.admin.set_size("default", 20_000)
     scheduler.run(2.5)
-    network.delays_s[s.node_of(s.a), s.node_of(s.b)] = 0.2
+    network.delays_s[s.node_of(s.a), s.node_of(s.b)] = rng.choice([0.2, 0.3])  # an exchange waits for 0.25 s
     s.db.put(s.b, bytes(600))  # its node asks for the other sizes
     scheduler.run(0.03)
     network.delays_s.clear()
