@@ -19,7 +19,7 @@ from shardkv_node.watch import keepers
 from tests.simulation.story import FOREVER_S, Story, expect
 from tests.simulation.workloads.following import FOLLOWED
 from tests.simulation.workloads.watchers import Watched
-from tests.simulation.world import network, scheduler
+from tests.simulation.world import scheduler
 from tests.simulation.world.cluster import ROUTERS, SPARE, Shape
 from tests.simulation.world.scheduler import rng, run
 
@@ -102,7 +102,6 @@ def shards_change_while_follow_is_stopped():
     return story
 
 
-@network.without_slow_messages()
 def second_follow_is_stopped():
     """The first one confirms all changes, beside a watch for which they are thinned."""
     story, db = _story(nodes=1, replicas=1, shards=1)
@@ -111,7 +110,7 @@ def second_follow_is_stopped():
     _follow(story, 0.1), _follow(story, 1.5, second)
     _write(db)
     _follow(story, 1.5), run(2)
-    _follow(story, 0.1, second)
+    _follow(story, 1.5, second)
     _expect_latest_is_restored(story, db, second)
     return story
 

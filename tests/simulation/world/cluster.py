@@ -124,8 +124,9 @@ class Cluster:
         self.metas = ["meta-1", "meta-2"] if shape.etcd else [self._meta]
         self.store_host = ETCD if shape.etcd else self._meta
         self.store, self.metadata_lost = None, False
-        self.was_outdated = self._was_rebuilt_in_part = False
+        self.was_outdated = False
         """Whether a fault has put the metadata back."""
+        self._was_rebuilt_in_part = False
         self.had_full_disk = False
         self.is_strict = True
         """Whether results are checked also where docs/guarantees.md promises none. Scenarios ask for that."""
