@@ -9,11 +9,13 @@ would refuse another part of a call that needs them all. So while much is refuse
 deadline on the sender's clock, which all parts of a call share. Those with a good rank then hardly wait on any node.
 
 A turn is no help while long work fills the stage. So a few small requests of callers with nothing in the line *pass*
-it, and start beyond the stage's limit.
+it, and start beyond the stage's limit. And a round of many callers may take longer than a short timeout. So the first
+request of a *hurried* caller goes ahead of its turn, as long as the others get half of the rows.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from heapq import heapify, heappop, heappush
 from itertools import count
 from math import inf
@@ -42,6 +44,10 @@ PASSING_MAX = 128
 PASSING_SHORT_MAX = 8
 PASSING_LONG_MAX = 2
 """The same for one caller. A call of unknown length may waste a step."""
+HURRIED_BELOW_S = 0.75
+"""A request with a shorter timeout is hurried."""
+LEAD_ROWS = 4 * SHORT_ROWS
+"""Hurried requests go ahead until they have got this many rows more than the others."""
 
 
 class Caller(NamedTuple):
@@ -91,6 +97,9 @@ class WaitingLine:
         """A heap for each caller that has a place in `_turns`."""
         self.is_ranked = False
         self._turns = Turns[Caller]()
+        self._hurried = deque[Caller]()
+        """These callers also keep their places in `_turns`, so they never wait longer than others."""
+        self._lead_rows = 0
         self._arrivals = count()
         self._started = self._refused = 0.0
         self._aged_at = 0.0
@@ -143,7 +152,12 @@ class WaitingLine:
         """Let a request wait. Without a deadline, it is never refused."""
         if caller in self._passing:
             self._passing[caller].pop(opened, None)  # it may return from its trial
+        if not self.by_caller:
+            self._hurried.clear()
+            self._lead_rows = 0
         heap = self.by_caller.get(caller)
+        if not heap and timeout_of(opened.request) < HURRIED_BELOW_S:
+            self._hurried.append(caller)
         if heap is None:
             heap = self.by_caller[caller] = []
             self._turns.add(caller, rows, caller)
@@ -157,20 +171,29 @@ class WaitingLine:
 
     def pop(self, now: float, needed_s: float, late: list[OpenRequest]) -> tuple[OpenRequest, int] | None:
         """Return the next request that has `needed_s` left, with its rows. Those before it go to `late`."""
+        while self._hurried and self._lead_rows < LEAD_ROWS:
+            if entry := self._pop_of(self._hurried.popleft(), now, needed_s, late):
+                self._lead_rows += entry.rows
+                return entry.opened, entry.rows
         while self.by_caller:
             caller = self._turns.pop()
-            heap, found = self.by_caller[caller], None
-            while heap and found is None and not caller.connection.closed:
-                entry = heappop(heap)
-                if not self._takes_late(entry, now, needed_s, late):
-                    found = entry.opened, entry.rows
-            if heap and found is not None:
+            entry, heap = self._pop_of(caller, now, needed_s, late), self.by_caller[caller]
+            if heap and entry:
                 self._turns.add(caller, heap[0].rows, caller)
             else:
                 del self.by_caller[caller]
-            if found is not None:
+            if entry:
+                self._lead_rows = max(0, self._lead_rows - entry.rows)
+                return entry.opened, entry.rows
+        return None
+
+    def _pop_of(self, caller: Caller, now: float, needed_s: float, late: list[OpenRequest]) -> _Entry | None:
+        heap = self.by_caller.get(caller)
+        while heap and not caller.connection.closed:
+            entry = heappop(heap)
+            if not self._takes_late(entry, now, needed_s, late):
                 self._started += 1
-                return found
+                return entry
         return None
 
     def remove_late(self, now: float, needed_s: float, late: list[OpenRequest]) -> float:

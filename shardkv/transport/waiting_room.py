@@ -22,7 +22,7 @@ from shardkv.transport.admission import overloaded
 from shardkv.transport.loop import Alarm, tick_of
 from shardkv.transport.open_request import OpenRequest
 from shardkv.transport.stages import Stage
-from shardkv.transport.waiting_line import Caller, WaitingLine, caller_of, timeout_of
+from shardkv.transport.waiting_line import HURRIED_BELOW_S, Caller, WaitingLine, caller_of, timeout_of
 from shardkv.wire.frames import Request
 from shardkv.wire.operations import WORKS, Work, work_of
 
@@ -43,7 +43,6 @@ CHECK_S = 0.1
 NEEDED_TURNS = 10
 NEEDED_LATENCIES = 2
 """A request starts only with time for this many turns and latencies of its stage, and for two checks."""
-HURRIED_BELOW_S = 0.75
 PACE_MIN = 1 / 32
 HURRIED_FOR_S = 10.0
 """For this long after a light caller has sent a shorter timeout, groups are shorter by the same share, and each

@@ -56,7 +56,18 @@ def test_a_short_timeout_is_not_refused_for_the_time_that_others_need(line):
     line.is_ranked = True
     add(line, Connection(), 1, timeout_s=30)
     add(line, Connection(), 2, timeout_s=0.05)
-    assert drain(line, now=0.02, needed_s=5) == ([1, 2], [])
+    assert drain(line, now=0.02, needed_s=5) == ([2, 1], [])
+
+
+def test_hurried_callers_go_ahead_of_a_round_but_leave_half_to_the_others(line):
+    for number in range(500):
+        add(line, Connection(), number)
+    for number in range(1000, 1500):
+        add(line, Connection(), number, timeout_s=0.05)
+    started, _ = drain(line)
+    assert started[0] == 1000 and sorted(started) == [*range(500), *range(1000, 1500)]
+    assert 230 < sum(number < 1000 for number in started[:500]) <= 250
+    assert not line.by_caller
 
 
 def test_a_few_small_requests_of_a_light_caller_pass_a_full_stage():

@@ -246,7 +246,7 @@ def _expect_true_errors(s, calls):
         expect(written in allowed, f"A {call.kind} with the error {call.error!r} wrote {written} of {whole} keys.")
 
 
-def _mix(heavy_kinds, timeouts_s, slowness, quick_kinds=(*QUICK,), **options):
+def _mix(heavy_kinds, timeouts_s, slowness, quick_kinds=(*QUICK,), clients=(1, 1, 4, 24), **options):
     """`options`: those of all clients. By default, each program draws whether it talks to the nodes directly."""
     invariants.is_enabled = False  # with hundreds of locks, they would take most of the time
     for module, name, small in SMALL_LIMITS:
@@ -260,7 +260,7 @@ def _mix(heavy_kinds, timeouts_s, slowness, quick_kinds=(*QUICK,), **options):
     slow = rng.choice([name for name in s.cluster.nodes if name not in s.shard_of(s.a).holders])
     beside = next((prefix for prefix in (s.b, s.c) if slow in s.shard_of(prefix).holders), s.b)
     quick = [_Program(s, timeout_s, **options) for timeout_s in (rng.choice(TIMEOUTS_S[:2]), rng.choice(TIMEOUTS_S))]
-    heavy = [_Program(s, rng.choice(timeouts_s), rng.choice([1, 1, 4, 24]), **options) for _ in range(2)]
+    heavy = [_Program(s, rng.choice(timeouts_s), rng.choice(clients), **options) for _ in range(2)]
     _let_work_take_time()
     note(f"DREW {replicas} replicas; {slow} {slowness}")
     is_running = [True]
@@ -306,6 +306,11 @@ def quick_reads_beside_large_ones():
 
 def quick_calls_beside_commits_with_a_slow_node():
     return _mix(["commit across"], [30], "stutters", ["commit"])  # too large to pass a full stage
+
+
+def quick_commits_beside_many_clients():
+    """A round in which each client gets as many rows takes longer than the shortest timeouts."""
+    return _mix(["commit across"], [30], "is well", ["commit"], clients=[48], direct=True)
 
 
 def calls_after_a_burst_with_short_timeouts():
