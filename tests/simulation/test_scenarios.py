@@ -5,19 +5,13 @@ import pytest
 from tests.simulation.scenarios import SCENARIOS
 
 DEFAULT = {"flood_of_reads_that_need_every_node", "burst_that_fits_into_its_timeouts_finishes"}
-SEEDS_BESIDE_OPEN_FAULTS = {"crowds_with_a_queue_timeout_finish": 1}
-"""Seed 0 shows a fault of the client that is not fixed, as does about one seed in thirty. The search still reports it.
-
-A program that is short of CPU time sends a whole window in one tick, for up to half a timeout. That time counts against
-the transactions that it has already sent, so those on a busy key can fail despite `queue_timeout`.
-"""
 
 
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=() if name in DEFAULT else pytest.mark.long) for name in SCENARIOS]
 )
 def test_scenario(simulator, name):
-    simulator.assert_no_finding(1, "--scenario", name, "--seed", SEEDS_BESIDE_OPEN_FAULTS.get(name, 0))
+    simulator.assert_no_finding(1, "--scenario", name)
 
 
 @pytest.mark.long

@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from shardkv.client.aio.send_pace import SendPace
 from shardkv.wire.transactions import ClaimRequest
 
 DELAY_TARGET_S = 0.1
@@ -71,9 +72,10 @@ class Window:
 
     `silence_s`: the shortest time without an answer after which it opens further.
     `delay_share`: it allows this share of the time that calls have left as a delay, or at least DELAY_TARGET_S.
+    `pace`: limits the places that it gives out in one tick.
     """
 
-    def __init__(self, size_min: int, silence_s: float, delay_share: float = 0.0) -> None:
+    def __init__(self, size_min: int, silence_s: float, delay_share: float = 0.0, pace: SendPace | None = None) -> None:
         self.unanswered = 0
         self.waiting = 0
         self._loop = asyncio.get_running_loop()
@@ -99,6 +101,11 @@ class Window:
         """How often it has opened since the last answer."""
         self._timer: asyncio.TimerHandle | None = None
         self._is_advance_due = False
+        self._pace = pace or SendPace()
+        self._new_places = 0
+        """Those of this tick. They are counted only while the window is larger than its pace."""
+        self._is_held_by_pace = False
+        """Whether the last advance has left places free. More of them would not help."""
 
     @property
     def is_empty(self) -> bool:
@@ -117,7 +124,7 @@ class Window:
                 self._size = self._size_min
             elif 4 * self.unanswered >= self._size:
                 self._used_at = now
-        if len(self._counted) >= self._size or (self.waiting and not (self._line and rank < self._line[0].rank)):
+        if not self._has_room or (self.waiting and not (self._line and rank < self._line[0].rank)):
             return None
         return self._new_place(rank)
 
@@ -166,7 +173,7 @@ class Window:
         delay = (took_s - usual_s) / (max(DELAY_TARGET_S, self._delay_share * left_s) + usual_s)
         if delay > 1:
             self._size = max(self._size_min, self._size - min(delay - 1, SHRINKAGE_MAX))
-        elif self.waiting:
+        elif self.waiting and not self._is_held_by_pace:
             self._size += GROWTH_MAX if delay < 1 / 4 else 1 - delay
             self._used_at = self._answered_at
 
@@ -189,7 +196,20 @@ class Window:
     def _note_first_tick(self, since: float) -> None:
         self._first_tick = since, self._loop.time()
 
+    @property
+    def _has_room(self) -> bool:
+        return len(self._counted) < self._size and self._new_places < self._pace.per_tick
+
+    def _end_tick(self) -> None:
+        self._new_places = 0
+        if self.waiting:
+            self._advance_soon()
+
     def _new_place(self, rank: float) -> Place:
+        if self._size > self._pace.per_tick:
+            if not self._new_places:
+                self._loop.call_soon(self._end_tick)
+            self._new_places += 1
         place = Place(self, rank, self.unanswered, self._size <= self._size_min and self.unanswered < self._size_min)
         self._counted[place] = None
         self.unanswered += 1
@@ -218,12 +238,13 @@ class Window:
     def _advance(self) -> None:
         self._is_advance_due = False
         now = self._loop.time()
-        while len(self._counted) < self._size and (heap := self._line or self._late):
+        while self._has_room and (heap := self._line or self._late):
             waiter = heappop(heap)
             if heap is self._line and self._is_late(waiter, now):
                 heappush(self._late, waiter)
             else:
                 self._start(waiter, now)
+        self._is_held_by_pace = len(self._counted) < self._size and not self._has_room
         for heap in (self._line, self._late):
             while heap and heap[0].turn.done():
                 heappop(heap)
@@ -256,20 +277,17 @@ class Window:
         silence_s = min(silence_s, SILENCE_FACTOR_MAX * self._silence_min_s)
         return max(silence_s, 2 * self._latency_s) if self._delay_share else silence_s  # its answers may come in bulk
 
-    def _set_timer(self, due: float, postponed_at: float = -inf) -> None:
-        self._timer = self._loop.call_at(due, self._check_silence, due, postponed_at)
+    def _set_timer(self, due: float, *, may_postpone: bool = True) -> None:
+        self._timer = self._loop.call_at(due, self._check_silence, due if may_postpone else inf)
 
-    def _check_silence(self, due: float, postponed_at: float) -> None:
-        """O17: all that fill the window may wait for a frozen node or a lock, which the waiters may not need.
-
-        A program that was busy may not have read its answers yet. It gets one more look after each answer.
-        """
+    def _check_silence(self, due: float) -> None:
+        """O17: all that fill the window may wait for a frozen node or a lock, which the waiters may not need."""
         now, self._timer = self._loop.time(), None
         if (ends_at := self._answered_at + self._silence_s()) > now + 0.001:
             self._set_timer(ends_at)
             return
-        if now > due + self._silence_min_s and self._answered_at >= postponed_at:
-            self._set_timer(now + self._silence_min_s, postponed_at=now)
+        if now > due + self._silence_min_s:  # the program was busy, and may not have read its answers yet
+            self._set_timer(now + self._silence_min_s, may_postpone=False)
             return
         self._silences += 1
         self._counted.clear()

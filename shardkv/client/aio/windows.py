@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from math import inf, nextafter
 from typing import Any
 
+from shardkv.client.aio.send_pace import SendPace
 from shardkv.client.aio.window import KeyLine, Place, Window
 from shardkv.client.core.calls import ClientCall, CountCall, PageCall, ReadCall, RowsCall, WriteCall
 from shardkv.client.core.direct import NodeDirectory
@@ -50,6 +51,7 @@ class Windows:
     """The windows of a client."""
 
     def __init__(self) -> None:
+        self.pace = SendPace()
         self.queue_timeout_s = 0.0
         self.routes: NodeDirectory[Any] | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -82,7 +84,9 @@ class Windows:
 
     def of(self, kind: str, node: str) -> Window:
         self.running_loop()  # a call from another loop, which is refused, may have come since this call began
-        return self._by_node.get((kind, node)) or self._by_node.setdefault((kind, node), Window(*SHAPES[kind]))
+        if (window := self._by_node.get((kind, node))) is None:
+            window = self._by_node[kind, node] = Window(*SHAPES[kind], self.pace)
+        return window
 
     def of_call(self, call: ClientCall) -> Window | None:
         """Return the window for the next request of a call. None: it never waits."""

@@ -1,6 +1,7 @@
 """The rules of OVERLOAD.md, removed by edits of the real code. waiting.py has O10."""
 
 from shardkv.client.aio.queued_transaction import _QueuedRequest
+from shardkv.client.aio.send_pace import SendPace
 from shardkv.client.aio.window import KeyLine, Window
 from shardkv.client.aio.windows import QueuedCall, QueuedRequests
 from shardkv.transport.frame_connection import FrameConnection
@@ -29,6 +30,11 @@ _COUNTS_AS_LOAD = (
 OVERLOAD_REMOVALS = {
     "O1": (FLOOD, "costs more than the excess", (WaitingRoom.admit, "if line is not None:", "if False:")),
     "O2": ("short_scans_beside_a_report", QUICK, (WaitingLine.lets_pass, "if self.stage.limit == inf", "if True")),
+    "O2/hurried": (
+        "quick_commits_beside_many_clients",
+        "is refused",
+        (WaitingLine.add, "self._hurried.append(caller)", "pass"),
+    ),
     "O3": ("quick_writes_beside_large_ones", LATE, (WaitingRoom.note_short_timeout, "if line is not None", "if False")),
     "O4": (READS, LATE, (FrameConnection.collect, "rows_max = inf", "pass")),
     "O5": (READS, "is refused", (WaitingLine._takes_late, "entry.needed_max_s", "inf")),
@@ -73,7 +79,17 @@ OVERLOAD_REMOVALS = {
         "first calls of a crowd fail",
         (QueuedCall._try_enter, "if self.patience_s and", "if False and"),
     ),
-    "O15": ("many_callers_behind_a_slow_link", "too small", (Window.note_answer, "elif self.waiting:", "elif False:")),
+    "O15": ("many_callers_behind_a_slow_link", "too small", (Window.note_answer, "elif self.waiting", "elif False")),
+    "O15/pace": (
+        "program_stays_responsive_while_it_sends_a_crowd",
+        "stands still",
+        (SendPace.note_sent, "if took_s > 0", "if False"),
+    ),
+    "O15/busy": (
+        "program_that_is_busy_in_each_tick_sends_a_crowd",
+        "holds back",
+        (SendPace.note_sent, "/ took_s", "/ (took_s + 0.06)"),
+    ),
     "O16/fresh": (
         "client_is_offered_three_times_what_it_can_send",
         "last moment",
@@ -98,11 +114,6 @@ OVERLOAD_REMOVALS = {
         "crowd_on_two_keys_takes_seconds_to_start",
         "Losers crowd out",
         (_QueuedRequest._wait_for_window, "self._has_started or ", ""),
-    ),
-    "O17/busy": (
-        "first_answers_of_a_crowd_are_late",
-        "outlasts its timeout",
-        (Window._check_silence, "self._answered_at >= postponed_at", "postponed_at < 0"),
     ),
     "O17": (
         "crowd_waits_for_a_frozen_node_through_a_router",

@@ -98,14 +98,41 @@ def client_has_more_batches_than_it_can_send():
     return _in_client(s, program, send_s=SEND_S).end()
 
 
+def program_stays_responsive_while_it_sends_a_crowd():
+    s = Stage()
+
+    async def program(db):
+        crowd, longest_s = asyncio.ensure_future(_crowd(_batches(db, s.a, 1200))), 0
+        while not crowd.done():
+            longest_s = max(longest_s, (await _end_of(asyncio.sleep(0.001))).seconds)
+        expect(longest_s < 0.3, f"The event loop stands still for {longest_s:.2f} s.")
+
+    return _in_client(s, program, send_s=SEND_S, queue_timeout=60).end()
+
+
+def program_that_is_busy_in_each_tick_sends_a_crowd():
+    """Smaller steps would not shorten its ticks, and most of the crowd would get no turn."""
+    s = Stage()
+
+    async def program(db):
+        crowd = asyncio.ensure_future(_crowd(_batches(db, s.a, 1500)))
+        while not crowd.done():
+            scheduler.block(0.06)
+            await asyncio.sleep(0)
+        errors = _errors(crowd.result())
+        expect(errors.keys() == {None}, f"The program's own work holds back its calls: {errors}")
+
+    return _in_client(s, program, send_s=SEND_S / 100, timeout=5).end()
+
+
 def first_answers_of_a_crowd_are_late():
-    """So the window grows, and the program sends for a long time in one tick. That is no silence of the node."""
+    """So the window grows beyond what the program can send before the deadlines."""
     s = Stage()
 
     async def program(db):
         scheduler.after(rng.uniform(0.03, 0.1), s.faults.pause, s.node_of(s.a), rng.uniform(0.1, 0.2))
         longest_s = max(each.seconds for each in await _crowd(_batches(db, s.a, int(3 * TIMEOUT_S / SEND_S))))
-        expect(longest_s < TIMEOUT_S + 0.5, f"A call outlasts its timeout: {longest_s:.1f} s")
+        expect(longest_s < TIMEOUT_S + 0.2, f"A call outlasts its timeout: {longest_s:.1f} s")
 
     return _in_client(s, program, send_s=SEND_S).end()
 

@@ -1,0 +1,20 @@
+"""`SendPace`: how many requests a client can send in one tick without holding up its event loop (O15)."""
+
+from __future__ import annotations
+
+from math import inf
+
+SENDING_S = 0.025
+"""For each window. While a program sends, it reads no answers and sees no deadlines."""
+PER_TICK_MIN = 8
+
+
+class SendPace:
+    """Follows from the client's own time alone. Smaller steps would not shorten the ticks of a busy program."""
+
+    def __init__(self) -> None:
+        self.per_tick = inf
+
+    def note_sent(self, frames: int, took_s: float) -> None:
+        """Report the sending of one tick. Only the latest counts, so a pause of the process slows just one step."""
+        self.per_tick = max(PER_TICK_MIN, SENDING_S * frames / took_s) if took_s > 0 else inf
