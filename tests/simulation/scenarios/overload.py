@@ -18,6 +18,8 @@ from tests.simulation.world.scheduler import peek, rng, run
 REQUEST_S = 0.02
 """The CPU time of a request on a node."""
 TIMEOUT_S = 2
+USUAL_MEMTABLE_BYTES = 64 << 20
+"""A tiny one is full after each group. Writes then stall for a flush, which takes a dozen long turns of the node."""
 
 
 def _let_requests_take_time():
@@ -121,11 +123,11 @@ def router_spares_an_overloaded_node():
     _send_batches_at_once()
     s = Stage()
     restore = _let_requests_take_time()
-    outcomes, flood = _offer(lambda db, _: db.count(prefix=s.a), 6 / REQUEST_S, 8, direct=False)
-    s.story.wait(flood.done, 15)
+    outcomes, flood = _offer(lambda db, _: db.count(prefix=s.a), 6 / REQUEST_S, 16, direct=False)
+    s.story.wait(flood.done, 25)
     counts = Counter(outcomes.values())
     refusals = sum(each.refused["scans"] for each in s.admin.status().pressure.values())
-    expect(counts[None] > 0.6 * 8 / REQUEST_S, f"A router keeps back too much: {counts}")
+    expect(counts[None] > 0.6 * 16 / REQUEST_S, f"A router keeps back too much: {counts}")
     expect(refusals < 0.6 * counts[Overloaded], f"A node must refuse {refusals} itself: {counts}")
     restore()
     return s.end()
@@ -135,7 +137,7 @@ def refused_writes_and_commits_have_no_effect():
     # An idle node starts a burst at once. Rows are very slow here, so one of the usual size would silence it for
     # seconds, and it would lose its shards like a frozen node.
     waiting_room.IDLE_ROWS = 64
-    s = Stage(3)
+    s = Stage(3, memtable_bytes=USUAL_MEMTABLE_BYTES)
     restore = _let_requests_take_time()
 
     def keys_of(number):
@@ -170,7 +172,7 @@ def refused_writes_and_commits_have_no_effect():
 
 
 def burst_that_fits_into_its_timeouts_finishes():
-    s = Stage()
+    s = Stage(memtable_bytes=USUAL_MEMTABLE_BYTES)
     restore = _let_requests_take_time()
     keys = [s.a + b"%d" % number for number in range(50)]
     outcomes, burst = _offer(

@@ -7,7 +7,7 @@ from functools import partial
 from shardkv import AsyncClient, Client
 from tests.simulation.story import FOREVER_S, Story, expect
 from tests.simulation.workloads.operations import attempt
-from tests.simulation.world import scheduler
+from tests.simulation.world import network, scheduler
 from tests.simulation.world.cluster import ROUTERS, Shape
 from tests.simulation.world.scheduler import run
 
@@ -117,7 +117,8 @@ def error_names_the_full_disk_of_a_learner():
     story.write_everywhere()
     story.faults.kill(dead, FOREVER_S)
     run(3)
-    with Client(ROUTERS, timeout=2) as db:
+    # The last attempt has little time. If its message is slow, the error can only name that.
+    with Client(ROUTERS, timeout=2) as db, network.without_slow_messages():
         for call in (partial(db.get, "key"), db.count):
             error = str(attempt(call))
             expect(re.search(f"Node {full}: .*disk", error), f"The error does not name the disk: {error}")
