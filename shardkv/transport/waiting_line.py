@@ -10,12 +10,12 @@ deadline on the sender's clock, which all parts of a call share. Those with a go
 
 A turn is no help while long work fills the stage. So a few small requests of callers with nothing in the line *pass*
 it, and start beyond the stage's limit. And a round of many callers may take longer than a short timeout. So the first
-request of a *hurried* caller goes ahead of its turn, as long as the others get half of the rows.
+request of a *hurried* caller goes ahead of its turn, unless it is large. At most half of the rows go out of turn.
 """
 
 from __future__ import annotations
 
-from collections import deque
+from collections import OrderedDict
 from heapq import heapify, heappop, heappush
 from itertools import count
 from math import inf
@@ -47,7 +47,7 @@ PASSING_LONG_MAX = 2
 HURRIED_BELOW_S = 0.75
 """A request with a shorter timeout is hurried."""
 LEAD_ROWS = 4 * SHORT_ROWS
-"""Hurried requests go ahead until they have got this many rows more than the others."""
+"""A larger request is never hurried. The hurried ones may be this many rows ahead of their half."""
 
 
 class Caller(NamedTuple):
@@ -97,8 +97,8 @@ class WaitingLine:
         """A heap for each caller that has a place in `_turns`."""
         self.is_ranked = False
         self._turns = Turns[Caller]()
-        self._hurried = deque[Caller]()
-        """These callers also keep their places in `_turns`, so they never wait longer than others."""
+        self._hurried = OrderedDict[Caller, None]()
+        """These callers also keep their places in `_turns`, and take whichever comes first."""
         self._lead_rows = 0
         self._arrivals = count()
         self._started = self._refused = 0.0
@@ -153,11 +153,10 @@ class WaitingLine:
         if caller in self._passing:
             self._passing[caller].pop(opened, None)  # it may return from its trial
         if not self.by_caller:
-            self._hurried.clear()
             self._lead_rows = 0
         heap = self.by_caller.get(caller)
-        if not heap and timeout_of(opened.request) < HURRIED_BELOW_S:
-            self._hurried.append(caller)
+        if not heap and rows <= LEAD_ROWS and timeout_of(opened.request) < HURRIED_BELOW_S:
+            self._hurried[caller] = None
         if heap is None:
             heap = self.by_caller[caller] = []
             self._turns.add(caller, rows, caller)
@@ -172,11 +171,12 @@ class WaitingLine:
     def pop(self, now: float, needed_s: float, late: list[OpenRequest]) -> tuple[OpenRequest, int] | None:
         """Return the next request that has `needed_s` left, with its rows. Those before it go to `late`."""
         while self._hurried and self._lead_rows < LEAD_ROWS:
-            if entry := self._pop_of(self._hurried.popleft(), now, needed_s, late):
+            if entry := self._pop_of(self._hurried.popitem(last=False)[0], now, needed_s, late):
                 self._lead_rows += entry.rows
                 return entry.opened, entry.rows
         while self.by_caller:
             caller = self._turns.pop()
+            self._hurried.pop(caller, None)
             entry, heap = self._pop_of(caller, now, needed_s, late), self.by_caller[caller]
             if heap and entry:
                 self._turns.add(caller, heap[0].rows, caller)
@@ -209,6 +209,8 @@ class WaitingLine:
             if len(kept) < len(heap):
                 heap[:] = kept
                 heapify(heap)
+            if not heap:
+                self._hurried.pop(caller, None)
             earliest = min(earliest, min((each.deadline for each in heap), default=inf))
         if not any(self.by_caller.values()):
             self.by_caller.clear()

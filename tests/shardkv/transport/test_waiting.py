@@ -17,9 +17,9 @@ class Connection:
     closed = False
 
 
-def add(line, connection, number, *, sent_s=0.0, timeout_s=5.0, keys=1):
+def add(line, connection, number, *, sent_s=0.0, timeout_s=5.0, keys=1, rows=10):
     read = Read(number, round(sent_s * 1000) << COUNTER_BITS, 0, round(timeout_s * 1000), [b"k"] * keys)
-    line.add(caller_of(connection, read), OpenRequest(connection, read, sent_s + timeout_s), 10, sent_s)
+    line.add(caller_of(connection, read), OpenRequest(connection, read, sent_s + timeout_s), rows, sent_s)
     return read
 
 
@@ -68,6 +68,23 @@ def test_hurried_callers_go_ahead_of_a_round_but_leave_half_to_the_others(line):
     assert started[0] == 1000 and sorted(started) == [*range(500), *range(1000, 1500)]
     assert 230 < sum(number < 1000 for number in started[:500]) <= 250
     assert not line.by_caller
+
+
+def test_a_large_request_is_not_hurried(line):
+    add(line, Connection(), 1, timeout_s=0.5, rows=10_000)
+    add(line, Connection(), 2)
+    assert drain(line) == ([2, 1], [])
+
+
+def test_a_line_that_is_never_empty_forgets_its_hurried_callers(line):
+    add(line, Connection(), 0, rows=10**9)
+    for number in range(300):
+        add(line, Connection(), number, timeout_s=0.5)
+    for number in range(3000):
+        add(line, line.pop(0, 0, [])[0].connection, number, timeout_s=0.5)
+    assert len(line._hurried) <= 300
+    line.remove_late(1, 0, [])
+    assert len(line) == 1 and not line._hurried
 
 
 def test_a_few_small_requests_of_a_light_caller_pass_a_full_stage():
