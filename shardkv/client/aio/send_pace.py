@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from math import inf
 
-SENDING_S = 0.025
+SENDING_S = 0.05
 """For each window. While a program sends, it reads no answers and sees no deadlines."""
 PER_TICK_MIN = 8
 

@@ -203,7 +203,7 @@ class Window:
     def _end_tick(self) -> None:
         self._new_places = 0
         if self.waiting:
-            self._advance_soon()
+            self._advance()
 
     def _new_place(self, rank: float) -> Place:
         if self._size > self._pace.per_tick:

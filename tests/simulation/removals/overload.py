@@ -33,7 +33,7 @@ OVERLOAD_REMOVALS = {
     "O2/hurried": (
         "quick_commits_beside_many_clients",
         "is refused",
-        (WaitingLine.add, "self._hurried.append(caller)", "pass"),
+        (WaitingLine.add, "self._hurried[caller] = None", "pass"),
     ),
     "O3": ("quick_writes_beside_large_ones", LATE, (WaitingRoom.note_short_timeout, "if line is not None", "if False")),
     "O4": (READS, LATE, (FrameConnection.collect, "rows_max = inf", "pass")),
@@ -88,7 +88,7 @@ OVERLOAD_REMOVALS = {
     "O15/busy": (
         "program_that_is_busy_in_each_tick_sends_a_crowd",
         "holds back",
-        (SendPace.note_sent, "/ took_s", "/ (took_s + 0.06)"),
+        (Window._end_tick, "self._advance()", "self._advance_soon()"),
     ),
     "O16/fresh": (
         "client_is_offered_three_times_what_it_can_send",

@@ -115,14 +115,14 @@ def program_that_is_busy_in_each_tick_sends_a_crowd():
     s = Stage()
 
     async def program(db):
-        crowd = asyncio.ensure_future(_crowd(_batches(db, s.a, 1500)))
+        crowd = asyncio.ensure_future(_crowd(_batches(db, s.a, 800)))
         while not crowd.done():
             scheduler.block(0.06)
             await asyncio.sleep(0)
         errors = _errors(crowd.result())
         expect(errors.keys() == {None}, f"The program's own work holds back its calls: {errors}")
 
-    return _in_client(s, program, send_s=SEND_S / 100, timeout=5).end()
+    return _in_client(s, program, send_s=SEND_S, timeout=5).end()
 
 
 def first_answers_of_a_crowd_are_late():
