@@ -122,8 +122,9 @@ class Backups(Audit):
             if row := self._saved.rows.get(key):  # an ordinary write starts the rest of the TTL a bit later
                 self.rows.rows[key] = replace(row, expiry=(row.expiry[0], row.expiry[1] + late_s))
                 self.rows.forget_version(key)
-                if row.expiry[0] < scheduler.peek():
-                    self.rows.rows[key] = replace(row, version=0, expiry=(-math.inf, scheduler.peek()))
+                if row.expiry[0] < scheduler.peek():  # it may have been left out
+                    latest = max(scheduler.peek(), row.expiry[1] + late_s)
+                    self.rows.rows[key] = replace(row, version=0, expiry=(-math.inf, latest))
         self.compare("After a restore of a prefix")
 
     def _replace(self):
