@@ -6,7 +6,6 @@ from math import inf
 
 SENDING_S = 0.05
 """For each window. While a program sends, it reads no answers and sees no deadlines."""
-PER_TICK_MIN = 8
 
 
 class SendPace:
@@ -17,4 +16,4 @@ class SendPace:
 
     def note_sent(self, frames: int, took_s: float) -> None:
         """Report the sending of one tick. Only the latest counts, so a pause of the process slows just one step."""
-        self.per_tick = max(PER_TICK_MIN, SENDING_S * frames / took_s) if took_s > 0 else inf
+        self.per_tick = SENDING_S * frames / took_s if took_s > 0 else inf

@@ -72,7 +72,7 @@ class Window:
 
     `silence_s`: the shortest time without an answer after which it opens further.
     `delay_share`: it allows this share of the time that calls have left as a delay, or at least DELAY_TARGET_S.
-    `pace`: limits the places that it gives out in one tick.
+    `pace`: limits the places that it gives out in one tick, but never below its smallest size.
     """
 
     def __init__(self, size_min: int, silence_s: float, delay_share: float = 0.0, pace: SendPace | None = None) -> None:
@@ -198,7 +198,11 @@ class Window:
 
     @property
     def _has_room(self) -> bool:
-        return len(self._counted) < self._size and self._new_places < self._pace.per_tick
+        return len(self._counted) < self._size and self._new_places < self._per_tick
+
+    @property
+    def _per_tick(self) -> float:
+        return max(self._size_min, self._pace.per_tick)
 
     def _end_tick(self) -> None:
         self._new_places = 0
@@ -206,7 +210,7 @@ class Window:
             self._advance()
 
     def _new_place(self, rank: float) -> Place:
-        if self._size > self._pace.per_tick:
+        if self._size > self._per_tick:
             if not self._new_places:
                 self._loop.call_soon(self._end_tick)
             self._new_places += 1
