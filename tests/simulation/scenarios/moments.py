@@ -10,6 +10,7 @@ from shardkv.wire.transactions import ClaimRequest
 from tests.simulation.scenarios.early_commits import _delay_prepare
 from tests.simulation.stage import DELETION, Stage, put
 from tests.simulation.story import expect
+from tests.simulation.world import network
 from tests.simulation.world.cluster import ROUTERS
 from tests.simulation.world.scheduler import Loop, rng, run
 
@@ -217,6 +218,7 @@ def answer_arrives_after_a_later_check():
     return s.end()
 
 
+@network.without_slow_messages()  # the compaction and the read must come before the delayed PREPARE
 def overdue_row_is_compacted():
     """A lock keeps a lease alive, of which the shard has no trace left when a reader takes its marks."""
     s = Stage()

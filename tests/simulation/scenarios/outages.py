@@ -8,7 +8,7 @@ from tests.simulation.stage import Stage
 from tests.simulation.story import FOREVER_S, Story, expect
 from tests.simulation.workloads.damage import NAME, DamagedShard
 from tests.simulation.workloads.operations import attempt
-from tests.simulation.world import scheduler
+from tests.simulation.world import network, scheduler
 from tests.simulation.world.cluster import ROUTERS, Shape
 from tests.simulation.world.redis_connection import RedisConnection
 from tests.simulation.world.scheduler import peek, rng, run
@@ -71,7 +71,9 @@ def router_is_cut_off_with_its_machine():
 
         for pause_s in 0, 12:  # before and after the router has closed its silent connections to the nodes
             run(pause_s)
-            for error in attempt(lone.get, s.b), attempt(lone.put, s.b, ""), attempt(lone.count):
+            with network.without_slow_messages():  # the last attempt has too little time for one
+                refusals = attempt(lone.get, s.b), attempt(lone.put, s.b, ""), attempt(lone.count)
+            for error in refusals:
                 expect("router-1 is probably cut off" in str(error), f"The router blames others: {error}")
                 _expect_harmless(error)
         for _ in range(4):
