@@ -72,7 +72,7 @@ OVERLOAD_REMOVALS = {
     "O14": (
         "client_has_more_batches_than_it_can_send",
         "outlasts its timeout",
-        (Window.try_enter, "if len(self._counted) >= self._size or", "if False and"),
+        (Window.try_enter, "if not self._has_room or", "if False and"),
     ),
     "O14/start": (
         "crowd_with_a_queue_timeout_takes_longer_to_start_than_a_timeout",

@@ -115,7 +115,7 @@ def program_that_is_busy_in_each_tick_sends_a_crowd():
     s = Stage()
 
     async def program(db):
-        crowd = asyncio.ensure_future(_crowd(_batches(db, s.a, 800)))
+        crowd = asyncio.ensure_future(_crowd(_batches(db, s.a, 1000)))
         while not crowd.done():
             scheduler.block(0.06)
             await asyncio.sleep(0)
