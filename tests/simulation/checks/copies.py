@@ -51,6 +51,8 @@ class Copies:
         """The last metadata. The cluster has none from a rebuild until its metadata process has started."""
         self.misled_nodes = set()
         """Those that outdated metadata made drop their copy of a split or merge that was committed."""
+        self.outrun_learners = set()
+        """The learners of a shard that lost writes without a witness. They may have these, and keep them."""
 
     # The truth
 
@@ -102,6 +104,7 @@ class Copies:
             if is_reverted and goes_on and all(self._is_given_up(before, name, was) for name in intact):
                 scheduler.note(f"UNWITNESSED shard {number} on {was.node}, without {intact}")
                 self.lost_nodes.update(intact)
+                self.outrun_learners.update({*was.holders} - {*was.isr})
                 self._lost_replicas = {each for each in self._lost_replicas if each[:2] != (number, was.node)}
                 self._lost_replicas |= {(number, each.node, each.since) for each in was.replicas if each.node in intact}
                 self._give_up(was.keyspace, Extent.of_shard(before, was), scheduler.peek(), "no_witness")

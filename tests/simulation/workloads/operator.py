@@ -114,6 +114,7 @@ class Operator:
         present = [machine for machine in machines if not machine.gone]
         copies = self._cluster.copies
         lost = copies.lost_nodes | (copies.misled_nodes if step.action == "recover" else set())
+        lost = lost | (copies.outrun_learners if step.action == "wipe_directory" else set())
         lost = {*self._cluster.nodes} if self._cluster.history.is_void else lost
         lost = lost | {each.name for each in machines if each.refusal and REUSED_ID in each.refusal.message}
         if step.action == "repair_store" and present:  # `DamagedShard` has restored the block, so only this is left
