@@ -219,7 +219,8 @@ def disks_of_the_standby_are_full():
     scheduler.run(8)
     texts = [*s.west.admin.status().advice, s.west.reports[-1]]
     try:
-        s.west.admin.promote_standby()
+        with network.without_slow_messages():  # the last attempt has too little time for one
+            s.west.admin.promote_standby()
     except DiskFull as error:
         texts.append(str(error))
     is_useless = [text for text in texts if "elete keys" in text or "--without-location" in text]
