@@ -55,7 +55,7 @@ class NodeChecks:
         return label and self._cluster.topology.shards.get(parse_label(label).shard)
 
     def _on_sequenced(self, group):
-        now = scheduler.peek()
+        now = scheduler.step_started_at()
         plain = [write for each in group.writes if isinstance(each, PlainWrites) for write in each.apart()]
         for write in (*group.accepted, *plain):
             if write.token and write.version and not write.is_attempt and (shard := self._shard_of(write.tablet)):

@@ -53,6 +53,11 @@ def peek():
     return _now + _blocked_s
 
 
+def step_started_at():
+    """The time at which the running callback began. A fault that comes while it blocks strikes after all of it."""
+    return _now
+
+
 def wall():
     return WALL_START_S + now() + (_current.clock.offset_s if _current else 0)
 
