@@ -16,7 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from shardkv.control.shards.node_report import TabletReport
-from shardkv.control.shards.replicas import next_epoch, with_isr
+from shardkv.control.shards.replicas import copies_of, majority, next_epoch, with_isr
 from shardkv.topology.documents import SALVAGED, Loss, Replica, ShardDocument
 
 EPOCH_GAP = 1_000
@@ -78,8 +78,16 @@ def settled(shard: ShardDocument, survey: Survey) -> ShardDocument | None:
     if copies:
         best = latest(shard, copies)
         equal = [node for node in shard.isr if node in copies and copies[node].end == copies[best].end]
-        shard = replace(with_isr(shard, {best, *equal}), node=best, min_isr=shard.min_isr)
+        shard = replace(with_isr(shard, {best, *equal}), node=best, min_isr=_min_isr(shard, copies))
     return next_epoch(_out_of_doubt(shard, survey), REBUILT)
+
+
+def _min_isr(shard: ShardDocument, copies: Copies) -> int:
+    """The shard may have been saved while it gained copies. A learner that has begun its log may have joined since."""
+    begun = [
+        each for each in shard.replicas if each.node in copies and (copies[each.node].end or (0,))[0] >= each.since
+    ]
+    return max(shard.min_isr, min(len(begun), majority(copies_of(shard))))
 
 
 def latest(shard: ShardDocument, copies: Copies) -> str:

@@ -27,6 +27,14 @@ def test_the_highest_position_wins_whatever_was_saved():
     assert settled(saved(), survey(b=(3, 9), c=(3, 9))).isr == ["b", "c"]
 
 
+def test_min_isr_counts_the_learners_that_may_have_joined():
+    gaining = saved("a", min_isr=1)
+    assert settled(gaining, survey(a=(3, 9), b=(3, 5), c=None)).min_isr == 2
+    assert settled(gaining, survey(a=(3, 9), b=(0, 0), c=None)).min_isr == 1, "it would wait for a whole snapshot"
+    assert settled(saved("ab", "abcde"), survey(**dict.fromkeys("abcde", (3, 9)))).min_isr == 3
+    assert settled(saved(), survey(a=(3, 9), b=None, c=None)).min_isr == 2
+
+
 def test_an_only_copy_that_has_not_started_its_log_is_the_latest():
     assert settled(saved("a", "ab", 1), survey(a=None, b=(3, 9))).node == "a"
 

@@ -9,6 +9,7 @@ from shardkv import AsyncClient
 from shardkv.admin import Step
 from shardkv.topology.documents import SHARDS
 from shardkv.topology.history import NEWS_COUNTER
+from tests.simulation.checks.node_checks import NodeChecks
 from tests.simulation.story import FOREVER_S, Story, expect
 from tests.simulation.workloads.clients import OTHER, REFUSALS, REGISTERS
 from tests.simulation.workloads.operations import LOCATION, attempt
@@ -350,6 +351,22 @@ def rebuild_with_a_primary_that_is_behind():
     story.cluster.replace_directory(primary, snapshot)
     story.cluster.rebuild()
     expect(not attempt(partial(story.admin.wait_ready, timeout=10)), "The intact copies do not serve the shard.")
+    return story
+
+
+def rebuild_just_after_a_shard_has_gained_its_replicas():
+    """The nodes have saved the new replicas, but only as learners."""
+    story = Story(Shape(replicas=1, shards=1))
+    NodeChecks(story.cluster)
+    story.write_everywhere()
+    story.admin.set_replicas("default", 3)
+    story.wait(lambda: len(story.cluster.topology.shards[1].isr) == 3)
+    _, *followers = story.replicas_of_first_shard()
+    story.cluster.rebuild()
+    for name in followers:
+        story.faults.take_away(name, 2)
+    run(4)
+    story.write_everywhere()
     return story
 
 
