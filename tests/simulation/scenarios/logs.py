@@ -141,6 +141,7 @@ def log_is_split_after_its_end():
         _run_job(s, s.admin.split_shard(s.shard_of(log).id, at=keys[0] + b"\0"))
         keys.append(db.append(log, b""))
         _run_job(s, s.admin.split_shard(s.shard_of(keys[1]).id, at=log + b"8"))
+        run(0.5)  # a router that learns of the split meanwhile sends it again, and the refusal becomes OutcomeUnknown
         error, halves = _refusal(db.append, log, b""), [s.shard_of(key).id for key in (keys[1], log + b"8")]
         is_advised = error and "`shardkv shard merge {} {}`".format(*halves) in error.hint
         expect(is_advised, f"An entry is stored in the wrong shard, or the advice is wrong: {error!r}")
