@@ -174,7 +174,9 @@ def after_loss(shard: ShardDocument, survey: Survey, term: int) -> tuple[ShardDo
 
     The chosen copy is the only member of the ISR. The others get new entries, so they fetch it.
     """
-    shard = _with_later_owner(shard, survey) if shard.doubt is not None else shard
+    if shard.doubt is not None:
+        shard = _with_later_owner(shard, survey)
+        shard = replace(shard, min_isr=_min_isr(shard, _listed_copies(shard, survey)))
     copies = _remaining_copies(shard, survey)
     intact = {node: copy for node, copy in copies.items() if not _is_repaired(shard, node, survey)}
     parents = _parent_copies(shard, survey)

@@ -35,6 +35,12 @@ def test_min_isr_counts_the_learners_that_may_have_joined():
     assert settled(saved(), survey(a=(3, 9), b=None, c=None)).min_isr == 2
 
 
+def test_a_learner_that_may_have_joined_also_counts_after_an_accepted_loss():
+    gaining, remains = saved("a", min_isr=1), survey(a=(3, 9), b=(3, 9))
+    assert after_loss(gaining, remains, 7)[0].min_isr == 2
+    assert after_loss(replace(gaining, doubt=None), remains, 7)[0].min_isr == 1, "intact metadata knows who has joined"
+
+
 def test_an_only_copy_that_has_not_started_its_log_is_the_latest():
     assert settled(saved("a", "ab", 1), survey(a=None, b=(3, 9))).node == "a"
 
