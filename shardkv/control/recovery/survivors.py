@@ -78,16 +78,16 @@ def settled(shard: ShardDocument, survey: Survey) -> ShardDocument | None:
     if copies:
         best = latest(shard, copies)
         equal = [node for node in shard.isr if node in copies and copies[node].end == copies[best].end]
-        shard = replace(with_isr(shard, {best, *equal}), node=best, min_isr=_min_isr(shard, copies))
+        shard = replace(with_isr(shard, {best, *equal}), node=best, min_isr=_min_isr(shard, survey))
     return next_epoch(_out_of_doubt(shard, survey), REBUILT)
 
 
-def _min_isr(shard: ShardDocument, copies: Copies) -> int:
-    """The shard may have been saved while it gained copies. A learner that has begun its log may have joined since."""
-    begun = [
-        each for each in shard.replicas if each.node in copies and (copies[each.node].end or (0,))[0] >= each.since
-    ]
-    return max(shard.min_isr, min(len(begun), majority(copies_of(shard))))
+def _min_isr(shard: ShardDocument, survey: Survey) -> int:
+    """A shard may be saved while it gains copies. Any learner may have joined since, unless its log shows otherwise."""
+    epochs = {node: copy.end[0] for node, copy in _listed_copies(shard, survey).items() if copy.end is not None}
+    missing = unheard(shard, survey)
+    joined = [each for each in shard.replicas if each.node in missing or epochs.get(each.node, -1) >= each.since]
+    return max(shard.min_isr, min(len(joined), majority(copies_of(shard))))
 
 
 def latest(shard: ShardDocument, copies: Copies) -> str:
@@ -176,7 +176,7 @@ def after_loss(shard: ShardDocument, survey: Survey, term: int) -> tuple[ShardDo
     """
     if shard.doubt is not None:
         shard = _with_later_owner(shard, survey)
-        shard = replace(shard, min_isr=_min_isr(shard, _listed_copies(shard, survey)))
+        shard = replace(shard, min_isr=_min_isr(shard, survey))
     copies = _remaining_copies(shard, survey)
     intact = {node: copy for node, copy in copies.items() if not _is_repaired(shard, node, survey)}
     parents = _parent_copies(shard, survey)

@@ -38,6 +38,7 @@ def test_min_isr_counts_the_learners_that_may_have_joined():
 def test_a_learner_that_may_have_joined_also_counts_after_an_accepted_loss():
     gaining, remains = saved("a", min_isr=1), survey(a=(3, 9), b=(3, 9))
     assert after_loss(gaining, remains, 7)[0].min_isr == 2
+    assert after_loss(gaining, survey(a=(3, 9)), 7)[0].min_isr == 2, "nothing shows that the lost ones had not"
     assert after_loss(replace(gaining, doubt=None), remains, 7)[0].min_isr == 1, "intact metadata knows who has joined"
 
 
