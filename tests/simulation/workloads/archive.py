@@ -195,7 +195,10 @@ class Archive(OperatingSolo):
             left = [each.id for each in self._backups() if each.id in ids]
             equal(left, [id for id in ids if dry_run or id in pruned.kept], "The list of backups after a prune")
         # A moment builds on a backup that was complete when `follow` began with it, which is just before its time.
-        oldest_ms = min(self._completed_ms.get(each.id, each.taken_ms) for each in self._own())
+        # A backup that the operator took before the first moment may be older than all recorded changes.
+        first_ms = min(self._moments, default=inf)
+        bases = [each for each in self._own() if each.id not in self._completed_ms or each.taken_ms >= first_ms]
+        oldest_ms = min((self._completed_ms.get(each.id, each.taken_ms) for each in bases), default=inf)
         lost = {*[ms for ms in moments if ms > oldest_ms][1:]} - {*self._listed_moments()}
         require(not lost or self._may_start_over, f"A prune has deleted the moments {lost} after {oldest_ms}.")
         self._verify()
