@@ -39,7 +39,7 @@ from shardkv.control.shards.node_steps import (
 )
 from shardkv.errors import DiskFull, StorageError
 from shardkv.topology.documents import ShardDocument
-from shardkv.topology.history import ends_eviction, history_of
+from shardkv.topology.history import ends_eviction, history_of, rebuilds
 from shardkv.topology.view import Topology
 from shardkv.transport.loop import Tasks, until_first
 from shardkv.transport.open_request import OpenRequest
@@ -217,7 +217,7 @@ class Reconciler:
         must_save |= (self._carried_out or Topology()).role != topology.role  # a rebuild must find it
         if must_save or self._joins_rewrite(joined.values()) or self._has_new_replicas(diff):
             await self._save()
-        elif self._has_new_epochs(diff):
+        elif self._has_new_epochs(diff) or self._is_newly_rebuilt(topology):
             self._save_due.set()
         self._sweeper.follow(topology, (step for step in steps if isinstance(step, Drop) and step.awaits))
         self._replication.follow(_without_doubts(topology), diff.shards if diff.shards is not None else topology.shards)
@@ -320,6 +320,10 @@ class Reconciler:
         saved = (self._file.saved or self._carried_out or Topology()).shards
         held = (shard for shard in diff.topology.shards.values() if shard.id in saved and self._node in shard.holders)
         return any(saved[shard.id].min_isr > 1 and saved[shard.id].epoch != shard.epoch for shard in held)
+
+    def _is_newly_rebuilt(self, topology: Topology) -> bool:
+        """The next rebuild must skip the terms of this one, even if only a node without shards is left."""
+        return rebuilds(topology) != rebuilds(self._file.saved or Topology())
 
     async def _drop(self, step: Drop) -> None:
         label, number = parse_label(step.label), self._tablets.number_of(step.label)

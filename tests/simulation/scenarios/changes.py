@@ -8,13 +8,14 @@ from functools import partial
 from shardkv import AsyncClient
 from shardkv.admin import Step
 from shardkv.topology.documents import SHARDS
-from shardkv.topology.history import NEWS_COUNTER
+from shardkv.topology.history import NEWS_COUNTER, rebuilds
+from shardkv_node.state_files import read_topology
 from tests.simulation.checks.node_checks import NodeChecks
 from tests.simulation.story import FOREVER_S, Story, expect
 from tests.simulation.workloads.clients import OTHER, REFUSALS, REGISTERS
 from tests.simulation.workloads.operations import LOCATION, attempt
 from tests.simulation.world import network, scheduler
-from tests.simulation.world.cluster import ROUTERS, SPARE, Shape
+from tests.simulation.world.cluster import ROOT, ROUTERS, SPARE, Shape
 from tests.simulation.world.scheduler import run
 
 STALE_ROUTER = "router-3"
@@ -367,6 +368,15 @@ def rebuild_just_after_a_shard_has_gained_its_replicas():
         story.faults.take_away(name, 2)
     run(4)
     story.write_everywhere()
+    return story
+
+
+def rebuild_is_remembered_by_a_node_without_shards():
+    story, _, other = _only_copy()
+    story.cluster.rebuild()
+    story.wait(lambda: story.cluster.machines[other].process._reconciler._carried_out)
+    run(0.5)
+    expect(rebuilds(read_topology(ROOT / other).view()), "The next rebuild could grant the same terms again.")
     return story
 
 
