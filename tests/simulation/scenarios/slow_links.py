@@ -137,13 +137,15 @@ def claims_and_barriers_wait_for_a_lane():
     s.slow_down([SLOW])
     run(3)
     version = db.put(s.near, b"old")
-    newer = db.write(s.near, b"new")
-    run(0.05)
+    with network.without_slow_messages():  # the writes must arrive before what follows them
+        newer = db.write(s.near, b"new")
+        run(0.05)
     outdated = db.commit({s.near: put(b"mine")}, {s.near: version})
     expect(isinstance(outdated.wait(), ConditionFailed) and newer.succeeds, "An update is lost.")
     machine, reached = s.story.cluster.machines[s.primary], []
     committer = machine.process._committer
-    writes = [db.write(s.near, b"first"), run(0.05), db.write(s.near, b"second"), run(0.05)][::2]
+    with network.without_slow_messages():
+        writes = [db.write(s.near, b"first"), run(0.05), db.write(s.near, b"second"), run(0.05)][::2]
     machine.loop.call_soon(committer.barrier, lambda: reached.append(peek()))
     started = peek()
     s.story.wait(lambda: reached)
