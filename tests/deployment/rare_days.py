@@ -66,6 +66,7 @@ def change_the_ca(world, addresses):
     for box in BOXES:
         install_certificate(box)
     trust(authority.certificate, BOXES)
+    until(lambda: "trusted CA" not in status(world), timeout_s=60)  # the processes notice new files within a second
     owner(world, "box-1", "cluster wait --safe --timeout 120")
     arguments = lose_a_machine(world, addresses)
     assert "changed its CA" in up(world, "box-3", arguments, code=None)
