@@ -376,7 +376,8 @@ def rebuild_is_remembered_by_a_node_without_shards():
     story.cluster.rebuild()
     story.wait(lambda: story.cluster.machines[other].process._reconciler._carried_out)
     run(0.5)
-    expect(rebuilds(read_topology(ROOT / other).view()), "The next rebuild could grant the same terms again.")
+    saved = read_topology(ROOT / other)
+    expect(saved and rebuilds(saved.view()), "The next rebuild could grant the same terms again.")
     return story
 
 
