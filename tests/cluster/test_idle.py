@@ -52,8 +52,7 @@ def test_two_thousand_idle_connections_cost_little(world: ClusterWorld, name: st
         for _ in range(CONNECTIONS):
             peers.append(stack.enter_context(world.connect(name, 30)))
             peers[-1].sendall(hello())  # at once: opening them all may outlast `hello_timeout_ms`
-        for peer in peers:
-            answers(peer, 1)
+            answers(peers[-1], 1)  # before the next: a Unix socket refuses more than its backlog
         for peer in peers:
             peer.sendall(puts)
             answers(peer, burst)
