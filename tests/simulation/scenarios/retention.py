@@ -115,6 +115,15 @@ def second_follow_is_stopped():
     return story
 
 
+def follow_is_stopped_as_it_starts():
+    story, db = _story(nodes=1, replicas=1, shards=1)
+    _follow(story, 1.5)
+    _write(db)
+    _follow(story, 0)
+    _expect_latest_is_restored(story, db)
+    return story
+
+
 def follow_is_killed_with_changes_that_it_has_not_stored():
     """It has read those of `default`, and has stored moments of another keyspace since."""
     story, db = _story(nodes=1, replicas=1, shards=1)
