@@ -145,7 +145,8 @@ class MetaClient:
         backoff, first_failure_at = Backoff(), inf
         while True:
             try:
-                delta = await self._watch(topology.revision)
+                # After an outage, the store may be an old copy at the same revision. Only its answer shows that.
+                delta = await self._watch(topology.revision, WATCH_WAIT_MS if first_failure_at == inf else 0)
             except (UnavailableError, OutcomeUnknown, DeadlineExceeded, StorageError, AuthError) as error:
                 log.debug("metadata_unreachable reason=%r", error.message)
                 now = asyncio.get_running_loop().time()
@@ -179,9 +180,9 @@ class MetaClient:
             self._saving = asyncio.create_task(asyncio.to_thread(write_peers, path, current))
             await self._switch_from(self._peer)
 
-    async def _watch(self, since: int) -> MetaEntries:
+    async def _watch(self, since: int, wait_ms: int) -> MetaEntries:
         timeout_s = WATCH_WAIT_MS / 1000 + WATCH_GRACE_S
-        payload = await self._call(Op.META_WATCH, MetaWatch(since, WATCH_WAIT_MS), timeout_s)
+        payload = await self._call(Op.META_WATCH, MetaWatch(since, wait_ms), timeout_s)
         return MetaEntries.decode(payload)
 
     async def _call(self, op: Op, message: Message | msgspec.Raw, timeout_s: float) -> msgspec.Raw:
