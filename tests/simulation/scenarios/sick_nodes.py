@@ -69,6 +69,7 @@ def all_disks_are_slow():
 
 def reads_continue_when_the_followers_are_full():
     story = Story(Shape(shards=1))
+    story.clients.takes_locks = False  # reads wait for a stuck write that depends on a TTL (S6)
     story.write_everywhere()
     for name in story.replicas_of_first_shard()[1:]:
         story.cluster.machines[name].disk.room = 1 << 20

@@ -99,6 +99,7 @@ def eviction_is_turned_off_while_a_node_misses_the_metadata():
     return full.end()
 
 
+@network.without_slow_messages()  # the slow write must reach the disk before the eviction
 def eviction_is_turned_off_while_one_waits_for_the_disk():
     story = _quiet_story(nodes=1)
     full = FullKeyspace(story, when_full="evict", shards=1)
@@ -283,6 +284,7 @@ def old_size_arrives_after_a_newer_one():
     return s.end()
 
 
+@network.without_slow_messages()  # with a late size, two nodes evict for the same excess
 def one_batch_is_larger_than_a_cache():
     """Its rows are the last ones of each shard, and no further write is admitted until some of them are gone."""
     full = FullKeyspace(_quiet_story(), cache=True)

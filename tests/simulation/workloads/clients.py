@@ -36,6 +36,7 @@ class Clients:
         self.quiet, self.busy = False, 0
         self.scan_rarity = 1
         """Raise it if there are many keys: a scan reads all."""
+        self.takes_locks = True
         self.failures = []
         """When a call failed, and why."""
         self._cluster, self._history = cluster, cluster.history
@@ -80,7 +81,8 @@ class Clients:
             await self.attempt(call, what="a plain call", keyspace=keyspace, expected=FAILURES)
 
     async def call_once(self, db, keyspace):
-        calls = [self._get, self._get, self._put, self._swap, self._delete, self._incr, self._incr, self._lock]
+        calls = [self._get, self._get, self._put, self._swap, self._delete, self._incr, self._incr]
+        calls += [self._lock] * self.takes_locks
         calls = [*calls, self._mark, self._mark] * self.scan_rarity
         await rng.choice([*calls, self._scan])(db, keyspace)
 
