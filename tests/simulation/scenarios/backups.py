@@ -137,7 +137,7 @@ def follower_is_backed_up_under_writes():
 
     story.faults.ambush(["backup.resumed"], lambda node: at_cut.append(acknowledged[-1]))
     writing = BackgroundCall(write)
-    run(0.1)
+    run(5, lambda: acknowledged[-1])
     backup = story.admin.create_backup(LOCATION)
     writing.result()
     assert at_cut[0] and backup.copied_bytes < ROWS * VALUE_BYTES / 10

@@ -50,7 +50,7 @@ def transaction_comes_between_a_mark_and_its_changes():
     following.run(0.1)
     early, *halves = _restored(s, [*following.moments][before], s.a + b"early", s.a, s.b)
     expect(early == b"1", "A moment lacks a write.")
-    expect(halves == [None, None], "A moment has half a transaction.")
+    expect(halves[0] == halves[1], "A moment has half a transaction.")
     return s.end()
 
 

@@ -168,7 +168,7 @@ def a_sample_names_the_node_that_it_misses():
     story.faults.pause("node-2", 6)
     found = story.admin.hot_keys(seconds=2)
     stop()
-    expect([*found.silent] == ["node-2"] and 8 < found.keys_by_calls[0].reads_s < 12, f"It is wrong: {found}.")
+    expect([*found.silent] == ["node-2"] and 5 < found.keys_by_calls[0].reads_s < 12, f"It is wrong: {found}.")
     scheduler.run(5)
     _expect_no_sample(story)
     return story

@@ -14,7 +14,7 @@ from tests.simulation.stage import Stage, put
 from tests.simulation.story import expect
 from tests.simulation.transactions import TransactionStory
 from tests.simulation.workloads.operations import LOCATION
-from tests.simulation.world import scheduler
+from tests.simulation.world import network, scheduler
 from tests.simulation.world.cluster import ROUTERS, Shape
 from tests.simulation.world.network import BlockingSocket
 from tests.simulation.world.scheduler import rng, run
@@ -186,6 +186,7 @@ def client_freezes_with_64_reservations():
     return story
 
 
+@network.without_slow_messages()  # it looks at the claims at fixed times
 def calls_end_early_with_reservations():
     """By an error, a return without writes, and a cancellation in the function and while it waits for its turn."""
     story, ended = _quiet_story(), []

@@ -10,7 +10,7 @@ from shardkv.wire.messages import Op
 from shardkv.wire.transactions import CLIENT_BYTES, ClaimKind, ClaimRequest, Release
 from tests.simulation.stage import Stage, put
 from tests.simulation.story import expect
-from tests.simulation.world import cluster, scheduler, threads
+from tests.simulation.world import cluster, network, scheduler, threads
 from tests.simulation.world.cluster import ROUTERS
 from tests.simulation.world.scheduler import run
 
@@ -192,8 +192,7 @@ def _partial_results_beside_a_commit_in_doubt(partition):
         expect(sorted(rows) == readable and seconds < 2, f"A partial read has {len(rows)} rows after {seconds} s.")
         for call in (db.get, db.incr, lambda key: db.count(prefix=key), lambda key: [*db.scan(prefix=key)]):
             if partition == "range" or call in (db.get, db.incr):  # a scan by hash needs the dead node
-                error, _ = _timed(call, locked[0])
-                if "did not answer in time" in str(error):  # the network has delayed the last refusal
+                with network.without_slow_messages():  # the last attempt has too little time for one
                     error, _ = _timed(call, locked[0])
                 expect("transaction" in str(error), f"The error does not name the lock: {error!r}")
     nodes = {node.name: node.locks_in_doubt for node in stage.admin.status().nodes}

@@ -269,7 +269,7 @@ def watch_is_kept_for_its_time_and_through_an_outage():
     watched, behind = Watched(story, keep=10), Watched(story, keep=10, may_expire=True)
     behind.suspend()
     for _ in range(3):
-        db.put("a", "v"), run(9.5), watched.read(0.1), watched.suspend()
+        db.put("a", "v"), run(9), watched.read(0.5), watched.suspend()
     _expect_expired(behind)
     keepers.FIRST_MINUTE_MS = 60_000
     db.put("a", "v"), story.faults.kill("node-1", 30), run(45)
@@ -438,7 +438,8 @@ def full_disk_accepts_watched_deletes_and_drops_the_history():
     disk = story.cluster.machines["node-1"].disk
     disk.room = 4 << 20
     run(2)
-    expect(isinstance(attempt(db.put, "a", "v"), errors.DiskFull), "The disk is not full.")
+    with network.without_slow_messages():  # the last attempt has too little time for one
+        expect(isinstance(attempt(db.put, "a", "v"), errors.DiskFull), "The disk is not full.")
     db.delete(KEYS[0])
     expect(live.read(12) == [("delete", KEYS[0])], "The delete is not reported.")
     expect(b"c" not in _hidden_letters(story), "The history stays on a full disk.")
@@ -731,8 +732,8 @@ def _expect_lock_is_handed_on(db, *, within_s, held_s=3.0):
     with db.lock("lock", ttl=60):
         waiter = _in_background(wait)
         run(held_s)
-    released_at = scheduler.peek()
-    expect(run(within_s, waiter.done) and waiter.result() > released_at - 0.01, "The waiter has not got the lock.")
+        released_at = scheduler.peek()  # the waiter may have the lock before the release has returned
+    expect(run(within_s, waiter.done) and waiter.result() > released_at, "The waiter has not got the lock.")
 
 
 def waiters_sleep_until_the_lock_is_released_or_expires():
