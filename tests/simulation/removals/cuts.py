@@ -97,7 +97,7 @@ FOLLOW_REMOVALS = {
     ),
     "F2/cut": ("mark_comes_between_commit_and_finish", HALF, (ClaimQueue._rivals, _RIVALS, "writes")),
     "F2/caught-up": (BETWEEN, LACKS, (SeriesWriter._catch_up, "while not watch.is_caught_up", "while False")),
-    "F3/mark": (BETWEEN, HALF, (ChangesReplay._add, " <= marked.at(token)", "")),
+    "F3/mark": (BETWEEN, "after its mark", (ChangesReplay._add, " <= marked.at(token)", "")),
     "F3/backup": (
         "backup_is_taken_while_follow_is_down",
         LACKS,

@@ -11,7 +11,7 @@ from tests.simulation.stage import Sender, Stage, put
 from tests.simulation.story import Story, expect
 from tests.simulation.workloads.following import CHECKED, FOLLOWED, PREFIXES
 from tests.simulation.workloads.operations import attempt
-from tests.simulation.world import scheduler, seams
+from tests.simulation.world import network, scheduler, seams
 from tests.simulation.world.cluster import ROUTERS, Shape
 from tests.simulation.world.scheduler import rng, run
 
@@ -34,6 +34,7 @@ def writes_come_during_the_first_backup():
     return s.end()
 
 
+@network.without_slow_messages()  # the mark must come before the transaction
 def transaction_comes_between_a_mark_and_its_changes():
     """The changes of `a` are read before it, and those of `b` after it."""
     s = Stage()
@@ -50,7 +51,7 @@ def transaction_comes_between_a_mark_and_its_changes():
     following.run(0.1)
     early, *halves = _restored(s, [*following.moments][before], s.a + b"early", s.a, s.b)
     expect(early == b"1", "A moment lacks a write.")
-    expect(halves[0] == halves[1], "A moment has half a transaction.")
+    expect(halves == [None, None], f"A moment has rows from after its mark: {halves}")
     return s.end()
 
 
