@@ -67,7 +67,8 @@ class Shards:
         context.ownership.on_end.append(self._forget)
 
     def _forget(self, period: ServingPeriod) -> None:
-        self.states.pop(period, None)
+        if self.states.pop(period, None) is not None:
+            self._context.committer.withdraw_queued(period.tablet)  # T7: the deletion of a record has no claim
 
     def state_of(self, period: ServingPeriod) -> ShardState:
         """Return the state of an open period. Raises ShardFenced, StorageError."""

@@ -103,6 +103,11 @@ COMMIT_REMOVALS = {
         TORN,
         (Reconciler._serve, "self._context.committer.writes_hidden_rows(tablet)", "False"),
     ),
+    "T7/withdrawn": (
+        "period_ends_while_the_deletion_of_a_record_is_queued",
+        "without a record",
+        (Shards._forget, "self._context.committer.withdraw_queued(period.tablet)", "pass"),
+    ),
     "T7/stuck": ("commit_is_stuck_on_full_disks", "declared dead", (Home.answer, "not period.is_settled", "False")),
     "T7/late-batch": (
         "commit_is_stuck_on_full_disks",
