@@ -6,7 +6,7 @@ They run alone, beside heavy callers, and just after a burst. `pytest -s` prints
 import json
 import statistics
 import subprocess
-from collections import Counter
+from collections import Counter, defaultdict
 from contextlib import ExitStack, contextmanager
 
 import pytest
@@ -15,13 +15,15 @@ from shardkv import Admin, Client
 from tests.releases import hurried_callers
 from tests.releases.compared_cluster import COMPARED, compared_cluster
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 
 FACTOR = 1.5
 MARGIN_S = 0.01
 """A call that waits for one more time slice of the machine is no slower."""
-COMPARISONS = 3
-"""A fault must show in each of them, since a busy machine fails short timeouts in any release."""
+TURNS = (1, 3, 6, 10)
+"""Those of each comparison. A fault must show in all, since a busy machine fails short timeouts in any release.
+A turn has about twenty calls of each caller, so that one or two stalls decide it. Only a larger sample can confirm it.
+"""
 CASES = [
     "alone",
     *(f"after {burst}" for burst in hurried_callers.BURST),
@@ -73,6 +75,21 @@ def measure(cluster, case):
     return measured
 
 
+def compare(clusters, versions, case, turns):
+    """Measure the versions in turns, and return the joined results of each."""
+    results = [{version: measure(clusters[version], case) for version in versions} for _ in range(turns)]
+    return {version: joined([turn[version] for turn in results]) for version in versions}
+
+
+def joined(results):
+    callers = defaultdict(lambda: {"seconds": [], "errors": Counter()})
+    for found, _ in results:
+        for name, outcomes in found.items():
+            callers[name]["seconds"] += outcomes["seconds"]
+            callers[name]["errors"].update(outcomes["errors"])
+    return dict(callers), statistics.mean(rate for _, rate in results)
+
+
 def failed_share(outcomes):
     failed = Counter(outcomes["errors"]).total()
     return failed / (failed + len(outcomes["seconds"]))
@@ -110,8 +127,8 @@ def show(case, measured):
 @pytest.mark.parametrize("case", CASES)
 def test_no_caller_fails_more_often_or_takes_much_longer(clusters, case):
     versions, always = [*COMPARED], None
-    for _ in range(COMPARISONS):
-        measured = {version: measure(clusters[version], case) for version in (*versions, None)}
+    for turns in TURNS:
+        measured = compare(clusters, (*versions, None), case, turns)
         show(case, measured)
         found = {(version, *fault) for version in versions for fault in faults(measured[version], measured[None])}
         always = found if always is None else always & found
