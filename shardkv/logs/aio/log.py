@@ -8,7 +8,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Generic
 
-from shardkv.errors import CursorExpired, EntriesTrimmed, ShardKVError
+from shardkv.errors import CursorExpired, DiskFull, EntriesTrimmed, ShardKVError
 from shardkv.layers.eviction import warn_of_eviction
 from shardkv.logs.aio.generations import BytesClient, after_refusal, last_seen
 from shardkv.logs.entries import LogEntry, Logged
@@ -22,6 +22,10 @@ if TYPE_CHECKING:
 
 WATCH_KEEP_S = 10
 """The least that a watch accepts. A reader needs no history, since it takes its entries from scans."""
+FULL_DISK_HINT = (
+    "A trim stores a mark before it deletes. First delete other keys, free space on the disk, or lower "
+    "disk_reserve_bytes, and then repeat it."
+)
 
 logger = logging.getLogger("shardkv.logs")
 
@@ -29,7 +33,7 @@ logger = logging.getLogger("shardkv.logs")
 class AsyncLog(Generic[Logged, In]):
     """A named sequence of values in the order of their commits: see `AsyncClient.log`. Callers may share it.
 
-    A *position* is a string of 28 hex digits. Positions sort like their entries, have gaps, and belong to one log.
+    A position is a string of 28 hex digits. Positions sort like their entries, have gaps, and belong to one log.
     Values use the client's codec. `timeout` applies to each request of a call.
 
     All keys of a log start with `log.1:{NAME}:`. On a cluster with users, `append` and `trim` need the rights `read`
@@ -77,7 +81,8 @@ class AsyncLog(Generic[Logged, In]):
         `limit`: return at most this many entries. Default: all.
         `wait`: if there is no entry, wait this many seconds for one, and then return an empty list. None: no limit.
 
-        Raises EntriesTrimmed if entries after `after` were trimmed.
+        Raises EntriesTrimmed if entries after `after` were trimmed. If an entry cannot be decoded, the error's `detail`
+        has its `position`, and the number of `readable` entries before it.
         """
         position = None if after is None else to_position(after, "after")
         limit = check_limit(limit)
@@ -97,16 +102,26 @@ class AsyncLog(Generic[Logged, In]):
         keys = self._keys
         stop = keys.after(to_position(position, "position"))
         # The mark is always at an entry. One beyond the end would hide the entries that are appended later.
-        async for last in self._db.scan(keys.entries, stop, reverse=True, limit=1, keys_only=True, timeout=timeout):
-            mark = await self._db.transact(self._raise_mark, keys.position_in(last), timeout=timeout)
-            await self._db.delete_range(keys.entries, keys.entry(mark), timeout=timeout)
+        scan = self._db.scan(keys.entries, stop, reverse=True, limit=2, keys_only=True, timeout=timeout)
+        if not (last := [key async for key in scan]):
+            return
+        try:
+            mark = await self._db.transact(self._raise_mark, keys.position_in(last[0]), last[1:], timeout=timeout)
+        except DiskFull as error:
+            error.hint = FULL_DISK_HINT
+            raise
+        await self._db.delete_range(keys.entries, keys.entry(mark), timeout=timeout)
 
-    async def _raise_mark(self, tx: AsyncTransaction[bytes], position: str) -> str:
-        """Mark the entries up to this one as trimmed, and return the mark, which never goes back."""
+    async def _raise_mark(self, tx: AsyncTransaction[bytes], position: str, older: list[bytes]) -> str:
+        """Mark the entries up to this one as trimmed, and return the mark, which never goes back.
+
+        `older`: keys of earlier entries. A transaction that deletes one may write to a keyspace that is full.
+        """
         mark = await tx.get(self._keys.trimmed)
         if mark is not None and mark.decode() >= position:
             return mark.decode()
         tx.put_many({self._keys.trimmed: position, self._keys.entry(position): b""})
+        tx.delete_many(older)
         return position
 
     async def _mark(self, timeout: float | None) -> str | None:
@@ -127,7 +142,19 @@ class AsyncLog(Generic[Logged, In]):
                 rows, start = [row for row in rows if row[0] > mark], mark
                 if not rows:
                     continue
-            return [LogEntry(position, self._decode_value(value)) for position, value in rows]
+            return self._decoded(rows)
+
+    def _decoded(self, rows: list[tuple[str, bytes]]) -> list[LogEntry[Logged]]:
+        entries: list[LogEntry[Logged]] = []
+        try:
+            for position, value in rows:
+                entries.append(LogEntry(position, self._decode_value(value)))
+        except ShardKVError as error:
+            error.detail |= {"log": self.name, "position": position, "readable": len(entries)}
+            before = f"read the entries before it with limit={len(entries)}, and then " if entries else ""
+            error.hint = f"{error.hint} To skip this entry, {before}continue with after={position!r}.".lstrip()
+            raise
+        return entries
 
     async def _wait(
         self, after: str | None, limit: int | None, until: float, timeout: float | None

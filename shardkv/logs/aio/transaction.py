@@ -32,7 +32,7 @@ class AsyncTransactionLog(Generic[In]):
         self._keys = LogKeys(name)
 
     def append(self, value: In) -> PendingEntry:
-        """Buffer an entry. Do not await this. The result has its `position` after the commit.
+        """Buffer an entry. This never needs `await`. The result has its `position` after the commit.
 
         Appends of different transactions do not conflict. The log is the home of the transaction, so a second log and
         `home=True` raise InvalidArgument.

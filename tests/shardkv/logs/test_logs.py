@@ -2,15 +2,26 @@
 
 import json
 import re
+import shutil
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
-from shardkv import Admin, Client, EntriesTrimmed, InvalidArgument, OutOfBounds, ShardUnavailable
+from shardkv import (
+    Admin,
+    Client,
+    DiskFull,
+    EntriesTrimmed,
+    InvalidArgument,
+    KeyspaceFull,
+    OutOfBounds,
+    ShardUnavailable,
+)
 from shardkv.client.blocking.watch import Watch
 from shardkv.logs.format import LogKeys
 from shardkv_node.engine import Engine
+from tests.worlds.cluster import cluster_world
 from tests.worlds.waiting import until
 
 AHEAD = "00000000" + "7" * 16 + "0000"
@@ -102,6 +113,46 @@ def test_a_trim_beyond_the_end_hides_no_later_entry(log):
     assert log.read() == []
     log.append("new")
     assert values(log.read()) == values(log.read(after=last)) == ["new"]
+
+
+def test_a_log_that_has_filled_its_keyspace_can_be_trimmed(shared_cluster, connect, form):
+    with Admin(shared_cluster.address) as admin:
+        admin.create_keyspace(f"full-log-{form}", shards=1, max_bytes=10_000)
+    log, positions = connect(keyspace=f"full-log-{form}").log("long name " * 10), []
+    with pytest.raises(KeyspaceFull):
+        positions.extend(log.append("x") for _ in range(100))
+    log.trim(positions[-2])
+    assert [entry.position for entry in log.read()] == positions[-1:]
+    assert log.append("x") > positions[-1]
+
+
+@pytest.mark.long
+@pytest.mark.blocking_only
+def test_a_trim_on_a_full_disk_names_a_step_that_works(tmp_path, form):
+    def restart(reserve_bytes):
+        (tmp_path / "config.toml").write_text(f"[engine]\ndisk_reserve_bytes = {reserve_bytes}\n")
+        world.run("cluster", "restart", "node-1", "--data-dir", str(world.data_dir))
+
+    with cluster_world(tmp_path, "--nodes", "1", config="[engine]\n") as world, world.client() as db:
+        log = db.log("outbox")
+        position = log.append("x")
+        restart(2 * shutil.disk_usage(tmp_path).free)
+        with pytest.raises(DiskFull, match=r"stores a mark.*lower disk_reserve_bytes"):
+            log.trim(position, timeout=2)
+        assert len(log.read()) == 1
+        restart(2**20)
+        log.trim(position)
+        assert log.read() == []
+
+
+def test_an_entry_that_cannot_be_decoded_can_be_skipped(connect, log):
+    log.append("before")
+    connect().log(log.name).append(b"{")
+    log.append("after")
+    with pytest.raises(InvalidArgument, match="limit=1") as raised:
+        log.read()
+    assert values(log.read(limit=raised.value.detail["readable"])) == ["before"]
+    assert values(log.read(after=raised.value.detail["position"])) == ["after"]
 
 
 @pytest.mark.blocking_only
