@@ -6,7 +6,7 @@
 Invariants: the lock of the data directory is held throughout. A stop signal that arrives during the replacement waits
 for the new launcher.
 
-Later releases must accept the command line and LOCK_VARIABLE that this one passes to them.
+Later releases must accept the command line, LOCK_VARIABLE and TRIAL_VARIABLE that this one passes to them.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from __future__ import annotations
 import os
 import signal
 import time
+from collections.abc import Callable
 from contextlib import suppress
 
 from shardkv.errors import LaunchError, StorageError
@@ -24,6 +25,8 @@ from shardkv.platform.interpreter import python_environment, python_executable
 
 LOCK_VARIABLE = "_SHARDKV_LAUNCHER_LOCK"
 """`PID:DESCRIPTOR` of the lock, for the new program. The pid keeps a copy of the environment from having an effect."""
+TRIAL_VARIABLE = "_SHARDKV_LAUNCHER_TRIAL"
+"""Makes `cluster up` end after its checks. After the replacement, a failed check would leave no launcher."""
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 POLL_INTERVAL_S = 0.05
 
@@ -70,20 +73,25 @@ def forget_request(layout: ClusterPaths) -> None:
         layout.replacement_request.unlink()
 
 
-def execute_new_launcher(layout: ClusterPaths, start: StartOptions, lock: int, *, is_detached: bool) -> None:
-    """Become a new launcher. Returns only if that has failed. `lock`: the descriptor of the lock."""
+def execute_new_launcher(
+    layout: ClusterPaths, start: StartOptions, lock: int, *, is_detached: bool, must_stop: Callable[[], bool]
+) -> None:
+    """Become a new launcher. Returns only if that has failed, or it must stop. `lock`: the descriptor of the lock."""
     arguments = [*arguments_of(layout, start), *(["--detach"] if is_detached else [])]
     signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
     os.set_inheritable(lock, True)  # noqa: FBT003
     try:
+        if must_stop():  # the new program would not learn of a signal that this one has received
+            return
         python = python_executable()
         environment = python_environment() | {LOCK_VARIABLE: f"{os.getpid()}:{lock}"}
         os.execve(python, [python, "-P", "-m", "shardkv", *arguments], environment)
     except OSError as error:
-        os.set_inheritable(lock, False)  # noqa: FBT003
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
         with suppress(StorageError):
             write_private(layout.replacement_request, f"{error}.".encode(errors="replace"))
+    finally:
+        os.set_inheritable(lock, False)  # noqa: FBT003
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
 
 
 def is_replacing() -> bool:

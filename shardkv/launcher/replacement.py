@@ -20,7 +20,7 @@ import psutil
 from msgspec.structs import replace
 
 from shardkv.errors import InvalidArgument, LaunchError
-from shardkv.launcher.in_place import ask_launcher
+from shardkv.launcher.in_place import TRIAL_VARIABLE, ask_launcher
 from shardkv.launcher.last_start import FLAGS, arguments_of, config_of, last_start
 from shardkv.launcher.plan import ClusterPlan, make_plan, process_specs
 from shardkv.launcher.processes import RunningProcess, find_running, wait_for_end
@@ -68,7 +68,8 @@ def replace_launcher(layout: ClusterPaths, *, timeout_s: float, warn: Report) ->
         raise LaunchError(f"Cannot inspect the launcher: {error}.", hint="Repeat the command as its user.") from error
     plan = make_plan(config_of(start), layout, cluster, start.config_file, file, sockets=Path(cluster.sockets))
     _check_adoption(plan, running)
-    if problem := shardkv.run("--version"):
+    # The installation of an older launcher may know no trial, and would start a cluster instead.
+    if problem := shardkv.run(*arguments_of(layout, start), is_trial=True) if is_in_place else shardkv.run("--version"):
         raise LaunchError(f"Nothing was changed: a new launcher cannot start. {problem}")
 
     if is_in_place:
@@ -214,7 +215,7 @@ class _Program:
         directory = model.cwd()
         self._directory = directory if os.access(directory, os.X_OK) else layout.directory
 
-    def run(self, *arguments: str) -> str:
+    def run(self, *arguments: str, is_trial: bool = False) -> str:
         """Run a command, and return its errors if it fails; otherwise an empty string."""
         is_other = self._user != os.geteuid()
         try:
@@ -226,7 +227,7 @@ class _Program:
                 text=True,
                 errors="replace",
                 cwd=self._directory,
-                env=self._environment,
+                env=self._environment | ({TRIAL_VARIABLE: "1"} if is_trial else {}),
                 user=self._user if is_other else None,
                 group=self._group if is_other else None,
                 extra_groups=self._groups if is_other else None,

@@ -152,24 +152,15 @@ def run_cluster(
     `report` receives messages for the user. Raises LaunchError, StorageError, InvalidArgument.
     """
     start_time = time.monotonic()
-    config = with_last_security(config)
-    check_bind(config.cluster.bind, insecure=config.cluster.insecure or config.is_secure)
-    open_files_max()
-    layout = ClusterPaths(config.cluster.data_dir)
+    config = _checked(config)
+    layout, is_replacing = ClusterPaths(config.cluster.data_dir), in_place.is_replacing()
     lock = _lock(layout)
     try:
         with _signals() as signals:
             before = _read_processes(layout, report)
-            check_last_config(config, before)
-            known = read_state(layout.cluster_file, ClusterFile)
-            sockets = socket_folder(layout, known.sockets if known is not None else "")
-            if config.standard_input:
-                config_file = str(layout.config_file)
-                write_private(layout.config_file, config.standard_input)
-            plan = make_plan(config, layout, known, config_file, before, sockets=sockets)
-            check_metadata(plan, before.processes if before is not None else ())
+            plan = _prepare(config, config_file, layout, before)
             supervisor = Supervisor(plan, report=report, displaced=lock.is_displaced)
-            adopted = _start(plan, supervisor, before)
+            adopted = _start(plan, supervisor, before, is_replacing=is_replacing)
             in_place.forget_request(layout)
             try:
                 ready = _wait_until_ready(plan, supervisor, signals, start_time, adopted=bool(adopted))
@@ -184,12 +175,47 @@ def run_cluster(
                 on_ready(Started(plan, ready.addresses, pids, adopted, seconds, ready.problems, ready.keyspaces))
                 while _watch(plan, supervisor, signals):
                     report("Replacing the launcher.")
-                    in_place.execute_new_launcher(layout, start_options(plan), lock.fileno(), is_detached=is_detached)
+                    start, must_stop = start_options(plan), signals.stop_requested
+                    in_place.execute_new_launcher(
+                        layout, start, lock.fileno(), is_detached=is_detached, must_stop=must_stop
+                    )
             _stop(plan, supervisor, signals, report)
             if lock.is_displaced():
                 raise displaced_error(layout)
     finally:
         lock.release()
+
+
+def try_start(config: Config, config_file: str | None) -> None:
+    """Raise the error that would end a new launcher before it has adopted the processes. Starts nothing."""
+    layout = ClusterPaths(config.cluster.data_dir)
+    _prepare(_checked(config), config_file, layout, read_state(layout.processes_file, ProcessesFile))
+
+
+def _checked(config: Config) -> Config:
+    config = with_last_security(config)
+    check_bind(config.cluster.bind, insecure=config.cluster.insecure or config.is_secure)
+    open_files_max()
+    return config
+
+
+def _prepare(
+    config: Config, config_file: str | None, layout: ClusterPaths, before: ProcessesFile | None
+) -> ClusterPlan:
+    """Return the plan, once it is checked against the last start and has its certificates."""
+    check_last_config(config, before)
+    known = read_state(layout.cluster_file, ClusterFile)
+    sockets = socket_folder(layout, known.sockets if known is not None else "")
+    if config.standard_input:
+        config_file = str(layout.config_file)
+        write_private(layout.config_file, config.standard_input)
+    plan = make_plan(config, layout, known, config_file, before, sockets=sockets)
+    records = before.processes if before is not None else []
+    check_metadata(plan, records)
+    check_adopted(plan, records)
+    if plan.file.secure and not plan.config.tls.cert_file:
+        ensure_certificates(layout.directory, plan.config)
+    return plan
 
 
 def _lock(layout: ClusterPaths) -> DirectoryLock:
@@ -215,16 +241,16 @@ def _read_processes(layout: ClusterPaths, report: Report) -> ProcessesFile | Non
         return None
 
 
-def _start(plan: ClusterPlan, supervisor: Supervisor, before: ProcessesFile | None) -> list[str]:
-    """Adopt running processes, and start the others. Return the names of adopted ones."""
+def _start(plan: ClusterPlan, supervisor: Supervisor, before: ProcessesFile | None, *, is_replacing: bool) -> list[str]:
+    """Adopt running processes, and start the others. Return the names of adopted ones.
+
+    `is_replacing`: a port that is taken must not end the launcher. Its process keeps failing, as it did before.
+    """
     layout = plan.layout
-    check_adopted(plan, before.processes if before is not None else [])
-    if plan.file.secure and not plan.config.tls.cert_file:
-        ensure_certificates(layout.directory, plan.config)
     adopted = supervisor.adopt(before.processes if before is not None else [])
-    if not any(supervisor.children[name].spec.role == "router" for name in adopted):
+    if not is_replacing and not any(supervisor.children[name].spec.role == "router" for name in adopted):
         _check_routers_port(plan)
-    if plan.web_port is not None and WEB not in adopted:
+    if not is_replacing and plan.web_port is not None and WEB not in adopted:
         check_port(WEB_HOST, plan.web_port, "--web-port")
     if read_state(layout.cluster_file, ClusterFile) != plan.file:
         write_state(layout.cluster_file, plan.file)

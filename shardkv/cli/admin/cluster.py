@@ -172,7 +172,7 @@ def up(
     If the processes still run, and only their launcher is gone, the command adopts them with the options that they
     have. Only if you pass a different option or file does it use your options alone, and restart the processes.
     """
-    from shardkv.launcher.in_place import is_replacing
+    from shardkv.launcher.in_place import TRIAL_VARIABLE, is_replacing
     from shardkv.launcher.last_start import next_start
     from shardkv.launcher.lost_data import check_existing
     from shardkv.launcher.state import ClusterPaths, is_adopted
@@ -193,6 +193,11 @@ def up(
         click.echo(f"Warning: `cluster up` runs a separate cluster, with data of its own. {start_hint('')}", err=True)
     if existing:
         check_existing(ClusterPaths(config.cluster.data_dir))
+    if TRIAL_VARIABLE in os.environ:
+        from shardkv.launcher.up import try_start
+
+        try_start(config, config_file)
+        return 0
     for warning in warnings:
         _warn(warning)
     switches = {"read_leases": read_leases, "gather_primaries": gather_primaries}
@@ -416,7 +421,8 @@ def restart(*, name: str | None, rolling: bool, data_dir: str | None, config_fil
     # Replacing the launcher
 
     The launcher executes the installed version in its own process, and restarts no other process. So it keeps its pid,
-    parent, terminal, environment, control group and resource limits, whoever runs this command.
+    parent, terminal, environment, control group and resource limits, whoever runs this command. The command
+    first tries the new version as the launcher's user, and changes nothing if that could not start.
 
     A launcher of 0.9.0 or older cannot do that, so the command kills it and starts a new one in the background. That
     gets the options, user, environment, limits and control group of the old one, or the command warns or refuses. If a

@@ -4,6 +4,7 @@ import json
 import os
 import shlex
 import signal
+import socket
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from unittest.mock import Mock
@@ -61,13 +62,53 @@ def test_a_launcher_that_cannot_execute_its_successor_says_why_and_still_takes_s
     with layout.lock.open("w") as lock, ThreadPoolExecutor(1) as pool:
         asking = pool.submit(in_place.ask_launcher, layout, os.getpid(), 60)
         until(lambda: in_place.is_requested(layout))
-        in_place.execute_new_launcher(layout, StartOptions(), lock.fileno(), is_detached=False)
+        in_place.execute_new_launcher(layout, StartOptions(), lock.fileno(), is_detached=False, must_stop=lambda: False)
         with pytest.raises(LaunchError, match="No such file"):
             asking.result()
         assert signal.SIGTERM not in signal.pthread_sigmask(signal.SIG_BLOCK, ())
         with pytest.raises(LaunchError, match="not replaced within"):
             in_place.ask_launcher(layout, os.getpid(), 0.01)
     assert not layout.replacement_request.exists()
+
+
+def test_a_stop_signal_just_before_the_replacement_prevents_it(tmp_path, monkeypatch):
+    def must_stop():
+        assert signal.SIGTERM in signal.pthread_sigmask(signal.SIG_BLOCK, ()), "a later signal would be lost"
+        return True
+
+    monkeypatch.setattr(os, "execve", Mock(side_effect=AssertionError))
+    with (tmp_path / "lock").open("w") as lock:
+        in_place.execute_new_launcher(
+            ClusterPaths(tmp_path), StartOptions(), lock.fileno(), is_detached=False, must_stop=must_stop
+        )
+    assert signal.SIGTERM not in signal.pthread_sigmask(signal.SIG_BLOCK, ())
+
+
+@pytest.mark.long
+def test_the_launcher_stays_if_its_successor_could_not_start(tmp_path):
+    with cluster_world(tmp_path, "--detach", "--nodes", "1", "--secure", config="[node]\n") as world:
+        layout, before = ClusterPaths(world.data_dir), pids(world)
+        old, key = launcher_pid(layout), world.data_dir / "tls/ca.key"
+        key.rename(tmp_path / "ca.key")
+        (tmp_path / "config.toml").write_text('[cluster]\nadvertise = "127.0.0.2"\n')  # needs a new certificate
+        done = replace(world)
+        assert done.returncode and "Nothing was changed" in done.stderr and "ca.key" in done.stderr
+        assert launcher_pid(layout) == old and pids(world) == before
+        (tmp_path / "ca.key").rename(key)
+        assert replace(world).returncode == 0 and launcher_pid(layout) == old and pids(world) == before
+
+
+@pytest.mark.long
+def test_a_port_that_was_taken_from_a_crashed_router_does_not_end_the_launcher(tmp_path):
+    with cluster_world(tmp_path, "--detach", "--nodes", "1") as world:
+        layout, port = ClusterPaths(world.data_dir), world.port
+        launcher, router = psutil.Process(launcher_pid(layout)), psutil.Process(world.pid("router-1"))
+        launcher.suspend()
+        router.kill()
+        until(lambda: router.status() == psutil.STATUS_ZOMBIE and router.num_threads() == 1)
+        with socket.create_server(("127.0.0.1", port)):
+            done = replace(world)
+            assert done.returncode == 0 and launcher_pid(layout) == launcher.pid, done.stderr
 
 
 @pytest.mark.long
