@@ -95,7 +95,8 @@ def ensure_certificates(directory: Path, config: Config) -> None:
     except OSError as error:
         raise LaunchError(
             f"Cannot create the cluster's certificate: {error.filename or ca_file.parent}: {error.strerror}.",
-            hint=f"To start over with a new CA, which all clients then need, delete {ca_file.parent}.",
+            hint="If you have moved that file, put it back. To start over with a new CA, which all clients then need, "
+            f"delete {ca_file.parent}.",
         ) from error
 
 

@@ -7,6 +7,7 @@ import signal
 import socket
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from unittest.mock import Mock
 
 import psutil
@@ -35,6 +36,12 @@ def pids(world):
     return {name: record["pid"] for name, record in world.records().items()}
 
 
+def threads_that_take_sigterm(process):
+    statuses = {each.id: Path(f"/proc/{process.pid}/task/{each.id}/status").read_text() for each in process.threads()}
+    masks = {id: int(status.partition("SigBlk:")[2].split()[0], 16) for id, status in statuses.items()}
+    return [id for id, mask in masks.items() if not mask >> (signal.SIGTERM - 1) & 1]
+
+
 def make_old(world):
     """Make the launcher look like one of 0.9.0, which cannot replace itself."""
     path = ClusterPaths(world.data_dir).processes_file
@@ -45,6 +52,9 @@ def test_a_launcher_in_the_foreground_replaces_itself_and_stays_the_parent(tmp_p
     with cluster_world(tmp_path, "--nodes", "1", "--shards", "1") as world:
         layout, before = ClusterPaths(world.data_dir), pids(world)
         launcher = psutil.Process(launcher_pid(layout))
+        until(lambda: launcher.num_threads() > 1)
+        if psutil.LINUX:  # any other thread would lose the signal during the replacement
+            until(lambda: threads_that_take_sigterm(launcher) == [launcher.pid])
         assert replacement.replace_launcher(layout, timeout_s=60, warn=pytest.fail).pid == launcher.pid
         assert "--existing" in launcher.cmdline() and launcher.ppid() == os.getpid() and pids(world) == before
         os.kill(before["router-1"], signal.SIGKILL)
