@@ -8,7 +8,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Generic
 
-from shardkv.errors import CursorExpired, DiskFull, EntriesTrimmed, ShardKVError
+from shardkv.errors import CursorExpired, DiskFull, EntriesTrimmed, KeyspaceFull, ShardKVError
 from shardkv.layers.eviction import warn_of_eviction
 from shardkv.logs.aio.generations import BytesClient, after_refusal, last_seen
 from shardkv.logs.entries import LogEntry, Logged
@@ -109,6 +109,10 @@ class AsyncLog(Generic[Logged, In]):
             mark = await self._db.transact(self._raise_mark, keys.position_in(last[0]), last[1:], timeout=timeout)
         except DiskFull as error:
             error.hint = FULL_DISK_HINT
+            raise
+        except KeyspaceFull as error:
+            if len(last) == 1:
+                error.hint = f"A trim stores a mark, which needs room. Trim at least two entries at once. {error.hint}"
             raise
         await self._db.delete_range(keys.entries, keys.entry(mark), timeout=timeout)
 

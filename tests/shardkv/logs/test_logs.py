@@ -121,6 +121,9 @@ def test_a_log_that_has_filled_its_keyspace_can_be_trimmed(shared_cluster, conne
     log, positions = connect(keyspace=f"full-log-{form}").log("long name " * 10), []
     with pytest.raises(KeyspaceFull):
         positions.extend(log.append("x") for _ in range(100))
+    with pytest.raises(KeyspaceFull, match="Trim at least two entries"):
+        log.trim(positions[0])
+    log.trim(positions[1])
     log.trim(positions[-2])
     assert [entry.position for entry in log.read()] == positions[-1:]
     assert log.append("x") > positions[-1]
