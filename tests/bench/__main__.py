@@ -1,6 +1,6 @@
 """Measure docs/performance.md, apart from its large runs, and write the tables into it.
 
-    python -m tests.bench                 everything; `ycsb` alone takes 40 minutes on two fast cores
+    python -m tests.bench                 everything; `ycsb` alone takes up to an hour on two fast cores
     python -m tests.bench ycsb queues     the sections whose names start like this
     python -m tests.bench --scale 0.01 --rounds 1 --output /tmp/trial.md
 
