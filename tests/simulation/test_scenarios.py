@@ -26,5 +26,11 @@ def test_a_short_log_with_large_segments(simulator):
 
 
 @pytest.mark.long
+def test_a_segment_that_repeats_more_than_the_limit_of_its_log(simulator):
+    name = "limit_below_two_segments_leaves_only_the_newest"
+    simulator.assert_no_finding(1, "--scenario", name, "--seed", 762194357173)
+
+
+@pytest.mark.long
 def test_a_slow_disk_whose_syncs_block_the_loop(simulator):
     simulator.assert_no_finding(1, "--scenario", "disk_with_syncs_of_two_seconds", "--seed", 901919713185)

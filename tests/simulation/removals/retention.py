@@ -30,6 +30,11 @@ RETENTION_REMOVALS = {
         "exceeds its limit",
         (LIMITS, "if self._bytes_grow:", "if True:"),
     ),
+    "S13/small": (
+        "limit_below_two_segments_leaves_only_the_newest",
+        "exceeds its limit",
+        (LIMITS, "if self._bytes_grow:", "if True:"),
+    ),
     "S13/room": ("long_log_gives_way_to_other_files", "of a short disk", (LIMITS, "AMPLE * disk_bytes", "0")),
     "S14/paused": (PAUSED, "A paused move keeps", (USEFUL, "and change.paused", "and False")),
     "S14/stalled": (

@@ -263,8 +263,19 @@ def writes_to_other_shards_cost_an_absent_replica_nothing():
 
 
 def log_stays_within_a_limit_that_is_set():
+    """The limit has room for several segments, each with the groups that it repeats."""
+    limit = 10 * ROUND_BYTES
+    story, absent = _absence(node={"replication_log_bytes": limit})
+    expect(_log_bytes(story) <= limit, f"The log exceeds its limit: {_log_bytes(story)} bytes.")
+    expect(_snapshots_on_return(story, absent), "The replica needs no full copy.")
+    return story
+
+
+def limit_below_two_segments_leaves_only_the_newest():
+    """A node needs that one for its own recovery, even if it is larger than the limit."""
     story, absent = _absence(node={"replication_log_bytes": 2 * ROUND_BYTES})
-    expect(_log_bytes(story) <= 3 * ROUND_BYTES, f"The log exceeds its limit: {_log_bytes(story)} bytes.")
+    count = max(len(node._replication.storage.segments.closed) for node in _nodes(story))
+    expect(not count, f"The log exceeds its limit: {count} closed segments.")
     expect(_snapshots_on_return(story, absent), "The replica needs no full copy.")
     return story
 
