@@ -2,7 +2,7 @@
 #
 #   docker build -f configs/Dockerfile -t shardkv .
 
-FROM python:3.13-bookworm AS build
+FROM python:3.15-bookworm AS build
 WORKDIR /src
 COPY pyproject.toml hatch_build.py README.md LICENSE ./
 COPY configs/systemd/shardkv-cluster.service configs/systemd/
@@ -12,7 +12,7 @@ COPY node node
 RUN python -m venv /opt/shardkv && /opt/shardkv/bin/pip install --no-cache-dir '.[arrow,celery,channels,cron,dask,django,django-tasks,encryption,etcd,lua,s3,tls,tracing,web]'
 
 # The Debian release fixes the minor version of etcd, which must be upgraded one step at a time.
-FROM python:3.13-slim-bookworm
+FROM python:3.15-slim-bookworm
 RUN apt-get update \
     && apt-get install -y --no-install-recommends etcd-server etcd-client \
     && rm -rf /var/lib/apt/lists/* \

@@ -15,7 +15,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11", "3.12", "3.13", "3.14", "3.15"]
+        python: ["3.15"]
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     container:
@@ -35,7 +35,7 @@ jobs:
       fail-fast: false
       matrix:
         system: [macos-latest, windows-latest]
-        python: ["3.11", "3.14"]
+        python: ["3.15"]
     runs-on: ${{ matrix.system }}
     timeout-minutes: 20
     steps:
@@ -60,7 +60,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version: "3.15"
       - run: SHARDKV_PURE_PYTHON=1 pip install --constraint .ci/requirements.txt --editable '.[docs]'
       - run: python -m tests.make_site
       - uses: actions/upload-pages-artifact@v4 # the release workflow publishes it

@@ -19,7 +19,7 @@ jobs:
     timeout-minutes: 180
     container:
       # The tests mount file systems, create network namespaces and boot systemd.
-      image: python:3.11-bookworm
+      image: python:3.15-bookworm
       options: --init --privileged
     steps:
       - uses: actions/checkout@v6

@@ -26,7 +26,7 @@ jobs:
     needs: notes
     strategy:
       matrix:
-        python: [python3.11, python3.12, python3.13, python3.14, python3.15]
+        python: [python3.15]
         processor: [x86_64, aarch64]
     runs-on: ${{ matrix.processor == 'aarch64' && 'ubuntu-24.04-arm' || 'ubuntu-24.04' }}
     timeout-minutes: 30

@@ -40,6 +40,8 @@ NINTH = "a6feb13b"
 """Version 0.8.0, the first with standbys."""
 TENTH = "23bfe22a"
 """Version 0.9.0, the first with logs."""
+ELEVENTH = "46c5d59d"
+"""Version 0.10.0, the last whose loopback ports serve every account."""
 
 
 @dataclass(frozen=True)
