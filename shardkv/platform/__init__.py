@@ -1,6 +1,7 @@
 """The operating system and the installation: system calls, files, forks, extras and compiled modules.
 
     system              the calls that differ between Linux, macOS and Windows
+    accounts            finds the account at the other end of a TCP connection
     paths, data_directory, git_ignore, disk_room
                         directories, their locks and small files, and full disks
     secret_file         follows the file with the cluster's secret

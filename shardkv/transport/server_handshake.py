@@ -12,9 +12,10 @@ from typing import TYPE_CHECKING
 
 from shardkv.errors import AuthError, RemoteProtocolError, ShardKVError, UnavailableError
 from shardkv.limits import ANNOUNCED
+from shardkv.platform.accounts import is_own_account, peer_account
 from shardkv.security.access import Rights
 from shardkv.topology.users import Credential
-from shardkv.transport.address import is_beside, link_to
+from shardkv.transport.address import is_beside, is_loopback, link_to
 from shardkv.wire.frames import Call, Request
 from shardkv.wire.hello import CHALLENGE_BYTES, Carrier, answer_challenge, check_hello, is_proof, tls_required
 from shardkv.wire.messages import Hello, Op
@@ -44,6 +45,8 @@ class ServerHandshake:
         rules = old if old is not None and old.covers(self._get_info("sockname")) else server.guard
         self.allows_anonymous: bool = rules.allows_anonymous
         self.requires_users: bool = rules.requires_users
+        is_local = sock is not None and not self._uses_socket and is_loopback(self.link.host)
+        self._has_own_account = is_local and not self.requires_users and is_own_account(peer_account(sock))
         self.lacks_tls = rules.requires_tls and not self._uses_socket and not self.link.fingerprint
         """Such a peer can only ask for the path of the Unix socket."""
         self.user = ""
@@ -65,6 +68,14 @@ class ServerHandshake:
         if self.secret or self._uses_socket:
             return True
         return server.socket is None and server.me().secret is None and not server.guard.requires_users
+
+    @property
+    def is_owner(self) -> bool:
+        """Whether the peer is the cluster's owner: by the Unix socket, by the secret, or by its account.
+
+        An account counts only on loopback, and where no login is required. A peer that logs in gives this up.
+        """
+        return not (self.user or self.lacks_tls) and bool(self.secret or self._uses_socket or self._has_own_account)
 
     @property
     def depends_on_old_access(self) -> bool:
