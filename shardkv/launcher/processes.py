@@ -45,6 +45,10 @@ class RunningProcess:
         self.reaped = False
         self._popen = popen
         self.fd = system.open_pidfd(pid)
+        self._exit_code: int | None = None
+        self._is_adopted_child = popen is None  # a launcher that has replaced itself is still the parent
+        if self.fd is None:
+            self._poll_child()
 
     def send(self, number: signal.Signals) -> None:
         """Send a signal, unless the process has ended."""
@@ -59,6 +63,9 @@ class RunningProcess:
             return system.wait_ready([self.fd], 0)
         if self._popen is not None:
             return self._popen.poll() is not None
+        self._poll_child()
+        if self._is_adopted_child:  # its start time disappears before its last thread has ended
+            return self._exit_code is not None
         try:
             return system.birth_of(self.pid) != self.birth
         except OSError:
@@ -69,10 +76,17 @@ class RunningProcess:
         self.release()
         if self._popen is not None:
             return self._popen.wait()
-        with suppress(ChildProcessError):  # a launcher that has replaced itself is still the parent
-            pid, status = os.waitpid(self.pid, os.WNOHANG)
-            return os.waitstatus_to_exitcode(status) if pid else None
-        return None
+        self._poll_child()
+        return self._exit_code
+
+    def _poll_child(self) -> None:
+        """Collect the exit code of an adopted child that has ended, or find that the process is not a child."""
+        if self._is_adopted_child and self._exit_code is None:
+            try:
+                pid, status = os.waitpid(self.pid, os.WNOHANG)
+                self._exit_code = os.waitstatus_to_exitcode(status) if pid else None
+            except ChildProcessError:
+                self._is_adopted_child = False
 
     def release(self) -> None:
         """Release the pidfd. The process is not affected."""

@@ -280,6 +280,7 @@ def first_ephemeral_port() -> int:
 HAS_PROC = sys.platform == "linux"
 _MADV_WIPEONFORK = 18
 _PR_SET_CHILD_SUBREAPER = 36
+_PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
 
 
 def _read_proc(name: str) -> str:
@@ -348,10 +349,10 @@ def pin_to_cores(cores: Sequence[int]) -> None:
 
 
 def open_pidfd(pid: int) -> int | None:
-    """Open a pidfd; None if the system, the sandbox or Python does not support it. Raises OSError."""
-    if hasattr(os, "pidfd_open"):
+    """Open a pidfd; None if the system or the sandbox does not support it. Raises OSError."""
+    if sys.platform == "linux":
         try:
-            return int(os.pidfd_open(pid))
+            return _system_call(_PIDFD_OPEN, pid, 0)
         except OSError as error:
             if error.errno not in (errno.ENOSYS, errno.EPERM):
                 raise
@@ -360,8 +361,17 @@ def open_pidfd(pid: int) -> int | None:
 
 def signal_pidfd(descriptor: int, number: int) -> None:
     """Send a signal through a descriptor from `open_pidfd`. Raises OSError."""
-    if sys.platform == "linux":
-        signal.pidfd_send_signal(descriptor, number)
+    _system_call(_PIDFD_SEND_SIGNAL, descriptor, number, 0, 0)
+
+
+def _system_call(number: int, *arguments: int) -> int:
+    """Call Linux directly: a Python that was built against old headers, such as conda-forge's, lacks newer calls."""
+    import ctypes
+
+    result: int = ctypes.CDLL(None, use_errno=True).syscall(*map(ctypes.c_long, (number, *arguments)))
+    if result < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return result
 
 
 def ended_child() -> int | None:

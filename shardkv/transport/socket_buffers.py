@@ -10,6 +10,7 @@ speed. A bound on received data does, since it ends the growth of the window. So
 from __future__ import annotations
 
 import socket
+import sys
 from collections.abc import Collection
 from contextlib import suppress
 from math import inf
@@ -27,6 +28,8 @@ RECEIVED_BYTES_MIN = 128 * KIB
 """What Linux starts with. With less, it would drop data that it has already invited."""
 SHORT_FOR_S = 60.0
 """How long a wait for memory counts as a shortage. A socket that was bounded then stays so until it is closed."""
+TCP_NOTSENT_LOWAT = 0x201 if sys.platform == "darwin" else 25
+"""Some builds of Python lack this name, such as conda-forge's."""
 
 
 class SocketBuffers:
@@ -63,5 +66,5 @@ class SocketBuffers:
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, self._unsent_bytes // 2)
             if self._received_bytes < SHARE_BYTES_MAX and is_tcp:
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, self._received_bytes // 2)
-            if hasattr(socket, "TCP_NOTSENT_LOWAT") and is_tcp:
-                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, self._unsent_bytes)
+            if is_tcp:
+                sock.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, self._unsent_bytes)

@@ -45,9 +45,11 @@ def world(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
     with pytest.MonkeyPatch.context() as patch:
         if request.param == "start time":
             old_python = tmp_path_factory.mktemp("site")
-            (old_python / "sitecustomize.py").write_text('import os\n\nvars(os).pop("pidfd_open", None)\n')
+            (old_python / "sitecustomize.py").write_text(
+                "from shardkv.platform import system\n\nsystem.open_pidfd = lambda pid: None\n"
+            )
             patch.setenv("PYTHONPATH", str(old_python))
-            patch.delattr(os, "pidfd_open", raising=False)
+            patch.setattr("shardkv.platform.system.open_pidfd", lambda pid: None)
         with cluster_world(tmp_path_factory.mktemp("cluster"), "--nodes", "2", config=CONFIG) as started:
             until(lambda: "Try this" in started.output)
             yield started

@@ -16,12 +16,13 @@ from pathlib import Path
 import pytest
 
 from shardkv.launcher.plan import make_plan
-from shardkv.launcher.processes import find_running, is_running, take_over
+from shardkv.launcher.processes import RunningProcess, find_running, is_running, take_over
 from shardkv.launcher.readiness import Registered
 from shardkv.launcher.running_cluster import stop_cluster
 from shardkv.launcher.sockets import remove_folder, socket_folder
 from shardkv.launcher.state import ClusterPaths, ProcessesFile, read_state, write_state
 from shardkv.launcher.supervisor import Supervisor
+from shardkv.platform import system
 from shardkv.server.config import load_config
 from shardkv.topology.documents import DesiredNodeDocument
 from tests.worlds.waiting import until
@@ -38,7 +39,7 @@ OPTIONS = {
 def kernel(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """One that has pidfds, and one that has none."""
     if request.param == "start time":
-        monkeypatch.delattr(os, "pidfd_open", raising=False)  # some builds of Python have none
+        monkeypatch.setattr(system, "open_pidfd", lambda pid: None)
 
 
 class World:
@@ -154,6 +155,34 @@ def test_another_name_of_the_same_python_restarts_nothing(world: World) -> None:
     world.supervisor.children["node-2"].record.command[0] = f"/proc/{os.getpid()}/exe"  # another environment
     assert world.supervisor.adopt([]) == ["node-1"]
     assert world.supervisor.pids()["node-1"] == before["node-1"]
+
+
+OUTLIVED_MAIN_THREAD = """
+import ctypes, os, threading
+threading.Thread(target=lambda: os._exit(len(os.read(0, 9)))).start()
+ctypes.CDLL(None).pthread_exit(0)
+"""
+
+
+def test_an_adopted_child_has_ended_only_once_its_exit_code_is_there(kernel: None) -> None:
+    with subprocess.Popen([sys.executable, "-c", OUTLIVED_MAIN_THREAD], stdin=subprocess.PIPE) as child:
+        adopted = RunningProcess(child.pid, system.birth_of(child.pid) or "")
+        until(lambda: system.birth_of(child.pid) is None, what="the main thread is a zombie")
+        assert not adopted.ended()
+        os.write(child.stdin.fileno(), b"seven..")
+        until(adopted.ended)
+        assert adopted.reap() == 7
+
+
+def test_every_build_of_python_has_pidfds() -> None:
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as child:
+        descriptor = system.open_pidfd(child.pid)
+        assert not os.get_inheritable(descriptor)
+        system.signal_pidfd(descriptor, signal.SIGTERM)
+        assert child.wait() == -signal.SIGTERM
+    with pytest.raises(ProcessLookupError):
+        system.signal_pidfd(descriptor, signal.SIGTERM)
+    os.close(descriptor)
 
 
 REAPING = """

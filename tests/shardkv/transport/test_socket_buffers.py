@@ -6,11 +6,11 @@ from types import SimpleNamespace
 import pytest
 
 from shardkv.limits import KIB, MIB
-from shardkv.transport.socket_buffers import SocketBuffers
+from shardkv.transport.socket_buffers import TCP_NOTSENT_LOWAT, SocketBuffers
 from tests.worlds.echo_server import serve
 from tests.worlds.waiting import async_until
 
-UNSENT, RECEIVED = (socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT), (socket.SOL_SOCKET, socket.SO_RCVBUF)
+UNSENT, RECEIVED = (socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT), (socket.SOL_SOCKET, socket.SO_RCVBUF)
 
 
 def options_set(connections, budget_bytes, *, role="client", waits=0, later_s=0):
