@@ -15,6 +15,7 @@ from typing import NoReturn
 import msgspec
 
 from shardkv.errors import LaunchError, ShardKVError
+from shardkv.launcher.in_place import stop_signals_blocked
 from shardkv.launcher.state import ClusterPaths
 from shardkv.launcher.up import Started, run_cluster, summary
 from shardkv.server.config import Config
@@ -79,11 +80,12 @@ def _become_launcher(config: Config, config_file: str | None, writer: int) -> No
             os.setsid()
         with open(os.devnull) as null:
             os.dup2(null.fileno(), 0)
-        configure_logging(
-            LAUNCHER,
-            log_file=ClusterPaths(config.cluster.data_dir).log_of(LAUNCHER),
-            **msgspec.structs.asdict(config.logs),
-        )
+        with stop_signals_blocked():
+            configure_logging(
+                LAUNCHER,
+                log_file=ClusterPaths(config.cluster.data_dir).log_of(LAUNCHER),
+                **msgspec.structs.asdict(config.logs),
+            )
         run_cluster(config, config_file=config_file, report=log.warning, on_ready=on_ready, is_detached=True)
         code = 0
     except ShardKVError as error:

@@ -14,8 +14,8 @@ from __future__ import annotations
 import os
 import signal
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 
 from shardkv.errors import LaunchError, StorageError
 from shardkv.launcher.last_start import arguments_of
@@ -29,6 +29,16 @@ TRIAL_VARIABLE = "_SHARDKV_LAUNCHER_TRIAL"
 """Makes `cluster up` end after its checks. After the replacement, a failed check would leave no launcher."""
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 POLL_INTERVAL_S = 0.05
+
+
+@contextmanager
+def stop_signals_blocked() -> Iterator[None]:
+    """Start threads inside this block. They inherit the mask, and a signal that one took in a replacement is lost."""
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
 
 def ask_launcher(layout: ClusterPaths, pid: int, timeout_s: float) -> None:

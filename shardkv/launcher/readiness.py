@@ -7,7 +7,6 @@ only if it answers at the address that is registered for the pid that runs now. 
 from __future__ import annotations
 
 import os
-import signal
 import threading
 import time
 from collections.abc import Container, Iterable, Mapping
@@ -18,7 +17,7 @@ import msgspec
 
 from shardkv.client.blocking.connection import BlockingConnection, reason_of
 from shardkv.errors import ShardKVError, UnavailableError
-from shardkv.launcher.in_place import STOP_SIGNALS
+from shardkv.launcher.in_place import stop_signals_blocked
 from shardkv.launcher.plan import META, WEB, WEB_HOST
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.platform.system import wakeup_pipe
@@ -171,12 +170,8 @@ class DesiredNodesWatcher:
         self._topology = Topology()
         """Only the desired state of the nodes, without other documents."""
         self._thread = threading.Thread(target=self._run, name="desired-nodes", daemon=True)
-        # The thread inherits this mask. A stop signal that it took during a replacement would be lost.
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
-        try:
+        with stop_signals_blocked():
             self._thread.start()
-        finally:
-            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
     def desired_nodes(self) -> Mapping[str, DesiredNodeDocument]:
         """Return the desired state by node name, and reset `fd`. Nodes without an entry stay as they are."""

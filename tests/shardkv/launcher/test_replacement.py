@@ -95,6 +95,13 @@ def test_a_stop_signal_just_before_the_replacement_prevents_it(tmp_path, monkeyp
 
 
 @pytest.mark.long
+def test_only_the_main_thread_of_a_detached_launcher_takes_stop_signals(tmp_path):
+    with cluster_world(tmp_path, "--detach", "--nodes", "1", "--shards", "1") as world:
+        launcher = psutil.Process(launcher_pid(ClusterPaths(world.data_dir)))
+        until(lambda: launcher.num_threads() > 2 and threads_that_take_sigterm(launcher) == [launcher.pid])
+
+
+@pytest.mark.long
 def test_the_launcher_stays_if_its_successor_could_not_start(tmp_path):
     with cluster_world(tmp_path, "--detach", "--nodes", "1", "--secure", config="[node]\n") as world:
         layout, before = ClusterPaths(world.data_dir), pids(world)
