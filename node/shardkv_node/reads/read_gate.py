@@ -100,7 +100,7 @@ class ReadGate:
 
     def _held_bytes_for(self, tablets: Iterable[int | None]) -> _HeldBytes:
         lagging = self._committer.lanes.lagging
-        return self._lagging if lagging and not lagging.keys().isdisjoint(tablets) else self._usual
+        return self._lagging if lagging and any(map(lagging.__contains__, tablets)) else self._usual
 
     def answer_read(self, opened: OpenRequest, reply: Values, tablets: Collection[int]) -> None:
         """Answer a read with what was just read from these tablets."""

@@ -46,8 +46,8 @@ class OtherRouters:
         routers = self._topology().routers
         tasks = [asyncio.create_task(ask_one(name, routers[name].address)) for name in sorted(self.names)]
         try:
-            for task in asyncio.as_completed(tasks):
-                if await task:
+            for answer in asyncio.as_completed(tasks):
+                if await answer:
                     break
         finally:
             for task in tasks:
