@@ -58,10 +58,11 @@ def machine(tmp_path: Path) -> Machine:
 @pytest.mark.parametrize(
     ("python", "said"),
     [
-        (None, "python3 was not found. Install Python 3.11 or newer; on Debian: apt install python3 python3-venv"),
+        (None, "python3 was not found. Install Python 3.15"),
         ('#!/bin/sh\ncase "$1" in -V) echo Python 3.9.2 ;; *) exit 1 ;; esac\n', "Python 3.9.2 is too old"),
         ('#!/bin/sh\ncase "$2" in *ensurepip*) exit 1 ;; esac\n', "On Debian: apt install python3-venv"),
         ('#!/bin/sh\ncase "$2" in venv) exit 1 ;; esac\n', "Could not create the environment"),
+        (NEW_PYTHON.replace('"-m pip")', '"-m pip") exit 1;'), "apt install gcc"),
     ],
 )
 def test_a_python_that_will_not_do_is_one_sentence(machine: Machine, python: str | None, said: str) -> None:
@@ -71,6 +72,13 @@ def test_a_python_that_will_not_do_is_one_sentence(machine: Machine, python: str
     assert done.returncode == 2
     assert said in done.stderr.splitlines()[-1]
     assert done.stdout == ""
+
+
+def test_an_environment_of_an_older_python_is_named(machine: Machine) -> None:
+    machine.python('#!/bin/sh\ncase "$2" in *version_info*) exit 1 ;; esac\n')
+    shutil.copytree(machine.path, machine.root / ".venv/bin", symlinks=True)
+    (machine.root / ".venv/bin/python").symlink_to("python3")
+    assert ".venv has an older Python" in machine.run().stderr
 
 
 def test_the_second_run_is_quiet_and_installs_nothing(machine: Machine) -> None:
