@@ -108,7 +108,7 @@ def test_scans_and_counts_within_one_shard_reach_no_router(db: Any) -> None:
         assert list(db.get_range("m{tag}1", "m{tag}3", reverse=True)) == rows[3:0:-1]
         scan = db.scan(prefix="m{tag}", limit=2)
         assert list(scan) == rows[:2]
-        assert list(db.scan(cursor=scan.cursor)) == rows[2:]
+        assert list(db.scan(prefix="m{tag}", cursor=scan.cursor)) == rows[2:]
         assert db.count(prefix="m{tag}") == len(rows)
 
     assert goes_direct(db, use)

@@ -166,7 +166,7 @@ def watch(c):
             rows |= {event.key: event.value} if event.kind == "put" else {}
     assert rows == {each: expected(row.value) for each, row in c.rows.items() if each == key or "prefix" in keys}
     c.wrote(key, value, version=(version := c.call("put", key, value)))
-    with c.inside(c.call("watch", cursor=listing.cursor, **options)) as resumed:
+    with c.inside(c.call("watch", **keys, cursor=listing.cursor, **options)) as resumed:
         while (event := c.wait(resumed.poll(limit=1))[0]).kind == "expire":
             assert event.key == key or event.key not in c.rows
     assert (event.kind, event.key, event.value, event.version) == ("put", key, expected(value), version)

@@ -56,8 +56,8 @@ def get_many(c):
 
 @operation
 def scan(c):
-    options, keys = _draw_range(c)
-    options |= c.maybe(limit=c.rng.randrange(5), reverse=True) | c.maybe_partial("scan")
+    first_bounds, keys = _draw_range(c)
+    options = first_bounds | c.maybe(limit=c.rng.randrange(5), reverse=True) | c.maybe_partial("scan")
     options |= c.maybe(keys_only=True) or c.maybe(with_ttl=True) or c.maybe(with_version=True)
     keys.sort(reverse="reverse" in options)
     scanning = c.call("scan", **options)
@@ -74,9 +74,11 @@ def scan(c):
         for key, value, version in found:
             c.check_versioned(key, (value, version))
     if c.takes("scan", "cursor") and not scanning.missing:
-        bounds, within = _draw_range(c) if c.rng.random() < 0.5 else ({}, keys)
+        bounds, within = _draw_range(c) if c.rng.random() < 0.5 else (first_bounds, keys)
+        bounds = bounds or ({"prefix": b""} if first_bounds else {})
         rest = c.drain(c.call("scan", cursor=scanning.cursor, keys_only=True, **bounds)) if scanning.cursor else []
-        assert rest == [key for key in keys[len(expected) :] if key in within]
+        assert {*rest} <= {*within}
+        assert [key for key in rest if key in keys] == [key for key in keys[len(expected) :] if key in within]
 
 
 @operation

@@ -92,7 +92,7 @@ def watched_transaction(db):
 
 def watched(db, cursor, count):
     """Return that many events after the cursor, sorted by key and version."""
-    with db.watch(cursor=cursor) as watch:
+    with db.watch(prefix="k", cursor=cursor) as watch:
         events = [
             [each.key.decode(), each.version, each.kind, (each.value or b"").decode()] for each in islice(watch, count)
         ]

@@ -71,9 +71,13 @@ def test_an_old_primary_reads_what_a_new_one_has_thinned(world):
         until(lambda: history_bytes(world)[NEW] < 10_000)
 
         make_primary(world, OLD)
-        with db.watch(cursor=cursors[0]) as kept:
+        with db.watch(prefix="kept", cursor=cursors[0]) as kept:
             assert caught_up(kept) == [("put", b"kept-%02d" % number) for number in range(20)]
-        with db.watch(prefix="freed"), pytest.raises(CursorExpired), db.watch(cursor=cursors[1]) as freed:
+        with (
+            db.watch(prefix="freed"),
+            pytest.raises(CursorExpired),
+            db.watch(prefix="freed", cursor=cursors[1]) as freed,
+        ):
             freed.poll(30)  # the keys are recorded again, so only the change rows show the gap
 
 

@@ -59,4 +59,4 @@ def patient_scan(source: Client[bytes] | Snapshot[bytes], **bounds: Any) -> Iter
                 patience.reset()
                 cursor = scan.cursor
             patience.pause_or_raise(error)
-            scan = source.scan(with_ttl=True, cursor=cursor)
+            scan = source.scan(with_ttl=True, cursor=cursor, **bounds)

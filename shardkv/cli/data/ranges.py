@@ -49,7 +49,7 @@ STEPS_PER_S = 10
 @click.option("--limit", type=click.IntRange(min=0), help="Maximum number of rows.")
 @click.option("--reverse", is_flag=True, help="List keys in descending order.")
 @click.option("--keys-only", is_flag=True, help="Print keys only.")
-@click.option("--cursor", help="Resume from a cursor printed by --show-cursor, within START, STOP and --prefix.")
+@click.option("--cursor", help="Resume from a cursor of --show-cursor. Without a range, in that of the cursor.")
 @click.option("--show-cursor", is_flag=True, help="Print the cursor for the next page to stderr.")
 @click.option("--partial", is_flag=True, help="Skip unavailable shards, name them on stderr, and exit with 1.")
 @json_option("Print one JSON object per row.")
@@ -84,6 +84,12 @@ def scan(
         prefix = shlex.quote(printable(start.rstrip(b"*")))
         click.echo(f"Note: START is not a pattern, so all later keys follow. Did you mean --prefix {prefix}?", err=True)
     options["on_shard_error"] = "partial" if partial else "fail"
+    if options["cursor"] is not None and not start and stop is None and options["prefix"] is None:
+        from shardkv.client.core.scan import decode_cursor
+
+        rest = decode_cursor(options["cursor"], keyspace=target.keyspace)
+        if not rest.continues(start, stop):
+            start, stop, options["prefix"] = rest.start, rest.stop, b""
     with target.client() as db:
         rows = db.scan(start, stop, **options)
         _print_rows(rows, keys_only=options["keys_only"])

@@ -133,7 +133,7 @@ def watch(
 def _start(
     db: Client[bytes], file: _CursorFile, keep: float, *, keys_only: bool, initial: bool, **keys: Any
 ) -> Watch[bytes, bytes]:
-    from shardkv.client.core.watch_cursor import plan_watch
+    from shardkv.client.core.watch_cursor import decode_watch_cursor, plan_watch
     from shardkv.limits import DEFAULT_LIMITS
 
     has_range = bool(keys["start"]) or keys["stop"] is not None or keys["prefix"] is not None
@@ -144,7 +144,7 @@ def _start(
         return db.watch(**keys, initial=initial, keys_only=keys_only, keep=keep)
     common: dict[str, Any] = {"initial": False, "keep": keep, "keyspace": db.keyspace, "limits": DEFAULT_LIMITS}
     try:
-        saved = plan_watch(None, b"", None, None, cursor=cursor, **common)
+        saved = decode_watch_cursor(cursor, db.keyspace)
     except InvalidArgument as error:
         raise file.unusable(error.message) from None
     wanted = plan_watch(**keys, cursor=None, **common)
@@ -153,7 +153,7 @@ def _start(
         raise file.unusable(
             f"It belongs to a watch of the keys from {printable(saved.start) or 'the first'} to {stop}."
         )
-    return db.watch(cursor=cursor, keys_only=keys_only)
+    return db.watch(start=saved.start, stop=saved.stop, cursor=cursor, keys_only=keys_only)
 
 
 def _follow(

@@ -91,8 +91,8 @@ class AsyncClientRanges(AsyncClientBase[Out, Value, In]):
         `prefix`: only keys with this prefix. `limit`: at most this many keys. `reverse`: start with the highest key.
         `keys_only`: return only the keys. `with_ttl`: return (key, value, ttl), with the TTL as `ttl` returns it.
         `with_version`: return (key, value, version); see `put`.
-        `cursor`: resume from the `cursor` of an earlier scan by any client. A cursor alone chooses the range, so pass
-        the range too if it comes from outside your program: the scan then never leaves that range.
+        `cursor`: resume from the `cursor` of an earlier scan by any client, within the range of this call. If that
+        scan named a range and this call names none, it raises InvalidArgument.
         `on_shard_error`: "partial" skips unavailable shards and does not wait for them; the scan's `missing` lists
         them. By default the scan fails.
 

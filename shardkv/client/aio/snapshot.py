@@ -189,8 +189,6 @@ class AsyncSnapshot(Generic[Out, Value]):
         timeout: float | None = None,
     ) -> AsyncScan[Any]:
         """Iterate over (key, value) of every key in [start, stop), in key order."""
-        if cursor is None:
-            (start, stop), prefix = snapshot_calls.bounds_in(self._name, start, stop, prefix, self._limits), None
         plan = plan_scan(
             start,
             stop,
@@ -204,6 +202,7 @@ class AsyncSnapshot(Generic[Out, Value]):
             with_version=with_version,
             keyspace=self.keyspace,
             limits=self._limits,
+            to_range=partial(snapshot_calls.bounds_in, self._name),
         )
         if keys_only:
             return AsyncScan(plan, self._pages_of(plan, timeout), keys_of(self._decode))

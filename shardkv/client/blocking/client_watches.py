@@ -39,9 +39,8 @@ class ClientWatches(ClientBase[Out, Value, In]):
 
         Every write after this call returns is reported once, in the order of its key, or the watch raises
         CursorExpired. `initial`: first report each current row as a put; an event of kind "ready" follows the last.
-        `cursor`: continue from the `cursor` of an earlier watch by any client; it includes the keys and `keep`. Pass
-        the key or range too if the cursor comes from outside your program: a cursor of other keys then raises
-        InvalidArgument.
+        `cursor`: continue from the `cursor` of an earlier watch by any client; it includes `keep`. Pass the same key
+        or range: a cursor of other keys raises InvalidArgument.
         `keys_only`: leave out the values. `keep`: by how many seconds the watch may fall behind, from 10 to 7 days.
 
         `timeout` covers only this call. After it, the watch waits for unavailable shards without a limit.

@@ -5,10 +5,11 @@ Invariants: every page shrinks the unread range, so a scan always ends; no key i
 after the last returned row, also in the middle of a page. Prefetching does not move it.
 Ranges are half-open [start, stop); a prefix is the range [prefix, next_prefix(prefix)).
 
-A cursor is the rest of a scan as a string, from which any client can resume through any router:
+A cursor is the position of a scan as a string, from which any client can resume through any router. Anyone can edit
+one, so the range always comes from the call.
 
     cursor = base64url without padding of: check u32 LE | body
-    body   = msgpack [1, keyspace, reverse, start, stop]        the unread range [start, stop); stop nil: no end
+    body   = msgpack [1, keyspace, reverse, start, stop, has_range]    the unread range [start, stop); stop nil: no end
     check  = crc32c of the body
 
 Cursors are opaque to users: the first number of the body is a format version, which a later release may change. A
@@ -62,11 +63,12 @@ _Range = tuple[bytes, bytes | None]
 class ScanPlan:
     """The progress of a scan. `call()` requests the next page, and `take(page)` records what it covered.
 
-    `request`: for the whole range. `limit`: the maximum number of rows; None: all.
+    `request`: for the whole range. `limit`: the maximum number of rows; None: all. `has_range`: see `Cursor`.
     """
 
-    def __init__(self, request: ScanRequest, limit: int | None, keyspace: str) -> None:
+    def __init__(self, request: ScanRequest, limit: int | None, keyspace: str, *, has_range: bool = True) -> None:
         self._request = request
+        self._has_range = has_range
         self._keyspace = keyspace
         self._remaining_rows = limit
         is_short = limit is not None and limit <= SHORT_SCAN_ROWS
@@ -97,7 +99,9 @@ class ScanPlan:
     def cursor(self) -> str | None:
         """The range after the last returned key, encoded for a later scan. None: nothing is left."""
         rest = self._unread_range()
-        return None if rest is None else encode_cursor(Cursor(self._keyspace, self._request.reverse, *rest))
+        if rest is None:
+            return None
+        return encode_cursor(Cursor(self._keyspace, self._request.reverse, *rest, self._has_range))
 
     def __str__(self) -> str:
         """Describe the unread range, for `repr`."""
@@ -200,16 +204,18 @@ def plan_scan(
     with_version: bool = False,
     keyspace: str,
     limits: Limits,
+    to_range: Callable[[Text, Text | None, Text | None, Limits], _Range] = to_bounds,
 ) -> ScanPlan:
-    """Plan a `scan` of [start, stop), limited to `prefix` and to the unread range of `cursor`.
+    """Plan a `scan` of [start, stop), limited to `prefix`, from the position of `cursor` on.
 
-    Raises InvalidRange, InvalidArgument.
+    `to_range`: checks the bounds, and fills in those that are left out. Raises InvalidRange, InvalidArgument.
     """
     left, partial = check_limit(limit), wants_partial(on_shard_error)
     if with_ttl and keys_only:
         raise InvalidArgument("A scan cannot use both keys_only and with_ttl.", hint="Omit keys_only.")
     check_with_version(with_version=with_version, keys_only=keys_only, with_ttl=with_ttl)
-    low, high = to_bounds(start, stop, prefix, limits)
+    low, high = to_range(start, stop, prefix, limits)
+    has_range = bool(start) or stop is not None or prefix is not None
     if cursor is not None:
         rest = decode_cursor(cursor, keyspace=keyspace)
         if reverse and not rest.reverse:
@@ -217,13 +223,17 @@ def plan_scan(
                 "The cursor already defines the direction: it belongs to an ascending scan.", hint="Omit reverse."
             )
         reverse = rest.reverse
-        low = max(low, rest.start)
-        high = min((bound for bound in (high, rest.stop) if bound is not None), default=None)
+        if not has_range and not rest.continues(low, high):
+            raise InvalidArgument(
+                "The cursor belongs to a scan of a range, but this call names none.",
+                hint="Pass the `prefix`, or the `start` and `stop`, of that scan along with the cursor.",
+            )
+        low, high = rest.remainder_of(low, high)
     request = ScanRequest(
         low, high, bool(reverse), bool(keys_only), PAGE_ROWS, PAGE_BYTES_INITIAL, None, partial, bool(with_ttl)
     )
     request.with_versions = bool(with_version)
-    return ScanPlan(request, left, keyspace)
+    return ScanPlan(request, left, keyspace, has_range=has_range)
 
 
 def plan_range(
@@ -253,7 +263,7 @@ class _Progress:
     def cursor(self) -> str | None:
         """The position after the last returned row, as a string; None at the end of the scan.
 
-        Pass it to `scan(cursor=...)` of any client to continue, at any time.
+        To continue, pass it as `cursor` to a `scan` of the same range, by any client and at any time.
         """
         return self._plan.cursor
 
@@ -360,6 +370,20 @@ class Cursor(msgspec.Struct, array_like=True, frozen=True, tag=VERSION):
     reverse: bool
     start: bytes
     stop: bytes | None
+    has_range: bool = False
+    """Whether the call named a range. The unread range does not show the bound at which the scan began."""
+
+    def continues(self, start: bytes, stop: bytes | None) -> bool:
+        """Whether the cursor is of a scan that named no range, and so read all of [start, stop)."""
+        return not self.has_range and (self.start == start if self.reverse else self.stop == stop)
+
+    def remainder_of(self, start: bytes, stop: bytes | None) -> _Range:
+        """Return the part of [start, stop) after the position. It is empty if the cursor is of other keys."""
+        low = max(start, self.start)
+        high = min((bound for bound in (stop, self.stop) if bound is not None), default=None)
+        if _range_or_none((low, high)) is None:
+            return low, high
+        return (start, high) if self.reverse else (low, stop)
 
 
 _decode = msgspec.msgpack.Decoder(Cursor).decode

@@ -51,9 +51,8 @@ def plan_watch(
     limits: Limits,
 ) -> WatchCursor:
     """Return where a watch starts. Raises InvalidArgument, InvalidRange and the errors of a key."""
-    keys = _to_keys(key, start, stop, prefix, limits)
+    low, high = _to_keys(key, start, stop, prefix, limits)
     if cursor is None:
-        low, high = keys or (b"", None)
         first = WatchPart(None, None, frontier=low if initial else None)
         found = WatchCursor(None, keyspace, low, high, _to_keep_ms(keep), bool(initial), [first])
     elif initial:
@@ -61,21 +60,20 @@ def plan_watch(
     else:
         found = decode_watch_cursor(cursor, keyspace)
         # A narrower cursor is refused too: the watch would miss changes of the other keys.
-        if keys is not None and keys != (found.start, found.stop):
+        if (low, high) != (found.start, found.stop):
             raise InvalidArgument(
                 "The cursor belongs to a watch of other keys.",
-                hint="Pass the keys of the watch that made the cursor, or start a new watch without one.",
+                hint="Pass the key or range of that watch along with the cursor, or start a new watch without one.",
             )
     check_watch(WatchRequest(found.start, found.stop, found.parts, False, found.keep_ms, 0, 0), limits)  # noqa: FBT003
     return found
 
 
-def _to_keys(key: Text | None, start: Text, stop: Text | None, prefix: Text | None, limits: Limits) -> Span | None:
-    """Return the keys that the arguments name; None if they are all left out."""
-    has_range = start not in (b"", "") or stop is not None or prefix is not None
+def _to_keys(key: Text | None, start: Text, stop: Text | None, prefix: Text | None, limits: Limits) -> Span:
+    """Return the keys that the arguments name."""
     if key is None:
-        return to_bounds(start, stop, prefix, limits) if has_range else None
-    if has_range:
+        return to_bounds(start, stop, prefix, limits)
+    if start not in (b"", "") or stop is not None or prefix is not None:
         raise InvalidArgument("A watch takes a key or a range, not both.", hint="Omit start, stop and prefix.")
     check_keys([low := pack_text(key, "key")], limits)
     return low, low + b"\0"

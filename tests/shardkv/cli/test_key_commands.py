@@ -201,6 +201,9 @@ def test_a_scan_goes_on_by_its_cursor(run, router):
     assert rest.err == "cursor: none, this was the last page\n"
     assert run("scan", "k1", "k4", "--cursor", cursor).lines == ["k3\tv"]
     assert run("scan", "--prefix", "k1", "--cursor", cursor).lines == []
+    for order, keys in (([], ["k2", "k3"]), (["--reverse"], ["k2", "k1"])):
+        first = run("scan", "k1", "k4", *order, "--limit", "1", "--show-cursor")
+        assert run("scan", "--keys-only", "--cursor", first.err.split()[-1]).lines == keys
 
 
 @pytest.mark.parametrize(

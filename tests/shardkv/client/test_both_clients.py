@@ -341,15 +341,15 @@ def test_a_scan_goes_on_by_its_cursor(db, router):
     scan = db.scan(prefix="k")
     got = [next(scan) for _ in range(6)]
     assert scan.cursor is not None
-    later = db.scan(cursor=scan.cursor, limit=3)
+    later = db.scan(prefix="k", cursor=scan.cursor, limit=3)
     got += list(later)
-    rest = db.scan(cursor=later.cursor)
+    rest = db.scan(prefix="k", cursor=later.cursor)
     got += list(rest)
     assert got == [(b"k%02d" % n, b"v%d" % n) for n in range(10)]
     assert rest.cursor is None
     down = db.scan(prefix="k", reverse=True, limit=2)
     assert list(down) == [(b"k09", b"v9"), (b"k08", b"v8")]
-    assert list(db.scan(cursor=down.cursor, keys_only=True)) == [b"k%02d" % n for n in range(7, -1, -1)]
+    assert list(db.scan(prefix="k", cursor=down.cursor, keys_only=True)) == [b"k%02d" % n for n in range(7, -1, -1)]
 
 
 def test_bad_arguments_of_a_scan_are_told_at_the_call(db, router):

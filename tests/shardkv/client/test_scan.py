@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shardkv.client.core.scan import ScanPlan, decode_cursor, plan_range, plan_scan
+from shardkv.client.core.scan import Cursor, ScanPlan, decode_cursor, encode_cursor, plan_range, plan_scan
 from shardkv.errors import InvalidArgument, InvalidRange, RemoteProtocolError, ShardUnavailable
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.wire.frames import Call
@@ -101,7 +101,7 @@ def test_scans_that_go_on_by_cursor_together_are_the_range(held, bounds, reverse
         if plan.cursor is None:
             break
         assert got != wanted or rows is not None or limit is not None, "a cursor, and nothing is left"
-        plan = planned(cursor=plan.cursor, limit=None if rows is None else limit)
+        plan = planned(start, stop, cursor=plan.cursor, limit=None if rows is None else limit)
     else:
         got += read(plan, held, most, None)
     assert got == wanted
@@ -114,6 +114,36 @@ def read(plan: ScanPlan, held: list[bytes], most: int, rows: int | None) -> list
         plan.take(page_of(held, asked(plan), most))
         got += islice(plan.unread, None if rows is None else rows - len(got))
     return got
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+@pytest.mark.parametrize("bounds", [{"prefix": "a"}, {"start": "a"}, {"stop": "b"}, {"start": "a", "stop": "b"}])
+def test_the_cursor_of_a_range_needs_a_range(bounds, reverse):
+    with pytest.raises(InvalidArgument, match=r"names none.*`prefix`"):
+        planned(cursor=planned(**bounds, reverse=reverse).cursor)
+    assert not planned(cursor=planned(reverse=reverse).cursor).finished
+
+
+@given(start=st.binary(max_size=2), stop=st.one_of(st.none(), KEYS), reverse=st.booleans(), has_range=st.booleans())
+def test_an_edited_cursor_stays_in_the_range_of_the_call(start, stop, reverse, has_range):
+    plan = planned(b"\x40", b"\xc0", cursor=encode_cursor(Cursor("default", reverse, start, stop, has_range)))
+    assert plan.finished or b"\x40" <= asked(plan).start < asked(plan).stop <= b"\xc0"
+
+
+def test_a_cursor_gives_the_position_and_the_call_the_end():
+    up, down = (asked(planned("a", "z", cursor=planned("f", "m", reverse=way).cursor)) for way in (False, True))
+    assert (up.start, up.stop, down.start, down.stop) == (b"f", b"z", b"a", b"m")
+    assert planned(prefix="bob", cursor=planned(prefix="ann").cursor).finished
+
+
+def test_cursors_of_0_10_continue():
+    def stored(*fields):
+        return encode_cursor([1, "default", False, *fields])
+
+    assert asked(planned(cursor=stored(b"k", None))).start == b"k"
+    assert asked(planned(prefix="k", cursor=stored(b"k5", b"l"))).start == b"k5"
+    with pytest.raises(InvalidArgument, match="names none"):
+        planned(cursor=stored(b"k5", b"l"))
 
 
 def test_a_cursor_that_is_not_one_is_refused():

@@ -182,3 +182,14 @@ def test_values_that_need_several_frames(own_cluster):
         db.put_many(rows)
         with db.snapshot() as snapshot:
             assert snapshot.get_many(rows) == dict(snapshot.scan()) == rows
+
+
+def test_a_cursor_alone_continues_only_a_scan_of_the_whole_snapshot(shared_cluster):
+    with shared_cluster.client(keyspace=shared_cluster.new_keyspace(shards=1), timeout=60) as db:
+        db.put_many(dict.fromkeys(["a1", "a2", "b"], ""))
+        with db.snapshot(prefix="a") as snapshot:
+            whole = snapshot.scan(keys_only=True)
+            assert [next(whole), *snapshot.scan(cursor=whole.cursor, keys_only=True)] == [b"a1", b"a2"]
+            for source, scan in ((db, whole), (snapshot, snapshot.scan(prefix="a1")), (snapshot, db.scan())):
+                with pytest.raises(InvalidArgument, match="names none"):
+                    source.scan(cursor=scan.cursor)

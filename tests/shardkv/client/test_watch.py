@@ -99,17 +99,17 @@ def test_initial_rows_then_changes_and_a_cursor_after_every_event(any_db):
     with db.watch(start="0", initial=True) as watch:
         listed = take(watch, 3)
         cursor = watch.cursor
-    with db.watch(cursor=cursor) as watch:
+    with db.watch(start="0", cursor=cursor) as watch:
         listed += take(watch, len(keys) - 3)
         assert sorted(listed) == [("put", key, b"old") for key in keys] and next(watch) == Event("ready")
         db.put_many(dict.fromkeys([b"+outside", *keys], "new"))
         cursor, changed = watch.cursor, []
     for _ in keys:
-        with db.watch(cursor=cursor, keys_only=True) as watch:
+        with db.watch(start="0", cursor=cursor, keys_only=True) as watch:
             changed += take(watch, 1)
             cursor = watch.cursor
     assert sorted(changed) == [("put", key, None) for key in keys]
-    with db.watch(cursor=cursor) as watch:
+    with db.watch(start="0", cursor=cursor) as watch:
         watch.catch_up()
         while not watch.is_caught_up:
             assert watch.poll() == []
@@ -155,14 +155,14 @@ def test_codecs_apply_and_a_bad_value_raises_its_error_once(shared_cluster, db):
         next(watch)
 
 
-def test_a_range_beside_a_cursor_must_be_that_of_the_cursor(db):
+def test_the_range_of_a_call_must_be_that_of_its_cursor(db):
     with db.watch(prefix="ann:") as watch, db.watch("bob") as other:
         db.put_many({"ann:1": "v", "bob": "v"})
     for keys in ({"prefix": "ann:"}, {"start": "ann:", "stop": "ann;"}):
         with db.watch(**keys, cursor=watch.cursor) as again:
             assert [event.key for event in again.poll()] == [b"ann:1"]
     db.watch("bob", cursor=other.cursor).close()
-    for keys in ({"prefix": "bob"}, {"prefix": "a"}, {"prefix": ""}, {"key": "ann:1"}):
+    for keys in ({}, {"prefix": "bob"}, {"prefix": "a"}, {"prefix": ""}, {"key": "ann:1"}):
         with pytest.raises(InvalidArgument, match="other keys"):
             db.watch(**keys, cursor=watch.cursor)
 
@@ -312,7 +312,7 @@ async def test_a_child_continues_an_async_watch_from_its_cursor(shared_cluster, 
         with pytest.raises(InvalidArgument, match="event loop"):
             await inherited.poll()
         await inherited.close()
-        async with adb, adb.watch(cursor=inherited.cursor) as watch:
+        async with adb, adb.watch("k", cursor=inherited.cursor) as watch:
             await adb.put("k", "v")
             assert (await anext(watch)).value == b"v"
 

@@ -189,7 +189,7 @@ def test_a_standby_from_its_first_copy_to_the_loss_of_its_source(tmp_path, monke
         assert program.put("last", "y", timeout=60) > version
         check_receipts(west)
         assert program.get("rehearsed") is None and program.queue("mail").take() is not None
-        with pytest.raises(CursorExpired), program.watch(cursor=cursor) as watch:
+        with pytest.raises(CursorExpired), program.watch(prefix="x", cursor=cursor) as watch:
             watch.poll(5)
         with west.world.client(keyspace="loaded") as loaded:
             assert loaded.get("a") == b"loaded"

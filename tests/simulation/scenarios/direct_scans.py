@@ -74,7 +74,7 @@ def _change_in_mid_scan(change, **shape):
     backward_rows += wait(take(backward, len(KEYS) - 1))
     expect([key for key, _ in forward_rows] == KEYS, "A scan misses or repeats keys.")
     expect([key for key, _ in backward_rows] == KEYS[::-1], "A reverse scan misses or repeats keys.")
-    expect([*db.scan(cursor=cursor, keys_only=True)] == KEYS[1:], "A cursor misses or repeats keys.")
+    expect([*db.scan(prefix=PREFIX, cursor=cursor, keys_only=True)] == KEYS[1:], "A cursor misses or repeats keys.")
     db.delete_range(prefix=PREFIX)
     db.close()
     wait(async_db.close())

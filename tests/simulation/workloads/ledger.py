@@ -164,7 +164,7 @@ class Reader:
     async def _in_pieces(self, bounds, shape, size):
         found, cursor = [], None
         for _ in range(10):
-            scan, stop = self._db.scan(**({"cursor": cursor} if cursor else bounds), **shape), len(found) + size
+            scan, stop = self._db.scan(**bounds, **({"cursor": cursor} if cursor else {}), **shape), len(found) + size
             async for row in scan:
                 found.append(row)
                 if len(found) == stop:

@@ -71,7 +71,7 @@ class Lifetimes(OperatingSolo):
         time.sleep(max(1, started_at + rng.choice([1, WATCH_KEEP_S - 2]) - scheduler.peek()))
         resumed_at = scheduler.peek()
         try:
-            with self.db.watch(cursor=cursor, keys_only=keys_only) as watch:
+            with self.db.watch(prefix="w", cursor=cursor, keys_only=keys_only) as watch:
                 found = _take(watch, len(events))
         except errors.CursorExpired as error:
             require(self._is_excused(), f"A cursor expires before its `keep`: {error!r}")
@@ -100,10 +100,10 @@ class Lifetimes(OperatingSolo):
         equal([each for each in kept if each.keep_ms == 1000 * WATCH_KEEP_S], [], "The history of an abandoned watch")
         if not kept:
             with refused(errors.CursorExpired, "A cursor whose history has ended"):
-                self.db.watch(cursor=cursor).poll(5)
+                self.db.watch(prefix="w", cursor=cursor).poll(5)
             return
         # A follower of backups keeps the same changes, so the cursor may still work.
-        with suppress(errors.CursorExpired), self.db.watch(cursor=cursor) as watch:
+        with suppress(errors.CursorExpired), self.db.watch(prefix="w", cursor=cursor) as watch:
             found = _take(watch, len(events))
             equal(sorted((e.kind, e.key, e.value) for e in found), sorted(events), "The list of events")
 

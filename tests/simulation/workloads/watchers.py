@@ -215,7 +215,7 @@ class Watchers:
                 while watch is None:
                     await asyncio.sleep(rng.choice([0, 0, 0, 0.3]))
                     with self._expecting():
-                        watch = await db.watch(cursor=cursor)
+                        watch = await db.watch(start=observer.start, stop=observer.stop, cursor=cursor)
 
     async def _catch_up(self, db, watch, observer):
         """Write to several shards, and check that catching up brings all of it."""
@@ -497,7 +497,7 @@ class Watched(Observer):
         first = len(self.seen)
         try:
             if self.watch._closed:
-                self.watch = self._db.watch(cursor=self.watch.cursor)
+                self.watch = self._db.watch(start=self.start, stop=self.stop, cursor=self.watch.cursor)
             while len(self.seen) - first != limit and (events := self.watch.poll(seconds, limit=limit and 1)):
                 for event in events:
                     self.on_event(event)
