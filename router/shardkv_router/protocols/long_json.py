@@ -47,13 +47,16 @@ _REPLY = _Style(lambda value: json.dumps(value).encode(), b", ", b": ")
 
 
 def split_object(text: bytes, names: Sequence[str], *, nesting_max: int) -> Steps[dict[str, Any] | None]:
-    """Return these fields of a long object; None: it is no object. Long arrays and objects stay `Raw`."""
+    """Return the fields of a long object; None: it is no object.
+
+    Long arrays and objects stay `Raw`, and so do the fields that are not in `names`.
+    """
     yield from _check(text, nesting_max)
     if not text.lstrip().startswith(b"{"):
         return None
     fields = _decode(text, dict[str, Raw])
     yield from let_others_run(None)
-    return {name: _parse_short(fields[name]) for name in names if name in fields}
+    return fields | {name: _parse_short(fields[name]) for name in names if name in fields}
 
 
 def convert_items(array: Raw, convert: Callable[[Any], Steps[T]]) -> Steps[list[T] | None]:

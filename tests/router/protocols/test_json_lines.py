@@ -78,6 +78,29 @@ def test_a_wrong_line_gets_an_error_and_the_connection_stays_open(peer, line, re
     assert peer("get", key="bad")["status"] == "not_found"
 
 
+@pytest.mark.parametrize("padding", [b"", b" " * 70_000], ids=["short", "long"])
+def test_a_field_that_a_command_does_not_take_is_refused(peer, padding):
+    def send(**fields):
+        peer.send(json.dumps(fields).encode() + padding + b"\n")
+        return peer.read()
+
+    assert send(command="put", key="kept", value="old", ttl=None, keys=None)["status"] == "ok"
+    for fields in [
+        {"command": "delete", "key": "kept", "keyspace": "scratch"},
+        {"command": "delete", "key": "kept", "value": "other"},
+        {"command": "put", "key": "kept", "value": "new", "if_absent": True},
+        {"command": "put", "key": "kept", "value": "new", "ttl": 0},
+        {"command": "batch_put", "keys": ["kept"], "values": ["new"], "atomic": True},
+        {"command": "get", "key": "kept", "keyspace": "scratch"},
+        {"command": "get_range", "start_key": "a", "end_key": "z", "limit": 1},
+        {"command": "ping", "key": "kept"},
+        {"command": "auth", "user": "ann", "password": "x", "keyspace": "scratch"},
+    ]:
+        reply = send(**fields)
+        assert reply["status"] == "error" and f'no field "{[*fields][-1]}"' in reply["message"], reply
+    assert peer("get", key="kept")["value"] == "old"
+
+
 def test_lines_are_answered_in_order_after_the_input_has_ended(peer):
     lines = b'{"command": "put", "key": "o", "value": %d}\r\n\n{"command": "get", "key": "o"}'
     peer.send(b"\xef\xbb\xbf " + b"\n".join(lines % number for number in range(20)))
