@@ -48,15 +48,12 @@ def run(*, meta: str, reuse_port: bool, own_port: int | None, lua: bool | None, 
 
         from shardkv.host.layout import PEERS_FILE, belongs_to_host
         from shardkv.names import check_name
-        from shardkv.platform.extras import require_extras
         from shardkv.platform.memory import node_memory_bytes, requested_bytes
         from shardkv.server.startup import share_open_files
         from shardkv.transport.old_access import OldAccess, OwnerFile
         from shardkv_router.process import MEMORY_VARIABLE, RouterProcess, RouterSettings
 
         check_name(settings["name"], "router")
-        if config.router.lua:
-            require_extras(["lua"])
         if given["old_access"]:
             settings["old_access"] = msgspec.json.decode(given["old_access"], type=OldAccess)
             settings["old_owner"] = OwnerFile(settings["secret"].current()[-1], config.tls.ca_file, config.tls.name)

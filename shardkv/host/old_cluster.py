@@ -103,7 +103,7 @@ def read_heritage(directory: str, peers: Sequence[str]) -> Heritage:
         raise InvalidArgument(
             "This cluster already has its metadata in etcd.", hint="Add machines as in docs/manual-setup.md."
         )
-    require_extras(extra for extra, is_used in (("web", launched.web_port), ("lua", config.router.lua)) if is_used)
+    require_extras(["web"] if launched.web_port else [])
     listening = [each for each in psutil.net_connections("tcp") if each.status == psutil.CONN_LISTEN]
     ips = sorted({each.laddr.ip for each in listening if each.laddr and each.pid == router.pid})
     if not ips:

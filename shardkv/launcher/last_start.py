@@ -36,10 +36,6 @@ FLAGS = {
 repeated: that would undo what was changed since."""
 REMEMBERED = ("cluster.port", "cluster.secure")
 PORTS = ("cluster.port", "cluster.web_port")
-LUA_WARNING = (
-    "Lua scripts were on, and this start turns them off. Without them, django-redis loses counts, and the locks of "
-    "redis-py are not released. To keep them, stop the cluster and start it with --lua."
-)
 
 
 def last_start(file: ProcessesFile) -> StartOptions:
@@ -73,8 +69,12 @@ def arguments_of(layout: ClusterPaths, start: StartOptions) -> list[str]:
 
 
 def _flags(start: StartOptions) -> list[str]:
-    flags = [FLAGS[key] if value is True else f"{FLAGS[key]}={value}" for key, value in start.options.items()]
+    flags = [_flag(FLAGS[key], value) for key, value in start.options.items()]
     return flags if start.config_file is None else [f"--config={start.config_file}", *flags]
+
+
+def _flag(name: str, value: object) -> str:
+    return name if value is True else name.replace("--", "--no-") if value is False else f"{name}={value}"
 
 
 class NextStart(NamedTuple):
@@ -122,7 +122,7 @@ def _contradicts(config: Config, config_file: str | None, last: StartOptions) ->
     for key in config.given & FLAGS.keys():
         value = _value(config, key)
         is_any_port = key in PORTS and value == 0 and key in last.options
-        if not is_any_port and value != last.options.get(key, False):
+        if not is_any_port and value != last.options.get(key, "owner" if key == "router.lua" else False):
             return True
     return False
 
@@ -133,8 +133,7 @@ def _warnings(config: Config, config_file: str | None, last: StartOptions) -> li
         for key, value in last.options.items()
         if key not in config.given and key not in REMEMBERED and value != _value(config, key)
     }
-    warnings = [LUA_WARNING] if last.options.get("router.lua") and not config.router.lua else []
-    dropped.pop("router.lua", None)
+    warnings = []
     if flags := _flags(replace(last, options=dropped, config_file=None if config_file else last.config_file)):
         warnings.append(
             f"The last start had {' '.join(flags)}, and this one does not. To keep that, stop the cluster, and repeat "

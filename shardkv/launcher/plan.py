@@ -111,7 +111,6 @@ def _check_extras(config: Config) -> None:
     needs = {
         "web": config.cluster.web,
         "tls": config.cluster.secure and not config.tls.cert_file,
-        "lua": config.router.lua,
     }
     require_extras(extra for extra, is_needed in needs.items() if is_needed)
 
@@ -231,8 +230,8 @@ def _router(plan: ClusterPlan, number: int) -> ProcessSpec:
         arguments += ["--secret-file", plan.layout.from_inside(plan.layout.secret)]
     if plan.routers > 1:
         arguments.append("--reuse-port")
-    if plan.config.router.lua:
-        arguments.append("--lua")
+    if plan.config.router.lua != "owner":
+        arguments.append("--lua" if plan.config.router.lua else "--no-lua")
     if not is_loopback(plan.bind) and not plan.config.is_secure:
         arguments.append("--insecure")
     return _spec(plan, name, "router", ["shardkv_router", "run"], arguments)
@@ -249,12 +248,13 @@ def start_options(plan: ClusterPlan) -> StartOptions:
         "cluster.insecure": config.cluster.insecure,
         "cluster.web": plan.web_port is not None,
         "cluster.web_port": plan.web_port,
-        "router.lua": config.router.lua,
     }
     for name in ("memtable_bytes_max", "durability"):
         if f"engine.{name}" in config.given:
             options[f"engine.{name}"] = getattr(config.engine, name)
     chosen = {key: value for key, value in options.items() if value}
+    if config.router.lua != "owner":
+        chosen["router.lua"] = config.router.lua
     return StartOptions(config_file=plan.config_file, options=chosen, limits=limits_of())
 
 

@@ -23,7 +23,6 @@ EXTRAS = {
     "etcd": ("aiohttp",),
     "s3": ("obstore",),
     "tracing": ("opentelemetry",),
-    "lua": ("lupa",),
     "celery": ("celery",),
     "channels": ("channels",),
     "django": ("django",),

@@ -207,8 +207,8 @@ class RouterSection(msgspec.Struct, frozen=True, kw_only=True):
     """Serve clients that speak version 1 of the wire protocol."""
     command_timeout_ms: Annotated[int, msgspec.Meta(ge=1, le=3_600_000)] = 5_000
     """Deadline of each read and write of a Redis or JSON client. Keep it within the client's own timeout."""
-    lua: bool = False
-    """Run the Lua scripts of Redis clients. It needs the extra `lua`."""
+    lua: bool | Literal["owner"] = "owner"
+    """Which Redis clients may run Lua scripts. "owner": those of the cluster's owner. true: all. false: none."""
     lua_workers: Annotated[int, msgspec.Meta(ge=1, le=256)] = 4
     """Maximum number of processes that run scripts, for each router."""
     lua_time_ms: Annotated[int, msgspec.Meta(ge=1, le=3_600_000)] = 1_000
@@ -388,6 +388,8 @@ _WORDS = {
 
 def _expected(kind: Any, error: msgspec.ValidationError) -> str:
     """Describe the expected value."""
+    if kind == bool | Literal["owner"]:
+        return 'expected true, false or "owner"'
     choices = typing.get_args(kind) if typing.get_origin(kind) is Literal else ()
     if choices:
         return f"expected one of {', '.join(repr(choice) for choice in choices)}"

@@ -29,7 +29,9 @@ secure_option = click.option("--secure", is_flag=True, default=None, hidden=True
 """`cluster up --secure` passes this to its processes."""
 old_socket_option = click.option("--old-socket", hidden=True)
 """`host up --adopt` passes this to nodes and routers."""
-lua_option = click.option("--lua", is_flag=True, default=None, help="Run the Lua scripts of Redis clients.")
+lua_option = click.option(
+    "--lua/--no-lua", default=None, help="Let all Redis clients run scripts, or none.  [default: the owner's]"
+)
 durability_option = click.option(
     "--durability",
     type=click.Choice(["always", "interval", "os"]),

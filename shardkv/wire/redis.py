@@ -10,8 +10,8 @@ from shardkv.wire.frames import Message
 
 SCRIPTS_PER_CALL_MAX = 16
 SCRIPTS_OFF_ADVICE = (
-    "A library may then fall back to steps that are not atomic, and lose updates. "
-    "To run scripts, restart with `lua = true` in [router], or with `cluster up --lua` if you use that command."
+    "To let every client run scripts, restart with `lua = true` in [router], or with `cluster up --lua` if you use "
+    "that command."
 )
 
 
@@ -39,7 +39,7 @@ class RedisTotals(Message):
     misses: int = 0
     """Keys that GET and MGET did not find."""
     refused_scripts: int = 0
-    """Commands about scripts that were refused because `lua` is off."""
+    """Commands about scripts that were refused because of the setting `lua`."""
     clients: int = 0
     clients_max: int = 0
     resident_bytes: int = 0

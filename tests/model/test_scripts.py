@@ -5,18 +5,20 @@ import random
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 
 import pytest
 
 from tests.model.faults import FAULTS
 from tests.model.run import Setup, model_run
-from tests.router.protocols.peers import RedisPeer
+from tests.router.protocols.peers import RedisPeer, pack
 from tests.worlds.cluster import SMALL_ENGINE
 from tests.worlds.lua_scripts import ACCOUNTS, TOTAL, TRANSFER
 from tests.worlds.waiting import until
 
 CALLERS, PAUSE_S, FAULT_S = 3, 0.05, 0.3
 NAMES = ["lost_node_replies", "late_node_requests", "paused_node", "restarted_node", "move"]
+CLOSED = "closed"
 WITH_RECEIPT = "redis.call('incr', ARGV[3]) " + TRANSFER
 SCANNED_TOTAL = """local cursor, sum = '0', 0
     repeat
@@ -34,11 +36,16 @@ def test_a_script_is_applied_once_or_as_its_error_says(tmp_path):
 
     def call(address, caller):
         rng = random.Random(caller)
-        with RedisPeer(address) as peer:
+        with ExitStack() as stack:
+            peer = stack.enter_context(RedisPeer(address))
             for number in itertools.takewhile(lambda _: not stop.wait(PAUSE_S), itertools.count()):
                 pair, receipt = rng.sample(ACCOUNTS, 2), f"receipt:{caller}:{number}"
                 keys = [*pair, "transfers"] * (caller % 2)
-                replies[receipt] = peer("EVAL", WITH_RECEIPT, len(keys), *keys, *pair, receipt)
+                peer.send(pack(["EVAL", WITH_RECEIPT, len(keys), *keys, *pair, receipt]))
+                if peer.stream.peek(1):
+                    replies[receipt] = peer.read()
+                else:
+                    replies[receipt], peer = CLOSED, stack.enter_context(RedisPeer(address))
                 totals = [[TOTAL, len(ACCOUNTS), *ACCOUNTS, *ACCOUNTS], [TOTAL, 0, *ACCOUNTS], [SCANNED_TOTAL, 0]]
                 total = peer("EVAL", *rng.choice(totals))
                 assert total == 0 or str(total).startswith("-LOADING")
@@ -46,7 +53,7 @@ def test_a_script_is_applied_once_or_as_its_error_says(tmp_path):
     def numbers():
         return [reply for reply in [*replies.values()] if isinstance(reply, int)]
 
-    setup = Setup(config=SMALL_ENGINE + "[router]\nlua = true\n")
+    setup = Setup(config=SMALL_ENGINE)
     with model_run(tmp_path, setup) as run, ThreadPoolExecutor(CALLERS) as pool:
         run.keyspaces, run.wait_for_callers = ("default",), lambda seconds=FAULT_S: time.sleep(seconds)
         calling = [*map(pool.submit, itertools.repeat(call), itertools.cycle(run.world.addresses), range(CALLERS))]
@@ -69,6 +76,7 @@ def test_a_script_is_applied_once_or_as_its_error_says(tmp_path):
             transfers, *receipts = peer("MGET", "transfers", *replies)
     for reply, receipt in zip(replies.values(), receipts, strict=True):
         times = int(receipt) if isinstance(receipt, bytes) else 0
-        assert times in ([1] if isinstance(reply, int) else [0] if reply.startswith("-LOADING") else [0, 1]), reply
+        assert isinstance(reply, int) or reply.startswith(("-LOADING", CLOSED)), reply
+        assert times in ([1] if isinstance(reply, int) else [0, 1] if reply == CLOSED else [0]), reply
     assert int(transfers) == receipts.count(b"1")
     assert len(set(numbers())) == len(numbers())

@@ -74,17 +74,3 @@ def test_a_plain_start_after_a_lost_launcher_restarts_nothing(tmp_path):
         until(lambda: launcher_pid(layout) is None)
         code, output = forked_command("cluster", "up", "--detach", "--data-dir", str(world.data_dir))
         assert code == 0 and "Warning" not in output and world.records() == before
-
-
-@pytest.mark.long
-def test_only_the_start_that_turns_lua_off_says_so(tmp_path):
-    pytest.importorskip("lupa")
-    data, warned = ["--data-dir", str(tmp_path)], []
-    for options in (["--lua"], ["--lua"], ["--json"], []):
-        try:
-            code, output = forked_command("cluster", "up", "--detach", "--nodes=1", "--port=0", *data, *options)
-        finally:
-            forked_command("cluster", "down", *data)
-        assert code == 0, output
-        warned.append("Lua scripts were on" in output)
-    assert warned == [False, False, True, False]

@@ -39,6 +39,10 @@ class Multi:
     def queued_count(self) -> int:
         return len(self._queued)
 
+    @property
+    def is_watching(self) -> bool:
+        return bool(self._watched)
+
     def begin(self) -> str:
         if self.is_open:
             raise RedisError("MULTI calls can not be nested")

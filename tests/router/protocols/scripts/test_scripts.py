@@ -164,12 +164,12 @@ def test_the_rights_of_the_caller_apply_to_every_key(tmp_path):
 
 @pytest.mark.long
 def test_while_scripts_are_off_the_refusal_the_status_and_the_log_say_so(tmp_path):
-    with cluster_world(tmp_path, "--nodes", "1", config=FAST) as world, RedisPeer(world.address) as redis:
+    with cluster_world(tmp_path, "--nodes", "1", "--no-lua", config=FAST) as world, RedisPeer(world.address) as redis:
         status = ("cluster", "status", "--data-dir", str(world.data_dir))
         assert "Lua" not in world.run(*status)
         for command in ("EVAL return 0", "SCRIPT LOAD return"):
             assert "`lua = true` in [router], or with `cluster up --lua`" in redis(command)
-        assert "router-1 refused 2 Lua scripts. A library may then fall back" in world.run(*status, check=True)
-        assert "script_refused advice='A library may then fall back to steps that are not atomic" in world.logs()
+        assert "router-1 refused 2 Lua scripts. To let every client" in world.run(*status, check=True)
+        assert "script_refused advice='To let every client run scripts" in world.logs()
         with Admin(world.address) as admin:
             assert admin.status().refused_scripts == {"router-1": 2}
