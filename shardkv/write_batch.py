@@ -1,7 +1,7 @@
 """`WriteBatch`: puts and deletes that are applied together, in the order they were added.
 
-`Engine.write` applies a batch atomically, `Client.write` atomically per shard; these methods also check the sizes. The
-operations are stored as columns, like on the wire and in the log, so that encoding a batch is a single step.
+`Engine.write` and `Client.write` apply a batch atomically, and also check its sizes. The operations are stored as
+columns, like on the wire and in the log, so that encoding a batch is a single step.
 """
 
 from __future__ import annotations

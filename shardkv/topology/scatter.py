@@ -23,7 +23,7 @@ from shardkv.errors import (
 )
 from shardkv.topology.documents import Partition, ShardDocument, TopologyBound
 from shardkv.topology.view import KeyspaceView, Topology
-from shardkv.wire.frames import Rows, Write
+from shardkv.wire.frames import Rows, Write, shard_of
 from shardkv.wire.messages import RoutesReply, ShardProblem
 from shardkv.wire.rows import split
 from shardkv.wire.transactions import is_commit
@@ -70,10 +70,9 @@ def _check_one_shard(view: KeyspaceView, keys: Sequence[bytes], routes: Sequence
     """Check that all keys are in one shard. Raises InvalidArgument, with a key of each shard."""
     if routes.count(routes[0]) == len(routes):
         return
-    shards: dict[int, bytes] = {}
-    for key in keys:
-        shards.setdefault(view.shard_for(key).id, key)
-    examples = [f"{key[:40]!r} is in shard {shard}" for shard, key in list(shards.items())[:SHARDS_NAMED]]
+    shards = {shard_of(route): route for route in dict.fromkeys(routes)}
+    named = list(shards.items())[:SHARDS_NAMED]
+    examples = [f"{keys[routes.index(route)][:40]!r} is in shard {shard}" for shard, route in named]
     hint = (
         "Keys with the same {tag} share a shard."
         if view.partition == "hash"

@@ -4,11 +4,12 @@ three, and unlike time does not depend on the machine."""
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
 
-from shardkv import Client
+from shardkv import Client, WriteBatch
 from shardkv.platform.kernels import KERNELS, load_kernel
 from tests.cluster.call_counts import count_calls, total_calls
 from tests.worlds import counting
@@ -52,3 +53,15 @@ def test_an_operation_keeps_to_its_budget_of_calls(world: ClusterWorld, operatio
         while len(tries) < TRIES_MAX and (not tries or total_calls(tries[-1]) > budget):
             tries.append(count_calls(world, lambda: run(db)))
     assert min(map(total_calls, tries)) <= budget, tries
+
+
+def test_an_atomic_batch_in_one_shard_runs_the_functions_of_a_plain_write(world: ClusterWorld) -> None:
+    """It has a few more checks, but nothing for each key, and no transaction."""
+    batch = WriteBatch()
+    batch.put_many(["{tag}" + key for key in MANY], MANY.values())
+    with world.client(direct=False) as db:
+        atomic, plain = (
+            min(total_calls(count_calls(world, partial(db.write, batch, **options))) for _ in range(3))
+            for options in ({}, {"atomic": False})
+        )
+    assert atomic <= plain + 15

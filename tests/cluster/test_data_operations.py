@@ -142,7 +142,7 @@ def test_a_batch_under_conditions_is_made_whole_or_not_at_all(connect: Connect) 
             for number in range(5):
                 scattered.put(f"{first}scattered-{number}", "v")
         with pytest.raises(InvalidArgument, match=r"must be in one shard; these are in \d: .* is in shard") as caught:
-            db.write(scattered, if_versions={"{o7}state": seen})
+            db.write(scattered, if_versions={"{o7}state": seen}, atomic=False)
         assert len(caught.value.detail["shards"]) > 1
         assert db.count("5scattered", "5scattered~") == 0
         assert db.write(scattered) is None

@@ -176,7 +176,7 @@ def test_conditions_over_several_shards_are_refused_as_ever(db: Any) -> None:
     for key in KEYS:
         batch.put(key, "x")
     with pytest.raises(ShardKVError, match="must be in one shard"):
-        db.write(batch, if_versions={KEYS[0]: 0})
+        db.write(batch, if_versions={KEYS[0]: 0}, atomic=False)
     assert db.get_many(KEYS) == dict.fromkeys(KEYS)
 
 

@@ -203,7 +203,7 @@ def _draw_batch(c):
     keys = [c.tagged[0], *c.some_keys(c.tagged)] if conditions else c.some_keys()
     changes = [(key, (c.rng.choice([c.value(), c.value(), None]), c.rng.choice([None, c.ttl()]))) for key in keys]
     options = {"if_versions": {key: version for key, (version, _) in conditions.items()}} if conditions else {}
-    return changes, options, all(holds for _, holds in conditions.values())
+    return changes, options | {"atomic": False}, all(holds for _, holds in conditions.values())
 
 
 def _fill(batch, changes):
@@ -216,18 +216,18 @@ def _fill(batch, changes):
 
 
 @operation
-def write(c):
+def write__per_shard(c):
     changes, options, holds = _draw_batch(c)
     with refused_unless(holds):
         version = c.call("write", _fill(WriteBatch(codec=c.codec), changes), **options)
-        if c.partition and (c.calm or options):
+        if c.partition and (c.calm or "if_versions" in options):
             assert (version is not None) == (len({c.shard_of(key) for key, _ in changes}) == 1)
         for key, change in dict(changes).items():
             c.wrote(key, *change, version)
 
 
 @operation
-def batch(c):
+def batch__per_shard(c):
     changes, options, holds = _draw_batch(c)
     with refused_unless(holds):
         with c.inside(c.call("batch", **options)) as collected:

@@ -13,13 +13,13 @@ from dataclasses import dataclass, field
 from functools import cache, partial
 from unittest import mock
 
-import tests.model.transaction_operations  # noqa: F401 - registers its operations
 from shardkv import Admin, AsyncClient, Client
 from shardkv.topology.tokens import TOKEN_OF
 from tests.model.caller import MIDDLE, Caller, SwapCase
 from tests.model.faults import FAULTS, Fault, calm
-from tests.model.operations import operations_of, write
+from tests.model.operations import operations_of, write__per_shard
 from tests.model.range_operations import delete_range, delete_range__limited, scan
+from tests.model.transaction_operations import write, write__observed
 from tests.worlds.cluster import SMALL_ENGINE
 from tests.worlds.wired_cluster import few_connection_attempts, wired_cluster
 
@@ -29,7 +29,7 @@ TIMEOUT_S = 60
 """Longer than any fault, so every call must succeed."""
 BRIEF_SEED = 2
 """The proof runs each operation into each fault with this seed. The search adds more callers and random steps."""
-SPANNING = (delete_range, scan, write)
+SPANNING = (delete_range, scan, write, write__observed, write__per_shard)
 """Operations whose callers span two range shards from the start."""
 
 

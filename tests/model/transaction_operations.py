@@ -4,6 +4,7 @@ import inspect
 import math
 import random
 import re
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
 import pytest
@@ -13,6 +14,7 @@ from shardkv.errors import InvalidArgument, InvalidNumber, OutOfBounds, Transact
 from tests.model.operations import _fill, operation, refused_unless
 
 KEPT = "the TTL that the key had before"
+OBSERVATIONS_MAX = 5
 BUFFERING = {"put", "put_many", "delete", "add"}
 
 
@@ -309,12 +311,12 @@ def _draw_atomic_batch(c):
     changes = [
         (key, (c.rng.choice([c.value(), None]), c.rng.choice([None, 10**6]))) for key in [c.key(), *c.some_keys()]
     ]
-    options = {"atomic": True, "if_versions": {key: version for key, (version, _) in conditions.items()}}
+    options = c.maybe(atomic=True) | {"if_versions": {key: version for key, (version, _) in conditions.items()}}
     return changes, options, all(holds for _, holds in conditions.values())
 
 
 @operation
-def write__atomic(c):
+def write(c):
     changes, options, holds = _draw_atomic_batch(c)
     with refused_unless(holds):
         version = c.call("write", _fill(WriteBatch(codec=c.codec), changes), **options)
@@ -327,9 +329,25 @@ def write__atomic(c):
 
 
 @operation
-def batch__atomic(c):
+def batch(c):
     changes, options, holds = _draw_atomic_batch(c)
     with refused_unless(holds):
         with c.inside(c.call("batch", **options)) as collected:
             _fill(collected, changes)
         _committed(c, {key: Own(*change) for key, change in changes})
+
+
+@operation
+def write__observed(c):
+    """While the batch is in flight, transactions see all of it or none."""
+    value = b"%d" % c.rng.getrandbits(60)
+    batch = _fill(WriteBatch(codec=c.codec), [(key, (value, None)) for key in c.keys])
+    with ThreadPoolExecutor(1) as thread:
+        writing = thread.submit(c.call, "write", batch)
+        for _ in range(OBSERVATIONS_MAX):
+            seen = c.wait(c.db.transact(lambda tx: tx.get_many(c.keys)))
+            assert [*seen.values()].count(value) in (0, len(c.keys)), f"The batch is half applied: {seen!r:.600}"
+            if writing.done():
+                break
+        writing.result()
+    _committed(c, dict.fromkeys(c.keys, Own(value, None)))

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Any, Literal, overload
 
 from shardkv.client.aio.client_base import AsyncClientBase, Key, Value
 from shardkv.client.core import requests
 from shardkv.client.core.arguments import Out
+from shardkv.client.core.atomic_batch import OneShardBatchCall, name_the_option, spans_shards
 from shardkv.client.core.partial import PartialDict, wants_partial
+from shardkv.errors import BatchTooLarge, ShardKVError
 from shardkv.transactions.aio import drive
 from shardkv.transactions.arguments import to_keys
 from shardkv.units import Ttl, Ttls
@@ -115,41 +117,67 @@ class AsyncClientBatches(AsyncClientBase[Out, Value, In]):
         batch: WriteBatch[In],
         *,
         if_versions: Mapping[str, int] | Mapping[bytes, int] | None = None,
-        atomic: bool = False,
+        atomic: bool = True,
         timeout: float | None = None,
     ) -> int | None:
-        """Apply `batch` in one request, atomically per shard, and return the version of its operations.
+        """Apply all of `batch` or nothing, and return the version of its operations.
+
+        A batch within one shard is one plain write. Across shards it is a transaction, and is synced.
 
         Returns None if the batch spans several shards or is empty; an empty batch is not sent and its conditions are
         not checked. `if_versions`: apply the batch only if each of these keys has this version (0: does not exist).
-        The keys need not be in the batch. `atomic`: apply all of the batch or nothing, as a transaction, whatever
-        shards its keys and conditions are in. Without it, conditions require that all keys are in one shard, for
-        example through a common {tag}.
+        The keys need not be in the batch. `atomic`: if false, each shard applies or refuses its own part, which is
+        faster across shards. Conditions then require that all keys are in one shard, as with a common {tag}.
 
         Raises BatchTooLarge if the batch does not fit in one request, ConditionFailed if a version differs, and
-        InvalidArgument, with the keys, if `if_versions` is used across shards without `atomic`.
+        InvalidArgument, with the keys, if `if_versions` is used across shards with `atomic=False`.
         """
-        if atomic:
-            changes, conditions = requests.atomic_write(batch, self._limits, if_versions=if_versions)
-            if self._codec is not None:
-                batch.require_codec()
-            retries = self._retries(timeout)
-            return await drive(retries.write(changes, conditions), self._sender(retries))
-        calls = await self._within_limits(lambda: requests.write(batch, self._limits, if_versions=if_versions), timeout)
+        requests.require_batch(batch)
         if self._codec is not None:
             batch.require_codec()
-        await self._run(calls, timeout)
-        return requests.common_version(calls)
+        try:
+            calls = await self._within_limits(
+                lambda: requests.write(batch, self._limits, if_versions=if_versions), timeout
+            )
+        except BatchTooLarge:
+            if atomic:
+                with suppress(BatchTooLarge):  # a transaction has each key once, so it may still fit
+                    return await self._commit_batch(batch, if_versions, timeout)
+            raise
+        if not (atomic and calls):
+            await self._run(calls, timeout)
+            return requests.common_version(calls)
+        if not spans_shards(calls[0].rows.keys, self._transport.view()):
+            call = OneShardBatchCall(calls[0].rows)
+            try:
+                await self._run([call], timeout)
+                return requests.common_version([call])
+            except ShardKVError:
+                if not call.needs_transaction:
+                    raise
+        try:
+            return await self._commit_batch(batch, if_versions, timeout)
+        except ShardKVError as error:
+            if not if_versions:  # conditions across shards need the transaction
+                name_the_option(error)
+            raise
+
+    async def _commit_batch(
+        self, batch: WriteBatch[In], if_versions: Mapping[str, int] | Mapping[bytes, int] | None, timeout: float | None
+    ) -> int | None:
+        changes, conditions = requests.atomic_write(batch, self._limits, if_versions=if_versions)
+        retries = self._retries(timeout)
+        return await drive(retries.write(changes, conditions), self._sender(retries))
 
     @asynccontextmanager
     async def batch(
         self,
         *,
         if_versions: Mapping[str, int] | Mapping[bytes, int] | None = None,
-        atomic: bool = False,
+        atomic: bool = True,
         timeout: float | None = None,
     ) -> AsyncIterator[WriteBatch[In]]:
-        """Collect puts and deletes, and apply them at exit, atomically per shard. An exception discards them.
+        """Collect puts and deletes, and apply all or none of them at exit. An exception discards them.
 
         `if_versions`, `atomic`: as in `write`.
         """

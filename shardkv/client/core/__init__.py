@@ -5,6 +5,7 @@
     cluster_bond, cluster_folder which cluster it accepts there
     requests                     turns an operation into calls, and their results into what users get
     calls, outcome               the state of one call, and what a reply or a lost connection means for it
+    atomic_batch                 when a batch is a plain write, and when a transaction
     retries, connecting          when a call is sent again; deadlines, and the errors of a failed connect
     endurance                    lets the calls of a restore outlast an overload
     direct, direct_page          the calls that bypass the router

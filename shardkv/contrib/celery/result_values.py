@@ -132,7 +132,7 @@ class ResultValues:
     def _commit(self, key: bytes, stored: bytes | str | None, ttl: float | None, versions: dict[bytes, int]) -> None:
         """Put or delete `key` if `versions` still hold, and delete its pieces that are not among them."""
         pieces = list(self._db.scan(prefix=self._prefix_of(key), keys_only=True))
-        with self._db.batch(if_versions=versions, atomic=bool(pieces) or len(versions) > 1) as batch:
+        with self._db.batch(if_versions=versions) as batch:
             if stored is None:
                 batch.delete(key)
             else:

@@ -7,7 +7,7 @@ import os
 import time
 from collections.abc import Callable, Iterable, Sequence
 
-from shardkv.errors import ConditionFailed, InvalidArgument
+from shardkv.errors import ConditionFailed
 from shardkv.layers.aio import AsyncRawStore
 from shardkv.layers.eviction import warn_of_eviction
 from shardkv.queues.aio.unique import holder_for_put
@@ -87,12 +87,7 @@ class AsyncQueueStore:
             batch.put_many(keys, [b""] * len(keys), ttl=lease_s)
         if not versions:  # a plain write across shards could then store a job without its payload
             return await self.db.write(batch, atomic=len(batch) > len(changes))
-        try:
-            return await self.db.write(batch, if_versions=versions)
-        except InvalidArgument as error:
-            if "shards" not in error.detail:
-                raise
-        return await self.db.write(batch, if_versions=versions, atomic=True)  # a range keyspace has split the queue
+        return await self.db.write(batch, if_versions=versions)
 
     async def try_apply(self, changes: Sequence[JobChange]) -> bool:
         """Apply all changes, or return false if a condition does not hold."""

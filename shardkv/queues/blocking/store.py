@@ -7,7 +7,7 @@ import os
 import time
 from collections.abc import Callable, Iterable, Sequence
 
-from shardkv.errors import ConditionFailed, InvalidArgument
+from shardkv.errors import ConditionFailed
 from shardkv.layers.blocking import RawStore
 from shardkv.layers.eviction import warn_of_eviction
 from shardkv.queues.arguments import JOBS_PER_WRITE_MAX, UniqueWhile, to_list
@@ -87,12 +87,7 @@ class QueueStore:
             batch.put_many(keys, [b""] * len(keys), ttl=lease_s)
         if not versions:  # a plain write across shards could then store a job without its payload
             return self.db.write(batch, atomic=len(batch) > len(changes))
-        try:
-            return self.db.write(batch, if_versions=versions)
-        except InvalidArgument as error:
-            if "shards" not in error.detail:
-                raise
-        return self.db.write(batch, if_versions=versions, atomic=True)  # a range keyspace has split the queue
+        return self.db.write(batch, if_versions=versions)
 
     def try_apply(self, changes: Sequence[JobChange]) -> bool:
         """Apply all changes, or return false if a condition does not hold."""

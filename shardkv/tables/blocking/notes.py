@@ -157,6 +157,6 @@ def compare_noted(
         for key in settled:
             batch.delete(key)
         with suppress(ShardKVError):  # without the grant, or on a read-only disk, they stay
-            store.write(batch)
+            store.write(batch, atomic=False)  # a full disk would refuse a transaction
             known.compared_notes.difference_update(settled)
     return bool(notes)

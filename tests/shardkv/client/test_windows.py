@@ -124,7 +124,7 @@ async def read_twice(tx):
 
 
 def batch():
-    (written := WriteBatch()).put("key", "")
+    (written := WriteBatch()).put_many(["key", "other"], ["", ""])
     return written
 
 
@@ -140,7 +140,7 @@ CALLS = {
     "count": lambda db: db.count(),
     "transact": lambda db: db.transact(put_in),
     "overlapping reads": lambda db: db.transact(read_twice),
-    "atomic batch": lambda db: db.write(batch(), atomic=True),
+    "atomic batch": lambda db: db.write(batch()),
     "append": lambda db: db.append("{log}", ""),
     "table": lambda db: db.table(Table("items", Item, key="name")).put(Item("tea")),
     "queue": lambda db: db.queue("jobs").put_many(["a", "b"]),

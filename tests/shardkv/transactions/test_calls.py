@@ -375,7 +375,7 @@ def test_an_atomic_batch_fails_as_a_whole_on_any_condition(db):
     assert [*db.get_many(KEYS).values()] == [1] * 4 + [0] * 4
     if isinstance(db, Client):
         with pytest.raises(InvalidArgument, match="atomic=True"):
-            db.write(batch, if_versions=versions)
+            db.write(batch, if_versions=versions, atomic=False)
 
 
 def test_concurrent_transfers_and_inserts_keep_their_invariants(db):

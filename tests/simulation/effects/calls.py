@@ -130,7 +130,7 @@ _CLIENT_WRITES = {
     "batch_put": Write(lambda c: c.db.batch_put([c.key] * 2, [b"", c.value], ttl=[1, None]), "set", "clear"),
     "batch": Write(_batch, "set", "set"),
     "batch if_versions": Write(lambda c: _batch(c, if_versions={c.key: c.version}), "set", "set"),
-    "batch atomic": Write(lambda c: _batch(c, with_other=True, atomic=True), "set", "set"),
+    "batch atomic": Write(lambda c: _batch(c, with_other=True), "set", "set"),
     "incr": Write(lambda c: c.db.incr(c.key, AMOUNT), "add"),
     "incr ttl": Write(lambda c: c.db.incr(c.key, AMOUNT, ttl=c.ttl), "add", "set"),
     "incr ttl_if_new": Write(lambda c: c.db.incr(c.key, AMOUNT, ttl_if_new=c.ttl), "add", "set if new"),

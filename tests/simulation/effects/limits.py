@@ -71,7 +71,7 @@ class Limits(Audit):
         batch.delete(next(iter(ballast)))
         batch.put(self.new_key(), bytes(MAX_BYTES // 4 + RESERVE_BYTES + 100))
         with refused(KeyspaceFull, "A write that deletes, but exceeds the reserve"):
-            self.db.write(batch, atomic=True)
+            self.db.write(batch)
         self.compare("In a full keyspace")
 
     def _use_the_last_bytes(self):

@@ -1,5 +1,6 @@
 """Promises about writes, removed by edits of the real code. They show that the checks of these promises work."""
 
+from shardkv.client.core.atomic_batch import OneShardBatchCall, bound_to_one_shard
 from shardkv.control.recovery import survivors
 from shardkv_node.engine.log.store_log import StoreLog
 from shardkv_node.engine.writes import dedupe
@@ -35,6 +36,16 @@ WRITE_REMOVALS = {
         "write_arrives_after_the_next_of_its_session",
         "applied twice",
         (dedupe.stale_write_error, "if number == record.number:", "if True:"),
+    ),
+    "atomic-batch/one-shard": (
+        "batch_meets_a_full_disk",
+        "half applied",
+        (bound_to_one_shard, "len(rows.keys) > 1", "False"),
+    ),
+    "atomic-batch/unknown-outcome": (
+        "reply_of_a_batch_is_lost_and_its_shard_splits",
+        "applied twice",
+        (OneShardBatchCall._may_have_been_applied, "bool(self.unknown)", "False"),
     ),
     "synced": (
         "ledger_on_single_copies",

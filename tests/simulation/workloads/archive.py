@@ -113,7 +113,7 @@ class Archive(OperatingSolo):
             values = [SECRET + b"%d" % next(self._numbers) + rng.randbytes(rng.choice([0, 1500])) for _ in keys[1:]]
             batch.put_many(keys[1:], values, ttl=ttl)
             batch.delete(keys[0])
-            self.db.write(batch)
+            self.db.write(batch, atomic=False)
             self._rows.delete(keys[0])
             for key, value in zip(keys[1:], values, strict=True):
                 self._rows.put(key, value, since(started_at), ttl=ttl)

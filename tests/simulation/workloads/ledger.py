@@ -502,7 +502,7 @@ class Ledger(Owner):
         self.keys.rows.delete(*keys)
 
     async def _batch(self):
-        batch, after, is_atomic = WriteBatch(), {}, rng.random() < 0.5
+        batch, after, is_atomic = WriteBatch(), {}, rng.random() < 0.75
         keys = self.keys.several()
         for key in keys + rng.choices(keys, k=2):
             after[key] = value, ttl = (self.keys.value(key) if rng.random() < 0.7 else None), self.keys.ttl()
@@ -513,7 +513,7 @@ class Ledger(Owner):
             conditions = {guard: expected}
         with self._writing(keys, is_atomic=is_atomic) as started_at:
             try:
-                await self._db.write(batch, atomic=is_atomic, if_versions=conditions)
+                await self._db.write(batch, if_versions=conditions, **({} if is_atomic else {"atomic": False}))
             except errors.ConditionFailed:
                 check(since(started_at), has_held=False)
                 return
@@ -523,7 +523,7 @@ class Ledger(Owner):
         await self._start_ttls(keys, started_at, is_applied=not is_atomic)
 
     async def _batch_if(self):
-        """Without `atomic`, a batch with a condition is refused unless all its keys are in one shard."""
+        """With `atomic=False`, a batch with a condition is refused unless all its keys are in one shard."""
         cluster, rows, batch = self._story.cluster, self.keys.rows, WriteBatch()
         if not cluster.progress.is_steady(scheduler.peek()):
             await self._batch()
@@ -534,7 +534,7 @@ class Ledger(Owner):
         expected, check = await self._condition(guard := rng.choice([*values, self._key(None)]))
         with self._writing(values, is_atomic=False) as started_at:
             try:
-                await self._db.write(batch, if_versions={guard: expected})
+                await self._db.write(batch, if_versions={guard: expected}, atomic=False)
                 has_held = True
             except errors.ConditionFailed:
                 has_held = False

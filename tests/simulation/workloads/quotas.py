@@ -71,7 +71,7 @@ class Quota(OperatingSolo):
         for key in deleted:
             batch.delete(key)
         try:
-            self.db.write(batch, atomic=len(rows) + len(deleted) > 1)
+            self.db.write(batch)
         except KeyspaceFull as error:
             # Cut off from the others, a node goes by the sizes that it has last heard.
             has_reason = after > self._max_bytes or not self.cluster.progress.is_steady(started_at - SETTLE_S)

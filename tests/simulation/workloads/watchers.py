@@ -275,8 +275,8 @@ class Watchers:
                 lambda: db.persist(key),  # noqa: B023
                 lambda: db.pop(key),  # noqa: B023
                 lambda: db.delete_range(prefix=key[:-1]),  # noqa: B023
+                lambda: db.write(batch, atomic=False),  # noqa: B023
                 lambda: db.write(batch),  # noqa: B023
-                lambda: db.write(batch, atomic=True),  # noqa: B023
             ]
             with self._expecting(errors.TransactionConflict):
                 await rng.choice(calls)()

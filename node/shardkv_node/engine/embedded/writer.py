@@ -187,9 +187,7 @@ class EngineWriter(EngineReader[Value], Generic[Value, In]):
         self._submit(write)
         return bool(write.existed and write.existed[0])
 
-    def write(
-        self, batch: WriteBatch[In], *, if_versions: Mapping[Any, int] | None = None, atomic: bool = False
-    ) -> int:
+    def write(self, batch: WriteBatch[In], *, if_versions: Mapping[Any, int] | None = None, atomic: bool = True) -> int:
         """Apply all operations of a batch atomically and in order; return their version.
 
         `if_versions`: apply it only if each of these keys, in the batch or not, has this version (0: does not exist).
@@ -217,7 +215,7 @@ class EngineWriter(EngineReader[Value], Generic[Value, In]):
         return write.version
 
     @contextmanager
-    def batch(self, *, if_versions: Mapping[Any, int] | None = None, atomic: bool = False) -> Iterator[WriteBatch[In]]:
+    def batch(self, *, if_versions: Mapping[Any, int] | None = None, atomic: bool = True) -> Iterator[WriteBatch[In]]:
         """Collect puts and deletes, and apply all of them at the end of the block:
 
             with engine.batch() as batch:
