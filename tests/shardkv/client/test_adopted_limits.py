@@ -72,9 +72,9 @@ async def test_a_first_call_may_exceed_the_defaults(raised, direct):
         db.put("k", value)
     with Client(raised, timeout=60) as db:
         with pytest.raises(ValueTooLarge, match=r"ping\(\) first"):
-            db.write(batch, atomic=True)
+            db.transact(lambda tx: tx.put("k", value))
         db.ping()
-        db.write(batch, atomic=True)
+        db.transact(lambda tx: tx.put("k", value))
 
 
 @pytest.mark.long

@@ -107,7 +107,7 @@ def test_a_batch_that_does_not_fit_is_refused_whole(limits):
     batch = WriteBatch()
     for number in range(3):
         batch.put(str(number), bytes(60))
-    with pytest.raises(BatchTooLarge, match="atomic batch"):
+    with pytest.raises(BatchTooLarge, match="a batch may hold"):
         requests.write(batch, limits)
 
 
