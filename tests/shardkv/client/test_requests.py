@@ -48,7 +48,7 @@ def test_text_and_bytes_are_the_same_key():
         (lambda: to_keys(7), InvalidArgument, "Expected a list of keys"),
         (lambda: requests.delete_many("abc", LIMITS), InvalidArgument, "Expected a list of keys"),
         (lambda: requests.delete_many(["a", 1], LIMITS), InvalidArgument, "not int"),
-        (lambda: requests.write({"k": "v"}, LIMITS), InvalidArgument, "WriteBatch"),
+        (lambda: requests.require_batch({"k": "v"}), InvalidArgument, "WriteBatch"),
     ],
 )
 def test_bad_arguments_are_refused_with_a_sentence(make, error, says):
