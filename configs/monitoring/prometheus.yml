@@ -1,6 +1,10 @@
 # Scrapes a cluster that was started with `shardkv cluster up --web`:
 #
+#   shardkv user add prometheus | install -m 600 /dev/stdin configs/monitoring/shardkv-token
+#   shardkv user grant prometheus monitor
 #   prometheus --config.file configs/monitoring/prometheus.yml
+#
+# The account of Prometheus must be able to read shardkv-token. See docs/monitoring.md.
 
 global:
   scrape_interval: 15s
@@ -16,7 +20,7 @@ scrape_configs:
     # params: {local: ["1"]}
     static_configs:
       - targets: ["127.0.0.1:7480"]
-    # With TLS and users, as in Kubernetes and after `shardkv host up`, log in as a user with the right `monitor`:
+    basic_auth: {username: prometheus, password_file: shardkv-token}
+    # With TLS, as in Kubernetes and after `shardkv host up`:
     # scheme: https
     # tls_config: {ca_file: ca.pem}
-    # basic_auth: {username: prometheus, password_file: token}

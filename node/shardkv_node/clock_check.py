@@ -146,7 +146,13 @@ class ClockCheck:
         """Listen at the node's address under another name, so that no peer takes the node for started."""
         log.warning("clock_ahead reason=%r", self._reason)
         settings, me = self._settings, replace(self._me, name=self._me.name + WAITS_FOR_CLOCK)
-        server = Server(self, me=lambda: me, limits=settings.limits, requires_users=settings.requires_users)
+        server = Server(
+            self,
+            me=lambda: me,
+            limits=settings.limits,
+            requires_users=settings.requires_users,
+            serves_all_accounts=settings.serves_all_accounts,
+        )
         server.service_unready = lambda: "Waiting for a wrong clock to be corrected."
         await listen_inside(server, settings.bind, settings.port, settings.advertise, settings.socket)
         return server

@@ -190,7 +190,7 @@ def _arguments(host: HostRecord, service: str, bind: str) -> str:
     if service == "web":
         login = ""
         if old is not None and not old.access.requires_users:
-            login = " --old-access open"
+            login = " --old-access open" + ("" if old.access.serves_all_accounts else f" --old-owner {old.user}")
         elif old is not None and old.access.allows_anonymous:
             login = " --old-access anonymous"
         return f"web --router {metas} --port {port}{login} {config}"

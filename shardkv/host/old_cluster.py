@@ -122,6 +122,7 @@ def read_heritage(directory: str, peers: Sequence[str]) -> Heritage:
             requires_tls=bool(ca or certificates) and config.tls.mode == "require",
             requires_users=config.requires_users,
             allows_anonymous=config.auth.anonymous,
+            insecure=config.cluster.insecure,
         ),
         names=certificate_names(config),
         nodes=sorted(record.name for record in records if record.role == "node"),

@@ -41,10 +41,13 @@ def check_restart(directories: list[str]) -> None:
 
 
 def restart(machine: Machine, directories: list[str], timeout_s: float) -> None:
-    """Restart the processes one at a time, then the services, then the launcher. Raises ShardKVError."""
+    """Restart the processes one at a time, then the services, then the launcher. Raises ShardKVError.
+
+    The caller has asked about other accounts.
+    """
     command = [sys.executable, "-P", "-m", "shardkv", "cluster", "restart", f"--timeout={timeout_s}"]
     for directory in directories:
-        machine.run(*command, "--rolling", f"--data-dir={directory}")
+        machine.run(*command, "--rolling", "--yes", f"--data-dir={directory}")
     changes.refresh(machine, None, restarts_all=True)
     for directory in directories:  # last, since a unit may forbid it
         machine.run(*command, "launcher", f"--data-dir={directory}")

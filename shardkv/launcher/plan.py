@@ -19,7 +19,7 @@ from shardkv.launcher.state import ClusterFile, ClusterPaths, ProcessesFile, Sta
 from shardkv.names import check_name, is_name
 from shardkv.platform.extras import require_extras
 from shardkv.platform.interpreter import python_executable
-from shardkv.server.config import ClusterSection, Config
+from shardkv.server.config import ClusterSection, Config, load_config
 from shardkv.transport.address import format_address, is_loopback
 from shardkv.units import counted
 
@@ -232,9 +232,16 @@ def _router(plan: ClusterPlan, number: int) -> ProcessSpec:
         arguments.append("--reuse-port")
     if plan.config.router.lua != "owner":
         arguments.append("--lua" if plan.config.router.lua else "--no-lua")
-    if not is_loopback(plan.bind) and not plan.config.is_secure:
+    if _needs_insecure_option(plan):
         arguments.append("--insecure")
     return _spec(plan, name, "router", ["shardkv_router", "run"], arguments)
+
+
+def _needs_insecure_option(plan: ClusterPlan) -> bool:
+    """On loopback, the key in a file changes no command. So it can be set for a rolling restart."""
+    if not is_loopback(plan.bind):
+        return not plan.config.is_secure
+    return plan.config.cluster.insecure and not load_config(plan.config_file).cluster.insecure
 
 
 def start_options(plan: ClusterPlan) -> StartOptions:

@@ -135,14 +135,14 @@ def ask(address: str, op: Op, message: Any, *, timeout_s: float, cluster_id: str
     """Send one request on a new connection, and return the reply. Raises ShardKVError."""
     deadline = time.monotonic() + timeout_s
     try:
-        connection = _connect(address, deadline, cluster_id)
+        connection = connect(address, deadline, cluster_id)
     except OSError as error:
         raise UnavailableError(f"{address} does not answer: {reason_of(error)}.") from error
     with closing(connection):
         return connection.call(op, message, deadline)
 
 
-def _connect(address: str, deadline: float, cluster_id: str | None = None) -> BlockingConnection:
+def connect(address: str, deadline: float, cluster_id: str | None = None) -> BlockingConnection:
     """Open a connection. Raises ShardKVError, OSError."""
     me = Identity("launcher", "launcher", cluster_id)
     return BlockingConnection.open(
@@ -190,7 +190,7 @@ class DesiredNodesWatcher:
     def _run(self) -> None:
         while not self._closed.is_set():
             try:
-                with closing(_connect(self._address, time.monotonic() + REPLY_GRACE_S)) as connection:
+                with closing(connect(self._address, time.monotonic() + REPLY_GRACE_S)) as connection:
                     while not self._closed.is_set():
                         deadline = time.monotonic() + WATCH_TIMEOUT_MS / 1000 + REPLY_GRACE_S
                         request = MetaWatch(self._topology.revision, WATCH_TIMEOUT_MS)

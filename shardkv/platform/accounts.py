@@ -37,11 +37,18 @@ def peer_account(connection: Any) -> int | None:
     """
     try:
         ours, theirs = connection.getsockname(), connection.getpeername()
-        account = _from_kernel(theirs, ours) if sys.platform == "linux" else from_processes(theirs, ours)
+        account = account_at(theirs, ours)
         connection.getpeername()  # raises after a reset, which frees the peer's port for another account
     except OSError:
         return None
     return account
+
+
+def account_at(local: Any, remote: Any) -> int | None:
+    """Return the user id of the TCP socket with these ends, or None."""
+    with suppress(OSError):
+        return _from_kernel(local, remote) if sys.platform == "linux" else from_processes(local, remote)
+    return None
 
 
 def _from_kernel(local: Any, remote: Any) -> int | None:

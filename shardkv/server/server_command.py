@@ -27,6 +27,12 @@ config_option = click.option(
 )
 secure_option = click.option("--secure", is_flag=True, default=None, hidden=True)
 """`cluster up --secure` passes this to its processes."""
+insecure_option = click.option(
+    "--insecure",
+    is_flag=True,
+    default=None,
+    help="Serve other accounts or machines without a login.",
+)
 old_socket_option = click.option("--old-socket", hidden=True)
 """`host up --adopt` passes this to nodes and routers."""
 lua_option = click.option(
@@ -65,7 +71,7 @@ server_options = combined(
     click.option("--socket", metavar="PATH", help="Unix socket that processes of the same user connect to."),
     config_option,
     click.option("--log-file", metavar="FILE", help="Log to this file, with rotation, instead of stderr."),
-    click.option("--insecure", is_flag=True, default=None, help="Allow an address that other machines can reach."),
+    insecure_option,
     secure_option,
 )
 """The options of every program. Pass their values, with --name and --port, to `run_server`."""
@@ -131,6 +137,7 @@ def run_server(
             "tls": tls_of(config),
             "requires_users": config.requires_users,
             "allows_anonymous": config.auth.anonymous,
+            "serves_all_accounts": cluster.insecure,
             "old_socket": given.get("old_socket"),
             "zone": cluster.zone,
         }

@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 
 from shardkv.platform.system import peer_process
-from shardkv.transport.address import format_address
+from shardkv.transport.address import format_address, is_loopback
 from shardkv.wire.hello import Identity
 
 OWNER_FILE = "owner.json"
@@ -41,6 +41,12 @@ class OldAccess(msgspec.Struct, frozen=True, kw_only=True):
     requires_tls: bool
     requires_users: bool
     allows_anonymous: bool = True
+    insecure: bool = False
+
+    @property
+    def serves_all_accounts(self) -> bool:
+        """As in `Guard`. Without users, only --insecure can have allowed another address than loopback."""
+        return self.insecure or not all(map(is_loopback, self.ips))
 
     def covers(self, sockname: Any) -> bool:
         """Return whether the local end of a connection is an old address."""

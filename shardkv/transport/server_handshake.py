@@ -45,8 +45,13 @@ class ServerHandshake:
         rules = old if old is not None and old.covers(self._get_info("sockname")) else server.guard
         self.allows_anonymous: bool = rules.allows_anonymous
         self.requires_users: bool = rules.requires_users
-        is_local = sock is not None and not self._uses_socket and is_loopback(self.link.host)
-        self._has_own_account = is_local and not self.requires_users and is_own_account(peer_account(sock))
+        self._serves_all_accounts = rules.serves_all_accounts and not self.requires_users
+        may_use_account = not (self._uses_socket or self.requires_users)
+        is_remote = self._serves_all_accounts and not is_loopback(self.link.host)
+        self.account = peer_account(sock) if may_use_account and sock is not None and not is_remote else None
+        """The user id of the peer on this machine, if that matters and can be determined."""
+        self.is_stranger = may_use_account and not (self._serves_all_accounts or is_own_account(self.account))
+        """Whether the peer needs a login or the secret only because of its account."""
         self.lacks_tls = rules.requires_tls and not self._uses_socket and not self.link.fingerprint
         """Such a peer can only ask for the path of the Unix socket."""
         self.user = ""
@@ -60,13 +65,15 @@ class ServerHandshake:
     def trusted(self) -> bool:
         """Whether the peer may change the cluster: it uses the Unix socket, or knows the secret.
 
-        A server without a socket, a secret and users trusts every peer. A peer that logs in gives this up.
+        A server without a socket, a secret and users trusts every peer that it serves. A login gives this up.
         """
         server = self._server
         if self.user or self.lacks_tls:
             return False
         if self.secret or self._uses_socket:
             return True
+        if self.is_stranger:
+            return False
         return server.socket is None and server.me().secret is None and not server.guard.requires_users
 
     @property
@@ -75,7 +82,9 @@ class ServerHandshake:
 
         An account counts only on loopback, and where no login is required. A peer that logs in gives this up.
         """
-        return not (self.user or self.lacks_tls) and bool(self.secret or self._uses_socket or self._has_own_account)
+        if self.user or self.lacks_tls:
+            return False
+        return bool(self.secret) or self._uses_socket or is_own_account(self.account)
 
     @property
     def depends_on_old_access(self) -> bool:
@@ -99,7 +108,7 @@ class ServerHandshake:
         can_use_socket = is_beside(hello.end, self._get_info("peername"), self._get_info("sockname"))
         if self.lacks_tls and not (can_use_socket and path):
             raise tls_required()
-        guard = self._server.guard
+        guard, lacked = self._server.guard, "account" if self.is_stranger else "login"
         return hello, me.hello(
             ordered=hello.ordered,
             limits=[getattr(self._server.limits, name) for name in ANNOUNCED],
@@ -107,7 +116,8 @@ class ServerHandshake:
             shares_port=self._server.shares_port,
             tls_name=None if me.tls is None else me.tls.name,
             requires_users=self.requires_users,
-            needs="tls" if self.lacks_tls else None if guard.rights_of(self) else "login",
+            needs="tls" if self.lacks_tls else None if guard.rights_of(self) else lacked,
+            serves_all_accounts=self._serves_all_accounts,
         )
 
     def check_secret(self, hello: Hello) -> Hello:

@@ -72,7 +72,7 @@ def _static(content: bytes, media_type: str) -> Endpoint:
 
 def _with_login(endpoint: Endpoint, login: WebLogin) -> Endpoint:
     async def with_login(request: Request) -> Response:
-        if not login.required:
+        if not (login.required or await login.is_stranger(request)):
             request.state.rights = Rights(everywhere=OPEN_RIGHTS)
             response = await endpoint(request)
             if not login.required:  # this may have been the first contact with the cluster

@@ -69,6 +69,8 @@ class Collector:
         self._entry.start()
         self._channels: dict[Target, Channel] = {}
         self._last = ClusterSample(0, [], None, [])
+        self.serves_all_accounts = False
+        """Whether the routers let every account in without a login, as of the last snapshot that reached one."""
         self._fresh_until = 0.0
         self._lock = asyncio.Lock()
 
@@ -103,6 +105,9 @@ class Collector:
             await self._channels.pop(gone).close()
         states |= await self._ask_all([target for target in targets if target not in states])
         processes = [*(states[target] for target in targets), *members]
+        routers = [channel for (role, _, _), channel in self._channels.items() if role == "router"]
+        if hellos := [each.remote for each in routers if each.connected and each.remote]:
+            self.serves_all_accounts = all(hello.serves_all_accounts for hello in hellos)
         shards = self._last.shards if shards is None else shards
         return ClusterSample(time_ns() // 1_000_000, processes, status, shards, problem)
 

@@ -1,4 +1,4 @@
-"""The connections of the web process: their number, and their TLS.
+"""The connections of the web process: their number, their TLS, and their accounts.
 
 uvicorn's own limit refuses new requests for as long as idle connections stay open, and does not count connections in
 their TLS handshake. Here a new connection closes an old one instead.
@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
+from shardkv.platform.accounts import peer_account
 from shardkv.transport.tls_transport import TlsTransport
 
 if TYPE_CHECKING:
@@ -61,6 +62,7 @@ class _WebArrival(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport = cast(asyncio.Transport, transport)
+        self._http.app_state = {"account": peer_account(transport.get_extra_info("socket"))}  # for `request.state`
         self._connections.add(transport, self._http)
         if self._connections.tls is None:
             transport.set_protocol(self._http)

@@ -1,7 +1,7 @@
 """The login of the web process: HTTP Basic authentication of a user with the right `monitor`.
 
-Invariant: a login is needed once the configuration or any process says that the cluster requires users. While the
-metadata is unreachable, the last known users apply.
+Invariant: a login is needed once the configuration or any process says that the cluster requires users. Otherwise only
+other accounts need one. While the metadata is unreachable, the last known users apply.
 """
 
 from __future__ import annotations
@@ -14,11 +14,13 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 
 from shardkv.errors import AuthError, UnavailableError
+from shardkv.platform.accounts import is_own_account
 from shardkv.security.access import Rights
 from shardkv.topology.users import ANONYMOUS, UserDocument
 from shardkv.transport.address import is_loopback
 from shardkv.transport.passwords import Passwords
 from shardkv.web.collector import Collector
+from shardkv.wire.hello import other_account
 from shardkv.wire.messages import NAME_LENGTH_MAX, Login
 
 REFRESH_WAIT_S = 0.5
@@ -29,9 +31,21 @@ class WebLogin:
     """Decides who may see the page and the metrics."""
 
     def __init__(
-        self, collector: Collector, *, required: bool, is_open: bool = False, allows_anonymous: bool = True
+        self,
+        collector: Collector,
+        *,
+        required: bool,
+        is_open: bool = False,
+        allows_anonymous: bool = True,
+        serves_all_accounts: bool = False,
+        old_owner: int | None = None,
     ) -> None:
-        """`is_open`: it asks for no login, although the cluster has users. That is a part of an old access."""
+        """`is_open`: it asks for no login, although the cluster has users. That is a part of an old access.
+
+        `old_owner`: the account that owned the cluster before its adoption.
+        """
+        self._serves_all_accounts = serves_all_accounts
+        self._old_owner = old_owner
         self._is_open = is_open
         self._anonymous = ANONYMOUS if allows_anonymous else ""
         self._collector = collector
@@ -44,6 +58,14 @@ class WebLogin:
     def required(self) -> bool:
         self._required = self._required or self._collector.requires_users
         return self._required and not self._is_open
+
+    async def is_stranger(self, request: Request) -> bool:
+        """Return whether a request needs a login because of its account."""
+        account = request.state.account
+        if self._serves_all_accounts or is_own_account(account) or (account and account == self._old_owner):
+            return False
+        await self._collector.snapshot()
+        return not self._collector.serves_all_accounts
 
     async def refusal(self, request: Request) -> Response | None:
         """Return the response that refuses a request; None: it is allowed, and `request.state.rights` is set."""
@@ -64,7 +86,10 @@ class WebLogin:
         if may_monitor:
             request.state.rights = rights
             return None
-        return PlainTextResponse("Log in as a user with the right 'monitor'.\n", 403 if login else 401, CHALLENGE)
+        reason = "" if login or self.required else f"{other_account()}\n"
+        return PlainTextResponse(
+            f"{reason}Log in as a user with the right 'monitor'.\n", 403 if login else 401, CHALLENGE
+        )
 
     async def _current_users(self) -> dict[str, UserDocument]:
         if self._refresh is None or self._refresh.done():

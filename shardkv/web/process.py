@@ -53,9 +53,12 @@ class WebProcess:
         secret: bytes | SecretFile | None,
         insecure: bool,
         old_access: str | None = None,
+        old_owner: int | None = None,
     ) -> None:
         old_access = old_access if is_loopback(bind) else None
         self._is_open = old_access == "open"
+        self._old_owner = old_owner
+        self._serves_all_accounts = insecure or config.cluster.insecure or (self._is_open and old_owner is None)
         self._allows_anonymous = config.auth.anonymous or old_access == "anonymous"
         tls, port = tls_of(config), config.cluster.web_port
         self._https = None if is_loopback(bind) else tls
@@ -81,7 +84,12 @@ class WebProcess:
         collector = Collector(self._addresses, self._me)
         surveyor = QueueSurveyor(self._me)
         login = WebLogin(
-            collector, required=self._requires_users, is_open=self._is_open, allows_anonymous=self._allows_anonymous
+            collector,
+            required=self._requires_users,
+            is_open=self._is_open,
+            allows_anonymous=self._allows_anonymous,
+            serves_all_accounts=self._serves_all_accounts,
+            old_owner=self._old_owner,
         )
         server = _Server(
             uvicorn.Config(

@@ -121,8 +121,8 @@ def authenticate(me: Identity, peer: Hello, link: Carrier) -> Exchange:
     """Prove the secret and log in, if `me` has the means. `peer`: the result of `greet`. Raises AuthError."""
     if peer.needs == "tls":
         raise tls_required()
-    if peer.needs == "login" and me.login is None and me.secret is None:
-        raise login_required()
+    if peer.needs in ("login", "account") and me.login is None and me.secret is None:
+        raise login_required() if peer.needs == "login" else other_account()
     if me.secret is not None and link.host:
         challenge = os.urandom(CHALLENGE_BYTES)
         answer = Hello.decode((yield Op.HELLO, me.hello(challenge=challenge)))
@@ -145,6 +145,14 @@ def login_required() -> AuthError:
     return AuthError(
         "This cluster requires authentication.",
         hint="Log in with a user and a password; commands read SHARDKV_USER and SHARDKV_PASSWORD.",
+    )
+
+
+def other_account() -> AuthError:
+    return AuthError(
+        "Without a login, this cluster serves only the account that runs it, and root. This connection is from another "
+        "account, or from one that cannot be determined.",
+        hint="Log in as a user (see `shardkv user --help`), or start the cluster with --insecure.",
     )
 
 

@@ -38,7 +38,9 @@ async def test_the_old_rights_apply_only_at_the_old_address(had_users):
     me = Identity("router", "router-1", secret=b"s", tls=Mock(mode="require"))
     server = Server(Mock(), me=lambda: me, requires_users=True)
     server.guard.allows_anonymous = False
-    server.guard.old_access = OldAccess(ips=["127.0.0.1"], port=7400, requires_tls=False, requires_users=had_users)
+    server.guard.old_access = OldAccess(
+        ips=["127.0.0.1"], port=7400, requires_tls=False, requires_users=had_users, insecure=True
+    )
     anonymous = UserDocument("anonymous", grants=(Grant("read", "default"),))
     server.guard.update(Topology().with_entries(1, [(f"{USERS}anonymous", encode_document(anonymous))]))
 

@@ -65,7 +65,7 @@ def test_from_one_machine_to_many(tmp_path):
         a, b, c, d, e, _ = world.net.addresses.values()
         developer.boot(world)
         mount_disks(world, "box-1")
-        launcher = developer.start(world, "launcher", f"{CHECKOUT} && ./run_cluster.sh")
+        launcher = developer.start(world, "launcher", f"{CHECKOUT} && ./run_cluster.sh --insecure")  # for the guest
         until(lambda: "is ready" in launcher() or "exit" in launcher(), timeout_s=120)
         version, cursor = developer.run(world, LOAD).split()
         follow = developer.start(world, "follow", "shardkv backup follow backups")

@@ -27,6 +27,11 @@ class PeerLogin:
         return self.guard.rights_of(self.peer) is None
 
     @property
+    def has_other_account(self) -> bool:
+        """Whether its account is why the peer needs a login, and it has not logged in yet."""
+        return self.peer.is_stranger and not self.peer.user
+
+    @property
     def user(self) -> str:
         return self.peer.user
 

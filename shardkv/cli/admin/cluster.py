@@ -23,6 +23,7 @@ from shardkv.cli.options import (
     SECONDS,
     SecondsType,
     as_json,
+    confirm,
     json_option,
     router_address,
     router_options,
@@ -32,10 +33,11 @@ from shardkv.cli.options import (
     size,
     wants_json,
     without_password,
+    yes_option,
 )
 from shardkv.cli.progress import cancel_slow_message, message_when_slow
 from shardkv.platform.this_machine import is_host, start_hint
-from shardkv.server.server_command import config_option, durability_option, lua_option
+from shardkv.server.server_command import config_option, durability_option, insecure_option, lua_option
 
 if TYPE_CHECKING:
     from shardkv.launcher.state import ClusterPaths
@@ -123,7 +125,7 @@ def cluster() -> None:
 @click.option("--bind", metavar="HOST", help="Address that the routers listen on.  [default: 127.0.0.1]")
 @click.option("--port", type=int, help="Port; 0 picks a free one.  [default: the previous port, initially 7400]")
 @click.option("--secure", is_flag=True, default=None, help="Require TLS and users, also in later starts.")
-@click.option("--insecure", is_flag=True, default=None, help="Allow an address that other machines can reach.")
+@insecure_option
 @click.option("--web", is_flag=True, default=None, help="Serve a status page and Prometheus metrics on 127.0.0.1.")
 @click.option("--web-port", type=int, help="Port of the status page; implies --web.  [default: 7480]")
 @lua_option
@@ -394,8 +396,11 @@ def _watched_routers(ctx: click.Context, router: str | None, data_dir: str | Non
 @_data_dir
 @config_option
 @click.option("--timeout", type=SECONDS, default=60.0, help="Seconds to wait for each process to restart.")
+@yes_option
 @json_option()
-def restart(*, name: str | None, rolling: bool, data_dir: str | None, config_file: str | None, timeout: float) -> None:
+def restart(
+    *, name: str | None, rolling: bool, yes: bool, data_dir: str | None, config_file: str | None, timeout: float
+) -> None:
     """Restart the process NAME of the cluster on this machine. It is killed if it hangs.
 
     --rolling restarts all of them one at a time: nodes, routers, then the metadata process. Calls wait, within their
@@ -417,6 +422,11 @@ def restart(*, name: str | None, rolling: bool, data_dir: str | None, config_fil
     A process that does not answer is killed after 2 seconds. One that answers has `stop_grace_ms` (10 seconds) to stop.
     In a rolling restart, each process waits until all others serve, and all replicas are in sync. A scan may have to
     wait for several nodes in a row. With `cluster up --routers 2`, clients always have a router.
+
+    # Other accounts
+
+    Up to 0.10.0, a cluster without logins serves every account of its machine. If others than its own and root are
+    connected to such routers or their status page, the command names them, and asks before it restarts anything.
 
     # Replacing the launcher
 
@@ -440,11 +450,15 @@ def restart(*, name: str | None, rolling: bool, data_dir: str | None, config_fil
             "Pass --rolling to restart one process at a time, or the name of one process. To restart all at once, "
             "run `shardkv cluster down`, then `up`."
         )
+    from shardkv.launcher.other_accounts import shut_out_of
     from shardkv.launcher.replacement import replace_launcher
     from shardkv.launcher.running_cluster import Restarted, restart_one, restart_rolling
 
     (config, layout), rows = _layout(data_dir, config_file), []
     grace_s = config.launcher.stop_grace_ms / 1000
+    has_port = name is None or name == "web" or name.startswith("router-")
+    if has_port and (question := shut_out_of(layout)):
+        confirm(question, yes=yes, declined="Nothing was restarted.")
     patient = click.get_current_context().get_parameter_source("timeout") is click.core.ParameterSource.DEFAULT
     with message_when_slow(f"Restarting {name or 'the cluster'} in {layout.directory} ..."):
         restarted: Iterable[Restarted]

@@ -16,7 +16,7 @@ from shardkv.cli.admin.host_service import service
 from shardkv.cli.admin.renewal import renew_certificates, secret
 from shardkv.cli.admin_options import plain
 from shardkv.cli.main import USAGE
-from shardkv.cli.options import SecondsType, as_json, json_option, show, wants_json
+from shardkv.cli.options import SecondsType, as_json, confirm, json_option, show, wants_json, yes_option
 from shardkv.cli.terminal import echo
 from shardkv.host.findings import SKIPPABLE_CHECKS
 from shardkv.host.layout import NODES_MAX, ROUTERS_MAX
@@ -375,14 +375,15 @@ _wait_option = click.option(
 @_force_option
 @_wait_option
 @_skip_option
+@yes_option
 @json_option()
-def restart(force: bool, timeout: float, skipped: tuple[str, ...]) -> None:
+def restart(force: bool, yes: bool, timeout: float, skipped: tuple[str, ...]) -> None:
     """Restart all services of this machine, as soon as the cluster survives the loss of one. Run it as root.
 
     It returns when that is true again, so that you can move on to the next machine. Do not run it on two at once.
 
     That includes the services of `host service`. If they serve a cluster of `cluster up`, it restarts that too, one
-    process at a time, and replaces its launcher.
+    process at a time, and replaces its launcher. If an upgrade would shut out connected accounts, it asks first.
 
     \b
     Example:
@@ -395,19 +396,29 @@ def restart(force: bool, timeout: float, skipped: tuple[str, ...]) -> None:
     stops its nodes before its etcd. Nodes do not wait if all stop at once, or if the metadata has already been down for
     that long.
     """
-    from shardkv.host import single_machine, upkeep
+    from shardkv.host import other_accounts, single_machine, upkeep
     from shardkv.host.machine import system_errors
 
     with system_errors():
         machine = _machine()
         if directories := _single_machine(overrides=force or bool(skipped)):
+            _confirm_restart(other_accounts.shut_out_of_clusters(directories), yes=yes)
             single_machine.restart(machine, directories, timeout)
             show({"address": "", "changes": machine.changes}, "The cluster and its services have restarted.")
             return
         own = upkeep.own_record()
         upkeep.check_restart(machine, own, skipped)
+        _confirm_restart(other_accounts.shut_out_of_host(own), yes=yes)
         upkeep.restart(machine, own, timeout, force=force)
     show({"address": own.address, "changes": machine.changes}, f"{own.address} has restarted. The cluster is ready.")
+
+
+def _confirm_restart(question: str, *, yes: bool) -> None:
+    if question:
+        instead = "This release is installed, so `shardkv host restart --yes` finishes the upgrade."
+        confirm(
+            question, yes=yes, instead=instead, declined="Nothing was restarted. Finish with `shardkv host restart`."
+        )
 
 
 def _single_machine(*, overrides: bool) -> list[str]:
@@ -426,8 +437,9 @@ def _single_machine(*, overrides: bool) -> list[str]:
 @_force_option
 @_wait_option
 @_skip_option
+@yes_option
 @json_option()
-def upgrade(source: str, force: bool, timeout: float, skipped: tuple[str, ...]) -> None:
+def upgrade(source: str, force: bool, yes: bool, timeout: float, skipped: tuple[str, ...]) -> None:
     """Install the release SOURCE with pip, and then do what `host restart` does. Run it on one machine at a time.
 
     SOURCE is a wheel, a folder or a git URL, with the extras that you use. Read docs/upgrading.md first.
@@ -441,7 +453,7 @@ def upgrade(source: str, force: bool, timeout: float, skipped: tuple[str, ...]) 
 
     # The new release writes its own units.
     command = [sys.executable, "-P", "-m", "shardkv", "host", "restart", f"--timeout={timeout}"]
-    command += [flag for flag, is_set in (("--force", force), ("--json", wants_json())) if is_set]
+    command += [flag for flag, is_set in (("--force", force), ("--yes", yes), ("--json", wants_json())) if is_set]
     command += [f"--skip-check={name}" for name in skipped]
     with system_errors():
         machine = _machine()

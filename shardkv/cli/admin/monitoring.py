@@ -11,7 +11,7 @@ import click
 
 from shardkv.cli.admin_options import plain, with_admin
 from shardkv.cli.options import json_option, router_address, router_options, show
-from shardkv.server.server_command import config_option, secure_option
+from shardkv.server.server_command import config_option, insecure_option, secure_option
 from shardkv.units import table
 
 if TYPE_CHECKING:
@@ -22,9 +22,10 @@ if TYPE_CHECKING:
 @router_options
 @click.option("--bind", metavar="HOST", default="127.0.0.1", help="Address to listen on.")
 @click.option("--port", "--web-port", type=int, help="Port to listen on; 0 picks a free one.  [default: 7480]")
-@click.option("--insecure", is_flag=True, help="Allow an address that other machines can reach.")
+@insecure_option
 @click.option("--secret-file", metavar="FILE", help="File with the secret of a cluster on several machines.")
 @click.option("--old-access", type=click.Choice(["open", "anonymous"]), hidden=True)  # until `host close-old-access`
+@click.option("--old-owner", type=int, hidden=True)  # the only other account to which "open" applies
 @secure_option
 @config_option
 @click.option("--log-file", metavar="FILE", help="Log to this file, with rotation, instead of stderr.")
@@ -35,8 +36,9 @@ def web(
     data_dir: str | None,
     bind: str,
     port: int | None,
-    insecure: bool,
+    insecure: bool | None,
     old_access: str | None,
+    old_owner: int | None,
     secure: bool | None,
     secret_file: str | None,
     config_file: str | None,
@@ -45,6 +47,9 @@ def web(
     """Serve a read-only status page at / and Prometheus metrics at /metrics, for the whole cluster, until Ctrl-C.
 
     Needs the extra `web`. `shardkv cluster up --web` runs this command for you.
+
+    Other accounts than its own and root must log in as a user with the right `monitor`, unless this command or the
+    cluster has --insecure.
 
     By default, it answers only requests for localhost or an IP address. For other machines, pass --bind. That needs a
     --config with TLS, users and the secret, or --insecure on a network that you trust. With TLS it serves HTTPS, except
@@ -82,7 +87,9 @@ def web(
         router = to_target([router])  # a comma is a part of the path
     address = router_address(ctx, router, data_dir)
     secret = SecretFile(path) if path else None
-    process = WebProcess(address, bind, config, secret=secret, insecure=insecure, old_access=old_access)
+    process = WebProcess(
+        address, bind, config, secret=secret, insecure=bool(insecure), old_access=old_access, old_owner=old_owner
+    )
     configure_logging("web", log_file=Path(log_file) if log_file else None, **msgspec.structs.asdict(config.logs))
     if not log_file:
         click.echo(f"Serving {process.url} and {process.url}/metrics for the cluster at {address}. Ctrl-C stops it.")

@@ -148,12 +148,13 @@ class BlockingConnection:
             if hello.socket is not None:
                 # Outside its container, the path may be another's. A new node has no cluster yet.
                 me = replace(me, cluster_id=hello.cluster_id or me.cluster_id)
+                over_tcp, started = connection, time.monotonic()
+                socket_deadline = min(deadline, started + SOCKET_TIMEOUT_S)
                 # Without rights over TCP, a slow answer on the socket must be retried, not reported as a denial.
                 with suppress(OSError, OSError if hello.needs else ShardKVError):
-                    over_tcp, socket_deadline = connection, min(deadline, time.monotonic() + SOCKET_TIMEOUT_S)
                     connection, hello = cls._greet((hello.socket, 0), label, limits, me, expected, socket_deadline)
                     over_tcp.close()
-                over_tcp.has_missed_socket = time.monotonic() >= socket_deadline - SOCKET_TIMEOUT_S / 2
+                over_tcp.has_missed_socket = time.monotonic() >= (started + socket_deadline) / 2
             connection._run(authenticate(me, hello, connection.link), deadline)
             connection.call(Op.CONTEXT, Context(CTX, keyspace, None, None), deadline)
         except BaseException:

@@ -79,7 +79,7 @@ class Service:
 class World:
     def __init__(self, limits: Limits = DEFAULT_LIMITS) -> None:
         self.service = Service()
-        self.server = Server(self.service, me=lambda: SERVER, limits=limits)
+        self.server = Server(self.service, me=lambda: SERVER, limits=limits, serves_all_accounts=True)
 
     def connect(self, *, ordered: bool = False) -> tuple[ServerConnection, Link]:
         connection, link = FrameConnection(self.server), Link()

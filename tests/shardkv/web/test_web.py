@@ -218,6 +218,7 @@ def prometheus(world, tmp_path):
     config = (CONFIGS / "prometheus.yml").read_text().replace("7480", str(world.web.port)).replace("15s", "2s")
     (tmp_path / "prometheus.yml").write_text(config)
     shutil.copy(CONFIGS / "alerts.yml", tmp_path)
+    (tmp_path / "shardkv-token").write_text("not checked for the cluster's own account")
     server = Web(free_port())
     options = [
         "--config.file=prometheus.yml",

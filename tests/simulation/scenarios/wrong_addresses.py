@@ -35,7 +35,7 @@ def clients_wait_for_their_router_beside_another_cluster():
         return task.result()
 
     async def listen():
-        server = Server(_Stranger(), me=lambda: Identity("router", "router-1", "another"))
+        server = Server(_Stranger(), me=lambda: Identity("router", "router-1", "another"), serves_all_accounts=True)
         await server.listen("stranger", 1)
         return server
 

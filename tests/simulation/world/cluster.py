@@ -208,7 +208,7 @@ class Cluster:
 
     def _process(self, machine):
         name, shape, stop = machine.name, self.shape, machine.stop
-        common = {"name": name, "bind": name, "port": 1, "limits": DEFAULT_LIMITS}
+        common = {"name": name, "bind": name, "port": 1, "limits": DEFAULT_LIMITS, "serves_all_accounts": True}
         meta = [f"{each}:1" for each in self.metas]
         embedded = self._open_store
         if name == ETCD:

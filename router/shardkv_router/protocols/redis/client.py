@@ -8,7 +8,7 @@ from time import time_ns
 from typing import Any
 
 from shardkv.errors import AuthError
-from shardkv.wire.hello import WRONG_LOGIN
+from shardkv.wire.hello import WRONG_LOGIN, other_account
 from shardkv_router.protocols.redis.database import DATABASES
 from shardkv_router.protocols.redis.limits import limit_of
 from shardkv_router.protocols.redis.parser import Words
@@ -48,7 +48,7 @@ def hello(client: RedisConnectionState, words: Words) -> Steps[dict[bytes, Any]]
         else:
             raise RedisError(f"Syntax error in HELLO option '{shown(words[at])}'")
     if client.login.is_needed:
-        raise no_login()
+        raise no_login(client)
     client.protocol = protocol
     return {
         b"server": b"redis",
@@ -151,8 +151,9 @@ def config_get(client: RedisConnectionState, words: Words) -> dict[bytes, bytes]
     return {name: settings[name] for word in words[2:] for name in Pattern(word.lower()).select(list(settings))}
 
 
-def no_login() -> RedisError:
-    return RedisError("Authentication required.", "NOAUTH")
+def no_login(client: RedisConnectionState | None = None) -> RedisError:
+    reason = f" {other_account()}" if client and client.login.has_other_account else ""
+    return RedisError(f"Authentication required.{reason}", "NOAUTH")
 
 
 def ping(_: object, words: Words) -> bytes | str:
