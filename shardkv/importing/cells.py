@@ -53,8 +53,8 @@ _POSTGRES_TIME = re.compile(r"(?P<time>.*\d:\d\d:\d\d(?:\.\d+)?[+-]\d\d)(?P<seco
 _BELOW_MICROSECONDS = re.compile(r"\d\.\d{6}0*[1-9]", re.ASCII)
 _MIDNIGHT = re.compile(r"[T ]00:00:00(?:\.0+)?$")
 """pandas has no dates, and writes them with this time. With a zone, the day would depend on the reader's."""
-_FORMULA = re.compile(r"\s*[=+\-@]|[\t\r]")
-"""What a spreadsheet may compute, if a cell starts with it."""
+_FORMULA = re.compile(r"\s*[=+\-@\uff1d\uff0b\uff0d\uff20]|[\t\r]")
+"""What a spreadsheet may compute, if a cell starts with it. In East Asia, that includes the full-width signs."""
 TEXT_MARK = "'"
 _SWAP_MARKS = str.maketrans(",.", ".,")
 
@@ -141,12 +141,16 @@ def is_formula(cell: str, *, is_text: bool) -> bool:
     return _FORMULA.match(cell) is not None and (is_text or not _NUMBER.fullmatch(cell))
 
 
+def looks_marked(cell: str) -> bool:
+    """Return whether a cell starts with a mark. Any other apostrophe is text, as in 'tis."""
+    return cell.startswith(TEXT_MARK) and (cell.startswith(TEXT_MARK, 1) or _FORMULA.match(cell, 1) is not None)
+
+
 def marked(cell: str, *, is_text: bool) -> str:
-    """Return a cell that a spreadsheet keeps as text. One that starts with the mark gets a second, for `unmarked`."""
-    return TEXT_MARK + cell if cell.startswith(TEXT_MARK) or is_formula(cell, is_text=is_text) else cell
+    """Return a cell that a spreadsheet keeps as text. One that already looks marked gets a mark too, for `unmarked`."""
+    return TEXT_MARK + cell if is_formula(cell, is_text=is_text) or looks_marked(cell) else cell
 
 
 def unmarked(cell: str) -> str:
-    """Undo `marked`. Any other leading apostrophe stays: a spreadsheet may have saved the file without the marks."""
-    rest = cell.removeprefix(TEXT_MARK)
-    return rest if marked(rest, is_text=True) == cell else cell
+    """Undo `marked`."""
+    return cell[1:] if looks_marked(cell) else cell

@@ -10,6 +10,7 @@ import csv
 import re
 from typing import NamedTuple
 
+from shardkv.importing.cells import unmarked
 from shardkv.importing.rows import folded
 
 DELIMITERS = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "vertical bars"}
@@ -43,9 +44,9 @@ def find_header(
             if len(names) > width:
                 widest, width = HeaderPlace(index, choice, complete=False), len(names)
             first = first_seen.setdefault((choice, *names), index)  # the lines above a repeated header are rows
-            known = {form for name in map(folded, names) for form in (name, name.removesuffix("_b64"))}
+            known = {form for name in map(folded, names) for form in (name, name.removesuffix("_b64"), unmarked(name))}
             if wanted <= known and _is_title(sample[indexes.start : index], choice, len(names), len(wanted)):
-                if len(names) > 1 or (needed and set(names) == set(needed)):
+                if len(names) > 1 or (needed and set(needed) in ({*names}, {*map(unmarked, names)})):
                     return HeaderPlace(first, choice, complete=True)
                 if names:  # it may be the title "City" above "city;country"
                     lone = lone or HeaderPlace(first, choice, complete=True)

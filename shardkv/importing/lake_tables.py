@@ -49,10 +49,10 @@ def refuse_tables_below(place: str, paths: list[str]) -> None:
             raise InvalidArgument(problem, hint=lake.advice())
 
 
-def warnings_of_tables_above(places: Iterable[str]) -> list[str]:
-    """Return a warning for each table that contains one of these files or folders."""
+def tables_above(places: Iterable[str]) -> list[tuple[str, LakeFormat]]:
+    """Return the folder and the format of each table that contains one of these files or folders."""
     return [
-        f"Warning: {folder} is a table of {lake.name}, so deleted rows may return with its files. {lake.advice()}"
+        (folder, lake)
         for folder in sorted({folder for place in places for folder in _parents(place)})
         for lake in LAKE_FORMATS
         if any(lake.marks(f"{lake.folder}/{name}") for name in _names_in(f"{folder}/{lake.folder}"))

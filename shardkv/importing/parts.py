@@ -136,6 +136,10 @@ class InputPart(ABC):
     def batches(self, rules: RowRules, note: Note) -> Batches:
         """Yield the rows. Raises BadRow, or yields it as `bad` with the rows before it."""
 
+    def whole(self) -> InputPart:
+        """Return this part with all its rows, even if it was resumed."""
+        return self
+
     def check_columns(self, rules: RowRules) -> ColumnFindings | None:
         """Compare --columns with the part's file. None: it has no rows, or can be read only once."""
         return None
@@ -183,6 +187,9 @@ class TextPart(InputPart):
             is_same = lines.skip(offset) and lines.digest() == digest
         self._offset, self._rows_before = (offset, rows) if is_same else (0, 0)
         return is_same
+
+    def whole(self) -> InputPart:
+        return TextPart(self.file, is_alone=self._is_alone)
 
     def reader_of(self, stream: BinaryIO, rules: RowRules) -> ImportReader | RecordFile:
         if rules.table is not None:

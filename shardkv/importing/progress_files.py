@@ -29,6 +29,7 @@ from shardkv.importing.parts import InputPart, RowRules, TextPart
 from shardkv.importing.reader import format_of_name
 from shardkv.importing.sources import ImportInput
 from shardkv.importing.tasks import Note
+from shardkv.platform.data_directory import open_private
 from shardkv.units import counted
 
 RESUME_HINT = " To continue, run the same command with --resume."
@@ -74,7 +75,7 @@ class ProgressFile(ABC):
             return
         written = self.path if offset else self.path.with_name(self.path.name + ".tmp")
         try:
-            with open(written, "a", newline="") as file:
+            with open(written, "a", newline="", opener=open_private) as file:
                 file.truncate(offset)
                 file.write(line + "\n")
             written.replace(self.path)
@@ -95,12 +96,15 @@ class _TextPosition(msgspec.Struct):
 
 class FinishedParts(ProgressFile):
     def start(self, found: ImportInput, rules: RowRules, keyspace: str, *, resume: bool) -> list[InputPart]:
-        options = {name: value for name, value in asdict(rules.options).items() if value} | {"keyspace": keyspace}
+        options = rules.options.deciding() | {"keyspace": keyspace}
         if rules.table is not None:
             cells = {name: value for name, value in asdict(rules.table.cells).items() if value != ()}  # as in 0.9.0
-            options |= {"table": rules.table.name} | cells
-        header = json.dumps(options)
-        finished, position = self._read(self.path, header) if resume and self.path else ({}, None)
+            options |= {"table": rules.table.name} | cells | {"spreadsheet": False}
+        # A run that refused marks has stored none, so either way of reading them can continue it.
+        headers = [json.dumps(options)]
+        if rules.table is not None and (marks := rules.table.cells.spreadsheet) is not None:
+            headers.append(json.dumps(options | {"spreadsheet" if marks else "no_spreadsheet": True}))
+        finished, position = self._read(self.path, headers) if resume and self.path else ({}, None)
         if finished.keys() - {part.id for part in found.parts}:
             self._note(
                 "Warning: some imported files have changed, and are read again. Their earlier rows are not deleted."
@@ -115,7 +119,7 @@ class FinishedParts(ProgressFile):
                 remaining.append(part)
         # Forget the others now, since this run may stop before it has repeated them.
         self._size = 0
-        self._append("\n".join([header, *map(self._line_of, self.rows)]))
+        self._append("\n".join([headers[-1], *map(self._line_of, self.rows)]))
         self._recorded = self.rows.copy()
         if position and remaining:
             self._resume_inside(remaining[0], position, rules)
@@ -130,7 +134,7 @@ class FinishedParts(ProgressFile):
             self.expired[part.id] = position.expired
             self.reach(part, place)
 
-    def _read(self, path: Path, header: str) -> tuple[dict[str, tuple[int, int]], _TextPosition | None]:
+    def _read(self, path: Path, headers: list[str]) -> tuple[dict[str, tuple[int, int]], _TextPosition | None]:
         if not path.exists():
             self._note("This folder has no progress file of such an import; starting with the first row.")
             return {}, None
@@ -138,7 +142,7 @@ class FinishedParts(ProgressFile):
             first, *lines = path.read_text(errors="replace").split("\n")
         except OSError as error:
             raise InvalidArgument(f"Cannot read {path}: {error.strerror}.", hint="Omit --resume.") from None
-        if first != header:
+        if first not in headers:
             raise InvalidArgument(f"The unfinished import was started with {first[:500]}.", hint=OPTIONS_HINT)
         finished = {}
         position = None
@@ -181,7 +185,7 @@ class ImportCheckpoint(ProgressFile):
         assert isinstance(part, TextPart)
         # Progress files of earlier releases have exactly these four options.
         usual = {"format": format_of_name(part.name) or "jsonl", "key": None, "prefix": "", "keyspace": keyspace}
-        self._options = usual | {name: value for name, value in asdict(rules.options).items() if value}
+        self._options = usual | rules.options.deciding()
         self._has_started = False
         if resume and self.path:
             self.rows[part.id] = self.rows_before = self._resume(self.path, part, rules)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from functools import partial
 from itertools import accumulate
 from operator import add
@@ -60,6 +60,8 @@ class ReadOptions:
     ignore: Sequence[str] = ()
     include: Sequence[str] = ()
     exclude: Sequence[str] = ()
+    allow_partial: bool = False
+    allow_deleted: bool = False
 
     def __post_init__(self) -> None:
         for name in ("columns", "ignore", "include", "exclude"):
@@ -69,6 +71,10 @@ class ReadOptions:
             raise InvalidArgument(f"Unknown format {self.format!r}.", hint=f"Use one of {', '.join(FORMATS)}.")
         if self.ttl is not None:  # it may be a timedelta, or infinite
             object.__setattr__(self, "ttl", seconds_to_ms(self.ttl) / 1000 or None)
+
+    def deciding(self) -> dict[str, Any]:
+        """Return the given options that a resumed import must repeat. It may add those that only allow something."""
+        return {name: value for name, value in asdict(self).items() if value and not name.startswith("allow_")}
 
 
 def format_of_name(name: str) -> str | None:
@@ -80,7 +86,7 @@ class ColumnReader:
     """The `records` of a file: the columns of each, and its text. After each, `lines` is at its end. Raises BadRow.
 
     `needed`: columns by which it finds the header. `hint`: for a header that lacks one. `whole`: see `DelimitedFile`.
-    `likely`: more such columns, which the file may lack.
+    `likely`: more such columns, which the file may lack. `spreadsheet`: see `text_of_cell`; it applies to the header.
     """
 
     def __init__(
@@ -93,6 +99,7 @@ class ColumnReader:
         whole: bool,
         hint: str | None = None,
         likely: Sequence[str] = (),
+        spreadsheet: bool | None = False,
         limits: Limits = DEFAULT_LIMITS,
     ) -> None:
         if options.format in ("parquet", "arrow"):
@@ -111,6 +118,7 @@ class ColumnReader:
                 whole=whole,
                 skip_spaces=options.skip_spaces,
                 keep_headers=options.keep_headers,
+                spreadsheet=spreadsheet,
             )
             self.records.require(needed, hint)
             self.parse_block = self.records.block

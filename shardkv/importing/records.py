@@ -19,13 +19,13 @@ from msgspec.structs import replace
 
 from shardkv.errors import InvalidArgument
 from shardkv.importing.blocks import BLOCK_BYTES, RecordBlock
-from shardkv.importing.cells import KINDS, checked_json, json_of, loses_digits, plain_column, unmarked
+from shardkv.importing.cells import KINDS, TEXT_MARK, checked_json, json_of, looks_marked, loses_digits, plain_column
 from shardkv.importing.column_choice import ColumnChoice
 from shardkv.importing.lines import BadRow
 from shardkv.importing.parts import InputPart
 from shardkv.importing.reader import ColumnReader, ImportBatch, ReadOptions
 from shardkv.importing.rows import Columns, FolderColumns, folded, listed, quoted
-from shardkv.importing.table import DelimitedFile
+from shardkv.importing.table import DelimitedFile, text_of_cell
 from shardkv.limits import DEFAULT_LIMITS, Limits
 from shardkv.tables.definition import TableDefinition, parse_document
 from shardkv.tables.forms import TEXT, JsonForm, fits
@@ -52,6 +52,11 @@ def known_fields(definition: TableDefinition, given: Mapping[str, str]) -> dict[
         known = fields.get(name, KnownField(0))
         fields[name] = replace(known, kind=kind.removesuffix("?"), nullable=kind.endswith("?"))
     return fields
+
+
+def _type_option(name: str, field: KnownField) -> str:
+    """Return the value of --type that keeps the kind of a field, and skips the other checks of its values."""
+    return quoted(f"{name}={field.kind}{'?' * field.nullable}")
 
 
 def _spelling(name: str) -> str:
@@ -90,7 +95,8 @@ class CellOptions:
     types: Mapping[str, str]
     decimal_comma: bool
     quoted_empty: bool
-    spreadsheet: bool
+    spreadsheet: bool | None
+    """Whether to remove marks. None refuses them."""
     null: tuple[str, ...] = ()
     base64: tuple[str, ...] = ()
 
@@ -147,6 +153,8 @@ class _RecordBuilder(ABC):
         """That of the current line or row."""
         self._schema = schema_of(table)
         self._cells = cells
+        self._spreadsheet: bool | None = False
+        """Only the cells of CSV and TSV have marks."""
         self._fields = known_fields(table.definition, cells.types)
         self._choices = {field: each for field, each in history.choices.items() if each and field not in cells.types}
         self._known_forms = _known_forms(table.definition, self._fields)
@@ -189,7 +197,6 @@ class _RecordBuilder(ABC):
 
     def expect(self, columns: Sequence[str]) -> None:
         """Take note of columns that the input has, before their cells are converted."""
-        columns = [*map(self._text_of, columns)]
         self._chosen.update(map(folded, chain(*self._choice.by_field(columns).values())))
         if self._from_folders:
             own = {_field_named(column, self._fields) for column in columns}
@@ -229,7 +236,7 @@ class _RecordBuilder(ABC):
                 if not is_expected:
                     self.expect([*columns])
                     is_expected = True
-                self._field_names[column] = self._field_for(self._text_of(column), is_text=isinstance(cell, str))
+                self._field_names[column] = self._field_for(column, is_text=isinstance(cell, str))
             name = self._field_names[column]
             if name in document:
                 raise self._bad(f"two columns stand for the field {name}", "Pass --ignore for one of them.")
@@ -269,9 +276,6 @@ class _RecordBuilder(ABC):
         self._folder_notes[name] = f"Rows without the field {name} get it from the folder {folder}."
         return value
 
-    def _text_of(self, cell: str) -> str:
-        return unmarked(cell) if self._cells.spreadsheet else cell
-
     def _field_for(self, column: str, *, is_text: bool, is_chosen: bool = False) -> str | None:
         is_chosen = is_chosen or not self._chosen or (folded(column) in self._chosen and column != "")
         if folded(column) in self._ignored or not is_chosen:
@@ -303,31 +307,30 @@ class _RecordBuilder(ABC):
                     return cell
                 data = checked_json(cell, field.kind)
             elif self._has_value(cell, field, choices, is_quoted=is_quoted):
-                data = json_of(self._text_of(cell), field.kind, decimal_comma=self._cells.decimal_comma)
+                text = text_of_cell(cell, self._bad, spreadsheet=self._spreadsheet)
+                data = json_of(text, field.kind, decimal_comma=self._cells.decimal_comma)
             else:
                 return msgspec.Raw(NULL) if field.nullable else None
         except ValueError as error:
             raise self._wrong_value(name, cell, str(error)) from None
         if choices and msgspec.json.decode(data) not in (*choices, None):
-            hint = f"Correct the line. If your program has a new value, pass --type {quoted(f'{name}={field.kind}')}."
+            hint = f"Correct the line. If your program has a new value, pass --type {_type_option(name, field)}."
             if isinstance(cell, str) and cell.lstrip(" ") in choices:
                 hint = "If a space follows each delimiter, pass --skip-spaces."
             raise self._wrong_value(name, cell, f"one of {listed(map(str, choices))}", hint)
-        if (field.kind == "datetime" or name in self._forms) and name not in self._warnings:
-            self._note_misreading(name, field.kind, cell if isinstance(cell, str) else bytes(cell).decode(), data)
+        if name in self._forms and not self._is_readable(name, data):
+            hint = f"Correct the line. If your program has a new type, pass --type {_type_option(name, field)}."
+            raise self._wrong_value(name, cell, "a value that a known record type can read", hint)
+        if field.kind == "datetime" and name not in self._warnings:
+            self._note_rounding(name, cell if isinstance(cell, str) else bytes(cell).decode())
         return data
 
-    def _note_misreading(self, name: str, kind: str, text: str, data: msgspec.Raw) -> None:
-        if kind == "datetime" and loses_digits(text):
-            problem = "which programs read in microseconds. To keep all digits, use an integer field of nanoseconds"
-        elif kind != "datetime" and not self._is_readable(name, data):
-            problem = "which no known record type can read. Correct such lines, and import the file again"
-        else:
-            return
-        shown = " ".join(text[:60].split())
-        self._warnings[name] = (
-            f"Warning: {self._unit} {self._number} gives the field {name} the value {shown}, {problem}."
-        )
+    def _note_rounding(self, name: str, text: str) -> None:
+        if loses_digits(text):
+            self._warnings[name] = (
+                f"Warning: {self._unit} {self._number} gives the field {name} the value {' '.join(text[:60].split())}, "
+                "which programs read in microseconds. To keep all digits, use an integer field of nanoseconds."
+            )
 
     def _is_readable(self, name: str, data: msgspec.Raw) -> bool:
         try:
@@ -381,6 +384,7 @@ class RecordFile(_RecordBuilder):
             whole=True,
             hint=NO_KEY_HINT,
             likely=likely,
+            spreadsheet=cells.spreadsheet,
             limits=limits,
         )
         self.reader = self._open(file)
@@ -388,7 +392,9 @@ class RecordFile(_RecordBuilder):
         self.detected = self.reader.detected
         self._added = {column: text or "" for column, text in added.items()}
         self._delimited = self.reader.records if isinstance(self.reader.records, DelimitedFile) else None
-        if self._delimited is None and (cells.quoted_empty or cells.spreadsheet or cells.null):
+        if self._delimited is not None:
+            self._spreadsheet = cells.spreadsheet
+        elif cells.quoted_empty or cells.spreadsheet or cells.null:
             raise InvalidArgument(
                 f"{name} holds JSON.", hint="Omit --null, --quoted-empty and --spreadsheet: they are for CSV."
             )
@@ -490,9 +496,14 @@ class RecordFile(_RecordBuilder):
 
     def _column(self, name: str, cells: list[Any]) -> list[Any]:
         field = self._fields.get(name)
-        has_rules = name in self._choices or name in self._forms or self._cells.spreadsheet or self._cells.decimal_comma
+        has_rules = name in self._choices or name in self._forms or self._cells.decimal_comma
         has_nulls = any(text in cells for text in self._cells.null)
-        if field is not None and not has_rules and not has_nulls and (plain := plain_column(cells, field.kind)):
+        has_marks = self._spreadsheet is not False and TEXT_MARK in "".join(cells) and any(map(looks_marked, cells))
+        if (
+            field is not None
+            and not (has_rules or has_nulls or has_marks)
+            and (plain := plain_column(cells, field.kind))
+        ):
             return plain
         if self._delimited is None:
             return [self._value(name, cell, is_quoted=False) for cell in cells]

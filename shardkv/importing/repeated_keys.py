@@ -3,8 +3,8 @@
 Each task compresses its keys into a `KeyLog`. They are searched at the end, and only if they did not ascend. Ascending
 keys are logged all the same, since a later row may still repeat one of them.
 
-Invariants: the logs have a bound, and a report says whether it covers all rows. A failure of the temporary file, such
-as a full disk, ends the search but not the import.
+Invariants: a report says whether it covers all rows. A failure of the temporary file, such as a full disk, frees its
+space and ends the search, but not the writes.
 """
 
 from __future__ import annotations
@@ -22,22 +22,23 @@ from tempfile import SpooledTemporaryFile
 
 import msgspec
 import zstandard
-from xxhash import xxh3_64_digest, xxh3_64_intdigest
+from xxhash import xxh3_64_intdigest, xxh3_128_digest
 
 from shardkv.limits import MIB
 from shardkv.units import counted, printable
 
 SPACE_BYTES = 256 * MIB
-"""The bound on temporary space. It is enough for 10 to 30 million keys."""
+"""The bound on a worker's log, and on temporary space if repeats are accepted: 10 to 30 million keys."""
 MEMORY_BYTES = 8 * MIB
 """Up to this size, the temporary file stays in memory."""
 CHUNK_KEYS = 4_000
 BUCKET_KEYS = 500_000
 """Hashes that are compared in memory at once."""
 HASH_BYTES = 8
+RECOUNT_MAX = 10_000
+"""Up to this many equal hashes, the keys themselves are compared. Among billions of keys, some hashes collide."""
 KEYS_SHOWN = 5
 KEY_BYTES_SHOWN = 40
-ADVICE = "To keep every row, build the key from more columns, as in --key '{a}:{b}'."
 
 _Place = tuple[int, int]
 """An offset and a size in the temporary file."""
@@ -76,9 +77,9 @@ class KeyLog:
         self.last = keys[-1]
         if self._space_bytes <= 0:
             return
-        longest = KEY_BYTES_SHOWN + HASH_BYTES
+        longest = KEY_BYTES_SHOWN + 2 * HASH_BYTES
         if max(map(len, keys)) > longest:
-            keys = [key[:KEY_BYTES_SHOWN] + xxh3_64_digest(key) if len(key) > longest else key for key in keys]
+            keys = [key[:KEY_BYTES_SHOWN] + xxh3_128_digest(key) if len(key) > longest else key for key in keys]
         # Without its position, a line is usually the same number for all rows, which takes no space.
         chunk = zstandard.compress(msgspec.msgpack.encode((keys, list(map(sub, lines, range(len(lines)))))), 1)
         self._space_bytes -= len(chunk) + HASH_BYTES * len(keys)
@@ -92,7 +93,8 @@ class Repeats:
     count: int
     unchecked: int
     """Rows that the search has not covered."""
-    warning: list[str]
+    lines: list[str]
+    """What it has found, for the user."""
 
 
 class RepeatedKeys:
@@ -117,12 +119,17 @@ class RepeatedKeys:
             self._keep(label, chunk)
         log.chunks = []
 
+    def forget(self, logs: Sequence[KeyLog] | None = None) -> None:
+        """Remove some logs, or all. Requires: they have added no chunks."""
+        self._logs = [] if logs is None else [log for log in self._logs if log not in logs]
+
     def _keep(self, label: str, chunk: bytes) -> None:
         if self._failure is None:
             try:
                 self._chunks.append((label, self._write(chunk)))
             except OSError as error:
                 self._failure = error
+                self.close()
 
     def _write(self, data: bytes) -> _Place:
         return self._file.seek(0, os.SEEK_END), self._file.write(data)
@@ -131,37 +138,36 @@ class RepeatedKeys:
         self._file.seek(place[0])
         return self._file.read(place[1])
 
-    def report(self, advice: str = ADVICE, *, in_order: bool = True) -> Repeats:
-        """Count the rows that replaced another. `in_order`: whether the rows were stored in the order of the logs."""
+    def ascend(self) -> bool:
+        """Return whether the order of the keys proves that none is repeated."""
         for log in self._logs:
             log.flush()
         spans = sorted((log.first, log.last) for log in self._logs if log.rows)
-        if all(log.ascends for log in self._logs) and all(one[1] < two[0] for one, two in pairwise(spans)):
+        return all(log.ascends for log in self._logs) and all(one[1] < two[0] for one, two in pairwise(spans))
+
+    def report(self, *, in_order: bool = True) -> Repeats:
+        """Count the rows that replaced another. `in_order`: whether the rows were stored in the order of the logs."""
+        if self.ascend():
             return Repeats(0, 0, [])
         rows = sum(log.rows for log in self._logs)
         logged = sum(log.logged for log in self._logs)
-        warning = []
+        lines = []
         try:
             if self._failure is not None:
                 raise self._failure
             count, hashes = self._count(logged)
             if count:
-                warning.append(
-                    f"Warning: {counted(count, 'row')} repeated a key and replaced an earlier row. For example:"
-                )
-                warning += self._examples(hashes, in_order=in_order)
-                if not in_order:
-                    warning.append("Workers store rows in no fixed order, so any of the rows of a key may have stayed.")
-                warning.append(advice)
+                lines.append(f"{counted(count, 'row')} repeated a key and replaced an earlier row. For example:")
+                lines += self._examples(hashes, in_order=in_order)
         except OSError as error:
-            problem = f"Warning: cannot check for repeated keys: {error.strerror}."
+            problem = f"Cannot check for repeated keys: {error.strerror}."
             return Repeats(0, rows, [f"{problem} Set TMPDIR to a folder with free space."])
         if logged < rows:
-            warning.append(
-                f"Warning: the check for repeated keys has reached its bound, and left out {rows - logged:,} of "
+            lines.append(
+                f"The count of repeated keys has reached its bound, and left out {rows - logged:,} of "
                 f"{counted(rows, 'row')}. To lift the bound, pass --check-all-keys."
             )
-        return Repeats(count, rows - logged, warning)
+        return Repeats(count, rows - logged, lines)
 
     def _logged(self) -> Iterator[tuple[str, list[bytes], list[int]]]:
         for label, place in self._chunks:
@@ -192,7 +198,12 @@ class RepeatedKeys:
                 seen.update(piece)
             if more := seen.total() - len(seen):
                 count += more
-                repeated.update(islice((each for each in seen if seen[each] > 1), BUCKET_KEYS - len(repeated)))
+                repeated.update(
+                    islice((each for each in seen if seen[each] > 1), max(BUCKET_KEYS, RECOUNT_MAX) - len(repeated))
+                )
+        if 0 < count <= RECOUNT_MAX:
+            found = Counter(key for _, keys, _ in self._logged() for key in keys if xxh3_64_intdigest(key) in repeated)
+            return found.total() - len(found), {xxh3_64_intdigest(key) for key in found if found[key] > 1}
         return count, repeated
 
     def _examples(self, hashes: set[int], *, in_order: bool) -> Iterator[str]:

@@ -13,13 +13,14 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
-from shardkv.errors import InvalidArgument, KeyTooLarge, ShardKVError, ValueTooLarge
+from shardkv.errors import InvalidArgument, KeyTooLarge, ShardKVError, StorageError, ValueTooLarge
+from shardkv.importing.key_check import KeyCheck, KeyLogs
 from shardkv.importing.loop import run_parts
 from shardkv.importing.parts import InputPart, RowRules
 from shardkv.importing.patience import Patience
 from shardkv.importing.progress_files import RESUME_HINT, FinishedParts, ProgressFile
 from shardkv.importing.reader import ImportBatch, ReadOptions
-from shardkv.importing.repeated_keys import ADVICE, KeyLog, RepeatedKeys, Repeats
+from shardkv.importing.repeated_keys import KeyLog
 from shardkv.importing.sources import ImportInput, open_source
 from shardkv.importing.storing import RecordLoader, check_site, has_lost_site, store_columns, with_progress
 from shardkv.importing.tasks import ImportMeter, ImportProgress, Note, TaskMap
@@ -39,9 +40,9 @@ class ImportResult(msgspec.Struct, frozen=True, kw_only=True):
     expired: int
     """Rows that were skipped because their expiry had passed."""
     repeated: int
-    """Rows of this run that replaced another of its rows."""
+    """With `last_wins`: the rows that replaced another of this run."""
     unchecked: int
-    """Rows that the check for repeated keys has left out."""
+    """With `last_wins`: the rows that `repeated` has left out. `check_all_keys` counts all."""
     notes: list[str]
     """Warnings, and what was skipped."""
     deleted_rows_may_return: bool = False
@@ -55,17 +56,20 @@ def import_files(
     map: TaskMap | None = None,
     progress_file: str | os.PathLike[str] | None = None,
     resume: bool = False,
+    last_wins: bool = False,
     check_all_keys: bool = False,
     on_progress: Callable[[ImportProgress], object] | None = None,
     **options: Any,
 ) -> ImportResult:
     """Store the rows of files, folders and `s3://` URLs, like `shardkv import`. The client's codec is not used.
 
-    `options`: `key`, `prefix`, `ttl`, the lists `columns`, `ignore`, `include` and `exclude`, and the command's
-    options for text, such as `encoding`. `map`: that of an executor or a Dask client, whose workers log in by
-    SHARDKV_USER and SHARDKV_PASSWORD. `resume`: skip what `progress_file` lists as stored.
+    `options`: `key`, `prefix`, `ttl`, the lists `columns`, `ignore`, `include` and `exclude`, `allow_partial`,
+    `allow_deleted`, and the command's options for text, such as `encoding`. `map`: that of an executor or a Dask
+    client, whose workers log in by SHARDKV_USER and SHARDKV_PASSWORD. `resume`: skip what `progress_file` lists as
+    stored. `last_wins`: accept rows with the same key; with `map`, any of them may stay.
 
     Raises InvalidArgument, with the file and row, for what cannot be stored exactly. Rows stored until then stay.
+    Without `last_wins`, it also raises that after the last row if a key was repeated.
     """
     if resume and progress_file is None:
         raise InvalidArgument("`resume` needs the `progress_file` of the earlier run.")
@@ -74,7 +78,9 @@ def import_files(
     Patience(meter.note).call(db.ping)
     found = open_source(source, rules, map, meter, resume=resume)
     record = FinishedParts(progress_file if found.can_resume else None, meter.note)
-    return store_input(db, found, rules, record, meter, resume=resume, check_all_keys=check_all_keys)
+    return store_input(
+        db, found, rules, record, meter, resume=resume, last_wins=last_wins, check_all_keys=check_all_keys
+    )
 
 
 def store_input(
@@ -85,41 +91,29 @@ def store_input(
     meter: ImportMeter,
     *,
     resume: bool,
+    last_wins: bool = False,
     check_all_keys: bool = False,
     while_checking: Callable[[], AbstractContextManager[object]] = nullcontext,
 ) -> ImportResult:
     """Store the parts in the keyspace of `db`, or in the table of `rules`."""
-
-    def report_repeats() -> Repeats:
-        if found.has_unique_keys:
-            return Repeats(0, 0, [])
-        with while_checking():
-            advice = ADVICE if rules.table is None else "To keep every row, give each its own key."
-            repeats = keys.report(advice, in_order=found.map is None)
-        for line in repeats.warning:
-            meter.note(line)
-        return repeats
-
     parts = record.start(found, rules, db.keyspace, resume=resume)
-    size = sum(part.size for part in parts)
-    meter.start("importing", size)
-    with closing(RepeatedKeys(check_all=check_all_keys)) as keys:
-        space = 0 if found.has_unique_keys else keys.space_bytes
-        caller = _ImportCaller(db, record, keys) if found.map is None else None
-        destination = _PartWriter(db._locator, rules, space, len(parts), size, caller)
+    meter.start("importing", sum(part.size for part in parts))
+    is_resumed = bool(record.rows.total())
+    check = KeyCheck(found, parts, rules, last_wins=last_wins, check_all=check_all_keys, is_resumed=is_resumed)
+    with closing(check):
+        caller = _ImportCaller(db, record) if found.map is None else None
+        destination = _PartWriter(db._locator, rules, check.new_log, caller)
         started_at = time.monotonic()
         try:
             for part, (log, expired) in run_parts(parts, rules, destination, found.map, meter):
                 check_site(db, started_at)
                 if caller is None:
-                    keys.take(log, part.label)
+                    check.take(part, log)
                     record.rows[part.id] += log.rows
                     record.expired[part.id] += expired
                 record.finish(part)
         except (ShardKVError, KeyboardInterrupt) as error:
             message = record.stop()
-            if len(found.parts) == 1:  # a resumed run no longer sees these keys
-                report_repeats()
             if isinstance(error, KeyboardInterrupt):
                 raise KeyboardInterrupt(message) from None
             if rules.table is not None and caller is not None:
@@ -130,8 +124,15 @@ def store_input(
                 record.delete()
                 message = "That cluster may lack the last rows, so repeat the whole import there."
             raise with_progress(error, message) from error
+        try:
+            with while_checking():
+                repeats = check.finish(record.rows.total(), meter.note)
+        except StorageError as error:
+            raise with_progress(error, record.stop()) from error
+        except InvalidArgument:
+            record.delete()
+            raise
         record.delete()
-        repeats = report_repeats()
     return ImportResult(
         imported=record.rows.total(),
         expired=record.expired.total(),
@@ -147,7 +148,6 @@ class _ImportCaller(NamedTuple):
 
     db: Client[Any]
     record: ProgressFile
-    keys: RepeatedKeys
 
 
 @dataclass(frozen=True)
@@ -156,10 +156,7 @@ class _PartWriter:
 
     locator: Locator
     rules: RowRules
-    space_bytes: float
-    """For the logs of all parts together, which is also all that the tasks send back."""
-    parts: int
-    size: int
+    new_log: KeyLogs
     caller: _ImportCaller | None
 
     def __call__(self, part: InputPart, batches: Iterator[ImportBatch], warn: Note) -> tuple[KeyLog, int]:
@@ -171,9 +168,7 @@ class _PartWriter:
             Patience(warn).call(db.ping)
         table = self.rules.table
         store = RecordLoader(db, table.table(), warn).store if table else partial(self._put, db, part, warn)
-        # Half of the space is divided evenly, because files differ in how well they are compressed.
-        space = self.space_bytes * (1 / self.parts + (part.size + 1) / (self.size + self.parts)) / 2
-        log = caller.keys.local_log(space, part.label) if caller else KeyLog(space)
+        log = self.new_log(part)
         expired, started_at = 0, time.monotonic()
         for batch in batches:
             stored = store(batch) if batch.keys else []

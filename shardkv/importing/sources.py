@@ -24,7 +24,7 @@ from shardkv.errors import InvalidArgument
 from shardkv.importing.binary_columns import agree_on_binary_columns
 from shardkv.importing.column_check import ColumnFindings, nothing_left_error
 from shardkv.importing.decoding import ARROW
-from shardkv.importing.lake_tables import refuse_tables_below, warnings_of_tables_above
+from shardkv.importing.lake_tables import refuse_tables_below, tables_above
 from shardkv.importing.lines import BadRow, Lines
 from shardkv.importing.parts import BATCH_BYTES, BATCH_ROWS, S3, InputFile, InputPart, RowRules, TextPart
 from shardkv.importing.reader import TEXT_OPTIONS, ReadOptions
@@ -62,8 +62,6 @@ class ImportInput:
     can_resume: bool = False
     has_unique_keys: bool = False
     """Whether it is one export, read by its own keys."""
-    unfinished: Sequence[str] = ()
-    """The working folders of jobs that may still be writing the input, or have failed."""
     is_in_table: bool = False
     """See lake_tables.py."""
 
@@ -126,14 +124,19 @@ def open_lone_text(place: str, rules: RowRules, meter: ImportMeter, *, resume: b
     part = TextPart(file, is_alone=True)
     _check_columns([part], rules, None, meter)
     agree_on_binary_columns([part], rules)
-    return ImportInput([part], None, file.modified_ns is not None, is_in_table=_warn_of_tables([place], meter))
+    return ImportInput([part], None, file.modified_ns is not None, is_in_table=_check_tables([place], rules.options))
 
 
-def _warn_of_tables(places: list[str], meter: ImportMeter) -> bool:
-    warnings = warnings_of_tables_above(places)
-    for warning in warnings:
-        meter.note(warning)
-    return bool(warnings)
+def _check_tables(places: list[str], options: ReadOptions) -> bool:
+    """Return whether a place is inside the table of a lake. Raises InvalidArgument unless that is allowed."""
+    tables = tables_above(places)
+    if tables and not options.allow_deleted:
+        folder, lake = tables[0]
+        raise InvalidArgument(
+            f"{folder} is a table of {lake.name}, so deleted rows may return with its files.",
+            hint=f"{lake.advice()} To accept such rows, pass --allow-deleted.",
+        )
+    return bool(tables)
 
 
 def _open_files(places: list[str], rules: RowRules, task_map: TaskMap | None, meter: ImportMeter) -> ImportInput:
@@ -141,10 +144,12 @@ def _open_files(places: list[str], rules: RowRules, task_map: TaskMap | None, me
     files = [file for place in places for file in _files_of(place, rules.options, meter, marks)]
     if not marks.has_folder:
         _refuse_patterns(rules.options)
-    is_in_table = _warn_of_tables(places, meter)
-    unfinished = sorted(marks.unfinished)
-    if unfinished:
-        meter.note(f"Warning: {unfinished[0]} exists. The job that writes these files may not have finished.")
+    is_in_table = _check_tables(places, rules.options)
+    if marks.unfinished and not rules.options.allow_partial:
+        raise InvalidArgument(
+            f"{min(marks.unfinished)} exists, so the job that writes these files may not have finished.",
+            hint="Wait for the job, or run it again. To import the files as they are, pass --allow-partial.",
+        )
     pipes = [file.name for file in files if file.modified_ns is None]
     if pipes and task_map is not None:
         raise InvalidArgument(
@@ -165,7 +170,7 @@ def _open_files(places: list[str], rules: RowRules, task_map: TaskMap | None, me
     if task_map is not None and len(parts) == 1 and isinstance(parts[0], TextPart):
         meter.note("One worker reads the whole of a text file. To use more, split it into several files.")
     is_one_export = len(places) == len(marks.exports) == 1 and not any(file.lacks_manifest for file in files)
-    return ImportInput(parts, task_map, not pipes, is_one_export and by_own_keys, unfinished, is_in_table)
+    return ImportInput(parts, task_map, not pipes, is_one_export and by_own_keys, is_in_table)
 
 
 def _refuse_patterns(options: ReadOptions) -> None:

@@ -1,7 +1,7 @@
 """`DelimitedFile`: the records of a CSV or TSV file.
 
-Invariants: names and cells stay as they are written. Every skipped line is in `notes()`. A row is checked against the
-limits before the csv module splits it, because a cell takes far more memory than its text.
+Invariants: cells stay as they are written, and names lose only marks. Every skipped line is in `notes()`. A row
+is checked against the limits before the csv module splits it, because a cell takes far more memory than its text.
 """
 
 from __future__ import annotations
@@ -9,12 +9,13 @@ from __future__ import annotations
 import csv
 import re
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import compress, islice, repeat
 
 import msgspec
 
 from shardkv.importing.blocks import BLOCK_BYTES, RecordBlock, line_places
+from shardkv.importing.cells import looks_marked
 from shardkv.importing.header import SEP, HeaderPlace
 from shardkv.importing.lines import BOM, BadRow, Lines
 from shardkv.importing.rows import COLUMNS_MAX, Columns, check_sizes, first_duplicate, folded, listed, quoted
@@ -27,10 +28,24 @@ SIZE_HINT = "Shorten it, or look for a quote that is never closed."
 QUOTES_HINT = "If quotes are ordinary text in this file, pass --quotes text."
 QUOTED_REMARK = f"has a quoted cell, which is read as in CSV. {QUOTES_HINT}"
 SPACES_REMARK = "has a space after each delimiter, which is kept in keys and values. To drop it, pass --skip-spaces."
+MARK_HINT = (
+    "If `table export` has written the file, pass --spreadsheet to remove its marks. To keep such apostrophes, pass "
+    "--no-spreadsheet."
+)
+REORDERED_HINT = "If another file starts there, import each file separately. If it is a row, pass --keep-headers."
 KEY_HINT = (
     "Name the key's column with --key, or pass --key 'row!n' to number the rows. If these are not the columns, use "
     "--delimiter or --header-line."
 )
+
+
+def text_of_cell(cell: str, bad: Callable[[str, str], BadRow], *, spreadsheet: bool | None) -> str:
+    """Return the text of a cell. `spreadsheet`: True removes its mark, False keeps it, and None refuses it."""
+    if spreadsheet is False or not looks_marked(cell):
+        return cell
+    if spreadsheet is None:
+        raise bad(f"the cell {quoted(cell)} starts with an apostrophe that may be a mark for spreadsheets", MARK_HINT)
+    return cell[1:]
 
 
 class DelimitedFile:
@@ -48,6 +63,7 @@ class DelimitedFile:
         whole: bool,
         skip_spaces: bool,
         keep_headers: bool,
+        spreadsheet: bool | None,
     ) -> None:
         self._lines, self._delimiter, self._whole = lines, header.delimiter, whole
         self._skips_spaces, self._keeps_headers = skip_spaces, keep_headers
@@ -69,13 +85,13 @@ class DelimitedFile:
         self._names: list[str] = []
         self._titles = [line.strip() for line in islice(lines, header.lines_above)]
         self._header_text = ""
-        self._names = next(self._rows(), [])
+        self._header = next(self._rows(), [])
+        """The names as they are written."""
+        self._names = [text_of_cell(cell, lines.bad, spreadsheet=spreadsheet) for cell in self._header]
         self._width = self._check_header()
         """The number of columns, without the unnamed ones that spreadsheets add at the end."""
         self._note_spaces(self._names)
-        self._header_cells = {*self._names, ""}
-        self._reordered_line = 0
-        """The first line that has the header's names in another order."""
+        self._header_cells = {*self._header, ""}
 
     @property
     def names(self) -> list[str]:
@@ -129,15 +145,15 @@ class DelimitedFile:
                 self._has_seen_row = True
             if not cells or (width > 1 and not "".join(cells).strip(" " if len(cells) > 1 else None)):
                 self._skip("empty row")
-            elif cells == names and width > 1 and not self._keeps_headers:
+            elif cells == self._header and width > 1 and not self._keeps_headers:
                 self._skip("repeated header")
             elif len(cells) not in (width, len(names)) or any(cells[width:]):
                 raise lines.bad(f"it has {counted(len(cells), 'column')} but the header has {width:,}")
             else:
-                if cells == names:  # in a list of words, "word" is one of them
+                if cells == self._header:  # in a list of words, "word" is one of them
                     self._remarks.setdefault("equals the header, and was imported as a row.", lines.number)
-                elif not self._reordered_line and self._is_reordered_header(cells):
-                    self._reordered_line = lines.number
+                elif not self._keeps_headers and self._is_reordered_header(cells):
+                    raise lines.bad("it has the header's names in another order", REORDERED_HINT)
                 columns = dict(zip(names, cells[:width], strict=False))
                 if self._whole and lines.offset - offset > lines.limits.value_bytes_max // 8:
                     self._check_size(columns)
@@ -149,7 +165,7 @@ class DelimitedFile:
             cells = [cells[0].removeprefix(BOM).strip('"'), *cells[1:]]
         if not self._header_cells.issuperset(cells):
             return False
-        found, names = cells[: self._width], self._names[: self._width]
+        found, names = cells[: self._width], self._header[: self._width]
         return found != names and sorted(found) == sorted(names)
 
     def block(self, records_max: int) -> RecordBlock:
@@ -226,12 +242,6 @@ class DelimitedFile:
         if self._titles:
             titles = listed(filter(None, self._titles))
             notes.insert(0, f"Skipped {counted(len(self._titles), 'line')} above the header, with {titles}.")
-        if self._reordered_line:
-            notes.append(
-                f"Warning: line {self._reordered_line} has the header's names in another order. It was read as a row, "
-                "and the rows after it may have their values under the wrong names. If another file starts there, "
-                "delete any of them that were stored, and import each file separately."
-            )
         return notes + [f"Line {line} {remark}" for remark, line in self._remarks.items()]
 
     def _skip(self, what: str) -> None:

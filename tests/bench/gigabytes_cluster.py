@@ -138,7 +138,7 @@ class ClusterRun:
         jobs = "--jobs", CONVERSION_JOBS
         self._command("back up", "backup", "create", "backups")
         self._command("export", "export", "--snapshot", "--format", "parquet", *jobs, "rows")
-        self._command("import", "import", "rows", "--bulk", "--replace", "--partition", "range", *jobs)
+        self._command("import", "import", "rows", "--bulk", "--replace", "--yes", "--partition", "range", *jobs)
         self._time_pages("pages by range")
         self._read_back("read it again")
 

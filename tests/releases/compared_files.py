@@ -57,8 +57,8 @@ def outcome(db, name, case):
     elif case["kind"] == "import":
         if not succeeds("import", *words, "--key", "id", "--prefix", prefix):
             return None
-        assert succeeds("export", "out.csv", "--prefix", prefix)
-        rows = [{"line": line} for line in Path("out.csv").read_text().splitlines()]
+        assert succeeds("export", "out.jsonl", "--prefix", prefix)
+        rows = [{"line": line} for line in Path("out.jsonl").read_text().splitlines()]
     else:
         db.put_many({f"{prefix}{at}": json.dumps(row) for at, row in enumerate(case["rows"])})
         if not succeeds("export", "out", "--format", "parquet", "--prefix", prefix, *words):

@@ -7,6 +7,7 @@ Add a program for each new shortcut or limit, with only the calls that 0.7.0 has
 """
 
 import asyncio
+import inspect
 import json
 import os
 import random
@@ -26,6 +27,7 @@ from urllib.parse import parse_qs, unquote, urlsplit
 import redis.asyncio
 
 from shardkv import Admin, AsyncClient, Client, ConditionFailed, InvalidNumber, Table, UniqueViolation
+from shardkv.importing import import_files
 
 CALLERS = 12
 ROUNDS = 6
@@ -220,7 +222,8 @@ class Programs:
         half = self.value_bytes // 2
         lines = [b"%b,%b\n" % (key, self.value(key)[:half].hex().encode()) for key in self.keys]
         text = b"".join([b"key,value\n", self.keys[-1], b",replaced\n", *lines])
-        counts = json.loads(await asyncio.to_thread(run, "import", "-", "--json", text=text))
+        accept = ["--last-wins"] * ("last_wins" in inspect.signature(import_files).parameters)
+        counts = json.loads(await asyncio.to_thread(run, "import", "-", "--json", *accept, text=text))
         await self.compact()
         exported = await asyncio.to_thread(run, "export", "--snapshot", "--prefix", "{", "-")
         return counts["imported"], counts["repeated"], zlib.crc32(exported)

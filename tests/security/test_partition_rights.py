@@ -47,5 +47,8 @@ def test_the_processes_of_an_export_inherit_its_login(world, run, tmp_path):
     login = world.new_user("write", keyspace="default", prefix="jobs:")
     url = f"shardkvs://{login['user']}:{login['password']}@{world.addresses[0]}?ca_file={world.ca_file}"
     assert run("put", "jobs:1", "x", "--router", url).code == 0
-    options = ["--format", "parquet", "--snapshot", "--jobs", "2", "--prefix", "jobs:", "--router", url]
+    login = world.new_user("read", keyspace="default", prefix="jobs:")
+    url = f"shardkvs://{login['user']}:{login['password']}@{world.addresses[0]}?ca_file={world.ca_file}"
+    assert "Exported 1 row." in run("export", "-", "--prefix", "jobs:", "--router", url).err
+    options = ["--format", "parquet", "--jobs", "2", "--prefix", "jobs:", "--router", url]
     assert "Exported 1 row." in run("export", str(tmp_path / "out"), *options).err

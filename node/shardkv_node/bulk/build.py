@@ -47,7 +47,7 @@ from shardkv.backup.location.objects import Directory
 from shardkv.errors import InvalidArgument, StorageError
 from shardkv.importing.blocks import RowColumns
 from shardkv.limits import KIB, MIB, Limits
-from shardkv.platform.data_directory import sync_directory
+from shardkv.platform.data_directory import make_directory, open_private, sync_directory
 from shardkv.platform.system import sync_file
 from shardkv.topology import tokens
 from shardkv.topology.documents import HASH_TOKENS, Partition
@@ -110,7 +110,8 @@ class Build(msgspec.Struct, frozen=True, kw_only=True):
 
     def create(self) -> Build:
         """Create the directory, which must not exist."""
-        Path(self.directory).mkdir(0o700, parents=True)
+        make_directory(Path(self.directory).parent)
+        Path(self.directory).mkdir(0o700)
         Path(self.directory, format.TABLES).mkdir(0o700)
         self._work.mkdir(0o700)
         Directory(self.directory).write("plan", [msgspec.msgpack.encode(self)])
@@ -329,7 +330,7 @@ class Build(msgspec.Struct, frozen=True, kw_only=True):
 
     @contextmanager
     def _new_file(self) -> Iterator[BinaryIO]:
-        with open(self._work / f"attempt-{os.urandom(16).hex()}", "xb") as file:
+        with open(self._work / f"attempt-{os.urandom(16).hex()}", "xb", opener=open_private) as file:
             yield file
             file.flush()
             sync_file(file.fileno())

@@ -128,8 +128,6 @@ def bulk_load(
     if replace and (warning := _change_of_kind(wanted)):
         meter.note(warning)
     found = open_source(source, rules, map, meter, resume=resume)
-    if replace:
-        _check_complete(found)
     with naming_the_disk(build):
         build = unfinished or build.create()
     with way_out(admin, build, can_resume=found.can_resume), naming_the_disk(build):
@@ -153,7 +151,7 @@ def _new_build(build_dir: str | os.PathLike[str], wanted: _Destination, rules: R
         partition=wanted.partition,
         limits=rules.limits,
         memory_bytes=memory_bytes,
-        options=repr((rules.options, wanted.shards_min if wanted.is_fixed else None, wanted.split_at)),
+        options=repr((rules.options.deciding(), wanted.shards_min if wanted.is_fixed else None, wanted.split_at)),
     )
 
 
@@ -173,14 +171,6 @@ def _change_of_kind(wanted: _Destination) -> str:
     )
 
 
-def _check_complete(found: ImportInput) -> None:
-    if found.unfinished:
-        raise InvalidArgument(
-            "Cannot replace a keyspace with the output of an unfinished job.",
-            hint=f"Wait for the job, or run it again. If its files are complete, delete {found.unfinished[0]}.",
-        )
-
-
 def _check_rows(build: Build, built: list[ShardReceipt], ttl: float | None, meter: ImportMeter) -> None:
     if ttl and build.planned_ms / 1000 + ttl <= time.time():  # B2, as in a late resume
         raise InvalidArgument(
@@ -189,7 +179,7 @@ def _check_rows(build: Build, built: list[ShardReceipt], ttl: float | None, mete
             detail={"start_over": True},
         )
     if repeats := describe_repeats(built):
-        meter.note(f"Warning: {repeats} The last row of each key was kept.")
+        meter.note(f"{repeats} The last row of each key was kept.")
 
 
 def _conclude(

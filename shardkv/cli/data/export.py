@@ -1,7 +1,7 @@
 """`shardkv export`: writes the rows of a keyspace as JSON lines. export_parquet.py has the other format.
 
-Invariants: a regular file changes only once the export is complete, and keeps its mode. An empty export does not
-replace a file that is not empty. Pipes and devices are written directly.
+Invariants: a regular file changes only once the export is complete, and only its owner can read it. An empty
+export does not replace a file that is not empty. Pipes and devices are written directly.
 """
 
 from __future__ import annotations
@@ -23,14 +23,24 @@ from typing import IO, TYPE_CHECKING, Any
 
 import click
 
-from shardkv.cli.data.outages import despite_overload, patient_scan, patient_snapshot
+from shardkv.cli.data.export_snapshot import export_source, snapshot_option
+from shardkv.cli.data.outages import despite_overload, patient_scan
 from shardkv.cli.data.workers import worker_options
-from shardkv.cli.options import BYTES, ClientOptions, as_json, as_line, json_option, size, wants_json, with_target
+from shardkv.cli.options import (
+    BYTES,
+    ClientOptions,
+    as_json,
+    as_line,
+    json_option,
+    size,
+    wants_json,
+    with_target,
+    yes_option,
+)
 from shardkv.cli.progress import RowProgress, cancel_slow_message
 from shardkv.cli.terminal import echo, escaped_bytes
 from shardkv.errors import InvalidArgument, ShardKVError
-from shardkv.importing.moving_keys import MOVING_KEY, kind_of, moving_warning
-from shardkv.platform.data_directory import sync_directory
+from shardkv.platform.data_directory import open_private, sync_directory
 from shardkv.platform.extras import require_extras
 from shardkv.platform.system import sync_file
 from shardkv.units import counted
@@ -41,7 +51,7 @@ if TYPE_CHECKING:
 ROWS_PER_UPDATE = 1_000
 """Rows between two updates of the progress bar."""
 OTHER_FORMATS = {
-    *(".csv", ".tsv", ".xls", ".xlsx", ".ods", ".json", ".xml", ".yaml", ".yml", ".toml", ".parquet", ".sql"),
+    *(".csv", ".tsv", ".xls", ".xlsx", ".ods", ".xml", ".yaml", ".yml", ".toml", ".parquet", ".sql"),
     *(".db", ".sqlite", ".rdb", ".zip", ".tar", ".tgz", ".bz2", ".xz", ".zst", ".lz4"),
 }
 DESCRIPTORS = ("/dev/stdout", "/dev/stderr", "/dev/fd/", "/proc/self/fd/")
@@ -50,10 +60,11 @@ DESCRIPTORS = ("/dev/stdout", "/dev/stderr", "/dev/fd/", "/proc/self/fd/")
 
 @click.command()
 @click.option("--prefix", type=BYTES, help="Only keys that begin with this.")
-@click.option("--snapshot", is_flag=True, help="Export one moment, with whole transactions.")
+@snapshot_option
 @click.option("--format", "form", type=click.Choice(["jsonl", "parquet"]), help="File format.  [default: jsonl]")
 @worker_options
 @click.option("--resume", is_flag=True, help="Parquet: continue an interrupted export.")
+@yes_option
 @click.option("--schema", metavar="NAME:TYPE,...", help="Parquet: write these JSON fields as columns; or `infer`.")
 @click.option("--types", metavar="NAME:TYPE,...", help="Parquet: change or add columns of --table or --schema.")
 @click.option("--sample", type=click.IntRange(1), metavar="ROWS", help="With --schema infer.  [default: 10000]")
@@ -64,20 +75,27 @@ DESCRIPTORS = ("/dev/stdout", "/dev/stderr", "/dev/fd/", "/proc/self/fd/")
 @json_option("Print the number of rows as a JSON object.")
 @with_target
 def export(
-    target: ClientOptions, /, file: str, *, prefix: bytes | None, snapshot: bool, form: str | None, **parquet: Any
+    target: ClientOptions,
+    /,
+    file: str,
+    *,
+    prefix: bytes | None,
+    snapshot: bool | None,
+    form: str | None,
+    **parquet: Any,
 ) -> None:
     """Export one keyspace, so that `import` restores its keys, values and expiries.
 
     FILE gets JSON lines, in key order; `-` is standard output. With --format parquet, FILE is a new folder or
     s3://BUCKET/PREFIX.
 
-    Pass --snapshot if programs write meanwhile. With replicas, it survives the loss of a node.
+    The export shows one moment, and only you can read its files.
 
     \b
     Examples:
       shardkv export --keyspace shop shop.jsonl.gz
       shardkv export --prefix city:IS: - | head
-      shardkv export --format parquet --snapshot --jobs 8 s3://lake/shop
+      shardkv export --format parquet --jobs 8 s3://lake/shop
       shardkv export --format parquet --schema _key:string,cents:int orders
     \f
     # Parquet
@@ -112,6 +130,15 @@ def export(
     Four columns describe the row itself: `_key` and `_value`, as binary or string, and `_version` and `_expires_at_ms`,
     as `int64`. The expiry is in milliseconds since 1970, and null for a key without a TTL.
 
+    # The snapshot of an export
+
+    An export reads from a snapshot, which needs only the right to read, and also works on a standby. With replicas, it
+    survives the loss of one node. It stays open while the reader of a pipe pauses.
+
+    A full disk refuses or ends a snapshot, and so does the restart of a node that has the only copy. The export then
+    fails. With --no-snapshot it continues in these cases, but reads each row at another time. It may then have half a
+    transaction, and double or miss the jobs of queues and the index entries of tables that are in use.
+
     # Outages
 
     While a shard is unavailable, the export says so and retries for two minutes. While the cluster is overloaded, it
@@ -122,16 +149,16 @@ def export(
     Binary data is written as base64, in "key_b64" and "value_b64". The row of a key with a TTL has "expires_at_ms", a
     time in milliseconds since 1970. A FILE that ends in .gz is compressed.
 
-    Without --snapshot, the file may double or miss the jobs of queues and the index entries of tables that are in use.
-
     `import` restores the same keys and values, byte for byte. Expiry times are accurate to within the duration of a
     request, and keys that have expired since the export are skipped.
 
     FILE is written as follows:
 
-    - A name that ends in `.csv` or similar still gets JSON lines, with a warning.
+    - A name that ends in `.csv` or similar is refused, unless you pass `--format jsonl`.
 
-    - An existing file keeps its mode, and changes only once all rows are read. An empty export never replaces data.
+    - The file belongs to you and has the mode 0600, also if it existed. To share it, run `chmod` afterward.
+
+    - An existing file changes only once all rows are read. An empty export never replaces data.
 
     - Links are followed. The file is replaced atomically. If it has several hard links or its folder is read-only, it
     is overwritten in place instead.
@@ -143,17 +170,19 @@ def export(
 
     # Resuming an export
 
-    For Parquet, --resume keeps the finished files and the --file-size. An interrupted export leaves its snapshot open
-    for an hour, and `--resume` continues with it. If the snapshot has ended, `--resume` deletes the files and starts
-    over, so a folder never mixes two moments.
+    For Parquet, --resume keeps the finished files, the --file-size, and whether the export uses a snapshot. An
+    interrupted export leaves its snapshot open for an hour, and `--resume` continues with it.
+
+    A folder never mixes two moments. If the snapshot has ended or the keyspace was replaced, the export must start
+    over. It asks before it deletes finished files; without a terminal, that needs --yes.
     """
     _check_options(file, form, prefix, parquet)
     with target.client() as db:
         if form == "parquet":
-            rows, moving = _export_parquet(target, db, file, prefix, parquet, snapshot=snapshot)
+            rows = _export_parquet(target, db, file, prefix, parquet, snapshot=snapshot)
         else:
-            rows, moving = _export_lines(db, file, prefix, snapshot=snapshot)
-        _report(file, rows, moving)
+            rows = _export_lines(db, file, prefix, snapshot=snapshot)
+        _report(file, rows)
         _name_other_keyspaces(db)
 
 
@@ -173,58 +202,56 @@ def _check_options(file: str, form: str | None, prefix: bytes | None, parquet: d
         raise click.UsageError(f"{file!r} is a directory. Name a file, or pass --format parquet.")
     if file.startswith("s3://"):
         raise click.UsageError("An export to S3 needs --format parquet.")
-    if form is None and (suffix := Path(file.lower().removesuffix(".gz")).suffix) in OTHER_FORMATS:
-        advice = "Use .jsonl or .jsonl.gz" + (", or pass --format parquet" if suffix == ".parquet" else "")
-        echo(f"Warning: {file} will contain JSON lines, not what {suffix} suggests. {advice}.", err=True)
+    if form is None:
+        refuse_other_format(file, "For CSV, run `shardkv table export NAME FILE`. For Parquet, pass --format parquet.")
+
+
+def refuse_other_format(file: str, alternatives: str) -> None:
+    """Raise UsageError if a file for JSON lines has the name of another format. A spreadsheet could run their texts."""
+    if (suffix := Path(file.lower().removesuffix(".gz")).suffix) in OTHER_FORMATS:
+        raise click.UsageError(
+            f"{file} would get JSON lines, not what {suffix} suggests. Name it .jsonl, or pass --format jsonl. "
+            + alternatives
+        )
 
 
 def _export_parquet(
-    target: ClientOptions, db: Client[bytes], place: str, prefix: bytes | None, given: dict[str, Any], *, snapshot: bool
-) -> tuple[int, set[str]]:
-    """Return the number of rows, and the kinds of moving keys among them."""
+    target: ClientOptions,
+    db: Client[bytes],
+    place: str,
+    prefix: bytes | None,
+    given: dict[str, Any],
+    *,
+    snapshot: bool | None,
+) -> int:
+    """Return the number of rows."""
     require_extras(["arrow"])
     from shardkv.cli.data.export_parquet import ParquetCommand, ParquetOptions
 
     despite_overload(db.ping)
-    manifest = ParquetCommand(target, db, place, prefix, ParquetOptions(**given)).run(snapshot=snapshot)
-    return manifest.rows, {kind for file in manifest.files for kind in file.moving}
+    return ParquetCommand(target, db, place, prefix, ParquetOptions(**given)).run(snapshot=snapshot).rows
 
 
-def _export_lines(db: Client[bytes], file: str, prefix: bytes | None, *, snapshot: bool) -> tuple[int, set[str]]:
-    """Return the number of rows, and the kinds of moving keys among them."""
-    moving = set[str]()
+def _export_lines(db: Client[bytes], file: str, prefix: bytes | None, *, snapshot: bool | None) -> int:
+    """Return the number of rows."""
     with open_output(file) as out:
         despite_overload(db.ping)
         # The bar could disturb the output of a terminal, or of the next command in a pipe.
         to_file = stat.S_ISREG(os.fstat(out.fileno()).st_mode)
-        with compressed(out, file) as packed, RowProgress("Exporting", None, visible=to_file) as progress:
-            if snapshot:
-                rows = _write_snapshot(db, prefix, packed, progress)
-            else:
-                scan = _noting_moving_keys(patient_scan(db, prefix=prefix), moving)
-                rows = _write_rows(scan, time.time, packed, progress)
+        with (
+            export_source(db, prefix, snapshot=snapshot) as source,
+            compressed(out, file) as packed,
+            RowProgress("Exporting", None, visible=to_file) as progress,
+        ):
+            taken_at = time.time()
+            ttls_from = time.time if source is db else lambda: taken_at
+            rows = _write_rows(patient_scan(source, prefix=prefix), ttls_from, packed, progress)
         if not rows and not is_stream(file) and has_content(file):
             raise InvalidArgument(
                 f"Nothing to export. {file} is not empty and was not overwritten.",
                 hint="Check --prefix and --keyspace, or delete the file.",
             )
-    return rows, moving
-
-
-def _noting_moving_keys(
-    scan: Iterable[tuple[bytes, bytes, float]], kinds: set[str]
-) -> Iterator[tuple[bytes, bytes, float]]:
-    """Yield the rows, and add to `kinds` what their moving keys belong to."""
-    for row in scan:
-        if found := MOVING_KEY.match(row[0]):
-            kinds.add(kind_of(found))
-        yield row
-
-
-def _write_snapshot(db: Client[bytes], prefix: bytes | None, out: IO[bytes], progress: RowProgress) -> int:
-    with patient_snapshot(db, prefix) as snapshot:
-        taken_at = time.time()
-        return _write_rows(patient_scan(snapshot), lambda: taken_at, out, progress)
+    return rows
 
 
 def _write_rows(
@@ -242,13 +269,11 @@ def _write_rows(
     return rows
 
 
-def _report(file: str, rows: int, moving: set[str]) -> None:
+def _report(file: str, rows: int) -> None:
     if wants_json():
         click.echo(as_json({"exported": rows}), err=is_stdout(file))
     else:
         click.echo(f"Exported {counted(rows, 'row')}.", err=True)
-    if moving:
-        echo(moving_warning(moving), err=True)
 
 
 def _name_other_keyspaces(db: Client[bytes]) -> None:
@@ -311,23 +336,17 @@ def _staged(path: Path) -> AbstractContextManager[IO[bytes]]:
     try:
         old = path.stat()
     except FileNotFoundError:
-        return _renamed(path, None)
+        return _renamed(path)
     if not os.access(path.parent, os.W_OK):
         return _copied(path, None)
-    return _copied(path, path.parent) if old.st_nlink > 1 else _renamed(path, old)
+    return _copied(path, path.parent) if old.st_nlink > 1 else _renamed(path)
 
 
 @contextmanager
-def _renamed(path: Path, old: os.stat_result | None) -> Iterator[IO[bytes]]:
+def _renamed(path: Path) -> Iterator[IO[bytes]]:
     temporary = path.with_name(f"{path.name[:50]}.{os.urandom(4).hex()}.tmp")
-    with open(temporary, "xb", opener=lambda name, flags: os.open(name, flags, 0o600 if old else 0o666)) as out:
+    with open(temporary, "xb", opener=open_private) as out:
         try:
-            if old is not None and sys.platform != "win32":
-                with suppress(OSError):  # users may change the group, but only root the owner
-                    os.fchown(out.fileno(), -1, old.st_gid)
-                    os.fchown(out.fileno(), old.st_uid, -1)
-                with suppress(PermissionError):  # a file system without modes
-                    os.fchmod(out.fileno(), stat.S_IMODE(old.st_mode))
             yield out
             out.flush()
             sync_file(out.fileno())
@@ -346,7 +365,10 @@ def _copied(path: Path, folder: Path | None) -> Iterator[IO[bytes]]:
     with tempfile.TemporaryFile(dir=folder) as staged:
         yield staged
         staged.seek(0)
-        with open(path, "wb") as out:
+        with open(path, "ab") as out:
+            os.fchown(out.fileno(), os.geteuid(), -1)
+            os.fchmod(out.fileno(), 0o600)
+            out.truncate(0)
             shutil.copyfileobj(staged, out)
             out.flush()
             sync_file(out.fileno())

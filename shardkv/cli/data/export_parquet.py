@@ -11,10 +11,11 @@ from typing import NamedTuple
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from shardkv.cli.data.outages import patient_snapshot, patiently
+from shardkv.cli.data.export_snapshot import take_snapshot
+from shardkv.cli.data.outages import patiently
 from shardkv.cli.data.tables.catalog import stored_table
 from shardkv.cli.data.workers import task_map
-from shardkv.cli.options import ClientOptions
+from shardkv.cli.options import ClientOptions, confirm
 from shardkv.cli.progress import ByteProgress
 from shardkv.cli.terminal import echo
 from shardkv.client.blocking.client import Client
@@ -26,7 +27,7 @@ from shardkv.contrib.arrow.inference import INFER
 from shardkv.contrib.arrow.schemas import DECIMAL, type_named
 from shardkv.errors import InvalidArgument, SnapshotLost, TryAgain, will_pass
 from shardkv.importing.arrow.folders import Folder, locate
-from shardkv.importing.arrow.manifest import ExportManifest
+from shardkv.importing.arrow.manifest import ExportManifest, read_manifest
 from shardkv.limits import MIB
 from shardkv.units import counted
 from shardkv.wire.checks import to_bounds
@@ -62,6 +63,7 @@ class ParquetOptions(NamedTuple):
     """The options that only this format has."""
 
     resume: bool
+    yes: bool
     jobs: int | None
     dask: str | None
     schema: str | None
@@ -91,18 +93,40 @@ class ParquetCommand:
             require_empty(self._folder)
         self._earlier = read_plan(self._folder) if options.resume else None
         self._file_size = _file_size(options.file_size, self._earlier)
+        self._lost: Snapshot[bytes] | None = None
+        """The snapshot of the interrupted export. A node that returns may revive it, until its files are deleted."""
 
-    def run(self, *, snapshot: bool) -> ExportManifest:
+    def run(self, *, snapshot: bool | None) -> ExportManifest:
+        """`snapshot`: None takes the mode of the export that is resumed, and else a snapshot."""
+        snapshot = self._uses_snapshot(given=snapshot)
         try:
             with warnings.catch_warnings(action="always", category=UserWarning):
                 warnings.showwarning = _show_warning
                 return self._write_one_moment() if snapshot else self._write(self._db)
         except SnapshotLost as error:
-            error.hint = "Repeat the command with --resume, which starts over if the snapshot has ended."
+            error.hint = (
+                "Repeat the command with --resume, which offers to start over if the snapshot has ended. Or export to "
+                "a new folder with --no-snapshot; that export may have half a transaction."
+            )
             raise
         except TryAgain as error:
             error.hint = f"{error.hint} To continue, repeat the command with --resume.".strip()
             raise
+
+    def _uses_snapshot(self, *, given: bool | None) -> bool:
+        stored = self._earlier or (read_manifest(self._folder) if self._options.resume else None)
+        if stored is None:
+            return given is not False
+        if given not in (None, bool(stored.snapshot)):
+            raise InvalidArgument(
+                f"The export in {self._folder} was started {'without' if given else 'with'} a snapshot.",
+                hint=f"Resume it without {'--snapshot' if given else '--no-snapshot'}, or choose another folder.",
+            )
+        return bool(stored.snapshot)
+
+    def _confirm_discard(self, problem: str) -> None:
+        instead = "To keep them, export to a new folder; with --no-snapshot, that export can always be resumed."
+        confirm(problem, yes=self._options.yes, instead=instead)
 
     def _write_one_moment(self) -> ExportManifest:
         earlier = self._earlier_snapshot()
@@ -112,10 +136,8 @@ class ParquetCommand:
                 return self._write_snapshot(earlier, [*self._earlier.files(self._db._locator).values()])
             except SnapshotLost as error:
                 echo(error.message, err=True)
-        taken = patient_snapshot(self._db, self._prefix, KEEP_S)
-        if earlier is not None:
-            earlier.close()
-        return self._write_snapshot(taken)
+        self._lost = earlier
+        return self._write_snapshot(take_snapshot(self._db, self._prefix, KEEP_S))
 
     def _earlier_snapshot(self) -> Snapshot[bytes] | None:
         """Return the snapshot of an interrupted export, if it is of this prefix. It may have ended."""
@@ -160,12 +182,16 @@ class ParquetCommand:
         if options.schema == INFER:
             echo(f"Inferred the columns {', '.join(f'{each.name}:{each.type}' for each in dataset.schema)}.", err=True)
         export = dataset._export(self._folder, self._file_size)
-        with task_map(self._target, options.jobs, options.dask) as map_tasks, ByteProgress("Exporting") as bar:
 
-            def show(state: ExportProgress) -> None:
-                bar.show_bytes(state.bytes_done, state.bytes_total, note=counted(state.rows, "row"))
+        def show(state: ExportProgress) -> None:
+            bar.show_bytes(state.bytes_done, state.bytes_total, note=counted(state.rows, "row"))
 
-            return export.run(map_tasks or map, resume=options.resume, progress=show)
+        with task_map(self._target, options.jobs, options.dask) as map_tasks:
+            complete = export.start(resume=options.resume, before_discard=self._confirm_discard)
+            if self._lost is not None:
+                self._lost.close()
+            with ByteProgress("Exporting") as bar:
+                return complete or export.run(map_tasks or map, progress=show)
 
 
 def _show_warning(message: Warning | str, *place: object, **more: object) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from shardkv.cli.progress import cancel_slow_message
@@ -17,14 +16,11 @@ if TYPE_CHECKING:
 
 Result = TypeVar("Result")
 
-SNAPSHOT_KEEP_S = 600
-"""How long the reader of a pipe may pause."""
 
-
-def _patience() -> Patience:
+def _patience(advice: str = "") -> Patience:
     from shardkv.client.blocking.client_partitions import PATIENCE_S
 
-    return Patience(_warn, PATIENCE_S)
+    return Patience(lambda text: _warn(f"{text} {advice}".rstrip()), PATIENCE_S)
 
 
 def _warn(text: str) -> None:
@@ -37,12 +33,9 @@ def despite_overload(read: Callable[[], Result]) -> Result:
     return Patience(_warn).call(read)
 
 
-def patiently(read: Callable[[], Result]) -> Result:
-    return _patience().call(read)
-
-
-def patient_snapshot(db: Client[bytes], prefix: bytes | None, keep_s: float = SNAPSHOT_KEEP_S) -> Snapshot[bytes]:
-    return patiently(partial(db.snapshot, prefix=prefix, keep=keep_s, spare=True))
+def patiently(read: Callable[[], Result], advice: str = "") -> Result:
+    """`advice`: follows each message about a wait."""
+    return _patience(advice).call(read)
 
 
 def patient_scan(source: Client[bytes] | Snapshot[bytes], **bounds: Any) -> Iterator[tuple[bytes, bytes, float]]:

@@ -186,15 +186,27 @@ class Dataset:
         *,
         map: TaskMap = map,
         resume: bool = False,
+        start_over: bool = False,
         progress: Callable[[ExportProgress], object] | None = None,
     ) -> int:
         """Write a file for each partition to a new or empty folder, or to s3://BUCKET/PREFIX. Returns the rows.
 
+        Only you can read the folder and its files. They show one moment if the partitions are those of a snapshot.
+
         `map`: that of a pool or of a Dask client, which then runs the tasks. All of them must see the same folder.
-        `resume`: keep the finished files of an interrupted export. If those are of another snapshot, start over.
+        `resume`: keep the finished files of an interrupted export. If those are of another snapshot, or of a keyspace
+        that was replaced, it raises InvalidArgument, unless `start_over` allows it to delete them.
         `progress`: called at the start and after each file, with `rows`, `bytes_done` and `bytes_total`.
         """
-        return self._export(Folder(folder)).run(map, resume=resume, progress=progress).rows
+
+        def before_discard(problem: str) -> None:
+            if not start_over:
+                raise InvalidArgument(problem, hint="Pass start_over=True, or choose another folder.")
+
+        if start_over and not resume:
+            raise InvalidArgument("`start_over` applies only with `resume`.", hint="Pass resume=True too.")
+        export = self._export(Folder(folder))
+        return (export.start(resume=resume, before_discard=before_discard) or export.run(map, progress=progress)).rows
 
     def _export(self, folder: Folder, file_size: int | None = None) -> ParquetExport:
         return ParquetExport(folder, self.partitions, (self.schema, self._nulls, self._table, self._whole), file_size)

@@ -2,7 +2,7 @@
 
 Invariants: all parts of a complete export belong to one plan, and a plan has at most one snapshot. A resumed export
 uses the partitions of its plan, since new ones would have other bounds. The plan names no cluster, so a folder cannot
-direct a login elsewhere.
+direct a login elsewhere. No finished part is deleted without the caller's consent.
 """
 
 from __future__ import annotations
@@ -37,15 +37,15 @@ from shardkv.importing.arrow.manifest import (
     FORMAT_KEY,
     KEY,
     MANIFEST,
-    MOVING_KINDS_KEY,
     PLAN,
     ExportedFile,
     ExportManifest,
     check_format,
     read_manifest,
 )
-from shardkv.importing.arrow.s3 import setting_warnings
+from shardkv.importing.arrow.s3 import require_encryption, setting_warnings
 from shardkv.limits import MIB
+from shardkv.units import counted
 from shardkv.wire.partitions import RangePart
 
 GROUP_BYTES = 32 * MIB
@@ -122,9 +122,15 @@ class ParquetExport:
             FORMAT, os.urandom(6).hex(), selection, first._origin, first._snapshot, parts, file_size
         )
 
-    def run(self, map: TaskMap, *, resume: bool, progress: Callable[[ExportProgress], object] | None) -> ExportManifest:
-        for warning in [] if self._folder.is_local else setting_warnings():
-            warn(warning.removeprefix("Warning: "))
+    def start(self, *, resume: bool, before_discard: Callable[[str], object]) -> ExportManifest | None:
+        """Prepare the folder for `run`, or return the manifest of an export that is already complete.
+
+        `before_discard`: gets the reason why finished files must be deleted, and raises to keep them.
+        """
+        if not self._folder.is_local:
+            require_encryption()
+            for warning in setting_warnings():
+                warn(warning.removeprefix("Warning: "))
         stored = (read_plan(self._folder) or read_manifest(self._folder)) if resume else None
         if stored is None:
             require_empty(self._folder)
@@ -136,7 +142,10 @@ class ParquetExport:
         if isinstance(stored, ExportManifest):
             log.warning("The export in %s was already complete. For the present rows, use a new folder.", self._folder)
             return stored
-        self._start(stored)
+        self._start(stored, before_discard)
+        return None
+
+    def run(self, map: TaskMap, *, progress: Callable[[ExportProgress], object] | None) -> ExportManifest:
         files = self._plan.files(self._locator)
         state = ExportProgress(0, 0, sum(part.size for part in self._plan.parts))
         written: dict[str, ExportedFile] = {}
@@ -153,7 +162,8 @@ class ParquetExport:
                 progress(state)
         return self._finish(written)
 
-    def _start(self, stored: ExportPlan | None) -> None:
+    def _start(self, stored: ExportPlan | None, before_discard: Callable[[str], object]) -> None:
+        self._folder.create()
         if stored is not None and (stored.origin, stored.snapshot) == (self._plan.origin, self._plan.snapshot):
             self._plan = stored
         else:
@@ -162,9 +172,12 @@ class ParquetExport:
                     message = f"The export in {self._folder} is of another cluster."
                     raise InvalidArgument(message, hint="Resume it with that cluster, or choose another folder.")
                 source = "an earlier snapshot" if stored.snapshot else "a keyspace that was replaced"
-                log.warning("The files in %s are of %s. The export starts over.", self._folder, source)
+                if finished := self._folder.sizes().keys() & stored.files(self._locator):
+                    before_discard(
+                        f"The export in {self._folder} is of {source}, so it must start over. "
+                        f"That deletes {counted(len(finished), 'finished file')}."
+                    )
                 self._folder.delete(MANIFEST)
-            self._folder.create()
             with self._folder.writing(PLAN) as out:
                 out.write(msgspec.json.encode(self._plan))
         self._delete_leftovers()
@@ -250,14 +263,12 @@ def _write_part(
                     group, group_bytes = [], 0
             if group:
                 writer.write_table(pa.Table.from_batches(group))
-            if moving := tuple(sorted(converter.moving)):
-                writer.add_key_value_metadata({MOVING_KINDS_KEY: " ".join(moving)})
             doubts = tuple(sorted(converter.doubts.empty)), tuple(sorted(converter.doubts.rounded))
             if any(doubts):
                 writer.add_key_value_metadata({DOUBTS_KEY: msgspec.json.encode(doubts)})
         size = out.tell()
         _require_plan(folder, plan_id)  # a task that was given up must not change a finished export
-    return ExportedFile(name, rows, size, moving, *doubts)
+    return ExportedFile(name, rows, size, *doubts)
 
 
 def _finished(folder: Folder, name: str) -> ExportedFile | None:
@@ -266,9 +277,8 @@ def _finished(folder: Folder, name: str) -> ExportedFile | None:
         folder.system.open_input_file(folder.path_of(name)) as file,
     ):
         footer = pq.read_metadata(file)
-        moving = (footer.metadata or {}).get(MOVING_KINDS_KEY, b"").decode(errors="replace").split()
         empty, rounded = msgspec.json.decode((footer.metadata or {}).get(DOUBTS_KEY, b"[[],[]]"))
-        return ExportedFile(name, footer.num_rows, file.size(), tuple(moving), tuple(empty), tuple(rounded))
+        return ExportedFile(name, footer.num_rows, file.size(), tuple(empty), tuple(rounded))
     return None
 
 

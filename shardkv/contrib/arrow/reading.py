@@ -34,7 +34,6 @@ from shardkv.contrib.arrow.texts import duration_ticks, in_json_notation, time_t
 from shardkv.errors import InvalidArgument, InvalidRecord
 from shardkv.importing.arrow.manifest import AS_JSON, EXPIRY, KEY, VALUE
 from shardkv.importing.blocks import decode_columns
-from shardkv.importing.moving_keys import moving_kinds
 from shardkv.wire.messages import Page
 
 VERSION = "_version"
@@ -98,8 +97,6 @@ class PageConverter:
         untyped, self._untyped_getters = _row_type({field.name: Any for field in self._lax_fields})
         self._decode_untyped = msgspec.json.Decoder(untyped, float_hook=str).decode
         self._as_read = table.reading() if table else None
-        self.moving = set[str]()
-        """The kinds of moving keys that it has read outside a snapshot."""
 
     def _new_decoders(self, *, is_closed: bool = False, is_complete: bool = False) -> list[Callable[[bytes], Any]]:
         """Return a decoder for JSON's own types, and one that leaves numbers and booleans as they are.
@@ -133,8 +130,6 @@ class PageConverter:
             origin_ms = ttl_origin_ms(partition, page, asked_ms)
             if self._table is not None:
                 page = masked(page, [*map(self._table.key_pattern.fullmatch, page.keys)])
-            if partition._snapshot is None:
-                self.moving |= moving_kinds(page.keys)
             yield self.batch_of(page, origin_ms)
             asked_ms = int(time.time() * 1000)
 

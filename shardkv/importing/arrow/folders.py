@@ -14,7 +14,7 @@ from pyarrow import fs
 from shardkv.errors import InvalidArgument
 from shardkv.importing.arrow.s3 import s3_error, system_for
 from shardkv.importing.parts import S3
-from shardkv.platform.data_directory import sync_directory
+from shardkv.platform.data_directory import close_to_others, make_directory, open_private, sync_directory
 from shardkv.platform.system import sync_file
 
 STAGED = re.compile(r"\..+\.[0-9a-f]{16}\.tmp")
@@ -65,9 +65,12 @@ class Folder:
             raise InvalidArgument(f"Cannot {action} {self}: {reason}.") from error
 
     def create(self) -> None:
+        """Create the folder if it is missing, and close it to other users."""
         if self.is_local:  # S3 has no folders
             with self.attempt_to("create"):
-                os.makedirs(self.path, exist_ok=True)
+                make_directory(Path(self.path))
+                with suppress(PermissionError):  # in the folder of another user, the files are still private
+                    close_to_others(Path(self.path))
 
     def sizes(self) -> dict[str, int]:
         """Return the bytes of each entry by name, with 0 for a folder. A missing folder is empty."""
@@ -96,6 +99,8 @@ class Folder:
         staged = self.path_of(f".{name}.{os.urandom(8).hex()}.tmp")
         with self.attempt_to(f"write {name} in"):
             try:
+                if self.is_local:  # Arrow would create it for all to read
+                    os.close(open_private(staged, os.O_WRONLY | os.O_EXCL))
                 with self.system.open_output_stream(staged, compression=None) as file:
                     yield file
                 if self.is_local:

@@ -277,8 +277,9 @@ class ArrowPart(InputPart):
         with self._file.open() as stream, _reading(lambda: self.name, self.format):
             stream.seek(-len(END_OF_STREAM), os.SEEK_END)
             is_file = (end := stream.read()).endswith(b"ARROW1")
-            if not is_file and end != END_OF_STREAM:
-                note(f"Warning: {self.name} lacks the end of an Arrow stream. Check that the file is complete.")
+            if not is_file and end != END_OF_STREAM and not rules.options.allow_partial:
+                hint = "Copy or create the file again. To import the rows that it has, pass --allow-partial."
+                raise BadRow(f"{self.name} lacks the end of an Arrow stream, so it may be cut off.", hint=hint)
             schema, index = _arrow_schema_and_index(stream)
             rows = ArrowRows(self, schema, rules, self._file.columns)
             for warning in raw_warnings(schema, rows.needed):

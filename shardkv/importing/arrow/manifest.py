@@ -23,10 +23,8 @@ from shardkv.importing.arrow.folders import Folder
 FORMAT = 1
 """Never renumber."""
 FORMAT_KEY = b"shardkv.export"
-MOVING_KINDS_KEY = b"shardkv.moving"
-"""In the footer of a part: its `ExportedFile.moving`, separated by spaces, for a resumed export."""
 DOUBTS_KEY = b"shardkv.doubts"
-"""Likewise: its `empty` and `rounded`, as two arrays in one of JSON."""
+"""In the footer of a part, for a resumed export: its `empty` and `rounded`, as two arrays in one of JSON."""
 MANIFEST = "_manifest.json"
 PLAN = "export-is-incomplete.parquet"
 
@@ -41,8 +39,6 @@ class ExportedFile(msgspec.Struct, frozen=True, omit_defaults=True):
     name: str
     rows: int
     bytes: int
-    moving: tuple[str, ...] = ()
-    """The kinds of moving keys that were read without a snapshot. See importing/moving_keys.py."""
     empty: tuple[str, ...] = ()
     rounded: tuple[str, ...] = ()
     """The columns that none of its rows has, and those that have lost digits."""

@@ -1,7 +1,8 @@
 """Chooses the library that talks to S3, and words its errors as backups do.
 
 Only Arrow finds the credentials in ~/.aws. But it lacks some settings of backups, such as the key for encryption. If
-one of those is set, obstore takes over. If it cannot, a warning names the variables.
+one of those is set, obstore takes over. If it cannot, a warning names the variables. An export
+is refused instead if one of them asks for encryption.
 """
 
 from __future__ import annotations
@@ -48,6 +49,13 @@ def setting_warnings() -> list[str]:
     if (names := _beyond_arrow()) and (way := _way_to_obstore()):
         return [f"Warning: the requests to S3 ignore {', '.join(names)}. {way}"]
     return []
+
+
+def require_encryption() -> None:
+    """Raise InvalidArgument if an upload would ignore a variable that asks for encryption."""
+    names = [name for name in _beyond_arrow() if name.startswith(("AWS_SSE_", "AWS_SERVER_SIDE_"))]
+    if names and (way := _way_to_obstore()):
+        raise InvalidArgument(f"The export would ignore {', '.join(names)}, so it was not started.", hint=way)
 
 
 def _beyond_arrow() -> list[str]:

@@ -239,7 +239,7 @@ def test_objects_and_prefixes_in_s3(importer, tmp_path, monkeypatch):
         assert importer.rows() == expected
         Dataset(importer.db.partitions(), EXACT).to_parquet(f"{lake}/out")
         importer.db.put("later", "1")
-        importer(f"{lake}/out", "--bulk", "--replace")
+        importer(f"{lake}/out", "--bulk", "--replace", "--yes")
         assert importer.rows() == expected
         assert "no files" in importer.refused(f"{lake}/missing")
         monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "wrong")

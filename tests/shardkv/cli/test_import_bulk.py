@@ -2,6 +2,7 @@
 
 import os
 import sys
+from pathlib import Path
 from unittest import mock
 
 import pytest
@@ -39,7 +40,7 @@ def test_a_new_keyspace_and_its_replacement(importer, jobs):
         assert value == {"id": 7, "day": "1"} and 3000 < db.ttl("last") <= 3600
         db.put("7", "written", if_version=version)
         assert "has data" in importer.refused(*words)
-        importer(*words, "--replace", "--prefix", "p:")
+        importer(*words, "--replace", "--yes", "--prefix", "p:")
         assert f"replaces keyspace {name}" in importer.messages
         assert "rows, tables and queues will be deleted, also those outside --prefix" in importer.messages
         assert db.count() == db.count(prefix="p:") == 501 and "changes from" not in importer.messages
@@ -55,7 +56,7 @@ def test_a_change_of_the_kind_is_warned_of(importer):
     with Admin(importer.cluster.address) as admin:
         admin.create_keyspace(name, shards=1)
         for kind, advice in ("range", "{tag} no longer keeps a batch"), ("hash", "need a {tag} or atomic=True"):
-            importer(*BULK, "--keyspace", name, "--replace", "--partition", kind, "--shards", 1)
+            importer(*BULK, "--keyspace", name, "--replace", "--yes", "--partition", kind, "--shards", 1)
             for part in f"to {kind}.", "since the export are lost, versions change, and watches expire", advice:
                 assert part in importer.messages
         admin.drop_keyspace(name)
@@ -63,11 +64,13 @@ def test_a_change_of_the_kind_is_warned_of(importer):
 
 def test_a_failed_load_changes_nothing_and_resumes(importer):
     importer.db.put("old", "1")
-    words = (*BULK, "--replace")
+    words = (*BULK, "--replace", "--yes")
     first = write("in/a.csv", "id\n1\n2\n")
     write("in/b", {"id": [2, None]})
     assert "in/b, row 2" in importer.refused(*words)
     assert set(os.listdir()) == {"in", f"{importer.db.keyspace}.shardkv-load"}  # B9
+    built = [*Path().glob("*.shardkv-load/**")]
+    assert len(built) > 4 and {path.stat().st_mode & 0o077 for path in built} == {0}
     assert "unfinished load" in importer.refused(*words)
     assert "options of the first run" in importer.refused(*words, "--resume", "--prefix", "p")
     modified = os.stat(first).st_mtime_ns
@@ -109,7 +112,7 @@ def test_the_output_of_an_unfinished_job_replaces_nothing(importer, folder):
     importer.db.put("old", "1")
     write("in/a.csv", "id\n1\n")
     write(f"{folder}/0/b.csv", "id\n2\n")
-    assert f"delete {folder}." in importer.refused(*BULK, "--replace", "--yes")
+    assert f"{folder} exists" in importer.refused(*BULK, "--replace", "--yes")
     assert importer.rows() == {"old": 1} and os.listdir() == ["in"]
 
 
@@ -122,20 +125,21 @@ def test_refusals_leave_no_build(importer):
         (["--shards", 0], "shards, not 0"),
         (["--split-at", "a", "--partition", "hash"], "Split keys"),
     ]:
-        assert expected in importer.refused(*BULK, "--replace", *words)
+        assert expected in importer.refused(*BULK, "--replace", "--yes", *words)
     assert importer.rows() == {"old": 1} and os.listdir() == ["in"]
 
 
 def test_a_load_that_outlasts_its_ttl_replaces_nothing(importer):
     importer.db.put("old", "1")
     write("in/a.csv", "id\n1\n")
-    assert "TTL has passed" in importer.refused(*BULK, "--replace", "--ttl", "0.001")
+    assert "TTL has passed" in importer.refused(*BULK, "--replace", "--yes", "--ttl", "0.001")
     assert importer.rows() == {"old": 1} and os.listdir() == ["in"]
 
 
 def test_a_terminal_is_asked_before_any_work(importer, monkeypatch):
     importer.db.put("old", "1")
     write("in/a.csv", "id\n1\n")
+    assert "pass --yes" in importer.refused(*BULK, "--replace")
     for stream in (sys.stdin, sys.stderr):
         monkeypatch.setattr(stream, "isatty", lambda: True)
     monkeypatch.setattr("click.confirm", lambda *_, **__: False)
@@ -164,7 +168,7 @@ def test_on_the_workers_of_dask(importer):
         frame = dd.read_parquet(os.path.abspath("in"))
         for load in [
             lambda: importer("in", "--key", "id", "--dask", workers.scheduler_address),
-            lambda: importer(*BULK, "--replace", "--dask", workers.scheduler_address),
+            lambda: importer(*BULK, "--replace", "--yes", "--dask", workers.scheduler_address),
             *[lambda: import_files(db, "in", key="id", map=dask.map)] * 2,
             *[lambda: write_arrow(db, frame, key="id")] * 2,
             lambda: bulk_load(admin, "in", db.keyspace, key="id", map=dask.map),

@@ -30,7 +30,9 @@ def test_a_folder_as_spark_leaves_it(importer, jobs):
     for name in ("_SUCCESS", "_manifest.json", "day=9/.c.json.crc", "day=9_$folder$", "_temporary/0/part-1"):
         write(f"{top}/{name}", "no rows")
     write(f"{top}/day=9/empty.csv", "")
-    assert importer(top, "--key", "{day}:{id}", "--jobs", jobs, "--ttl", "1h") == {"imported": 8, "expired": 0}
+    words = top, "--key", "{day}:{id}", "--jobs", jobs, "--ttl", "1h"
+    assert "may not have finished" in importer.refused(*words) and not importer.rows()
+    assert importer(*words, "--allow-partial") == {"imported": 8, "expired": 0}
     assert importer.rows() == {
         "03/01:1": {"id": 1, "day": "03/01"},
         "03/01:2": {"id": 2, "day": "03/01"},
@@ -41,7 +43,7 @@ def test_a_folder_as_spark_leaves_it(importer, jobs):
         "own:7": {"id": 7, "day": "own", "_n": None},
         "9:8": {"id": 8, "day": "9", "_n": None},
     }
-    assert "Skipped 6 " in importer.messages and "may not have finished" in importer.messages
+    assert "Skipped 6 " in importer.messages
     assert 3000 < importer.db.ttl("9:8") <= 3600
     assert os.listdir() == ["_lake"]
 
@@ -95,7 +97,7 @@ def test_the_last_row_still_wins_after_an_earlier_file_has_changed(importer):
     os.rename("in/d.csv", "in/b.csv")
     assert "have changed" in importer.refused("in", "--resume")
     os.unlink("in/b.csv")
-    assert importer("in", "--resume")["imported"] == 2
+    assert importer("in", "--resume", "--last-wins")["imported"] == 2
     assert importer.rows() == {"k": 3}
 
 
@@ -171,6 +173,7 @@ def test_a_row_past_the_limits_is_named(importer):
 
 def test_repeated_keys_across_files_and_the_bound_of_their_check(importer, monkeypatch):
     files = write("a.csv", "id\n1\n2\n"), write("b", {"id": [2, 3]})
+    importer.command = ["import", "--last-wins"]
     assert importer(*files, "--key", "id")["repeated"] == 1
     assert "2: b, row 1 replaced a.csv, line 3" in importer.messages
     assert importer.rows()["2"] == {"id": 2}

@@ -214,7 +214,7 @@ def test_input_past_a_limit_is_refused_within_300_mb(router, start, piece, count
 
 def test_repeated_keys_are_reported(run, router, monkeypatch):
     monkeypatch.setattr(parts, "BATCH_ROWS", 2)
-    done = run("import", "-", "--json", stdin=b"key,value\na,1\na,2\nb,3\nc,4\nb,5\na,6\n")
+    done = run("import", "-", "--json", "--last-wins", stdin=b"key,value\na,1\na,2\nb,3\nc,4\nb,5\na,6\n")
     assert json.loads(done.out) == {"imported": 6, "expired": 0, "repeated": 3}
     assert "  a: line 7 replaced line 2\n  b: line 6 replaced line 4\n" in done.err
     assert router.store == {b"a": b"6", b"b": b"5", b"c": b"4"}

@@ -38,7 +38,10 @@ def test_strings_are_copied_with_their_ttls_and_other_types_are_counted(source, 
         theirs.set("x", 1),
         theirs.move("x", 5),
     )
-    code, output = import_(url, "--json")
+    code, output = import_(url)
+    assert code == 2 and "lacks 3 keys" in output and "--strings-only" in output
+    assert import_(url, "--allow-partial")[0] == 0
+    code, output = import_(url, "--json", "--strings-only")
     assert code == 0, output
     counts = json.loads(next(line for line in output.splitlines() if line.startswith("{")))
     assert counts == {"imported": 2502, "expired": 0, "past_limits": 0, "skipped": {"hash": 2, "list": 1}}

@@ -187,8 +187,9 @@ def test_tables_whose_files_have_deleted_rows(importer, s3, name, mark):
         message = importer.refused(place, "--key", "id")
         assert name in message and "write_arrow" in message and not importer.rows()
     for words in (["lake/t/data", "--bulk"], ["lake/t/data/a.csv"], [f"{LOCATION}/t/data"]):
-        assert importer(*words, "--key", "id")["deleted_rows_may_return"]
-        assert name in importer.messages and "write_arrow" in importer.messages
+        message = importer.refused(*words, "--key", "id")
+        assert name in message and "write_arrow" in message
+        assert importer(*words, "--key", "id", "--allow-deleted")["deleted_rows_may_return"]
     s3.fault = lambda method, key: 403 if method == "LIST" else None
     assert importer(f"{LOCATION}/t/data/a.csv", "--key", "id") == {"imported": 1, "expired": 0}
 
@@ -248,6 +249,7 @@ def test_a_table_resumes_inside_a_text_file(importer, monkeypatch, whole, row, b
 
 
 def test_warnings_name_the_column(importer):
+    importer.command = ["import", "--last-wins"]
     noon = datetime(2026, 3, 1, 12)
     for first, second, expected in [
         ([1, 2], {"x": [2.0]}, "one id"),
@@ -302,7 +304,7 @@ def test_s3_is_read_in_few_requests_and_its_errors_are_no_damage(importer, s3, v
         assert "Renew AWS_SESSION_TOKEN" in message and "damaged" not in message
 
 
-def test_an_export_to_s3_sends_the_key_for_encryption_or_warns(importer, s3, tmp_path):
+def test_an_export_to_s3_sends_the_key_for_encryption_or_is_refused(importer, s3, tmp_path):
     from shardkv.importing.arrow.s3 import setting_warnings
 
     os.environ.update(AWS_SERVER_SIDE_ENCRYPTION="aws:kms", AWS_SSE_KMS_KEY_ID="payroll", HOME=str(tmp_path))
@@ -313,8 +315,9 @@ def test_an_export_to_s3_sends_the_key_for_encryption_or_warns(importer, s3, tmp
     importer.command = ["export", "--format", "parquet"]
     importer(LOCATION)
     assert {keys[name] for name in s3.objects} == {"payroll"}
-    importer.command = ["import"]
     with mock.patch("shardkv.importing.arrow.s3.find_spec", return_value=None):
+        assert "would ignore AWS_SERVER_SIDE_ENCRYPTION" in importer.refused(f"{LOCATION}-2")
+        importer.command = ["import"]
         assert importer(LOCATION)["imported"] == 1
     assert "AWS_SSE_KMS_KEY_ID" in importer.messages and "[s3]" in importer.messages
     write(".aws/credentials", "[default]\naws_access_key_id = dummy\n")

@@ -8,8 +8,8 @@ import pytest
 from shardkv.importing.reader import ImportReader, ReadOptions
 
 
-def read(lines, key):
-    reader = ImportReader(io.BytesIO("\n".join([*lines, ""]).encode()), "in.csv", ReadOptions(key=key))
+def read(lines, key, **options):
+    reader = ImportReader(io.BytesIO("\n".join([*lines, ""]).encode()), "in.csv", ReadOptions(key=key, **options))
     keys = [key for batch in reader.batches(7, 10**6) for key in batch.keys]
     assert len(keys) == len(lines) - 1
     return keys, reader.notes()
@@ -17,8 +17,10 @@ def read(lines, key):
 
 @pytest.mark.parametrize("header", ["a,c,b", "c,b,a", '\ufeff"b","a","c"'])
 def test_a_header_in_another_order(header):
-    _, (note,) = read(["a,b,c", *["1,2,3"] * 20, header, "4,5,6", header], "a")
-    assert note.startswith("Warning: line 22 has the header's names in another order")
+    lines = ["a,b,c", *["1,2,3"] * 20, header, "4,5,6", header]
+    *_, last = ImportReader(io.BytesIO("\n".join(lines).encode()), "in.csv", ReadOptions(key="a")).batches(7, 10**6)
+    assert "line 22: it has the header's names in another order" in last.bad.message
+    assert not read(lines, "a", keep_headers=True)[1]
     assert not read(["a,b,c", "1,2,3", "b,b,a", "b,a,"], "a")[1]
 
 

@@ -16,14 +16,14 @@ CONTROLS = "x\x1b]0;title\x07\x1b[2J\x9b31m\x7f"
 
 
 @pytest.mark.parametrize("link", [os.symlink, os.link])
-def test_an_export_writes_through_a_link_and_keeps_the_mode(run, router, tmp_path, link):
+def test_an_export_writes_through_a_link_and_makes_the_file_private(run, router, tmp_path, link):
     router.store = {b"a": b"1"}
     real = tmp_path / "real"
     real.write_text("old" * 99)
     real.chmod(0o640)
     link(real, tmp_path / "link")
     assert run("export", str(tmp_path / "link")).code == 0
-    assert (real.read_bytes(), real.stat().st_mode & 0o777) == (ROW, 0o640)
+    assert (real.read_bytes(), real.stat().st_mode & 0o777) == (ROW, 0o600)
     assert real.samefile(tmp_path / "link")
 
 
@@ -53,9 +53,11 @@ def test_any_name_of_standard_output_gets_only_the_rows(router, tmp_path, name):
 def test_the_name_of_an_export(run, router, tmp_path):
     router.store = {b"a": b"1"}
     target = tmp_path / "a.csv.gz"
-    assert [run("export", str(target), "--prefix", "none").code for _ in range(2)] == [0, 0]
-    assert "will contain JSON lines" in run("export", str(target)).err
-    assert run("export", str(target), "--prefix", "none").code == 2
+    assert "would get JSON lines" in run("export", str(target)).err and not target.exists()
+    words = "export", str(target), "--format", "jsonl"
+    assert [run(*words, "--prefix", "none").code for _ in range(2)] == [0, 0]
+    assert run(*words).code == 0 and target.stat().st_mode & 0o777 == 0o600
+    assert run(*words, "--prefix", "none").code == 2
     assert gzip.decompress(target.read_bytes()) == ROW
     assert run("export", str(tmp_path / "a.jsonl")).err == "Exported 1 row.\n"
 

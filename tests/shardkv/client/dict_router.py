@@ -43,6 +43,7 @@ from shardkv.wire.messages import (
     ShardProblem,
 )
 from shardkv.wire.rows import Gathered, keep, mask_of, split
+from shardkv.wire.snapshot import ID_BYTES, InSnapshot, OpenedSnapshot, OpenSnapshot
 
 Asked = type[Read] | type[Write] | Op
 """What a request is: a read or a write of rows, or the operation of a call."""
@@ -185,6 +186,12 @@ class DictRouter:
             return self._delete_range(DeleteRange.decode(call.payload))
         if call.op == Op.STATUS:
             return {"nodes": []}
+        if call.op == Op.OPEN_SNAPSHOT:
+            wanted = OpenSnapshot.decode(call.payload)
+            return OpenedSnapshot(wanted.start, wanted.stop, bytes(ID_BYTES))
+        if call.op == Op.IN_SNAPSHOT:  # it only scans, and shows the present rows
+            inner = InSnapshot.decode(call.payload).decode_request()
+            return self._call(inner) if isinstance(inner, Call) else None
         raise unknown_operation(call.op)
 
     def _read(self, read: Read) -> Values:

@@ -4,11 +4,10 @@ import json
 import subprocess
 import sys
 import tracemalloc
-from dataclasses import dataclass
 
 import pytest
 
-from shardkv import LeaseLost, Table
+from shardkv import LeaseLost
 
 NAME = "-mail\x1b[31m\n[b]"
 
@@ -186,30 +185,6 @@ def test_show_holds_few_payloads_at_a_time(queue_command, connect, monkeypatch):
         finally:
             tracemalloc.stop()
         assert peak < 45 * size
-
-
-@dataclass
-class Order:
-    id: int
-    state: str
-
-
-def test_a_plain_export_warns_of_keys_that_move(run, shared_cluster, keyspace, connect):
-    def warning(*options):
-        done = run("export", "-", *options, "--router", shared_cluster.address, "--keyspace", keyspace)
-        assert done.code == 0
-        return "".join(line for line in done.err.splitlines() if "--snapshot" in line)
-
-    db = connect()
-    db.put_many({"queue:length": "1", "queue:{a}:mine": "1", "note:!urgent:1": "1"})
-    db.table(Table("plain", Order, key="id")).put(Order(1, "open"))
-    assert warning() == ""
-    db.queue(NAME).put("hello")
-    db.table(Table("orders", Order, key="id", indexes={"by_state": "state"})).put(Order(1, "open"))
-    assert "has entries of table indexes and jobs of queues." in warning()
-    assert "has jobs of queues." in warning("--prefix", "queue:")
-    assert "has entries of table indexes." in warning("--prefix", "orders:")
-    assert warning("--snapshot") == ""
 
 
 PROGRAM = """

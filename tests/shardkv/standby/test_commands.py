@@ -272,3 +272,12 @@ def test_the_log_of_run_says_when_it_is_current_again(capsys, monkeypatch):
 def test_an_export_does_not_name_the_keyspace_of_the_positions(s, tmp_path, capsys):
     assert main(["export", str(tmp_path / "rows.jsonl"), "--router", s.west.addresses[0]]) == 0
     assert "Left out" not in capsys.readouterr().err
+
+
+@pytest.mark.long
+def test_a_site_whose_standby_has_taken_over_can_be_exported(s, capsys):
+    s.east.db.put("a", "1")
+    assert command(s.west, "promote") == 0
+    until(lambda: s.east.admin.status().site.role == "superseded")
+    assert main(["export", "-", "--prefix", "a", "--router", s.east.addresses[0]]) == 0
+    assert "Exported 1 row." in capsys.readouterr().err

@@ -134,6 +134,7 @@ def test_an_export_warns_of_records_that_csv_would_change(db, items, command, re
 
 def test_an_export_says_that_it_writes_no_parquet(items, command, tmp_path):
     assert "export --format parquet" in command("export", "items", tmp_path / "items.parquet").err
+    assert not (tmp_path / "items.parquet").exists()
 
 
 def test_an_import_names_a_pattern_that_matches_no_file(items, command, tmp_path):
@@ -176,10 +177,12 @@ def test_a_row_that_does_not_fit_is_named(items, command):
         "shop,id,price,code\nw,1,1,007": "unique index code.*Change one of them.*Stored until then: 0 records",
         '{"shop": "w", "id": "1", "price": 1}': 'line 1: the field id is "1", but must be an integer',
         '{"shop": "w", "id": 1, "price": 1, "name": null}': "the field name is null",
-        '{"shop": "w", "id": 1, "price": 1, "tags": [5]}': "line 1: .*tags.* cannot be indexed",
+        '{"shop": "w", "id": 1, "price": 1, "tags": [5]}': "line 1: .*tags.* known record type",
     }.items():
         done = command("import", "items", "-", stdin=rows.encode())
         assert done.code and re.search(message, done.err), done.err
+    unchecked = command("import", "items", "-", "--type", "tags=json", stdin=rows.encode())
+    assert re.search("line 1: .*tags.* cannot be indexed", unchecked.err)
     assert items.count() == len(STORED)
 
 
@@ -246,18 +249,11 @@ def test_a_file_of_postgresql(items, command):
     assert "they are for CSV" in command("import", "items", "-", "--quoted-empty", stdin=b'{"id": 1}').err
 
 
-def test_an_export_for_a_spreadsheet_has_no_formulas_and_is_imported(db, command):
-    texts = ["=1+1", " +1", "-5", "@A1", "\tx", "'quoted", "'=1", "plain"]
-    stored = [Item("w", -number, Decimal("-1.5"), text) for number, text in enumerate(texts)][::-1]
-    items = db.table(ITEMS)
-    items.put_many(stored)
-    plain = command("export", "items", "-", "--format", "csv")
-    assert "would run 5 cells" in plain.err and "w,0,-1.5,=1+1," in plain.text
-    marked = command("export", "items", "-", "--spreadsheet")
-    assert "Warning" not in marked.err and "w,0,-1.5,'=1+1," in marked.text and "w,-2,-1.5,'-5," in marked.text
-    assert command("import", "items", "-", "--spreadsheet", stdin=marked.out).code == 0
-    assert list(items.scan()) == stored
-    assert command("export", "items", "-", "--spreadsheet", "--format", "jsonl").code == 2
+def test_an_import_fails_for_a_repeated_key(items, command):
+    rows = b"shop,id,price\nw,1,1\nw,1,2\n"
+    done = command("import", "items", "-", stdin=rows)
+    assert done.code == 2 and "line 3 replaced line 2" in done.err and "--last-wins" in done.err
+    assert json.loads(command("import", "items", "-", "--last-wins", "--json", stdin=rows).out)["repeated"] == 1
 
 
 def test_export_and_import_warn_of_migrations_that_would_run_again(items, command):
@@ -280,10 +276,12 @@ def test_an_import_warns_of_what_programs_will_not_read_as_it_is_written(db, com
     header = b"shop,id,price,tags,at\nw,1,1,[],2027-01-01T00:00:00.000001000Z\n"
     rows = header + b"w,2,1,2027,\nw,3,1,[5],2027-01-01T00:00:00.00000025Z\n"
     assert "Warning: line" not in command("import", "items", "-", stdin=header).err
+    refused = command("import", "items", "-", stdin=rows)
+    assert refused.code == 2 and re.search('line 3: the field tags .* --type "tags=json"', refused.err)
     for ending, code in ((b"", 0), (b"w,x,1,,\n", 2)):
-        done = command("import", "items", "-", stdin=rows + ending)
+        done = command("import", "items", "-", "--type", "tags=json", stdin=rows + ending)
         assert done.code == code
-        assert re.findall(r"Warning: line (.) gives the field (\w+)", done.err) == [("3", "tags"), ("4", "at")]
+        assert re.findall(r"Warning: line (.) gives the field (\w+)", done.err) == [("4", "at")]
     assert json.loads(db.get("items:a2#"))["tags"] == 2027
 
     wider = make_dataclass("Wider", [("id", int), ("tags", int | list[int])])

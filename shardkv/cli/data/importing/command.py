@@ -65,8 +65,11 @@ choosing_options = combined(
     click.option("--exclude", metavar="GLOB", multiple=True, help="In a folder, skip such files. Repeatable."),
 )
 
-check_all_option = click.option(
-    "--check-all-keys", is_flag=True, help="Check all rows for repeated keys, however much of TMPDIR that takes."
+accepting_options = combined(
+    click.option("--last-wins", is_flag=True, help="Accept rows with the same key instead of failing."),
+    click.option("--check-all-keys", is_flag=True, help="With --last-wins: count the repeats among all rows."),
+    click.option("--allow-partial", is_flag=True, help="Succeed even if the source may have only a part of its rows."),
+    click.option("--allow-deleted", is_flag=True, help="Read files of Iceberg, Delta Lake or Hudi, with deleted rows."),
 )
 
 bulk_options = combined(
@@ -76,9 +79,6 @@ bulk_options = combined(
     ),
     click.option(
         "--build-dir", metavar="DIR", help="With --bulk: a folder that all workers share.  [default: the current one]"
-    ),
-    click.option(
-        "--last-wins", is_flag=True, help="With --bulk: keep the last row of a repeated key instead of failing."
     ),
     click.option(
         "--partition",
@@ -103,7 +103,7 @@ bulk_options = combined(
     ),
     yes_option,
 )
-BULK_NAMES = ("replace", "build_dir", "last_wins", "partition", "shards", "split_at", "replicas", "yes")
+BULK_NAMES = ("replace", "build_dir", "partition", "shards", "split_at", "replicas", "yes")
 
 
 class FileOrUrl(click.Path):
@@ -129,13 +129,13 @@ class FileOrUrl(click.Path):
 @click.option("--format", type=click.Choice(FORMATS), help="File format.  [default: detected]")
 @choosing_options
 @reading_options
-@check_all_option
-@click.option("--allow-partial", is_flag=True, help="Succeed even if a Redis may have shown only a part of its keys.")
+@accepting_options
+@click.option("--strings-only", is_flag=True, help="Succeed even if a Redis has keys of other types.")
 @json_option("Print the number of rows as a JSON object.")
 @bulk_options
 @with_target
 def import_command(
-    target: ClientOptions, /, files: tuple[Any, ...], *, resume: bool, allow_partial: bool, **given: Any
+    target: ClientOptions, /, files: tuple[Any, ...], *, resume: bool, strings_only: bool, **given: Any
 ) -> None:
     """Import files, folders, s3:// URLs or a Redis, one key per row. Pass `-` to read standard input.
 
@@ -169,8 +169,7 @@ def import_command(
     If no column can be the key, use the number of the row, as in `--key 'log:{row!n:08d}'`. It starts at 1, and does
     not count headers and skipped lines. It needs a single file.
 
-    A warning names a padded number that will not sort in its place because it is negative or too wide, and a CSV header
-    that returns in another order.
+    A warning names a padded number that will not sort in its place because it is negative or too wide.
 
     --columns and --ignore choose among the columns of the top level. The key can also use those that are not stored.
     If --columns leaves nothing of the input, the import stops before its first row. A name that a header or schema
@@ -181,7 +180,7 @@ def import_command(
     JSON can be one object per line, or an array of objects. The delimiter can be a comma, semicolon, tab, vertical bar,
     or the one in a `sep=` line. Each file has its own header: the first line with the columns that you need, below at
     most 50 lines of titles. Titles, empty rows and repeated headers are skipped and reported, except in a file with a
-    single column, where a row that equals the header is data.
+    single column, where a row that equals the header is data. A header that returns in another order stops the import.
 
     A space after each delimiter stays in the keys and values, with a warning, unless you pass --skip-spaces. If a quote
     in a TSV file joins lines that also look like rows, the import stops and asks for --quotes.
@@ -196,37 +195,46 @@ def import_command(
     a description such as `manifest` or `dataset_info.json`, unless that holds rows. It warns of mixed formats, and
     refuses an incomplete export. An empty file whose name promises Parquet, Arrow or compression is refused anywhere.
 
+    The output of an unfinished job, which has a folder `_temporary` or `.spark-staging-*`, needs --allow-partial. So
+    does an Arrow stream that lacks its end.
+
     --include and --exclude match a file's name, or its path below the folder, as in `'*.parquet'` or `'day=03/*'`.
 
     The files of Iceberg, Delta Lake and Hudi also hold deleted rows, so the folder of such a table is refused. Files
-    and folders inside it are imported with a warning, and `--json` then has the field `deleted_rows_may_return`.
+    and folders inside it need --allow-deleted, and `--json` then has the field `deleted_rows_may_return`.
 
     With --key, a folder below it such as `day=2026-03-01/` adds a string column, unless the file has that column.
 
     # Repeated keys
 
-    If several rows have the same key, the last one wins; with --jobs or --dask, any of them. A warning gives the number
-    of such rows and five of their keys. With `--json`, that number is in the field `repeated`.
+    If several rows have the same key, only one of them stays, so the import exits with 2. It finds that out after its
+    last row, and gives the number of such rows and five of their keys. The stored rows stay, except with --bulk.
 
-    The check takes at most 256 MiB in `TMPDIR`. Beyond that, a warning and the field `unchecked` give the number of
-    rows that it has left out, unless all keys ascend. --bulk always checks all rows, and fails without --last-wins.
+    The check needs 10 to 30 bytes of `TMPDIR` for each row. If that disk fills up, the import fails, unless all keys
+    ascend. A worker holds at most 256 MiB of keys; the command reads those of a larger file again.
+
+    --last-wins accepts repeated keys, and keeps the last row of each. With --jobs or --dask, but without --bulk, any
+    of them may stay. The import still reports them, with `--json` in the field `repeated`. It then takes at most
+    256 MiB of `TMPDIR`, unless you pass --check-all-keys. The field `unchecked` has the rows that it has left out.
 
     # Resuming
 
     A single text file continues after its last acknowledged row, from FILE.shardkv-progress. Other imports keep such a
     file in the current folder. They repeat each unfinished run of Parquet row groups, each unfinished Arrow file, and
     each file whose size or time has changed. With --jobs or --dask, they repeat each unfinished text file. Without,
-    they continue inside it, but repeat all that follows, so that the last row of a key still wins. Repeated keys are
-    reported only among the remaining rows. You can import from a pipe, but not resume.
+    they continue inside it, but repeat all that follows, so that the last row of a key still wins. At the end, a
+    resumed import reads all keys again to find repeated ones. With --last-wins, it counts only among the remaining
+    rows. You can import from a pipe, but not resume.
 
     While a shard is unavailable, the import retries for 30 seconds. While the cluster is overloaded, it slows down,
     however long that lasts.
 
     # Redis
 
-    A URL is as for redis-py: redis://HOST:PORT/DB, rediss:// or unix://. The import copies strings with their TTLs, and
-    counts the keys of other types. The password comes from the URL or from REDISCLI_AUTH. The command fails if keys may
-    be missing, as with a stale replica or one part of a Redis Cluster.
+    A URL is as for redis-py: redis://HOST:PORT/DB, rediss:// or unix://. The password comes from the URL or from
+    REDISCLI_AUTH. The import copies strings with their TTLs. If there are keys of other types, it counts them and exits
+    with 2, unless you pass --strings-only. It also fails if keys may be missing, as with a stale replica or one part of
+    a Redis Cluster. --allow-partial accepts both.
 
     # Parquet and Arrow
 
@@ -249,8 +257,6 @@ def import_command(
 
     # Bulk loads
 
-    - `--replace` refuses the output of an unfinished job, which has a folder `_temporary` or `.spark-staging-*`. Other
-      imports warn of it.
     - Shards get half of the size at which they would be split, and those of `--partition range` are divided by a sample
       of all keys. A replaced keyspace keeps its kind of partition and its replicas.
     - A worker sorts 128 MiB of rows at a time, whatever the size of a shard.
@@ -259,20 +265,21 @@ def import_command(
       rewrite them.
     """
     if any(isinstance(file, RedisUrl) for file in files):
-        _from_redis(target, files, given, resume=resume, allow_partial=allow_partial)
+        _from_redis(target, files, given, resume=resume, strings_only=strings_only)
     else:
-        _refuse({"allow_partial": allow_partial}, "to Redis")
+        _refuse({"strings_only": strings_only}, "to Redis")
         _from_files(target, files, given, resume=resume)
 
 
 def _from_redis(
-    target: ClientOptions, urls: tuple[RedisUrl, ...], given: dict[str, Any], *, resume: bool, allow_partial: bool
+    target: ClientOptions, urls: tuple[RedisUrl, ...], given: dict[str, Any], *, resume: bool, strings_only: bool
 ) -> None:
     if len(urls) > 1:
         raise click.UsageError("A Redis cannot be combined with other sources. Import one file or URL at a time.")
     prefix = os.fsencode(given.pop("prefix"))
+    allow_partial = given.pop("allow_partial")
     _refuse(given, "to files")
-    import_redis(target, urls[0], prefix, resume=resume, allow_partial=allow_partial)
+    import_redis(target, urls[0], prefix, resume=resume, allow_partial=allow_partial, strings_only=strings_only)
 
 
 def _from_files(target: ClientOptions, files: tuple[str, ...], given: dict[str, Any], *, resume: bool) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, ExitStack
 from importlib import import_module
@@ -71,6 +70,7 @@ def store_files(
     jobs: int | None,
     dask: str | None,
     resume: bool,
+    last_wins: bool,
     check_all_keys: bool,
     **options: Any,
 ) -> tuple[ImportResult, int]:
@@ -101,7 +101,15 @@ def store_files(
             name = f"import-{xxh3_64_hexdigest(which.encode())}{PROGRESS_SUFFIX}"
             record = FinishedParts(name if found.can_resume else None, meter.note)
         result = store_input(
-            db, found, rules, record, meter, resume=resume, check_all_keys=check_all_keys, while_checking=_checking
+            db,
+            found,
+            rules,
+            record,
+            meter,
+            resume=resume,
+            last_wins=last_wins,
+            check_all_keys=check_all_keys,
+            while_checking=_checking,
         )
     return result, record.rows_before
 
@@ -137,7 +145,7 @@ def import_bulk(target: ClientOptions, files: Sequence[str], workers: Workers, *
             confirm(
                 f"This replaces {target}. All its rows, tables and queues will be deleted{outside}, and so will "
                 "whatever is written to it during the load.",
-                yes=yes or not (sys.stdin.isatty() and sys.stderr.isatty()),
+                yes=yes,
             )
         with workers as map_tasks, _ImportBar("Checking") as bar:
             result = bulk_load(admin, files, target.keyspace, map=map_tasks, on_progress=bar, **options)

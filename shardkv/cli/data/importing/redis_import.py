@@ -22,8 +22,10 @@ from shardkv.importing.tasks import ImportMeter
 from shardkv.units import counted
 
 
-def import_redis(target: ClientOptions, url: RedisUrl, prefix: bytes, *, resume: bool, allow_partial: bool) -> None:
-    """Copy what can be copied. Then raise InvalidArgument if strings did not fit, or keys may be missing."""
+def import_redis(
+    target: ClientOptions, url: RedisUrl, prefix: bytes, *, resume: bool, allow_partial: bool, strings_only: bool
+) -> None:
+    """Copy what can be copied. Then raise InvalidArgument if keys were left out, or may be missing."""
     announce(target, f"Importing {url} into")
     identity = str(url), prefix, str(target)
     with target.client() as db, RedisSource(url, prefix) as source, RowsBar("Importing", source.size()) as bar:
@@ -39,6 +41,11 @@ def import_redis(target: ClientOptions, url: RedisUrl, prefix: bytes, *, resume:
     if doubts and not allow_partial:
         hint = "The imported rows stay. If you expect only a part, pass --allow-partial to exit with 0."
         raise InvalidArgument("The import may be incomplete.", hint=hint)
+    if tally.other_types and not (strings_only or allow_partial):
+        raise InvalidArgument(
+            f"The import lacks {counted(sum(tally.other_types.values()), 'key')} of other types than string.",
+            hint="All strings were imported. If you need no other keys, pass --strings-only to exit with 0.",
+        )
 
 
 def _report(tally: RedisTally, notes: list[str], doubts: list[str]) -> None:

@@ -11,12 +11,13 @@ from typing import TYPE_CHECKING, Any
 import click
 import msgspec
 
-from shardkv.cli.data.export import compressed, has_content, is_stdout, is_stream, open_output
-from shardkv.cli.data.importing.command import FileOrUrl, check_all_option, choosing_options, reading_options
+from shardkv.cli.data.export import compressed, has_content, is_stdout, is_stream, open_output, refuse_other_format
+from shardkv.cli.data.export_snapshot import export_source, snapshot_option
+from shardkv.cli.data.importing.command import FileOrUrl, accepting_options, choosing_options, reading_options
 from shardkv.cli.data.importing.files import show_counts, shown, store_files
-from shardkv.cli.data.outages import despite_overload, patient_scan, patient_snapshot, patiently
+from shardkv.cli.data.outages import despite_overload, patient_scan, patiently
 from shardkv.cli.data.tables.catalog import named_migrations, stored_table, table_names
-from shardkv.cli.data.tables.saving import CsvDoubts, one_line, write_csv, write_lines
+from shardkv.cli.data.tables.saving import one_line, write_csv, write_lines
 from shardkv.cli.data.workers import worker_options
 from shardkv.cli.options import (
     ClientOptions,
@@ -286,9 +287,11 @@ def _kinds(ctx: click.Context, param: click.Parameter, given: tuple[str, ...]) -
 @click.option("--base64", metavar="COLUMN", multiple=True, help="Store this binary column as base64. Repeatable.")
 @click.option("--decimal-comma", is_flag=True, help="Read 1,5 in a cell as one and a half.")
 @click.option("--quoted-empty", is_flag=True, help='Read "" as an empty text instead of null, as PostgreSQL does.')
-@click.option("--spreadsheet", is_flag=True, help="Remove the apostrophes that `export --spreadsheet` has added.")
+@click.option(
+    "--spreadsheet/--no-spreadsheet", default=None, help="Remove or keep the apostrophe that marks a text such as '=1."
+)
 @reading_options
-@check_all_option
+@accepting_options
 @json_option("Print the number of records as a JSON object.")
 @with_target
 def import_records(
@@ -302,7 +305,7 @@ def import_records(
     base64: tuple[str, ...],
     decimal_comma: bool,
     quoted_empty: bool,
-    spreadsheet: bool,
+    spreadsheet: bool | None,
     **given: Any,
 ) -> None:
     """Put the records of FILE into an existing table, and update its indexes. Pass `-` to read standard input.
@@ -317,13 +320,21 @@ def import_records(
     checked once a client newer than 0.5.0 has written. Named migrations run again after an import into a new or dropped
     table.
 
-    At a row that does not fit, the import stops and names it. Records stored until then stay.
+    At a row that does not fit, the import stops and names it. Records stored until then stay. If rows have
+    the same key, it fails at the end, unless you pass --last-wins.
 
     \b
     Example:
       shardkv table import orders orders.csv
       shardkv table import cities cities.csv --ignore comment --type 'area=number?'
     \f
+    # Marked texts
+
+    `table export` puts an apostrophe before each text that a spreadsheet would run, as in `'=1+1`. To import such a
+    file, pass --spreadsheet, which removes these marks from the header and the cells. If another program has written
+    the file and means its apostrophes, pass --no-spreadsheet. With neither, the import stops at the first cell that
+    looks marked; add one of them and --resume. Other apostrophes, as in `'tis`, always stay.
+
     # Columns and folders
 
     In Parquet and Arrow, a map fills a dict. A time at midnight without a zone fills a date, in any format.
@@ -346,9 +357,11 @@ def import_records(
 
     # Doubtful values
 
-    The import warns you of the first line of each field whose list, mapping or nested record does not fit the types
-    that have written to the table, or whose time is rounded to microseconds. Those records are still stored. A null in
-    Parquet takes the default of a field that cannot be null.
+    The import stops at a list, mapping or nested record that fits none of the types that have written to the table,
+    because programs could not read it. If your program has a new type, pass `--type FIELD=json`.
+
+    It warns you of the first line of each field whose time is rounded to microseconds. A null in Parquet takes the
+    default of a field that cannot be null.
 
     Parquet and Arrow also warn of numbers that lose digits in a float. Until a client newer than 0.8.0 has written or
     called `migrate()`, the table may not know `str` from `bytes`. Binary values then become base64, with a warning.
@@ -389,17 +402,26 @@ def _warn_of_migrations(db: Client[bytes], stored: UntypedTable) -> None:
 @click.argument("file", type=click.Path(dir_okay=False, readable=False, writable=True, allow_dash=True))
 @_format
 @click.option(
-    "--spreadsheet", is_flag=True, help="Put an apostrophe before texts that look like formulas. Implies CSV."
+    "--spreadsheet/--no-spreadsheet",
+    default=None,
+    help="In CSV and TSV, mark the texts that a spreadsheet would run.  [default: spreadsheet]",
 )
-@click.option("--snapshot", is_flag=True, help="Export one moment, with whole transactions.")
+@snapshot_option
 @json_option("Print the number of records as a JSON object.")
 @with_target
 def export_records(
-    target: ClientOptions, /, name: str, file: str, *, spreadsheet: bool, snapshot: bool, **given: str | None
+    target: ClientOptions,
+    /,
+    name: str,
+    file: str,
+    *,
+    spreadsheet: bool | None,
+    snapshot: bool | None,
+    **given: str | None,
 ) -> int:
     """Write the records of a table to FILE in key order, by default as JSON lines. Pass `-` for standard output.
 
-    The file is UTF-8 without a byte order mark, so choose that encoding when you open it in a spreadsheet.
+    The export shows one moment, and only you can read the file.
 
     JSON lines are exact. In CSV, null, a missing field and an empty text all become an empty cell. Neither has the
     TTLs, the definition or the finished migrations; `shardkv export --prefix NAME:` does. A FILE that ends in .gz is
@@ -409,17 +431,27 @@ def export_records(
     Example:
       shardkv table export orders orders.csv
       shardkv table export orders - | head
+    \f
+    # Spreadsheets
+
+    The file is UTF-8 without a byte order mark, so choose that encoding when you open it in a spreadsheet.
+
+    A spreadsheet runs a cell that starts with `=`, `+`, `-` or `@`. So in CSV and TSV, such a text or name of a column
+    gets an apostrophe in front, and so does one that already looks marked. Negative numbers stay numbers.
+    `table import --spreadsheet` restores the texts exactly. For a program that needs them unmarked, pass
+    --no-spreadsheet. Without a --format or a name that implies one, --spreadsheet chooses CSV.
+
+    The snapshot and the file follow the rules of `shardkv export`.
     """
     form = given["format"] or format_of_name(file) or ("csv" if spreadsheet else "jsonl")
     if spreadsheet and form == "jsonl":
         raise click.UsageError("--spreadsheet writes CSV or TSV. Name the file accordingly, or pass --format csv.")
-    if file.lower().endswith(".parquet"):
-        way = "`shardkv export --format parquet --snapshot --table NAME FOLDER`"
-        echo(f"Warning: despite its name, {file} gets the format {form}. For Parquet, run {way}.", err=True)
-    doubts = CsvDoubts()
+    if form == "jsonl" and not given["format"]:
+        refuse_other_format(file, "For Parquet, run `shardkv export --format parquet --table NAME FOLDER`.")
+    inexact = 0
     with target.client() as db, ExitStack() as stack:
         despite_overload(db.ping)
-        source = stack.enter_context(patient_snapshot(db, os.fsencode(f"{name}:"))) if snapshot else db
+        source = stack.enter_context(export_source(db, os.fsencode(f"{name}:"), snapshot=snapshot))
         stored = patiently(lambda: stored_table(source, name))
         migrations = patiently(lambda: named_migrations(source, name))
         with open_output(file) as out, RowProgress("Exporting", None, visible=not is_stream(file)) as bar:
@@ -429,11 +461,12 @@ def export_records(
                     write_lines(records, packed)
                 else:
                     delimiter = "," if form == "csv" else "\t"
-                    doubts = write_csv(records, packed, stored.definition.history, delimiter, spreadsheet=spreadsheet)
+                    history = stored.definition.history
+                    inexact = write_csv(records, packed, history, delimiter, spreadsheet=spreadsheet is not False)
             if not records.count and not is_stream(file) and has_content(file):
                 message = f"The table {name} is empty. {file} is not, and was not overwritten."
                 raise InvalidArgument(message, hint="Check the name and --keyspace, or delete the file.")
-    for warning in _export_warnings(records.expiring, doubts, [*migrations]):
+    for warning in _export_warnings(records.expiring, inexact, [*migrations]):
         echo(f"Warning: {warning}", err=True)
     if wants_json():
         click.echo(as_json({"exported": records.count}), err=is_stdout(file))
@@ -442,18 +475,13 @@ def export_records(
     return FAILED if records.skipped else 0
 
 
-def _export_warnings(expiring: int, doubts: CsvDoubts, migrations: list[str]) -> Iterator[str]:
+def _export_warnings(expiring: int, inexact: int, migrations: list[str]) -> Iterator[str]:
     if expiring:
         yield f"the file lacks the TTLs of {counted(expiring, 'record')}."
-    if doubts.inexact:
+    if inexact:
         yield (
-            f"an import of this file can change {counted(doubts.inexact, 'record')}, because a missing field and an "
+            f"an import of this file can change {counted(inexact, 'record')}, because a missing field and an "
             "empty text look like null. Export JSON lines to keep them apart."
-        )
-    if doubts.formulas:
-        yield (
-            f"a spreadsheet would run {counted(doubts.formulas, 'cell')} of this file as formulas. To keep them as "
-            "text, pass --spreadsheet to the export, and to a later import."
         )
     if migrations:
         yield (

@@ -6,12 +6,12 @@ import csv
 import io
 import tempfile
 from collections.abc import Iterable
-from typing import IO, NamedTuple
+from typing import IO
 
 import msgspec
 
 from shardkv.cli.terminal import escaped_bytes
-from shardkv.importing.cells import cell_of, is_formula, marked
+from shardkv.importing.cells import cell_of, marked
 from shardkv.tables.history import TypeHistory
 
 _FIELDS = msgspec.json.Decoder(dict[str, msgspec.Raw])
@@ -29,26 +29,15 @@ def write_lines(records: Iterable[bytes], out: IO[bytes]) -> None:
         out.write(escaped_bytes(line, json=True) if on_terminal else line)
 
 
-class CsvDoubts(NamedTuple):
-    inexact: int = 0
-    """Records with an empty cell that an import may read as something else."""
-    formulas: int = 0
-    """Cells that a spreadsheet may compute."""
-
-
 def write_csv(
     records: Iterable[bytes], out: IO[bytes], history: TypeHistory, delimiter: str, *, spreadsheet: bool
-) -> CsvDoubts:
-    """Write a column for each field that any record has. Only the last record shows which these are."""
-    formulas = 0
+) -> int:
+    """Write a column for each field that any record has. Only the last record shows which these are.
 
-    def cell_for(cell: str, *, is_text: bool) -> str:
-        nonlocal formulas
-        if spreadsheet:
-            return marked(cell, is_text=is_text)
-        formulas += is_formula(cell, is_text=is_text)
-        return cell
-
+    `spreadsheet`: mark what a spreadsheet would run. Returns the number of records with an empty cell that an import
+    may read as something else.
+    """
+    cell_for = marked if spreadsheet else lambda cell, is_text: cell
     kinds: dict[str, str] = {}
     inexact = 0
     with tempfile.TemporaryFile() as spool:
@@ -68,7 +57,7 @@ def write_csv(
                 data = bytes(fields.get(name, b"null"))
                 cells.append(cell_for(cell_of(data, kind), is_text=data.startswith(b'"') and kind != "decimal"))
             _write_row(out, cells, delimiter)
-    return CsvDoubts(inexact, formulas)
+    return inexact
 
 
 def _write_row(out: IO[bytes], cells: Iterable[str], delimiter: str) -> None:

@@ -16,7 +16,7 @@ import pytest
 
 from shardkv import Admin, InvalidArgument, ShardUnavailable, SnapshotLost, Table
 from shardkv.cli.data.export_parquet import parse_schema
-from shardkv.cli.data.outages import patient_snapshot
+from shardkv.cli.data.export_snapshot import take_snapshot
 from shardkv.client.core.snapshot_calls import close_call
 from shardkv.contrib.arrow import Dataset
 from shardkv.contrib.arrow.exporting import read_plan
@@ -74,28 +74,43 @@ def test_an_export_without_a_schema_is_exact(db, export, folder, tmp_path, monke
     monkeypatch.setattr("shardkv.client.core.partitions.CLOCKS_AGREE_MS", 60_000)  # for a busy machine
     before = time.time()
     db.put("ttl", "x", ttl=1000)
-    assert json.loads(export("--json", "--snapshot").out) == {"exported": 101}
+    assert json.loads(export("--json").out) == {"exported": 101}
     assert rows_in(folder) == ROWS | {b"ttl": b"x"}
     expiries = rows_in(folder, "_expires_at_ms")
     assert before + 999 < expiries[b"ttl"] / 1000 < time.time() + 1001
     assert {expiries[key] for key in ROWS} == {None}
-    assert export(to=(again := Folder(tmp_path / "again"))).code == 0
+    assert read_manifest(folder).snapshot
+    assert export("--no-snapshot", to=(again := Folder(tmp_path / "again"))).code == 0
     assert rows_in(again, "_expires_at_ms") == expiries
     assert "is not empty" in export().err
-    assert "Exported 101 rows" in export("--resume", "--snapshot").err
+    assert "Exported 101 rows" in export("--resume").err
+    assert "Exported 101 rows" in export("--resume", to=again).err
+
+
+@pytest.mark.parametrize("exists", [False, True])
+def test_an_export_is_private(export, tmp_path, exists):
+    top = tmp_path / "top"
+    if exists:
+        top.mkdir(0o755)
+    with failing_in_the_second_file():
+        export(to=(place := top if exists else top / "below"))
+    assert {path.stat().st_mode & 0o777 for path in top.glob("**")} == {0o600, 0o700}
+    assert export("--resume", to=place).code == 0
+    assert {path.stat().st_mode & 0o777 for path in top.glob("**")} == {0o600, 0o700}
 
 
 def test_an_incomplete_export_fails_in_every_reader_and_resumes_after_a_split(db, export, folder, shared_cluster):
     with failing_in_the_second_file():
-        assert "--resume" in export().err
+        assert "--resume" in export("--no-snapshot").err
     [done] = folder.sizes().keys() - {PLAN}
     with pytest.raises(pa.ArrowInvalid, match="incomplete"):
         pq.read_table(folder.path)
     with pytest.raises(InvalidArgument, match="incomplete"):
         read_manifest(folder)
     assert "has an incomplete export" in export().err
-    for other in (["--prefix", "a"], ["--snapshot"], ["--schema", "_key:binary"], ["--keyspace", "default"]):
+    for other in (["--prefix", "a"], ["--schema", "_key:binary"], ["--keyspace", "default"]):
         assert "differs" in export("--resume", *other).err
+    assert "started without a snapshot" in export("--resume", "--snapshot").err
     with Admin(shared_cluster.address, timeout=60) as admin:
         admin.wait_job(admin.split_shard(admin.shards(db.keyspace)[0].id).id)
     db.put_many(LATER)
@@ -114,13 +129,17 @@ def test_a_resumed_export_never_mixes_two_moments(db, export, folder, has_ended)
         until(lambda: not any(map(is_open, plan.files(db._locator).values())))
 
     with failing_in_the_second_file():
-        assert "stays open" in export("--snapshot").err
+        assert "stays open" in export().err
     db.put_many(LATER)
+    assert "started with a snapshot" in export("--resume", "--no-snapshot").err
     plan = read_plan(folder)
     if has_ended:
         db._run_one(close_call(plan.snapshot.name), None)
         wait_until_closed()
-    assert ("has ended" in export("--snapshot", "--resume").err) == has_ended
+        files, refused = folder.sizes(), export("--resume")
+        assert refused.code == 2 and folder.sizes() == files
+        assert "deletes 1 finished file" in refused.err and "--yes" in refused.err and "--no-snapshot" in refused.err
+    assert ("has ended" in export("--resume", *["--yes"] * has_ended).err) == has_ended
     assert rows_in(folder) == (LATER if has_ended else ROWS)
     wait_until_closed()
 
@@ -140,9 +159,13 @@ def test_repeated_lost_and_late_tasks(db, folder):
         with db.snapshot() as second:
             with pytest.raises(InvalidArgument, match="one snapshot"):
                 Dataset([first.partitions()[0], second.partitions()[1]]).to_parquet(str(folder))
+            with pytest.raises(InvalidArgument, match="start_over=True"):
+                Dataset(second.partitions()).to_parquet(str(folder), resume=True)
             states, twice = [], lambda task, arguments: [task(each) and task(each) for each in arguments]
             assert (
-                Dataset(second.partitions()).to_parquet(str(folder), map=twice, resume=True, progress=states.append)
+                Dataset(second.partitions()).to_parquet(
+                    str(folder), map=twice, resume=True, start_over=True, progress=states.append
+                )
                 == 100
             )
         with pytest.raises(InvalidArgument, match="does not find the plan"):
@@ -178,12 +201,12 @@ def test_the_columns_of_a_table_are_those_of_the_snapshot(db, export, folder):
 
     def after_a_new_field(*arguments):
         put_with("before")
-        return patient_snapshot(*arguments)
+        return take_snapshot(*arguments)
 
     put_with()
     options = ["--table", "items", "--snapshot", "--resume"]
     with (
-        mock.patch("shardkv.cli.data.export_parquet.patient_snapshot", after_a_new_field),
+        mock.patch("shardkv.cli.data.export_parquet.take_snapshot", after_a_new_field),
         failing_in_the_second_file(),
     ):
         assert "stays open" in export(*options).err
@@ -191,20 +214,6 @@ def test_the_columns_of_a_table_are_those_of_the_snapshot(db, export, folder):
     assert export(*options, "--keyspace", "default").code != 0
     assert export(*options).code == 0
     assert table_in(folder).to_pylist() == [{"id": 1, "before": 7}]
-
-
-def test_a_plain_export_warns_of_keys_that_move_also_in_resumed_files(db, export, folder, tmp_path):
-    db.put_many({"queue:{a}:mine": "1", "note:!urgent:1": "1"})
-    assert "Warning" not in export(to=tmp_path / "plain").err
-    db.queue("mail").put("hello")
-    db.table(Table("items", Item, key="id", indexes={"by_weight": "weight"})).put(Item(1, 0.5, []))
-    assert "has jobs of queues." in export("--prefix", "queue:", to=tmp_path / "queue").err
-    assert "Warning" not in export("--snapshot", to=tmp_path / "moment").err
-    assert "Warning" not in export("--table", "items", to=tmp_path / "records").err
-    with mock.patch("shardkv.contrib.arrow.exporting.ParquetExport._finish", side_effect=InvalidArgument("Full.")):
-        assert export().code != 0
-    assert "has entries of table indexes and jobs of queues." in export("--resume").err
-    assert rows_in(folder).items() > ROWS.items()
 
 
 @pytest.mark.parametrize("same", [[], ["--file-size", "1024K"]])
