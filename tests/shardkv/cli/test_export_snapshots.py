@@ -81,7 +81,7 @@ def test_the_snapshot_outlasts_a_reader_that_pauses(run, url, shared_cluster, mo
 @pytest.mark.long
 def test_a_full_disk_refuses_the_snapshot_without_a_wait(run, tmp_path):
     config = '[engine]\ndisk_reserve_bytes = "1000T"\n'
-    with closing(ClusterWorld(tmp_path / "cluster", "--nodes", "1", "--shards", "1", config=config)) as world:
+    with closing(ClusterWorld(tmp_path, "--nodes", "1", "--shards", "1", config=config)) as world:
         world.start()
         for command in (COMMANDS[0], COMMANDS[2]):
             words = [*command, str(tmp_path / command[-1]), "--router", world.address]
