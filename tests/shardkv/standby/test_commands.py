@@ -275,9 +275,9 @@ def test_an_export_does_not_name_the_keyspace_of_the_positions(s, tmp_path, caps
 
 
 @pytest.mark.long
-def test_a_site_whose_standby_has_taken_over_can_be_exported(s, capsys):
+def test_a_site_whose_standby_has_taken_over_can_be_exported(s, tmp_path, capsys):
     s.east.db.put("a", "1")
     assert command(s.west, "promote") == 0
     until(lambda: getattr(s.east.admin.status().site, "role", None) == "superseded")
-    assert main(["export", "-", "--prefix", "a", "--router", s.east.addresses[0]]) == 0
+    assert main(["export", str(tmp_path / "rows"), "--prefix", "a", "--router", s.east.addresses[0]]) == 0
     assert "Exported 1 row." in capsys.readouterr().err

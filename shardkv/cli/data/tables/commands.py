@@ -320,8 +320,7 @@ def import_records(
     checked once a client newer than 0.5.0 has written. Named migrations run again after an import into a new or dropped
     table.
 
-    At a row that does not fit, the import stops and names it. Records stored until then stay. If rows have
-    the same key, it fails at the end, unless you pass --last-wins.
+    A row that does not fit, or a repeated key, fails it. Stored records stay.
 
     \b
     Example:
