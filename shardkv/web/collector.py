@@ -69,7 +69,7 @@ class Collector:
         self._entry.start()
         self._channels: dict[Target, Channel] = {}
         self._last = ClusterSample(0, [], None, [])
-        self.serves_all_accounts = False
+        self.serves_all_accounts: bool | None = None
         """Whether the routers let every account in without a login, as of the last snapshot that reached one."""
         self._fresh_until = 0.0
         self._lock = asyncio.Lock()

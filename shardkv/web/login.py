@@ -64,7 +64,8 @@ class WebLogin:
         account = request.state.account
         if self._serves_all_accounts or is_own_account(account) or (account and account == self._old_owner):
             return False
-        await self._collector.snapshot()
+        if self._collector.serves_all_accounts is None or _login_of(request) is None:
+            await self._collector.snapshot()  # not before each scrape, which would take twice as long in an outage
         return not self._collector.serves_all_accounts
 
     async def refusal(self, request: Request) -> Response | None:

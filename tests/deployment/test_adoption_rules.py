@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from shardkv.admin import Comparison, Node
 from shardkv.control.status.old_access_uses import OldAccessReport, combined, uses_text
 from shardkv.errors import InvalidArgument, LaunchError, MetadataUnavailable, UnsupportedFormat
-from shardkv.host import adoption, upkeep
+from shardkv.host import adoption, files, upkeep
 from shardkv.host.layout import HostRecord
 from shardkv.metadata import sqlite_store
 from shardkv.topology.documents import USERS, encode_document
@@ -29,6 +29,7 @@ from shardkv.web.login import WebLogin
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import MetaPut
 from shardkv_router.old_access_log import OldAccessLog
+from tests.worlds.accounts import connect_as_other
 
 HOST = msgspec.json.decode((Path(__file__).parent / "golden" / "host-2.json").read_bytes(), type=HostRecord)
 
@@ -56,6 +57,32 @@ async def test_the_old_rights_apply_only_at_the_old_address(had_users):
         assert bool(rights.prefixes("write", "default")) != had_users
     server.guard.old_access = replace(server.guard.old_access, allows_anonymous=False)
     assert (rights_at("127.0.0.1", 7400, b"") is None) == had_users
+
+
+@pytest.mark.parametrize(("ip", "insecure"), [("127.0.0.1", False), ("127.0.0.1", True), ("0.0.0.0", False)])
+async def test_the_old_address_serves_other_accounts_only_if_the_old_cluster_did(ip, insecure):
+    server = Server(Mock(), me=lambda: Identity("router", "r", secret=b"s"), requires_users=True)
+    is_open = insecure or ip == "0.0.0.0"
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        port = listener.getsockname()[1]
+        access = OldAccess(ips=[ip], port=port, requires_tls=False, requires_users=False, insecure=insecure)
+        server.guard.old_access = access
+        for connect, is_served in (
+            (lambda: socket.create_connection(("127.0.0.1", port)), True),
+            (lambda: connect_as_other(port), is_open),
+        ):
+            with connect(), listener.accept()[0] as sock:
+                info = {"socket": sock, "sockname": sock.getsockname(), "peername": sock.getpeername()}
+                assert bool(server.guard.rights_of(ServerHandshake(server, asyncio.Transport(info)))) == is_served
+    unit = files.unit(replace(HOST, web_port=7480, old=replace(HOST.old, access=access)), "web", "10.0.0.1", "etcd")
+    assert "--old-access open" in unit and (f"--old-owner {HOST.old.user} " in unit) != is_open
+
+
+async def test_the_old_page_serves_the_old_owner():
+    collector = Mock(serves_all_accounts=False, snapshot=AsyncMock())
+    login = WebLogin(collector, required=True, is_open=True, old_owner=1234)
+    for account, is_stranger in ((1234, False), (0, False), (1235, True), (None, True)):
+        assert await login.is_stranger(Mock(headers={}, state=Mock(account=account))) == is_stranger
 
 
 async def test_a_router_remembers_whom_the_closing_would_cut_off():

@@ -1,9 +1,16 @@
 """An upgrade from 0.10.0, whose ports serve every account, names those that it would shut out."""
 
+import json
 import pwd
+from unittest.mock import Mock
 
 import pytest
+from click.testing import CliRunner
+from msgspec.structs import replace
 
+from shardkv.cli.admin import host as commands
+from shardkv.host import other_accounts, single_machine, upkeep
+from tests.deployment.host_records import adopting
 from tests.releases.launched_cluster import old_cluster
 from tests.worlds.accounts import OTHER, connect_as_other, exchange, http_get_as_other, shardkv_as_other
 from tests.worlds.ports import free_port
@@ -42,6 +49,31 @@ def test_an_upgrade_asks_once_before_it_stops_anything(tmp_path):
             assert program.recv(100) == b"+OK\r\n"
             cluster.run("cluster restart --rolling", input="")
         cluster.run("cluster restart launcher")
+
+
+@pytest.mark.parametrize("is_adopted", [False, True])
+def test_host_restart_asks_before_it_stops_anything(tmp_path, monkeypatch, is_adopted):
+    """`host upgrade` continues as `host restart` of the new release. The routers are real, but systemd is not."""
+    with old_cluster(ELEVENTH, tmp_path, "--nodes 1") as cluster:
+        data, restart = tmp_path / "shardkv-data", Mock()
+        sockets = json.loads((data / "run/cluster.json").read_text())["sockets"]
+        host = adopting(data)
+        host = replace(host, old=replace(host.old, sockets=sockets, routers=2))
+        routers = [cluster.record_of(f"router-{number}")["pid"] for number in (1, 2)]
+        monkeypatch.setattr(other_accounts, "_pids_of", lambda _: routers * is_adopted)
+        monkeypatch.setattr(single_machine, "served_directories", lambda: [] if is_adopted else [str(data)])
+        monkeypatch.setattr(upkeep, "own_record", lambda: host)
+        for module in (single_machine, upkeep):
+            monkeypatch.setattr(module, "check_restart", Mock())
+            monkeypatch.setattr(module, "restart", restart)
+        with connect_as_other(cluster.port) as program:
+            program.sendall(b"PING\r\n")
+            assert program.recv(100)
+            refused = CliRunner().invoke(commands.host, ["restart"])
+            assert refused.exit_code == 2 and not restart.called
+            assert pwd.getpwuid(OTHER).pw_name in refused.output and "host restart --yes" in refused.output
+            assert CliRunner().invoke(commands.host, ["restart", "--yes"]).exit_code == 0
+        assert CliRunner().invoke(commands.host, ["restart"]).exit_code == 0 and restart.call_count == 2
 
 
 @pytest.mark.parametrize("how", ["option", "file"])
