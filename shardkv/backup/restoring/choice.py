@@ -1,14 +1,14 @@
 """Chooses the backups or moments to restore, and keeps `prune` away from them.
 
-Invariant: unless the operator names a backup or a time, a restore never takes a state that is worse than another one
-in the location without saying so. If that state would only bring back a loss, it refuses and names the choices.
+Invariant: unless the operator names a backup or a time, a restore takes the newest stored state. It refuses, and names
+the choices, if that state would only bring back a loss, or if it would replace data and is later than the last backup.
 """
 
 from __future__ import annotations
 
 import itertools
 import time
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 
@@ -87,28 +87,88 @@ def own_id(topology: Topology) -> str:
 # A backup
 
 
-def choose_backup(
-    cluster: Cluster, location: Location, id: str | None, keyspace: str | None, *, replaces: bool
-) -> Choice:
-    """Return backup `id`, by default the newest. Raises InvalidArgument if that is probably not the one meant."""
+def choose_backup(cluster: Cluster, location: Location, id: str, keyspace: str | None) -> Choice:
     saved = saved_states(cluster, location)
-    chosen = saved.repository.find(id)
-    with held(saved.repository, [chosen], cluster.on_progress):
-        backup = saved.repository.manifest(chosen)
-    if id is None and backup.is_interim and (keyspace is None or keyspace in backup.omitted):
+    return _of_backup(saved, _read_backup(cluster, saved, id), keyspace, [])
+
+
+def choose_default(
+    cluster: Cluster, location: Location, keyspace: str | None, replaces: Callable[[Collection[str]], bool]
+) -> Choice:
+    """Return the state for a request that names none. Raises InvalidArgument if only the operator can choose.
+
+    `replaces`: whether a restore of these saved keyspaces would replace data. Such a restore usually undoes a mistake,
+    which the later changes contain. But the backup alone lacks all other writes since then.
+    """
+    saved, topology = saved_states(cluster, location), cluster.topology()
+    backup = _read_backup(cluster, saved, None)
+    if backup.is_interim and (keyspace is None or keyspace in backup.omitted):
         backup = next((each for each in reversed(saved.backups_of(backup.cluster_id)) if not each.is_interim), backup)
     states = [state for state in states_of(backup) if keyspace in (None, state.keyspace)]
-    warnings = [_lacking(saved, backup, name) for name in backup.omitted if keyspace in (None, name)]
-    if id is None:
-        topology = cluster.topology()
-        _check_cluster(saved, backup, own_id(topology), cluster.on_progress, replaces=replaces)
-        _check_losses(saved, topology, states, f"--id {backup.id}", is_latest=False)
-        warnings += _better_states(saved, backup, keyspace)
+    names = {state.keyspace for state in states}
+    try:
+        latest, problems = _latest_states(saved, backup.cluster_id, keyspace), saved.all_problems()
+        names.update([keyspace] if keyspace else (name for each in saved.clusters() for name in saved.keyspaces(each)))
+        has_others = len(saved.clusters()) > 1 or any(each.moment or each.backup.id != backup.id for each in latest)
+    except StorageError as error:  # a problem with the changes must not prevent a restore into an empty cluster
+        latest, problems, has_others = [], [error.message], False
+    # Ask only if it matters: a keyspace that needs a restore may be unavailable, which takes a timeout to find out.
+    is_replacing = bool(has_others or problems or saved.unreadable) and replaces(names)
+    if has_others and not is_replacing:
+        return _latest(saved, topology, None, keyspace, is_named=False)
+    _check_cluster(saved, backup, own_id(topology), cluster.on_progress, replaces=is_replacing)
+    _check_losses(saved, topology, states, f"--id {backup.id}", is_named=False)
+    if is_replacing:
+        _check_unchanged(saved, backup, states, latest, problems)
+    warnings = [*map(_doubt, problems[:PROBLEMS_SHOWN]), *(_earlier_clusters(saved, backup) if has_others else ())]
+    return _of_backup(saved, backup, keyspace, warnings)
+
+
+def _read_backup(cluster: Cluster, saved: SavedStates, id: str | None) -> Manifest:
+    chosen = saved.repository.find(id)
+    with held(saved.repository, [chosen], cluster.on_progress):
+        return saved.repository.manifest(chosen)
+
+
+def _of_backup(saved: SavedStates, backup: Manifest, keyspace: str | None, doubts: list[str]) -> Choice:
+    states = [state for state in states_of(backup) if keyspace in (None, state.keyspace)]
+    warnings = [*(_lacking(saved, backup, name) for name in backup.omitted if keyspace in (None, name)), *doubts]
     if keyspace is not None and not states:
         names = ", ".join(each.name for each in backup.keyspaces) or "none"
         problem = f"Backup {backup.id} has no keyspace {keyspace!r}. It has: {names}."
         raise InvalidArgument(problem, hint=" ".join(warnings))
     return Choice(saved, states, backup, warnings)
+
+
+def _latest_states(saved: SavedStates, cluster_id: str, keyspace: str | None) -> list[KeyspaceState]:
+    if keyspace is None:
+        return saved.latest(cluster_id)
+    return [state] if (state := saved.last(cluster_id, keyspace)) else []
+
+
+def _check_unchanged(
+    saved: SavedStates, backup: Manifest, states: list[KeyspaceState], latest: list[KeyspaceState], problems: list[str]
+) -> None:
+    """Raise InvalidArgument unless the backup is known to have all stored changes. An idle `follow` stores none."""
+    versions = {state.keyspace: state.versions for state in states}
+
+    def is_changed(state: KeyspaceState) -> bool:
+        if state.keyspace in versions:
+            return not versions[state.keyspace].includes(state.versions)
+        return state.taken_ms > backup.taken_ms
+
+    if changed := [state.taken_ms for state in latest if is_changed(state)]:
+        problem = f"{saved.location} has changes after its newest backup, up to {format_time(max(changed))}."
+    elif problems:
+        problem = f"{saved.location} may have changes after its newest backup. {problems[0]}"
+    else:
+        return
+    choices = [
+        "  --at TIME   the last moment up to then; to undo a mistake, a time just before it",
+        "  --at latest   the newest stored state, with any mistake in it",
+        *([f"  --id {backup.id}   the backup of {format_time(backup.taken_ms)}, without later changes"] * bool(states)),
+    ]
+    raise InvalidArgument(f"This restore replaces data, and {problem}", hint=_choose_one(choices))
 
 
 def _lacking(saved: SavedStates, backup: Manifest, keyspace: str) -> str:
@@ -117,25 +177,14 @@ def _lacking(saved: SavedStates, backup: Manifest, keyspace: str) -> str:
     return f"Backup {backup.id} was taken without keyspace {keyspace}. {way}."
 
 
-def _better_states(saved: SavedStates, backup: Manifest, keyspace: str | None) -> Iterator[str]:
-    """Yield warnings about what the newest backup lacks. A problem with the changes must not prevent its restore."""
-    try:
-        stretches = [each for each in saved.stretches_of(backup.cluster_id) if keyspace in (None, *each.keyspaces)]
-        if (last_ms := max((each.to_ms for each in stretches), default=0)) > backup.taken_ms:
+def _earlier_clusters(saved: SavedStates, backup: Manifest) -> Iterator[str]:
+    for other in saved.clusters():
+        is_replaced = other != backup.cluster_id and saved.has_ended_before(other, backup.cluster_id)
+        if is_replaced and not _has_successor(saved, other) and saved.has_data(other):
             yield (
-                f"This backup is of {format_time(backup.taken_ms)}, but {saved.location} has later changes, up to "
-                f"{format_time(last_ms)}. To restore them too, repeat the command with `--at latest --replace`. "
-                "To undo a mistake, pass `--at` with a time just before it."
+                f"{saved.location} also has the earlier cluster {other[:8]}. If that is the one that was lost, "
+                f"pass `--at latest --id {saved.backups_of(other)[-1].id} --replace`."
             )
-        for other in saved.clusters():
-            is_replaced = other != backup.cluster_id and saved.has_ended_before(other, backup.cluster_id)
-            if is_replaced and not _has_successor(saved, other) and saved.has_data(other):
-                yield (
-                    f"{saved.location} also has the earlier cluster {other[:8]}. If that is the one that was lost, "
-                    f"pass `--at latest --id {saved.backups_of(other)[-1].id} --replace`."
-                )
-    except StorageError as error:
-        yield f"{saved.location} may have later changes than this backup. {error.message}"
 
 
 def _check_cluster(
@@ -167,15 +216,17 @@ def _check_cluster(
 
 
 def _check_losses(
-    saved: SavedStates, topology: Topology, states: list[KeyspaceState], insisting: str, *, is_latest: bool
+    saved: SavedStates, topology: Topology, states: list[KeyspaceState], insisting: str, *, is_named: bool
 ) -> None:
-    """Refuse states that lack lost keys, if an earlier one has them. `insisting`: the option that takes them anyway."""
+    """Refuse states that lack lost keys, if an earlier one has them. `insisting`: the option that takes them anyway.
+
+    `is_named`: the operator has asked for the latest state, which may be the best one of a lost cluster.
+    """
     choices, names, can_put_back = [], [], False
     for state in states:
         cluster_id, name = state.backup.cluster_id, state.keyspace
         pending = losses_of(topology, name) if cluster_id == own_id(topology) else []
-        # The latest state may be the best one of a lost cluster, so `choose_latest` only warns of saved losses.
-        losses = [loss for loss in pending if not state.is_before(loss)] + ([] if is_latest else state.saved.losses)
+        losses = [loss for loss in pending if not state.is_before(loss)] + ([] if is_named else state.losses)
         for loss in sorted(losses, key=lambda each: each.term):
             if earlier := saved.last(cluster_id, name, before=loss):
                 choices.append(f"  {earlier.option} --keyspace {name} --replace   all of it, as before the loss")
@@ -186,7 +237,7 @@ def _check_losses(
         return
     if can_put_back:
         choices.insert(0, "  --lost   only the lost keys, as before the loss; all later writes stay")
-    elif saved.stretches_of(states[0].backup.cluster_id):
+    elif saved.stretches_of(states[0].backup.cluster_id) and not insisting.startswith("--at latest"):
         choices.insert(0, "  --at latest   the newest stored state, with any keys that were put back since")
     raise InvalidArgument(
         f"The newest {'moment' if any(state.moment for state in states) else 'backup'} in {saved.location} was taken "
@@ -200,7 +251,10 @@ def _check_losses(
 
 def choose_latest(cluster: Cluster, location: Location, id: str | None, keyspace: str | None) -> Choice:
     """Return the newest state of each keyspace. `id`: any backup of the cluster that is meant."""
-    saved, topology = saved_states(cluster, location), cluster.topology()
+    return _latest(saved_states(cluster, location), cluster.topology(), id, keyspace, is_named=True)
+
+
+def _latest(saved: SavedStates, topology: Topology, id: str | None, keyspace: str | None, *, is_named: bool) -> Choice:
     warnings = doubts_of(saved)
     named = saved.repository.find(id)
     if id is None and saved.clusters():
@@ -215,7 +269,7 @@ def choose_latest(cluster: Cluster, location: Location, id: str | None, keyspace
         raise InvalidArgument(problem, hint="See `shardkv backup list LOCATION`.")
     if id is None:
         _check_losses(
-            saved, topology, states, f"--at latest --id {saved.backups_of(cluster_id)[-1].id}", is_latest=True
+            saved, topology, states, f"--at latest --id {saved.backups_of(cluster_id)[-1].id}", is_named=is_named
         )
     warnings += [f"Keyspace {name} is in no backup, and is not restored." for name in found if found[name] is None]
     for state in states:
@@ -231,7 +285,11 @@ def choose_latest(cluster: Cluster, location: Location, id: str | None, keyspace
 
 def doubts_of(saved: SavedStates) -> list[str]:
     problems = [*saved.all_problems(), *(error.message for error in saved.unreadable.values())]
-    return [f"A later state may have been stored. {problem}" for problem in problems[:PROBLEMS_SHOWN]]
+    return [*map(_doubt, problems[:PROBLEMS_SHOWN])]
+
+
+def _doubt(problem: str) -> str:
+    return f"A later state may have been stored. {problem}"
 
 
 def _has_successor(saved: SavedStates, cluster_id: str) -> bool:

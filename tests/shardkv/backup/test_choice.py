@@ -8,7 +8,7 @@ import pytest
 from shardkv.backup.location import format
 from shardkv.backup.location.format import Manifest, SavedFile, SavedKeyspace, SavedShard
 from shardkv.backup.location.objects import Directory
-from shardkv.backup.restoring.choice import choose_backup, choose_latest, saved_states
+from shardkv.backup.restoring.choice import choose_backup, choose_default, choose_latest, saved_states
 from shardkv.backup.restoring.lost_keys import choose_before, narrow_to_losses, pending_losses
 from shardkv.backup.transfer import ignore
 from shardkv.control.recovery.terms import FOREIGN_TERM_GAP
@@ -36,8 +36,8 @@ class Backups:
     def latest(self, into, id=None):
         return choose_latest(into, self.location, id, None)
 
-    def newest(self, into):
-        return choose_backup(into, self.location, None, None, replaces=True)
+    def newest(self, into, *, replaces=True):
+        return choose_default(into, self.location, None, lambda names: replaces)
 
     def before_losses(self, into, *, whole=False):
         topology, saved = into.topology(), saved_states(into, self.location)
@@ -105,6 +105,16 @@ def test_latest_has_omitted_keyspaces_but_no_dropped_ones(backups):
     assert "--id 000001-20270131T000000Z --keyspace shop" in backups.newest(cluster("a")).warnings[0]
 
 
+def test_a_restore_that_replaces_nothing_takes_the_newest_state_of_each_keyspace(backups):
+    backups.add("lost", ["default", "shop"])
+    backups.add("lost", ["default"], omitted=["shop"])
+    backups.add("new", empty=True)
+    assert numbers(backups.newest(cluster("new"), replaces=False)) == {"default": 2, "shop": 1}
+    backups.add("lost", term=LOSS.term, losses=[LOSS])
+    with pytest.raises(InvalidArgument, match="only bring back that loss"):
+        backups.newest(cluster("new"), replaces=False)
+
+
 def test_a_backup_of_a_loss_is_refused_in_any_cluster_while_an_earlier_one_exists(backups):
     backups.add("b", term=LOSS.term, losses=[LOSS])
     assert numbers(backups.newest(cluster("b", LOSS))) == {"default": 1}
@@ -138,7 +148,7 @@ def test_lost_keys_come_neither_from_a_replaced_keyspace_nor_from_after_the_loss
         backups.before_losses(into)
 
     def named(id):
-        choice = choose_backup(into, backups.location, id, None, replaces=False)
+        choice = choose_backup(into, backups.location, id, None)
         return narrow_to_losses(choice, into.topology(), {"default": [LOSS]}, whole=False)
 
     assert named("1").losses == {"default": [LOSS]}

@@ -134,17 +134,46 @@ def test_a_state_that_lacks_the_keys_of_an_earlier_loss_is_not_a_plain_success(t
             if Stored.parse(str(name.relative_to(location))).taken_ms > read_time(lacking, 0)[0]:
                 name.unlink()
         assert "has no state from before that loss" in warnings()[-1]
-        assert main(["backup", "restore", str(location), "--lost", "--router", world.addresses[0]]) == 1
+        assert main(["backup", "restore", str(location), "--lost", "--yes", "--router", world.addresses[0]]) == 1
 
 
-def test_a_plain_restore_names_later_changes_and_latest_takes_them(world, tmp_path):
-    with world.client(timeout=60) as db:
-        with following(world, tmp_path):
-            db.put("after the backup", "x")
-        (warning,) = world.admin.restore_backup(tmp_path, as_name="copy").remedies
-        assert "`--at latest --replace`" in warning.text and not contents(world, "copy")
-        assert not world.admin.restore_backup(tmp_path, at="latest", as_name="copy", replace=True).remedies
-        assert contents(world, "copy") == contents(world, "default") != {}
+def test_a_restore_takes_later_changes_unless_it_replaces_data(world, tmp_path):
+    def restore(**options):
+        return world.admin.restore_backup(tmp_path, **options)
+
+    with world.client(timeout=60) as db, following(world, tmp_path):
+        db.put("after the backup", "x")
+    assert not restore(as_name="copy").remedies
+    assert contents(world, "copy") == contents(world, "default") != {}
+    for options in ({"replace": True}, {"prefix": "after"}, {"replace": True, "dry_run": True}):
+        with pytest.raises(InvalidArgument, match=r"(?s)replaces data.*--at TIME.*--at latest.*--id 000001"):
+            restore(**options)
+    assert contents(world, "default")
+    restore(id="1", replace=True)
+    assert not contents(world, "default")
+    restore(replace=True)
+    assert contents(world, "default") == contents(world, "copy")
+
+
+@pytest.mark.long
+def test_a_restore_asks_for_a_time_only_if_its_keyspaces_have_later_changes(world, tmp_path):
+    world.admin.create_keyspace("busy", shards=1)
+    with world.client(timeout=60) as db, world.client(keyspace="busy", timeout=60) as busy:
+        db.put("saved", "x")
+        with following(world, tmp_path) as moment:
+            busy.put("early", "x")
+            backup = world.admin.create_backup(tmp_path)
+            moment()
+            assert world.admin.restore_backup(tmp_path, replace=True, dry_run=True).id == backup.id
+            busy.put("late", "x")
+        with pytest.raises(InvalidArgument, match="has changes after its newest backup"):
+            world.admin.restore_backup(tmp_path, replace=True)
+        assert world.admin.restore_backup(tmp_path, keyspace="default", replace=True).at_ms is None
+        world.admin.restore_backup(tmp_path, keyspace="busy", prefix="la", as_name="copy")
+        assert [*contents(world, "copy")] == [b"late"]
+        min(tmp_path.glob("changes/*/*")).write_bytes(b"")
+        with pytest.raises(InvalidArgument, match=r"may have changes.*damaged"):
+            world.admin.restore_backup(tmp_path, keyspace="default", replace=True)
 
 
 @pytest.mark.long

@@ -100,7 +100,9 @@ class Backups(Audit):
 
     def _restore_a_copy(self):
         """It has the shards of the original, but gets its limit only as advice (Z4)."""
-        advice = " ".join(each.text for each in self._restore(as_name=COPY, replicas=1).remedies)
+        source = {} if "at" in self._source else self._source  # by default, a copy gets the newest state
+        restored = self.admin.restore_backup(PATH, keyspace=self.keyspace, as_name=COPY, replicas=1, **source)
+        advice = " ".join(each.text for each in restored.remedies)
         require(f"--max-size {ROOMY_BYTES} --when-full {self._when_full}" in advice, f"A restore advises {advice!r}.")
         with self.connect(COPY) as db:
             self.compare("In a restored copy", db, self._saved_rows())

@@ -81,14 +81,14 @@ def standby_misses_changes_that_are_pruned_and_a_restore():
     for _ in range(2):
         s.transfer(s.east.db)
         scheduler.run(1.2)
-    s.east.admin.create_backup(s.east.location)
+    backup = s.east.admin.create_backup(s.east.location)
     scheduler.run(1.2)
     prune_backups(s.east.location, keep=1)
     s.west.apply()
     s.expect_equal(s.west)
     s.transfer(s.east.db)
     s.wait_current(s.west)
-    s.east.admin.restore_backup(s.east.location, replace=True)
+    s.east.admin.restore_backup(s.east.location, backup.id, replace=True)
     s.expect_equal(s.west)
     return s
 
