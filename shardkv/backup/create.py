@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import hashlib
 import itertools
-import os
 import time
 from collections import ChainMap, Counter
 from collections.abc import Callable, Collection, Iterable, Iterator
@@ -33,8 +32,8 @@ from shardkv.backup.cut import (
 from shardkv.backup.followers import Followers
 from shardkv.backup.location import format, records
 from shardkv.backup.location.format import Manifest, SavedFile, SavedKeyspace, SavedShard
-from shardkv.backup.location.key_file import KEY_VARIABLE, KeyedLocation
-from shardkv.backup.location.new_location import concerns_about, give_to_services
+from shardkv.backup.location.key_file import KeyedLocation
+from shardkv.backup.location.new_location import check_if_new, concerns_about, give_to_services
 from shardkv.backup.location.objects import Outage, UploadInterrupted
 from shardkv.backup.location.repository import Location, Repository, describe, open_objects, unless_outage
 from shardkv.backup.results import Backup, Progress
@@ -95,6 +94,7 @@ def create(
     objects = open_objects(location, report)
     topology = cluster.topology()  # leave no trace if there is no cluster, or no permission
     check_chosen(topology, keyspaces)
+    check_if_new(location, objects)
     concerns = concerns_about(location)  # before the lock creates the directory
     concerns += give_to_services(location, cluster.secret_file)
     with objects.locked() as check_lock:
@@ -102,11 +102,6 @@ def create(
         if not repository.sizes and not repository.ids:
             kind = "encrypted backup location" if isinstance(location, KeyedLocation) else "backup location"
             report(Progress("preparing", notice=f"Starting a new {kind} in {objects.location}."))
-            if os.environ.get(KEY_VARIABLE) == "" and not isinstance(location, KeyedLocation):
-                concerns.append(
-                    f"{KEY_VARIABLE} is empty, so {objects.location} is not encrypted. To encrypt your backups, "
-                    "start another location with a key."
-                )
             for concern in [*concerns, *objects.try_server()]:
                 report(Progress("preparing", warning=concern))
         is_free = for_series and format.number_of(for_series) > repository.last_number

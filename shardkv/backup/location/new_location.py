@@ -9,7 +9,10 @@ import stat
 from contextlib import suppress
 from pathlib import Path
 
-from shardkv.backup.location.repository import Location
+from shardkv.backup.location.key_file import KEY_VARIABLE, KeyedLocation
+from shardkv.backup.location.objects import Objects
+from shardkv.backup.location.repository import Location, Repository
+from shardkv.errors import InvalidArgument
 from shardkv.names import SERVICE_USER
 from shardkv.platform.data_directory import make_directory
 from shardkv.platform.system import IS_UNIX, user_id
@@ -20,16 +23,26 @@ _DATA_FILES = ("run/cluster.json", "node.json", "meta.sqlite3")
 """A directory with one of these belongs to a cluster, a node or a metadata process."""
 
 
+def check_if_new(location: Location, objects: Objects) -> None:
+    """Raise InvalidArgument if a location without backups would silently be local, or unencrypted."""
+    text = os.fspath(location)
+    if _REMOTE.match(text) and not text.startswith("s3://"):
+        problem = f"{text!r} looks like a remote address, but would be the local directory {os.path.abspath(text)}."
+        hint = "Mount the remote disk, or use s3://BUCKET/PREFIX. To mean that directory, pass its whole path."
+    elif os.environ.get(KEY_VARIABLE) == "" and not isinstance(location, KeyedLocation):
+        problem = f"{KEY_VARIABLE} is empty, so the new location {objects.location} would not be encrypted."
+        hint = "Set it to a key file. For plain backups, unset it."
+    else:
+        return
+    if not Repository(objects).ids:
+        raise InvalidArgument(problem, hint=hint)
+
+
 def concerns_about(location: Location) -> list[str]:
     text = os.fspath(location)
     if text.startswith("s3://"):
         return []
     path, concerns = Path(os.path.abspath(os.path.expanduser(text))), []
-    if _REMOTE.match(text):
-        concerns.append(
-            f"{text!r} looks like a remote address, but is the local directory {path}. Mount the remote disk, or use "
-            "s3://BUCKET/PREFIX."
-        )
     if not os.path.exists(path.parent):
         concerns.append(f"{path.parent} did not exist, and was created. Check whether a disk is not mounted.")
     real = Path(os.path.realpath(path))

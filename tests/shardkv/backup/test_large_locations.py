@@ -89,11 +89,13 @@ def test_a_key_that_was_saved_on_windows_is_accepted(tmp_path, encoding):
     assert list_backups(GOLDEN.with_name("encrypted-1"), key_file=key)
 
 
-def test_a_location_that_starts_with_an_empty_key_variable_says_so(world, tmp_path, monkeypatch):
+def test_an_empty_key_variable_starts_no_plain_location(world, tmp_path, golden, monkeypatch):
     monkeypatch.setenv("SHARDKV_BACKUP_KEY_FILE", "")
-    first, second = (world.admin.create_backup(tmp_path).warnings for _ in range(2))
-    assert [f"SHARDKV_BACKUP_KEY_FILE is empty, so {tmp_path} is not encrypted." in each for each in first] == [True]
-    assert not second
+    for start in (world.admin.create_backup, world.admin.follow_backup):
+        with pytest.raises(InvalidArgument, match="SHARDKV_BACKUP_KEY_FILE is empty"):
+            start(tmp_path / "new")
+    assert not (tmp_path / "new").exists()
+    assert not world.admin.create_backup(golden).warnings
 
 
 @pytest.mark.long
