@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from shardkv.backup.results import Backup, OnProgress, Restored, RestorePlan
     from shardkv.backup.times import When
     from shardkv.client.blocking.client import Client
+    from shardkv.client.core.target import Target
     from shardkv.control.status.status import Status
     from shardkv.limits import Limits
     from shardkv.units import Ttl
@@ -31,6 +32,7 @@ class BackupCalls:
     reach the nodes."""
 
     _connection: AdminConnection
+    _target: Target
     _timeout_s: float
     _secret_file: str
     create_keyspace: Callable[..., object]
@@ -152,7 +154,10 @@ class BackupCalls:
         key_file: KeyFile | None = None,
         try_anyway: bool = False,
     ) -> Restored:
-        """Restore backup `id`, by default the newest: all keyspaces, or one `keyspace`, optionally `as_name`.
+        """Restore all keyspaces, or one `keyspace`, optionally `as_name`. A keyspace in the URL counts as `keyspace`.
+
+        It restores backup `id`, or the time `at`, or else the newest stored state. If it would replace data, and
+        changes were stored after the newest backup, you must pass `id` or `at`.
 
         `replace`: delete the data of existing keyspaces; without it, they must be empty. `replicas`: by default those
         of the keyspace that is replaced, else of the backup. `users`: add the saved users that do not exist.
@@ -162,7 +167,7 @@ class BackupCalls:
         `at`: restore the last moment up to this time that `follow_backup` has stored: a datetime, a timedelta before
         now, or text such as "10m" or "2027-01-31 14:01". "latest" restores the newest stored state; `id` then only
         names its cluster. `prefix`: put back only these keys, with ordinary writes, and delete those that did not
-        exist. `dry_run`: change no key, and only count the `differences`.
+        exist; without a keyspace, in "default". `dry_run`: change no key, and only count the `differences`.
 
         `lost`: after an accepted loss of data, put back the keys of the affected shards as of the last backup or moment
         before it, and keep all later writes. With `replace`, the affected keyspaces go back to that state as a whole.
@@ -170,14 +175,17 @@ class BackupCalls:
         `try_anyway`: only warn if the restore does not seem to fit on the disks, instead of raising DiskFull. The check
         takes the rows of one file for equally large, so it asks for too much if mainly large values were just deleted.
 
-        Raises InvalidArgument without `id` if the newest backup is probably not the one that is meant, and StorageError
-        if the backup is damaged. After any error, the same call continues the restore.
+        Raises InvalidArgument, with the choices, if it is unclear which state is meant, and StorageError if the backup
+        is damaged. After any error, the same call continues the restore.
         """
         from shardkv.backup.location.key_file import with_key
         from shardkv.backup.restoring.restore import Keyspaces, RestoreRequest, restore
 
         location = with_key(location, key_file)
         packed = None if prefix is None else pack_text(prefix, "prefix")
+        keyspace = self._target.narrowed(keyspace)
+        if keyspace is None and prefix is not None:
+            keyspace = "default"
         request = RestoreRequest(
             id, keyspace, as_name, replace, replicas, users, settings, on_plan, at, packed, dry_run, lost, try_anyway
         )

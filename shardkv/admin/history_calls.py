@@ -11,12 +11,14 @@ if TYPE_CHECKING:
 
     from shardkv.backup.cluster import Cluster
     from shardkv.backup.results import OnProgress
+    from shardkv.client.core.target import Target
     from shardkv.control.status.status import Status
 
 
 class HistoryCalls:
     """A part of `Admin`. This process must reach the nodes."""
 
+    _target: Target
     status: Callable[..., Status]
 
     def _for_backup(self, rate_bytes_s: int, on_progress: OnProgress | None) -> Cluster:
@@ -31,11 +33,13 @@ class HistoryCalls:
     def free_history(self, ids: Iterable[str] | None, *, keyspace: str | None = None) -> list[RecordedRange]:
         """Stop recording these ranges of `history`, or all of them with None, and let the nodes free their changes.
 
+        `keyspace`: free only its ranges; by default that of the URL, or else all.
+
         Their watches and cursors get CursorExpired, unless another range has their keys. Returns the ranges. Raises
         InvalidArgument, and frees nothing, if an id is not listed.
         """
         from shardkv.backup.following.history import chosen, free_ranges
 
-        ranges = chosen(self.history(keyspace), ids)
+        ranges = chosen(self.history(self._target.narrowed(keyspace)), ids)
         free_ranges(self._for_backup(0, None), ranges)
         return ranges

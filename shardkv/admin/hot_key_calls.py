@@ -9,6 +9,7 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from shardkv.admin.admin_connection import AdminConnection
+from shardkv.client.core.target import Target
 from shardkv.control.status.hot_keys import HotKeys, rank_loads, with_conflicts
 from shardkv.control.status.status import Shard
 from shardkv.errors import InvalidArgument, UnknownOperation
@@ -26,6 +27,7 @@ class HotKeyCalls:
     """A part of `Admin`."""
 
     _connection: AdminConnection
+    _target: Target
 
     def hot_keys(
         self,
@@ -38,8 +40,9 @@ class HotKeyCalls:
     ) -> HotKeys:
         """Sample the calls of a keyspace or of one shard for `seconds`, and return the hottest keys and prefixes.
 
-        The default is the keyspace `default`. `limit`: the length of each list. `on_progress` is called with the
-        seconds that have passed. It needs the right "monitor", and sees only the keys that the caller may read.
+        The default is the keyspace of the URL, or else `default`. `limit`: the length of each list. `on_progress` is
+        called with the seconds that have passed. It needs the right "monitor", and sees only the keys that the caller
+        may read.
 
         Gets, writes, and the rows that scans return are counted; a transaction counts for the shard that commits it.
         Counts, range deletes, watches, and reads of snapshots are not. A shard's keys are followed through a split or
@@ -82,7 +85,7 @@ class HotKeyCalls:
 
     def _sample_request(self, keyspace: str | None, number: int | None) -> SampleRequest:
         if number is None:
-            return SampleRequest("default" if keyspace is None else keyspace, None, None, WINDOW_MS_MAX)
+            return SampleRequest(self._target.keyspace if keyspace is None else keyspace, None, None, WINDOW_MS_MAX)
         for shard in self._connection.query("shards", list[Shard], keyspace=keyspace):
             if shard.id == number:
                 return SampleRequest(shard.keyspace, shard.start, shard.stop, WINDOW_MS_MAX)

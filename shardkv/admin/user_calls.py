@@ -6,10 +6,11 @@ from typing import Any
 
 from shardkv.admin.admin_connection import AdminConnection
 from shardkv.client.core.arguments import to_column
-from shardkv.client.core.target import to_password
+from shardkv.client.core.target import Target, to_password
 from shardkv.control.commands.users import User
 from shardkv.errors import InvalidArgument, OutcomeUnknown
 from shardkv.security.credentials import new_credential, new_token
+from shardkv.topology.users import DATA_RIGHTS
 from shardkv.write_batch import Text
 
 
@@ -17,6 +18,7 @@ class UserCalls:
     """A part of `Admin`."""
 
     _connection: AdminConnection
+    _target: Target
 
     def users(self) -> list[User]:
         """Return all users with their grants, sorted by name."""
@@ -44,13 +46,18 @@ class UserCalls:
     def grant(self, name: str, right: str, *, keyspace: str | None = None, prefix: Text = b"") -> None:
         """Give a user a right: "read" or "write" on keys, or "monitor", "backup" or "admin" on the cluster.
 
-        `keyspace`: by default "default". `prefix`: cover only the keys that start with it.
+        `keyspace`: by default that of the URL, or else "default". `prefix`: cover only the keys that start with it.
         """
+        keyspace = self._keyspace_of(right, keyspace)
         self._change_user("grant", name=name, right=right, keyspace=keyspace, prefix=to_column([prefix], "prefix")[0])
 
     def revoke(self, name: str, right: str, *, keyspace: str | None = None, prefix: Text = b"") -> None:
         """Undo the `grant` with the same arguments. Raises InvalidArgument if there was none."""
+        keyspace = self._keyspace_of(right, keyspace)
         self._change_user("revoke", name=name, right=right, keyspace=keyspace, prefix=to_column([prefix], "prefix")[0])
+
+    def _keyspace_of(self, right: str, keyspace: str | None) -> str | None:
+        return self._target.narrowed(keyspace) if right in DATA_RIGHTS else keyspace
 
     def _set_password(self, command: str, name: str, password: str | None) -> str:
         if password == "":

@@ -6,7 +6,6 @@ Invariant: with --json, stdout contains one JSON object (for `watch`, one per li
 from __future__ import annotations
 
 import functools
-import sys
 from collections.abc import Callable
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
@@ -34,6 +33,7 @@ from shardkv.units import time_text as time_text
 
 if TYPE_CHECKING:
     from shardkv.admin import Admin, Job, Plan
+    from shardkv.client.core.target import Target
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -99,9 +99,24 @@ def with_admin(command: Callable[Concatenate[Admin, P], R]) -> Callable[..., R]:
     return with_connection
 
 
+def selected_routers() -> Target:
+    """Return what `router_address` has selected for the current command."""
+    routers: Target = click.get_current_context().meta[ADDRESS]
+    return routers
+
+
 def selected_address() -> str:
     """Return the address of the cluster that the current command uses."""
-    return str(click.get_current_context().meta[ADDRESS])
+    return str(selected_routers())
+
+
+def require_whole_cluster(effect: str) -> None:
+    """Raise UsageError if a keyspace is selected. `effect`: what the command does to the others."""
+    if (keyspace := selected_routers().named_keyspace) is not None:
+        raise click.UsageError(
+            f"The keyspace {keyspace} is selected, but this command {effect}. To mean the whole cluster, pass --router "
+            "without a keyspace, or --data-dir."
+        )
 
 
 # Output
@@ -159,16 +174,15 @@ def show_plan(plan: Plan) -> None:
 
 
 def confirm_exposure(plan: Plan, *, yes: bool, undo: str) -> None:
-    """Warn if a plan gives up the protection of machines or zones. `undo`: how to take the step back.
-
-    Only zones get a question, in a terminal. A script of 0.6.0 expects no other, and would hang.
-    """
+    """Ask if a plan gives up the protection of machines or zones. `undo`: how to take the step back."""
+    lines = []
     if plan.exposed_to_machine:
-        warning = f"Warning: {_exposure('machine', plan.exposed_to_machine)} To take this back, {undo}."
-        click.echo(for_sudo(warning), err=True)
+        lines.append(for_sudo(f"{_exposure('machine', plan.exposed_to_machine)} To take this back, {undo}."))
     if plan.exposed:
         remedy = "To avoid this, keep the copies of each shard on nodes in three zones."
-        confirm(f"{_exposure('zone', plan.exposed)} {remedy}", yes=yes or not sys.stdin.isatty())
+        lines.append(f"{_exposure('zone', plan.exposed)} {remedy}")
+    if lines:
+        confirm("\n".join(lines), yes=yes)
 
 
 def _exposure(place: str, shards: list[int]) -> str:

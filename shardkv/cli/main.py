@@ -74,6 +74,16 @@ SUGGESTIONS = {
 }
 """What users mean by names that are spelled unlike any command, or like the wrong one."""
 
+WIDER_THAN = {
+    "keyspace": (
+        *(f"cluster {name}" for name in ("compact", "down", "rebalance", "recover", "remove-node", "restart")),
+        *("cluster set-replicas", "cluster settings", "backup prune", "backup unfollow"),
+        *("standby", "host", "meta", "store"),
+    ),
+    "router": ("host", "store"),
+}
+"""By option before the command: the commands that refuse it, since they would change more or something else."""
+
 
 class LazyGroup(click.Group):
     """The group of COMMANDS, which imports a command when it is needed."""
@@ -91,6 +101,10 @@ class LazyGroup(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
+        for option, commands in WIDER_THAN.items():
+            for name in {args[0], " ".join(args[:2])}.intersection(commands):
+                if ctx.params.get(option) is not None and not ctx.resilient_parsing:
+                    raise click.UsageError(f"--{option} does not limit what `{name}` changes. Leave it out.", ctx)
         try:
             return super().resolve_command(ctx, args)
         except click.UsageError as error:
@@ -134,7 +148,8 @@ def cli(ctx: click.Context, router: str | None, keyspace: str | None) -> None:
     """shardkv: a sharded, ordered, durable key-value cluster.
 
     Every command finds its cluster in the same way: by --router, else by the environment variable SHARDKV_ROUTER, else
-    in ./shardkv-data, else at 127.0.0.1:7400. Options that take seconds also take 10m, 1h30m or 2d.
+    in ./shardkv-data, else at 127.0.0.1:7400. A keyspace in a URL, as in shardkv://HOST/shop, narrows what a command
+    changes or deletes. A command that asks needs --yes without a terminal. Seconds can also be 10m, 1h30m or 2d.
 
     Exit codes: 0 success, 1 not found or condition not met, 2 invalid usage or rejected, 3 unavailable or failed.
 

@@ -137,7 +137,12 @@ def bulk_load(
         meter.start("copying", sum(shard.saved.size for shard in built))
         report = partial(_report_restore, meter, wanted.topology.settings.refill_bytes_s)
         restored = admin.restore_backup(
-            PlainLocation(build.directory), build.backup_id, replace=replace, replicas=replicas, on_progress=report
+            PlainLocation(build.directory),
+            build.backup_id,
+            keyspace=build.keyspace,
+            replace=replace,
+            replicas=replicas,
+            on_progress=report,
         )
     return _conclude(build, found, built, expired, restored, meter)
 

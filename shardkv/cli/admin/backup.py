@@ -24,8 +24,8 @@ from shardkv.cli.options import (
     BYTES,
     SECONDS,
     confirm,
-    in_shell,
     json_option,
+    keyspace_option,
     quiet_option,
     show,
     yes_option,
@@ -84,7 +84,7 @@ def create(
 
         def call() -> Backup:
             check_identity(admin, location, *ids)
-            return admin.create_backup(keyed, keyspaces=keyspaces or None, on_progress=progress, **options)
+            return admin.create_backup(keyed, keyspaces=_to_save(keyspaces), on_progress=progress, **options)
 
         made = when_unlocked(call, wait_s, progress)
     sizes = f"{size_text(made.bytes)}, {size_text(made.copied_bytes)} of it new"
@@ -117,11 +117,15 @@ def follow(admin: Admin, /, location: str, keyspaces: tuple[str, ...], quiet: bo
     Example:
       shardkv backup follow /mnt/backups
     """
-    selected = None if in_shell() else (click.get_current_context().find_root().obj or {}).get("keyspace")
-    names = keyspaces or (None if selected is None else [selected])
     check_identity(admin, location, options.pop("cluster_id"), None)
     with running(quiet=quiet) as progress:
-        admin.follow_backup(location, keyspaces=names, on_progress=progress, **options)
+        admin.follow_backup(location, keyspaces=_to_save(keyspaces), on_progress=progress, **options)
+
+
+def _to_save(keyspaces: tuple[str, ...]) -> tuple[str, ...] | None:
+    """Return the keyspaces of --keyspace, or None for all. A URL never narrows a backup."""
+    before_command = keyspace_option()
+    return keyspaces or (None if before_command is None else (before_command,))
 
 
 @backup.command(short_help="Free the history of a `follow` that has ended.")
@@ -168,7 +172,7 @@ def unfollow(admin: Admin, /, location: str | None, key_file: str | None, yes: b
 @backup.command(short_help="Restore a backup into a running cluster.")
 @location_argument
 @key_option
-@click.option("--id", help="The id or number of the backup. Default: the newest.")
+@click.option("--id", help="The id or number of a backup. Default: the newest stored state.")
 @click.option(
     "--at",
     metavar="TIME",
@@ -178,10 +182,14 @@ def unfollow(admin: Admin, /, location: str | None, key_file: str | None, yes: b
 @click.option(
     "--prefix",
     type=BYTES,
-    help="Put back only the keys with this prefix, and delete those that did not exist. See also --keyspace.",
+    help="Put back only the keys with this prefix, and delete those that did not exist.",
 )
 @click.option("--dry-run", is_flag=True, help="Only count the keys that would change.")
-@click.option("--keyspace", metavar="NAME", help="Restore only this keyspace. Default: all, even with --prefix.")
+@click.option(
+    "--keyspace",
+    metavar="NAME",
+    help="Restore only this keyspace. Default: that of the URL, else all; with --prefix, `default`.",
+)
 @click.option("--as", "as_name", metavar="NAME", help="Restore it under this name.")
 @click.option("--replace", is_flag=True, help="Replace keyspaces that have data. That data is deleted.")
 @click.option("--replicas", type=int, help="Copies of each shard. Default: as in the replaced or saved keyspace.")
@@ -193,26 +201,24 @@ def unfollow(admin: Admin, /, location: str | None, key_file: str | None, yes: b
 @quiet_option
 @json_option()
 @with_admin
-def restore(admin: Admin, /, location: str, keyspace: str | None, yes: bool, quiet: bool, **options: Any) -> int:
+def restore(admin: Admin, /, location: str, yes: bool, quiet: bool, **options: Any) -> int:
     """Restore a backup into a running cluster of any size. If it is interrupted, run it again.
 
-    With --replace, --prefix or --lost, it first names the cluster, backup and keyspaces, and asks on a terminal.
-    --lost exits with 1 if some keys stay lost.
+    Before --replace, --prefix or --lost changes a keyspace, it asks. To replace data, it needs --at or --id if changes
+    were stored after the newest backup. --lost exits with 1 if some keys stay lost.
 
     --at restores the last stored moment at or before a time, such as `10m` (ago), `14:01`, `yesterday 2:01 PM` or
     `2027-01-31T14:01Z`. Without a zone, the time is local. TMPDIR needs room for the changes since the last backup.
 
     \b
     Example:
-      shardkv backup restore /mnt/backups
-      shardkv backup restore /mnt/backups --at latest --users --settings
+      shardkv backup restore /mnt/backups --users --settings
+      shardkv backup restore /mnt/backups --at 14:01 --replace
       shardkv backup restore /mnt/backups --lost
       shardkv backup restore /mnt/backups --id 12 --keyspace shop --as shop-monday
       shardkv backup restore /mnt/backups --at 10m --keyspace shop --prefix user: --dry-run
     """
-    if keyspace is None:
-        keyspace = (click.get_current_context().find_root().obj or {}).get("keyspace")
-    return run_restore(admin, location, running(quiet=quiet), keyspace=keyspace, yes=yes, quiet=quiet, **options)
+    return run_restore(admin, location, running(quiet=quiet), yes=yes, quiet=quiet, **options)
 
 
 @backup.command("new-key", short_help="Create a key file for encrypted backups.")

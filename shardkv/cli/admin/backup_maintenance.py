@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shlex
-import sys
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -187,6 +186,7 @@ def prune(location: str, wait_s: float, quiet: bool, yes: bool, **options: Any) 
     """Delete old and incomplete backups, the files that no remaining one uses, and the changes before them.
 
     Deletes nothing if LOCATION does not look as it was left. Spares backups that are being restored or verified.
+    It asks only if --id would leave no backup.
 
     A backup of only some keyspaces never displaces a backup of all of them. While the newest backup lacks lost keys,
     the last backup before that loss stays.
@@ -200,7 +200,7 @@ def prune(location: str, wait_s: float, quiet: bool, yes: bool, **options: Any) 
     keyed = keyed_location(location, options.pop("key_file"))
     chosen = {name: options[name] for name in ("keep", "ids", "force")}
     if options["ids"] and not options["dry_run"] and not prune_backups(keyed, dry_run=True, **chosen).kept:
-        _confirm_on_terminal(f"Warning: this leaves no backup in {location}. To keep N, pass --keep N.", yes=yes)
+        confirm(f"This leaves no backup in {location}. To keep N, pass --keep N.", yes=yes)
     with running(quiet=quiet, when_slow="Pruning ...") as progress:
         result = when_unlocked(partial(prune_backups, keyed, on_progress=progress, **options), wait_s, progress)
     verb = "Would delete" if options["dry_run"] else "Deleted"
@@ -227,7 +227,7 @@ def prune(location: str, wait_s: float, quiet: bool, yes: bool, **options: Any) 
 @json_option()
 def unlock(location: str, yes: bool) -> None:
     """Remove the lock that a killed `create`, `prune` or `follow` left on S3, without waiting for it to expire. First
-    make sure that the command no longer runs. It names the holder. On a terminal, it asks unless that has ended.
+    make sure that the command no longer runs. It names the holder, and asks unless that has ended.
 
     \b
     Example:
@@ -237,16 +237,11 @@ def unlock(location: str, yes: bool) -> None:
 
     def on_holder(holder: str, may_run: bool) -> None:
         effect = "If that still runs, this ends it." if may_run else "That has ended."
-        _confirm_on_terminal(f"The lock belongs to {holder}. {effect}", yes=yes or not may_run)
+        confirm(escaped(f"The lock belongs to {holder}. {effect}"), yes=yes or not may_run)
 
     with running(when_slow="Reading the lock ...") as progress:
         removed = unlock_backups(location, on_progress=progress, on_holder=on_holder)
     show({"unlocked": removed}, "Removed the lock." if removed else "There is no lock.")
-
-
-def _confirm_on_terminal(message: str, *, yes: bool) -> None:
-    """Without a terminal, only print the message: scripts of earlier releases pass no --yes."""
-    confirm(escaped(message), yes=yes or not (sys.stdin.isatty() and sys.stderr.isatty()))
 
 
 def _listing(backups: list[Backup], location: str) -> str:

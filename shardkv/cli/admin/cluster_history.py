@@ -7,8 +7,16 @@ from typing import TYPE_CHECKING
 
 import click
 
-from shardkv.cli.admin_options import plain, selected_address, size_text, time_text, token_text, with_admin
-from shardkv.cli.options import confirm, json_option, keyspaces, show, yes_option
+from shardkv.cli.admin_options import (
+    plain,
+    selected_address,
+    selected_routers,
+    size_text,
+    time_text,
+    token_text,
+    with_admin,
+)
+from shardkv.cli.options import confirm, json_option, keyspace_option, keyspaces, show, yes_option
 from shardkv.cli.progress import cancel_slow_message
 from shardkv.units import counted, table
 
@@ -33,13 +41,13 @@ def history(admin: Admin, keyspace: str | None) -> None:
     Example:
       shardkv cluster history
     """
-    ranges = admin.history(keyspace)
+    ranges = admin.history(keyspace_option())
     show(plain({"ranges": ranges}), _table(ranges) if ranges else "Nothing is recorded for watches.")
 
 
 @click.command("free-history", short_help="Stop recording ranges for watches, and free their changes.")
 @click.argument("ids", metavar="[ID]...", nargs=-1)
-@click.option("--all", "frees_all", is_flag=True, help="Free all ranges.")
+@click.option("--all", "frees_all", is_flag=True, help="Free all ranges, or those of the selected keyspace.")
 @_keyspace
 @yes_option
 @json_option()
@@ -58,10 +66,11 @@ def free_history(admin: Admin, ids: tuple[str, ...], keyspace: str | None, *, fr
 
     if frees_all == bool(ids):
         raise click.UsageError("Pass either --all, or ids from `shardkv cluster history`.")
-    ranges = chosen(admin.history(keyspace), ids or None)
+    ranges = chosen(admin.history(selected_routers().named_keyspace), ids or None)
     cancel_slow_message()
     if ranges:
-        what = f"{counted(len(ranges), 'range')} at {selected_address()}"
+        names = ", ".join(sorted({each.keyspace for each in ranges}))
+        what = f"{counted(len(ranges), 'range')} in {names} at {selected_address()}"
         confirm(f"The watches and saved cursors of {what} will expire.{_effect_on_follow(ranges)}", yes=yes)
         ranges = admin.free_history(ids or None, keyspace=keyspace)
     text = f"The nodes are freeing the history of {counted(len(ranges), 'range')}.{_effect_on_follow(ranges)}"

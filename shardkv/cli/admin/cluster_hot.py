@@ -8,7 +8,7 @@ import click
 
 from shardkv.cli.admin_options import plain, with_admin
 from shardkv.cli.main import UNAVAILABLE
-from shardkv.cli.options import SECONDS, as_fields, json_option, keyspaces, printable, show
+from shardkv.cli.options import SECONDS, as_fields, json_option, keyspace_option, keyspaces, printable, show
 from shardkv.cli.progress import ProgressBar, cancel_slow_message
 from shardkv.cli.terminal import echo
 from shardkv.units import shortened, size_text, table
@@ -42,12 +42,10 @@ def hot(admin: Admin, *, keyspace: str | None, shard: int | None, seconds: float
       shardkv cluster hot --seconds 1
       shardkv cluster hot --shard 3 --limit 20 --json
     """
-    if keyspace is None:
-        keyspace = (click.get_current_context().obj or {}).get("keyspace")
     cancel_slow_message()
     with ProgressBar("Sampling", 100) as bar:
         found = admin.hot_keys(
-            keyspace,
+            keyspace_option(),
             shard=shard,
             seconds=seconds,
             limit=limit,

@@ -12,6 +12,7 @@ from shardkv.cli.admin_options import (
     exit_code_of,
     job_line,
     plain,
+    require_whole_cluster,
     selected_address,
     size_text,
     watch,
@@ -49,6 +50,7 @@ def set_replicas(admin: Admin, replicas: str, *, dry_run: bool, no_wait: bool, y
     Example:
       shardkv cluster set-replicas 3
     """
+    require_whole_cluster("changes all keyspaces, unlike `keyspace set`")
     count = int(replicas)
     keyspaces = [each for each in admin.keyspaces() if each.state == "serving"]
     changing = {job.asked.get("keyspace") for job in admin.jobs() if not job.ended}

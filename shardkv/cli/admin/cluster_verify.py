@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import click
 
 from shardkv.cli.admin_options import plain, with_admin
-from shardkv.cli.options import json_option, keyspaces, quiet_option, show
+from shardkv.cli.options import json_option, keyspace_option, keyspaces, quiet_option, show
 from shardkv.cli.progress import ByteProgress
 from shardkv.units import counted
 
@@ -35,7 +35,7 @@ def verify(admin: Admin, keyspace: str | None, *, quiet: bool) -> int:
       shardkv cluster verify
     """
     with ByteProgress("Comparing", quiet=quiet) as progress:
-        results = admin.verify(keyspace, on_bytes=progress.show_bytes)
+        results = admin.verify(keyspace_option(), on_bytes=progress.show_bytes)
     lines = []
     for each in results:
         if each.different:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import sys
 import time
 from contextlib import AbstractContextManager, suppress
 from typing import TYPE_CHECKING, Any
@@ -75,12 +74,11 @@ def run_restore(
 def _report(progress: BackupProgress, report: Progress, *, yes: bool) -> None:
     from shardkv.backup.restoring.restore import DELETES_ALL
 
-    progress(report)
-    if report.warning.endswith(DELETES_ALL) and not yes and sys.stdin.isatty() and sys.stderr.isatty():
+    if report.warning.endswith(DELETES_ALL) and not yes:
         with progress.hidden():
-            if not click.confirm("Continue?", err=True):
-                click.echo("This keyspace and the remaining ones were not changed.", err=True)
-                click.get_current_context().exit(1)
+            confirm(f"Warning: {report.warning}", yes=False)
+    else:
+        progress(report)
 
 
 def _has_saved_keys(result: Restored) -> bool:
@@ -120,7 +118,7 @@ def _row(keyspace: RestoredKeyspace) -> tuple[str, ...]:
 
 
 def _confirm(progress: BackupProgress, read_as: str, plan: RestorePlan, *, yes: bool, quiet: bool) -> None:
-    asks = not yes and sys.stdin.isatty() and sys.stderr.isatty()
+    asks = not yes and bool(plan.replaced)
     if quiet and not asks:
         return
     saved = plan.backup
@@ -138,5 +136,5 @@ def _confirm(progress: BackupProgress, read_as: str, plan: RestorePlan, *, yes: 
         *([f"This {effect}: {', '.join(plan.replaced)}."] if plan.replaced else []),
         *([f"This creates: {', '.join(plan.created)}."] if plan.created else []),
     ]
-    with progress.hidden(), suppress(BrokenPipeError):
+    with progress.hidden(), suppress(*() if asks else [BrokenPipeError]):  # an unseen question has no answer
         confirm(escaped("\n".join(lines)), yes=not asks)

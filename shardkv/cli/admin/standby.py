@@ -18,7 +18,7 @@ from shardkv.cli.admin.backup_options import (
     rate_option,
 )
 from shardkv.cli.admin.backup_progress import BackupProgress
-from shardkv.cli.admin_options import plain, selected_address, with_admin
+from shardkv.cli.admin_options import plain, require_whole_cluster, selected_address, with_admin
 from shardkv.cli.ending_signals import unwinding_on_signals
 from shardkv.cli.main import NOT_FOUND
 from shardkv.cli.options import confirm, json_option, quiet_option, show, yes_option
@@ -82,6 +82,7 @@ def create(admin: Admin, /, location: str, replace: bool, yes: bool, key_file: s
       shardkv standby create s3://west/from-east
     """
     if replace:
+        require_whole_cluster("deletes all keyspaces")
         status = admin.status()
         is_serving = status.site is None or (status.site.role == "writable" and not status.site.is_rehearsal)
         which = f"cluster {status.cluster_id} at {selected_address()}{', which takes writes' * is_serving}"

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from shardkv.cli.admin_options import plain, with_admin
+from shardkv.cli.admin_options import plain, selected_routers, with_admin
 from shardkv.cli.options import as_json, json_option, keyspaces, printable, wants_json
 from shardkv.cli.progress import cancel_slow_message
 from shardkv.cli.terminal import echo
@@ -167,10 +167,8 @@ def list_users(admin: Admin) -> None:
 
 
 def _selected(right: str, keyspace: str | None) -> str | None:
-    """Return the keyspace of a grant. `--keyspace` may also stand before the command."""
-    if keyspace is not None or right not in DATA_RIGHTS:
-        return keyspace
-    return str((click.get_current_context().find_root().obj or {}).get("keyspace") or "default")
+    """Return the keyspace of a grant. A right on the cluster has none, so `Admin` refuses --keyspace for it."""
+    return selected_routers().keyspace if right in DATA_RIGHTS else keyspace
 
 
 def _read_password() -> str:

@@ -59,9 +59,13 @@ def shell(target: ClientOptions) -> int:
       shardkv shell
       echo 'scan user:1000 user:2000' | shardkv shell
     """
+    from shardkv.client.core.target import to_target
+
     cancel_slow_message()  # it waits for the user, not for the cluster
     with target.client() as db:
+        routers = to_target(target.router)  # the keyspace is kept apart, since `use` changes it
         session = {**vars(target), "client": db}
+        session.update(router=routers.with_keyspace(None), named_keyspace=routers.named_keyspace)
         try:
             return _run_interactive(session, target) if sys.stdin.isatty() else _run_piped(session)
         finally:
@@ -122,7 +126,7 @@ def _use(session: Session, names: list[str]) -> int:
         echo(f"Error: {error}", err=True)
         return exit_code(error)
     session["client"].close()
-    session.update(keyspace=target.keyspace, client=db)
+    session.update(keyspace=target.keyspace, named_keyspace=target.keyspace, client=db)
     echo(f"Using {target}.")
     return 0
 

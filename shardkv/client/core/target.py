@@ -54,16 +54,28 @@ class Target(str):
     addresses: list[Address]
     me: Identity
     keyspace: str
+    named_keyspace: str | None
+    """None: the URL has no keyspace, so `keyspace` is only the default."""
     options: UrlParts
 
-    def __new__(cls, addresses: list[Address], me: Identity, keyspace: str, options: UrlParts | None = None) -> Self:
+    def __new__(
+        cls, addresses: list[Address], me: Identity, keyspace: str | None, options: UrlParts | None = None
+    ) -> Self:
         target = super().__new__(cls, ",".join(format_address(*address) for address in addresses))
-        target.addresses, target.me, target.keyspace = addresses, me, keyspace
+        target.addresses, target.me, target.keyspace = addresses, me, "default" if keyspace is None else keyspace
+        target.named_keyspace = keyspace
         target.options = options or {}
         return target
 
     def with_identity(self, **fields: Any) -> Target:
-        return Target(self.addresses, replace(self.me, **fields), self.keyspace, self.options)
+        return Target(self.addresses, replace(self.me, **fields), self.named_keyspace, self.options)
+
+    def with_keyspace(self, keyspace: str | None) -> Target:
+        return Target(self.addresses, self.me, keyspace, self.options)
+
+    def narrowed(self, keyspace: str | None) -> str | None:
+        """Return the keyspace that a caller has passed, or else that of the URL. None: neither names one."""
+        return self.named_keyspace if keyspace is None else keyspace
 
     def option(self, name: str, argument: Any = None) -> Any:
         """Return an argument of a client, or the URL's option if the caller has not passed it."""
@@ -113,7 +125,7 @@ def to_target(
     bond = ClusterBond(_to_cluster_id(cluster_id), stays=cluster_id is not None, folder=folder)
     me = Identity("client", "python", tls=tls, login=_to_login(user, password), bond=bond)
     options = {name: url[name] for name in URL_OPTIONS if name in url}
-    return Target(found, me, url.get("keyspace") or "default", options)
+    return Target(found, me, url.get("keyspace") or None, options)
 
 
 def timeout_in(addresses: str | Iterable[str] | None) -> float | None:

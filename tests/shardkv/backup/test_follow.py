@@ -75,7 +75,7 @@ def test_a_prefix_is_put_back_as_of_a_moment(world, tmp_path, capsys):
             shown = command("restore", "--at", at, "--prefix", "user:", "--dry-run")
             assert f"as {at}.\nWould restore the keys with the prefix user: of the moment {at}" in shown
             assert shown.split()[-5:] == ["default", "1", "2", "1", "1"]
-            assert main(["backup", "restore", "--at", at, "--prefix", "usr:", str(tmp_path), *router]) == 0
+            assert main(["backup", "restore", "--at", at, "--prefix", "usr:", "--yes", str(tmp_path), *router]) == 0
             assert "has no unexpired key with this prefix" in capsys.readouterr().err
             assert db.get("user:changed", with_version=True) == spoiled[b"user:changed"]
             result = world.admin.restore_backup(tmp_path, at=at, prefix="user:")

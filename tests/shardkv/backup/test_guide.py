@@ -46,15 +46,15 @@ class Losses:
         elif "cluster down" in command:
             self._store_more()
             self.stop_following()
-        elif "--at latest" in command:
+        elif "--users" in command:
             self._start_following()  # as systemd would
 
     def after(self, command):
-        if "--lost" in command or "--at latest" in command:
+        if "--lost" in command or "--users" in command:
             with Client(timeout=30) as db:
                 until(lambda: dict(db.scan(prefix="order:")) == self._stored, timeout_s=10)
             self.checks += 1
-        if "--at latest" in command:
+        if "--users" in command:
             self.stop_following()
 
     def undo_a_delete(self):

@@ -202,7 +202,7 @@ def test_a_restore_above_the_maximum_size_warns_first_and_runs(world, tmp_path, 
         world.admin.create_backup(tmp_path)
         db.delete_range(prefix="row")
         world.admin.set_size("default", 20_000, when_full="evict")
-        assert main(["backup", "restore", str(tmp_path), *options, "--router", world.addresses[0]]) == 0
+        assert main(["backup", "restore", str(tmp_path), *options, "--yes", "--router", world.addresses[0]]) == 0
     errors = capsys.readouterr().err
     assert errors.count("has a maximum size of 20.0 kB, but the restore takes it to about 24.") == 1
     if "--replace" in options:

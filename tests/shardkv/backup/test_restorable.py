@@ -111,10 +111,11 @@ def test_a_prune_that_may_not_delete_leaves_each_backup_usable(s3):
     assert states(LOCATION) == ["complete"] * 2
 
 
-def test_a_prune_of_the_last_backups_warns(golden):
-    assert "leaves no backup" not in run("prune", golden, "--id", "1").output
-    assert "leaves no backup" in run("prune", golden, "--id", "2").output
-    assert not states(golden)
+def test_only_a_prune_of_the_last_backup_needs_yes(golden):
+    prune = ["backup", "prune", str(golden)]
+    assert main([*prune, "--keep", "1"]) == 0
+    assert main([*prune, "--id", "2"]) == 2 and states(golden) == ["complete"]
+    assert main([*prune, "--id", "2", "--yes"]) == 0 and not states(golden)
 
 
 def test_unlock_names_the_holder_and_can_be_cancelled(s3):
@@ -124,7 +125,8 @@ def test_unlock_names_the_holder_and_can_be_cancelled(s3):
     s3.put("kv/follow.lock", lease())
     with pytest.raises(InterruptedError, match=r"backup follow.*process 7 on there.*True"):
         unlock_backups(LOCATION, on_holder=decline)
-    assert s3.objects and "process 7 on there" in run("unlock", LOCATION).output and not s3.objects
+    assert main(["backup", "unlock", LOCATION]) == 2
+    assert s3.objects and "process 7 on there" in run("unlock", LOCATION, "--yes").output and not s3.objects
 
 
 @pytest.mark.parametrize("lack", ["", "ranges", "conditions", "listing", "delete"])

@@ -11,7 +11,6 @@ import pytest
 
 from shardkv.backup import list_backups, prune_backups, verify_backups
 from shardkv.backup.location import format
-from shardkv.backup.location.new_location import concerns_about
 from shardkv.backup.location.objects import Directory
 from shardkv.backup.location.repository import Repository
 from shardkv.backup.transfer import Transfer
@@ -209,16 +208,21 @@ def test_a_new_location_is_announced_and_quiet_prints_only_warnings(world, tmp_p
     monkeypatch.chdir(tmp_path)
     assert f"new backup location in {tmp_path}/here" in run("create", "here").err
     assert "new backup location" not in run("create", "here").err
-    for words in (["create"], ["verify"], ["prune", "--keep", "1"], ["restore", "--replace"]):
+    for words in (["create"], ["verify"], ["prune", "--keep", "1"], ["restore", "--replace", "--yes"]):
         assert run(*words, "quiet", "--quiet") == ("", "")
     assert "not mounted" in run("create", "nas/daily", "--quiet").err
     assert "data directory" in json.loads(run("create", f"{world.directory}/node-1/b", "--json").out)["warnings"][0]
 
 
 @pytest.mark.parametrize("text", ["ada@nas:backups", "remote:bucket", "s3:bucket", "\\\\nas\\share", "[::1]:x"])
-def test_the_addresses_of_other_tools_are_noticed(text):
-    assert "remote address" in concerns_about(text)[0]
-    assert not concerns_about(f"./{text}")
+def test_the_address_of_another_tool_starts_no_local_location(three_nodes, text, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for start in (three_nodes.admin.create_backup, three_nodes.admin.follow_backup):
+        with pytest.raises(InvalidArgument, match="remote address"):
+            start(text)
+    assert not os.listdir()
+    shutil.copytree(GOLDEN, text)
+    three_nodes.admin.create_backup(text)
 
 
 def rewrite(location, number, **changes):
@@ -230,7 +234,7 @@ def rewrite(location, number, **changes):
 def test_without_an_id_only_a_probably_wrong_backup_is_refused(world, golden):
     def chosen():
         with pytest.raises(Interrupted) as stopped:
-            world.admin.restore_backup(golden, on_plan=stop)
+            world.admin.restore_backup(golden, replace=True, on_plan=stop)
         return format.number_of(stopped.value.args[0].backup.id)
 
     def stop(plan):
@@ -238,6 +242,10 @@ def test_without_an_id_only_a_probably_wrong_backup_is_refused(world, golden):
 
     assert chosen() == 2
     own = world.admin.create_backup(golden)
+    assert chosen() == 2
+    world.admin.create_keyspace("hashed", shards=1)
+    with world.client(keyspace="hashed") as db:
+        db.put("to be replaced", "x")
     with pytest.raises(InvalidArgument, match=f"(?s)is empty.*--id 000002.*--id {own.id} +this cluster"):
         chosen()
     prune_backups(golden, ids=["3"])
@@ -248,7 +256,7 @@ def test_without_an_id_only_a_probably_wrong_backup_is_refused(world, golden):
     assert chosen() == 2
 
 
-def test_replace_names_its_target_first_and_asks_only_on_a_terminal(world, capsys, monkeypatch):
+def test_replace_names_its_target_first_and_asks(world, capsys, monkeypatch):
     command = ["--router", world.addresses[0], "backup", "restore", str(GOLDEN), "--keyspace", "ranged"]
     command += ["--as", "default", "--replace"]
     with monkeypatch.context() as patch:
@@ -259,7 +267,8 @@ def test_replace_names_its_target_first_and_asks_only_on_a_terminal(world, capsy
     assert [each.name for each in world.admin.keyspaces() if each.state != "being dropped"] == ["default"]
     assert not contents(world, "default")
     capsys.readouterr()
-    assert main(command) == 0
+    assert main(command) == 2 and not contents(world, "default")
+    assert main([*command, "--yes"]) == 0
     said = capsys.readouterr().err
     assert all(word in said for word in (world.addresses[0], list_backups(GOLDEN)[1].id, "data of: default"))
 
@@ -317,8 +326,9 @@ def test_an_unreadable_older_manifest_stops_only_a_restore_that_replaces(world, 
         return read(self, name)
 
     monkeypatch.setattr(Directory, "read", read)
+    fill(world, "default", rows=1)
     with pytest.raises(StorageError, match="--id 000002"):
-        world.admin.restore_backup(GOLDEN, replace=True)
+        world.admin.restore_backup(GOLDEN, keyspace="ranged", as_name="default", replace=True)
     assert world.admin.restore_backup(GOLDEN, keyspace="ranged").id.startswith("000002")
 
 

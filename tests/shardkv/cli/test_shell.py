@@ -95,4 +95,4 @@ def test_use_does_not_need_every_shard(run, router, monkeypatch, error):
 def test_follow_protects_all_keyspaces_unless_its_own_line_names_one(run, router, monkeypatch):
     monkeypatch.setattr(Admin, "follow_backup", follow := Mock())
     run("shell", stdin=b"backup follow b\n--keyspace p backup follow b\nbackup follow b --keyspace q")
-    assert [call.kwargs["keyspaces"] for call in follow.call_args_list] == [None, ["p"], ("q",)]
+    assert [call.kwargs["keyspaces"] for call in follow.call_args_list] == [None, ("p",), ("q",)]

@@ -4,6 +4,7 @@ import json
 import random
 from collections import Counter
 
+import click
 import pytest
 from msgspec.structs import replace
 
@@ -323,9 +324,9 @@ def test_a_plan_names_the_shards_that_lose_their_third_machine(capsys, monkeypat
     assert (plan.survives_machine, plan.exposed_to_machine, plan.exposed) == (False, [1, 2], [])
     monkeypatch.setattr("shardkv.cli.admin_options.wants_json", lambda: False)
     show_plan(plan)
-    monkeypatch.setattr("sys.stdin.isatty", lambda: True)
-    monkeypatch.setattr("click.confirm", lambda *_, **__: pytest.fail("A script of 0.6.0 would hang."))
-    confirm_exposure(plan, yes=False, undo="add it again")
+    monkeypatch.setattr("sys.stdin.isatty", lambda: False)
+    with pytest.raises(click.UsageError, match="pass --yes"):
+        confirm_exposure(plan, yes=False, undo="add it again")
     output = "".join(capsys.readouterr())
     assert "To take this back, add it again." in output
     assert "some shards do not survive" in output and "one machine would make shards 1, 2 unavailable" in output

@@ -4,6 +4,7 @@ import itertools
 import json
 import random
 
+import click
 import pytest
 from msgspec.structs import replace
 
@@ -182,11 +183,8 @@ def test_a_plan_names_the_shards_that_lose_their_third_zone(zones, request_, is_
     assert plan.exposed == [1] * is_exposed
 
 
-@pytest.mark.parametrize("is_terminal", [True, False])
-def test_giving_up_a_zone_is_said_and_asked_about_only_in_a_terminal(is_terminal, monkeypatch, capsys):
-    questions = []
-    monkeypatch.setattr("sys.stdin.isatty", lambda: is_terminal)
-    monkeypatch.setattr("click.confirm", lambda question, err: questions.append(question) or True)
-    confirm_exposure(Plan([], 0, 0, exposed=[7]), yes=False, undo="")
+def test_giving_up_a_zone_is_asked_about(monkeypatch, capsys):
+    monkeypatch.setattr("sys.stdin.isatty", lambda: False)
+    with pytest.raises(click.UsageError, match="pass --yes"):
+        confirm_exposure(Plan([], 0, 0, exposed=[7]), yes=False, undo="")
     assert "the loss of one zone would make shard 7 unavailable" in capsys.readouterr().err
-    assert len(questions) == is_terminal
