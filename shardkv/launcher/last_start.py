@@ -1,12 +1,14 @@
-"""The options of the last start: how they are read, when a new start continues with them, and what it warns of.
+"""The options of the last start: how they are read, and which of them a new start continues with.
 
-Invariant: a start that contradicts no option of the running processes adopts them as they are. After a full stop, only
-the port and --secure are remembered, and each other option that a start drops gets a warning.
+Invariants: a start that contradicts no option of the running processes adopts them as they are. Any other start has the
+options and the file of the last one, unless it overrides or forgets them. But nothing that weakens security or
+durability applies unless that start names it, or the file that sets it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
@@ -16,25 +18,13 @@ from msgspec.structs import replace
 from shardkv.errors import ConfigError, StorageError
 from shardkv.launcher.processes import find_running
 from shardkv.launcher.resource_limits import restore_limits
-from shardkv.launcher.state import ClusterFile, ClusterPaths, ProcessesFile, StartOptions, read_state
+from shardkv.launcher.state import FLAGS, ClusterFile, ClusterPaths, ProcessesFile, StartOptions, read_state
 from shardkv.platform.data_directory import is_locked
 from shardkv.server.config import Config, load_config
+from shardkv.transport.address import is_loopback
 
-FLAGS = {
-    "cluster.bind": "--bind",
-    "cluster.port": "--port",
-    "cluster.routers": "--routers",
-    "cluster.secure": "--secure",
-    "cluster.insecure": "--insecure",
-    "cluster.web": "--web",
-    "cluster.web_port": "--web-port",
-    "engine.memtable_bytes_max": "--memtable-bytes",
-    "engine.durability": "--durability",
-    "router.lua": "--lua",
-}
-"""The options of `cluster up` that the commands of its processes depend on. Others, such as --read-leases, are not
-repeated: that would undo what was changed since."""
-REMEMBERED = ("cluster.port", "cluster.secure")
+CONFIG = "--config"
+IN_CLUSTER_FILE = ("cluster.port", "cluster.secure")
 PORTS = ("cluster.port", "cluster.web_port")
 
 
@@ -70,37 +60,43 @@ def arguments_of(layout: ClusterPaths, start: StartOptions) -> list[str]:
 
 def _flags(start: StartOptions) -> list[str]:
     flags = [_flag(FLAGS[key], value) for key, value in start.options.items()]
-    return flags if start.config_file is None else [f"--config={start.config_file}", *flags]
+    return flags if start.config_file is None else [_flag(CONFIG, start.config_file), *flags]
 
 
 def _flag(name: str, value: object) -> str:
-    return name if value is True else name.replace("--", "--no-") if value is False else f"{name}={value}"
+    return name if value is True else f"--no-{name[2:]}" if value is False else f"{name}={value}"
 
 
 class NextStart(NamedTuple):
     config: Config
     config_file: str | None
     warnings: list[str]
+    remembered: Sequence[str] = ()
+    """The arguments that it takes from the last start."""
 
 
-def next_start(config_file: str | None, options: Mapping[str, object]) -> NextStart:
-    """Return what `cluster up` does with these options. Raises ConfigError.
+def next_start(config_file: str | None, options: Mapping[str, object], forget: Collection[str] = ()) -> NextStart:
+    """Return what `cluster up` does with these options. `forget`: flags not to take from the last start.
 
-    If it continues the last start, it also raises the resource limits of this process to those of that start.
+    If it adopts the running processes, it also raises the resource limits of this process to those of their start.
+    Raises ConfigError.
     """
     config = load_config(config_file, options)
     layout = ClusterPaths(config.cluster.data_dir)
     try:
-        before = None if is_locked(layout.lock) else read_state(layout.processes_file, ProcessesFile)
-        is_known = before is not None and read_state(layout.cluster_file, ClusterFile) is not None
+        before = read_state(layout.processes_file, ProcessesFile)
+        known = read_state(layout.cluster_file, ClusterFile)
+        has_launcher = before is not None and is_locked(layout.lock)
     except StorageError:  # the launcher reports it, as it does a lock
         return NextStart(config, config_file, [])
-    if before is None or not is_known:
+    if before is None or known is None:
         return NextStart(config, config_file, [])
     last = last_start(before)
-    if _contradicts(config, config_file, last) or not find_running(layout):
-        return NextStart(config, config_file, _warnings(config, config_file, last))
-    given = {key: value for key, value in options.items() if value is not None}
+    if has_launcher:  # it is replacing itself, and passes the keys of its file as options too
+        return NextStart(replace(config, options=_passed(last)), config_file, [])
+    if forget or _contradicts(config, config_file, last) or not find_running(layout):
+        return _with_remembered(config, config_file, last, forget, was_secure=known.secure)
+    given = config.options
     try:
         config = load_config(last.config_file, given | last.options | {"cluster.data_dir": str(layout.directory)})
     except ConfigError as error:
@@ -108,7 +104,8 @@ def next_start(config_file: str | None, options: Mapping[str, object]) -> NextSt
             "The running processes were started with that file. Correct it, or run `shardkv cluster down` first."
         )
         raise
-    return NextStart(config, last.config_file, restore_limits(last.limits, may_lower=False))
+    warnings = restore_limits(last.limits, may_lower=False)
+    return NextStart(replace(config, options=_passed(last)), last.config_file, warnings)
 
 
 def _value(config: Config, key: str) -> object:
@@ -127,16 +124,61 @@ def _contradicts(config: Config, config_file: str | None, last: StartOptions) ->
     return False
 
 
-def _warnings(config: Config, config_file: str | None, last: StartOptions) -> list[str]:
-    dropped = {
+def _passed(start: StartOptions) -> dict[str, str | int | bool]:
+    """Return the options of a start that came from its command line."""
+    if start.passed is not None:
+        return start.passed
+    from_file = Config()
+    with suppress(ConfigError):
+        from_file = load_config(start.config_file)
+    return {key: value for key, value in start.options.items() if value != _value(from_file, key)}
+
+
+def _with_remembered(
+    named: Config, config_file: str | None, last: StartOptions, forget: Collection[str], *, was_secure: bool
+) -> NextStart:
+    """Complete the configuration that a command names with the options and the file of the last start."""
+    last_file = last.config_file if config_file is None and CONFIG not in forget else None
+    kept = {
         key: value
-        for key, value in last.options.items()
-        if key not in config.given and key not in REMEMBERED and value != _value(config, key)
+        for key, value in _passed(last).items()
+        if key not in named.given and key not in IN_CLUSTER_FILE and FLAGS[key] not in forget
     }
-    warnings = []
-    if flags := _flags(replace(last, options=dropped, config_file=None if config_file else last.config_file)):
-        warnings.append(
-            f"The last start had {' '.join(flags)}, and this one does not. To keep that, stop the cluster, and repeat "
-            "those options."
+
+    def load() -> Config:
+        options = {**kept, **named.options, "cluster.data_dir": named.cluster.data_dir}
+        try:
+            return load_config(config_file or last_file, options, text=named.standard_input)
+        except ConfigError as error:
+            error.hint = (
+                f"The last start had {' '.join(_flags(StartOptions(config_file=last_file, options=kept)))}. Correct "
+                "that, or leave it out with --forget, as in `shardkv cluster up --forget config`."
+            )
+            raise
+
+    dropped = {key: kept.pop(key) for key in _weakening(load(), was_secure=was_secure) if key in kept}
+    config = load()
+    if in_file := [key for key in _weakening(config, was_secure=was_secure) if key not in named.given]:
+        error = ConfigError(
+            [f"{key} weakens security or durability, so each start must ask for it." for key in in_file],
+            where=f"{last_file}, the file of the last start",
         )
-    return warnings
+        error.hint = "Pass that file with --config again, or start without it: `shardkv cluster up --forget config`."
+        raise error
+    warning = (
+        f"The last start had {' '.join(_flags(StartOptions(options=dropped)))}, and this one does not: each start must "
+        "repeat the options that weaken security or durability."
+    )
+    remembered = _flags(StartOptions(config_file=last_file, options=kept))
+    return NextStart(config, config_file or last_file, [warning] if dropped else [], remembered)
+
+
+def _weakening(config: Config, *, was_secure: bool) -> list[str]:
+    """Return the keys with which this configuration is less secure or less durable than the default."""
+    is_secure = config.is_secure or (was_secure and "cluster.secure" not in config.given)
+    weakens = {
+        "cluster.bind": not is_secure and not is_loopback(config.cluster.bind),
+        "cluster.insecure": config.cluster.insecure,
+        "engine.durability": config.engine.durability != "always",
+    }
+    return [key for key, is_weaker in weakens.items() if is_weaker]

@@ -15,7 +15,7 @@ import msgspec
 from shardkv.errors import LaunchError
 from shardkv.launcher.resource_limits import limits_of
 from shardkv.launcher.sockets import free_port, socket_of
-from shardkv.launcher.state import ClusterFile, ClusterPaths, ProcessesFile, StartOptions
+from shardkv.launcher.state import FLAGS, ClusterFile, ClusterPaths, ProcessesFile, StartOptions
 from shardkv.names import check_name, is_name
 from shardkv.platform.extras import require_extras
 from shardkv.platform.interpreter import python_executable
@@ -252,17 +252,17 @@ def start_options(plan: ClusterPlan) -> StartOptions:
         "cluster.port": plan.file.port,
         "cluster.routers": plan.routers,
         "cluster.secure": plan.file.secure,
-        "cluster.insecure": config.cluster.insecure,
+        "cluster.insecure": config.cluster.insecure or None,
         "cluster.web": plan.web_port is not None,
         "cluster.web_port": plan.web_port,
+        "router.lua": None if config.router.lua == "owner" else config.router.lua,
     }
     for name in ("memtable_bytes_max", "durability"):
         if f"engine.{name}" in config.given:
             options[f"engine.{name}"] = getattr(config.engine, name)
-    chosen = {key: value for key, value in options.items() if value}
-    if config.router.lua != "owner":
-        chosen["router.lua"] = config.router.lua
-    return StartOptions(config_file=plan.config_file, options=chosen, limits=limits_of())
+    chosen = {key: value for key, value in options.items() if value or (value is False and key in config.given)}
+    passed = {key: value for key, value in config.options.items() if key in FLAGS}
+    return StartOptions(config_file=plan.config_file, options=chosen, limits=limits_of(), passed=passed)
 
 
 @functools.cache

@@ -21,12 +21,12 @@ from msgspec.structs import replace
 
 from shardkv.errors import InvalidArgument, LaunchError
 from shardkv.launcher.in_place import TRIAL_VARIABLE, ask_launcher
-from shardkv.launcher.last_start import FLAGS, arguments_of, config_of, last_start
+from shardkv.launcher.last_start import arguments_of, config_of, last_start
 from shardkv.launcher.plan import ClusterPlan, make_plan, process_specs
 from shardkv.launcher.processes import RunningProcess, find_running, wait_for_end
 from shardkv.launcher.resource_limits import limits_of, restore_limits
 from shardkv.launcher.running_cluster import POLL_INTERVAL_S, Restarted, cluster_files, launcher_pid, reachable_launcher
-from shardkv.launcher.state import ClusterPaths, ProcessRecord, StartOptions, as_text
+from shardkv.launcher.state import FLAGS, ClusterPaths, ProcessRecord, StartOptions, as_text
 from shardkv.launcher.supervisor import KILL_WAIT_S, Report
 from shardkv.launcher.up import PARENT_VARIABLE
 from shardkv.platform.data_directory import holds_lock, is_locked

@@ -47,8 +47,8 @@ def check_last_config(config: Config, before: ProcessesFile | None) -> None:
     with suppress(ConfigError):
         if file is not None and load_config(file).requires_users:
             raise LaunchError(
-                f"The cluster last ran with {file}, which requires a login. This start would let everyone in.",
-                hint="Pass that file with --config. To open the cluster, set `required = false` in its [auth].",
+                f"The cluster last ran with {file}, which requires a login. This start would turn that off.",
+                hint="Pass that file with --config. To do without logins, pass --no-secure.",
             )
 
 

@@ -130,6 +130,22 @@ class ProcessRecord(msgspec.Struct, kw_only=True):
     """Why it last ended, with the last line of its log."""
 
 
+FLAGS = {
+    "cluster.bind": "--bind",
+    "cluster.port": "--port",
+    "cluster.routers": "--routers",
+    "cluster.secure": "--secure",
+    "cluster.insecure": "--insecure",
+    "cluster.web": "--web",
+    "cluster.web_port": "--web-port",
+    "engine.memtable_bytes_max": "--memtable-bytes",
+    "engine.durability": "--durability",
+    "router.lua": "--lua",
+}
+"""The options of `cluster up` that the commands of its processes depend on. Others, such as --read-leases, are not
+repeated: that would undo what was changed since."""
+
+
 class StartOptions(msgspec.Struct, frozen=True, kw_only=True):
     """What another launcher needs to adopt the processes as they are. Read it with `last_start`."""
 
@@ -138,6 +154,8 @@ class StartOptions(msgspec.Struct, frozen=True, kw_only=True):
     """The keys of the configuration that the commands of the processes depend on, wherever they were set."""
     limits: dict[str, tuple[int, int]] = {}
     """The launcher's soft and hard resource limits."""
+    passed: dict[str, str | int | bool] | None = None
+    """The options that came from a command line instead of the file. None before 0.11.0."""
 
 
 class ProcessesFile(msgspec.Struct, kw_only=True):

@@ -239,6 +239,8 @@ class LogsSection(msgspec.Struct, frozen=True, kw_only=True):
 class Config(msgspec.Struct, frozen=True, kw_only=True):
     """All sections. `given` names the keys that were set ("cluster.port"), as against left at their defaults.
 
+    `options`: the keys that override the file.
+
     `standard_input`: the file's text, if it came from there, where it can be read only once.
     """
 
@@ -253,6 +255,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     launcher: LauncherSection = LauncherSection()
     logs: LogsSection = LogsSection()
     given: frozenset[str] = frozenset()
+    options: dict[str, Any] = {}
     standard_input: bytes = b""
 
     @property
@@ -266,26 +269,31 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
 
 
 SECTIONS: dict[str, type[Any]] = {
-    name: kind for name, kind in typing.get_type_hints(Config).items() if name not in ("given", "standard_input")
+    name: kind
+    for name, kind in typing.get_type_hints(Config).items()
+    if name not in ("given", "options", "standard_input")
 }
 
 
-def load_config(path: str | Path | None = None, options: Mapping[str, object] | None = None) -> Config:
+def load_config(
+    path: str | Path | None = None, options: Mapping[str, object] | None = None, *, text: bytes = b""
+) -> Config:
     """Return the configuration in the file `path`, overridden by `options`. A path of "-" is standard input.
 
-    `options` maps "section.key" to a value; None means not set. Raises ConfigError with all problems.
+    `options` maps "section.key" to a value; None means not set. `text`: the file's text, if it was read already.
+    Raises ConfigError with all problems.
     """
     problems: list[str] = []
-    text = _read_text(path) if path is not None else b""
+    text = text or (_read_text(path) if path is not None else b"")
     where = "the options" if path is None else "standard input" if path == STANDARD_INPUT else str(path)
     tables = _parse_tables(text, where, problems) if text else {}
-    for name, value in (options or {}).items():
-        if value is not None:
-            section, _, key = name.partition(".")
-            tables.setdefault(section, {})[key] = value
+    options = {name: value for name, value in (options or {}).items() if value is not None}
+    for name, value in options.items():
+        section, _, key = name.partition(".")
+        tables.setdefault(section, {})[key] = value
     sections = {name: _section(name, kind, tables.get(name, {}), problems) for name, kind in SECTIONS.items()}
     given = frozenset(f"{name}.{key}" for name, table in tables.items() for key in table)
-    config = Config(**sections, given=given, standard_input=text if path == STANDARD_INPUT else b"")
+    config = Config(**sections, given=given, options=options, standard_input=text if path == STANDARD_INPUT else b"")
     if not problems:
         problems += broken_rules(config)
     if problems:

@@ -124,14 +124,21 @@ def cluster() -> None:
 @_data_dir
 @click.option("--bind", metavar="HOST", help="Address that the routers listen on.  [default: 127.0.0.1]")
 @click.option("--port", type=int, help="Port; 0 picks a free one.  [default: the previous port, initially 7400]")
-@click.option("--secure", is_flag=True, default=None, help="Require TLS and users, also in later starts.")
+@click.option("--secure/--no-secure", default=None, help="Require TLS and users.")
 @insecure_option
-@click.option("--web", is_flag=True, default=None, help="Serve a status page and Prometheus metrics on 127.0.0.1.")
+@click.option("--web/--no-web", default=None, help="Serve a status page and Prometheus metrics on 127.0.0.1.")
 @click.option("--web-port", type=int, help="Port of the status page; implies --web.  [default: 7480]")
 @lua_option
 @click.option("--memtable-bytes", type=size, help="Memory per node for unflushed writes.  [default: grows from 64M]")
 @durability_option
 @config_option
+@click.option(
+    "--forget",
+    type=click.Choice(["config", "bind", "routers", "web", "web-port", "lua", "memtable-bytes"]),
+    metavar="OPTION",
+    multiple=True,
+    help="Drop an option of the last start, such as `config`. Repeatable.",
+)
 @click.option(
     "--timeout",
     type=SecondsType(click.FloatRange(0, 86_400)),
@@ -144,6 +151,7 @@ def cluster() -> None:
 def up(
     *,
     config_file: str | None,
+    forget: tuple[str, ...],
     memtable_bytes: int | None,
     durability: str | None,
     lua: bool | None,
@@ -154,7 +162,7 @@ def up(
     gather_primaries: bool | None,
     **cluster_options: Any,
 ) -> int:
-    """Start a cluster, or restart a stopped one. Processes that still run are adopted.
+    """Start a cluster, or restart a stopped one with the options of its last start.
 
     The cluster runs in the foreground until you press Ctrl-C. With --detach, the command exits with 3 if a part of the
     cluster is not ready.
@@ -168,11 +176,16 @@ def up(
     \f
     # What a start remembers
 
-    A cluster keeps its shape, its port, --secure and its settings. After `cluster down`, pass the other options again,
-    such as --config, --routers and --web. The command warns of each one that it drops.
+    A cluster keeps its shape, its settings, its port and --secure. A start also continues with --config, --bind,
+    --routers, --web, --web-port, --lua and --memtable-bytes of the last one, and prints them. It reads the file again.
+    What you pass takes precedence, and so do the keys of a file that you pass. To turn an option off, pass --no-secure,
+    --no-web or --no-lua. To return one to its default, pass its name to --forget, as in `--forget config`.
+
+    Each start must repeat the options that weaken security or durability: --insecure, a --bind that needs it, and
+    --durability `interval` or `os`. If the file sets one of these, each start must pass that file.
 
     If the processes still run, and only their launcher is gone, the command adopts them with the options that they
-    have. Only if you pass a different option or file does it use your options alone, and restart the processes.
+    have. It restarts them only if you pass a different option or file.
     """
     from shardkv.launcher.in_place import TRIAL_VARIABLE, is_replacing
     from shardkv.launcher.last_start import next_start
@@ -186,11 +199,13 @@ def up(
         )
     os.umask(PRIVATE_UMASK)
     if cluster_options["web_port"] is not None:
+        if cluster_options["web"] is False:
+            raise click.UsageError("--web-port turns the status page on, and --no-web turns it off. Pass only one.")
         cluster_options["web"] = True
     options = {f"cluster.{key}": value for key, value in cluster_options.items()}
     options |= {"engine.memtable_bytes_max": memtable_bytes, "engine.durability": durability, "router.lua": lua}
     options["launcher.ready_timeout_ms"] = None if timeout is None else round(1000 * timeout)
-    config, config_file, warnings = next_start(config_file, options)
+    config, config_file, warnings, remembered = next_start(config_file, options, [f"--{name}" for name in forget])
     if is_host():
         click.echo(f"Warning: `cluster up` runs a separate cluster, with data of its own. {start_hint('')}", err=True)
     if existing:
@@ -200,6 +215,8 @@ def up(
 
         try_start(config, config_file)
         return 0
+    if remembered:
+        click.echo(f"Continuing with the options of the last start: {' '.join(remembered)}", err=True)
     for warning in warnings:
         _warn(warning)
     switches = {"read_leases": read_leases, "gather_primaries": gather_primaries}

@@ -1,6 +1,8 @@
-"""A start continues with the options of running processes, and otherwise says what it turns off."""
+"""A start continues with the options of the last one, except those that weaken security or durability."""
 
+import io
 import os
+import random
 import signal
 
 import pytest
@@ -11,9 +13,11 @@ from shardkv.launcher import last_start as module
 from shardkv.launcher.last_start import last_start, next_start
 from shardkv.launcher.plan import make_plan, process_specs
 from shardkv.launcher.running_cluster import launcher_pid
-from shardkv.launcher.state import ClusterPaths, ProcessesFile, read_state, write_state
+from shardkv.launcher.secure import with_last_security
+from shardkv.launcher.state import FLAGS, ClusterFile, ClusterPaths, ProcessesFile, read_state, write_state
 from shardkv.launcher.supervisor import Supervisor
 from shardkv.server.config import load_config
+from tests.cases import seeds
 from tests.worlds.cluster import cluster_world
 from tests.worlds.commands import forked_command
 from tests.worlds.waiting import until
@@ -21,7 +25,7 @@ from tests.worlds.waiting import until
 OPTIONS = {"cluster.routers": 2, "cluster.port": 7555, "engine.durability": "os", "engine.memtable_bytes_max": "1M"}
 
 
-@pytest.fixture(params=["stored", "of 0.9.0"])
+@pytest.fixture(params=["stored", "of 0.10.0", "of 0.9.0"])
 def plan(request, tmp_path):
     """The plan of a start whose files are there."""
     layout, file = ClusterPaths(tmp_path), tmp_path / "mine.toml"
@@ -30,8 +34,9 @@ def plan(request, tmp_path):
     plan = make_plan(load_config(file, OPTIONS), layout, None, str(file), sockets=tmp_path)
     write_state(layout.cluster_file, plan.file)
     Supervisor(plan, report=print).save()
-    if request.param != "stored":
-        write_state(layout.processes_file, replace(read_state(layout.processes_file, ProcessesFile), start=None))
+    stored = read_state(layout.processes_file, ProcessesFile)
+    starts = {"stored": stored.start, "of 0.10.0": replace(stored.start, passed=None), "of 0.9.0": None}
+    write_state(layout.processes_file, replace(stored, start=starts[request.param]))
     return plan
 
 
@@ -43,7 +48,7 @@ def start_again(plan, config_file=None, options=()):
 def test_a_start_that_contradicts_nothing_adopts_the_processes_as_they_are(plan, monkeypatch, options):
     monkeypatch.setattr(module, "find_running", lambda layout: ["node-1"])
     for file in None, plan.config_file:
-        config, config_file, warnings = start_again(plan, file, options)
+        config, config_file, warnings, _ = start_again(plan, file, options)
         again = make_plan(config, plan.layout, plan.file, config_file, sockets=plan.layout.directory)
         assert process_specs(again) == process_specs(plan) and not warnings
     os.unlink(plan.config_file)
@@ -53,12 +58,85 @@ def test_a_start_that_contradicts_nothing_adopts_the_processes_as_they_are(plan,
 
 
 @pytest.mark.parametrize("is_running", [False, True])
-def test_any_other_start_has_only_its_own_options_and_names_the_dropped_ones(plan, monkeypatch, is_running):
+def test_any_other_start_adds_the_options_of_the_last_one(plan, monkeypatch, is_running):
     monkeypatch.setattr(module, "find_running", lambda layout: ["node-1"] * is_running)
-    config, config_file, [warning] = start_again(plan, options={"engine.durability": "always"})
-    assert (config.cluster.routers, config_file) == (1, None)
-    assert f"had --config={plan.config_file} --routers=2 --memtable-bytes=1048576, and" in warning
+    config, config_file, [warning], remembered = start_again(plan, options={"cluster.routers": 3})
+    assert (config.cluster.routers, config.router.redis, config_file) == (3, False, plan.config_file)
+    assert (config.engine.memtable_bytes_max, config.engine.durability) == (1 << 20, "always")
+    assert "had --durability=os, and" in warning and remembered[0] == f"--config={plan.config_file}"
     assert start_again(plan, plan.config_file, OPTIONS).warnings == []
+
+
+def test_a_remembered_file_is_read_again_and_must_be_there(plan):
+    os.unlink(plan.config_file)
+    with pytest.raises(ConfigError, match="Cannot read") as raised:
+        start_again(plan)
+    assert "--forget config" in raised.value.hint
+
+
+def start_and_stop(directory, config_file=None, options=(), forget=()):
+    """Do what `cluster up` and `cluster down` do with the files, and return the configuration of the processes."""
+    layout = ClusterPaths(directory)
+    layout.create_directories()
+    config, config_file, *_ = next_start(config_file, {"cluster.data_dir": str(directory), **dict(options)}, forget)
+    known = read_state(layout.cluster_file, ClusterFile)
+    plan = make_plan(with_last_security(config), layout, known, config_file, sockets=directory)
+    write_state(layout.cluster_file, plan.file)
+    Supervisor(plan, report=print).save()
+    return plan.config
+
+
+def test_edits_of_a_remembered_file_apply_and_a_named_file_beats_remembered_options(tmp_path, monkeypatch):
+    file = tmp_path / "mine.toml"
+    file.write_text("[cluster]\nrouters = 2\nweb = true\n")
+    start_and_stop(tmp_path, file)
+    file.write_text("[cluster]\nrouters = 4\n")
+    cluster = start_and_stop(tmp_path).cluster
+    assert (cluster.routers, cluster.web) == (4, False)
+    start_and_stop(tmp_path, options={"cluster.routers": 3, "router.lua": True})
+    assert start_and_stop(tmp_path).cluster.routers == 3
+    assert start_and_stop(tmp_path, file).cluster.routers == 4
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(b"[cluster]\nrouters = 5\n")))
+    config = start_and_stop(tmp_path, "-")
+    assert (config.cluster.routers, config.router.lua) == (5, True)
+
+
+@pytest.mark.parametrize("text", ["[cluster]\ninsecure = true", "[engine]\ndurability = 'os'"])
+def test_a_file_that_weakens_the_cluster_must_be_named_at_each_start(tmp_path, text):
+    (file := tmp_path / "mine.toml").write_text(text)
+    start_and_stop(tmp_path, file)
+    with pytest.raises(ConfigError, match="each start must ask"):
+        start_and_stop(tmp_path)
+    start_and_stop(tmp_path, file)
+    config = start_and_stop(tmp_path, forget=["--config"])
+    assert (config.cluster.insecure, config.engine.durability) == (False, "always")
+
+
+CHOICES = {
+    "cluster.bind": ["127.0.0.2", "0.0.0.0"],
+    "cluster.routers": [1, 2],
+    "cluster.secure": [True, False],
+    "cluster.insecure": [True],
+    "cluster.web": [True, False],
+    "engine.memtable_bytes_max": [1 << 20],
+    "engine.durability": ["os", "always"],
+    "router.lua": [True, False],
+}
+
+
+@pytest.mark.parametrize("seed", seeds(2))
+def test_starts_in_random_order_agree_with_a_model(tmp_path, seed):
+    rng, model = random.Random(seed), {}
+    for _ in range(60):
+        options = {key: rng.choice(values) for key, values in CHOICES.items() if rng.random() < 0.2}
+        forgotten = rng.choice([None, "cluster.bind", "cluster.routers", "cluster.web", "router.lua"])
+        for key in (forgotten, "cluster.insecure", "engine.durability"):
+            model.pop(key, None)
+        if not (model | options).get("cluster.secure") and model.get("cluster.bind") == "0.0.0.0":
+            del model["cluster.bind"]
+        model |= options
+        config, expected = start_and_stop(tmp_path, None, options, [FLAGS.get(forgotten)]), load_config(None, model)
+        assert [module._value(config, key) for key in CHOICES] == [module._value(expected, key) for key in CHOICES]
 
 
 def test_the_options_are_the_same_whether_stored_or_read_from_commands(plan):
@@ -74,3 +152,26 @@ def test_a_plain_start_after_a_lost_launcher_restarts_nothing(tmp_path):
         until(lambda: launcher_pid(layout) is None)
         code, output = forked_command("cluster", "up", "--detach", "--data-dir", str(world.data_dir))
         assert code == 0 and "Warning" not in output and world.records() == before
+
+
+@pytest.mark.long
+def test_options_outlive_a_new_launcher_and_a_stop_and_can_be_turned_off(tmp_path):
+    data, file = ["--data-dir", str(tmp_path / "data")], tmp_path / "mine.toml"
+    file.write_text("[cluster]\nweb = true\nweb_port = 0\nrouters = 2\n")
+
+    def processes(*options, then=()):
+        try:
+            code, output = forked_command("cluster", "up", "--detach", "--nodes=1", "--port=0", *data, *options)
+            assert code == 0, output
+            assert not then or forked_command(*then, *data)[0] == 0
+            records = read_state(ClusterPaths(tmp_path / "data").processes_file, ProcessesFile).processes
+            return sorted(record.name for record in records if record.role in ("router", "web"))
+        finally:
+            forked_command("cluster", "down", *data)
+
+    replace_launcher = ("cluster", "restart", "launcher")
+    assert processes("--config", str(file), "--no-web", then=replace_launcher) == ["router-1", "router-2"]
+    file.write_text("[cluster]\nweb = true\nweb_port = 0\n")
+    assert processes() == ["router-1"]
+    assert processes("--forget", "web") == ["router-1", "web"]
+    assert processes("--forget", "config") == ["router-1"]
