@@ -106,7 +106,12 @@ def run_line(session: Session, line: str) -> int | None:
         click.echo("Error: You are already in the shardkv shell. Omit the first word.", err=True)
         return USAGE
     if doubtful:
-        echo(f"Warning: {doubtful} is part of the value. To mean that, quote the value; else see `help put`.", err=True)
+        echo(
+            f"Error: {doubtful} is not an option of `put` at the end of the line, so nothing was stored. If it is part "
+            "of the value, quote the value. Otherwise see `help put`.",
+            err=True,
+        )
+        return USAGE
     return main(words, obj=session)
 
 

@@ -42,11 +42,11 @@ def test_json_and_quoted_values_arrive_unchanged_beside_any_options():
         assert split_line(f"{before} put k {typed} {after}".strip(), PUT_OPTIONS) == (expected, "")
 
 
-def test_the_example_of_put_works_and_a_misspelled_option_is_noticed(run, router):
+def test_the_example_of_put_works_and_a_misspelled_option_is_refused(run, router):
     run("put", "session:7", "keep")
     done = run("shell", stdin=b"put session:7 open --ttl 3600 --if-absent\nput k v --tll 5")
-    assert (done.code, router.store) == (1, {b"session:7": b"keep", b"k": b"v --tll 5"})
-    assert "Warning: --tll is part of the value" in done.err
+    assert (done.code, router.store) == (2, {b"session:7": b"keep"})
+    assert "--tll is not an option" in done.err
 
 
 def test_the_shell_has_a_help_of_its_own(run, router):
