@@ -5,6 +5,7 @@ tests/shardkv/cli/test_import_bulk.py check those.
 """
 
 from shardkv.control.commands import restore
+from shardkv.importing import sources
 from shardkv.topology.view import Topology
 from shardkv_node.bulk import loading
 from shardkv_node.bulk.build import Build
@@ -21,7 +22,7 @@ LOAD_REMOVALS = {
         (loading._run, "// layout.rows", ""),
     ),
     "B2/expired": (BAD, "An expired load", (loading._check_rows, "if ttl and", "if False and")),
-    "B2/unfinished": (BAD, "A partial load", (loading._check_complete, "if found.unfinished", "if False")),
+    "B2/unfinished": (BAD, "A partial load", (sources._open_files, "if marks.unfinished and", "if False and")),
     "B3": (BAD, "Repeated keys are accepted", (Build.finish, "not last_wins", "False")),
     "B3/order": (GOOD, "An earlier row has won", (Build.lay_out, "for name in parts", "for name in parts[::-1]")),
     "B4": (GOOD, "the same version", (Build._entries, "self.version", "1")),
