@@ -22,6 +22,8 @@ class ShardUse(Message):
     """What it could evict next. 0 unless the keyspace is nearly full."""
     idle_ms: Natural = 0
     """For how long those rows have not been used."""
+    spared_bytes: Natural = 0
+    """The part of `bytes` that it never evicts."""
 
 
 class EvictionOrder(Message):

@@ -36,7 +36,7 @@ from shardkv_node.engine.tables import scan_blocks
 from shardkv_node.engine.tables.open_files import AHEAD_MAX, IN_FLIGHT_MAX, FilePiece, OpenFiles
 from shardkv_node.engine.tablets import pages
 from shardkv_node.reads import cold_gets, row_reads
-from shardkv_node.sizes.shard import ShardSize
+from shardkv_node.sizes.shard import ShardSize, row_of
 from tests.node.cold_disk import cold_node
 from tests.node.committer_world import ONE, write
 from tests.worlds.waiting import async_until
@@ -479,7 +479,7 @@ async def test_the_sizes_of_noted_rows_are_known_without_their_values(tmp_path, 
         assert [shard.size_of(b"00"), shard.size_of(b"01")] == [10_002, 10_002]
         node.now_ms += 2000
         assert shard.size_of(b"00") == 0
-        assert shard.write({b"01": (5, 0)}) == 5 - 10_002
+        assert shard.write({b"01": row_of(b"01", b"new", 0)}) == 5 - 10_002
 
 
 async def test_a_batch_reads_few_values_in_one_step_that_it_does_not_return(tmp_path, monkeypatch):

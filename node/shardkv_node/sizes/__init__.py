@@ -4,6 +4,7 @@
     keyspace    one keyspace on one node: its total, the exchange with the other primaries, and who evicts
     admission   which writes must wait, and which are refused
     upkeep_rows the rows of queues and tables that need no room
+    spared_rows the rows that are never evicted
     shard       the size of one served shard: counted once by a scan, then kept current by its writes
     live_bytes  a sum of sizes from which expired rows leave
     recency     when keys were last used
@@ -53,6 +54,10 @@ Z11 If an answer changes a size, the node asks again. Otherwise a late answer ov
     sender, which has no reason to send that again.
 Z12 A node orders evictions only after an exchange with all other primaries that answer. Otherwise it evicts for an
     excess that another node has removed up to a second ago.
+Z13 An eviction spares locks, and the rows of queues, tables and logs. Otherwise a lock gets two holders, a job is lost,
+    or a query misses records.
+Z14 A keyspace that evicts judges writes like one that refuses, but by the size of its spared rows, and no write waits
+    for their eviction. Otherwise they grow without bound, or a queue that fills the keyspace cannot be drained.
 
 The tests are in tests/node/sizes/ and tests/cluster/test_sizes.py, and the removals in
 tests/simulation/removals/sizes.py.

@@ -1,7 +1,7 @@
 """`SizeAdmission`: which writes to a keyspace with a limit must wait (Z6), and which are refused (Z7), on one node.
 
 The maximum can be exceeded by two *margins*. One is what the nodes add before they hear of each other. The other is
-what a keyspace that evicts may be behind; in one that refuses, it is a reserve for writes that move rows.
+what a keyspace that evicts may be behind; once writes are refused, it is a reserve for those that move rows.
 
 Invariants: a write that waits has had no effect, and no later write to its keys passes it. It waits at most WAIT_S.
 """
@@ -51,6 +51,8 @@ class SizeAdmission:
         self._committer = committer
         self._loop = asyncio.get_running_loop()
         self.total = 0
+        self.spared_bytes = 0
+        """The part of `total` that is never evicted, as of the last exchange."""
         self.step_bytes = 0
         """What this node may add between two exchanges."""
         self.grown_bytes = 0
@@ -70,6 +72,11 @@ class SizeAdmission:
     def is_closed(self) -> bool:
         """Whether writes must wait for the next exchange."""
         return self.is_unsure or self.grown_bytes > self.step_bytes
+
+    @property
+    def kept_bytes(self) -> int:
+        """The part of `total` that only its owners can free."""
+        return self.spared_bytes if self.limit.evicts else self.total
 
     @property
     def has_waiters(self) -> bool:
@@ -92,32 +99,37 @@ class SizeAdmission:
         self._use_reserve(-freed)
 
     def _use_reserve(self, size: int) -> None:
-        self._reserve_used = max(0, self._reserve_used + size) if self.total > self.limit.max_bytes else 0
+        self._reserve_used = max(0, self._reserve_used + size) if self.kept_bytes > self.limit.max_bytes else 0
 
     # Refusals
 
     def may_refuse(self, size: int) -> bool:
         """Return whether writes with this many bytes need a closer look."""
-        return size + (0 if self.limit.evicts else self.total) > self.limit.max_bytes
+        return size + self.kept_bytes > self.limit.max_bytes
 
     def refusal(self, growth: Growth, admitted_bytes: int = 0) -> KeyspaceFull | None:
         """Judge a write. `admitted_bytes`: the growth of the writes before it that `total` does not have yet."""
         max_bytes = self.limit.max_bytes
-        if self.limit.evicts:  # only a write that would push out everything, and then itself
-            return self._full(growth) if growth.bytes > max_bytes else None
-        if growth.bytes <= 0 or self.total + admitted_bytes + growth.bytes <= max_bytes:
+        if self.limit.evicts:  # the writes before it can be evicted, as far as this node knows
+            admitted_bytes = 0
+        if growth.bytes <= 0 or self.kept_bytes + admitted_bytes + growth.bytes <= max_bytes:
             return None
         reserve_bytes = max(self.step_bytes, RESERVE_BYTES_MIN) - self._reserve_used - admitted_bytes
         return None if growth.deletes and growth.bytes <= reserve_bytes else self._full(growth)
 
     def _full(self, growth: Growth) -> KeyspaceFull:
         name, max_bytes = self._keyspace, self.limit.max_bytes
-        raise_limit = f"raise the limit with `shardkv keyspace set {name} --max-size SIZE`."
+        held, step = size_text(self.total), "Delete keys"
+        if self.limit.evicts and growth.bytes > max_bytes:
+            step = "Write less at once"
+        elif self.limit.evicts:
+            held = f"{size_text(self.spared_bytes)} of locks, queues, tables and logs, which are never evicted"
+            step = "Move those to another keyspace"
         return KeyspaceFull(
-            f"Keyspace {name!r} has no room for {size_text(growth.bytes)} more: it holds {size_text(self.total)}, and "
+            f"Keyspace {name!r} has no room for {size_text(growth.bytes)} more: it holds {held}, and "
             f"its maximum size is {size_text(max_bytes)}.",
             detail={"keyspace": name, "max_bytes": max_bytes, "used_bytes": self.total},
-            hint=f"Write less at once, or {raise_limit}" if self.limit.evicts else f"Delete keys, or {raise_limit}",
+            hint=f"{step}, or raise the limit with `shardkv keyspace set {name} --max-size SIZE`.",
         )
 
     # Waiting

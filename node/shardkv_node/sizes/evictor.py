@@ -1,7 +1,7 @@
 """`Evictor`: deletes the keys of one shard that were not used recently.
 
 Its *hand* moves through the keys in a circle, as in the CLOCK algorithm, but only while the shard owes bytes. It takes
-the rows whose stamps are among the oldest of a sample (recency.py).
+the rows whose stamps are among the oldest of a sample (recency.py), apart from those that are spared (spared_rows.py).
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from itertools import compress, repeat
-from operator import add
+from operator import add, and_
 
 from shardkv.errors import ShardFenced
 from shardkv.wire.sizes import EvictionOrder
@@ -20,6 +20,7 @@ from shardkv_node.engine.writes.write_request import WriteRequest
 from shardkv_node.runtime.node_context import NodeContext
 from shardkv_node.sizes.recency import Oldest, Reads
 from shardkv_node.sizes.shard import ShardSize
+from shardkv_node.sizes.spared_rows import RowKind
 from shardkv_node.writes.claims.queue import Claim, Purpose
 from shardkv_node.writes.queued_write import QueuedWrite
 
@@ -87,9 +88,10 @@ class Evictor:
             self._oldest = shard.sample.oldest(self._reads, now_ms)
             self._oldest_until_ms = now_ms + OLDEST_KEPT_MS
         oldest = self._oldest
+        evictable_bytes = shard.live.total - shard.spared_bytes
         if oldest is None:
-            return shard.live.total, 0
-        return round(oldest.share * shard.live.total), shard.timeline.idle_ms(oldest.stamp, now_ms)
+            return evictable_bytes, 0
+        return round(oldest.share * evictable_bytes), shard.timeline.idle_ms(oldest.stamp, now_ms)
 
     async def evict_some(self, turn: Turn) -> int:
         """Evict up to WRITE_KEYS_MAX keys, and return their number. Raises ShardKVError."""
@@ -109,22 +111,24 @@ class Evictor:
         shard, laps = self._shard, 0
         oldest = shard.sample.oldest(self._reads, self._store.time_ms())
         self._stamp_max = VERSION_MAX if oldest is None else oldest.stamp
-        found_bytes = sum(size for size, _ in shard.candidates.values())
+        found_bytes = sum(row[0] for row in shard.candidates.values())
         while found_bytes < self.owed_bytes and len(shard.candidates) < WRITE_KEYS_MAX and laps < 2:
             laps += await self._disk.run(self._move_hand, turn)
-            found_bytes = sum(size for size, _ in shard.candidates.values())
+            found_bytes = sum(row[0] for row in shard.candidates.values())
 
     def _move_hand(self) -> bool:
         """Add the old rows of one page to the candidates. Returns whether that was the last page."""
         shard = self._shard
-        page = shard.scan(self._hand)
-        if page is None:
+        scanned = shard.scan(self._hand)
+        if scanned is None:
             return False
+        page, kinds = scanned
         assert page.versions is not None and page.expiries is not None
-        is_old = [*map(self._stamp_max.__ge__, page.versions)]
+        lowest_spared = RowKind.TOKEN if shard.spares_tokens else RowKind.SPARED  # Z13
+        is_old = [*map(and_, map(self._stamp_max.__ge__, page.versions), map(lowest_spared.__gt__, kinds))]
         keys = [*compress(page.keys, is_old)]
         sizes = map(add, map(len, keys), map(len, compress(page.values, is_old)))
-        rows = zip(keys, zip(sizes, compress(page.expiries, is_old), strict=True), strict=True)
+        rows = zip(keys, zip(sizes, compress(page.expiries, is_old), compress(kinds, is_old), strict=True), strict=True)
         shard.candidates.update(compress(rows, map(self._stamp_max.__ge__, self._reads.stamps(keys, repeat(0)))))
         for key in shard.last_rows.keys() & keys:  # their write is in flight
             shard.candidates.pop(key, None)

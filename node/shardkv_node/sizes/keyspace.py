@@ -51,6 +51,8 @@ UNSURE_S = 0.5
 """How long a keyspace that refuses lets writes wait for the count of a shard. That is enough for all but large ones."""
 EVICTED_SHARE = 1 / 50
 """Of the maximum: how far below it an eviction goes, so that many keys share its cost."""
+TOKEN_SHARE = 1 / 10
+"""Of the maximum, divided among the shards: up to this size, the rows that may be locks of redis-py are spared."""
 RETRY_S = 0.05
 DAMAGE_RETRY_S = 5.0
 
@@ -118,8 +120,7 @@ class KeyspaceSize:
         return shard
 
     def remove(self, number: int) -> None:
-        use = self._use_of(number)
-        self._heard[number] = ShardUse(number, use.bytes)
+        self._heard[number] = _only_sizes(self._use_of(number))
         shard = self.shards.pop(number)
         shard.tasks.cancel()
         self.admission.end_period(shard.size.period.tablet)
@@ -229,10 +230,14 @@ class KeyspaceSize:
         if shard is None:
             return heard
         size = shard.size
-        size.live.expire(self._store.time_ms())
+        size.expire()
+        size.token_bytes_max = int(TOKEN_SHARE * self.admission.limit.max_bytes / max(1, len(self._all_shards)))
         if not size.is_counted:
-            return ShardUse(number, max(size.live.total, heard.bytes), is_counting=not size.is_damaged)
-        return ShardUse(number, size.live.total, owed_bytes=0 if shard.evictor is None else shard.evictor.owed_bytes)
+            use = ShardUse(number, max(size.live.total, heard.bytes), is_counting=not size.is_damaged)
+            use.spared_bytes = max(size.spared_bytes, heard.spared_bytes)
+            return use
+        owed_bytes = 0 if shard.evictor is None else shard.evictor.owed_bytes
+        return ShardUse(number, size.live.total, owed_bytes=owed_bytes, spared_bytes=size.spared_bytes)
 
     def _own_uses(self) -> list[ShardUse]:
         uses = [*map(self._use_of, self.shards)]
@@ -248,8 +253,9 @@ class KeyspaceSize:
         uses = [self._use_of(shard.id) for shard in shards]
         for place, shard in enumerate(shards):
             if shard.node in self._silent and shard.id not in self.shards:
-                uses[place] = ShardUse(shard.id, uses[place].bytes)
+                uses[place] = _only_sizes(uses[place])
         admission = self.admission
+        admission.spared_bytes = sum(use.spared_bytes for use in uses)
         admission.set_total(sum(use.bytes for use in uses))
         admission.step_bytes = int(MARGIN * admission.limit.max_bytes / max(1, len({each.node for each in shards})))
         self._owed_bytes = sum(use.owed_bytes for use in uses)
@@ -267,7 +273,8 @@ class KeyspaceSize:
 
     def _commits_in_progress(self) -> list[asyncio.Future[None]]:
         """Z9: a transaction is acknowledged before all of its parts are applied, and those may make room."""
-        if self.admission.limit.evicts:
+        limit = self.admission.limit
+        if limit.evicts and 2 * self.admission.spared_bytes < limit.max_bytes:  # its writes wait for evictions instead
             return []
         claims = self._tools.context.committer.claims
         tablets = [shard.size.period.tablet for shard in self.shards.values()]
@@ -279,11 +286,12 @@ class KeyspaceSize:
         """Note the sizes of the shards whose primary is the sender. A deposed one may not know of that yet."""
         for number, use in self._heard.items():  # one that it omits is not served just now
             if self._is_led_by(number, sender):
-                self._heard[number] = ShardUse(number, use.bytes)
+                self._heard[number] = _only_sizes(use)
         for use in uses:
             if self._is_led_by(use.shard, sender):
                 if use.is_counting and use.shard in self._heard:
                     use.bytes = max(use.bytes, self._heard[use.shard].bytes)
+                    use.spared_bytes = max(use.spared_bytes, self._heard[use.shard].spared_bytes)
                 self._heard[use.shard] = use
 
     def _is_led_by(self, number: int, node: str) -> bool:
@@ -363,7 +371,8 @@ class KeyspaceSize:
                 self._is_due.set()  # Z12
         if self._loop.time() >= self._unsure_until or not any(use.is_counting for use in uses):
             admission.is_unsure = False
-        is_behind = limit.evicts and admission.total > max(self._ceiling, (1 + MARGIN) * limit.max_bytes)
+        allowed_bytes = max(limit.max_bytes, admission.spared_bytes) + MARGIN * limit.max_bytes  # Z14
+        is_behind = limit.evicts and admission.total > max(self._ceiling, allowed_bytes)
         if not is_behind and not any(use.is_counting for use in uses):
             admission.grown_bytes = 0
             self._ceiling = admission.total
@@ -377,6 +386,11 @@ class KeyspaceSize:
         if nodes := {self._views.newest.shards[order.shard].node for order in orders} - {self._node}:
             request = ExchangeSizes(self.document.name, self.document.size_changes, self._own_uses(), orders)
             self._call(sorted(nodes), request)
+
+
+def _only_sizes(use: ShardUse) -> ShardUse:
+    """Return what stays true of a shard that sends no news."""
+    return ShardUse(use.shard, use.bytes, spared_bytes=use.spared_bytes)
 
 
 def eviction_orders(uses: Iterable[ShardUse], excess_bytes: int) -> list[EvictionOrder]:

@@ -30,7 +30,7 @@ from shardkv_node.sizes.admission import growth_of, growth_of_write
 from shardkv_node.sizes.evictor import Eviction
 from shardkv_node.sizes.keyspace import KeyspaceSize, ServedShard, Tools
 from shardkv_node.sizes.recency import Reads
-from shardkv_node.sizes.shard import ABSENT, Row
+from shardkv_node.sizes.shard import ABSENT, Row, row_of
 from shardkv_node.transactions.peers import Peers
 from shardkv_node.writes.queued_write import QueuedWrite
 
@@ -181,7 +181,7 @@ class SizeService:
         growth = growth_of_write(shard.size, write, self._context.store.time_ms())
         if (refusal := admission.refusal(growth, admitted[keyspace])) is None:
             admitted[keyspace] += max(0, growth.bytes)  # its condition may fail
-        elif not (item.has_fresh_sizes or admission.limit.evicts):  # Z9
+        elif not item.has_fresh_sizes:  # Z9
             keyspace.hold(item)
             return False
         else:
@@ -200,7 +200,7 @@ class SizeService:
             owners = repeat(tablets, count) if isinstance(tablets, int) else tablets
             columns = rows.keys, expand_kinds(rows.kinds, count), rows.values, expand_u64(rows.expiries, count)
             for tablet, key, kind, value, expiry_ms in zip(owners, *columns, strict=True):
-                by_tablet[tablet][key] = ABSENT if kind == DELETE else (len(key) + len(value), expiry_ms)
+                by_tablet[tablet][key] = ABSENT if kind == DELETE else row_of(key, value, expiry_ms)
         for tablet, written in by_tablet.items():
             if tablet in sized:
                 keyspace, shard = self._served[tablet]

@@ -17,10 +17,15 @@ from shardkv_node.reads.long_calls import STEP_BYTES, STEP_ROWS
 from shardkv_node.runtime.node_context import NodeContext
 from shardkv_node.sizes.live_bytes import LiveBytes
 from shardkv_node.sizes.recency import RowSampler, Timeline
+from shardkv_node.sizes.spared_rows import RowKind, kind_of, kind_of_large
 
-Row = tuple[int, int]
-"""The size of a key with its value, and its expiry."""
-ABSENT: Row = 0, 0
+Row = tuple[int, int, RowKind]
+"""The size of a key with its value, its expiry, and whether it may be evicted."""
+ABSENT: Row = 0, 0, RowKind.EVICTABLE
+
+
+def row_of(key: bytes, value: bytes, expiry_ms: int) -> Row:
+    return len(key) + len(value), expiry_ms, kind_of(key, value, expiry_ms)
 
 
 class ShardSize:
@@ -33,6 +38,10 @@ class ShardSize:
         self._store: Store = context.store
         self._tablet = context.store.tablets.find(period.tablet)
         self.live = LiveBytes()
+        self._parts = {RowKind.TOKEN: LiveBytes(), RowKind.SPARED: LiveBytes()}
+        """The rows of `live` that are not simply evictable."""
+        self.token_bytes_max = 0
+        """While the tokens fit into this, they are spared."""
         self.uncounted: bytes | None = b""
         """The key at which the count continues. None: it has finished."""
         self.is_damaged = False
@@ -41,16 +50,38 @@ class ShardSize:
         """What the last group writes. A scan empties it once that group has ended."""
         self.candidates: dict[bytes, Row] = {}
         """Rows that were chosen for eviction, and not written since."""
-        self.sample = RowSampler()
+        self._samples = {RowKind.EVICTABLE: RowSampler(), RowKind.TOKEN: RowSampler()}
         self.timeline = Timeline(self._store.groups.last_version, self._store.time_ms())
 
     @property
     def is_counted(self) -> bool:
         return self.uncounted is None
 
+    @property
+    def spares_tokens(self) -> bool:
+        return self._parts[RowKind.TOKEN].total <= self.token_bytes_max
+
+    @property
+    def spared_bytes(self) -> int:
+        tokens = self._parts[RowKind.TOKEN].total if self.spares_tokens else 0
+        return min(self.live.total, self._parts[RowKind.SPARED].total + tokens)
+
+    @property
+    def sample(self) -> RowSampler:
+        """The sample of the kind that has most of the bytes that may be evicted."""
+        tokens = 0 if self.spares_tokens else self._parts[RowKind.TOKEN].total
+        return self._samples[RowKind.TOKEN if 2 * tokens > self.live.total - self.spared_bytes else RowKind.EVICTABLE]
+
+    def expire(self) -> None:
+        """Stop counting the rows whose time has come."""
+        now_ms = self._store.time_ms()
+        for rows in (self.live, *self._parts.values()):
+            rows.expire(now_ms)
+
     def start_over(self) -> None:
         """Forget the count, after an error."""
         self.live = LiveBytes()
+        self._parts = {kind: LiveBytes() for kind in self._parts}
         self.uncounted = b""
         self.is_damaged = True
         self.candidates.clear()
@@ -63,37 +94,46 @@ class ShardSize:
         return 0 if value is None else len(key) + len(value)
 
     def _applied(self, key: bytes) -> Row:
-        if (noted := self._tablet.noted(key)) is not None:  # reading many large values again would be a long step
-            return ABSENT if noted.has_expired(self._tablet.clock) else (len(key) + noted.value_bytes, noted.expiry_ms)
+        noted = self._tablet.noted(key)  # reading many large values again would be a long step
+        if noted is not None and (kind := kind_of_large(key)) is not None:
+            has_expired = noted.has_expired(self._tablet.clock)
+            return ABSENT if has_expired else (len(key) + noted.value_bytes, noted.expiry_ms, kind)
         row = self._tablet.get_row(key)
-        return ABSENT if row is None else (len(key) + len(row[0]), row[2])
+        return ABSENT if row is None else row_of(key, row[0], row[2])
 
     def write(self, rows: Mapping[bytes, Row]) -> int:
         """Count the rows of a group that was just sequenced. Returns the growth, or for uncounted keys, the most that
         it can be. Raises StorageError."""
         self.last_rows = rows
-        live, sample, uncounted = self.live, self.sample, self.uncounted
+        live, samples, uncounted = self.live, self._samples, self.uncounted
         now_ms = self._store.time_ms()
         version = self._store.groups.last_version
         growth = -live.total
-        for key, (size, expiry_ms) in rows.items():
+        for key, (size, expiry_ms, kind) in rows.items():
             if uncounted is not None and key >= uncounted:
                 growth += size
                 continue
-            old_size, old_expiry_ms = self.candidates.pop(key) if key in self.candidates else self._applied(key)
+            old = self.candidates.pop(key) if key in self.candidates else self._applied(key)
+            old_size, old_expiry_ms, old_kind = old
             if old_size:
                 live.remove(old_size, old_expiry_ms, now_ms)
+                if old_kind:
+                    self._parts[old_kind].remove(old_size, old_expiry_ms, now_ms)
+            if old_kind in samples and (kind is not old_kind or not size):
+                samples[old_kind].delete(key)
             if size:
                 live.add(size, expiry_ms, now_ms)
-                sample.put(key, version, size, expiry_ms)
-            else:
-                sample.delete(key)
-        sample.trim(now_ms)
+                if kind:
+                    self._parts[kind].add(size, expiry_ms, now_ms)
+                if kind in samples:
+                    samples[kind].put(key, version, size, expiry_ms)
+        for sample in samples.values():
+            sample.trim(now_ms)
         self.timeline.mark(version, now_ms)
         return growth + live.total
 
-    def scan(self, start: bytes) -> ScanPage | None:
-        """Return the next applied rows, and add some to the sample. None: call it again. Raises StorageError."""
+    def scan(self, start: bytes) -> tuple[ScanPage, list[RowKind]] | None:
+        """Return the next applied rows with their kinds, and sample some. None: call it again. Raises StorageError."""
         tablets = [self.period.tablet]
         if not self._store.ready_to_scan(tablets):
             return None
@@ -110,31 +150,36 @@ class ShardSize:
             shards=[self._views.newest.shards.get(self.period.shard)],
         )
         assert page.versions is not None and page.expiries is not None
-        for place in self.sample.chosen(page.keys):
-            key = page.keys[place]
-            if key not in self.last_rows:
-                self.sample.put(key, page.versions[place], len(key) + len(page.values[place]), page.expiries[place])
-        self.sample.trim(self._store.time_ms())
-        return page
+        kinds = [*map(kind_of, page.keys, page.values, page.expiries)]
+        for kind, sample in self._samples.items():
+            for place in sample.chosen(page.keys) if kind in kinds else ():
+                key = page.keys[place]
+                if kinds[place] is kind and key not in self.last_rows:
+                    sample.put(key, page.versions[place], len(key) + len(page.values[place]), page.expiries[place])
+            sample.trim(self._store.time_ms())
+        return page, kinds
 
     def count_step(self) -> None:
         """Count the next rows. Requires: no group is in flight that `write` has not seen. Raises StorageError."""
         start = self.uncounted
         assert start is not None
-        page = self.scan(start)
-        if page is None:
+        scanned = self.scan(start)
+        if scanned is None:
             return
+        page, kinds = scanned
         assert page.expiries is not None
         stop, now_ms = page.frontier, self._store.time_ms()
         written = {key: row for key, row in self.last_rows.items() if start <= key and (stop is None or key < stop)}
-        for key, (size, expiry_ms) in written.items():
-            if size:  # neither `write` nor `scan` has sampled it
-                self.sample.put(key, self._store.groups.last_version, size, expiry_ms)
-        if written or any(page.expiries):
-            stored = zip(page.keys, page.values, page.expiries, strict=True)
-            rows = {key: (len(key) + len(value), expiry_ms) for key, value, expiry_ms in stored} | written
-            for size, expiry_ms in rows.values():
+        for key, (size, expiry_ms, kind) in written.items():
+            if size and kind in self._samples:  # neither `write` nor `scan` has sampled it
+                self._samples[kind].put(key, self._store.groups.last_version, size, expiry_ms)
+        if written or any(page.expiries) or any(kinds):
+            stored = zip(page.keys, page.values, page.expiries, kinds, strict=True)
+            rows = {key: (len(key) + len(value), expiry_ms, kind) for key, value, expiry_ms, kind in stored} | written
+            for size, expiry_ms, kind in rows.values():
                 self.live.add(size, expiry_ms, now_ms)
+                if kind:
+                    self._parts[kind].add(size, expiry_ms, now_ms)
         else:
             self.live.add(sum(map(len, page.keys)) + sum(map(len, page.values)), 0, now_ms)
         self.uncounted = stop

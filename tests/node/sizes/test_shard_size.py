@@ -3,7 +3,7 @@
 from unittest.mock import Mock
 
 from shardkv_node.sizes.recency import Reads
-from shardkv_node.sizes.shard import ABSENT, ShardSize
+from shardkv_node.sizes.shard import ABSENT, ShardSize, row_of
 
 
 def test_rows_that_are_counted_in_flight_join_the_sample():
@@ -14,7 +14,7 @@ def test_rows_that_are_counted_in_flight_join_the_sample():
     context.store.groups.last_version = 7
     context.committer.in_flight_for.return_value = [Mock(tablets=[1])]
     size = ShardSize(context, Mock(tablet=1))
-    size.write({b"written": (100, 0), b"deleted": ABSENT})
+    size.write({b"written": row_of(b"written", bytes(93), 0), b"deleted": ABSENT})
     size.count_step()
     assert size.live.total == 100
     assert size.sample.oldest(Reads(), 1000) == (7, 1)

@@ -10,6 +10,8 @@ from unittest.mock import patch
 
 from shardkv.errors import StorageError
 from shardkv_node.engine.writes.history import History
+from shardkv_node.sizes.shard import row_of
+from shardkv_node.sizes.spared_rows import RowKind
 from shardkv_node.transactions.stored import has_slots
 from shardkv_node.watch.invariants import HistoryChecker
 from tests.simulation.world import scheduler
@@ -32,12 +34,12 @@ def check_after_each_step(machine):
 
 
 def live_rows(store, tablet, shard):
-    """Return the size and expiry of each row that is live, without moving the clock of the store."""
+    """Return the size, expiry and kind of each row that is live, without moving the clock of the store."""
     rows, start = [], b""
     with patch.object(store.clock, "now_ms", lambda: 0):
         while start is not None:
             page = store.scan_page([tablet], start, None, with_expiries=True, bytes_max=1 << 30, shards=[shard])
-            rows += [(len(k) + len(v), end) for k, v, end in zip(page.keys, page.values, page.expiries, strict=True)]
+            rows += map(row_of, page.keys, page.values, page.expiries)
             start = page.frontier
     return rows
 
@@ -95,11 +97,15 @@ class _NodeInvariants:
         if next(served.sized_groups) % GROUPS_PER_SIZE_CHECK == 0:
             with scheduler.stopped_clock(), suppress(StorageError):
                 now_ms = self._store.time_ms()
-                size.live.expire(now_ms)
+                size.expire()
                 rows = live_rows(self._store, tablet.number, shard)
-                most = sum(row[0] for row in rows)
-                least = sum(row[0] for row in rows if not 0 < row[1] <= now_ms + EARLY_MS)
-                assert least <= size.live.total <= most, f"shard {shard.id} has {most} bytes, not {size.live.total}"
+                parts = [(f"{kind.name} ", part, {kind}) for kind, part in size._parts.items()]
+                for name, counted, kinds in ("", size.live, {*RowKind}), *parts:
+                    most = sum(row[0] for row in rows if row[2] in kinds)
+                    least = sum(row[0] for row in rows if row[2] in kinds and not 0 < row[1] <= now_ms + EARLY_MS)
+                    assert least <= counted.total <= most, (
+                        f"shard {shard.id} has {most} {name}bytes, not {counted.total}"
+                    )
 
     def _check_hidden_rows(self, served):
         period = served.period

@@ -16,6 +16,7 @@ EVICTED = "Keys were evicted"
 FAILOVER = "primary_of_a_full_keyspace_fails"
 FULL = "writes_meet_a_full_keyspace"
 PARTS = "room_is_made_by_a_transaction"
+SPARED = "cache_holds_a_lock_and_a_queue"
 ROOM = "room_is_made_on_another_node"
 
 SIZE_REMOVALS = {
@@ -87,7 +88,7 @@ SIZE_REMOVALS = {
         "was applied after its refusal",
         (Writing.submit, "not (frame.again and self._committer.sized)", "True"),
     ),
-    "Z9/write": (ROOM, "there is room", (SizeService._admit_one, "item.has_fresh_sizes or", "True or")),
+    "Z9/write": (ROOM, "there is room", (SizeService._admit_one, "not item.has_fresh_sizes", "False")),
     "Z9/own-parts": (PARTS, "there is room", (KeyspaceSize._keep_exchanging, "gather(*commits)", "gather()")),
     "Z9/other-parts": (PARTS, "there is room", (KeyspaceSize.answer, "self._commits_in_progress()", "[]")),
     "Z9/commit": (ROOM, "there is room", (SizeService.wait_for_room, " or keyspace.admission.may_refuse(size)", "")),
@@ -111,4 +112,7 @@ SIZE_REMOVALS = {
         "free bytes goes on",
         (KeyspaceSize._decide, "if has_asked_all:", "if True:"),
     ),
+    "Z13": (SPARED, "was evicted", (Evictor._move_hand, "map(lowest_spared.__gt__, kinds)", "repeat(True)")),
+    "Z14/refused": (SPARED, "jobs answers", (SizeAdmission.kept_bytes.fget, "self.spared_bytes if", "0 if")),
+    "Z14/drained": (SPARED, "be drained", (KeyspaceSize._decide, "admission.spared_bytes) +", "0) +")),
 }

@@ -322,6 +322,40 @@ def queue_is_drained_in_a_full_keyspace():
     return full.end()
 
 
+def cache_holds_a_lock_and_a_queue():
+    """They outlast a flood and a restart. Then the queue fills the cache, and is drained above a lower maximum."""
+    story = _quiet_story()
+    story.admin.create_keyspace(NAME, shards=3)
+    story.admin.set_size(NAME, 20_000, cache=True)
+    with Client(ROUTERS, keyspace=NAME, timeout=10) as db:
+        queue = db.queue("jobs")
+        jobs = len(queue.put_many([b"job"] * 10))
+        db.lock("lock", ttl=600).acquire()
+        for turn in range(40):
+            if turn == 20:
+                story.faults.strike("kill", rng.choice(story.cluster.topology.keyspaces[NAME].shards).node, 0.3)
+                scheduler.run(1)
+                story.admin.wait_ready(timeout=30)
+            db.put_many({f"page:{turn}:{number}": bytes(200) for number in range(10)})
+            scheduler.run(0.1)
+        expect(db.exists("lock") and db.count(prefix="queue:") == jobs, "A lock or a job was evicted.")
+        while not isinstance(outcome := attempt(queue.put, bytes(200)), errors.ShardKVError):
+            jobs += 1
+        expect(isinstance(outcome, errors.KeyspaceFull), f"A cache that is full of jobs answers {outcome!r}.")
+        scheduler.run(3)
+        size = sum(len(key + value) for key, value in db.scan())
+        expect(19_000 < size < 22_000, f"A cache that is full of jobs has {size} bytes.")
+        story.admin.set_size(NAME, 10_000)
+
+        def drain():
+            taken = [queue.take(lease=600, wait=0) for _ in range(jobs)]  # their leases add bytes
+            queue.finish_many(taken)
+
+        expect(attempt(drain) is None, "A cache that is full of jobs cannot be drained.")
+    story.admin.drop_keyspace(NAME)
+    return story
+
+
 def messages_are_published_in_full_keyspaces():
     story = _quiet_story()
     full = FullKeyspace(story)
