@@ -58,6 +58,7 @@ TWINS = (
     "tables/blocking/notes.py",
     "tables/blocking/scans.py",
     "tables/blocking/steps.py",
+    "tables/blocking/unready.py",
     "tables/blocking/upgrade.py",
     "tables/blocking/upkeep.py",
     "tables/blocking/writes.py",

@@ -24,14 +24,18 @@ class WritePlan(NamedTuple):
     renamed: list[KeyField]
     """The indexed fields that the type may store under other names."""
     unenforced: list[str]
-    """The unique indexes that are declared, but not stored like that."""
+    """The unique indexes that are declared, but that writers do not maintain like that."""
+    unfilled: list[str]
+    """The unique indexes that are declared and maintained, but may lack entries."""
     is_listed: bool
     """Whether the history has the type, and allows its values."""
 
 
 def plan_writes(table: TableSchema[Any], stored: TableDefinition) -> WritePlan:
     indexes = stored.maintained()
-    declared = {name: index for name, index in stored.indexes.items() if table.declares(name, index)}
+    declared = {name: index for name, index in indexes.items() if table.declares(name, index)}
+    # A table without a type has only copied the stored indexes, and so promises none.
+    promised = [name for name, index in table.declared.indexes.items() if index.unique and table.type_mark]
     fields = [field for index in indexes.values() for field in index.fields]
     return WritePlan(
         indexes,
@@ -39,7 +43,8 @@ def plan_writes(table: TableSchema[Any], stored: TableDefinition) -> WritePlan:
         compared={name for name, index in indexes.items() if name in declared and table.reading_mark(name, index)},
         lacked=lacked_fields(table, stored),
         renamed=[field for field in fields if not table.aliases.isdisjoint((field.name, *field.path))],
-        unenforced=[name for name, index in table.declared.indexes.items() if index.unique and name not in declared],
+        unenforced=[name for name in promised if name not in declared],
+        unfilled=[name for name, index in declared.items() if index.unique and index.state != "ready"],
         is_listed=not table.type_mark or _is_in_history(table, stored.history),
     )
 

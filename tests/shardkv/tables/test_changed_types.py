@@ -330,13 +330,14 @@ def test_an_index_on_a_renamed_field_needs_a_migration_and_then_refuses_old_code
 
 
 def test_the_index_of_a_former_name_follows_the_renamed_field(engine):
-    old, new = open_table(engine, OldUser, unique={"mail": "mail"}), open_table(engine, Renamed, **UNIQUE)
+    old, new = open_table(engine, OldUser, unique={"mail": "mail"}), open_table(engine, Renamed)
     old.put(OldUser(id=1, mail="ann@x"))
     with pytest.raises(UniqueViolation):
         new.put(Renamed(id=2, email="ann@x"))
     assert (new.migrate(), new.migrate()) == (1, 0)
     new.update(1, email="amy@x")
     assert old.index("mail").get("amy@x") == OldUser(id=1, mail="amy@x") and new.verify().ok
+    new = open_table(engine, Renamed, **UNIQUE)
     new.add_index("email")
     new.drop_index("mail")
     assert (new.migrate(), stored(engine)) == (1, {"id": 1, "email": "amy@x"})

@@ -109,7 +109,7 @@ def test_an_index_that_was_dropped_refuses_no_put(old, new):
     with pytest.raises(KeyTooLarge):
         old.table(ORDERS).put(long)
     new.table(ORDERS).drop_index("invoice")
-    old.table(ORDERS).put(long)
+    old.table(Table("orders", Order, key=KEY)).put(long)
 
 
 def test_old_code_learns_that_an_indexed_field_is_now_computed(old, new):

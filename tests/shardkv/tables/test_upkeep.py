@@ -86,12 +86,6 @@ def test_a_unique_index_on_duplicates_stops_until_one_is_gone(engine, deleted):
     assert orders.index("invoice").get("1").number == 8 - deleted
 
 
-def test_a_write_warns_once_of_a_unique_index_that_was_not_added(engine, caplog):
-    for table in (BARE, ORDERS, ORDERS):
-        engine.table(table).put(Order("ann", 1))
-    assert caplog.text.count("unique index invoice of the table orders is not enforced") == 1
-
-
 def test_a_dropped_index_leaves_no_key_although_older_code_declares_it(engine):
     old, new = engine.table(ORDERS), engine.table(BARE)
     old.put_many(Order("ann", number) for number in range(10))
