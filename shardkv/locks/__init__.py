@@ -7,6 +7,7 @@ node takes for a transaction.
     waiting  one call of `acquire`
     calls    runs logic that is written once, as a generator, in blocking and in asyncio programs
     queues   the order of the waiters, which a node or an engine keeps in memory
+    alarms   starts an automatic extension only if the lock is held for that long
     takers   for how long a lock is extended automatically
     blocks   detects a caller that would wait for its own lock
 

@@ -19,7 +19,7 @@ _ENTERED: ContextVar[tuple[ref[LockBlock], ...]] = ContextVar("shardkv_lock_bloc
 
 
 class LockBlock:
-    """A block, for as long as this object lives. Create it in `__enter__`. `lock`: equal for the same lock."""
+    """A block, for as long as this object lives. Create it in `_enter_block`. `lock`: equal for the same lock."""
 
     def __init__(self, lock: object, is_held: Callable[[], bool]) -> None:
         self.lock = lock
@@ -33,7 +33,10 @@ class LockBlock:
 
 def _only_enters(frame: FrameType) -> bool:
     """Return whether a frame belongs to a context manager, so that it is not on the stack during the block."""
-    if frame.f_code.co_name in ("__enter__", "__aenter__") or frame.f_globals.get("__name__") == "contextlib":
+    if (
+        frame.f_code.co_name in ("__enter__", "__aenter__", "_enter_block")
+        or frame.f_globals.get("__name__") == "contextlib"
+    ):
         return True
     is_driven = frame.f_back is not None and frame.f_back.f_globals.get("__name__") == "contextlib"
     return is_driven and bool(frame.f_code.co_flags & _SUSPENDED_IN_BLOCK)

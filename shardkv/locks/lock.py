@@ -27,6 +27,7 @@ from weakref import WeakKeyDictionary, ref
 
 from shardkv.errors import ClientClosed, ConditionFailed, InvalidArgument, LockLost, ShardKVError, StoreClosed
 from shardkv.layers.contexts import context_of
+from shardkv.locks.alarms import call_later
 from shardkv.locks.blocks import LockBlock, is_inside_block
 from shardkv.locks.calls import Calls, await_calls, make_calls
 from shardkv.locks.takers import LockReference
@@ -98,7 +99,7 @@ class _Lock(Generic[Store]):
         *,
         ttl: Ttl,
         wait: float | None,
-        auto_extend: bool = False,
+        auto_extend: bool | None = None,
         timeout: float | None = None,
     ) -> None:
         if not seconds_to_ms(ttl):
@@ -187,6 +188,14 @@ class _Lock(Generic[Store]):
         if self._auto_extend:
             self._start_extending(held)
         return version
+
+    def _enter_block(self) -> None:
+        """Start the `with` block of the caller's new acquisition."""
+        self._blocks.append(self._caller())
+        held = self._acquisition()
+        self._block_of[held] = LockBlock(self._identity(), held.is_certain)
+        if self._auto_extend is None:
+            self._start_extending(held)
 
     def _extending(self, held: _Acquisition, ttl: float, timeout: dict[str, Any]) -> Calls[None]:
         """Implement `extend`. Requires `held.mutex`."""
@@ -279,7 +288,7 @@ class _Lock(Generic[Store]):
             held.version = 0
             if isinstance(problem, LockLost) and not failed:
                 raise
-            if self._auto_extend and ended_at >= held.until and not failed:
+            if self._auto_extend is not False and ended_at >= held.until and not failed:
                 raise self._not_extended() from problem
             log.warning("lock_not_released name=%s expires_within_s=%g reason=%s", self._label, self.ttl, problem)
 
@@ -291,9 +300,13 @@ class Lock(_Lock[_Store[int, object, float | None]]):
     automatic extension has failed, the end of the block raises LockLost. Do not pass `fence` in `if_versions`, because
     each extension gives the key a new version.
 
+    - A `with` block extends its lock automatically, unless you pass `auto_extend=False`. A lock from `acquire` expires
+      after its `ttl`, unless you pass `auto_extend=True`.
+    - A caller that has waited for 10 seconds logs `lock_still_held` with the host and process of the holder, and again
+      whenever its wait has doubled.
     - Automatic extension continues until you release the lock or close the client. It also ends once both the lock
       object and the thread or task that took the lock are gone; the client then logs `lock_abandoned`, and the lock
-      expires. So keep the object if a helper task takes the lock, as under `wait_for(helper())` on Python 3.11.
+      expires. So keep the object if a helper task takes the lock.
     - Waiters get the lock in the order of their arrival, and hold no pooled connection. A dead or frozen waiter delays
       the others by about half a second. A caller whose `wait` is over takes a free lock out of turn, and so do all
       clients while the routers are unreachable. If you cancel a waiting call, the lock may remain held until it
@@ -309,16 +322,20 @@ class Lock(_Lock[_Store[int, object, float | None]]):
         return make_calls(self._acquiring(Face(sleep=time.sleep, new_event=threading.Event, loop=None)))
 
     def _start_extending(self, held: _Acquisition) -> None:
-        def extend(pause_s: float | None) -> None:
+        def extend() -> None:
+            stopped = threading.Event()
+            pause_s: float | None = 0.0
             while pause_s is not None and not stopped.wait(min(pause_s, threading.TIMEOUT_MAX)):
+                held.stop_extending = stopped.set  # an earlier release shows in `is_wanted`
                 pause_s = step(held) if (step := weak_step()) else _abandoned(label, held)
                 del step
 
-        stopped = threading.Event()
-        held.stop_extending = stopped.set
+        def start() -> None:
+            threading.Thread(target=extend, name="shardkv-lock", daemon=True).start()
+
         weak_step = LockReference(self._extend_if_due)
         label = self._label
-        threading.Thread(target=extend, args=[self._until_extension_s(held)], name="shardkv-lock", daemon=True).start()
+        held.stop_extending = call_later(self._until_extension_s(held), start)
 
     def _extend_if_due(self, held: _Acquisition) -> float | None:
         """Return the time until the next call; None: there is none."""
@@ -349,9 +366,7 @@ class Lock(_Lock[_Store[int, object, float | None]]):
 
     def __enter__(self) -> Self:
         self.acquire()
-        self._blocks.append(self._caller())
-        held = self._acquisition()
-        self._block_of[held] = LockBlock(self._identity(), held.is_certain)
+        self._enter_block()
         return self
 
     def __exit__(self, *failure: object) -> None:
@@ -375,15 +390,20 @@ class AsyncLock(_Lock[_Store[Awaitable[int], Awaitable[object], Awaitable[float 
     def _start_extending(self, held: _Acquisition) -> None:
         import asyncio
 
-        async def extend(pause_s: float | None) -> None:
+        async def extend() -> None:
+            pause_s: float | None = 0.0
             while pause_s is not None:
                 await asyncio.sleep(pause_s)
                 pause_s = await step(held) if (step := weak_step()) else _abandoned(label, held)
                 del step
 
+        def start() -> None:
+            held.stop_extending = loop.create_task(extend()).cancel
+
         weak_step = LockReference(self._extend_if_due, self._taker())
         label = self._label
-        held.stop_extending = asyncio.get_running_loop().create_task(extend(self._until_extension_s(held))).cancel
+        loop = asyncio.get_running_loop()
+        held.stop_extending = loop.call_later(self._until_extension_s(held), start).cancel
 
     def _taker(self) -> ref[object] | None:
         """Return the task that takes the lock. None: there is none, so the thread counts.
@@ -432,9 +452,7 @@ class AsyncLock(_Lock[_Store[Awaitable[int], Awaitable[object], Awaitable[float 
 
     async def __aenter__(self) -> Self:
         await self.acquire()
-        self._blocks.append(self._caller())
-        held = self._acquisition()
-        self._block_of[held] = LockBlock(self._identity(), held.is_certain)
+        self._enter_block()
         return self
 
     async def __aexit__(self, *failure: object) -> None:

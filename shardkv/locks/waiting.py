@@ -13,9 +13,11 @@ send nothing, so the cost of a handover does not grow with their number.
 
 from __future__ import annotations
 
+import logging
 import math
 import os
 import random
+import re
 import socket
 import time
 from collections.abc import Callable, Sequence
@@ -44,7 +46,13 @@ WATCH_TIMEOUT_S = 2.0
 WAITER_BYTES = 16
 ACTIVE_WAITERS = 3
 """Of one client for one lock. More than one, so that the next is queued in time, and passes one that is frozen."""
+LONG_WAIT_S = 10.0
+"""A waiter logs the holder after this long, and whenever its wait has doubled. No TTL ends a deadlock of two blocks."""
 
+log = logging.getLogger("shardkv.locks")
+
+_HOLDER = re.compile(r"[\w.-]* pid \d+")
+"""Finds `holder_value` in a value of any codec. Other values are not for the log."""
 _WATCH_ERRORS = ShardKVError, UnicodeError
 """After these a waiter polls. With `decode_responses`, a name that is not text cannot be decoded."""
 
@@ -90,6 +98,7 @@ class LockWaiter:
         self._started_at = time.monotonic()
         self._deadline = math.inf if wanted.wait is None else self._started_at + wanted.wait
         self._position = 0
+        self._logs_at = math.inf
         self._is_queued = False
         self._watch: Any = None
 
@@ -132,6 +141,7 @@ class LockWaiter:
         wanted = self._wanted
         if time.monotonic() < self._deadline and not self._is_nested:
             yield from self._ask()
+        self._logs_at = time.monotonic() + LONG_WAIT_S
         for failures in count():
             now = time.monotonic()
             is_last = now >= self._deadline or self._is_nested
@@ -148,6 +158,8 @@ class LockWaiter:
                 )
             if is_last:
                 raise self._held_error()
+            if ttl is not None and now >= self._logs_at:
+                yield from self._log_holder()
             yield from self._wait(ttl, failures)
             if self._position > 1:
                 yield from self._ask()
@@ -162,6 +174,17 @@ class LockWaiter:
             self._position = yield partial(ask, self._key, self._id, waited_s, **self._wanted.options)
             self._is_queued = was_queued or self._position > 0
 
+    def _log_holder(self) -> Calls[None]:
+        waited_s = time.monotonic() - self._started_at
+        self._logs_at = self._started_at + 2 * waited_s
+        try:
+            value = yield partial(self._store.get, self._key, **self._wanted.options)
+        except ShardKVError as error:  # a program's own codec cannot decode it
+            value = error.detail.get("value")
+        found = _HOLDER.search(value.decode(errors="replace") if isinstance(value, bytes) else str(value))
+        holder = found[0] if found else "unknown"
+        log.warning("lock_still_held name=%s holder=%r waited_s=%d", self._wanted.label, holder, waited_s)
+
     def _wait(self, ttl: float | None, failures: int) -> Calls[None]:
         """Wait until it is worth trying again. `ttl`: of the key; None if it is absent."""
         left_s = self._deadline - time.monotonic()
@@ -171,7 +194,7 @@ class LockWaiter:
                 self._watch = yield partial(watch, timeout=min(left_s, WATCH_TIMEOUT_S))
                 return
             if self._watch is not None:
-                sleep = _Sleep(ttl, self._position, self._deadline)
+                sleep = _Sleep(ttl, self._position, min(self._deadline, math.inf if ttl is None else self._logs_at))
                 while (sleep_s := sleep.left_s) > 0:
                     sleep.on_events((yield partial(self._watch.poll, sleep_s)))
                 return

@@ -70,7 +70,7 @@ def lock(
     target.timeout_s = min(target.timeout_s, ttl / 3)
     cancel_slow_message()
     with target.client() as db, ExitStack() as at_end:
-        held = db.lock(name, ttl=ttl, wait=wait)
+        held = db.lock(name, ttl=ttl, wait=wait, auto_extend=False)  # `_hold` does that, and tells the guard
         with message_when_slow(f"Waiting for the lock {printable(name)} at {target.router} ..."):
             at_end.enter_context(held)
         environment = {**os.environ, FENCE_VARIABLE: str(held.fence)}

@@ -4,15 +4,18 @@ import _thread
 import asyncio
 import contextvars
 import gc
+import pickle
 import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, asynccontextmanager, contextmanager
+from types import SimpleNamespace
 
 import pytest
 
 from shardkv import AsyncClient, InvalidArgument, LockHeld, LockLost
+from shardkv.locks import waiting
 from shardkv_node.engine import Engine
 from tests.worlds.forms import clients_in, parametrize_form
 from tests.worlds.waiting import until
@@ -105,6 +108,49 @@ def test_a_dead_waiter_is_passed_over_and_never_makes_a_free_lock_look_held(db):
 def is_extended(row, since):
     assert row is not None, "The lock has expired."
     return row[1] > since
+
+
+def test_a_block_keeps_its_lock_and_nothing_else_does(db):
+    db.lock("acquired", ttl=0.2).acquire()
+    with db.lock("l", ttl=1) as lock:
+        with pytest.raises(LockLost), db.lock("fixed", ttl=1, auto_extend=False):
+            until(lambda: not db.exists("fixed"))
+        assert is_extended(db.get("l", with_version=True), lock.fence)
+        assert not db.exists("acquired")
+    assert not db.exists("l")
+
+
+@pytest.mark.blocking_only
+def test_short_blocks_start_no_thread_of_their_own(db, monkeypatch):
+    started, start = [], threading.Thread.start
+    monkeypatch.setattr(threading.Thread, "start", lambda thread: started.append(thread.name) or start(thread))
+    for _ in range(30):
+        with db.lock("l", ttl=600):
+            pass
+    assert "shardkv-lock" not in started and started.count("shardkv-lock-alarms") < 10
+
+
+@pytest.mark.parametrize("value", [None, "secret"])
+def test_a_long_waiter_logs_the_holder_but_no_other_value(db, caplog, monkeypatch, value):
+    monkeypatch.setattr(waiting, "LONG_WAIT_S", 0.05)
+    db.put("l", value or waiting.holder_value(), ttl=600)
+    with ThreadPoolExecutor(1) as pool:
+        waiter = pool.submit(db.lock("l", ttl=600, wait=60).acquire)
+        until(lambda: "lock_still_held" in caplog.text)
+        db.delete("l")
+        waiter.result()
+    assert f"name='l' holder='{'unknown' if value else waiting.holder_value()}'" in caplog.text
+
+
+@pytest.mark.parametrize("codec", ["json", "msgpack", SimpleNamespace(encode=pickle.dumps, decode=pickle.loads)])
+def test_the_holder_is_logged_with_any_codec(shared_cluster, caplog, monkeypatch, codec):
+    monkeypatch.setattr(waiting, "LONG_WAIT_S", 0)
+    with shared_cluster.client(keyspace=shared_cluster.new_keyspace(shards=1), codec=codec) as db:
+        db.lock("l", ttl=600).acquire()
+        while not caplog.text:
+            with pytest.raises(LockHeld):
+                db.lock("l", ttl=600, wait=0.05).acquire()
+    assert f"holder='{waiting.holder_value()}'" in caplog.text
 
 
 def test_a_lock_lives_as_long_as_its_thread(db, caplog):

@@ -451,7 +451,7 @@ class Crowds:
                 await asyncio.sleep(0.1)
                 await self._hold(db.lock(name, ttl=LOCK_TTL_S, wait=4), holds, 0.1)
             elif extends:
-                await self._hold(db.lock(name, ttl=ttl_s, wait=4, auto_extend=True), holds, 1.2)
+                await self._hold(db.lock(name, ttl=ttl_s, wait=4), holds, 1.2)
             else:
                 called_at, lock = scheduler.peek(), db.lock(name, ttl=ttl_s / 3, wait=4)
                 fence = await lock.acquire()

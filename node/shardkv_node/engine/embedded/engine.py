@@ -208,7 +208,7 @@ class Engine(EngineWriter[Value, In], EngineMaintenance):
         """Return the records of a table in this store; see `shardkv.Client.table`. It has no `watch`."""
         return TableStore(table, self._raw)
 
-    def lock(self, name: Text, *, ttl: Ttl, wait: float | None = None, auto_extend: bool = False) -> Lock:
+    def lock(self, name: Text, *, ttl: Ttl, wait: float | None = None, auto_extend: bool | None = None) -> Lock:
         """Return a lock for the threads of this program, kept in the store; see `shardkv.Client.lock`."""
         return Lock(self, name, ttl=ttl, wait=wait, auto_extend=auto_extend)
 
