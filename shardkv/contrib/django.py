@@ -110,7 +110,7 @@ class ShardKVCache(BaseCache):
     A lock without a `timeout` is renewed while it is held, and is free 30 seconds after its holder has crashed. Waiters
     take turns and are woken, so `sleep` makes no difference. Instead of redis-py's `LockError`, catch
     `shardkv.LockHeld` if a `with` block cannot get the lock, and `shardkv.LockLost` if it has expired. Deleting its key
-    frees a lock, and so do `clear()` and an eviction.
+    frees a lock, and so does `clear()`. A full cache never evicts it.
     """
 
     def __init__(self, location: str | Sequence[str], params: dict[str, Any]) -> None:

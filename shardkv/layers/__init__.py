@@ -3,7 +3,6 @@
     aio, blocking   the methods that a layer may call
     contexts        what a store or a transaction declares that it can do, and the state that it keeps for layers
     views           access to stored bytes, whatever codec the program uses
-    eviction        warns of a keyspace that evicts
     coroutines      detects a missing `await` in a transaction
     traced_call     the span that covers the current code, or that keeps background work silent
     outages         the errors that a worker waits out

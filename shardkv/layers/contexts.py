@@ -77,8 +77,6 @@ class StoreContext(_StateKeeper):
     """Its calls take `timeout`."""
     orders_lock_waiters: bool = False
     """It has `_ask_lock_position`."""
-    evicts: Callable[[], bool] = field(default=lambda: False)
-    """Returns whether its keyspace is known to evict. It makes no request."""
     trace_parent: Callable[[], str] = field(default=str)
     """Returns the W3C `traceparent` of the current span; empty without tracing."""
     lock_wakeups: LockWakeups | None = None
@@ -99,12 +97,6 @@ class AttemptContext(_StateKeeper):
     """Called when the commit starts. They may still write."""
     commit_with: Callable[[Any], Any] | None = None
     """Set by a log. It gets a function that runs `Attempt.commit_to_log`, and calls that instead of the commit."""
-    has_optional_bytes: bool = False
-    """Whether a layer has added data that it can leave out, such as the fields that a record's type lacks."""
-    omits_optional_bytes: bool = False
-    """Whether it must leave that out, because an earlier attempt was too large with it."""
-    is_divisible: bool = False
-    """Whether its layer then divides the work instead, as `load` and `migrate` do."""
 
 
 class LazyScan:

@@ -64,12 +64,6 @@ class RetryPolicy(NamedTuple):
     backoff_s: float
     backoff_max_s: float
     max_interruptions: int = 0
-    takes_once: bool = False
-    """Whether `take` and its variants excuse no interruption, although `work` does."""
-
-    def for_take(self, wanted: WantedJobs) -> RetryPolicy:
-        """Return the policy for the jobs of one take. Only those of `work` have company."""
-        return self._replace(max_interruptions=0) if self.takes_once and not wanted.has_company else self
 
     def excuses(self, header: JobHeader) -> bool:
         """Return whether one more interruption of this job uses no attempt."""
@@ -89,13 +83,13 @@ class RetryPolicy(NamedTuple):
 
 
 def to_policy(max_attempts: int | None, backoff: Ttl, backoff_max: Ttl, max_interruptions: int | None) -> RetryPolicy:
-    interruptions = DEFAULT_INTERRUPTIONS if max_interruptions is None else max_interruptions
+    if max_interruptions is None:
+        max_interruptions = 0 if plain_number(max_attempts) == 1 else DEFAULT_INTERRUPTIONS
     return RetryPolicy(
         max_attempts=None if max_attempts is None else to_integer(max_attempts, "max_attempts", least=1),
         backoff_s=to_duration_s(backoff, "backoff"),
         backoff_max_s=to_duration_s(backoff_max, "backoff_max"),
-        max_interruptions=to_integer(interruptions, "max_interruptions", least=0),
-        takes_once=plain_number(max_attempts) == 1 and max_interruptions is None,
+        max_interruptions=to_integer(max_interruptions, "max_interruptions", least=0),
     )
 
 

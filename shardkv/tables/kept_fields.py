@@ -1,6 +1,6 @@
 """Decides which unknown fields a put keeps (TABLES.md: unknown-fields). Pure.
 
-Invariant: it keeps every field that 0.5.0 would and the program has not removed, and refuses only what 0.5.0 would.
+Invariant: a put erases only the fields that the program has removed, or that its type reads as extra fields.
 """
 
 from __future__ import annotations
@@ -57,13 +57,8 @@ def keep_fields(
     old_data: bytes,
     data: bytes,
     unknown: set[Steps],
-    *,
-    has_room: bool,
 ) -> KeptFields:
-    """Return the JSON of a put with the `unknown` fields of the old record. Raises TableMismatch.
-
-    Without `has_room`, it keeps only those that 0.5.0 would.
-    """
+    """Return the JSON of a put with the `unknown` fields of the old record. Raises TableMismatch."""
     label = table.label(record_id)
     wanted = unknown - _removed_among(table, unknown)
     in_use = stored.history.later_paths(table.type_mark) | stored.indexed_fields().keys()
@@ -78,8 +73,6 @@ def keep_fields(
         return KeptFields(merged, carrier.carried - carrier.lost - required, (wanted - paths) | carrier.lost)
 
     def harmless_merge(paths: set[Steps]) -> KeptFields | None:
-        if not has_room:
-            return None
         with suppress(TableMismatch):
             kept = merge(paths)
             if lacked := lacked_fields(table, stored):
@@ -99,3 +92,16 @@ def keep_fields(
     for steps in sorted(kept.lost)[:SINGLE_TRIES_MAX]:  # one troublesome field must not cost the others
         kept = harmless_merge((wanted - kept.lost) | {steps}) or kept
     return kept._replace(lost=kept.lost - unknown_paths(table.shape, data))  # the put has those as extras
+
+
+def require_no_loss(table: TableSchema[Any], record_id: bytes, old_data: bytes, lost: set[Steps]) -> None:
+    """Raise TableMismatch if a put would lose fields that the program cannot see."""
+    with suppress(InvalidRecord):
+        lost = lost and lost - unknown_paths(table.shape, table.codec.as_read(old_data))
+    if names := sorted(map(".".join, lost)):
+        raise TableMismatch(
+            f"{table.label(record_id)} would lose the fields {names}, which {table.record_type.__name__} lacks: they "
+            "would be ambiguous, too large, or change how it is read.",
+            detail={"table": table.name, "key": table.keys.prefix + record_id},
+            hint=f"To erase them, pass removed={names} to Table. To keep them, add them to the type.",
+        )

@@ -7,7 +7,6 @@ This is a stored format: never change what a value is encoded as.
 
 from __future__ import annotations
 
-import logging
 import re
 from collections.abc import Callable, Sequence
 from datetime import UTC, date, datetime
@@ -22,8 +21,6 @@ import msgspec
 
 from shardkv.errors import InvalidArgument
 from shardkv.units import plain_number
-
-log = logging.getLogger(__name__)
 
 KeyPart: TypeAlias = str | int | float | Decimal | bytes | UUID | datetime | date | Enum | None
 
@@ -73,7 +70,7 @@ def encode_key(*parts: KeyPart) -> str:
 
     The key of leading parts is a prefix of exactly the keys that start with those parts. Use one type at each
     position, apart from None, which sorts first; int, float and Decimal can be mixed. An enum sorts by its value.
-    A time keeps its microseconds. The first one that loses nanoseconds, as a pandas `Timestamp` can, logs a warning.
+    A time keeps its microseconds. One with nanoseconds, as a pandas `Timestamp` can have, raises InvalidArgument.
 
     Raises InvalidArgument for other types, and for NaN and infinities.
     """
@@ -180,27 +177,16 @@ def _encode_datetime(moment: datetime) -> str:
         text = msgspec.json.encode(moment)[1:-2].decode()
         return (text if "." in text else text + ".").ljust(len("2027-01-31T09:00:00.000000"), "0") + "Z"
     if getattr(moment, "nanosecond", 0):  # a Timestamp of pandas
-        _warn_of_lost_digits(moment)
+        raise InvalidArgument(
+            f"The time {moment} has nanoseconds, which a key cannot hold.",
+            hint="Use its integer of nanoseconds instead, or round it to microseconds.",
+        )
     if moment.utcoffset() is None:
         return datetime.isoformat(moment, timespec="microseconds")
     try:
         return datetime.isoformat(moment.astimezone(UTC), timespec="microseconds").removesuffix("+00:00") + "Z"
     except OverflowError:
         raise InvalidArgument(f"{moment} is outside the years 1 to 9999 in UTC.") from None
-
-
-_warned_types: set[type] = set()
-
-
-def _warn_of_lost_digits(moment: datetime) -> None:
-    """Log the first such time. `warnings.warn` would stop the programs that turn warnings into errors."""
-    if type(moment) not in _warned_types:
-        _warned_types.add(type(moment))
-        log.warning(
-            "The time %s loses its nanoseconds in a key, so different times can become one key. "
-            "Use its integer of nanoseconds instead, or round it to microseconds.",
-            moment,
-        )
 
 
 _ENCODERS: dict[str, Callable[[Any], str]] = {

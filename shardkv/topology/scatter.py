@@ -118,7 +118,7 @@ class Routes:
     each node checks that it owns the shard at the epoch in the request.
     """
 
-    __slots__ = ("addresses", "cluster_id", "evicts", "revision", "shards", "view", "writable")
+    __slots__ = ("addresses", "cluster_id", "revision", "shards", "view", "writable")
 
     def __init__(
         self,
@@ -127,10 +127,7 @@ class Routes:
         view: KeyspaceView,
         addresses: dict[str, str],
         writable: list[bytes] | None = None,
-        *,
-        evicts: bool = False,
     ) -> None:
-        self.evicts = evicts
         self.writable = None if writable is None else tuple(writable)
         """Prefixes of the keys that the client may write; None: all keys."""
         self.cluster_id = cluster_id
@@ -156,7 +153,6 @@ def build_routes_reply(topology: Topology, keyspace: str) -> RoutesReply:
         epochs=[shard.epoch for shard in view.shards],
         owners=[number_of[shard.node] for shard in view.shards],
         nodes=[(name, reachable[name].address if name in reachable else "") for name in names],
-        evicts=topology.keyspace_documents[keyspace].evicts,
     )
 
 
@@ -179,4 +175,4 @@ def parse_routes_reply(reply: RoutesReply, keyspace: str) -> Routes | None:
     if not shards or view.shards != shards or shards[0].start != _LOWEST[reply.partition]:
         raise RemoteProtocolError("The routes from a router do not cover the keyspace in order.")
     addresses = {name: address for name, address in reply.nodes if address}
-    return Routes(reply.cluster_id, reply.revision, view, addresses, reply.writable, evicts=reply.evicts)
+    return Routes(reply.cluster_id, reply.revision, view, addresses, reply.writable)

@@ -33,11 +33,10 @@ def change_size(admin: Admin, name: str, changes: dict[str, Any], *, yes: bool) 
     current = next((each for each in admin.keyspaces() if each.name == name), None)
     if current is not None and (changes["max_bytes"] or (current.max_bytes and changes["max_bytes"] is None)):
         evicts = f"Keyspace {name} at {selected_address()} will delete keys to stay within its size"
-        also = "That includes those of locks, queues and tables."
         if changes["cache"] and not current.cache:
-            confirm(f"{evicts}, and backups will leave it out. {also}", yes=yes)
+            confirm(f"{evicts}, and backups will leave it out, with any queues, tables and logs in it.", yes=yes)
         elif changes["when_full"] == "evict" and current.when_full != "evict":
-            confirm(f"{evicts}. {also}", yes=yes)
+            confirm(f"{evicts}.", yes=yes)
     changed = admin.set_size(name, **changes)
     show(plain(changed), limit_text(changed) or f"Keyspace {name} has no maximum size.")
 

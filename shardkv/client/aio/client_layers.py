@@ -53,8 +53,8 @@ class AsyncClientLayers(AsyncClientBase[Out, Value, In]):
 
         A job that fails in a worker of this object is retried after `backoff` seconds, which double each time up to
         `backoff_max`. After `max_attempts`, it becomes a dead letter; None: never. A job that is cancelled, or
-        whose worker dies of another job, uses no attempt for up to `max_interruptions` times. Default: 10, but 0 for
-        `take` and its variants if `max_attempts` is 1, so that the job runs at most once. `codec`: converts the
+        whose worker dies of another job, uses no attempt for up to `max_interruptions` times. Default: 10, but 0 if
+        `max_attempts` is 1, so that the job runs at most once. `codec`: converts the
         payloads. By default they are bytes, strings or JSON values, whatever the client's codec.
         """
         return AsyncQueue(

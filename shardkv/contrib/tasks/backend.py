@@ -38,7 +38,7 @@ class ShardKVTaskBackend(framework.BaseTaskBackend):
 
     `OPTIONS` can have:
 
-    - `location`: a URL or a list of routers. Use a keyspace that does not evict. Default: as for `Client`.
+    - `location`: a URL or a list of routers. Default: as for `Client`.
     - `prefix`: the start of the names of queues and results. Give each site and each backend its own. Default:
       `"tasks"`.
     - `result_ttl`: seconds, or a `timedelta`, for which a result stays after its task became due, started or finished.

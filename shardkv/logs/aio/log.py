@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Generic
 
 from shardkv.errors import CursorExpired, DiskFull, EntriesTrimmed, KeyspaceFull, ShardKVError
-from shardkv.layers.eviction import warn_of_eviction
 from shardkv.logs.aio.generations import BytesClient, after_refusal, last_seen
 from shardkv.logs.entries import LogEntry, Logged
 from shardkv.logs.format import LogKeys, to_position
@@ -26,8 +24,6 @@ FULL_DISK_HINT = (
     "A trim stores a mark before it deletes. First delete other keys, free space on the disk, or lower "
     "disk_reserve_bytes, and then repeat it."
 )
-
-logger = logging.getLogger("shardkv.logs")
 
 
 class AsyncLog(Generic[Logged, In]):
@@ -56,7 +52,6 @@ class AsyncLog(Generic[Logged, In]):
         After OutcomeUnknown, it was appended once or not at all.
         """
         keys, context = self._keys, self._db._layers
-        warn_of_eviction(context, logger, "log", self.name)
         generation = last_seen(context, keys)
         while True:
             prefix, conditions = keys.prefix_of(generation), keys.conditions_of(generation)

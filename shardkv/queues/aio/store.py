@@ -9,7 +9,6 @@ from collections.abc import Callable, Iterable, Sequence
 
 from shardkv.errors import ConditionFailed
 from shardkv.layers.aio import AsyncRawStore
-from shardkv.layers.eviction import warn_of_eviction
 from shardkv.queues.aio.unique import holder_for_put
 from shardkv.queues.arguments import JOBS_PER_WRITE_MAX, UniqueWhile, to_list
 from shardkv.queues.format import ALL_QUEUES, QueueKeys, StoredJob, queue_of
@@ -183,6 +182,3 @@ class AsyncQueueStore:
                     changes.append(JobChange(versions={key: row[1]}, deletes=[key]))
         if changes:
             await self.apply_each(changes)  # together, because the leases of the jobs are already running
-
-    def warn_of_eviction(self) -> None:
-        warn_of_eviction(self.db._layers, log, "queue", self.keys.name)

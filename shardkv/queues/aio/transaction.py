@@ -84,7 +84,6 @@ class AsyncTransactionQueue(Generic[Payload]):
         return holder or self._buffer(tx, changes)[0]
 
     def _buffer(self, tx: AsyncRawTransaction, changes: dict[str, JobChange]) -> list[str]:
-        self._outside.warn_of_eviction()
         with tx._step_lock:
             tx.put_many(dict(put for change in changes.values() for put in change.puts))
             tx._layers.state(AsyncJobDating).note(tx, self._keys, changes)

@@ -68,8 +68,8 @@ class Queue(Generic[Payload]):
     about 20,000 in all. If its `unique` key swallows a put, the client logs a warning.
 
     A job is interrupted if its worker was stopped, or if its lease has ended while the worker had other jobs too. It
-    returns to its place, but goes behind the other jobs if its handler has called `sys.exit`. `work` warns if
-    `max_attempts` is 1 and `max_interruptions` is not given. Only `work` runs a job alone that may kill its workers.
+    returns to its place, but goes behind the other jobs if its handler has called `sys.exit`. Only `work` runs a job
+    alone that may kill its workers.
     """
 
     def __init__(
@@ -133,7 +133,6 @@ class Queue(Generic[Payload]):
             unique=unique,
             unique_while=unique_while,
         )
-        self._store.warn_of_eviction()
         id = self._store.put_unique(*changes.popitem(), unique, unique_while)
         self._workers().taker.on_new_jobs()
         return id
@@ -144,7 +143,6 @@ class Queue(Generic[Payload]):
         Not atomic. If it fails, the error's `detail["ids"]` has the ids of the first jobs, which were certainly added.
         """
         changes = new_jobs(self._store, payloads, self._codec, delay=delay, priority=priority)
-        self._store.warn_of_eviction()
         ids, added = list(changes), 0
         for group in job_changes.in_writes(changes.values()):
             try:
@@ -251,8 +249,6 @@ class Queue(Generic[Payload]):
                 job._state = "ended"
 
         workers = self._workers()
-        self._store.warn_of_eviction()
-        policy = self._policy.for_take(wanted)
         deletes = job_changes.removals(self._keys, [job._stored for job in finish])
         take = workers.taker.take(wanted, self._policy, deletes=deletes, on_deleted=on_finished)
         jobs: list[QueueJob[Payload]] = [
@@ -260,7 +256,7 @@ class Queue(Generic[Payload]):
                 job,
                 payload,
                 workers,
-                policy=policy,
+                policy=self._policy,
                 codec=self._codec,
                 lease_s=wanted.lease_s,
                 leased_at=take.leased_at,

@@ -63,12 +63,11 @@ class QueueTaker:
         `deletes`: for the same write. If one has another version, it raises ConditionFailed, and takes nothing.
         """
         has_swept = self._sweep_if_due(policy, is_last_chance=False)
-        own_policy = policy.for_take(wanted)  # not for the sweep, which also finds the jobs of `work`
-        take = self._look(wanted, own_policy, deletes, on_deleted)
+        take = self._look(wanted, policy, deletes, on_deleted)
         if not (take.jobs or wanted.wait_s or has_swept):
             self._sweep_if_due(policy, is_last_chance=True)
             if self.wake_at <= time.monotonic():
-                take = self._look(wanted, own_policy, {}, on_deleted)
+                take = self._look(wanted, policy, {}, on_deleted)
         return take
 
     def _look(

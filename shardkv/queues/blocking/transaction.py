@@ -80,7 +80,6 @@ class TransactionQueue(Generic[Payload]):
         return holder or self._buffer(tx, changes)[0]
 
     def _buffer(self, tx: RawTransaction, changes: dict[str, JobChange]) -> list[str]:
-        self._outside.warn_of_eviction()
         with tx._step_lock:
             tx.put_many(dict(put for change in changes.values() for put in change.puts))
             tx._layers.state(JobDating).note(tx, self._keys, changes)

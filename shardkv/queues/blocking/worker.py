@@ -84,10 +84,6 @@ class QueueWorker:
     # The supervisor
 
     def run(self) -> None:
-        for queue in self._queues:
-            if queue._policy.takes_once:
-                hint = "Pass max_interruptions=0 to db.queue for at most one run, or 10 to allow more."
-                log.warning("interrupted_jobs_run_again queue=%r hint=%r", queue.name, hint)
         stop = self._options.stop
         with termination() if stop is None else nullcontext(stop) as flag:
             try:

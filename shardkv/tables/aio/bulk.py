@@ -33,11 +33,6 @@ _TRY_FEWER = BatchTooLarge, TransactionConflict
 Repair = Callable[[dict[str, Any]], dict[str, Any]]
 
 
-async def _put_step(tx: AsyncRawTransaction, table: TableSchema[Any], puts: list[RecordPut]) -> None:
-    tx._layers.is_divisible = True  # so records that are too large together keep their unknown fields
-    await put_records(tx, table, puts)
-
-
 async def load_records(
     store: AsyncRawStore,
     table: TableSchema[Record],
@@ -56,7 +51,7 @@ async def load_records(
         while puts := puts or plan_puts(table, islice(remaining, size), ttl, LOAD_BYTES):
             step = puts[:size]
             try:
-                await store.transact(_put_step, table, step)
+                await store.transact(put_records, table, step)
             except _TRY_FEWER:
                 if len(step) == 1:
                     raise
@@ -172,7 +167,7 @@ class AsyncTableMigration(Generic[Record]):
         found = await tx.get_many(self._table.records_among(keys))
         old = {key: data for key, data in found.items() if data is not None}
         puts = [put for key, data in old.items() if (put := self._put_for(key, data)).data != data]
-        await _put_step(tx, self._table, puts)
+        await put_records(tx, self._table, puts)
         new = await tx.get_many(list(old))
         state = msgspec.structs.replace(state, next=keys[-1] + b"\0")
         tx.put(self._key, msgspec.json.encode(state))

@@ -20,7 +20,6 @@ from msgspec.structs import replace
 from shardkv.errors import AuthError, ConditionFailed, KeyspaceFull
 from shardkv.layers.aio import AsyncRawStore, AsyncRawTransaction
 from shardkv.layers.contexts import bookkeeping
-from shardkv.layers.eviction import warn_of_eviction
 from shardkv.tables.definition import TableDefinition, encode_definition, parse_definition
 from shardkv.tables.fences import all_fences, fence_beside, fence_prefix
 from shardkv.tables.history import KnownReading, ReadingState
@@ -63,10 +62,6 @@ def _new_copy(definition: TableDefinition, data: bytes, version: int) -> Definit
 
 class _Copies(dict[str, DefinitionCopy]):
     """The copies that a store has, or that an attempt writes by, by the name of their table."""
-
-
-class _Warned(set[tuple[str, str]]):
-    """The tables and indexes of which a store has warned."""
 
 
 class _Unlisted(set[tuple[str, str]]):
@@ -279,9 +274,6 @@ async def definition_for_writes(
             table.require_key(copy.definition)
         if not _is_listed(store, table, copy) and not _is_listed(store, table, copy_in(store, table) or copy):
             await stored_copy(store, table)
-    for name in copy.plan_for(table).unenforced:
-        _warn_of_unenforced(store, table, name)
-    warn_of_eviction(store._layers, log, "table", table.name)
     return copy
 
 
@@ -312,11 +304,3 @@ async def _guarded_copy(
         if latest.data == copy.data:  # the fence is missing, as after an import from an engine
             return latest, table.keys.definition, latest.version
         copy = latest
-
-
-def _warn_of_unenforced(store: AsyncRawStore, table: TableSchema[Any], name: str) -> None:
-    """Log, once for each client, that a program relies on a unique index that writes do not check."""
-    warned = store._layers.state(_Warned)
-    if (table.name, name) not in warned:
-        warned.add((table.name, name))
-        log.warning("The unique index %s of the table %s is not enforced: see add_index.", name, table.name)

@@ -33,11 +33,6 @@ _TRY_FEWER = BatchTooLarge, TransactionConflict
 Repair = Callable[[dict[str, Any]], dict[str, Any]]
 
 
-def _put_step(tx: RawTransaction, table: TableSchema[Any], puts: list[RecordPut]) -> None:
-    tx._layers.is_divisible = True  # so records that are too large together keep their unknown fields
-    put_records(tx, table, puts)
-
-
 def load_records(
     store: RawStore,
     table: TableSchema[Record],
@@ -56,7 +51,7 @@ def load_records(
         while puts := puts or plan_puts(table, islice(remaining, size), ttl, LOAD_BYTES):
             step = puts[:size]
             try:
-                store.transact(_put_step, table, step)
+                store.transact(put_records, table, step)
             except _TRY_FEWER:
                 if len(step) == 1:
                     raise
@@ -170,7 +165,7 @@ class TableMigration(Generic[Record]):
         found = tx.get_many(self._table.records_among(keys))
         old = {key: data for key, data in found.items() if data is not None}
         puts = [put for key, data in old.items() if (put := self._put_for(key, data)).data != data]
-        _put_step(tx, self._table, puts)
+        put_records(tx, self._table, puts)
         new = tx.get_many(list(old))
         state = msgspec.structs.replace(state, next=keys[-1] + b"\0")
         tx.put(self._key, msgspec.json.encode(state))

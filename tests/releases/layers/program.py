@@ -1,14 +1,12 @@
 """A program of any release: `program.py ADDRESS KEYSPACE`. Each line of input is `[call, arguments]`.
 
-It answers with a line that has `result`, the class of an `error` of shardkv, and the warnings that were `logged`.
+It answers with a line that has `result`, and the class and `message` of an `error` of shardkv.
 """
 
 import json
-import logging
 import sys
 from dataclasses import field, make_dataclass
 from functools import cache
-from logging.handlers import BufferingHandler
 
 import msgspec
 
@@ -67,18 +65,15 @@ CALLS = {call.__name__: call for call in (table_put, table_update, table_migrate
 
 
 def main(address, keyspace):
-    log = BufferingHandler(sys.maxsize)
-    logging.getLogger("shardkv").addHandler(log)
     with Client(address, keyspace=keyspace, timeout=60) as db:
         for line in sys.stdin:
             call, arguments = json.loads(line)
-            answer = {"result": None, "error": None}
+            answer = {"result": None, "error": None, "message": ""}
             try:
                 answer["result"] = CALLS[call](db, **arguments)
             except ShardKVError as error:
-                answer["error"] = type(error).__name__
-            print(json.dumps(answer | {"logged": [record.getMessage() for record in log.buffer]}), flush=True)
-            log.flush()
+                answer |= {"error": type(error).__name__, "message": error.message}
+            print(json.dumps(answer), flush=True)
 
 
 if __name__ == "__main__":

@@ -16,7 +16,7 @@ COMMITS = {"0.4.0": FIFTH, "0.5.0": SIXTH}
 class Answer(NamedTuple):
     result: Any
     error: str | None
-    logged: list[str]
+    message: str
 
 
 class ReleasedProgram:

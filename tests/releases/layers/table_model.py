@@ -67,7 +67,7 @@ class TableModel:
     def finish(self):
         for name in self._programs:
             self._query(name, draw_model(self._rng) | {"forbids": False}, self._stored())
-        assert {"kept", "erased as asked", "erased by an old release", "logged"} <= self.seen.keys(), self.seen
+        assert {"kept", "erased as asked", "erased by an old release", "refused to lose"} <= self.seen.keys(), self.seen
 
     def _stored(self):
         return {(record := json.loads(value))["id"]: record for _, value in self._db.scan(prefix="orders:a")}
@@ -114,7 +114,9 @@ class TableModel:
         context = name, call, model, arguments, answer, before, after
         if answer.error:
             assert after == before or call == "table_migrate", context
-            if name == TODAY and not model["options"]:
+            if name == TODAY and "would lose the fields" in answer.message:
+                self.seen["refused to lose"] += 1
+            elif name == TODAY and not model["options"]:
                 assert self._programs["0.5.0"].call(call, model=model, **arguments).error, context
                 self.seen["refused like 0.5.0"] += 1
             return
@@ -125,11 +127,11 @@ class TableModel:
             skus = {None, *(line["sku"] for line in changes.get("lines", record["lines"]))}
             for (path, sku), value in facts_in(before.get(number, {})).items():
                 if sku in skus and (path, sku) not in facts_in(changes) and (number in given or not given):
-                    verdict = self._verdict(name, model, answer, number, path, value, facts.get((path, sku)))
+                    verdict = self._verdict(name, model, path, value, facts.get((path, sku)))
                     assert verdict, (path, sku, *context)
                     self.seen[verdict] += 1
 
-    def _verdict(self, name, model, answer, number, path, old, new):
+    def _verdict(self, name, model, path, old, new):
         """Return why a value that a call did not set may be as it is now; None if it may not."""
         options = model["options"]
         if path in paths_of(model):
@@ -138,7 +140,4 @@ class TableModel:
             return "erased as asked" if new is None else None
         if new == old:
             return "kept"
-        if name != TODAY:
-            return "erased by an old release"
-        is_logged = any(f"'orders:a{number}#' loses" in line and repr(path) in line for line in answer.logged)
-        return "logged" if is_logged and new is None else None
+        return None if name == TODAY else "erased by an old release"

@@ -67,7 +67,7 @@ def test_jobs_run_side_by_side_and_end_as_their_handler_does(db, caplog):
         queue.put_many(["return", "raise", "release", "commit"])
         until(lambda: numbers(queue) == (0, 1, 0, 1))
     assert queue.dead_letters()[0].error.startswith("KeyError: 'broken'")
-    assert [record.getMessage().split()[0] for record in caplog.records] == ["interrupted_jobs_run_again", "job_failed"]
+    assert [record.getMessage().split()[0] for record in caplog.records] == ["job_failed"]
 
 
 @pytest.mark.blocking_only
@@ -96,7 +96,7 @@ def test_no_job_starts_once_the_stop_is_set(engine, monkeypatch):
 
 
 def test_a_job_that_outlasts_the_grace_period_returns_with_its_attempt(engine):
-    queue = engine.queue("q", max_attempts=1)
+    queue = engine.queue("q", max_attempts=1, max_interruptions=1)
     queue.put("job")
     stop, done = threading.Event(), threading.Event()
     queue.work(lambda job: stop.set() or done.wait(WAIT_S), stop=stop, grace=0.01)
@@ -105,8 +105,17 @@ def test_a_job_that_outlasts_the_grace_period_returns_with_its_attempt(engine):
     assert (job.attempt, job.interruptions) == (1, 1)
 
 
-def test_a_job_of_work_with_one_attempt_returns_after_its_lease_whoever_reclaims_it(engine):
+def test_an_interrupted_job_of_work_with_one_attempt_does_not_run_again(engine):
     queue = engine.queue("q", max_attempts=1)
+    queue.put("job")
+    stop, done = threading.Event(), threading.Event()
+    queue.work(lambda job: stop.set() or done.wait(WAIT_S), stop=stop, grace=0.01)
+    done.set()
+    assert numbers(queue) == (0, 0, 0, 1)
+
+
+def test_a_job_of_work_with_one_attempt_returns_after_its_lease_if_interruptions_are_allowed(engine):
+    queue = engine.queue("q", max_attempts=1, max_interruptions=10)
     queue.put("job")
     started, done = threading.Event(), threading.Event()
     with working(queue.work, lambda job: started.set() or done.wait(WAIT_S)):
@@ -386,7 +395,7 @@ def test_bad_arguments_are_refused_before_a_job_is_taken(engine, arguments, mess
 
 async def test_tasks_are_cancelled_at_their_time_limit_and_with_their_worker(shared_cluster, keyspace, connect):
     async with AsyncClient(shared_cluster.address, keyspace=keyspace, timeout=60) as db:
-        queue, started, cancelled = db.queue("q", max_attempts=1), asyncio.Queue(), asyncio.Queue()
+        queue, started, cancelled = db.queue("q", max_attempts=1, max_interruptions=1), asyncio.Queue(), asyncio.Queue()
 
         async def handle(job):
             started.put_nowait(job.payload)

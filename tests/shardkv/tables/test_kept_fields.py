@@ -2,6 +2,7 @@
 
 import json
 import pickle
+import re
 from dataclasses import dataclass, field, make_dataclass
 from uuid import UUID, uuid4
 
@@ -9,7 +10,7 @@ import msgspec
 import pytest
 from pydantic import AliasChoices, BaseModel, Field, model_validator
 
-from shardkv import Client, InvalidArgument, Table
+from shardkv import BatchTooLarge, Client, InvalidArgument, Table, TableMismatch
 from shardkv.tables.blocking import writes
 from tests.shardkv.tables.users import open_table
 
@@ -100,18 +101,23 @@ def test_a_key_that_repair_deletes_stays_if_an_index_would_miss_the_record_witho
     assert stored(engine) == {"id": 1, "phone": "1", "token": str(record.token)}
 
 
-def test_an_ambiguous_list_loses_only_its_own_fields_and_logs_that(db, caplog):
-    open_table(db, Order).update(1, lines=[Line("b", 5)])
-    assert stored(db) == STORED | {"lines": [{"sku": "b", "count": 5}]}
-    assert "The record 't:a1#' loses the fields ['lines.note']" in caplog.text
+def refused_to_lose(*names):
+    return pytest.raises(TableMismatch, match=re.escape(f"removed={list(names)}"))
 
 
-@pytest.mark.parametrize(("skus", "notes"), [("ba", ["B", "A"]), ("b", ["B"]), ("bc", ["B", None])])
-def test_a_new_default_in_items_does_not_confuse_them(db, caplog, skus, notes):
+def test_an_ambiguous_list_loses_its_fields_only_if_they_are_removed(db):
+    with refused_to_lose("lines.note"):
+        open_table(db, Order).update(1, lines=[Line("b", 5)])
+    assert stored(db) == STORED
+    open_table(db, Order, removed=["lines.note"]).update(1, lines=[Line("b", 5)])
+    assert stored(db)["lines"] == [{"sku": "b", "count": 5}] and "fax" in stored(db)
+
+
+@pytest.mark.parametrize(("skus", "notes"), [("ba", ["B", "A"]), ("b", ["B"])])
+def test_a_new_default_in_items_does_not_confuse_them(db, skus, notes):
     line = make_dataclass("Priced", [("price", int, 0)], bases=(Line,))
     open_table(db, make_dataclass("Cart", [("id", int), ("lines", list[line])])).update(1, lines=[*map(line, skus)])
     assert [each.get("note") for each in stored(db)["lines"]] == notes
-    assert ("loses" in caplog.text) == (None in notes)
 
 
 def test_the_items_of_a_renamed_list_keep_their_fields(db):
@@ -123,10 +129,12 @@ def test_the_items_of_a_renamed_list_keep_their_fields(db):
     assert stored(db)["items"] == [A, B] and "lines" not in stored(db)
 
 
-def test_a_type_that_forbids_unknown_fields_still_replaces_a_record(db, caplog):
+def test_a_type_that_forbids_unknown_fields_erases_them_only_if_asked(db):
     strict = msgspec.defstruct("Strict", [("id", int)], forbid_unknown_fields=True)
-    open_table(db, strict).put(strict(1))
-    assert stored(db) == {"id": 1} and "loses the fields ['fax', 'invoice', 'lines', 'returns']" in caplog.text
+    with refused_to_lose("fax", "invoice", "lines", "returns"):
+        open_table(db, strict).put(strict(1))
+    open_table(db, strict, drop_unknown=True).put(strict(1))
+    assert stored(db) == {"id": 1}
 
 
 def test_an_extra_field_that_is_deleted_or_removed_does_not_return(db):
@@ -158,7 +166,7 @@ def test_removed_also_erases_extra_fields_that_the_record_brings_along(db, drop_
     assert stored(db).keys() == {"id", "lines", "returns", "invoice"} and "note" not in stored(db)["lines"][0]
 
 
-def test_a_former_name_does_not_override_a_new_value(db, caplog):
+def test_a_former_name_does_not_override_a_new_value(db):
     class Phoned(BaseModel):
         id: int
         phone: str
@@ -168,34 +176,34 @@ def test_a_former_name_does_not_override_a_new_value(db, caplog):
         def from_fax(cls, found):
             return found | {"phone": found["fax"]} if "fax" in found else found
 
-    orders = open_table(db, Phoned)
+    with refused_to_lose("fax"):
+        open_table(db, Phoned).update(1, phone="2")
+    orders = open_table(db, Phoned, removed="fax")
     orders.update(1, phone="2")
-    assert orders.get(1).phone == "2" and "invoice" in stored(db) and "loses the fields ['fax']" in caplog.text
+    assert orders.get(1).phone == "2" and "invoice" in stored(db)
 
 
-def test_a_kept_field_does_not_make_a_record_too_large(db, caplog, monkeypatch):
+def test_a_kept_field_does_not_make_a_record_too_large(db, monkeypatch):
     monkeypatch.setattr("shardkv.tables.kept_fields.DEFAULT_LIMITS", make_dataclass("Limits", ["value_bytes_max"])(40))
-    open_table(db, make_dataclass("Bare", [("id", int)])).update(1)
-    assert (
-        stored(db) == {"id": 1, "fax": "1", "invoice": "R"} and "loses the fields ['lines', 'returns']" in caplog.text
-    )
+    with refused_to_lose("lines", "returns"):
+        open_table(db, make_dataclass("Bare", [("id", int)])).update(1)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("in_transaction", [False, True])
-def test_kept_fields_do_not_make_a_batch_too_large_and_a_load_keeps_them(options, caplog, in_transaction):
+def test_kept_fields_count_toward_a_transaction_and_a_load_divides_them(options, in_transaction):
     bare = make_dataclass("Bare", [("id", int)])
     with Client(**options, timeout=60) as client:
         for number in 1, 2, 3:
             client.put(f"t:a{number}#", json.dumps({"id": number, "photo": "x" * 12_000_000}))
         open_table(client, bare).load(map(bare, (1, 2, 3)))
-        assert "photo" in stored(client) and "loses" not in caplog.text
         table = Table("t", bare, key="id")
-        if in_transaction:
-            client.transact(lambda tx: [tx.table(table).put(bare(number)) for number in (1, 2, 3)])
-        else:
-            client.table(table).put_many(map(bare, (1, 2, 3)))
-        assert stored(client) == {"id": 1} and "'t:a1#' loses the fields ['photo']" in caplog.text
+        with pytest.raises(BatchTooLarge):
+            if in_transaction:
+                client.transact(lambda tx: [tx.table(table).put(bare(number)) for number in (1, 2, 3)])
+            else:
+                client.table(table).put_many(map(bare, (1, 2, 3)))
+        assert "photo" in stored(client)
 
 
 def test_only_the_first_put_with_an_unknown_field_reads_the_definition(options, monkeypatch):

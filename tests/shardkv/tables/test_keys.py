@@ -109,11 +109,10 @@ def test_a_damaged_key_is_refused_or_is_the_key_of_other_parts():
         assert encode_key(*parts) == damaged
 
 
-def test_the_first_time_that_loses_digits_is_logged(caplog):
+def test_a_time_that_would_lose_digits_is_refused():
     class Timestamp(datetime):  # as that of pandas
         nanosecond = property(lambda self: self.day - 1)
 
-    for day in (1, 2, 3):
-        assert encode_key(Timestamp(2027, 1, day)) == encode_key(datetime(2027, 1, day))
-    (message,) = caplog.messages
-    assert "2027-01-02 00:00:00 loses its nanoseconds" in message
+    assert encode_key(Timestamp(2027, 1, 1)) == encode_key(datetime(2027, 1, 1))
+    with pytest.raises(InvalidArgument, match="has nanoseconds"):
+        encode_key(Timestamp(2027, 1, 2))

@@ -114,7 +114,7 @@ def stored(engine):
 def test_a_put_keeps_what_the_type_lacks(engine, caplog, annotation, value):
     table = table_with(engine, annotation, value)
     table.put(table.get(1))
-    assert stored(engine) == value and "keeps fields" in caplog.text and "loses" not in caplog.text
+    assert stored(engine) == value and "keeps fields" in caplog.text
 
 
 @pytest.mark.parametrize(
@@ -125,20 +125,22 @@ def test_a_put_keeps_what_the_type_lacks(engine, caplog, annotation, value):
         (Circle | Label, ["Circle", 1, "red", "thin"], Label(Line("a"), 2), ["Label", {"sku": "a"}, 2]),
     ],
 )
-def test_elements_stay_with_their_own_array(engine, caplog, annotation, old, given, new):
+def test_elements_stay_with_their_own_array(engine, annotation, old, given, new):
     table_with(engine, annotation, old).update(1, value=given)
-    assert stored(engine) == new and "loses" not in caplog.text
+    assert stored(engine) == new
 
 
-def test_a_named_tuple_that_would_reject_an_element_logs_its_loss(engine, caplog):
+def test_a_named_tuple_that_would_reject_an_element_refuses_the_put(engine):
     table = table_with(engine, Pair, [1, LINE, "extra"])
-    table.put(table._declaration.record_type(1, Pair(2, Line("a"))))
-    assert stored(engine) == [2, LINE] and "loses the fields ['value.2']" in caplog.text
+    with pytest.raises(InvalidArgument, match=r"lose the fields \['value.2'\]"):
+        table.put(table._declaration.record_type(1, Pair(2, Line("a"))))
 
 
-def test_removed_takes_positions_and_no_element_moves_up(engine, caplog):
-    table_with(engine, Point, [1, 2, 3, 4, 5], removed="value.3").update(1)
-    assert stored(engine) == [1, 2, 3] and "loses the fields ['value.4']" in caplog.text
+def test_removed_takes_positions_and_no_element_moves_up(engine):
+    with pytest.raises(InvalidArgument, match=r"lose the fields \['value.4'\]"):
+        table_with(engine, Point, [1, 2, 3, 4, 5], removed="value.3").update(1)
+    table_with(engine, Point, [1, 2, 3, 4, 5], removed=["value.3", "value.4"]).update(1)
+    assert stored(engine) == [1, 2, 3]
     with pytest.raises(InvalidArgument, match="lacks"):
         Table("t", record_type(Point), key="id", removed="value.1")
 
@@ -148,10 +150,11 @@ def test_the_history_gets_only_the_fields_that_0_5_0_sees(annotation):
     assert schema_of(Table("t", record_type(annotation), key="id")).paths.keys() == {"id", "value"}
 
 
-def test_a_put_is_not_refused_for_fields_that_0_5_0_did_not_see(engine, caplog):
+def test_a_put_does_not_erase_fields_that_the_history_lacks(engine):
     strict = pydantic.create_model("Strict", __config__={"extra": "forbid"})
     earlier = pydantic.create_model("Earlier", id=int, value=strict)
     later = pydantic.create_model("Later", id=int, value=pydantic.create_model("Noted", note=(str, "")))
-    for kind, value in (earlier, {}), (later, {"note": "new"}), (earlier, {}):
+    for kind, value in (earlier, {}), (later, {"note": "new"}):
         open_table(engine, kind).put(kind(id=1, value=value))
-    assert stored(engine) == {} and "loses the fields ['value.note']" in caplog.text
+    with pytest.raises(InvalidArgument, match=r"lose the fields \['value.note'\]"):
+        open_table(engine, earlier).put(earlier(id=1, value={}))
