@@ -43,18 +43,19 @@ class UserCalls:
         """Make the previous password of a user invalid, also on open connections."""
         self._change_user("rotate_user", name=name, credential=None)
 
-    def grant(self, name: str, right: str, *, keyspace: str | None = None, prefix: Text = b"") -> None:
+    def grant(self, name: str, right: str, *, keyspace: str | None = None, prefix: Text | None = None) -> None:
         """Give a user a right: "read" or "write" on keys, or "monitor", "backup" or "admin" on the cluster.
 
         `keyspace`: by default that of the URL, or else "default". `prefix`: cover only the keys that start with it.
+        Omit it for all keys: an empty one raises InvalidArgument.
         """
         keyspace = self._keyspace_of(right, keyspace)
-        self._change_user("grant", name=name, right=right, keyspace=keyspace, prefix=to_column([prefix], "prefix")[0])
+        self._change_user("grant", name=name, right=right, keyspace=keyspace, prefix=_to_prefix(prefix))
 
-    def revoke(self, name: str, right: str, *, keyspace: str | None = None, prefix: Text = b"") -> None:
+    def revoke(self, name: str, right: str, *, keyspace: str | None = None, prefix: Text | None = None) -> None:
         """Undo the `grant` with the same arguments. Raises InvalidArgument if there was none."""
         keyspace = self._keyspace_of(right, keyspace)
-        self._change_user("revoke", name=name, right=right, keyspace=keyspace, prefix=to_column([prefix], "prefix")[0])
+        self._change_user("revoke", name=name, right=right, keyspace=keyspace, prefix=_to_prefix(prefix))
 
     def _keyspace_of(self, right: str, keyspace: str | None) -> str | None:
         return self._target.narrowed(keyspace) if right in DATA_RIGHTS else keyspace
@@ -71,3 +72,11 @@ class UserCalls:
             self._connection.change(command, arguments, None, dict[str, Any])
         except OutcomeUnknown as error:
             raise OutcomeUnknown(error.message, hint="Check with `shardkv user list`.") from None
+
+
+def _to_prefix(prefix: Text | None) -> bytes:
+    if prefix is None:
+        return b""
+    if not (encoded := to_column([prefix], "prefix")[0]):
+        raise InvalidArgument("The prefix is empty, which would mean all keys.", hint="If you mean that, omit it.")
+    return encoded

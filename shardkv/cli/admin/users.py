@@ -37,7 +37,8 @@ _grant_arguments = combined(
 def user() -> None:
     """Add users, and grant or revoke their rights.
 
-    Clients must log in once the cluster requires it: see `shardkv cluster up --secure` and docs/security.md.
+    Other accounts than the cluster's own and root must log in, and so must all clients after `cluster up --secure`. See
+    docs/security.md.
 
     \b
     Example:
@@ -133,7 +134,7 @@ def grant(admin: Admin, name: str, right: str, keyspace: str | None, prefix: str
       shardkv user grant shop write --keyspace orders --prefix eu:
       shardkv user grant prometheus monitor
     """
-    admin.grant(name, right, keyspace=_selected(right, keyspace), prefix=os.fsencode(prefix or ""))
+    admin.grant(name, right, keyspace=_selected(right, keyspace), prefix=_encoded(prefix))
     _show_grant("Granted to", name, right, keyspace, prefix)
 
 
@@ -147,7 +148,7 @@ def revoke(admin: Admin, name: str, right: str, keyspace: str | None, prefix: st
     Example:
       shardkv user revoke shop write --keyspace orders --prefix eu:
     """
-    admin.revoke(name, right, keyspace=_selected(right, keyspace), prefix=os.fsencode(prefix or ""))
+    admin.revoke(name, right, keyspace=_selected(right, keyspace), prefix=_encoded(prefix))
     _show_grant("Revoked from", name, right, keyspace, prefix)
 
 
@@ -169,6 +170,10 @@ def list_users(admin: Admin) -> None:
 def _selected(right: str, keyspace: str | None) -> str | None:
     """Return the keyspace of a grant. A right on the cluster has none, so `Admin` refuses --keyspace for it."""
     return selected_routers().keyspace if right in DATA_RIGHTS else keyspace
+
+
+def _encoded(prefix: str | None) -> bytes | None:
+    return None if prefix is None else os.fsencode(prefix)
 
 
 def _read_password() -> str:

@@ -105,7 +105,7 @@ class NarrowUser(OperatingSolo):
             right, keyspace, prefix = grant = rng.choice(sorted(broad or self._grants, key=str) if revokes else GRANTS)
             self._changed_at = scheduler.peek()
             self._earlier_writable.append(tuple(self._prefixes("write", KEYSPACE)))
-            (self.admin.revoke if revokes else self.admin.grant)(NAME, right, keyspace=keyspace, prefix=prefix)
+            (self.admin.revoke if revokes else self.admin.grant)(NAME, right, keyspace=keyspace, prefix=prefix or None)
             (self._grants.remove if revokes else self._grants.add)(grant)
 
     def _rotate(self):
