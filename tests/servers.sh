@@ -43,6 +43,8 @@ from_debian etcd etcd-server
 from_debian promtool prometheus
 from_debian redis-server redis-server
 from_debian nc netcat-openbsd
+from_debian fish fish
+from_debian zsh zsh
 if [ "${1:-}" = --long ]; then
     from_debian chromium chromium
     from_debian curl curl

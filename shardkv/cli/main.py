@@ -59,7 +59,7 @@ COMMANDS = {
     "meta": ("shardkv.cli.admin.meta:meta", "Run a metadata process, or rebuild its data."),
     "node": ("shardkv_node.__main__:node", "Run a single storage node."),
     "router": ("shardkv_router.__main__:router", "Run a single router."),
-    "completion": ("shardkv.cli.options:completion", "Set up completion for bash, zsh or fish."),
+    "completion": ("shardkv.cli.completion:completion", "Set up completion for bash, zsh or fish."),
     "store": ("shardkv_node.offline.store_command:store", "Inspect, verify, repair and compact a store offline."),
 }
 """The location of each command, as `module:function`, and its line in `shardkv --help`."""
@@ -173,6 +173,10 @@ def cli(ctx: click.Context, router: str | None, keyspace: str | None) -> None:
 def main(arguments: list[str] | None = None, *, obj: dict[str, Any] | None = None) -> int:
     """Run a command line and return the exit code. `obj`: the session, for a line of `shardkv shell`."""
     closed_stdout = replace_closed_streams()
+    if instruction := os.environ.get("_SHARDKV_COMPLETE"):
+        from shardkv.cli.completion import answer
+
+        return answer(cli, instruction)
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="surrogateescape")  # a path that is not UTF-8 is printed as it is
     try:
@@ -184,7 +188,8 @@ def main(arguments: list[str] | None = None, *, obj: dict[str, Any] | None = Non
                 hint=f"To discard the output, redirect it to {os.devnull}.",
             )
     except click.ClickException as error:
-        error.show()
+        error.show(shown := io.StringIO())
+        echo(shown.getvalue(), err=True, nl=False)  # it may quote stored text
         return USAGE if isinstance(error, click.UsageError) else error.exit_code
     except (click.Abort, KeyboardInterrupt) as error:
         click.echo(f"Interrupted. {error.__cause__ or error}".rstrip(), err=True)

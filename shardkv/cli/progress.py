@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Self
 
 import click
 
+from shardkv.cli.terminal import escaped
 from shardkv.rates import RecentRate, progress_text
 
 if TYPE_CHECKING:
@@ -90,6 +91,7 @@ class ProgressBar:
 
     def print(self, text: str) -> None:
         """Print a line to stderr, above the bar."""
+        text = escaped(text)  # it may quote stored text
         if self._bar is not None:
             self._bar.console.print(text, markup=False, highlight=False, soft_wrap=True)
         else:

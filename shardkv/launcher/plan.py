@@ -21,7 +21,7 @@ from shardkv.platform.extras import require_extras
 from shardkv.platform.interpreter import python_executable
 from shardkv.server.config import ClusterSection, Config, load_config
 from shardkv.transport.address import format_address, is_loopback
-from shardkv.units import counted
+from shardkv.units import counted, printable
 
 META = "meta"
 WEB = "web"
@@ -202,8 +202,8 @@ def _meta(plan: ClusterPlan) -> ProcessSpec:
     arguments += ["--nodes", str(file.nodes), "--partition", file.partition, "--shards", str(file.shards)]
     if file.replicas > 1:
         arguments += ["--replicas", str(file.replicas)]
-    for key in file.split_at:
-        arguments += ["--split-at", key]
+    printed = [printable(key.encode()) for key in file.split_at]  # an argument cannot contain a zero byte
+    arguments += [word for key in printed for word in ("--split-at", key)] + ["--escaped"] * (printed != file.split_at)
     return _spec(plan, META, "meta", ["shardkv", "meta", "run"], arguments)
 
 

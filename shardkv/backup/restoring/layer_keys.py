@@ -5,7 +5,6 @@ A whole keyspace needs none of this: a backup has whole transactions, and worker
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import TYPE_CHECKING
@@ -15,6 +14,7 @@ from shardkv.queues.format import ALL_QUEUES, QueueKeys, queue_of
 from shardkv.tables.definition import TableKeys, parse_definition
 from shardkv.tables.schema import NAME
 from shardkv.topology.remedies import Advice
+from shardkv.units import key_option
 
 if TYPE_CHECKING:
     from shardkv.client.blocking.client import Client
@@ -61,8 +61,8 @@ class RestoredLayers:
             )
         queue, bracket, rest = self._prefix.partition(b"}:")
         if queue.startswith(ALL_QUEUES) and rest:
-            whole = shlex.quote((queue + bracket).decode(errors="replace"))
+            whole = key_option("--prefix", queue + bracket)
             yield Advice(
                 "The prefix has only some keys of a queue, so its jobs may lack their payloads, or exist twice. "
-                f"To put back the whole queue, repeat the command with `--prefix {whole} {keyspace}`."
+                f"To put back the whole queue, repeat the command with `{whole} {keyspace}`."
             )

@@ -20,8 +20,9 @@ from shardkv.cli.admin.backup_progress import running, when_unlocked
 from shardkv.cli.admin.restore import run_restore
 from shardkv.cli.admin_options import plain, size_text, with_admin
 from shardkv.cli.ending_signals import unwinding_on_signals
+from shardkv.cli.key_arguments import key_options
 from shardkv.cli.options import (
-    BYTES,
+    KEY,
     SECONDS,
     confirm,
     json_option,
@@ -181,7 +182,7 @@ def unfollow(admin: Admin, /, location: str | None, key_file: str | None, yes: b
 @click.option("--lost", is_flag=True, help="After an accepted loss, put back the lost keys, and keep all later writes.")
 @click.option(
     "--prefix",
-    type=BYTES,
+    type=KEY,
     help="Put back only the keys with this prefix, and delete those that did not exist.",
 )
 @click.option("--dry-run", is_flag=True, help="Only count the keys that would change.")
@@ -197,6 +198,7 @@ def unfollow(admin: Admin, /, location: str | None, key_file: str | None, yes: b
 @click.option("--settings", is_flag=True, help="Also apply the saved `cluster settings`.")
 @click.option("--try-anyway", is_flag=True, help="Only warn if it does not seem to fit. A full disk stops all writes.")
 @rate_option
+@key_options
 @yes_option
 @quiet_option
 @json_option()

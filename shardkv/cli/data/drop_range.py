@@ -5,14 +5,14 @@ Invariant: it drops nothing without a confirmation or --yes, and reads only a bo
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 import click
 
 from shardkv.cli.admin_options import follow_job
-from shardkv.cli.data.ranges import FLAGS, bounds_text
+from shardkv.cli.data.ranges import bounds_text, check_named_bounds
+from shardkv.cli.key_arguments import key_options
 from shardkv.cli.options import (
     KEY,
     ClientOptions,
@@ -25,7 +25,7 @@ from shardkv.cli.options import (
 )
 from shardkv.errors import AuthError, TryAgain
 from shardkv.limits import DEFAULT_LIMITS
-from shardkv.wire.checks import check_bounded, check_droppable, limited_to, to_bounds
+from shardkv.wire.checks import check_droppable, limited_to, to_bounds
 
 if TYPE_CHECKING:
     from shardkv.client.blocking.client import Client
@@ -47,6 +47,7 @@ CONSEQUENCES = (
 @click.option("--all", "is_open", is_flag=True, help="Allow a range without STOP, or with an empty START.")
 @click.option("--force", is_flag=True, help="Do not wait for absent replicas, which must then copy their shards again.")
 @click.option("--no-wait", is_flag=True, help="Return immediately; follow with `shardkv job watch ID`.")
+@key_options
 @yes_option
 @json_option()
 @with_target
@@ -90,9 +91,7 @@ def drop_range(
 
     keys = to_bounds(start, stop, prefix, DEFAULT_LIMITS)
     check_droppable(*keys)
-    stop_text = None if stop is None else os.fsdecode(stop)
-    prefix_text = None if prefix is None else os.fsdecode(prefix)
-    check_bounded(os.fsdecode(start), stop_text, prefix_text, open_wanted=is_open, **FLAGS)
+    check_named_bounds(start, stop, prefix, open_wanted=is_open)
     with target.client() as db:
         warnings = [*_layer_warnings(db, *keys)]
     what = f"{'Dropping' if yes else 'This would drop'} all keys{bounds_text(start, stop, prefix)} in {target}."

@@ -26,8 +26,9 @@ import click
 from shardkv.cli.data.export_snapshot import export_source, snapshot_option
 from shardkv.cli.data.outages import despite_overload, patient_scan
 from shardkv.cli.data.workers import worker_options
+from shardkv.cli.key_arguments import key_options
 from shardkv.cli.options import (
-    BYTES,
+    KEY,
     ClientOptions,
     as_json,
     as_line,
@@ -59,11 +60,12 @@ DESCRIPTORS = ("/dev/stdout", "/dev/stderr", "/dev/fd/", "/proc/self/fd/")
 
 
 @click.command()
-@click.option("--prefix", type=BYTES, help="Only keys that begin with this.")
+@click.option("--prefix", type=KEY, help="Only keys that begin with this.")
 @snapshot_option
 @click.option("--format", "form", type=click.Choice(["jsonl", "parquet"]), help="File format.  [default: jsonl]")
 @worker_options
 @click.option("--resume", is_flag=True, help="Parquet: continue an interrupted export.")
+@key_options
 @yes_option
 @click.option("--schema", metavar="NAME:TYPE,...", help="Parquet: write these JSON fields as columns; or `infer`.")
 @click.option("--types", metavar="NAME:TYPE,...", help="Parquet: change or add columns of --table or --schema.")

@@ -6,6 +6,7 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 from shardkv.cli.options import as_fields, printable
+from shardkv.units import printable_value
 
 if TYPE_CHECKING:
     from shardkv.queues.payloads import StoredPayload
@@ -26,7 +27,7 @@ def payload_as_fields(payload: StoredPayload) -> dict[str, Any]:
 
 
 def _cell(data: bytes) -> str:
-    text = printable(data[: 4 * CELL_LENGTH_MAX + 1])
+    text = printable_value(data[: 4 * CELL_LENGTH_MAX + 1])
     return text if len(text) <= CELL_LENGTH_MAX else text[: CELL_LENGTH_MAX - 3] + "..."
 
 
@@ -35,7 +36,7 @@ def _error_cell(error: str) -> str:
 
 
 def _error_in_full(error: str) -> str:
-    return "\n          ".join(printable(line.encode()) for line in error.split("\n"))
+    return "\n          ".join(printable_value(line.encode()) for line in error.split("\n"))
 
 
 def job_as_fields(job: JobInfo) -> dict[str, Any]:
@@ -65,7 +66,7 @@ def job_in_full(job: JobInfo, payload: StoredPayload) -> str:
     ]
     if job.unique:
         lines.append(f"unique    {printable(job.unique.encode())}")
-    lines.append(f"payload   {printable(payload.data or b'')}")
+    lines.append(f"payload   {printable_value(payload.data or b'')}")
     if job.error:
         lines.append(f"error     {_error_in_full(job.error)}")
     return "\n".join(lines)
@@ -87,7 +88,7 @@ def letter_in_full(letter: DeadLetter) -> str:
             f"id        {letter.id}",
             f"died      {_utc(letter.died_at)}",
             f"attempts  {letter.attempts}",
-            f"payload   {printable(letter._payload.data or b'')}",
+            f"payload   {printable_value(letter._payload.data or b'')}",
             f"error     {_error_in_full(letter.error)}",
         ]
     )

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import math
+import os
 import sys
 from typing import Any
 
 import click
 
+from shardkv.cli.key_arguments import key_options
 from shardkv.cli.main import NOT_FOUND
 from shardkv.cli.options import (
     BYTES,
@@ -27,7 +29,7 @@ from shardkv.cli.options import (
     with_target,
 )
 from shardkv.cli.terminal import echo, escaped_bytes
-from shardkv.units import counted
+from shardkv.units import counted, printable_value
 
 _default = click.option(
     "--default",
@@ -49,6 +51,7 @@ existence_option = json_option("Print whether the key exists as a JSON object.")
 @click.option(
     "--if-version", type=int, metavar="VERSION", help="Write only if the key has this version (0: does not exist)."
 )
+@key_options
 @json_option("Print the new version as a JSON object.")
 @with_target
 def put(target: ClientOptions, /, key: bytes, value: bytes, **options: Any) -> None:
@@ -74,6 +77,7 @@ def put(target: ClientOptions, /, key: bytes, value: bytes, **options: Any) -> N
 @click.argument("key", type=KEY)
 @_default
 @click.option("--with-version", is_flag=True, help="Print the version and a tab before the value.")
+@key_options
 @json_option("Print key, value and version as a JSON object.")
 @with_target
 def get(target: ClientOptions, key: bytes, *, default: bytes | None, with_version: bool) -> int:
@@ -101,7 +105,7 @@ def get(target: ClientOptions, key: bytes, *, default: bytes | None, with_versio
 def _print_value(value: bytes, version: int | None = None) -> None:
     """Print a value unchanged, or on a terminal escaped and with a newline. In the shell, escape it to one line."""
     if in_shell():
-        click.echo(printable(value) if version is None else f"{version}\t{printable(value)}")
+        click.echo(printable_value(value) if version is None else f"{version}\t{printable_value(value)}")
         return
     if version is not None:
         value = b"%d\t%b" % (version, value)
@@ -112,6 +116,7 @@ def _print_value(value: bytes, version: int | None = None) -> None:
 
 @click.command(cls=WordsCommand)
 @click.argument("keys", metavar="KEY...", type=KEY, nargs=-1, required=True)
+@key_options
 @json_option("Print how many keys were deleted as a JSON object.")
 @with_target
 def delete(target: ClientOptions, keys: tuple[bytes, ...]) -> int:
@@ -138,6 +143,7 @@ def delete(target: ClientOptions, keys: tuple[bytes, ...]) -> int:
 @click.command(cls=WordsCommand)
 @click.argument("key", type=KEY)
 @_default
+@key_options
 @json_option("Print key and value as a JSON object.")
 @with_target
 def pop(target: ClientOptions, key: bytes, *, default: bytes | None) -> int:
@@ -165,6 +171,7 @@ def pop(target: ClientOptions, key: bytes, *, default: bytes | None) -> int:
 @click.option("--by", type=int, help="Same as AMOUNT.")
 @click.option("--ttl", type=SECONDS, metavar="SECONDS", help="Set a new TTL.  [default: keep the current one]")
 @click.option("--ttl-if-new", type=SECONDS, metavar="SECONDS", help="Set a TTL only if the key does not exist yet.")
+@key_options
 @json_option()
 @with_target
 def incr(target: ClientOptions, /, key: bytes, amount: int | None, *, by: int | None, **ttls: float | None) -> None:
@@ -187,10 +194,11 @@ def incr(target: ClientOptions, /, key: bytes, amount: int | None, *, by: int | 
 
 
 @click.command(cls=WordsCommand)
-@click.argument("pairs", metavar="KEY VALUE [KEY VALUE]...", nargs=-1, required=True, type=BYTES)
+@click.argument("pairs", metavar="KEY VALUE [KEY VALUE]...", nargs=-1, required=True)
+@key_options
 @json_option("Print how many values were stored as a JSON object.")
 @with_target
-def batch(target: ClientOptions, pairs: tuple[bytes, ...]) -> None:
+def batch(target: ClientOptions, pairs: tuple[str, ...]) -> None:
     """Store several values at once. Values in the same shard are stored together or not at all.
 
     Pass `-` as one VALUE to read it from standard input.
@@ -199,21 +207,23 @@ def batch(target: ClientOptions, pairs: tuple[bytes, ...]) -> None:
     Example:
       shardkv batch '{order:7}state' paid '{order:7}total' 12.50
     """
+    keys = [KEY.convert(word, None, click.get_current_context()) for word in pairs[::2]]
     if len(pairs) % 2:
-        raise click.UsageError(f"No VALUE for KEY {printable(pairs[-1])}.")
-    values = list(pairs[1::2])
+        raise click.UsageError(f"No VALUE for KEY {printable(keys[-1])}.")
+    values = [os.fsencode(word) for word in pairs[1::2]]
     if b"-" in values and not in_shell():
         if values.count(b"-") > 1:
             raise click.UsageError("Only one VALUE can be `-`, because standard input can be read only once.")
         values[values.index(b"-")] = read_value(target)
     with target.client() as db, db.batch() as write_batch:
-        for key, value in zip(pairs[::2], values, strict=True):
+        for key, value in zip(keys, values, strict=True):
             write_batch.put(key, value)
     show({"stored": len(values)}, f"ok, {counted(len(values), 'value')} stored" if in_shell() else None)
 
 
 @click.command(cls=WordsCommand)
 @click.argument("key", type=KEY)
+@key_options
 @existence_option
 @with_target
 def exists(target: ClientOptions, key: bytes) -> int:
@@ -229,6 +239,7 @@ def exists(target: ClientOptions, key: bytes) -> int:
 
 @click.command(cls=WordsCommand)
 @click.argument("key", type=KEY)
+@key_options
 @json_option("Print a JSON object. null means that the key never expires.")
 @with_target
 def ttl(target: ClientOptions, key: bytes) -> int:
@@ -249,6 +260,7 @@ def ttl(target: ClientOptions, key: bytes) -> int:
 @click.command(cls=WordsCommand)
 @click.argument("key", type=KEY)
 @click.argument("seconds", type=SECONDS)
+@key_options
 @existence_option
 @with_target
 def expire(target: ClientOptions, key: bytes, seconds: float) -> int:
@@ -264,6 +276,7 @@ def expire(target: ClientOptions, key: bytes, seconds: float) -> int:
 
 @click.command(cls=WordsCommand)
 @click.argument("key", type=KEY)
+@key_options
 @existence_option
 @with_target
 def persist(target: ClientOptions, key: bytes) -> int:
@@ -305,5 +318,5 @@ def ping(target: ClientOptions) -> None:
 
 def not_found(key: bytes) -> int:
     """Report a missing key on stderr, and return the exit code."""
-    echo(f"Not found: {key.decode(errors='backslashreplace')}", err=True)
+    echo(f"Not found: {printable(key)}", err=True)
     return NOT_FOUND

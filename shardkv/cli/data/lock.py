@@ -14,7 +14,8 @@ from contextlib import ExitStack
 import click
 
 from shardkv.cli.data.lock_guard import STOP_GRACE_S, GuardedCommand
-from shardkv.cli.options import BYTES, SECONDS, ClientOptions, printable, with_target
+from shardkv.cli.key_arguments import key_options
+from shardkv.cli.options import KEY, SECONDS, ClientOptions, printable, with_target
 from shardkv.cli.progress import cancel_slow_message, message_when_slow
 from shardkv.errors import LockLost, ShardKVError
 from shardkv.locks.lock import Lock
@@ -28,11 +29,12 @@ FENCE_VARIABLE = "SHARDKV_FENCE"
 
 
 @click.command(context_settings={"ignore_unknown_options": True, "allow_interspersed_args": False})
-@click.argument("name", type=BYTES)
+@click.argument("name", type=KEY)
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
 @click.option("--ttl", type=SECONDS, default=30.0, help="Seconds until the lock is free again after a crash.")
 @click.option("--wait", type=SECONDS, metavar="SECONDS", help="Maximum time to wait for the lock.  [default: no limit]")
 @click.option("--keep-daemons", is_flag=True, help="Let processes that COMMAND leaves behind run on, without the lock.")
+@key_options
 @with_target
 def lock(
     target: ClientOptions, name: bytes, command: tuple[str, ...], *, ttl: float, wait: float | None, keep_daemons: bool

@@ -19,6 +19,7 @@ from shardkv.cli.data.job_texts import (
     payload_as_fields,
 )
 from shardkv.cli.data.queue_worker import work
+from shardkv.cli.key_arguments import TEXT_KEY, key_options
 from shardkv.cli.options import (
     SECONDS,
     VALUE,
@@ -29,7 +30,6 @@ from shardkv.cli.options import (
     as_json,
     confirm,
     json_option,
-    printable,
     show,
     wants_json,
     with_target,
@@ -40,7 +40,7 @@ from shardkv.cli.terminal import echo
 from shardkv.errors import InvalidArgument
 from shardkv.queues.arguments import to_id
 from shardkv.queues.format import PRIORITY_MAX
-from shardkv.units import counted, table
+from shardkv.units import counted, printable_value, table
 
 if TYPE_CHECKING:
     from shardkv.queues.blocking.queue import Queue
@@ -87,7 +87,7 @@ def list_queues(target: ClientOptions, names: tuple[str, ...]) -> None:
         queues = [db.queue(name).counts() for name in names or db.queue_names()]
     rows = [
         (
-            printable(each.name.encode()),
+            printable_value(each.name.encode()),
             *(f"{number:,}" for number in (each.ready, each.delayed, each.running, each.dead)),
             time_text(each.oldest_wait or None),
         )
@@ -108,7 +108,10 @@ def list_queues(target: ClientOptions, names: tuple[str, ...]) -> None:
 )
 @click.option("--delay", type=SECONDS, default=0, metavar="SECONDS", help="Make the job ready after this many seconds.")
 @click.option("--priority", type=click.IntRange(0, PRIORITY_MAX), default=0, help="Higher ones are taken first.")
-@click.option("--unique", metavar="KEY", help="If a job with this key exists, print its id and add none.")
+@click.option(
+    "--unique", type=TEXT_KEY, metavar="KEY", help="If a job with this key exists, print its id and add none."
+)
+@key_options
 @json_option("Print the id as a JSON object.")
 @with_target
 def put(

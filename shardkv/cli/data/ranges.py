@@ -7,7 +7,6 @@ prefix.
 from __future__ import annotations
 
 import os
-import shlex
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -15,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from shardkv.cli.key_arguments import key_options
 from shardkv.cli.options import (
     KEY,
     ClientOptions,
@@ -29,15 +29,14 @@ from shardkv.cli.options import (
     yes_option,
 )
 from shardkv.cli.progress import ByteProgress, cancel_slow_message
-from shardkv.cli.terminal import escaped_bytes
+from shardkv.cli.terminal import echo, escaped_bytes
 from shardkv.errors import DeadlineExceeded, InvalidRange, OutcomeUnknown
-from shardkv.units import counted
+from shardkv.units import counted, key_option, printable_value
 from shardkv.wire.checks import check_bounded
 
 if TYPE_CHECKING:
     from shardkv.client.core.partial import Missing
 
-FLAGS = {"say_prefix": "--prefix {}", "say_all": "--all"}
 STEPS_PER_S = 10
 """With --rate, the keys of a second are deleted in this many steps, so that other calls see an even load."""
 
@@ -52,6 +51,7 @@ STEPS_PER_S = 10
 @click.option("--cursor", help="Resume from a cursor of --show-cursor. Without a range, in that of the cursor.")
 @click.option("--show-cursor", is_flag=True, help="Print the cursor for the next page to stderr.")
 @click.option("--partial", is_flag=True, help="Skip unavailable shards, name them on stderr, and exit with 1.")
+@key_options
 @json_option("Print one JSON object per row.")
 @with_target
 def scan(
@@ -66,7 +66,8 @@ def scan(
 ) -> None:
     """List the keys from START up to, but not including, STOP in key order. Each line is a key, a tab and a value.
 
-    Unprintable bytes are escaped. --json preserves them, as base64 in "key_b64" and "value_b64".
+    Unprintable bytes are escaped. To pass such a key to a command, add --escaped. --json preserves all bytes, as
+    base64 in "key_b64" and "value_b64".
 
     \b
     Example:
@@ -74,15 +75,25 @@ def scan(
       shardkv scan --prefix city:IS: --limit 5 --json
       shardkv scan --reverse --keys-only --limit 1
       shardkv scan --limit 100 --show-cursor
+    \f
+    # Keys with escapes
+
+    In a printed key, `\\xff` is a byte, and `\\n`, `\\r`, `\\t`, `\\u0085` and `\\U000e0001` are characters. If a key
+    needs an escape or contains the text of one, each of its backslashes is printed as `\\\\`. No two keys look alike.
+
+    Every command refuses a key, bound or prefix that contains one of these escapes, unless you choose a reading.
+    With --escaped, it names the key that is printed that way: `shardkv get --escaped 'id:\\x00\\x10'`. With --literal,
+    the backslashes are part of the key: `shardkv get --literal 'C:\\temp'`. Use single quotes, since bash, zsh and
+    fish interpret backslashes themselves.
+
+    Any other argument, such as `App\\Models`, is the key itself. Values are always taken as they are.
     """
     if stop is not None and stop < start:
         raise InvalidRange(
             f"START {printable(start)} is after STOP {printable(stop)}.",
             hint="Put the lower key first. --reverse lists keys in descending order.",
         )
-    if stop is None and start.endswith(b"*"):
-        prefix = shlex.quote(printable(start.rstrip(b"*")))
-        click.echo(f"Note: START is not a pattern, so all later keys follow. Did you mean --prefix {prefix}?", err=True)
+    _note_pattern(start, stop)
     options["on_shard_error"] = "partial" if partial else "fail"
     if options["cursor"] is not None and not start and stop is None and options["prefix"] is None:
         from shardkv.client.core.scan import decode_cursor
@@ -101,11 +112,18 @@ def scan(
         sys.exit(1)
 
 
+def _note_pattern(start: bytes, stop: bytes | None) -> None:
+    if stop is None and start.endswith(b"*"):
+        prefix = key_option("--prefix", start.rstrip(b"*"))
+        echo(f"Note: START is not a pattern, so all later keys follow. Did you mean {prefix}?", err=True)
+
+
 @click.command("range", cls=WordsCommand)
 @click.argument("start", type=KEY)
 @click.argument("last", type=KEY)
 @click.option("--limit", type=click.IntRange(min=0), help="Maximum number of rows.")
 @click.option("--reverse", is_flag=True, help="List keys in descending order.")
+@key_options
 @json_option("Print one JSON object per row.")
 @with_target
 def list_range(target: ClientOptions, /, start: bytes, last: bytes, **options: Any) -> None:
@@ -132,7 +150,7 @@ def _print_rows(rows: Iterable[Any], *, keys_only: bool = False) -> None:
 
 
 def _line(key: bytes, value: bytes | None) -> bytes:
-    return f"{printable(key)}\n".encode() if value is None else f"{printable(key)}\t{printable(value)}\n".encode()
+    return f"{printable(key)}\n".encode() if value is None else f"{printable(key)}\t{printable_value(value)}\n".encode()
 
 
 def _missing_line(missing: Missing) -> str:
@@ -147,6 +165,7 @@ def _missing_line(missing: Missing) -> str:
 @click.argument("start", type=KEY, default=b"")
 @click.argument("stop", type=KEY, required=False)
 @click.option("--prefix", type=KEY, help="Only keys that begin with this.")
+@key_options
 @json_option()
 @with_target
 def count(target: ClientOptions, start: bytes, stop: bytes | None, *, prefix: bytes | None) -> None:
@@ -159,6 +178,7 @@ def count(target: ClientOptions, start: bytes, stop: bytes | None, *, prefix: by
       shardkv count
       shardkv count --prefix user: --timeout 60
     """
+    _note_pattern(start, stop)
     with target.client() as db:
         number = db.count(start, stop, prefix=prefix)
     show({"count": number}, number)
@@ -173,6 +193,7 @@ def count(target: ClientOptions, start: bytes, stop: bytes | None, *, prefix: by
 @click.option("--rate", type=click.IntRange(min=1), metavar="KEYS", help="Delete at most this many keys per second.")
 # Not `quiet_option`: its short form -q is a key here.
 @click.option("--quiet", is_flag=True, help="Print only questions and errors, and what --json asks for.")
+@key_options
 @yes_option
 @json_option()
 @with_target
@@ -200,9 +221,7 @@ def delete_range(
       shardkv delete-range event: event:2026-03-01 --rate 20000 --yes
     """
     low = start or b""
-    stop_text = None if stop is None else os.fsdecode(stop)
-    prefix_text = None if prefix is None else os.fsdecode(prefix)
-    check_bounded(os.fsdecode(low), stop_text, prefix_text, open_wanted=delete_all, **FLAGS)
+    check_named_bounds(low, stop, prefix, open_wanted=delete_all)
     with target.client() as db:
         total = 0 if yes else min(db.count(low, stop, prefix=prefix), limit or sys.maxsize)
         what = "Deleting keys" if yes else f"This would delete {counted(total, 'key')}"
@@ -216,6 +235,15 @@ def delete_range(
         with _DeleteProgress(total, quiet=quiet) as progress:
             _delete(start_call, progress, rate, may_restart=limit is None)
     show({"deleted": progress.deleted}, None if quiet else f"Deleted {counted(progress.deleted, 'key')}.")
+
+
+def check_named_bounds(start: bytes, stop: bytes | None, prefix: bytes | None, *, open_wanted: bool) -> None:
+    """Call `check_bounded`, so that its messages name the options of a command."""
+    stop_text = None if stop is None else os.fsdecode(stop)
+    say_prefix = key_option("--prefix", start).replace("{", "{{").replace("}", "}}")
+    check_bounded(
+        os.fsdecode(start), stop_text, prefix, open_wanted=open_wanted, say_prefix=say_prefix, say_all="--all"
+    )
 
 
 def bounds_text(start: bytes, stop: bytes | None, prefix: bytes | None) -> str:

@@ -50,7 +50,8 @@ def shell(target: ClientOptions) -> int:
     keyspace, and `quit` or Ctrl-D exits.
 
     Quote a key with spaces as in other shells: "two words". The value of `put` is the rest of the line, up to the
-    options at its end, so that you can type JSON and # as they are; surrounding quotes are removed.
+    options at its end, so that you can type JSON and # as they are; surrounding quotes are removed. A key keeps a
+    backslash before a letter, a digit or another backslash, so that you can paste it from `scan`.
 
     If standard input is not a terminal, the shell runs the commands in it, one per line.
 
@@ -97,7 +98,7 @@ def run_line(session: Session, line: str) -> int | None:
     if words[0] in ("quit", "exit"):
         return None
     if words[0] == "use":
-        return _use(session, words[1:])
+        return _use(session, [*map(str, words[1:])])
     if words[0] in ("help", "?"):
         if not words[1:] or words[1] in ("use", "help", "quit", "exit"):
             return _print_help()
@@ -162,24 +163,22 @@ def _run_interactive(session: Session, target: ClientOptions) -> int:
 
 
 def _prompt(session: Session) -> PromptSession[str]:
-    from click.shell_completion import ShellComplete
     from prompt_toolkit import PromptSession
     from prompt_toolkit.completion import CompleteEvent, Completer, Completion
     from prompt_toolkit.document import Document
     from prompt_toolkit.history import FileHistory, History, InMemoryHistory
 
+    from shardkv.cli.completion import Candidates, typed_words
+
     class Words(Completer):
         """The same completion as on the command line."""
 
         def get_completions(self, document: Document, complete_event: CompleteEvent) -> Iterator[Completion]:
-            typed = document.get_word_before_cursor(WORD=True)
-            before = document.text_before_cursor[: -len(typed) or None]
-            try:
-                items = ShellComplete(cli, {"obj": session}, "", "").get_completions(shlex.split(before), typed)
-            except ValueError:  # an unclosed quote
-                return
-            for item in items:
-                yield Completion(shlex.quote(item.value), start_position=-len(typed), display_meta=item.help or "")
+            *before, word = typed_words(document.text_before_cursor)
+            start = word.start - document.cursor_position
+            candidates = Candidates(cli, {"obj": session}, "", "")
+            for item in candidates.get_completions([each.text for each in before], word.text):
+                yield Completion(shlex.quote(item.value), start_position=start, display_meta=item.help or "")
 
     path = Path(HISTORY_FILE).expanduser()
     try:

@@ -1,6 +1,7 @@
 """Splits a line of `shardkv shell` into the words of a command line. Pure.
 
 Quoting is as in a POSIX shell, except for the value of `put`, which stays as it is typed, with its spaces and quotes.
+A key keeps the backslashes of its escapes even without quotes, so that one from `scan` cannot turn into another key.
 
     [OPTIONS] put [OPTIONS] KEY [OPTIONS] VALUE [OPTIONS]
     [OPTIONS] put [OPTIONS] -- KEY VALUE
@@ -16,11 +17,16 @@ import shlex
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from shardkv.cli.key_arguments import ShellWord
+
 # A group before `*+` or `++` is atomic: otherwise Python 3.11.2 keeps what a failed repetition has matched.
 WORD = re.compile(r"""\s*+((?>"(?>\\.|[^"\\])*+"|'[^']*+'|\\.|[^\s"'\\])++)(?=\s|$)""", re.DOTALL)
 STRING = re.compile(r"""(?:"(?:\\.|[^"\\])*"|'[^']*')""", re.DOTALL)
 QUOTED = re.compile(STRING.pattern + r"(?:\s+#.*)?", re.DOTALL)
 OPTION = re.compile(r"(?<!\S)--[a-z][\w-]*")
+OPTION_WITH_VALUE = re.compile(r"(--[a-z][\w-]*)=(.+)", re.DOTALL)
+QUOTING = re.compile(STRING.pattern + r"|\\.", re.DOTALL)
+KEPT = re.compile(r"[\w\\]")
 END = re.compile(r"\s*(?:#.*)?", re.DOTALL)
 
 Options = Mapping[str, bool]
@@ -56,16 +62,32 @@ def split_line(line: str, known: Options) -> Line:
     if before and not _is_closed(value):
         return Line([*start, *_split(line[at:])])
     values = _split(value) if not value or QUOTED.fullmatch(value) else [value]
-    return Line([*start, *more, "--", *shlex.split(key[1]), *values], doubtful[0] if doubtful else "")
+    return Line([*start, *more, "--", *_split(key[1], has_comment=False), *values], doubtful[0] if doubtful else "")
 
 
-def _split(text: str) -> list[str]:
+def _split(text: str, *, has_comment: bool = True) -> list[str]:
     """Split a text up to its comment. Unlike for shlex, a `#` inside a word starts none: `user#1` is not `user`."""
-    at = 0
-    while not END.fullmatch(text, at):
-        word = WORD.match(text, at)
-        at = word.end() if word else len(text)
-    return shlex.split(text[:at])
+    at, words = 0, list[str]()
+    while at < len(text) and not (has_comment and END.fullmatch(text, at)):
+        if (found := WORD.match(text, at)) is None:
+            return [*words, *shlex.split(text[at:])]  # raises for the unclosed quote
+        at = found.end()
+        option = None if "--" in words or "\\" not in found[1] else OPTION_WITH_VALUE.fullmatch(found[1])
+        words += [option[1], _word(option[2])] if option else [_word(found[1])]
+    return words
+
+
+def _word(typed: str) -> str:
+    """Unquote a word. For a key, a backslash before a letter, a digit or a backslash is not quoting."""
+    word = ShellWord(" ".join(shlex.split(typed)))
+    word.as_key = " ".join(shlex.split(QUOTING.sub(_with_kept_backslashes, typed)))
+    return word
+
+
+def _with_kept_backslashes(part: re.Match[str]) -> str:
+    if part[0].startswith("'"):
+        return part[0]
+    return re.sub(r"\\(.)", lambda pair: pair[0].replace("\\", "\\\\") if KEPT.match(pair[1]) else pair[0], part[0])
 
 
 def _options(text: str, at: int, known: Options) -> tuple[list[str], int]:

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from shardkv.cli.ending_signals import unwinding_on_signals
+from shardkv.cli.key_arguments import key_options
 from shardkv.cli.options import (
     KEY,
     SECONDS,
@@ -35,6 +36,7 @@ from shardkv.cli.options import (
 from shardkv.cli.progress import cancel_slow_message
 from shardkv.cli.terminal import echo, escaped_bytes
 from shardkv.errors import CursorExpired, InvalidArgument
+from shardkv.units import printable_value
 
 if TYPE_CHECKING:
     from shardkv.client.blocking.client import Client
@@ -75,6 +77,7 @@ CURSOR_BYTES_MAX = 64 * 1024 * 1024
 @click.option(
     "--batch", type=click.IntRange(min=1), help="Give each run of --exec up to this many lines.  [default: 1]"
 )
+@key_options
 @json_option("Print one JSON object per event.")
 @with_target
 def watch(
@@ -204,7 +207,9 @@ def _report(*, before: list[Missing], missing: list[Missing]) -> None:
 
 
 def _line(event: Event[bytes, bytes]) -> str:
-    return "\t".join([event.kind, *(printable(each) for each in (event.key, event.value) if each is not None)]) + "\n"
+    key = "" if event.key is None else f"\t{printable(event.key)}"
+    value = "" if event.value is None else f"\t{printable_value(event.value)}"
+    return f"{event.kind}{key}{value}\n"
 
 
 def _json_line(event: Event[bytes, bytes]) -> str:

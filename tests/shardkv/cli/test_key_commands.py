@@ -211,7 +211,7 @@ def test_a_scan_goes_on_by_its_cursor(run, router):
     [
         (b"plain text", "plain text"),
         ("å".encode(), "å"),
-        (b"\\n", "\\n"),
+        (b"\\n", "\\\\n"),
         (b"a\tb", "a\\tb"),
         (b"\x1b[31m", "\\x1b[31m"),
     ],
@@ -234,7 +234,7 @@ def test_shell_from_a_pipe(run, router):
     incr n --by 5
     incr n
     incr n -3
-    put --if-absent --ttl 60 user:1002 --ttl 5 is part of it
+    put --if-absent --ttl 60 user:1002 '--ttl 5 is part of it'
     get user:1002
     put --if-version 99 user:1002 x
     get --with-version user:1000

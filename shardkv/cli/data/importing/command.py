@@ -10,8 +10,9 @@ import click
 from shardkv.cli.data.importing.files import import_bulk, import_rows
 from shardkv.cli.data.importing.redis_import import import_redis
 from shardkv.cli.data.workers import task_map, worker_options
+from shardkv.cli.key_arguments import key_options
 from shardkv.cli.options import (
-    BYTES,
+    KEY,
     SECONDS,
     ClientOptions,
     in_shell,
@@ -90,7 +91,7 @@ bulk_options = combined(
     ),
     click.option(
         "--split-at",
-        type=BYTES,
+        type=KEY,
         multiple=True,
         metavar="KEY",
         help="With --bulk: first key of a range shard; repeatable.",
@@ -122,7 +123,14 @@ class FileOrUrl(click.Path):
 @click.command("import")
 @click.argument("files", metavar="FILE...", nargs=-1, required=True, type=FileOrUrl(exists=True, allow_dash=True))
 @click.option("--key", metavar="COLUMN", help="Column to use as the key, or a template such as '{a}:{b.c}'.")
-@click.option("--prefix", default="", show_default=False, help="Prefix to add to every key.")
+@click.option(
+    "--prefix",
+    type=KEY,
+    default="",
+    show_default=False,
+    callback=lambda ctx, param, key: key.decode(errors="surrogateescape"),
+    help="Prefix to add to every key.",
+)
 @click.option("--ttl", type=SECONDS, help="Expire the rows that have no expiry of their own.  [default: never]")
 @worker_options
 @click.option("--resume", is_flag=True, help="Continue an import that has stopped.")
@@ -131,6 +139,7 @@ class FileOrUrl(click.Path):
 @reading_options
 @accepting_options
 @click.option("--strings-only", is_flag=True, help="Succeed even if a Redis has keys of other types.")
+@key_options
 @json_option("Print the number of rows as a JSON object.")
 @bulk_options
 @with_target
@@ -276,7 +285,7 @@ def _from_redis(
 ) -> None:
     if len(urls) > 1:
         raise click.UsageError("A Redis cannot be combined with other sources. Import one file or URL at a time.")
-    prefix = os.fsencode(given.pop("prefix"))
+    prefix = given.pop("prefix").encode(errors="surrogateescape")
     allow_partial = given.pop("allow_partial")
     _refuse(given, "to files")
     import_redis(target, urls[0], prefix, resume=resume, allow_partial=allow_partial, strings_only=strings_only)

@@ -19,6 +19,7 @@ from shardkv.cli.data.outages import despite_overload, patient_scan, patiently
 from shardkv.cli.data.tables.catalog import named_migrations, stored_table, table_names
 from shardkv.cli.data.tables.saving import one_line, write_csv, write_lines
 from shardkv.cli.data.workers import worker_options
+from shardkv.cli.key_arguments import TEXT_KEY, key_options
 from shardkv.cli.options import (
     ClientOptions,
     ListingGroup,
@@ -52,7 +53,7 @@ FAILED = 1
 ROWS_PER_UPDATE = 1000
 SKIP_MIGRATION = "first mark it as finished: call migrate(name=NAME) without a function."
 
-_values = click.argument("values", metavar="[VALUE]...", nargs=-1)
+_values = click.argument("values", metavar="[VALUE]...", type=TEXT_KEY, nargs=-1)
 _format = click.option(
     "--format", type=click.Choice(["jsonl", "csv", "tsv"]), help="File format.  [default: by the name of FILE]"
 )
@@ -125,6 +126,7 @@ def _state_of(index: IndexDefinition) -> str:
 @table.command("get", short_help="Print one record.")
 @click.argument("name")
 @_values
+@key_options
 @json_option("Print the record on one line, instead of indented.")
 @with_target
 def get_record(target: ClientOptions, name: str, values: tuple[str, ...]) -> int:
@@ -148,13 +150,14 @@ def get_record(target: ClientOptions, name: str, values: tuple[str, ...]) -> int
 @click.argument("name")
 @_values
 @click.option("--index", metavar="NAME", help="Query this index instead of the key.")
-@click.option("--start", metavar="VALUE", help="Only records whose next field is at least this.")
-@click.option("--stop", metavar="VALUE", help="Only records whose next field is less than this.")
-@click.option("--prefix", metavar="TEXT", help="Only records whose next field starts with this.")
+@click.option("--start", type=TEXT_KEY, metavar="VALUE", help="Only records whose next field is at least this.")
+@click.option("--stop", type=TEXT_KEY, metavar="VALUE", help="Only records whose next field is less than this.")
+@click.option("--prefix", type=TEXT_KEY, metavar="TEXT", help="Only records whose next field starts with this.")
 @click.option("--null", metavar="WORD", help="A VALUE that equals this word stands for null.")
 @click.option("--reverse", is_flag=True, help="Start with the last record.")
 @click.option("--limit", type=click.IntRange(min=1), help="Print at most this many records.  [default: all]")
 @click.option("--count", "counts", is_flag=True, help="Print only the number of matches.")
+@key_options
 @json_option("Print the number of --count as a JSON object. Records are always JSON.")
 @with_target
 def query(
