@@ -7,6 +7,7 @@ from typing import cast
 
 from shardkv.transport.open_request import OpenRequest
 from shardkv.wire.messages import Context
+from shardkv_router.presence import Presence
 from shardkv_router.protocols.backend import ProtocolBackend
 from shardkv_router.protocols.login import PeerLogin
 from shardkv_router.protocols.steps import Steps
@@ -20,8 +21,11 @@ class Errand(TextConnection):
     drains alive.
     """
 
-    def __init__(self, login: PeerLogin, backend: ProtocolBackend, contexts: dict[int, Context]) -> None:
-        super().__init__(login.server, backend, cast(TextSession, SimpleNamespace(name="errand", contexts=contexts)))
+    def __init__(
+        self, login: PeerLogin, backend: ProtocolBackend, contexts: dict[int, Context], presence: Presence
+    ) -> None:
+        session = SimpleNamespace(name="errand", contexts=contexts, presence=presence)
+        super().__init__(login.server, backend, cast(TextSession, session))
         self.handshake = login.peer
         self._at_end = True
 

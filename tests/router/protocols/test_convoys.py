@@ -124,7 +124,7 @@ def test_the_others_get_their_results_when_the_first_connections_break(world, re
             until(lambda: redis("CLIENT", "LIST", "ID", *ids) == b"")
     numbers = [*map(number_in, last_replies(callers, [BLOCK] * 12))]
     assert len(set(numbers)) == 12
-    assert int(redis("GET hot")) == max(numbers) >= 12
+    until(lambda: redis("GET hot") == b"15")
 
 
 @pytest.mark.long

@@ -11,7 +11,8 @@ waits only briefly for any other. If that fails, the writers of this key are div
 
 Invariants: the members of a convoy have the same rights, and name keys on the same nodes. If it fails without a write,
 and any of them may be the cause, each runs alone. A member holds nothing while it waits. If their nodes do not answer,
-its time in the queue counts toward its timeout.
+its time in the queue counts toward its timeout. An outage that delays a convoy delays its waiting members too, so the
+shared commit is dropped if one of its clients has left.
 """
 
 from __future__ import annotations
@@ -40,6 +41,7 @@ from shardkv.errors import (
 )
 from shardkv.transport.server import internal_error
 from shardkv.wire.frames import WANT_NO_VALUES, WANT_SOON, WANT_UNWATCHED, Read
+from shardkv_router.presence import SharedPresence, was_abandoned
 from shardkv_router.protocols.errand import Errand
 from shardkv_router.protocols.redis.database import CONTEXTS, Database
 from shardkv_router.protocols.redis.draft import Draft
@@ -200,10 +202,11 @@ def _unmix(db: Database, hottest: tuple[int, bytes]) -> None:
 
 def _start_next(db: Database, name: _ConvoyName, turns: int = 0) -> None:
     """`db`: that of the first waiting member. It runs no other command meanwhile, so its login stays."""
-    Errand(db.login, db.backend, CONTEXTS).start(_serve(db, name, turns))
+    presence = SharedPresence()
+    Errand(db.login, db.backend, CONTEXTS, presence).start(_serve(db, name, turns, presence))
 
 
-def _serve(db: Database, name: _ConvoyName, turns: int) -> Steps[bytes]:
+def _serve(db: Database, name: _ConvoyName, turns: int, presence: SharedPresence) -> Steps[bytes]:
     """Commit the work of the members that wait, and pass the convoy on to those that came in the meantime.
 
     `turns`: how many members commit one by one, because of a watch, before sharing is tried again.
@@ -212,6 +215,7 @@ def _serve(db: Database, name: _ConvoyName, turns: int) -> Steps[bytes]:
     yield from let_others_run(None)  # those of this tick join
     members = waiting[: 1 if turns else MEMBERS_MAX]
     del waiting[: len(members)]
+    presence.members = [member.work.db.presence for member in members]
     turns = max(0, turns - 1)
     has_draft, rows = False, dict[bytes, Any]()
     named = {key for member in members for key in (*member.work.reads, *member.work.writes)}
@@ -259,6 +263,9 @@ def _serve(db: Database, name: _ConvoyName, turns: int) -> Steps[bytes]:
                 member.met_outage = is_outage
             members += waiting
             waiting.clear()
+    if presence.met_outage:
+        for member in (*members, *waiting):
+            member.work.db.presence.met_outage = True
     for member in members:
         member.ended.set()
     if waiting:
@@ -278,7 +285,7 @@ def _shared_error(error: Exception, *, has_script: bool, has_draft: bool) -> Sha
             return None
         log.error("convoy_failed", exc_info=error)
         return internal_error(error)
-    if isinstance(error.__cause__, TransactionConflict):
+    if isinstance(error.__cause__, TransactionConflict) or was_abandoned(error):
         return None
     if isinstance(error, UnavailableError | DeadlineExceeded):  # they need the same shards, and have waited for them
         return None if has_script else error

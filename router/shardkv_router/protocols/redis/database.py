@@ -17,6 +17,7 @@ from shardkv.errors import ShardKVError, UnknownKeyspace
 from shardkv.limits import Limits
 from shardkv.wire.frames import WANT_NO_VALUES, WANT_TTLS, WANT_VERSIONS, Read, Request, Write, refused
 from shardkv.wire.messages import Context, Op
+from shardkv_router.presence import Presence
 from shardkv_router.protocols.login import PeerLogin
 from shardkv_router.protocols.redis.draft import ABSENT, Row, too_much_read
 from shardkv_router.protocols.redis.server import RedisServer
@@ -29,17 +30,20 @@ CONTEXTS = {number: Context(number, str(number or "default"), None, None) for nu
 class Database:
     """Sends frames to the keyspace of one database. Its number is their `ctx`."""
 
-    def __init__(self, server: RedisServer, limits: Limits, login: PeerLogin, number: int) -> None:
+    def __init__(
+        self, server: RedisServer, limits: Limits, login: PeerLogin, number: int, presence: Presence | None = None
+    ) -> None:
         self.server = server
         self.backend = server.backend
         self.limits = limits
         self.login = login
+        self.presence = presence or Presence()
         self.number = number
         self.keyspace = CONTEXTS[number].keyspace
 
     def other(self, number: int) -> Database:
         """Return another database for the same connection."""
-        return Database(self.server, self.limits, self.login, number)
+        return Database(self.server, self.limits, self.login, number, self.presence)
 
     def send(self, frame: Request) -> Steps[Any]:
         """Return the reply to a frame, which may be an error. None: it is no write, and there is no keyspace yet."""
