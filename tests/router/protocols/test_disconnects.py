@@ -5,6 +5,7 @@ import socket
 from contextlib import ExitStack, contextmanager
 
 import pytest
+from redis import ConnectionPool, Redis
 
 from shardkv.errors import ShardKVError
 from shardkv.platform.system import reset_on_close
@@ -193,3 +194,13 @@ def test_a_healthy_cluster_runs_all_that_it_has_received(world, redis, is_reset)
         until(lambda: db.get("sent") == f"{is_reset} 49".encode())
     until(lambda: redis("GET done") == b"1")
     assert redis.pipeline("GET n", "STRLEN text") == [b"60", 30]
+
+
+def test_the_retries_of_redis_py_are_those_of_the_manual():
+    for client, retries in [
+        (Redis(), 10),
+        (Redis.from_url("redis://"), 0),
+        (Redis(connection_pool=ConnectionPool()), 0),
+    ]:
+        connection = client.connection_pool.make_connection()  # it does not connect
+        assert (connection.retry.get_retries(), connection.socket_timeout) == (retries, 5)
