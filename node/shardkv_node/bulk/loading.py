@@ -166,9 +166,9 @@ def _change_of_kind(wanted: _Destination) -> str:
     if old is None or old.partition == wanted.partition:
         return ""
     batches = (
-        "A {tag} no longer keeps a batch in one shard, so such batches need atomic=True."
+        "A {tag} no longer keeps a batch in one shard, so such batches may be slower."
         if wanted.partition == "range"
-        else "Adjacent keys no longer share a shard, so their batches need a {tag} or atomic=True, and logs a {tag}."
+        else "Adjacent keys no longer share a shard, so their batches are slower, and logs need a {tag}."
     )
     return (
         f"Warning: keyspace {wanted.name} changes from {old.partition} to {wanted.partition}. Writes since the export "

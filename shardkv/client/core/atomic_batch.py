@@ -15,6 +15,8 @@ from shardkv.topology.view import KeyspaceView
 from shardkv.wire.checks import DELETE, VERSION_MAX
 from shardkv.wire.frames import Reply, Write, Written
 
+KEYS_SAMPLED = 32
+"""Sending a plain write routes all its keys again. A key that the sample has missed costs only a round trip."""
 _ATOMIC_HINT = "Nothing of the batch was applied. With atomic=False, each shard applies or refuses its own part."
 
 
@@ -73,10 +75,10 @@ def bound_to_one_shard(rows: Write) -> Write:
 
 
 def spans_shards(keys: list[bytes], view: KeyspaceView | None) -> bool:
-    """Return whether the routes put these keys into several shards. False without routes."""
+    """Return whether the routes put a sample of these keys into several shards. False without routes."""
     if view is None or len(keys) == 1:
         return False
-    routes = view.routes_of(keys)
+    routes = view.routes_of([*keys[:: 1 + len(keys) // KEYS_SAMPLED], keys[-1]])
     return routes.count(routes[0]) < len(routes)
 
 

@@ -55,7 +55,7 @@ def test_a_change_of_the_kind_is_warned_of(importer):
     name = f"{importer.db.keyspace}-kind"
     with Admin(importer.cluster.address) as admin:
         admin.create_keyspace(name, shards=1)
-        for kind, advice in ("range", "{tag} no longer keeps a batch"), ("hash", "need a {tag} or atomic=True"):
+        for kind, advice in ("range", "{tag} no longer keeps a batch"), ("hash", "logs need a {tag}"):
             importer(*BULK, "--keyspace", name, "--replace", "--yes", "--partition", kind, "--shards", 1)
             for part in f"to {kind}.", "since the export are lost, versions change, and watches expire", advice:
                 assert part in importer.messages
