@@ -6,9 +6,10 @@ from collections.abc import Sequence
 from typing import Any, Self
 
 from shardkv.client.blocking.client import Client
-from shardkv.errors import ShardKVError
+from shardkv.errors import BatchTooLarge, ShardKVError
 from shardkv.json_values import decode_key, decode_value, encode_key, encode_value
 from shardkv.transport.address import format_address
+from shardkv.write_batch import WriteBatch
 
 
 class KVClient:
@@ -72,10 +73,18 @@ class KVClient:
         return [(decode_key(key), decode_value(key, stored)) for key, stored in rows]
 
     def batch_put(self, keys: Sequence[str], values: Sequence[Any]) -> bool:
-        """Store `values[i]` under `keys[i]`. Returns True. Raises ValueError if the lengths differ."""
+        """Store `values[i]` under `keys[i]`. Returns True. Raises ValueError if the lengths differ.
+
+        It stores all values or none. More than fit in a batch are sent in steps, and an error then counts those stored.
+        """
         if len(keys) != len(values):
             raise ValueError(f"Keys and values must have the same length, not {len(keys)} and {len(values)}.")
-        self._db.batch_put(list(map(encode_key, keys)), list(map(encode_value, values)))
+        batch = WriteBatch()
+        batch.put_many(map(encode_key, keys), map(encode_value, values))
+        try:
+            self._db.write(batch)
+        except BatchTooLarge:
+            self._db.batch_put(batch.keys, batch.values)
         return True
 
     def delete(self, key: str) -> bool:
