@@ -12,7 +12,7 @@ import pytest
 from shardkv import Admin, Client
 from shardkv.contrib.arrow import write_arrow
 from tests.releases.mixed_cluster import MixedCluster
-from tests.worlds.releases import EIGHTH, SEVENTH, release
+from tests.worlds.releases import EIGHTH, ELEVENTH, SEVENTH, release
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
@@ -57,3 +57,19 @@ def test_one_release_continues_with_the_files_of_the_other(shared_cluster, tmp_p
             assert json.loads(resumed.stdout)["imported"] == len(list(db.scan())) == count
     assert run(first, "export --format parquet out --schema _key:string,absent:int").returncode == 0
     assert json.loads(run(second, "import out").stdout)["imported"] == count
+
+
+def test_an_export_that_was_started_without_a_snapshot_by_default_resumes_without_one(shared_cluster, tmp_path):
+    def export(python, *options):
+        words = ["export", "out", "--format", "parquet", "--schema", "n:int", "--keyspace", keyspace, *options]
+        command = [python, "-m", "shardkv", *words, "--router", shared_cluster.address, "--timeout", "60"]
+        return subprocess.run(command, cwd=tmp_path, capture_output=True, text=True).stderr
+
+    keyspace = shared_cluster.new_keyspace("hash", shards=2)
+    with Client(shared_cluster.address, keyspace=keyspace, timeout=60) as db:
+        db.put_many({"a": '{"n": 1}', "b": '{"n": "text"}'})
+        assert "does not fit" in export(release(ELEVENTH).python)
+        db.put("b", '{"n": 2}')
+    assert "Exported 2 rows" in export(sys.executable, "--resume")
+    assert json.loads((tmp_path / "out" / "_manifest.json").read_text())["snapshot"] is False
+    assert (tmp_path / "out").stat().st_mode & 0o777 == 0o700

@@ -62,7 +62,6 @@ class Queue(Generic[Payload]):
     A name and a `unique` key each have up to 255 characters, and a payload up to 16 MiB. In the queue's keys,
     characters of the name other than letters, digits and `_.-~@/` are percent-encoded. Listing all queues needs the
     right `read` on `queue:`. In a range keyspace, keep a queue in one shard, or its workers collide and get slower.
-    Each change of state moves a job to another key, so export a queue that is in use with `--snapshot`.
 
     Up to a quarter is added to each backoff at random. A dead letter keeps 4,000 characters of each exception, and
     about 20,000 in all. If its `unique` key swallows a put, the client logs a warning.

@@ -71,7 +71,7 @@ def test_no_bound_hides_a_repeated_key(importer, monkeypatch, task_map, resumes)
 
 def test_keys_with_equal_hashes_are_not_repeated(importer, monkeypatch):
     monkeypatch.setattr(repeated_keys, "xxh3_64_intdigest", len)
-    assert importer(write("a.csv", "id\n3\n2\n1\n"), "--key", "id")["imported"] == 3
+    assert importer(write("a.csv", "id\n3\n2\n1\n"), "--key", "id") == {"imported": 3, "expired": 0}
 
 
 def test_a_check_without_space_is_no_success(importer):
