@@ -46,7 +46,7 @@ class _Alarms:
         """Call what is due, and return the time at which this thread wakes again."""
         with self._mutex:
             now, pending = time.monotonic(), self._pending.copy()
-            due = [alarm for alarm, due_at in pending.items() if due_at <= now and self._pending.pop(alarm, None)]
+            due = [alarm for alarm, due_at in pending.items() if due_at <= now and self._pending.pop(alarm, 0.0)]
             wakes_at = inf
             if self._wakes_at == woke_at:  # otherwise a newer thread has taken over
                 later = [due_at for due_at in pending.values() if due_at > now]

@@ -3,6 +3,7 @@
 import uuid
 from dataclasses import dataclass
 from itertools import count
+from unittest.mock import Mock
 
 import pytest
 
@@ -59,7 +60,7 @@ def kept_rows(db):
     return {key: value for key, value in db.scan() if not key.startswith(b"page:")}
 
 
-@pytest.mark.parametrize("is_cache_from_the_start", [True, pytest.param(False, marks=pytest.mark.long)])
+@pytest.mark.parametrize("is_cache_from_the_start", [False, pytest.param(True, marks=pytest.mark.long)])
 def test_only_cached_rows_are_evicted(shared_cluster, admin, name, db, is_cache_from_the_start):
     if is_cache_from_the_start:
         admin.set_size(name, MAX_BYTES, cache=True)
@@ -113,6 +114,23 @@ def test_a_cache_of_values_that_look_like_locks_of_redis_py_still_evicts(admin, 
     db.lock("lock", ttl=600).acquire()
     flood(db, lambda: uuid.uuid4().hex, rows=200)
     assert db.exists("lock") and size_of(db) > 0.8 * MAX_BYTES
+
+
+@pytest.mark.long
+def test_the_locks_of_django_and_redis_py_are_spared(shared_cluster, admin, name, db):
+    from redis.lock import Lock
+
+    from shardkv.contrib.django import ShardKVCache
+
+    def set_if_absent(key, token, *, nx, px):
+        return db.put(key, token, if_absent=nx, ttl=px and px / 1000)
+
+    admin.set_size(name, MAX_BYTES, cache=True)
+    for timeout in (None, 600):
+        assert Lock(Mock(set=set_if_absent), f"redis-py:{timeout}", timeout=timeout).acquire()
+    with ShardKVCache(f"shardkv://{shared_cluster.address}/{name}", {}).lock("rebuild", timeout=600):
+        flood(db)
+        assert len(kept_rows(db)) == 3
 
 
 @pytest.mark.long

@@ -144,7 +144,7 @@ def persist(c):
 @operation
 def lock(c):
     name = c.prefix + b"lock"
-    with c.inside(c.call("lock", name, ttl=1000, wait=0, **c.maybe(auto_extend=True))) as held:
+    with c.inside(c.call("lock", name, ttl=1000, wait=0, **c.maybe(auto_extend=c.rng.random() < 0.5))) as held:
         c.check_new_version(name, held.fence)
         with pytest.raises(LockHeld):
             c.wait(c.call("lock", name, ttl=1000, wait=0).acquire())

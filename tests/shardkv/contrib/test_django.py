@@ -183,6 +183,11 @@ def test_a_lock_has_the_calls_of_django_redis(cache):
             each.release()
 
 
+def test_a_lock_with_a_timeout_expires_in_its_block(cache):
+    with pytest.raises(LockLost), cache.lock("job", timeout=0.1):
+        assert cache.lock("job", timeout=60).acquire(blocking_timeout=30)
+
+
 def test_only_a_lock_that_is_not_thread_local_is_released_by_another_thread(cache):
     own, shared = cache.lock("own", timeout=60), cache.lock("shared", timeout=60, thread_local=False)
     assert own.acquire() and shared.acquire()

@@ -10,6 +10,7 @@ OLD_ADDED, OLD_DROPPED = "index_is_added_beside_a_client_of_0_4_0", "index_is_dr
 SLOW, FROZEN = "transaction_outlasts_the_adding_of_an_index", "everything_freezes_during_add_index_and_migrate"
 MIGRATED, VALIDATED = "records_are_migrated_while_older_code_writes", "index_is_read_with_a_new_validator"
 DEPLOYED = "validator_is_deployed_while_older_code_writes"
+UNREADY = "unique_index_is_declared_before_it_is_added"
 _NO_GUARD = definitions.definition_for_writes, "tx._layers.required_versions[guard] = version", "pass"
 _WAIT = "await wait_for_old_clients(wait_s, self._progress)"
 
@@ -33,6 +34,8 @@ TABLE_REMOVALS = {
     ),
     "table/together": (ADDED, "stale entries", (writes._put_record, "tx.delete(*deleted)", "pass")),
     "table/unique": (ADDED, "duplicates", (writes._put_record, "if is_exclusive(index, entry) and", "if False and")),
+    "table/unready": (UNREADY, "duplicates", (writes._require_unique, "in plan.unenforced:", "in ():")),
+    "table/unready-fill": (UNREADY, "duplicates", (writes._require_unique, "in plan.unfilled:", "in ():")),
     "table/expiry": (ADDED, "The index", (writes._put_record, "put.keep_ttl or ttl_s == old_ttl_s == inf", "True")),
     "table/empty": (
         "record_is_written_while_its_table_is_dropped",

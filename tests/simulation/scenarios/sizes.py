@@ -339,7 +339,7 @@ def cache_holds_a_lock_and_a_queue():
             db.put_many({f"page:{turn}:{number}": bytes(200) for number in range(10)})
             scheduler.run(0.1)
         expect(db.exists("lock") and db.count(prefix="queue:") == jobs, "A lock or a job was evicted.")
-        while not isinstance(outcome := attempt(queue.put, bytes(200)), errors.ShardKVError):
+        while not isinstance(outcome := attempt(queue.put, bytes(200)), errors.ShardKVError) and jobs < 200:
             jobs += 1
         expect(isinstance(outcome, errors.KeyspaceFull), f"A cache that is full of jobs answers {outcome!r}.")
         scheduler.run(3)

@@ -3,6 +3,7 @@
 import asyncio
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from itertools import count
 from unittest.mock import patch
 
 from pydantic import AliasChoices, BaseModel, Field
@@ -63,6 +64,33 @@ def index_is_added_while_older_code_writes():
         await asyncio.sleep(5)
 
     return _play(script, size=8)
+
+
+def unique_index_is_declared_before_it_is_added():
+    """Programs keep trying to take the ranks of old records, and the same new ones, while the index is added."""
+
+    async def script(users, table):
+        await table.load([RankedItem("dan", number, "new", None, rank=number + 1) for number in range(500)])
+        declared = users.declared | {"unique": {"code": "code", "rank": "rank"}}
+        unique = Table("items", RankedItem, indexes={"by_state": "state"}, **declared)
+
+        async def write(owner):
+            items = Program(is_blocking=False).db.table(unique)
+            for number in count():
+                if adding.done():
+                    return
+                with suppress(TableMismatch, UniqueViolation):
+                    rank = rng.choice([rng.randint(401, 500), 1000 + number])
+                    await items.put(RankedItem(owner, number, "new", None, rank=rank))
+                await asyncio.sleep(0.002)
+
+        items = Program(is_blocking=False).db.table(unique)
+        adding = asyncio.ensure_future(_later(0.1, items.add_index("rank")))
+        await asyncio.gather(write("eve"), write("fay"))
+        users.expect(adding.exception() is None, f"The table has duplicates: {adding.exception()}")
+        await items.drop_index("rank")
+
+    return _play(script, size=1, has_writers=False)
 
 
 def a_hundred_programs_add_an_index_at_their_start():
