@@ -72,17 +72,18 @@ class KVClient:
         rows = self._db.get_range(start, last) if start <= last else ()
         return [(decode_key(key), decode_value(key, stored)) for key, stored in rows]
 
-    def batch_put(self, keys: Sequence[str], values: Sequence[Any]) -> bool:
+    def batch_put(self, keys: Sequence[str], values: Sequence[Any], *, atomic: bool = True) -> bool:
         """Store `values[i]` under `keys[i]`. Returns True. Raises ValueError if the lengths differ.
 
         It stores all values or none. More than fit in a batch are sent in steps, and an error then counts those stored.
+        `atomic`: as in `Client.write`.
         """
         if len(keys) != len(values):
             raise ValueError(f"Keys and values must have the same length, not {len(keys)} and {len(values)}.")
         batch = WriteBatch()
         batch.put_many(map(encode_key, keys), map(encode_value, values))
         try:
-            self._db.write(batch)
+            self._db.write(batch, atomic=atomic)
         except BatchTooLarge:
             self._db.batch_put(batch.keys, batch.values)
         return True

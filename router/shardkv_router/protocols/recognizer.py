@@ -111,7 +111,7 @@ class Recognizer(FrameConnection):
         if kind == "redis":
             return RedisConnection(server, self._redis, RedisSession(self._redis, self.limits, login))
         if kind == "json_lines":
-            return TextConnection(server, backend, JsonSession(self.limits, login))
+            return TextConnection(server, backend, JsonSession(backend, self.limits, login))
         return WireV1Connection(server, backend) if kind == "wire_v1" else FrameConnection(server)
 
     def _send_last_error(self, error: ShardKVError) -> None:

@@ -29,6 +29,7 @@ from shardkv.cli.options import (
     with_target,
 )
 from shardkv.cli.terminal import echo, escaped_bytes
+from shardkv.errors import ShardKVError
 from shardkv.units import counted, printable_value
 
 _default = click.option(
@@ -195,11 +196,12 @@ def incr(target: ClientOptions, /, key: bytes, amount: int | None, *, by: int | 
 
 @click.command(cls=WordsCommand)
 @click.argument("pairs", metavar="KEY VALUE [KEY VALUE]...", nargs=-1, required=True)
+@click.option("--no-atomic", is_flag=True, help="Let each shard store or refuse its own values.")
 @key_options
 @json_option("Print how many values were stored as a JSON object.")
 @with_target
-def batch(target: ClientOptions, pairs: tuple[str, ...]) -> None:
-    """Store several values at once. Values in the same shard are stored together or not at all.
+def batch(target: ClientOptions, pairs: tuple[str, ...], *, no_atomic: bool) -> None:
+    """Store several values at once: all of them, or none.
 
     Pass `-` as one VALUE to read it from standard input.
 
@@ -215,9 +217,12 @@ def batch(target: ClientOptions, pairs: tuple[str, ...]) -> None:
         if values.count(b"-") > 1:
             raise click.UsageError("Only one VALUE can be `-`, because standard input can be read only once.")
         values[values.index(b"-")] = read_value(target)
-    with target.client() as db, db.batch() as write_batch:
-        for key, value in zip(keys, values, strict=True):
-            write_batch.put(key, value)
+    try:
+        with target.client() as db, db.batch(atomic=not no_atomic) as write_batch:
+            write_batch.put_many(keys, values)
+    except ShardKVError as error:
+        error.hint = error.hint.replace("atomic=False", "--no-atomic")
+        raise
     show({"stored": len(values)}, f"ok, {counted(len(values), 'value')} stored" if in_shell() else None)
 
 
