@@ -76,11 +76,11 @@ SUGGESTIONS = {
 
 WIDER_THAN = {
     "keyspace": (
-        *(f"cluster {name}" for name in ("compact", "down", "rebalance", "recover", "remove-node", "restart")),
+        *(f"cluster {name}" for name in ("compact", "down", "rebalance", "recover", "remove-node", "restart", "up")),
         *("cluster set-replicas", "cluster settings", "backup prune", "backup unfollow"),
         *("standby", "host", "meta", "store"),
     ),
-    "router": ("host", "store"),
+    "router": ("host", "store", "cluster up"),
 }
 """By option before the command: the commands that refuse it, since they would change more or something else."""
 

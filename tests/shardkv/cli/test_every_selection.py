@@ -148,7 +148,7 @@ def test_a_command_for_a_directory_refuses_the_address_of_another_cluster(run_by
 
 
 def test_an_option_that_cannot_limit_a_change_is_refused(run):
-    for line in lines(ON_THIS_MACHINE):
+    for line in lines(ON_THIS_MACHINE, "cluster up"):
         assert "--router does not limit" in run("--router", "127.0.0.1:1", *line.split(), "--help").err, line
     for line in lines(ON_THIS_MACHINE, "backup prune; backup unfollow; cluster recover; standby stop-writes"):
         assert "--keyspace does not limit" in run("--keyspace", "shop", *line.split(), "--help").err, line
