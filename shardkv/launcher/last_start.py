@@ -180,5 +180,6 @@ def _weakening(config: Config, *, was_secure: bool) -> list[str]:
         "cluster.bind": not is_secure and not is_loopback(config.cluster.bind),
         "cluster.insecure": config.cluster.insecure,
         "engine.durability": config.engine.durability != "always",
+        "router.lua": config.router.lua is True,
     }
     return [key for key, is_weaker in weakens.items() if is_weaker]

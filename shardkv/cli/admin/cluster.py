@@ -177,12 +177,12 @@ def up(
     # What a start remembers
 
     A cluster keeps its shape, its settings, its port and --secure. A start also continues with --config, --bind,
-    --routers, --web, --web-port, --lua and --memtable-bytes of the last one, and prints them. It reads the file again.
-    What you pass takes precedence, and so do the keys of a file that you pass. To turn an option off, pass --no-secure,
-    --no-web or --no-lua. To return one to its default, pass its name to --forget, as in `--forget config`.
+    --routers, --web, --web-port, --no-lua and --memtable-bytes of the last one, prints them, and reads the file again.
+    What you pass takes precedence, and so do the keys of a file that you pass. To turn an option off, pass --no-secure
+    or --no-web. To return one to its default, pass its name to --forget, as in `--forget config`.
 
-    Each start must repeat the options that weaken security or durability: --insecure, a --bind that needs it, and
-    --durability `interval` or `os`. If the file sets one of these, each start must pass that file.
+    Each start must repeat the options that weaken security or durability: --insecure, a --bind that needs it, --lua,
+    and --durability `interval` or `os`. If the file sets one of these, each start must pass that file.
 
     If the processes still run, and only their launcher is gone, the command adopts them with the options that they
     have. It restarts them only if you pass a different option or file.

@@ -93,15 +93,15 @@ def test_edits_of_a_remembered_file_apply_and_a_named_file_beats_remembered_opti
     file.write_text("[cluster]\nrouters = 4\n")
     cluster = start_and_stop(tmp_path).cluster
     assert (cluster.routers, cluster.web) == (4, False)
-    start_and_stop(tmp_path, options={"cluster.routers": 3, "router.lua": True})
+    start_and_stop(tmp_path, options={"cluster.routers": 3, "router.lua": False})
     assert start_and_stop(tmp_path).cluster.routers == 3
     assert start_and_stop(tmp_path, file).cluster.routers == 4
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(b"[cluster]\nrouters = 5\n")))
     config = start_and_stop(tmp_path, "-")
-    assert (config.cluster.routers, config.router.lua) == (5, True)
+    assert (config.cluster.routers, config.router.lua) == (5, False)
 
 
-@pytest.mark.parametrize("text", ["[cluster]\ninsecure = true", "[engine]\ndurability = 'os'"])
+@pytest.mark.parametrize("text", ["[cluster]\ninsecure = true", "[engine]\ndurability = 'os'", "[router]\nlua = true"])
 def test_a_file_that_weakens_the_cluster_must_be_named_at_each_start(tmp_path, text):
     (file := tmp_path / "mine.toml").write_text(text)
     start_and_stop(tmp_path, file)
@@ -134,6 +134,8 @@ def test_starts_in_random_order_agree_with_a_model(tmp_path, seed):
             model.pop(key, None)
         if not (model | options).get("cluster.secure") and model.get("cluster.bind") == "0.0.0.0":
             del model["cluster.bind"]
+        if model.get("router.lua"):
+            del model["router.lua"]
         model |= options
         config, expected = start_and_stop(tmp_path, None, options, [FLAGS.get(forgotten)]), load_config(None, model)
         assert [module._value(config, key) for key in CHOICES] == [module._value(expected, key) for key in CHOICES]
