@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import os
 import sys
 from typing import TYPE_CHECKING
 
 import click
 
 from shardkv.cli.admin_options import plain, selected_routers, with_admin
-from shardkv.cli.options import as_json, json_option, keyspaces, printable, wants_json
+from shardkv.cli.key_arguments import key_options
+from shardkv.cli.options import KEY, as_json, json_option, keyspaces, printable, wants_json
 from shardkv.cli.progress import cancel_slow_message
 from shardkv.cli.terminal import echo
 from shardkv.server.server_command import combined
@@ -28,7 +28,8 @@ _grant_arguments = combined(
     click.argument("name"),
     click.argument("right", type=click.Choice(DATA_RIGHTS + CLUSTER_RIGHTS), metavar="RIGHT"),
     click.option("--keyspace", metavar="NAME", shell_complete=keyspaces, help="For read, write.  [default: default]"),
-    click.option("--prefix", metavar="PREFIX", help="For read, write: only the keys that start with this."),
+    click.option("--prefix", type=KEY, metavar="PREFIX", help="For read, write: only the keys that start with this."),
+    key_options,
     json_option(),
 )
 
@@ -124,7 +125,7 @@ def remove(admin: Admin, name: str) -> None:
 @user.command(short_help="Give a user a right.")
 @_grant_arguments
 @with_admin
-def grant(admin: Admin, name: str, right: str, keyspace: str | None, prefix: str | None) -> None:
+def grant(admin: Admin, name: str, right: str, keyspace: str | None, prefix: bytes | None) -> None:
     """Give a user a right: read or write on keys, or monitor, backup or admin on the cluster.
 
     write includes read, and admin includes all others. The user `anonymous` stands for clients that do not log in.
@@ -134,21 +135,21 @@ def grant(admin: Admin, name: str, right: str, keyspace: str | None, prefix: str
       shardkv user grant shop write --keyspace orders --prefix eu:
       shardkv user grant prometheus monitor
     """
-    admin.grant(name, right, keyspace=_selected(right, keyspace), prefix=_encoded(prefix))
+    admin.grant(name, right, keyspace=_selected(right, keyspace), prefix=prefix)
     _show_grant("Granted to", name, right, keyspace, prefix)
 
 
 @user.command(short_help="Take a right from a user.")
 @_grant_arguments
 @with_admin
-def revoke(admin: Admin, name: str, right: str, keyspace: str | None, prefix: str | None) -> None:
+def revoke(admin: Admin, name: str, right: str, keyspace: str | None, prefix: bytes | None) -> None:
     """Undo the grant with the same arguments, also on open connections.
 
     \b
     Example:
       shardkv user revoke shop write --keyspace orders --prefix eu:
     """
-    admin.revoke(name, right, keyspace=_selected(right, keyspace), prefix=_encoded(prefix))
+    admin.revoke(name, right, keyspace=_selected(right, keyspace), prefix=prefix)
     _show_grant("Revoked from", name, right, keyspace, prefix)
 
 
@@ -172,10 +173,6 @@ def _selected(right: str, keyspace: str | None) -> str | None:
     return selected_routers().keyspace if right in DATA_RIGHTS else keyspace
 
 
-def _encoded(prefix: str | None) -> bytes | None:
-    return None if prefix is None else os.fsencode(prefix)
-
-
 def _read_password() -> str:
     cancel_slow_message()
     if sys.stdin.isatty():
@@ -196,8 +193,8 @@ def _show(result: object, text: str) -> None:
     echo(as_json(plain(result)) if wants_json() else text)
 
 
-def _show_grant(verb: str, name: str, right: str, keyspace: str | None, prefix: str | None) -> None:
-    granted = Grant(right, _selected(right, keyspace) or "", os.fsencode(prefix or ""))
+def _show_grant(verb: str, name: str, right: str, keyspace: str | None, prefix: bytes | None) -> None:
+    granted = Grant(right, _selected(right, keyspace) or "", prefix or b"")
     _show({"name": name, **plain(granted)}, f"{verb} {name}: {_text(granted)}.")
 
 

@@ -30,7 +30,7 @@ class WatchState:
     def cursor(self) -> str:
         """The position after the last event that was taken, as a string. It also moves while there are no events.
 
-        Pass it to `watch(cursor=...)` of any client to get exactly the events after that one.
+        Pass it as `cursor` to a `watch` of the same keys, by any client, to get exactly the events after that one.
         """
         return self._plan.cursor
 

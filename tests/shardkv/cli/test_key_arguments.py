@@ -96,7 +96,6 @@ def test_every_parameter_for_a_key_is_read_in_the_same_way():
         for each in command.params
         if is_for_a_key(each) and not isinstance(each.type, KeyArgument) and not getattr(each, "is_flag", False)
     }
-    others -= {("shardkv user grant", "prefix"), ("shardkv user revoke", "prefix")}
     assert others == {("shardkv bench", "keys"), ("shardkv import", "key")}  # a number, and a column
     with_options = {path for path, command in COMMANDS.items() if any("--escaped" in p.opts for p in command.params)}
     assert with_options == {path for path, _ in KEY_PARAMETERS} | {"shardkv batch"}
