@@ -151,8 +151,8 @@ def config_get(client: RedisConnectionState, words: Words) -> dict[bytes, bytes]
     return {name: settings[name] for word in words[2:] for name in Pattern(word.lower()).select(list(settings))}
 
 
-def no_login(client: RedisConnectionState | None = None) -> RedisError:
-    reason = f" {other_account()}" if client and client.login.has_other_account else ""
+def no_login(client: RedisConnectionState) -> RedisError:
+    reason = f" {other_account()}" if client.login.has_other_account else ""
     return RedisError(f"Authentication required.{reason}", "NOAUTH")
 
 
