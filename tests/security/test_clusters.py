@@ -79,11 +79,11 @@ def test_cluster_up_secure_stays_secure_and_keeps_its_users_through_a_rebuild(tm
             assert peer.denies(call(Op.AUTH, ["app", login["password"].encode()])) and peer.denies(call(Op.STATUS))
 
 
-def test_a_start_that_omits_the_file_that_requires_users_is_refused(tmp_path, run):
+def test_a_start_that_forgets_the_file_that_requires_users_is_refused(tmp_path, run):
     with cluster_world(tmp_path, "--nodes", "1", config="[auth]\nrequired = true\n") as world:
         world.stop()
         try:
-            refused = run("cluster", "up", "--detach", "--data-dir", str(world.data_dir))
+            refused = run("cluster", "up", "--forget", "config", "--detach", "--data-dir", str(world.data_dir))
         finally:
             run("cluster", "down", "--data-dir", str(world.data_dir))
         assert refused.code and "requires a login" in refused.err
