@@ -25,17 +25,24 @@ _DATA_FILES = ("run/cluster.json", "node.json", "meta.sqlite3")
 
 def check_if_new(location: Location, objects: Objects) -> None:
     """Raise InvalidArgument if a location without backups would silently be local, or unencrypted."""
-    text = os.fspath(location)
-    if _REMOTE.match(text) and not text.startswith("s3://"):
-        problem = f"{text!r} looks like a remote address, but would be the local directory {os.path.abspath(text)}."
-        hint = "Mount the remote disk, or use s3://BUCKET/PREFIX. To mean that directory, pass its whole path."
-    elif os.environ.get(KEY_VARIABLE) == "" and not isinstance(location, KeyedLocation):
-        problem = f"{KEY_VARIABLE} is empty, so the new location {objects.location} would not be encrypted."
-        hint = "Set it to a key file. For plain backups, unset it."
-    else:
-        return
-    if not Repository(objects).ids:
-        raise InvalidArgument(problem, hint=hint)
+    refusal = refusal_if_remote(os.fspath(location))
+    if refusal is None and os.environ.get(KEY_VARIABLE) == "" and not isinstance(location, KeyedLocation):
+        refusal = InvalidArgument(
+            f"{KEY_VARIABLE} is empty, so the new location {objects.location} would not be encrypted.",
+            hint="Set it to a key file. For plain backups, unset it.",
+        )
+    if refusal is not None and not Repository(objects).ids:
+        raise refusal
+
+
+def refusal_if_remote(text: str) -> InvalidArgument | None:
+    """Return the error for a new location such as `host:path`, or None."""
+    if not _REMOTE.match(text) or text.startswith("s3://"):
+        return None
+    return InvalidArgument(
+        f"{text!r} looks like a remote address, but would be the local directory {os.path.abspath(text)}.",
+        hint="Mount the remote disk, or use s3://BUCKET/PREFIX. To mean that directory, pass its whole path.",
+    )
 
 
 def concerns_about(location: Location) -> list[str]:
