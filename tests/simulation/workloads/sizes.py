@@ -89,7 +89,7 @@ class FullKeyspace:
             machine = self._cluster.machines[shard.node]
             period = machine.process._ownership.period_of(shard.id) if machine.runs and machine.process else None
             if period is not None:
-                total += sum(size for size, _ in live_rows(machine.process._store, period.tablet, shard))
+                total += sum(row[0] for row in live_rows(machine.process._store, period.tablet, shard))
         return total
 
     def change_shards(self):
