@@ -196,6 +196,13 @@ def test_a_healthy_cluster_runs_all_that_it_has_received(world, redis, is_reset)
     assert redis.pipeline("GET n", "STRLEN text") == [b"60", 30]
 
 
+def test_it_does_so_even_after_unread_replies_have_paused_the_pipeline(world, redis):
+    redis(["SET", "large", "x" * 1_000_000])
+    with started(world, "SELECT 1", *["GET large", "INCR n"] * 40):
+        until(lambda: int(redis("INCRBY n 0")) >= 17, what="a quarter of output_bytes_max")
+    until(lambda: redis("GET n") == b"40")
+
+
 def test_the_retries_of_redis_py_are_those_of_the_manual():
     for client, retries in [
         (Redis(), 10),
