@@ -25,6 +25,9 @@ from shardkv.transport.address import is_loopback
 
 CONFIG = "--config"
 IN_CLUSTER_FILE = ("cluster.port", "cluster.secure")
+"""The cluster keeps these itself. As options, they are needed only to override a remembered file again."""
+SHAPE = frozenset(f"cluster.{name}" for name in ("nodes", "replicas", "partition", "shards", "split_at"))
+"""In a remembered file, these say nothing: options or later commands may have given the cluster another shape."""
 PORTS = ("cluster.port", "cluster.web_port")
 
 
@@ -142,7 +145,8 @@ def _with_remembered(
     kept = {
         key: value
         for key, value in _passed(last).items()
-        if key not in named.given and key not in IN_CLUSTER_FILE and FLAGS[key] not in forget
+        if key not in named.given and FLAGS[key] not in forget
+        if key not in IN_CLUSTER_FILE or (last_file and value is not False)  # --no-secure weakens the file
     }
 
     def load() -> Config:
@@ -158,6 +162,7 @@ def _with_remembered(
 
     dropped = {key: kept.pop(key) for key in _weakening(load(), was_secure=was_secure) if key in kept}
     config = load()
+    config = replace(config, given=config.given - (SHAPE - named.given))
     if in_file := [key for key in _weakening(config, was_secure=was_secure) if key not in named.given]:
         error = ConfigError(
             [f"{key} weakens security or durability, so each start must ask for it." for key in in_file],
@@ -174,10 +179,11 @@ def _with_remembered(
 
 
 def _weakening(config: Config, *, was_secure: bool) -> list[str]:
-    """Return the keys with which this configuration is less secure or less durable than the default."""
+    """Return the keys with which this configuration is less secure than the default or the cluster, or less durable."""
     is_secure = config.is_secure or (was_secure and "cluster.secure" not in config.given)
     weakens = {
         "cluster.bind": not is_secure and not is_loopback(config.cluster.bind),
+        "cluster.secure": was_secure and "cluster.secure" in config.given and not config.cluster.secure,
         "cluster.insecure": config.cluster.insecure,
         "engine.durability": config.engine.durability != "always",
         "router.lua": config.router.lua is True,

@@ -230,8 +230,10 @@ def _router(plan: ClusterPlan, number: int) -> ProcessSpec:
         arguments += ["--secret-file", plan.layout.from_inside(plan.layout.secret)]
     if plan.routers > 1:
         arguments.append("--reuse-port")
-    if plan.config.router.lua != "owner":
-        arguments.append("--lua" if plan.config.router.lua else "--no-lua")
+    if plan.config.router.lua is True:
+        arguments.append("--lua")
+    elif plan.config.options.get("router.lua") is False:  # the router reads the file itself
+        arguments.append("--no-lua")
     if _needs_insecure_option(plan):
         arguments.append("--insecure")
     return _spec(plan, name, "router", ["shardkv_router", "run"], arguments)

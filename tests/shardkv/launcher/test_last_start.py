@@ -112,6 +112,36 @@ def test_a_file_that_weakens_the_cluster_must_be_named_at_each_start(tmp_path, t
     assert (config.cluster.insecure, config.engine.durability) == (False, "always")
 
 
+def test_a_remembered_file_does_not_undo_the_options_that_overrode_it(tmp_path):
+    (file := tmp_path / "mine.toml").write_text("[cluster]\nsecure = false\nport = 7555\nnodes = 2\nreplicas = 1\n")
+    options = {"cluster.secure": True, "cluster.port": 7556, "cluster.nodes": 3, "cluster.replicas": 3}
+    start_and_stop(tmp_path, file, options)
+    for _ in range(2):
+        start_and_stop(tmp_path)
+        known = read_state(ClusterPaths(tmp_path).cluster_file, ClusterFile)
+        assert (known.secure, known.port, known.nodes, known.replicas) == (True, 7556, 3, 3)
+
+
+def test_only_a_named_file_turns_security_off(tmp_path):
+    (file := tmp_path / "mine.toml").write_text("[cluster]\nsecure = true\n")
+    start_and_stop(tmp_path, file, {"cluster.secure": False})
+    assert start_and_stop(tmp_path).cluster.secure
+    file.write_text("[cluster]\nsecure = false\n")
+    with pytest.raises(ConfigError, match="secure weakens"):
+        start_and_stop(tmp_path)
+    assert not start_and_stop(tmp_path, file).cluster.secure
+    assert not start_and_stop(tmp_path).cluster.secure
+
+
+@pytest.mark.parametrize("options", [{}, {"router.lua": False}])
+def test_scripts_that_the_file_turns_off_change_no_command(tmp_path, options):
+    """The sample file of 0.10.0 does that, and a new launcher must adopt its routers."""
+    (file := tmp_path / "mine.toml").write_text("[router]\nlua = false\n")
+    config = load_config(file, options)
+    plan = make_plan(config, ClusterPaths(tmp_path), None, str(file), sockets=tmp_path)
+    assert ("--no-lua" in process_specs(plan)[-1].command) == bool(options)
+
+
 CHOICES = {
     "cluster.bind": ["127.0.0.2", "0.0.0.0"],
     "cluster.routers": [1, 2],
