@@ -10,8 +10,8 @@ from shardkv.wire.frames import Message
 
 SCRIPTS_PER_CALL_MAX = 16
 SCRIPTS_OFF_ADVICE = (
-    "To let every client run scripts, restart with `lua = true` in [router], or with `cluster up --lua` if you use "
-    "that command."
+    "To let every client run scripts, run `shardkv cluster down`, then `shardkv cluster up --lua`. If you start the "
+    "routers yourself, restart them with `lua = true` in [router]."
 )
 
 

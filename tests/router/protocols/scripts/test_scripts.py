@@ -168,7 +168,7 @@ def test_while_scripts_are_off_the_refusal_the_status_and_the_log_say_so(tmp_pat
         status = ("cluster", "status", "--data-dir", str(world.data_dir))
         assert "Lua" not in world.run(*status)
         for command in ("EVAL return 0", "SCRIPT LOAD return"):
-            assert "`lua = true` in [router], or with `cluster up --lua`" in redis(command)
+            assert "run `shardkv cluster down`, then `shardkv cluster up --lua`" in redis(command)
         assert "router-1 refused 2 Lua scripts. To let every client" in world.run(*status, check=True)
         assert "script_refused advice='To let every client run scripts" in world.logs()
         with Admin(world.address) as admin:
