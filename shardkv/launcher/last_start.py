@@ -7,6 +7,7 @@ durability applies unless that start names it, or the file that sets it.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from itertools import pairwise
@@ -141,13 +142,17 @@ def _with_remembered(
     named: Config, config_file: str | None, last: StartOptions, forget: Collection[str], *, was_secure: bool
 ) -> NextStart:
     """Complete the configuration that a command names with the options and the file of the last start."""
-    last_file = last.config_file if config_file is None and CONFIG not in forget else None
+    last_file, warnings = last.config_file if config_file is None and CONFIG not in forget else None, []
+    if last_file and last.passed is None and not os.path.lexists(last_file):  # that release let you delete it
+        last_file, warnings = None, [f"The last start had {CONFIG}={last_file}, and that file is gone."]
     kept = {
         key: value
         for key, value in _passed(last).items()
         if key not in named.given and FLAGS[key] not in forget
         if key not in IN_CLUSTER_FILE or (last_file and value is not False)  # --no-secure weakens the file
     }
+    if "--web" in forget:
+        kept.pop("cluster.web_port", None)
 
     def load() -> Config:
         options = {**kept, **named.options, "cluster.data_dir": named.cluster.data_dir}
@@ -170,12 +175,13 @@ def _with_remembered(
         )
         error.hint = "Pass that file with --config again, or start without it: `shardkv cluster up --forget config`."
         raise error
-    warning = (
-        f"The last start had {' '.join(_flags(StartOptions(options=dropped)))}, and this one does not: each start must "
-        "repeat the options that weaken security or durability."
-    )
+    if dropped:
+        warnings.append(
+            f"The last start had {' '.join(_flags(StartOptions(options=dropped)))}, and this one does not: each start "
+            "must repeat the options that weaken security or durability."
+        )
     remembered = _flags(StartOptions(config_file=last_file, options=kept))
-    return NextStart(config, config_file or last_file, [warning] if dropped else [], remembered)
+    return NextStart(config, config_file or last_file, warnings, remembered)
 
 
 def _weakening(config: Config, *, was_secure: bool) -> list[str]:

@@ -69,6 +69,9 @@ def test_any_other_start_adds_the_options_of_the_last_one(plan, monkeypatch, is_
 
 def test_a_remembered_file_is_read_again_and_must_be_there(plan):
     os.unlink(plan.config_file)
+    if last_start(read_state(plan.layout.processes_file, ProcessesFile)).passed is None:  # an earlier release's
+        assert "that file is gone" in start_again(plan).warnings[0]
+        return
     with pytest.raises(ConfigError, match="Cannot read") as raised:
         start_again(plan)
     assert "--forget config" in raised.value.hint
@@ -140,6 +143,11 @@ def test_scripts_that_the_file_turns_off_change_no_command(tmp_path, options):
     config = load_config(file, options)
     plan = make_plan(config, ClusterPaths(tmp_path), None, str(file), sockets=tmp_path)
     assert ("--no-lua" in process_specs(plan)[-1].command) == bool(options)
+
+
+def test_the_port_of_the_status_page_is_forgotten_with_it(tmp_path):
+    start_and_stop(tmp_path, options={"cluster.web": True, "cluster.web_port": 7555})
+    assert start_and_stop(tmp_path, forget=["--web"]).cluster.web_port == 7480
 
 
 CHOICES = {
