@@ -43,18 +43,18 @@ from_debian etcd etcd-server
 from_debian promtool prometheus
 from_debian redis-server redis-server
 from_debian nc netcat-openbsd
-from_debian fish fish
-from_debian zsh zsh
 if [ "${1:-}" = --long ]; then
     from_debian chromium chromium
     from_debian curl curl
     from_debian etcdctl etcd-client
+    from_debian fish fish
     from_debian ip iproute2
     from_debian mkfs.ext4 e2fsprogs
     from_debian npm npm
     from_debian prometheus-redis-exporter prometheus-redis-exporter
     from_debian qemu-system-x86_64 qemu-system-x86
     from_debian sysctl procps
+    from_debian zsh zsh
     from_debian systemd-nspawn systemd-container
     from_conda_forge actionlint actionlint
     from_conda_forge garage garage

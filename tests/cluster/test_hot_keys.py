@@ -64,7 +64,7 @@ def test_the_command_prints_the_whole_keys_of_one_shard_as_text(shared_cluster, 
         with repeating(lambda stop: db.get_many([key, b"\xff-in-the-other-shard"])):
             text = first_result(lambda: "Keys by calls" in (text := run(*hot).text) and text)
             [listed] = first_result(lambda: json.loads(run(*hot, "--json").text)["keys_by_calls"])
-    assert r"\x01\x1b[2J\n\x9b\xff" + "x" * 500 + "\n" in text
+    assert r"\x01\x1b[2J\n\u009b\xff" + "x" * 500 + "\n" in text
     assert text.replace("\n", "").isprintable() and "other" not in text
     assert (listed["shard"], listed["key_b64"][:8], listed["writes_s"]) == (first, "ARtbMkoK", 0)
 

@@ -20,7 +20,7 @@ from shardkv import __version__
 
 PROJECT = Path(__file__).parents[2]
 UNITS = sorted((PROJECT / "configs" / "systemd").rglob("*.service"))
-PRETENDED = ("apt", "git", "python3", "pip", "useradd", "systemctl")
+PRETENDED = ("apt", "git", "python3.15", "pip", "useradd", "systemctl")
 """Programs of the guide that change the machine: a script in the place of each notes how it was called."""
 
 
