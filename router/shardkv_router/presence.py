@@ -4,8 +4,9 @@ Such a client sends no write ids. When it times out in an outage, it disconnects
 router kept each copy until the shard is back, it would apply them all.
 
 Invariant: once a client has left a command that has waited for an unavailable shard, no write of this command or a
-later one is sent. Only a write that may have been applied already is retried. Without such a wait, leaving drops
-nothing.
+later one is sent, whether or not a copy was sent before. The exceptions are writes that may have been applied and are a
+commit, or one write for several clients: those are retried until their outcome is known. Without such a wait, leaving
+drops nothing.
 """
 
 from collections.abc import Sequence

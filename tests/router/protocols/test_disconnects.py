@@ -1,6 +1,7 @@
 """A client that disconnects: an outage drops its writes, and a healthy cluster runs all that it has sent."""
 
 import json
+import signal
 import socket
 from contextlib import ExitStack, contextmanager
 
@@ -123,6 +124,44 @@ def test_clients_that_share_a_commit_or_a_frame_lose_only_their_own_writes(tmp_p
         wait_until_alone(world)
         assert redis("MGET hot after") == [b"5", b"30"]
         assert redis("KEYS ?") == [b"0", b"2", b"4", b"6", b"8"]
+
+
+@pytest.mark.long
+def test_a_write_that_died_with_its_node_is_sent_again_only_for_a_client_that_waits(tmp_path):
+    with one_node(tmp_path) as (world, redis), ExitStack() as stack:
+        redis("SET ready 1")
+        peers = [stack.enter_context(started(world)) for _ in range(12)]
+        with restarts_held(world):
+            world.kill("node-1", number=signal.SIGSTOP)
+            with frozen(world, "router-1"):  # so that they arrive in one tick
+                for number, peer in enumerate(peers):
+                    if number < 4:
+                        peer.send(pack(["INCR", number]))
+                    else:  # lone ones share a frame, and pipelines a write id
+                        peer.send(pack(["SET", number, 1]) + (pack(["SET", f"{number}+", 1]) if number >= 8 else b""))
+            half_closed = stack.enter_context(started(world, "INCR half", "ECHO later"))
+            half_closed.socket.shutdown(socket.SHUT_WR)
+            commit = started(world, "MSET a 1 b 1")
+            assert [redis("PING"), redis("PING")] == ["+PONG"] * 2  # the router has sent all by now
+            world.kill("node-1")
+            wait_for_parked(world, 1)
+            for peer in [*peers[1::2], commit]:
+                peer.__exit__()
+        assert [peer.read() for peer in peers[::2]] == [1, 1, *["+OK"] * 4]
+        assert "may or may not have been applied" in half_closed.read() and half_closed.stream.read() == b""
+        stack.close()
+        wait_until_alone(world)
+        assert redis("KEYS *") == b"0 10 10+ 2 4 6 8 8+ a b ready".split()
+
+
+@pytest.mark.long
+def test_a_frozen_node_is_no_outage_at_first(tmp_path):
+    with one_node(tmp_path) as (world, redis):
+        redis("SET ready 1")
+        with frozen(world, "node-1"):
+            for commands in [["INCR n"], ["INCR n"], ["APPEND text x"], ["MULTI", "INCR m", "EXEC"]]:
+                started(world, *commands).__exit__()
+        until(lambda: redis("MGET n text m") == [b"2", b"x", b"1"])
 
 
 @pytest.mark.long

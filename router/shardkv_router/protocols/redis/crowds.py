@@ -24,7 +24,7 @@ from shardkv.transport.server_handshake import ServerHandshake
 from shardkv.wire.checks import PUT
 from shardkv.wire.frames import Read, Refused, Request, Values, Write, Written
 from shardkv.wire.hello import Identity
-from shardkv_router.presence import Presence, PresenceSource, was_abandoned
+from shardkv_router.presence import Presence, PresenceSource
 from shardkv_router.protocols.redis.database import CONTEXTS
 from shardkv_router.protocols.redis.parser import lone_command
 from shardkv_router.protocols.redis.replies import encode_values
@@ -222,7 +222,7 @@ class RedisConnection(TextConnection):
     def leave_after(self, error: ShardKVError, command: bytes) -> None:
         """Handle the failure of its command in a crowd."""
         self._crowd = None
-        self._session.has_quit |= was_abandoned(error)
+        self._session.has_quit |= self._session.presence.is_abandoned
         must_wait = is_behind(error) and not self.may_have_left
         if not must_wait and not isinstance(
             error, RequestError | AuthError | KeyspaceFull | ReadOnly
