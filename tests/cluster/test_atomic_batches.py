@@ -2,13 +2,16 @@
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 
 import pytest
 
 from shardkv import Admin, AsyncClient, BatchTooLarge, ConditionFailed, KeyspaceFull, WriteBatch
 from shardkv.limits import Limits
+from shardkv.transactions.retries import Retries
 from tests.shardkv.client.faces import DIRECT_FACES, FACES, open_face
 from tests.worlds.direct import KEYS, goes_direct
+from tests.worlds.proxy import Proxy
 from tests.worlds.waiting import until
 
 
@@ -66,6 +69,44 @@ def test_a_client_with_routes_needs_no_router(shared_cluster, keyspace, face):
     with open_face(face, shared_cluster.address, keyspace=keyspace, timeout=30) as db:
         for keys in KEYS, [b"{tag}" + key for key in KEYS]:
             until(lambda keys=keys: goes_direct(db, lambda: db.write(puts(keys, b""))))
+
+
+@pytest.mark.parametrize("face", FACES)
+@pytest.mark.parametrize("tag", [b"", b"{one shard}"])
+def test_a_large_batch_travels_once_without_routes(shared_cluster, keyspace, face, tag):
+    host, port = shared_cluster.address.split(",")[0].rsplit(":", 1)
+    keys, value = [tag + key for key in KEYS[:10]], bytes(50_000)
+    with (
+        closing(Proxy((host, int(port)))) as proxy,
+        open_face(face, proxy.address, keyspace=keyspace, timeout=30, direct=False) as db,
+    ):
+        version = db.write(puts(keys, value))
+        assert 500_000 < proxy.bytes_passed < 600_000
+        assert (version is not None) == bool(tag)
+        assert db.delete_many(keys) == len(keys)
+
+
+@pytest.mark.parametrize("face", FACES)
+def test_the_transaction_gets_what_the_plain_write_has_left(shared_cluster, keyspace, face, monkeypatch):
+    def note(retries, changes, conditions, left_s, write=Retries.write):
+        left.append(left_s)
+        return write(retries, changes, conditions, left_s)
+
+    left = []
+    monkeypatch.setattr(Retries, "write", note)
+    with open_face(face, shared_cluster.address, keyspace=keyspace, timeout=30, direct=False) as db:
+        db.write(puts(KEYS, b""))
+    assert len(left) == 1 and 0 < left[0] < 30
+
+
+def test_a_large_batch_in_one_shard_need_not_fit_a_commit(shared_cluster):
+    keyspace = shared_cluster.new_keyspace("range", shards=1)
+    limits = Limits(frame_bytes_max=400_000, value_bytes_max=1000, key_bytes_max=1000)
+    keys = [b"fits:%05d" % number for number in range(3000)]
+    with shared_cluster.client(keyspace=keyspace, timeout=30, direct=False, limits=limits) as db:
+        db.write(puts(keys, bytes(100)))
+        assert db.delete_many(keys) == len(keys)
+        assert db.write(puts(keys[:1000], bytes(100))) == db.get(keys[0], with_version=True)[1], "this one fits"
 
 
 @pytest.mark.parametrize("face", FACES)

@@ -9,7 +9,7 @@ from typing import Any, Literal, overload
 from shardkv.client.aio.client_base import AsyncClientBase, Key, Value
 from shardkv.client.core import requests
 from shardkv.client.core.arguments import Out
-from shardkv.client.core.atomic_batch import OneShardBatchCall, name_the_option, spans_shards
+from shardkv.client.core.atomic_batch import OneShardBatchCall, name_the_option, starts_as_transaction
 from shardkv.client.core.partial import PartialDict, wants_partial
 from shardkv.errors import BatchTooLarge, ShardKVError
 from shardkv.transactions.aio import drive
@@ -122,7 +122,8 @@ class AsyncClientBatches(AsyncClientBase[Out, Value, In]):
     ) -> int | None:
         """Apply all of `batch` or nothing, and return the version of its operations.
 
-        A batch within one shard is one plain write. Across shards it is a transaction, and is synced.
+        A batch within one shard is one plain write. Across shards it is a transaction, and is synced. So is one of
+        more than 64 KiB without a common {tag}, if the client does not know the shards.
 
         Returns None if the batch spans several shards or is empty; an empty batch is not sent and its conditions are
         not checked. `if_versions`: apply the batch only if each of these keys has this version (0: does not exist).
@@ -147,7 +148,8 @@ class AsyncClientBatches(AsyncClientBase[Out, Value, In]):
         if not (atomic and calls):
             await self._run(calls, timeout)
             return requests.common_version(calls)
-        if not spans_shards(calls[0].rows.keys, self._transport.view()):
+        left_s = None
+        if not starts_as_transaction(calls[0].rows, self._transport.view(), self._limits):
             call = OneShardBatchCall(calls[0].rows)
             try:
                 await self._run([call], timeout)
@@ -155,19 +157,24 @@ class AsyncClientBatches(AsyncClientBase[Out, Value, In]):
             except ShardKVError:
                 if not call.needs_transaction:
                     raise
+                left_s = call.left_s
         try:
-            return await self._commit_batch(batch, if_versions, timeout)
+            return await self._commit_batch(batch, if_versions, timeout, left_s)
         except ShardKVError as error:
             if not if_versions:  # conditions across shards need the transaction
                 name_the_option(error)
             raise
 
     async def _commit_batch(
-        self, batch: WriteBatch[In], if_versions: Mapping[str, int] | Mapping[bytes, int] | None, timeout: float | None
+        self,
+        batch: WriteBatch[In],
+        if_versions: Mapping[str, int] | Mapping[bytes, int] | None,
+        timeout: float | None,
+        left_s: float | None = None,
     ) -> int | None:
         changes, conditions = requests.atomic_write(batch, self._limits, if_versions=if_versions)
         retries = self._retries(timeout)
-        return await drive(retries.write(changes, conditions), self._sender(retries))
+        return await drive(retries.write(changes, conditions, left_s), self._sender(retries))
 
     @asynccontextmanager
     async def batch(

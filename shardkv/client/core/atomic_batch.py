@@ -1,6 +1,7 @@
 """An atomic batch is one plain write if its keys are in one shard, and otherwise a transaction. Without I/O.
 
 The client's routes are only a hint. The plain write has `expected`, so a router refuses it whole if it spans shards.
+Without routes, a large batch starts as a transaction, so that it is not sent twice, unless its keys have one tag.
 
 Invariant: the transaction starts only when no copy of the plain write was applied, or can still be.
 """
@@ -11,12 +12,17 @@ from msgspec.structs import replace
 
 from shardkv.client.core.calls import WriteCall
 from shardkv.errors import BatchTooLarge, ConditionFailed, DiskFull, InvalidArgument, KeyspaceFull, ShardKVError
+from shardkv.limits import KIB, Limits
+from shardkv.topology.tokens import hash_tokens
 from shardkv.topology.view import KeyspaceView
 from shardkv.wire.checks import DELETE, VERSION_MAX
 from shardkv.wire.frames import Reply, Write, Written
+from shardkv.wire.transactions import FRAME_OVERHEAD_BYTES, ROW_OVERHEAD_BYTES
 
 KEYS_SAMPLED = 32
 """Sending a plain write routes all its keys again. A key that the sample has missed costs only a round trip."""
+RESENT_BYTES_MAX = 64 * KIB
+"""Sending a larger batch twice would cost more than a needless commit within one shard."""
 _ATOMIC_HINT = "Nothing of the batch was applied. With atomic=False, each shard applies or refuses its own part."
 
 
@@ -74,12 +80,24 @@ def bound_to_one_shard(rows: Write) -> Write:
     return rows
 
 
-def spans_shards(keys: list[bytes], view: KeyspaceView | None) -> bool:
-    """Return whether the routes put a sample of these keys into several shards. False without routes."""
-    if view is None or len(keys) == 1:
+def starts_as_transaction(rows: Write, view: KeyspaceView | None, limits: Limits) -> bool:
+    """Return whether the batch spans shards, according to the routes. Without routes: whether a large one may."""
+    keys = rows.keys
+    if len(keys) == 1:
         return False
-    routes = view.routes_of([*keys[:: 1 + len(keys) // KEYS_SAMPLED], keys[-1]])
+    key_bytes = sum(map(len, keys))
+    size = key_bytes + sum(map(len, rows.values))
+    is_large = size > RESENT_BYTES_MAX
+    if view is None:
+        return is_large and len({*hash_tokens(keys)}) > 1 and _surely_fits_a_commit(size + key_bytes, len(keys), limits)
+    routes = view.routes_of(keys if is_large else [*keys[:: 1 + len(keys) // KEYS_SAMPLED], keys[-1]])
     return routes.count(routes[0]) < len(routes)
+
+
+def _surely_fits_a_commit(size: int, rows: int, limits: Limits) -> bool:
+    """A commit has a further row for its home. What does not fit may still be a plain write in one shard."""
+    size += ROW_OVERHEAD_BYTES * (rows + 1) + limits.key_bytes_max + FRAME_OVERHEAD_BYTES
+    return rows <= limits.operations_max and size <= limits.frame_bytes_max
 
 
 def name_the_option(error: ShardKVError) -> None:

@@ -230,6 +230,8 @@ class Attempts:
         if self._sessions is not None:
             self._sessions.take_back(call for call in window if call.state is not CallState.WAITING)
         if any(call.state is CallState.FAILED for call in window):
+            for call in window:
+                call.left_s = self.deadline - now
             return 0.0
         waiting = [*(call for call in window if call.state is CallState.WAITING), *rest]
         if any(call.error is None and not call.timed_out for call in window):

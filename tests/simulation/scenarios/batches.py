@@ -93,6 +93,8 @@ def batch_meets_a_full_disk():
             expect(found == [b"old"] * 2, f"The batch is half applied, or accepted by a full disk: {found}.")
         db.write(_batch(None), atomic=False)
         expect(db.count(prefix="batch-") == 0, "The advice of the refusal does not work.")
+        large = [KEYS[1] + b"%01000d" % number for number in range(300)]
+        db.write(_batch(None, large))  # within one shard, a full disk takes deletes of any size
         disk.room = None
     return story
 
