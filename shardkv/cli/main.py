@@ -147,9 +147,10 @@ def _print_version(ctx: click.Context, _: click.Parameter, wanted: bool) -> None
 def cli(ctx: click.Context, router: str | None, keyspace: str | None) -> None:
     """shardkv: a sharded, ordered, durable key-value cluster.
 
-    Every command finds its cluster in the same way: by --router, else by the environment variable SHARDKV_ROUTER, else
-    in ./shardkv-data, else at 127.0.0.1:7400. A keyspace in a URL, as in shardkv://HOST/shop, narrows what a command
-    changes or deletes. A command that asks needs --yes without a terminal. Seconds can also be 10m, 1h30m or 2d.
+    Every command finds its cluster in the same way: by --router, --data-dir or, if it has that option, --config, else
+    by the environment variable SHARDKV_ROUTER, else in ./shardkv-data, else at 127.0.0.1:7400. A keyspace in a URL, as
+    in shardkv://HOST/shop, narrows what a command changes or deletes. A command that asks needs --yes without a
+    terminal. Seconds can also be 10m, 1h30m or 2d.
 
     Exit codes: 0 success, 1 not found or condition not met, 2 invalid usage or rejected, 3 unavailable or failed.
 

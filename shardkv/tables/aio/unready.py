@@ -25,7 +25,10 @@ def require_no_new_value(
 ) -> None:
     """Raise TableMismatch if a put takes a new value in an index that writers do not maintain."""
     for record_id in _taken_values(table, name, table.index(name), puts).values():
-        step = f"Call add_index({name!r}) on the table, or add_indexes() at the start of your program."
+        step = (
+            f"Call add_index({name!r}) on the table, or add_indexes() at the start of your program. If you have "
+            "dropped the index for good, remove it from the declaration of the Table."
+        )
         if stored is not None and not table.declares(name, stored):
             step = f"It is stored as {stored.describe()}. Give the new index another name, and call add_index."
         elif stored is not None:

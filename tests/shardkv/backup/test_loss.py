@@ -145,6 +145,8 @@ def test_a_restore_takes_later_changes_unless_it_replaces_data(world, tmp_path):
         db.put("after the backup", "x")
     assert not restore(as_name="copy").remedies
     assert contents(world, "copy") == contents(world, "default") != {}
+    with pytest.raises(InvalidArgument, match=r"has data. Pass --replace with --at or --id"):
+        restore()
     for options in ({"replace": True}, {"prefix": "after"}, {"replace": True, "dry_run": True}):
         with pytest.raises(InvalidArgument, match=r"(?s)replaces data.*--at TIME.*--at latest.*--id 000001"):
             restore(**options)

@@ -50,7 +50,7 @@ def start_filling(orders):
 def test_a_new_value_is_refused_until_the_index_is_added(engine, orders, write):
     before = list(orders.scan())
     for invoice in ("g", "unused"):
-        with pytest.raises(TableMismatch, match=r"add_index\('invoice'\)"):
+        with pytest.raises(TableMismatch, match=r"add_index\('invoice'\).*remove it from the declaration"):
             WRITES[write](engine, Order("bob", 1, invoice=invoice))
     assert list(orders.scan()) == before
 

@@ -335,7 +335,8 @@ def import_records(
     `table export` puts an apostrophe before each text that a spreadsheet would run, as in `'=1+1`. To import such a
     file, pass --spreadsheet, which removes these marks from the header and the cells. If another program has written
     the file and means its apostrophes, pass --no-spreadsheet. With neither, the import stops at the first cell that
-    looks marked; add one of them and --resume. Other apostrophes, as in `'tis`, always stay.
+    looks marked. Run it again with one of them, and add --resume if the error offers that. Other apostrophes, as in
+    `'tis`, always stay.
 
     # Columns and folders
 
