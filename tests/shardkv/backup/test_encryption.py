@@ -127,8 +127,9 @@ def test_a_restore_from_swapped_objects_replaces_nothing(world, encrypted, key, 
     for path, data in zip(paths, [path.read_bytes() for path in [*paths[1:], paths[0]]], strict=True):
         path.write_bytes(data)
     at = max(json.loads(GOLDEN_ENCRYPTED.with_suffix(".json").read_text()))
+    newest = max(path.name for path in (encrypted / "backups").iterdir())
     with pytest.raises(ShardKVError, match=r"is damaged|bytes instead of"):
-        world.admin.restore_backup(encrypted, at=at if "changes" in kind else None, key_file=key)
+        world.admin.restore_backup(encrypted, key_file=key, **({"at": at} if "changes" in kind else {"id": newest}))
     assert not {"hashed", "ranged"} & {each.name for each in world.admin.keyspaces()}
 
 
