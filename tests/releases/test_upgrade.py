@@ -15,7 +15,7 @@ from shardkv_node.engine.files.vfs import OsVfs
 from shardkv_node.engine.writes.dedupe import DedupeRecord
 from tests.node.engine.table_builders import DEFAULT_OPTIONS, open_table, read_all, write_table
 from tests.releases.launched_cluster import UpgradableInstallation, old_cluster
-from tests.worlds.releases import EIGHTH, FIFTH, FIRST, FOURTH, NINTH, SECOND, SEVENTH, SIXTH, THIRD, release
+from tests.worlds.releases import EIGHTH, ELEVENTH, FIFTH, FIRST, FOURTH, NINTH, SECOND, SEVENTH, SIXTH, THIRD, release
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 
@@ -121,7 +121,7 @@ def test_clients_of_an_earlier_release_work(shared_cluster, partition, commit):
 
 @pytest.mark.parametrize(
     ("commit", "event"),
-    [(commit, event) for commit in (FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH) for event in LATE_IMPORTS]
+    [(commit, event) for commit in (FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, ELEVENTH) for event in LATE_IMPORTS]
     + [(THIRD, event) for event in LATE_IMPORTS if "login" in event],
 )
 def test_a_running_server_finds_its_late_imports_in_the_new_files(tmp_path, commit, event):
