@@ -194,9 +194,13 @@ class LockWaiter:
                 self._watch = yield partial(watch, timeout=min(left_s, WATCH_TIMEOUT_S))
                 return
             if self._watch is not None:
-                sleep = _Sleep(ttl, self._position, min(self._deadline, math.inf if ttl is None else self._logs_at))
+                sleep = _Sleep(ttl, self._position, self._deadline)
                 while (sleep_s := sleep.left_s) > 0:
-                    sleep.on_events((yield partial(self._watch.poll, sleep_s)))
+                    logs_in_s = math.inf if ttl is None else self._logs_at - time.monotonic()
+                    if logs_in_s <= 0:
+                        yield from self._log_holder()
+                    else:
+                        sleep.on_events((yield partial(self._watch.poll, min(sleep_s, logs_in_s))))
                 return
         pause_s = backoff_s(failures, initial_s=PAUSE_INITIAL_S, max_s=PAUSE_MAX_S) * (0.5 + random.random() / 2)
         pause_s = max(0.0, min(pause_s, self._deadline - time.monotonic()))

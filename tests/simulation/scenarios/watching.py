@@ -729,7 +729,7 @@ def _expect_lock_is_handed_on(db, *, within_s, held_s=3.0):
         async with other.lock("lock", ttl=60):
             return scheduler.peek()
 
-    with db.lock("lock", ttl=60):
+    with db.lock("lock", ttl=60, auto_extend=False):  # so that all further writes are the waiter's
         waiter = _in_background(wait)
         run(held_s)
         released_at = scheduler.peek()  # the waiter may have the lock before the release has returned
