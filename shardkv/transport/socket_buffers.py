@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 SHARE_BYTES_MAX = 8 * MIB
 """With this share for each direction, the kernel's own limits are lower, and no option is set."""
 UNSENT_BYTES_MIN = 4 * KIB
+ALL_UNSENT_BYTES_MAX = 512 * MIB
+"""For all clients together. More gains no speed, and takes from the TCP memory that the whole machine shares."""
 RECEIVED_BYTES_MIN = 128 * KIB
 """What Linux starts with. With less, it would drop data that it has already invited."""
 SHORT_FOR_S = 60.0
@@ -45,9 +47,10 @@ class SocketBuffers:
         if waits > self._waits:
             self._waits, self._short_until = waits, now + SHORT_FOR_S
         share_bytes = budget_bytes // 2 >> len(connections).bit_length()  # it changes only when their number doubles
-        unsent_bytes = min(max(share_bytes, UNSENT_BYTES_MIN), SHARE_BYTES_MAX)
+        share_bytes = min(max(share_bytes, UNSENT_BYTES_MIN), SHARE_BYTES_MAX)
+        unsent_bytes = min(share_bytes, ALL_UNSENT_BYTES_MAX >> len(connections).bit_length())
         is_short = now < self._short_until or share_bytes < 2 * RECEIVED_BYTES_MIN
-        received_bytes = max(unsent_bytes, RECEIVED_BYTES_MIN) if is_short else SHARE_BYTES_MAX
+        received_bytes = max(share_bytes, RECEIVED_BYTES_MIN) if is_short else SHARE_BYTES_MAX
         has_shrunk = unsent_bytes < self._unsent_bytes or received_bytes < self._received_bytes
         self._unsent_bytes, self._received_bytes = unsent_bytes, received_bytes
         for connection in connections if has_shrunk else ():

@@ -30,6 +30,7 @@ def options_set(connections, budget_bytes, *, role="client", waits=0, later_s=0)
         (100, 256, {}, {UNSENT: MIB}),
         (100, 256, {"waits": 1}, {UNSENT: MIB, RECEIVED: MIB // 2}),
         (100, 256, {"waits": 1, "later_s": 100}, {UNSENT: MIB}),
+        (1000, 8192, {}, {UNSENT: MIB // 2}),
         (1000, 32, {}, {UNSENT: 16 * KIB, RECEIVED: 64 * KIB}),
         (1000, 32, {"role": "node"}, {}),
     ],
