@@ -12,6 +12,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import msgspec
+import psutil
 import pytest
 
 from shardkv import Admin, Client
@@ -120,6 +121,7 @@ def test_the_owner_may_end_its_stream_before_the_router_accepts(plain):
 def frozen(pid):
     os.kill(pid, signal.SIGSTOP)
     try:
+        until(lambda: psutil.Process(pid).status() == psutil.STATUS_STOPPED)  # the signal takes effect later
         yield
     finally:
         os.kill(pid, signal.SIGCONT)
