@@ -53,7 +53,7 @@ def check_compiled_modules(terminal: Terminal) -> None:
     """A build that cannot compile a module only warns, and leaves it out."""
     version = terminal.run("shardkv --version")
     print(version)
-    wanted = sum(len(list((ROOT / tree).rglob("_*.pyx"))) for tree in ("shardkv", "node", "router"))
+    wanted = 1 + sum(len(list((ROOT / tree).rglob("_*.pyx"))) for tree in ("shardkv", "node", "router"))
     found = len(re.findall(r": compiled$", version, re.M))
     if found != wanted:
         sys.exit(f"The wheel has {found} of {wanted} compiled modules. See the warnings of the build.")

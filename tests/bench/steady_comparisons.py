@@ -190,7 +190,7 @@ def _bulk_load(python, *, batches=30, batch_rows=10_000, value_bytes=500):
 
 def against_release(seconds, *, turns=30):
     old = release(RELEASE)
-    if not any(old.source.rglob("_merger*.so")):
+    if not any(old.source.rglob("*merger*.so")):
         subprocess.run([old.python, "hatch_build.py"], cwd=old.source, check=True, stdout=sys.stderr)
     with _cluster_of(sys.executable, 3) as (_, ours), _cluster_of(old.python, 3) as (_, theirs):
         puts = [

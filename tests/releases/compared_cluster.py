@@ -1,10 +1,8 @@
 """A cluster of an earlier release or of this one, which records what programs see and cost."""
 
 import json
-import shutil
 import subprocess
 import sys
-import sysconfig
 import time
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -13,33 +11,25 @@ from urllib.parse import quote
 import psutil
 
 from shardkv import Admin
-from shardkv.platform.kernels import KERNELS, checksum_of, load_kernel
+from shardkv.platform.kernels import why_uncompiled
 from shardkv.web.collector import CACHE_S
 from tests.releases import compared_programs
 from tests.releases.launched_cluster import LaunchedCluster, scrape
 from tests.worlds.ports import free_port
-from tests.worlds.releases import EIGHTH, NINTH, ROOT, TENTH, release
+from tests.worlds.releases import EIGHTH, NINTH, TENTH, release
 from tests.worlds.waiting import first_result
 from tests.worlds.web import total
 
 COMPARED = {"0.7.0": f"{EIGHTH}~0", "0.8.0": f"{NINTH}~0", "0.9.0": f"{TENTH}~0"}
 """Other names of these commits, so that compiled modules do not appear in the installation of other tests."""
 METRICS = {"commits": "transaction_commits_total", "groups": "commit_groups_total", "copies": "replica_snapshots_total"}
-LIST_COMPILED = "from shardkv.platform.kernels import *; print(*(name for name in KERNELS if load_kernel(name)[0]))"
 
 
 def compile_release(commit):
-    """Give it the compiled modules that this one has. Otherwise its CPU time would be easy to beat."""
+    """Compile its kernels if ours are compiled. Otherwise its CPU time would be easy to beat."""
     old = release(commit)
-    modules = {name: module for name in KERNELS if (module := load_kernel(name)[0])}
-    for name in modules.keys() - old.run(LIST_COMPILED).split():
-        path = modules[name].__file__
-        source = old.source / Path(path.replace(sysconfig.get_config_var("EXT_SUFFIX"), ".pyx")).relative_to(ROOT)
-        if checksum_of(str(source)) == modules[name].source_crc32:
-            shutil.copy(path, source.parent)
-        else:
-            subprocess.run([sys.executable, old.source / "hatch_build.py", source], check=True)
-    assert set(old.run(LIST_COMPILED).split()) == set(modules)
+    if why_uncompiled() is None and not any(old.source.rglob("*.so")):
+        subprocess.run([sys.executable, old.source / "hatch_build.py"], check=True)
 
 
 def cpu_ms_of(process):

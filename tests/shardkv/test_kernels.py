@@ -70,7 +70,7 @@ def test_a_change_of_an_included_file_outdates_a_module(tmp_path):
 
 
 def test_each_source_is_listed_and_declares_its_interface():
-    assert len(sources()) == len(KERNELS) == len(TWIN_TESTS)
+    assert len(sources()) == len(KERNELS)
     for source in sources():
         assert source.with_suffix(".pyi").exists()
         assert not re.search(r"^(from|import) shardkv|(?<!self)\._[a-z]", source.read_text(), re.MULTILINE), source
@@ -78,8 +78,8 @@ def test_each_source_is_listed_and_declares_its_interface():
 
 def test_the_version_says_that_the_variable_turned_them_off():
     lines = python("-m", "shardkv", "--version", SHARDKV_PURE_PYTHON="1").splitlines()
-    assert lines[1].startswith("merge: ")
-    assert lines[1:] == [f"{name}: Python (SHARDKV_PURE_PYTHON is set)" for name in KERNELS]
+    assert lines[1].startswith("kernels: ")
+    assert lines[2:] == [f"{name}: Python (SHARDKV_PURE_PYTHON is set)" for name in KERNELS]
 
 
 @pytest.mark.long

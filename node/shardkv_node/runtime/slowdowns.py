@@ -6,7 +6,7 @@ import logging
 import os
 
 from shardkv.platform import no_wait
-from shardkv.platform.kernels import KERNELS, load_kernel
+from shardkv.platform.kernels import why_uncompiled
 from shardkv_node.engine.files.filenames import IDENTITY
 
 log = logging.getLogger(__name__)
@@ -15,9 +15,9 @@ log = logging.getLogger(__name__)
 def find_slowdowns(store_path: str) -> list[str]:
     """Log the slowdowns of this node, and return them as sentences for the status."""
     found = []
-    if missing := [name for name in KERNELS if load_kernel(name)[0] is None]:
-        log.warning("kernels_missing names=%s using=%r", ",".join(missing), load_kernel(missing[0])[1])
-        found.append(f"Compiled modules are not in use ({', '.join(missing)}). `shardkv --version` there says why.")
+    if reason := why_uncompiled():
+        log.warning("kernels_missing reason=%r", reason)
+        found.append("Compiled modules are not in use. `shardkv --version` there says why.")
     if no_wait.is_refused(os.path.join(store_path, IDENTITY)):
         log.warning("disk_reads_block path=%s reason='RWF_NOWAIT is not supported'", store_path)
         found.append("Each read from the disk delays all other calls. Keep the data on ext4, XFS or Btrfs, on Linux.")

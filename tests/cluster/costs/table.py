@@ -280,10 +280,6 @@ WRITES = {
         lambda s: s.redis(*spread([(b"APPEND", b"hot", b"+")] * CONNECTIONS)),
         lambda s: routed(8, 8) + synced(s, 2),
     ),
-    "compaction": (
-        lambda s: (put_all(s, s.some(1)), s.admin.compact()),
-        lambda s: dict.fromkeys(COLUMNS, inf) | {"twins": 0},
-    ),
 }
 """Measured last, since they bring rows back into the memtable."""
 

@@ -40,7 +40,6 @@ NOTICED_BY = {
     "kernel gets": ("batch", DISK, "twins"),
     "kernel scans": ("prefix", CACHE, "twins"),
     "kernel writes": ("batch of puts", CACHE, "twins"),
-    "kernel merge": ("compaction", CACHE, "twins"),
     "kernel routing": ("MGET", CACHE, "twins"),
     "direct rows": ("batch", CACHE, "routed"),
     "direct pages": ("first rows", CACHE, "routed"),

@@ -14,7 +14,6 @@ from shardkv.limits import KIB, MIB
 from shardkv_node.engine.log import reader
 from shardkv_node.engine.log.syncer import InlineSyncer
 from shardkv_node.engine.store import Store
-from shardkv_node.engine.tables import merger
 from tests.cases import long_only
 from tests.node.engine.crash_vfs import CrashVfs, SnapshotVfs, keep_everything, keep_nothing, keep_some
 from tests.node.engine.store_driver import TINY, Driver, commit, open_store, random_operations, scan
@@ -45,9 +44,7 @@ def files_of(vfs: CrashVfs, suffix: str) -> list[str]:
     return [path for path in vfs.files if path.endswith(suffix)]
 
 
-@pytest.mark.parametrize("kernel", [merger.compiled, None], ids=["as installed", "in Python"])
-def test_the_rows_go_to_tables_and_are_never_replayed_again(crashed, monkeypatch, kernel):
-    monkeypatch.setattr(merger, "compiled", kernel)
+def test_the_rows_go_to_tables_and_are_never_replayed_again(crashed):
     vfs, driver = crashed
     store = open_store(vfs, UNCOMPACTED)
     assert store.recovery.tables_written > 3 and not store.groups.active_bytes

@@ -30,5 +30,5 @@ def test_slowdowns_are_logged(tmp_path, monkeypatch, caplog, code, blocks):
     monkeypatch.setenv("SHARDKV_PURE_PYTHON", "1")
     monkeypatch.setattr(no_wait, "read_into", Mock(side_effect=OSError(code, "")))
     assert len(find_slowdowns(str(tmp_path))) == 1 + blocks
-    assert "kernels_missing names=merge,gets" in caplog.text
+    assert "kernels_missing reason='SHARDKV_PURE_PYTHON is set'" in caplog.text
     assert ("disk_reads_block" in caplog.text) == blocks

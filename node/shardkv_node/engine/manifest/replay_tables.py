@@ -15,7 +15,7 @@ from shardkv_node.engine.files.vfs import Vfs
 from shardkv_node.engine.manifest.manifest import ManifestState
 from shardkv_node.engine.memtable.cells import unpack_cells
 from shardkv_node.engine.memtable.memtable import Memtable
-from shardkv_node.engine.tables import merger
+from shardkv_node.engine.tables.merger import Merger, run_of_entries
 from shardkv_node.engine.tables.meta import TableOptions
 from shardkv_node.engine.tables.output import TableOutput
 
@@ -47,11 +47,6 @@ def _job_prefix(state: ManifestState) -> str:
 
 def write_memtable(output: TableOutput, tablet: int, memtable: Memtable) -> None:
     """Write all rows to tables of their own, including deletes and expired rows."""
-    if merger.compiled is None:
-        for rows in memtable.chunks(b"", None):
-            output.add(tablet, rows)
-        output.end_tables()
-        return
     parts = [unpack_cells(list(cells), list(cells.values())) for cells in memtable.parts() if cells]
-    source = iter([merger.compiled.Run.of_entries(parts)])
-    output.add_merged(tablet, merger.compiled.Merger([source], drop_tombstones=False, now_ms=0), lambda _: None)
+    source = iter([run_of_entries(parts)])
+    output.add_merged(tablet, Merger([source], drop_tombstones=False, now_ms=0), lambda _: None)

@@ -1,4 +1,4 @@
-"""Merges of row sources: `merge_newest` for flush and compaction, `merge_page` for scans.
+"""Merges of row sources: `merge_newest` for dedupe records, `merge_page` for scans. See also tables/merger.py.
 
 Invariant: of all rows with the same key, only that of the newest source is visible. A delete hides older rows. Sources
 are always passed oldest first.

@@ -3,7 +3,8 @@
     format                        the stored format; read it first
     block, rows_body, partition, filter, meta
                                   its parts
-    writer, output, merger        write one table; write all tables of a job; the compiled merge
+    raw, parsed_rows              memory and rows, as the kernels handle them
+    writer, output, merger        write one table; write all tables of a job; merge their rows
     known_blocks                  lets a compaction copy large blocks instead of compressing them again
     reader, table_index, sketch, outline
                                   `SSTable`, an open file, and its index

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from shardkv.errors import Corruption, DiskFull, StorageError
+from shardkv.platform.kernels import why_uncompiled
 from shardkv_node.engine.compaction import flush
 from shardkv_node.engine.compaction.compaction import run
 from shardkv_node.engine.compaction.job import CompactionInput, CompactionJob, SegmentSpan
@@ -20,7 +21,7 @@ from shardkv_node.engine.log.entries import RowsEntry
 from shardkv_node.engine.log.writer import LogWriter
 from shardkv_node.engine.memtable.cells import cell_version
 from shardkv_node.engine.rows.columns import DELETE, PUT, collapse
-from shardkv_node.engine.tables import block, merger
+from shardkv_node.engine.tables import block
 from shardkv_node.engine.tables.lookup import TableLookup
 from shardkv_node.engine.tables.meta import JobResult, TableMeta
 from tests.cases import examples
@@ -250,12 +251,10 @@ def test_a_compaction_with_little_memory_holds_few_large_values_at_once() -> Non
     assert len(rows_in(vfs, result.tables[1])) == 24
 
 
-@pytest.mark.parametrize("kernel", [merger.compiled, None], ids=["as installed", "in Python"])
 @pytest.mark.parametrize(
     "kind", [{}, {"start": b"2", "stop": b"6"}, {"split": (1 << 63, 2)}, {"sides": (1 << 63, [False] * 3 + [True] * 4)}]
 )
-def test_several_passes_write_the_same_rows_as_one_and_leave_no_other_file(monkeypatch, kernel, kind) -> None:
-    monkeypatch.setattr(merger, "compiled", kernel)
+def test_several_passes_write_the_same_rows_as_one_and_leave_no_other_file(kind) -> None:
     chance, found = random.Random(1), []
     runs = [[{b"%d" % chance.randrange(60): chance.choice([None, b"%d" % age]) for _ in range(30)}] for age in range(7)]
     for memory_bytes in 0, 1, 200:
@@ -278,7 +277,7 @@ def test_a_huge_block_is_stored_like_any_other_with_fewer_copies(monkeypatch, co
     assert sealed == block.Compressor(codec).seal_listed(raw, 1 << 33 | 7)
 
 
-@pytest.mark.skipif(merger.compiled is None, reason="the merge in Python makes more copies")
+@pytest.mark.skipif(why_uncompiled() is not None, reason="the uncompiled merge makes more copies")
 def test_a_flush_holds_two_copies_of_a_huge_value_and_a_compaction_four(tmp_path) -> None:
     vfs, value, runs = OsVfs(), random.Random(1).randbytes(block.HUGE_BYTES), []
     for number in range(1, 5):

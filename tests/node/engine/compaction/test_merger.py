@@ -1,4 +1,4 @@
-"""The compiled merge writes the same tables as the one in Python, and refuses damaged bodies."""
+"""The merge writes the same tables as its model, and refuses damaged bodies."""
 
 from __future__ import annotations
 
@@ -18,9 +18,8 @@ from shardkv_node.engine.tables.meta import TableMeta
 from shardkv_node.engine.tables.rows_body import EncodedRows, decode_rows
 from tests.cases import seeds
 from tests.node.engine.compaction.builders import TABLES, flush_job, new_vfs
+from tests.node.engine.compaction.merge_model import use_the_model
 from tests.node.engine.table_builders import open_table
-
-pytestmark = pytest.mark.skipif(merger.compiled is None, reason=f"the merge is {merger.description}")
 
 
 def files_of(seed: int) -> list[object]:
@@ -62,20 +61,20 @@ def files_of(seed: int) -> list[object]:
 
 @pytest.mark.parametrize("seed", seeds(10, long=90))
 def test_same_tables(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    compiled = files_of(seed)
-    monkeypatch.setattr(merger, "compiled", None)
-    assert files_of(seed) == compiled
+    found = files_of(seed)
+    use_the_model(monkeypatch)
+    assert files_of(seed) == found
 
 
 def test_damaged_bodies_do_not_crash() -> None:
     body, _ = EncodedRows(Columns([b"a", b"b"], bytes([PUT, DELETE]), pack_u64([1, 2]), 0, [b"v", b""])).body(0, 2)
     for place in range(len(body)):
         with pytest.raises(ValueError):
-            merger.compiled.Run.of_bodies([body[:place]], b"", b"z")
+            merger.run_of_bodies([body[:place]], b"", b"z")
         for byte in range(256):
             with suppress(ValueError):
-                rows = merger.compiled.Run.of_bodies([body[:place] + bytes([byte]) + body[place + 1 :]], b"", b"z")
-                merger.compiled.Merger([iter([rows])], drop_tombstones=False, now_ms=0).block(128)
+                rows = merger.run_of_bodies([body[:place] + bytes([byte]) + body[place + 1 :]], b"", b"z")
+                merger.Merger([iter([rows])], drop_tombstones=False, now_ms=0).block(128)
 
 
 def test_randomly_damaged_bodies_are_refused_or_read_as_python_reads_them() -> None:
@@ -89,10 +88,10 @@ def test_randomly_damaged_bodies_are_refused_or_read_as_python_reads_them() -> N
             at = chance.randrange(chance.choice((12, len(body))))
             body[at : at + chance.randrange(3)] = chance.choice((b"", b"\xc6", b"\xcf", b"\xff", chance.randbytes(2)))
         try:
-            found = merger.compiled.Run.of_bodies([bytes(body)], b"", b"\xff" * 999)
+            found = merger.run_of_bodies([bytes(body)], b"", b"\xff" * 999)
         except ValueError:
             continue
-        merge = merger.compiled.Merger([iter([found])], drop_tombstones=False, now_ms=0)
+        merge = merger.Merger([iter([found])], drop_tombstones=False, now_ms=0)
         written, expected = decode_rows([merge.block(1 << 20)[0]]), decode_rows([bytes(body)])
         assert (written.keys, written.values) == (expected.keys, expected.values)
         assert merge.take_filter(10, 1)
