@@ -32,7 +32,7 @@ from shardkv_node.engine.files.vfs import OsVfs
 from shardkv_node.engine.rows.columns import DELETE, PUT, PUT_EXPIRING
 from shardkv_node.engine.rows.source import NotInMemory
 from shardkv_node.engine.store import Store
-from shardkv_node.engine.tables import scan_blocks
+from shardkv_node.engine.tables import point_reads
 from shardkv_node.engine.tables.open_files import AHEAD_MAX, IN_FLIGHT_MAX, FilePiece, OpenFiles
 from shardkv_node.engine.tablets import pages
 from shardkv_node.reads import cold_gets, row_reads
@@ -430,9 +430,9 @@ def test_a_real_file_tells_whether_a_read_would_wait(tmp_path, monkeypatch, cach
     files = OpenFiles(OsVfs())
     files.may_wait, files.room = False, 0  # so that reads ask first
     for _ in range(2):
-        assert scan_blocks._read(files, str(path), 5000, 3000) == data[5000:8000]
+        assert point_reads.read(files, str(path), 5000, 3000) == data[5000:8000]
         with pytest.raises(NotInMemory):
-            scan_blocks._read(files, str(path), len(data) - 10, 8 << 20)
+            point_reads.read(files, str(path), len(data) - 10, 8 << 20)
     file.announce(500_000, 3000)
     assert file.pread(500_000, 3000) == file.pread_cached(500_000, 3000) == data[500_000:503_000]
 

@@ -37,7 +37,6 @@ NOTICED_BY = {
     "sketches": ("batch", FULL_CACHE, "indexes"),
     "places of scans": ("full scan", FULL_CACHE, "blocks"),
     "end of the read-ahead": ("prefix", DISK, "fetched"),
-    "kernel gets": ("batch", DISK, "twins"),
     "kernel scans": ("prefix", CACHE, "twins"),
     "kernel writes": ("batch of puts", CACHE, "twins"),
     "kernel routing": ("MGET", CACHE, "twins"),

@@ -7,7 +7,6 @@ from shardkv.limits import DEFAULT_LIMITS
 from shardkv.topology import tokens
 from shardkv_node.engine import readable_store
 from shardkv_node.engine.rows.source import ScanPage
-from shardkv_node.engine.tablets.tablet import Tablet
 from shardkv_node.reads.row_reads import PageBuilder
 from shardkv_node.sizes import shard as shard_sizes
 from shardkv_node.writes import write_queue
@@ -167,7 +166,6 @@ def use_python_twins():
         if getattr(module, "compiled", None) is not None:
             module.compiled = None
     replace_constant("are_within", tokens.are_within, tokens.python_are_within)
-    Tablet.get, Tablet.values_of, Tablet.stored = Tablet.IN_PYTHON
 
 
 def replace_constant(name, old, new):

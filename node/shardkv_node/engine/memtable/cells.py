@@ -12,7 +12,6 @@ from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from itertools import accumulate, repeat
 from operator import itemgetter
-from typing import Any
 
 from shardkv_node.engine.rows.columns import (
     DELETE,
@@ -30,7 +29,7 @@ from shardkv_node.engine.rows.source import Span
 CELL_HEADER_BYTES = 9
 EXPIRING_HEADER_BYTES = 17
 LARGE_VALUE_BYTES = 64 * 1024
-"""Average size from which `plain_values` returns memoryviews. For smaller values, a copy is faster."""
+"""`Store.get_rows` returns a larger value as a memoryview. For a smaller one, a copy is faster."""
 
 _PUT_STAMP = PUT << 64
 _pack_version = struct.Struct(">Q").pack
@@ -134,16 +133,3 @@ def span_of(keys: list[bytes], cells: list[bytes], end: bytes | None, *, reverse
             end = keys[first if reverse else last]
             keys, cells = keys[first:last], cells[first:last]
     return [(unpack_cells(keys, cells), 0, len(keys))], end
-
-
-def plain_values(cells: list[Any], bytes_max: int) -> list[Any] | None:
-    """Return the value of each cell that is a put without an expiry, and None for the others and for None.
-
-    Large values are memoryviews of the cells. Returns None, without copying anything, if they exceed `bytes_max`.
-    """
-    size = sum(map(len, filter(None, cells)))
-    if size > bytes_max + CELL_HEADER_BYTES * len(cells):
-        return None
-    if size > LARGE_VALUE_BYTES * len(cells):
-        cells = [cell and memoryview(cell) for cell in cells]
-    return [cell[CELL_HEADER_BYTES:] if cell is not None and cell[0] == PUT else None for cell in cells]

@@ -15,7 +15,6 @@ from msgspec.structs import replace
 from shardkv_node.engine.rows.source import RangeSource, ScanRange, Span
 from shardkv_node.engine.tables.meta import TableMeta
 from shardkv_node.engine.tables.reader import SSTable
-from shardkv_node.engine.tables.table_index import Slot
 
 
 class ClippedTable(RangeSource):
@@ -30,10 +29,6 @@ class ClippedTable(RangeSource):
         self._start = meta.start
         self._stop = meta.high
         self.blocks = replace(table.blocks, clip=(self._start, self._stop))
-
-    def find_in(self, slot: Slot, key: bytes) -> bytes | None:
-        """As `SSTable.find_in`."""
-        return self.table.find_in(slot, key) if self._start <= key < self._stop else None
 
     def partition_stops(self) -> tuple[list[bytes], int]:
         """As `SSTable.partition_stops`, for the partitions that may have rows inside the clip."""

@@ -32,9 +32,6 @@ FORMAT = b"\x02"
 MULTIPLIER = 0x9E3779B1
 
 _WORD_BITS = 64
-BITS = [1 << bit for bit in range(_WORD_BITS)]
-"""For tests of single bits: most words of absent keys lack the first one. A table of masks would be evicted from the
-processor's cache between two reads, which costs more than the tests."""
 
 EVERY_KEY = array("Q", [(1 << _WORD_BITS) - 1])
 """Stands in for a filter without words."""

@@ -33,9 +33,9 @@ Worked example: tablet 5, one put of "k" -> "v" with version 7, no compression, 
 Index and filter are divided by partition, so that they share the size-limited cache with the data. Only the
 top index stays in memory: some 40 bytes per 256 data blocks.
 
-Blocks are small, about 3 KB: a point read decompresses one, finds its row with a byte search, and decodes nothing. With
+Blocks are small, about 3 KB: a point read decompresses one, and finds its row without decoding the others. With
 rows of 400 bytes or more they are up to twice as large, so that scans do not open a block for every few rows.
-Checksum and width are in the partition block, so that this takes one read, one checksum and one search.
+The checksum is in the partition block, so that this takes one read, one checksum and one search.
 
 Releases up to 0.6.0 wrote neither filter blocks nor `filter_sizes`. They skip both, and read a table that has them as
 one without filters. The blocks follow the last partition because their restore accepts a gap only there.

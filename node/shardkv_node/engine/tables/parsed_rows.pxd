@@ -36,10 +36,14 @@ cdef class ParsedRows:
     @cython.locals(low=Py_ssize_t, high=Py_ssize_t)
     cdef Py_ssize_t count_below(self, Text key) noexcept
 
+cdef ParsedRows parse_body(bytes body)
 @cython.locals(first=Py_ssize_t)
 cdef ParsedRows parse_bodies(bodies)
 @cython.locals(first=Py_ssize_t, keys=list, values=list)
 cdef ParsedRows parse_entries(entries)
+@cython.locals(first=Py_ssize_t, end=Py_ssize_t)
+cpdef decode_bodies(bodies, bytes start, Py_ssize_t rows_max)
+cdef _packed(u64 *numbers, Py_ssize_t first, Py_ssize_t end, int width)
 cdef int _expand(column, u64 *numbers, Py_ssize_t first, Py_ssize_t count, int width) except -1
 cdef void _fill(u64 common, u64 *numbers, Py_ssize_t first, Py_ssize_t count) noexcept
 cdef int _unpack(Text column, u64 *numbers, Py_ssize_t first, Py_ssize_t count, int width) except -1

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from shardkv.platform.kernels import use_compiled
+from shardkv_node.engine.rows.columns import Columns
 from shardkv_node.engine.tables import raw
 
 
@@ -77,7 +78,7 @@ class BodyReader:
 
 
 class ParsedRows:
-    """Rows as five arrays. Create it with `parse_bodies` or `parse_entries`."""
+    """Rows as five arrays. Create it with one of the functions below."""
 
     def allocate(self, count: int, kept: object) -> None:
         """`kept`: what the keys and values point into."""
@@ -112,8 +113,16 @@ class ParsedRows:
         return low
 
 
+def parse_body(body: bytes) -> ParsedRows:
+    """Return the rows of a body of format 2. Raises `ValueError`."""
+    reader, rows = BodyReader(body), ParsedRows()
+    rows.allocate(reader.row_count(), body)
+    rows.read(reader, 0, rows.count)
+    return rows
+
+
 def parse_bodies(bodies: Sequence[bytes]) -> ParsedRows:
-    """Return the rows of consecutive bodies of format 2. Raises `ValueError`."""
+    """As `parse_body`, for consecutive bodies."""
     kept, first = tuple(bodies), 0
     rows = ParsedRows()
     rows.allocate(sum([BodyReader(body).row_count() for body in kept]), kept)
@@ -141,6 +150,35 @@ def parse_entries(entries: Sequence[Any]) -> ParsedRows:
         _expand(entry.expiries, rows.expiries, first, count, 8)
         first += count
     return rows
+
+
+def decode_bodies(bodies: Sequence[bytes], start: bytes, rows_max: int) -> Columns:
+    """Return up to `rows_max` rows from the key `start` on, or else the last one. Raises `ValueError`."""
+    rows = parse_bodies(bodies)
+    if not rows.count:
+        raise ValueError("no rows")
+    first = min(rows.count_below(raw.text_of(start)), rows.count - 1)
+    end = first + max(1, min(rows_max, rows.count - first))
+    return Columns(
+        [raw.bytes_of(rows.keys[row]) for row in range(first, end)],
+        _packed(rows.kinds, first, end, 1),
+        _packed(rows.versions, first, end, 8),
+        _packed(rows.expiries, first, end, 8),
+        [raw.bytes_of(rows.values[row]) for row in range(first, end)],
+    )
+
+
+def _packed(numbers: list[int], first: int, end: int, width: int) -> int | bytes:
+    """Return a part of an array as a column, collapsed if all rows are equal."""
+    row = first
+    while row < end and numbers[row] == numbers[first]:
+        row += 1
+    if row == end:
+        return numbers[first]
+    column = bytearray(width * (end - first))
+    for row in range(first, end):
+        raw.write_little_endian(column, width * (row - first), numbers[row], width)
+    return bytes(column)
 
 
 def _expand(column: int | bytes, numbers: list[int], first: int, count: int, width: int) -> None:

@@ -1,7 +1,9 @@
 # The functions of raw.py in C.
 
+from cpython.array cimport array
 from cpython.bytearray cimport PyByteArray_AS_STRING
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
+from cpython.object cimport Py_SIZE
 from libc.stdint cimport uint8_t as u8, uint64_t as u64
 from libc.string cimport memcmp, memcpy
 
@@ -87,3 +89,19 @@ cdef inline u64 *numbers_in(bytes memory, Py_ssize_t word, Py_ssize_t count) exc
     if word < 0 or count < 0 or 8 * (word + count) > len(memory):
         raise IndexError(word + count)
     return <u64 *>PyBytes_AS_STRING(memory) + word
+
+cdef inline u64 item(array numbers, size_t place) except? 0xFFFFFFFFFFFFFFFF:
+    if numbers is None or place >= <size_t>Py_SIZE(numbers):
+        raise IndexError(place)
+    if numbers.ob_descr.itemsize == 4:
+        return numbers.data.as_uints[place]
+    if numbers.ob_descr.itemsize == 8:
+        return numbers.data.as_ulonglongs[place]
+    if numbers.ob_descr.itemsize == 2:
+        return numbers.data.as_ushorts[place]
+    raise TypeError("expected numbers of 16, 32 or 64 bits")
+
+cdef inline int add_count(array counts, size_t place, u64 amount) except -1:
+    if counts is None or place >= <size_t>Py_SIZE(counts) or counts.ob_descr.itemsize != 8:
+        raise TypeError("expected the result of `new_counts`")
+    counts.data.as_ulonglongs[place] += amount

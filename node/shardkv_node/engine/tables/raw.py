@@ -9,6 +9,8 @@ A compiled kernel never calls this module: raw.pxd has each function as a line o
 
 from __future__ import annotations
 
+from array import array
+
 Text = bytes
 
 TEXT_WORDS = 2
@@ -87,3 +89,13 @@ def texts_in(memory: bytes, word: int, count: int) -> list[Text]:
 def numbers_in(memory: bytes, word: int, count: int) -> list[int]:
     """As `texts_in`, for unsigned numbers of 64 bits."""
     return [0] * count
+
+
+def item(numbers: array[int], place: int) -> int:
+    """Return an entry of an array of the module `array`. This checks the place, as `add_count` does."""
+    return numbers[place]
+
+
+def add_count(counts: array[int], place: int, amount: int) -> None:
+    """Increment one of read_counts.py."""
+    counts[place] += amount

@@ -5,9 +5,7 @@
     kinds, versions, expiries = columns, as in `Columns`
     width = bytes of each row, if all are puts without an expiry and of equal size; else 0. In the partition block
 
-`find_cell` searches the body for the key in its msgpack encoding, which starts with the length, so it does not match
-part of a longer key. A match counts only at a multiple of `width` inside the rows. So the search is exact, whatever
-bytes the values contain.
+parsed_rows.py reads a body. It needs no `width`, which is written because it is part of the format.
 
 In format 1 a body is encoded `Columns`: [keys, kinds, versions, expiries, values]. The first byte tells the formats
 apart.
@@ -19,16 +17,13 @@ import struct
 import sys
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
-from itertools import accumulate, chain
+from itertools import accumulate
 from operator import add
 
 import msgspec
 
-from shardkv.platform.kernels import load_kernel
-from shardkv_node.engine.memtable.cells import put_cell
-from shardkv_node.engine.rows.columns import NO_EXPIRY, PUT, Columns, collapse, concat, join_column
-
-compiled = load_kernel("gets")[0]
+from shardkv_node.engine.rows.columns import NO_EXPIRY, PUT, Columns, collapse, concat
+from shardkv_node.engine.tables.parsed_rows import decode_bodies
 
 START = b"\x94\xdd"
 """First bytes of a body. No block of format 1 starts like this."""
@@ -38,14 +33,8 @@ BLOCK_ROWS = 8
 """Minimum number of rows of a data block, because opening a block costs a scan as much as decoding several rows."""
 LARGE_BLOCKS = 2
 """A block has fewer rows if it would otherwise exceed `block_bytes` times this: a get decompresses the whole block."""
-_ROWS_AT = 6
-_COUNT = struct.Struct(">I")
-_pack_count, _read_count = _COUNT.pack, _COUNT.unpack_from
-
-
+_pack_count = struct.Struct(">I").pack
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(tuple[list[bytes], int | bytes, int | bytes, int | bytes]).decode
-_decode_tail = msgspec.msgpack.Decoder(tuple[int, int | bytes, int]).decode
 _decode_1 = msgspec.msgpack.Decoder(Columns).decode
 
 
@@ -127,48 +116,13 @@ def decode_rows(bodies: list[bytes], start: bytes = b"", rows_max: int = sys.max
     The caller needs only the first `rows_max` rows from the key `start` on. The others may be left out.
     Raises `ValueError` if they are not data bodies, or if their columns differ in length.
     """
-    if compiled is not None:
-        try:
-            return Columns(*compiled.decode_rows(bodies, start, rows_max))
-        except ValueError:
-            pass  # format 1, or damage, which the code below reports
-    if bodies[0][:1] == START_1:
-        columns = concat(list(map(_decode_1, bodies)))
-    else:
-        blocks, kinds, versions, expiries = zip(*map(_decode, bodies), strict=True)
-        rows = blocks[0] if len(blocks) == 1 else list(chain.from_iterable(blocks))
-        counts = [len(block) // 2 for block in blocks]
-        columns = Columns(
-            rows[::2],
-            join_column(kinds, counts, 1),
-            join_column(versions, counts, 8),
-            join_column(expiries, counts, 8),
-            rows[1::2],
-        )
+    if bodies[0][:1] != START_1:
+        return decode_bodies(bodies, start, rows_max)
+    columns = concat(list(map(_decode_1, bodies)))
     problem = columns.check() if columns.keys else "no rows"
     if problem is not None:
         raise ValueError(problem)
     return columns
-
-
-def find_cell(body: bytes, key: bytes, width: int) -> bytes | None:
-    """Return the cell of a key, or None if the block does not have it. Raises `ValueError`. Requires: `width` > 0."""
-    packed_key = _encode(key)
-    at = body.find(packed_key, _ROWS_AT)
-    while at >= 0 and (at - _ROWS_AT) % width:
-        at = body.find(packed_key, at + 1)
-    if at < 0:
-        return None
-    rows_end = _ROWS_AT + width * _read_count(body, 2)[0] // 2
-    if at >= rows_end:
-        return None  # among the versions
-    version = _decode_tail(b"\x93" + body[rows_end:])[1]
-    if isinstance(version, bytes):
-        place = 8 * (at - _ROWS_AT) // width
-        version = int.from_bytes(version[place : place + 8], "little")
-    start, end = at + len(packed_key), at + width
-    cell: bytes = put_cell(version, body[start + (2 if end - start < 258 else 3 if end - start < 65539 else 5) : end])
-    return cell
 
 
 def _packed_sizes(sizes: list[int]) -> list[int]:

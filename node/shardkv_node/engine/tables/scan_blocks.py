@@ -12,8 +12,10 @@ from bisect import bisect_left
 import msgspec
 
 from shardkv.errors import Corruption
+from shardkv_node.engine.memtable.cells import pack_cells
 from shardkv_node.engine.rows.columns import Columns
 from shardkv_node.engine.rows.source import NotInMemory
+from shardkv_node.engine.tables import point_reads
 from shardkv_node.engine.tables.block import (
     CHECK_BYTES,
     DECOMPRESS,
@@ -31,13 +33,12 @@ from shardkv_node.engine.tables.open_files import FilePiece, OpenFiles
 from shardkv_node.engine.tables.partition import Partition
 from shardkv_node.engine.tables.read_ahead import Course, ReadAhead
 from shardkv_node.engine.tables.read_counts import BLOCKS_READ, ROWS_DECODED
-from shardkv_node.engine.tables.rows_body import EncodedRows, compiled, decode_rows
+from shardkv_node.engine.tables.rows_body import EncodedRows, decode_rows
 from shardkv_node.engine.tables.sketch import Sketch
 
 CACHED_BODY_BYTES_MAX = 256 * 1024
 """A larger body would evict too many others."""
 
-_read = OpenFiles.read if compiled is None else compiled.read
 _BODY = 1
 """Added to the offset of a block for its key in the cache. The offset itself stands for a decoded group."""
 
@@ -124,8 +125,7 @@ class ScanBlocks:
         if files.room or files.may_wait or cache is None or key in cache.blocks or cache.places.get(key):
             return None
         file = files.get(self._path)
-        is_absent = file.is_absent(offset, size) if compiled is None else compiled.is_absent(file, offset, size)
-        return files.missing_piece(file, offset, size) if is_absent else None
+        return files.missing_piece(file, offset, size) if point_reads.is_absent(file, offset, size) else None
 
     def piece(
         self, index: Partition | Sketch, block: int, offset: int, course: Course, rows: int, bytes_max: int
@@ -146,6 +146,14 @@ class ScanBlocks:
             raise self.malformed(offset, error) from error
         self.counts[ROWS_DECODED] += len(columns.keys)
         return columns
+
+    def find(self, offset: int, size: int, checksum: int | None, key: bytes) -> bytes | None:
+        """Return the cell of a key in a block of either format, or None. Raises `Corruption`."""
+        rows = self.decode([self.read(offset, size, checksum)], offset)
+        row = bisect_left(rows.keys, key)
+        if row == len(rows.keys) or rows.keys[row] != key:
+            return None
+        return pack_cells(rows.kind(row), rows.version(row), rows.expiry(row), [rows.values[row]])[0]
 
     def learn(self, offset: int, body: bytes) -> None:
         """Keep the keys of a large block."""
@@ -193,7 +201,7 @@ class ScanBlocks:
 
     def read(self, offset: int, size: int, checksum: int | None) -> bytes:
         """Read the body of a block from the file. Without the checksum from the index, use the block's own."""
-        framed = _read(self._files, self._path, offset, size if checksum is None else size - CHECK_BYTES)
+        framed = point_reads.read(self._files, self._path, offset, size if checksum is None else size - CHECK_BYTES)
         self.counts[BLOCKS_READ] += 1
         if checksum is None:
             return open_block(framed, path=self._path, offset=offset)

@@ -1,7 +1,7 @@
 """Tablets: the data of one shard, which consists of memtables and levels of tables.
 
     tablet           the parts of a tablet, and reads from them
-    read_view        what a get reads; any thread may use it
+    read_view, gets  what a get reads, and how; any thread may use them
     pages            a page of a scan over several tablets
     cleared          ranges without live rows, which scans skip
     size, dead_rows  estimates of its size, and of the space that a merge would free

@@ -36,7 +36,7 @@ class ReadView:
         """Cells that lookups have found in `tables`."""
         self.counts = tables.counts
         self.in_memory = active, frozen, cached, self.counts
-        """For the compiled get, which would spend much of a hit on reading these attributes one by one."""
+        """For a get, which would spend much of a hit on reading these attributes one by one."""
 
     def frozen_cell(self, key: bytes) -> bytes | None:
         """Return the newest cell of a key in the frozen memtables, or None."""

@@ -11,7 +11,8 @@ from hypothesis import strategies as st
 
 from shardkv_node.engine.memtable.cells import cell_value
 from shardkv_node.engine.rows.columns import DELETE, NO_EXPIRY, PUT, Columns, collapse, pack_u64
-from shardkv_node.engine.tables.rows_body import EncodedRows, decode_rows, find_cell
+from shardkv_node.engine.tables.point_reads import find_in_body
+from shardkv_node.engine.tables.rows_body import EncodedRows, decode_rows
 from tests.cases import examples
 
 pack_key = msgspec.msgpack.encode
@@ -19,8 +20,8 @@ SIZES = (0, 1, 255, 256, 65535, 65536)
 """Around the sizes at which msgpack takes a longer header."""
 
 
-def find_value(body: bytes, key: bytes, width: int) -> bytes | None:
-    cell = find_cell(body, key, width)
+def find_value(body: bytes, key: bytes) -> bytes | None:
+    cell = find_in_body(body, key)
     return cell and cell_value(cell, int)
 
 
@@ -41,8 +42,8 @@ def test_values_of_every_size_are_cut_out_whole(key_bytes: int, value_bytes: int
     body, width = body_of(rows)
     assert width
     for key, value in rows.items():
-        assert find_value(body, key, width) == value
-    assert find_value(body, b"\0" * key_bytes, width) is None
+        assert find_value(body, key) == value
+    assert find_value(body, b"\0" * key_bytes) is None
 
 
 def test_a_packed_key_inside_values_and_keys_is_no_match() -> None:
@@ -50,12 +51,12 @@ def test_a_packed_key_inside_values_and_keys_is_no_match() -> None:
     keys = [b"k%d" % n for n in range(8)]
     packed = b"".join(map(pack_key, keys))
     rows = {key: (packed * 2)[n : n + len(packed)] for n, key in enumerate(keys)}
-    body, width = body_of(rows)
+    body, _ = body_of(rows)
     for key, value in rows.items():
-        assert find_value(body, key, width) == value
-    absent, width = body_of({key: value for key, value in rows.items() if key != b"k3"})
+        assert find_value(body, key) == value
+    absent, _ = body_of({key: value for key, value in rows.items() if key != b"k3"})
     assert absent.count(pack_key(b"k3")) >= 7
-    assert find_value(absent, b"k3", width) is None
+    assert find_value(absent, b"k3") is None
 
 
 def test_a_packed_key_among_the_versions_is_no_match() -> None:
@@ -64,7 +65,7 @@ def test_a_packed_key_among_the_versions_is_no_match() -> None:
     version = int.from_bytes(pack_key(b"z") * 2 + b"\xc4\x01", "little")
     body, width = body_of(dict.fromkeys(keys, b"v"), pack_u64([version] * 23 + [1]))
     assert any(not (at - 6) % width for at in range(len(body)) if body.startswith(pack_key(b"z"), at))
-    assert find_value(body, b"z", width) is None
+    assert find_value(body, b"z") is None
 
 
 @settings(max_examples=examples(300), deadline=None)
@@ -78,9 +79,9 @@ def test_a_search_finds_what_decoding_finds(key_bytes: int, value_bytes: int, co
 
     rows = {some(key_bytes): some(value_bytes) for _ in range(count)}
     versions = pack_u64(int.from_bytes(some(8), "little") for _ in rows)
-    body, width = body_of(rows, versions)
+    body, _ = body_of(rows, versions)
     for key in [*rows, *(some(key_bytes) for _ in range(50))]:
-        assert find_value(body, key, width) == rows.get(key)
+        assert find_value(body, key) == rows.get(key)
 
 
 def test_rows_that_are_not_alike_have_no_width() -> None:

@@ -17,8 +17,7 @@ from shardkv_node.engine.tables.outline import Outline
 from shardkv_node.engine.tables.read_counts import BLOCKS_READ, BYTES_READ
 from shardkv_node.engine.tables.reader import SSTable
 from shardkv_node.engine.tables.row_cache import RowCaches
-from shardkv_node.engine.tables.rows_body import compiled
-from shardkv_node.engine.tables.sketch import sketch_of, sketch_of_body, sketched_blocks
+from shardkv_node.engine.tables.sketch import sketch_of, sketch_of_body
 from shardkv_node.engine.tables.table_index import FILTER_MISSES_MAX, SSTableIndex
 from tests.node.engine.crash_vfs import CrashVfs
 from tests.node.engine.table_builders import WRITERS, old_filters, options
@@ -111,10 +110,7 @@ def test_a_filter_that_is_tested_often_returns_to_memory():
 
 
 @pytest.mark.parametrize("seed", range(12))
-@pytest.mark.parametrize("in_python", [False, True])
-def test_a_sketch_names_the_block_of_every_key(seed, in_python, monkeypatch):
-    if in_python:
-        monkeypatch.setattr("shardkv_node.engine.tables.sketch._search", sketched_blocks)
+def test_a_sketch_names_the_block_of_every_key(seed):
     chance = random.Random(seed)
     keys = [b"p" * (seed % 2) + bytes(chance.choices(b"\0\1a\xff", k=chance.randrange(1, 12))) for _ in range(600)]
     if seed > 8:  # long prefixes, which need sections
@@ -123,7 +119,7 @@ def test_a_sketch_names_the_block_of_every_key(seed, in_python, monkeypatch):
     partition, _, body = table_of(rows)[0].index.read(0)
     sketch = sketch_of(partition)
     assert seed != 11 or sketch.sections
-    is_packed = compiled is not None and not sketch.sections
+    is_packed = not sketch.sections
     assert sketch_of_body(body, partition.last_keys[-1]) == (sketch if is_packed else None)
     for key in filter(partition.last_keys[-1].__ge__, [b"", b"a", *keys]):
         assert partition.block_of(key)[:2] in [entry[:2] for entry in sketch.blocks_of(key)]
@@ -134,7 +130,7 @@ def test_blocks_with_equal_fences_have_no_sketch(keys):
     assert sketch_of(table_of(dict.fromkeys(keys, bytes(300)))[0].partition(0)) is None
 
 
-def test_a_damaged_partition_block_does_not_crash_the_compiled_sketch():
+def test_a_damaged_partition_block_does_not_crash_the_sketch():
     chance = random.Random(0)
     partition, _, body = table_of(dict.fromkeys(list(ROWS)[:400], bytes(20)))[0].index.read(0)
     for _ in range(2000):

@@ -1,24 +1,24 @@
-"""The compiled get returns what the one in Python does, and survives damaged blocks."""
+"""A get returns what was written, and survives damaged blocks."""
 
 from __future__ import annotations
 
 import random
 from contextlib import suppress
+from itertools import accumulate
 
 import msgspec
 import pytest
 
 from shardkv.errors import Corruption
-from shardkv_node.engine import Engine, store
+from shardkv_node.engine import Engine
 from shardkv_node.engine.memtable.cells import pack_cells
 from shardkv_node.engine.rows.columns import DELETE, PUT, PUT_EXPIRING, Columns, pack_u64
 from shardkv_node.engine.tables import rows_body
-from shardkv_node.engine.tables.lookup import TableLookup
+from shardkv_node.engine.tables.parsed_rows import decode_bodies
+from shardkv_node.engine.tables.point_reads import find_in_body
 from shardkv_node.engine.tables.rows_body import EncodedRows
-from shardkv_node.engine.tablets.tablet import Tablet, compiled
+from shardkv_node.engine.tables.scan_blocks import ScanBlocks
 from tests.cases import seeds
-
-pytestmark = pytest.mark.skipif(compiled is None, reason="gets are not compiled")
 
 
 def open_engine(path, cache_bytes=0):
@@ -46,22 +46,17 @@ def test_same_values(seed, tmp_path, monkeypatch):
                 engine.flush()
             expected = list(map(model.get, keys))
             with monkeypatch.context() as patch:
-                patch.setattr(TableLookup, "find", None)  # intact tables need no help
+                patch.setattr(ScanBlocks, "find", None)  # intact tables need no help
                 assert list(map(tablet.get, keys)) == tablet.get_many(keys) == expected
                 cells = [tablet.stored(tablet.view, key) for key in keys]
             assert list(map(tablet.view.tables.find, keys)) == cells
-            with monkeypatch.context() as patch:
-                for twin in Tablet.IN_PYTHON:
-                    patch.setattr(Tablet, twin.__name__, twin)
-                assert list(map(tablet.get, keys)) == tablet.get_many(keys) == expected
         for bytes_max in (0, 500, 1 << 30):
             found = engine._store.get_rows([tablet.number] * len(keys), keys, bytes_max=bytes_max)
-            with monkeypatch.context() as patch:
-                patch.setattr(store, "compiled", None)
-                assert engine._store.get_rows([tablet.number] * len(keys), keys, bytes_max=bytes_max) == found
+            fitting = sum(size <= bytes_max for size in accumulate(len(value or b"") for value in expected))
+            assert found == expected[: max(1, fitting)]
 
 
-def test_a_damaged_table_gives_the_error_that_python_gives(tmp_path):
+def test_a_damaged_table_gives_an_error(tmp_path):
     engine, tablet = open_engine(tmp_path)
     with engine:
         engine.put(b"key", b"value")
@@ -78,19 +73,19 @@ def test_damaged_bodies_do_not_crash():
     kinds, expiries = bytes([PUT, DELETE, PUT_EXPIRING]), pack_u64([0, 0, 5])
     rows = Columns([b"a", b"b", b"c"], kinds, pack_u64([1, 2, 3]), expiries, [b"v", b"", b"w"])
     body, _ = EncodedRows(rows).body(0, 3)
-    found = [compiled.find_in_body(body, key) for key in (b"a", b"b", b"c", b"d")]
+    found = [find_in_body(body, key) for key in (b"a", b"b", b"c", b"d")]
     assert found == [*pack_cells(kinds, rows.versions, expiries, rows.values), None]
     for at in range(len(body)):
         with pytest.raises(ValueError):
-            compiled.find_in_body(body[:at], b"c")
+            find_in_body(body[:at], b"c")
         with pytest.raises(ValueError):
-            compiled.decode_rows([body[:at]], b"", 3)
+            decode_bodies([body[:at]], b"", 3)
         for byte in range(256):
             damaged = body[:at] + bytes([byte]) + body[at + 1 :]
             with suppress(ValueError):
-                compiled.find_in_body(damaged, b"c")
+                find_in_body(damaged, b"c")
             with suppress(ValueError):
-                compiled.decode_rows([damaged], b"b", 2)
+                decode_bodies([damaged], b"b", 2)
 
 
 def rows_of(columns):
@@ -101,7 +96,7 @@ def rows_of(columns):
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_same_decoded_rows(seed, monkeypatch):
+def test_same_decoded_rows(seed):
     chance, count = random.Random(seed), 24
     kinds = bytes(chance.choices([PUT, DELETE, PUT_EXPIRING], [20, seed % 2, seed % 3], k=count))
     versions = pack_u64(chance.choices([5, 1 << 40], [10, seed // 2], k=count))
@@ -110,11 +105,10 @@ def test_same_decoded_rows(seed, monkeypatch):
     values = [chance.randbytes(chance.choice([0, 3, 300])) for _ in keys]
     encoded = EncodedRows(Columns(keys, kinds, versions, expiries, values))
     bodies = [encoded.body(low, high)[0] for low, high in [(0, 1), (1, 9), (9, 14), (14, count)]]
-    monkeypatch.setattr(rows_body, "compiled", None)
-    expected = rows_of(rows_body.decode_rows(bodies))
+    expected = rows_of(Columns(keys, kinds, versions, expiries, values))
     for start in [b"", *(b"key%02d" % number for number in range(2 * count - 1))]:
         for rows in (1, 7, 100):
-            found = Columns(*compiled.decode_rows(bodies, start, rows))
+            found = decode_bodies(bodies, start, rows)
             assert found.check() is None
             assert rows_of(found) == [row for row in expected if row[0] >= start][:rows]
 
@@ -128,8 +122,7 @@ def body_of(rows, kinds, versions, expiries):
     )
 
 
-def test_a_damaged_body_is_decoded_as_in_python_or_left_to_it(monkeypatch):
-    monkeypatch.setattr(rows_body, "compiled", None)
+def test_a_damaged_body_is_refused_or_decoded_as_msgspec_does():
     rows = [b"a", b"v", b"b", b""]
     common = body_of(rows, PUT, 1 << 40, 0)
     each = body_of(rows, bytes([PUT_EXPIRING, DELETE]), pack_u64([1, 2]), pack_u64([5, 0]))
@@ -144,9 +137,10 @@ def test_a_damaged_body_is_decoded_as_in_python_or_left_to_it(monkeypatch):
     decoded = set()
     for body in bodies:
         try:
-            found = Columns(*compiled.decode_rows([body], b"", 100))
+            found = decode_bodies([body], b"", 100)
         except ValueError:
             continue
-        assert rows_of(found) == rows_of(rows_body.decode_rows([body]))
+        texts, *columns = msgspec.msgpack.decode(body)
+        assert rows_of(found) == rows_of(Columns(texts[::2], *columns, texts[1::2]))
         decoded.add(body)
     assert {common, each} < decoded
