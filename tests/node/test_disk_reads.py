@@ -34,7 +34,6 @@ from shardkv_node.engine.rows.source import NotInMemory
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.tables import point_reads
 from shardkv_node.engine.tables.open_files import AHEAD_MAX, IN_FLIGHT_MAX, FilePiece, OpenFiles
-from shardkv_node.engine.tablets import pages
 from shardkv_node.reads import cold_gets, row_reads
 from shardkv_node.sizes.shard import ShardSize, row_of
 from tests.node.cold_disk import cold_node
@@ -239,8 +238,6 @@ async def test_a_page_reads_all_its_tables_at_once(tmp_path):
 @pytest.mark.parametrize("name", ["reverse scan", "many scans"])
 @pytest.mark.parametrize("end", ["answered", "abandoned", "late", "unreadable"])
 async def test_the_cursors_of_a_waiting_page_end_with_its_call(tmp_path, name, end):
-    if pages.compiled is None:
-        pytest.skip("the merge in Python keeps no cursors for a single shard")
     async with cold_node(tmp_path, ROWS) as node:
         places = node.store.catalog.cache.places
         if end == "late":

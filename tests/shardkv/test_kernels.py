@@ -19,7 +19,7 @@ ROOT = Path(__file__).parents[2]
 TWIN_TESTS = [
     "tests/node/engine/compaction/test_merger.py",
     "tests/node/engine/tablets/test_get_kernel.py",
-    "tests/node/engine/tablets/test_compiled_scans.py",
+    "tests/node/engine/tablets/test_scan_kernel.py",
     "tests/node/engine/writes/test_compiled_writes.py",
     "tests/shardkv/topology/test_compiled_routing.py",
 ]

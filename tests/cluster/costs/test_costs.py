@@ -37,7 +37,7 @@ NOTICED_BY = {
     "sketches": ("batch", FULL_CACHE, "indexes"),
     "places of scans": ("full scan", FULL_CACHE, "blocks"),
     "end of the read-ahead": ("prefix", DISK, "fetched"),
-    "kernel scans": ("prefix", CACHE, "twins"),
+    "cursors of scans": ("prefix", CACHE, "twins"),
     "kernel writes": ("batch of puts", CACHE, "twins"),
     "kernel routing": ("MGET", CACHE, "twins"),
     "direct rows": ("batch", CACHE, "routed"),

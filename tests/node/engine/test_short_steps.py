@@ -20,8 +20,6 @@ from tests.node.engine.crash_vfs import CrashVfs
 from tests.node.engine.store_driver import commit, open_store
 from tests.worlds.memory import allocated_peak
 
-pytestmark = pytest.mark.usefixtures("either_merge")
-only_compiled = pytest.mark.parametrize("either_merge", ["compiled"], indirect=True)
 OPTIONS = Options(workers=0, durability="os", disk_reserve_bytes=0, scrub_bytes_per_s=0, l0_compaction_trigger=8)
 LARGE = 50_000
 """The tests shrink the limits to a few such values."""
@@ -147,7 +145,6 @@ def test_a_step_over_many_shards_opens_few_large_values_even_with_a_tiny_cache(d
     assert keys == sorted(dict(rows), reverse=reverse)
 
 
-@only_compiled  # the merge in Python does not keep its blocks
 @pytest.mark.parametrize("reverse", [False, True])
 def test_a_long_scan_over_many_shards_opens_each_block_about_once(decoded, reverse):
     store = open_store(CrashVfs(), replace(OPTIONS, block_cache_bytes=2_000_000))
@@ -164,10 +161,9 @@ def test_a_short_page_over_many_shards_opens_about_one_block_of_each(decoded, re
     decoded.clear()
     start, stop = (b"", b"01000") if reverse else (b"01000", None)
     assert len(store.scan_page(tablets, start, stop, reverse=reverse, limit=20).keys) == 20
-    assert len(decoded) <= (16 + 8 if tablet_pages.compiled else 4 * 16)
+    assert len(decoded) <= 16 + 8
 
 
-@only_compiled  # the merge in Python ends its steps early
 @pytest.mark.parametrize(("shards", "steps"), [(16, 4), (128, 1)])
 def test_a_full_page_takes_fewer_steps_over_more_shards(shards, steps):
     store = open_store(CrashVfs(), OPTIONS)

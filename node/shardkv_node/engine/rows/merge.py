@@ -201,7 +201,7 @@ def merge_page(
     `now_ms`: returns the time that expiries are compared with. `gaps`: the ranges that need not be read.
 
     Besides the limits of `options`, a page ends after `ROWS_EXAMINED_MAX` rows or `DROPPED_BYTES_MAX`, and may then be
-    empty. Its compiled twin is tablets/_scans.pyx.
+    empty.
     """
     page, reverse, limit = options.new_page(), options.reverse, options.limit
     room_bytes, rows, rounds, dropped_bytes = options.bytes_max, 0, 0, 0

@@ -10,7 +10,7 @@
                                   `SSTable`, an open file, and its index
     scan_blocks, large_blocks     single data blocks for scans, and the keys of large ones
     scan_places, read_ahead       what scans keep between pages, and what they fetch next
-    run_cursor, kept_cursors      read a run block by block, and keep that place while a page waits
+    kept_cursors                  keeps the places of a page in its runs while it waits
     point_reads, fences, system_calls
                                   find the row of a key, and its block; read that
     lookup, sorted_run, clipped   read several tables, or a part of one

@@ -12,20 +12,18 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import Any
 
 from shardkv_node.engine.rows.source import RangeSource
-from shardkv_node.engine.tables.block_cache import TABLES_PER_CACHE_MIN, BlockCache
+from shardkv_node.engine.tables.block_cache import BlockCache
 
 
 class KeptCursors:
     """Use it as a context manager, around the attempts and steps of one call. Only for the owner of the store."""
 
-    __slots__ = ("_bytes", "_cache", "_cursors", "_places")
+    __slots__ = ("_bytes", "_cursors", "_places")
 
     def __init__(self, cache: BlockCache) -> None:
-        self._cache = cache
         self._places = cache.places
         self._cursors: dict[RangeSource, Any] = {}
         self._bytes = 0
@@ -40,14 +38,6 @@ class KeptCursors:
     def room_bytes(self) -> int:
         """How much `keep` may get."""
         return self._places.cursor_bytes_max - self._places.cursor_bytes
-
-    def prefers_sketches(self, table_sizes: Iterable[int]) -> bool:
-        """Return whether the cache is too full and too small for the indexes of these tables.
-
-        Otherwise the merge in Python is faster without cursors, since it then reads in batches.
-        """
-        cache = self._cache
-        return cache.lacks_room_for_indexes() and sum(table_sizes) > TABLES_PER_CACHE_MIN * cache.bytes_max
 
     def take(self) -> dict[RangeSource, Any]:
         """Return the cursors by their runs, and release their memory."""

@@ -23,7 +23,7 @@ _OBJECT_BYTES = 100
 
 
 class TooManyLargeBlocks(Exception):
-    """The compiled merge would exceed `open_bytes_max`, since it holds a block of each run. `merge_page` does not."""
+    """`PageMerge` would exceed `open_bytes_max`, since it holds a block of each run. `merge_page` does not."""
 
 
 class LargeBlocks:

@@ -1,6 +1,6 @@
 """What the reads of a store cost. A filter or cache that fails still gives right answers, so only counts show it.
 
-They are entries of one array, which the kernels increment without creating objects (_counts.pxi). Threads take no lock,
+They are entries of one array, which the kernels increment without creating objects (raw.py). Threads take no lock,
 and may lose an increment. A lookup is counted when it ends, so one that starts again after a fetch counts once.
 """
 

@@ -3,6 +3,7 @@
     tablet           the parts of a tablet, and reads from them
     read_view, gets  what a get reads, and how; any thread may use them
     pages            a page of a scan over several tablets
+    scans, cursors   fill a page row by row
     cleared          ranges without live rows, which scans skip
     size, dead_rows  estimates of its size, and of the space that a merge would free
 

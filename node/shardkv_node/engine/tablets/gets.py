@@ -44,7 +44,7 @@ def get_rows(tablets: Mapping[int, Tablet], numbers: Sequence[int], keys: Sequen
     return found
 
 
-def _look_up(tablet: Tablet, key: bytes, may_share: int) -> Any:
+def _look_up(tablet: Tablet, key: bytes, may_share: bool) -> Any:
     while True:
         view = tablet.view
         active, frozen, cached, counts = view.in_memory
@@ -116,7 +116,7 @@ def _is_worth_caching(caches: Any, key: bytes, size: int) -> bool:
     return False
 
 
-def _value_of(cell: bytes, tablet: Tablet, clock: Callable[[], int] | None, may_share: int) -> Any:
+def _value_of(cell: bytes, tablet: Tablet, clock: Callable[[], int] | None, may_share: bool) -> Any:
     """As `cell_value`. `clock`: None for that of the tablet."""
     text, start = raw.text_of(cell), CELL_HEADER_BYTES
     kind = cell[0]

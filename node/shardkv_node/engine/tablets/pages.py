@@ -2,53 +2,39 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from operator import itemgetter
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 import msgspec
 
-from shardkv.platform.kernels import load_kernel
 from shardkv.topology.bounds import clip, owns_tag
 from shardkv.topology.documents import ShardDocument
-from shardkv.topology.tokens import are_within
 from shardkv_node.engine.rows.merge import DROPPED_BYTES_MAX, FETCHED_BYTES_MAX, ROWS_EXAMINED_MAX, merge_page
-from shardkv_node.engine.rows.source import CursorKeeper, NotInMemory, PageOptions, RangeSource, ScanPage
+from shardkv_node.engine.rows.source import PageOptions, RangeSource, ScanPage
 from shardkv_node.engine.tables.large_blocks import TooManyLargeBlocks
 from shardkv_node.engine.tables.read_ahead import Course, window_for
-from shardkv_node.engine.tables.run_cursor import RunCursor
 from shardkv_node.engine.tables.sorted_run import SortedRun
 from shardkv_node.engine.tablets.cleared import ClearedGaps
+from shardkv_node.engine.tablets.scans import PageMerge
 from shardkv_node.engine.tablets.tablet import Tablet
-
-if TYPE_CHECKING:
-    from shardkv_node.engine.tablets import _scans
-
-    compiled = _scans
-else:
-    compiled = load_kernel("scans")[0]
 
 EMPTY_SHARDS_MAX = 16
 """A page ends after this many range shards that have tables or memtables, but no rows in its range."""
 REPEATED_BYTES_MAX = 128 * 1024
-"""The compiled merge's `ROUNDS_REPEATED_MAX`, in examined bytes. A short scan also fetches up to this much ahead."""
-RUN_SHARES = 3
-"""A round in Python reads this many times its share of a page from each run, since the shortest read ends it."""
+"""`PageMerge`'s `ROUNDS_REPEATED_MAX`, in examined bytes. A short scan also fetches up to this much ahead."""
 LARGE_ROW_BYTES = 8 * 1024
-"""Above this mean size, many blocks may be large ones, for each of which the merge in Python takes two rounds."""
+"""Above this mean size, many blocks may be large ones, for each of which `merge_page` takes two rounds."""
 
 
 class MergeRules(msgspec.Struct, gc=False):
-    """What the compiled merge shares with the code in Python, which it does not import."""
+    """The limits of a `PageMerge`, and the course of its scan."""
 
     rows_examined_max: int
     dropped_bytes_max: int
     repeated_bytes_max: int
     fetched_bytes_max: int
     course: Course
-    not_in_memory: type[NotInMemory] = NotInMemory
-    are_within: Callable[[Sequence[bytes], int, int | None], bool] = are_within
 
 
 def read_page(
@@ -67,10 +53,9 @@ def read_page(
         (start, stop), shards = clip(only, start, stop), ()
     sources = [tablet.sources() for tablet in tablets]
     gaps = ClearedGaps(tablets, start, stop, reverse=options.reverse)
-    keeper = _keeper_in_python(sources, options) if compiled is None else None
     # A long page of one tablet is faster in batches: it needs many consecutive blocks of the same table.
     is_batched = len(tablets) == 1 and not options.is_short and _row_bytes(sources[0]) <= LARGE_ROW_BYTES
-    if is_batched or (compiled is None and keeper is None):
+    if is_batched:
         return merge_page(sources, start, stop, options, shards=shards, now_ms=now_ms, gaps=gaps)
     page = options.new_page()
     window_bytes = 0 if options.is_short else window_for(options.bytes_max / max(1, len(tablets)))
@@ -78,50 +63,12 @@ def read_page(
     course.continues = bool(sources) and (options.limit or 0) * _row_bytes(sources[0]) > options.bytes_max
     rules = MergeRules(ROWS_EXAMINED_MAX, DROPPED_BYTES_MAX, REPEATED_BYTES_MAX, FETCHED_BYTES_MAX, course)
     try:
-        if compiled is None:
-            assert keeper is not None
-            with _with_cursors(sources, keeper, course, options) as cursors:
-                return merge_page(cursors, start, stop, options, shards=shards, now_ms=now_ms, gaps=gaps)
-        compiled.fill_page(page, sources, shards, start, stop, options, now_ms, gaps, rules)
+        PageMerge(page, start, stop, options, now_ms, gaps, rules).fill(sources, shards)
     except TooManyLargeBlocks:
         gaps = ClearedGaps(tablets, start, stop, reverse=options.reverse)
     else:
         return page
     return merge_page(sources, start, stop, options, shards=shards, now_ms=now_ms, gaps=gaps)
-
-
-def _keeper_in_python(sources: list[list[RangeSource]], options: PageOptions) -> CursorKeeper | None:
-    """Return the keeper of the call if the merge in Python should use cursors."""
-    if len(sources) < 2 or options.cursors is None:
-        return None
-    runs = (run for each in sources for run in each if isinstance(run, SortedRun))
-    sizes = (table.meta.size for run in runs for table in run.whole_tables)
-    return options.cursors if options.cursors.prefers_sketches(sizes) else None
-
-
-@contextmanager
-def _with_cursors(
-    sources: list[list[RangeSource]], keeper: CursorKeeper, course: Course, options: PageOptions
-) -> Iterator[list[list[RangeSource]]]:
-    """Yield the sources with a cursor in place of each run, and keep those cursors afterward."""
-    kept = keeper.take()
-    runs = [run for each in sources for run in each if isinstance(run, SortedRun)]
-    cursors: dict[RangeSource, RunCursor] = {run: kept.get(run) or RunCursor(run) for run in runs}
-    for run in runs:
-        rows = min(options.limit or ROWS_EXAMINED_MAX, int(options.bytes_max / max(1, run.row_bytes)))
-        cursors[run].start_page(course, 1 + RUN_SHARES * rows // len(runs))
-    is_repeated = True
-    try:
-        yield [[cursors.get(source, source) for source in each] for each in sources]
-        is_repeated = False
-    finally:
-        room_bytes, size, kept = keeper.room_bytes, 0, {}
-        for source, cursor in cursors.items():
-            cursor.end_page(is_repeated=is_repeated)
-            if size + cursor.charge <= room_bytes:
-                kept[source] = cursor
-                size += cursor.charge
-        keeper.keep(kept, size)
 
 
 def expiring_page(

@@ -148,7 +148,6 @@ def test_views_of_a_memtable_hold_what_it_held(steps: list[bytes | str | int], o
     assert memtable.newest_view is None
 
 
-@pytest.mark.usefixtures("either_merge")
 def test_many_keys_newer_than_a_snapshot_end_pages_with_bounded_work() -> None:
     memtable = Memtable()
     memtable.apply([b"z"], PUT, 1, [b"old"])

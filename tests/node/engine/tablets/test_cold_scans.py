@@ -13,7 +13,6 @@ from shardkv_node.engine.rows.source import SHORT_SCAN_ROWS, NotInMemory
 from shardkv_node.engine.store import Store
 from shardkv_node.engine.tables import scan_places
 from shardkv_node.engine.tables.open_files import IN_FLIGHT_MAX
-from shardkv_node.engine.tablets import pages
 from tests.node.engine.store_driver import commit
 from tests.node.engine.tablets.fetching_disk import FetchingVfs
 
@@ -85,8 +84,7 @@ def test_a_long_scan_without_a_cache_reads_each_byte_about_once_and_rarely_waits
     with opened(path, 0) as store:
         keys, waits = cold_scan(store, tablets_of(store, count), b"", None, reverse=reverse, limit=SHORT_SCAN_ROWS)
         assert keys == KEYS and waits <= 3 * count + 2
-        if pages.compiled is not None or count == 1:  # the merge in Python reads up to a page from each tablet
-            assert store.stats()["table_read_bytes"] < 1.2 * store.catalog.files.size_bytes / 2
+        assert store.stats()["table_read_bytes"] < 1.2 * store.catalog.files.size_bytes / 2
 
 
 def test_places_stay_within_their_budget_and_expire(path, monkeypatch):

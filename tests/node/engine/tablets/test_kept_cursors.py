@@ -12,11 +12,10 @@ from shardkv_node.engine.options import Options
 from shardkv_node.engine.rows import source
 from shardkv_node.engine.rows.source import NotInMemory
 from shardkv_node.engine.store import Store
-from shardkv_node.engine.tables import kept_cursors, scan_blocks, scan_places, writer
+from shardkv_node.engine.tables import scan_blocks, scan_places, writer
 from shardkv_node.engine.tables.block_cache import BlockCache
 from shardkv_node.engine.tables.kept_cursors import KeptCursors
 from shardkv_node.engine.tables.table_index import SSTableIndex
-from shardkv_node.engine.tablets import pages
 from tests.cases import seeds
 from tests.node.engine.store_driver import commit
 from tests.node.engine.tablets.fetching_disk import FetchingVfs
@@ -29,15 +28,10 @@ KEYS = sorted(
 )
 
 
-@pytest.fixture(autouse=True, params=["compiled", "in Python"])
-def merge(request, monkeypatch):
-    if request.param == "in Python":
-        monkeypatch.setattr(pages, "compiled", None)
-    elif pages.compiled is None:
-        pytest.skip("scans are not compiled")
+@pytest.fixture(autouse=True)
+def full_cache(monkeypatch):
     monkeypatch.setattr(BlockCache, "has_room", lambda _: False)
     monkeypatch.setattr(BlockCache, "lacks_room_for_indexes", lambda _: True)
-    monkeypatch.setattr(kept_cursors, "TABLES_PER_CACHE_MIN", 0)
 
 
 def opened(path, **options):
@@ -141,13 +135,6 @@ def test_waiting_pages_share_one_budget_and_release_it(store, monkeypatch):
                 calls.pop(place).take()
             most_bytes = max(most_bytes, places.cursor_bytes)
     assert 300_000 < most_bytes <= 400_000 and places.cursor_bytes == 0
-
-
-def test_the_merge_in_python_reads_a_small_store_in_batches(store, monkeypatch):
-    monkeypatch.setattr(kept_cursors, "TABLES_PER_CACHE_MIN", 16)
-    with KeptCursors(store.catalog.cache) as cursors:
-        assert attempt(store, [*store.tablets.labels], KEYS[4000], None, limit=20, cursors=cursors) is None
-        assert bool(cursors.take()) == (pages.compiled is not None)
 
 
 class Shards:

@@ -17,7 +17,6 @@ from shardkv_node.engine.tablets.tablet import Tablet
 from tests.cases import combinations
 from tests.node.engine.table_builders import KEYS, TableWorld, open_table, overlapping_runs, write_table
 
-pytestmark = pytest.mark.usefixtures("either_merge")
 CACHES = combinations((0, 30_000, 10_000_000), (False, True), default=[(30_000, True)])
 
 

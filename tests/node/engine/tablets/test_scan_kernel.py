@@ -1,9 +1,10 @@
-"""The compiled merge of a page returns the rows that the one in Python does, and raises the same errors."""
+"""A page that is filled row by row has the rows of one that is read in batches, and reports damage."""
 
 from __future__ import annotations
 
 import random
 from contextlib import suppress
+from unittest.mock import Mock
 
 import pytest
 
@@ -17,6 +18,7 @@ from shardkv_node.engine.rows import source
 from shardkv_node.engine.rows.columns import DELETE, PUT, PUT_EXPIRING
 from shardkv_node.engine.rows.source import NotInMemory, PageOptions
 from shardkv_node.engine.tables import scan_blocks, writer
+from shardkv_node.engine.tables.large_blocks import TooManyLargeBlocks
 from shardkv_node.engine.tables.open_files import FilePiece, OpenFiles
 from shardkv_node.engine.tablets import pages
 from shardkv_node.engine.tablets.tablet import Tablet
@@ -26,7 +28,6 @@ from tests.node.engine.crash_vfs import CrashVfs
 from tests.node.engine.store_driver import open_store
 from tests.node.engine.table_builders import KEYS, TableWorld
 
-pytestmark = pytest.mark.skipif(pages.compiled is None, reason="scans are not compiled")
 SEEDS = seeds(3, long=21)
 THIRDS = [ShardDocument(n, "k", (n << 64) // 3, (n + 1 << 64) // 3 if n < 2 else None, 1, "n") for n in range(3)]
 
@@ -91,7 +92,7 @@ def test_same_rows(seed, monkeypatch):
             limits = {"limit": chance.choice([1, 3, 19, 50]), "bytes_max": chance.choice([0, 200, 10**6])}
             found = all_rows(*scan, shards=shards, **flags, **limits)
             with monkeypatch.context() as patch:
-                patch.setattr(pages, "compiled", None)
+                patch.setattr(pages, "PageMerge", Mock(side_effect=TooManyLargeBlocks))  # so `merge_page` runs
                 patch.setattr(pages, "ClearedGaps", lambda *_, **__: None)  # so that a wrong gap shows
                 assert found == all_rows(*scan, shards=shards, **flags, limit=1000, bytes_max=10**6)
 
