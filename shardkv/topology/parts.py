@@ -14,7 +14,7 @@ Placed = tuple[ShardDocument, Part]
 def by_shard(view: KeyspaceView, whole: Part) -> list[Placed]:
     """Return the shards of a transaction in token order, each with its part. Each gets the ranges that it may have."""
     if not whole.ranges and len(routes := {*view.routes_of(whole.keys + whole.read_keys)}) == 1:
-        (whole.route,) = routes  # the usual case, for which compiled code hashes the keys
+        (whole.route,) = routes  # the usual case
         return [(view.shard_for((whole.keys or whole.read_keys)[0]), whole)]
     positions, read_positions = view.positions(whole.keys), view.positions(whole.read_keys)
     ranges = [(view.position_of(shard), span) for span in whole.ranges for shard in view.shards_in(*span)]

@@ -10,19 +10,10 @@ Invariant: these functions are part of the storage format. If they changed, exis
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING
 
 from xxhash import xxh3_64_intdigest
 
-from shardkv.platform.kernels import load_kernel
 from shardkv.topology.documents import FIRST_EPOCH, HASH_TOKENS, Partition, ShardDocument, TopologyBound
-
-if TYPE_CHECKING:
-    from shardkv.topology import _routing
-
-    compiled = _routing
-else:
-    compiled = load_kernel("routing")[0]
 
 _LETTERS_AND_DIGITS = b"0123456789abcdefghijklmnopqrstuvwxyz"
 _ALL = slice(None)
@@ -42,13 +33,10 @@ def hash_tokens(keys: Sequence[bytes]) -> Iterable[int]:
     return map(hash_token if _TAG_START in b"".join(keys) else xxh3_64_intdigest, keys)
 
 
-def python_are_within(keys: Sequence[bytes], start: int, stop: int | None) -> bool:
+def are_within(keys: Sequence[bytes], start: int, stop: int | None) -> bool:
     """Return whether the tokens of all keys in a hash keyspace are in [start, stop). Requires at least one key."""
     tokens = [*hash_tokens(keys)]
     return min(tokens) >= start and (stop is None or max(tokens) < stop)
-
-
-are_within = python_are_within if compiled is None else compiled.are_within
 
 
 def _tag(key: bytes) -> bytes:

@@ -18,9 +18,9 @@ from tests.worlds.cluster import ClusterWorld, cluster_world
 TRIES_MAX = 20
 MANY = {f"many:{number:03}": "x" * 100 for number in range(100)}
 BUDGETS: dict[str, tuple[int, Callable[[Client], object]]] = {
-    "put": (86, lambda db: db.put("k", "v")),
+    "put": (88, lambda db: db.put("k", "v")),
     "get": (62, lambda db: db.get("k")),
-    "put_many of 100": (117, lambda db: db.put_many(MANY)),
+    "put_many of 100": (120, lambda db: db.put_many(MANY)),
     "get_many of 100": (87, lambda db: db.get_many(list(MANY))),
     "scan of 10 rows over 16 shards": (400, lambda db: list(db.scan(limit=10))),
 }

@@ -21,7 +21,6 @@ TWIN_TESTS = [
     "tests/node/engine/tablets/test_get_kernel.py",
     "tests/node/engine/tablets/test_scan_kernel.py",
     "tests/node/engine/writes/test_compiled_writes.py",
-    "tests/shardkv/topology/test_compiled_routing.py",
 ]
 
 

@@ -256,8 +256,6 @@ class Build(msgspec.Struct, frozen=True, kw_only=True):
         return shares
 
     def _shards_of(self, keys: list[bytes], bounds: list[Any]) -> list[int]:
-        if tokens.compiled is not None:
-            return tokens.compiled.routes_of(keys, bounds, list(range(len(bounds) + 1)))
         return list(map(bisect_right, repeat(bounds), tokens.TOKENS_OF[self.partition](keys)))
 
     def build_shard(self, number: int) -> ShardReceipt:

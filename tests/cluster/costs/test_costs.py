@@ -39,7 +39,6 @@ NOTICED_BY = {
     "end of the read-ahead": ("prefix", DISK, "fetched"),
     "cursors of scans": ("prefix", CACHE, "twins"),
     "kernel writes": ("batch of puts", CACHE, "twins"),
-    "kernel routing": ("MGET", CACHE, "twins"),
     "direct rows": ("batch", CACHE, "routed"),
     "direct pages": ("first rows", CACHE, "routed"),
     "direct pages of one shard": ("prefix", CACHE, "routed"),

@@ -4,7 +4,6 @@ import importlib
 import sys
 
 from shardkv.limits import DEFAULT_LIMITS
-from shardkv.topology import tokens
 from shardkv_node.engine import readable_store
 from shardkv_node.engine.rows.source import ScanPage
 from shardkv_node.reads.row_reads import PageBuilder
@@ -165,7 +164,6 @@ def use_python_twins():
     for module in _modules():
         if getattr(module, "compiled", None) is not None:
             module.compiled = None
-    replace_constant("are_within", tokens.are_within, tokens.python_are_within)
 
 
 def replace_constant(name, old, new):
