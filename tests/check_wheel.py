@@ -17,7 +17,7 @@ import tempfile
 import venv
 from pathlib import Path
 
-from tests.worlds.documents import DOCS, ROOT, console_steps
+from tests.worlds.documents import DOCS, console_steps
 
 COMMAND_TIMEOUT_S = 300
 
@@ -50,13 +50,11 @@ class Terminal:
 
 
 def check_compiled_modules(terminal: Terminal) -> None:
-    """A build that cannot compile a module only warns, and leaves it out."""
+    """A build that cannot compile the modules only warns, and leaves them out."""
     version = terminal.run("shardkv --version")
     print(version)
-    wanted = 1 + sum(len(list((ROOT / tree).rglob("_*.pyx"))) for tree in ("shardkv", "node", "router"))
-    found = len(re.findall(r": compiled$", version, re.M))
-    if found != wanted:
-        sys.exit(f"The wheel has {found} of {wanted} compiled modules. See the warnings of the build.")
+    if "kernels: compiled" not in version:
+        sys.exit("The wheel lacks the compiled modules. See the warnings of the build.")
 
 
 def check_tutorial(terminal: Terminal, port: int) -> None:

@@ -122,12 +122,10 @@ class LazyGroup(click.Group):
 def _print_version(ctx: click.Context, _: click.Parameter, wanted: bool) -> None:
     if wanted and not ctx.resilient_parsing:
         click.echo(f"shardkv, version {__version__}")
-        from shardkv.platform.kernels import KERNELS, load_kernel, why_uncompiled
+        from shardkv.platform.kernels import why_uncompiled
 
         reason = why_uncompiled()
         click.echo("kernels: compiled" if reason is None else f"kernels: Python ({reason})")
-        for name in KERNELS:
-            click.echo(f"{name}: {load_kernel(name)[1]}")
         ctx.exit()
 
 

@@ -14,6 +14,5 @@
     extras, kernels     the optional packages and compiled modules
 
 Nothing here knows about keys or shards. Code that differs between systems belongs in system.py; the tests are in
-tests/surroundings/. A change of a compiled module needs the same change in its Python twin, and `python
-hatch_build.py`.
+tests/surroundings/.
 """

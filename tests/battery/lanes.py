@@ -29,7 +29,7 @@ ONLY_COMPUTING = (
     "tests/node/engine/test_every_fault.*",
     "tests/node/engine/test_late_syncs.*",
     "tests/node/engine/compaction/test_merger.*",
-    "tests/node/engine/tablets/test_compiled_*",
+    "tests/node/engine/tablets/test_*_kernel.*",
     "tests/node/replication/test_log.*",
     "tests/node/replication/test_sim.*",
     "tests/shardkv/control/test_planner_goals.*",

@@ -25,7 +25,7 @@ from pathlib import Path
 import pytest
 
 from shardkv import __version__
-from shardkv.platform.kernels import KERNELS, load_kernel
+from shardkv.platform.kernels import why_uncompiled
 from tests.bench.figures import PAGE, Effort
 
 SECTION = re.compile(r"(?s)(?P<start><!-- measured: (?P<name>\S+) -->\n).*?(?=<!-- end -->)")
@@ -41,7 +41,7 @@ def label(name: str, effort: Effort) -> str:
     """Return the command that repeats a section, and what its figures depend on."""
     options = "" if effort == Effort() else f" --scale {effort.scale:g} --rounds {effort.rounds}"
     facts = [__version__, f"Python {platform.python_version()}", f"{os.cpu_count()} cores of {processor()}"]
-    if not all(load_kernel(kernel)[0] for kernel in KERNELS):
+    if why_uncompiled():
         facts.append("without the compiled modules")
     return f"`python -m tests.bench {name}{options}` ({', '.join(facts)})"
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from shardkv import Client, WriteBatch
-from shardkv.platform.kernels import KERNELS, load_kernel
+from shardkv.platform.kernels import why_uncompiled
 from tests.cluster.call_counts import count_calls, total_calls
 from tests.worlds import counting
 from tests.worlds.cluster import ClusterWorld, cluster_world
@@ -26,9 +26,7 @@ BUDGETS: dict[str, tuple[int, Callable[[Client], object]]] = {
 }
 """More than a change needs is a reason to look at it, not to raise the number."""
 
-pytestmark = pytest.mark.skipif(
-    any(load_kernel(name)[0] is None for name in KERNELS), reason="the budgets are those of the compiled modules"
-)
+pytestmark = pytest.mark.skipif(why_uncompiled() is not None, reason="the budgets are those of the compiled modules")
 
 
 @pytest.fixture(scope="module")

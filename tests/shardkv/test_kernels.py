@@ -3,25 +3,27 @@
 from __future__ import annotations
 
 import os
-import re
 import shutil
 import subprocess
 import sys
 import zipfile
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
-from shardkv.platform.kernels import KERNELS, checksum_of, load_kernel
+from shardkv.platform.kernels import COMPILED, INLINED, builds_in, why_uncompiled
 
 ROOT = Path(__file__).parents[2]
-TWIN_TESTS = [
+ENGINE = "node/shardkv_node/engine"
+KERNEL_TESTS = [
     "tests/node/engine/compaction/test_merger.py",
+    "tests/node/engine/compaction/test_shorter_ways.py",
+    "tests/node/engine/tables/test_table_index.py",
     "tests/node/engine/tablets/test_get_kernel.py",
     "tests/node/engine/tablets/test_scan_kernel.py",
-    "tests/node/engine/writes/test_compiled_writes.py",
 ]
+MODULES = ", ".join("shardkv_node.engine." + name.replace("/", ".") for name in COMPILED)
+PRINT_FILES = f"import {MODULES}; print(*[each.__file__ for each in ({MODULES})])"
 
 
 def python(*arguments, cwd=ROOT, **variables):
@@ -29,10 +31,6 @@ def python(*arguments, cwd=ROOT, **variables):
     done = subprocess.run([sys.executable, *arguments], cwd=cwd, env=environment, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
-
-
-def sources():
-    return [source for package in ("shardkv", "node", "router") for source in (ROOT / package).rglob("*.pyx")]
 
 
 def install(directory, **variables):
@@ -48,37 +46,38 @@ def install(directory, **variables):
     return wheel.name
 
 
-@pytest.mark.parametrize("name", KERNELS)
-@pytest.mark.parametrize("reason", ["compiler", "outdated"])
-def test_a_missing_or_outdated_module_is_not_used(name, reason, monkeypatch):
-    (source,) = [path for path in sources() if KERNELS[name].endswith(path.stem)]
-    outdated = SimpleNamespace(source_crc32=1, __file__=str(source.with_suffix(".so")))
-    monkeypatch.delenv("SHARDKV_PURE_PYTHON", raising=False)
-    monkeypatch.setitem(sys.modules, KERNELS[name], outdated if reason == "outdated" else None)
-    compiled, description = load_kernel(name)
-    assert compiled is None and reason in description
+@pytest.mark.skipif(why_uncompiled() is not None, reason="needs a build")
+def test_no_build_is_used_once_a_source_has_changed_or_a_module_is_missing(tmp_path):
+    shutil.copytree(ROOT / "node", tmp_path / "node")
+
+    def suffixes():
+        files = python("-c", PRINT_FILES, PYTHONPATH=str(tmp_path / "node")).split()
+        assert all(file.startswith(str(tmp_path)) for file in files)
+        return {Path(file).suffix for file in files}
+
+    assert suffixes() == {".so"}
+    source = tmp_path / ENGINE / "tablets/gets.py"
+    source.write_text((text := source.read_text()) + "# changed\n")
+    assert suffixes() == {".py"}
+    source.write_text(text)
+    os.remove(builds_in(str(tmp_path / ENGINE))["tablets/scans"])
+    assert suffixes() == {".py"}
 
 
-def test_a_change_of_an_included_file_outdates_a_module(tmp_path):
-    (source := tmp_path / "_a.pyx").write_text('\ninclude "_b.pxi"')
-    checksums = set()
-    for text in ("old", "new"):
-        (tmp_path / "_b.pxi").write_text(text)
-        checksums.add(checksum_of(str(source)))
-    assert len(checksums) == 2
+def test_each_source_is_part_of_the_checksum(tmp_path):
+    shutil.copytree(ROOT / ENGINE, tmp_path, dirs_exist_ok=True, ignore=shutil.ignore_patterns("*.so", "*.pyc"))
+    declarations, builds = list(tmp_path.rglob("*.pxd")), builds_in(str(tmp_path))
+    assert len(declarations) == len(COMPILED + INLINED)
+    for source in [*declarations, *(path.with_suffix(".py") for path in declarations)]:
+        source.write_text(source.read_text() + "\n")
+        assert builds != (builds := builds_in(str(tmp_path))), source
 
 
-def test_each_source_is_listed_and_declares_its_interface():
-    assert len(sources()) == len(KERNELS)
-    for source in sources():
-        assert source.with_suffix(".pyi").exists()
-        assert not re.search(r"^(from|import) shardkv|(?<!self)\._[a-z]", source.read_text(), re.MULTILINE), source
-
-
-def test_the_version_says_that_the_variable_turned_them_off():
+def test_the_variable_turns_them_off_and_the_sources_need_no_cython():
+    code = f"import sys; sys.modules['cython'] = sys.modules['Cython'] = None; {PRINT_FILES}"
+    assert {Path(file).suffix for file in python("-c", code, SHARDKV_PURE_PYTHON="1").split()} == {".py"}
     lines = python("-m", "shardkv", "--version", SHARDKV_PURE_PYTHON="1").splitlines()
-    assert lines[1].startswith("kernels: ")
-    assert lines[2:] == [f"{name}: Python (SHARDKV_PURE_PYTHON is set)" for name in KERNELS]
+    assert lines[1:] == ["kernels: Python (SHARDKV_PURE_PYTHON is set)"]
 
 
 @pytest.mark.long
@@ -92,7 +91,7 @@ def test_a_wheel_works_whatever_is_lacking(lacking, tmp_path):
     }.get(lacking, {})
     assert install(tmp_path, **variables).endswith("py3-none-any.whl") == bool(variables)
     version = python("-m", "shardkv", "--version", cwd=tmp_path)
-    assert all(f"{name}: {'Python' if variables else 'compiled'}" in version for name in KERNELS)
+    assert f"kernels: {'Python' if variables else 'compiled'}" in version
 
 
 @pytest.mark.long
@@ -106,8 +105,8 @@ def test_random_input_and_damaged_blocks_under_address_sanitizer(tmp_path):
     variables["PYTHONPATH"] = str(tmp_path)
     variables["PYTHONSAFEPATH"] = "1"
     # Imported before pytest puts the repository on the path, so that the tests use the modules of the wheel.
-    modules = ", ".join(KERNELS.values())
-    code = f"import {modules}, sys, pytest; print(*[each.__file__ for each in ({modules})]); sys.exit(pytest.main())"
-    output = python("-c", code, "-s", *TWIN_TESTS, **variables)
-    assert output.splitlines()[0].count(str(tmp_path)) == len(KERNELS)
+    output = python(
+        "-c", f"{PRINT_FILES}; import sys, pytest; sys.exit(pytest.main())", "-s", *KERNEL_TESTS, **variables
+    )
+    assert all(file.startswith(str(tmp_path)) and file.endswith(".so") for file in output.splitlines()[0].split())
     assert "passed" in output and "skipped" not in output

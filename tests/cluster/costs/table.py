@@ -7,7 +7,7 @@
     fetched    bytes that are requested from the disk
     decoded    rows that are taken out of blocks
     syncs      syncs of logs, on all replicas
-    twins      calls of Python that a kernel should replace
+    batched    pages of several shards that are merged without cursors
 
 These count only where a bound names them:
 
@@ -21,7 +21,7 @@ from math import ceil, inf
 
 from tests.cluster.costs.meter import CACHE, CONNECTIONS, FULL_CACHE, GROUP_ROWS, MEMTABLE
 
-COLUMNS = ("routed", "requests", "blocks", "bytes", "fetched", "decoded", "syncs", "twins")
+COLUMNS = ("routed", "requests", "blocks", "bytes", "fetched", "decoded", "syncs", "batched")
 BLOCK_BYTES = 3 * 1024
 ROW_OVERHEAD_BYTES = 48
 """Key, lengths, version and expiry."""

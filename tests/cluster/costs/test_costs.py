@@ -6,15 +6,11 @@ from functools import cache
 import pytest
 
 from shardkv.platform import no_wait
-from shardkv.platform.kernels import KERNELS, load_kernel
 from tests.cluster.costs.meter import CACHE, DISK, FULL_CACHE, PLACES, Setup, Site, metered_cluster
 from tests.cluster.costs.table import CALLS, COLUMNS, PASSED_SHARE, READS, SHARED_READS, WRITES
 from tests.worlds.metered_server import ACCELERATORS
 
-pytestmark = [
-    pytest.mark.skipif(any(load_kernel(name)[0] is None for name in KERNELS), reason="the bounds need the kernels"),
-    pytest.mark.timeout(600),
-]
+pytestmark = pytest.mark.timeout(600)
 
 TRIES_MAX = 10
 LARGE, HOUR = 10_000, 3600
@@ -37,8 +33,7 @@ NOTICED_BY = {
     "sketches": ("batch", FULL_CACHE, "indexes"),
     "places of scans": ("full scan", FULL_CACHE, "blocks"),
     "end of the read-ahead": ("prefix", DISK, "fetched"),
-    "cursors of scans": ("prefix", CACHE, "twins"),
-    "kernel writes": ("batch of puts", CACHE, "twins"),
+    "cursors of scans": ("prefix", CACHE, "batched"),
     "direct rows": ("batch", CACHE, "routed"),
     "direct pages": ("first rows", CACHE, "routed"),
     "direct pages of one shard": ("prefix", CACHE, "routed"),
@@ -110,7 +105,7 @@ def test_calls_cost_what_they_need(site_of, setup):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("accelerator", sorted({*ACCELERATORS, *(f"kernel {name}" for name in KERNELS)}))
+@pytest.mark.parametrize("accelerator", sorted(ACCELERATORS))
 def test_the_table_fails_without(site_of, accelerator):
     name, place, column = NOTICED_BY[accelerator]
     with site_of(NOTICED_IN.get(accelerator, Setup())) as site:

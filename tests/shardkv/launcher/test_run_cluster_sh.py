@@ -92,8 +92,8 @@ def test_the_second_run_is_quiet_and_installs_nothing(machine: Machine) -> None:
 
 def test_each_changed_source_of_a_compiled_module_is_installed(machine: Machine) -> None:
     machine.python(NEW_PYTHON)
-    patterns = [f"{top}/**/*.{kind}" for top in ("shardkv", "node", "router") for kind in ("pyx", "pxi")]
-    sources = [source for pattern in patterns for source in SCRIPT.parent.glob(pattern)]
+    declarations = SCRIPT.parent.glob("node/**/*.pxd")
+    sources = [path.with_suffix(suffix) for path in declarations for suffix in (".pxd", ".py")]
     for source in sources:
         machine.run()
         copy = machine.root / source.relative_to(SCRIPT.parent)

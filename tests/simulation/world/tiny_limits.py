@@ -158,14 +158,6 @@ def count_sizes_slowly():
     shard_sizes.ShardSize.count_step = slow_step
 
 
-def use_python_twins():
-    """Run without the compiled modules."""
-    note("LIMIT no compiled modules")
-    for module in _modules():
-        if getattr(module, "compiled", None) is not None:
-            module.compiled = None
-
-
 def replace_constant(name, old, new):
     for module in _modules():
         if vars(module).get(name) is old:

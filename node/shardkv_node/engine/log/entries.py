@@ -21,7 +21,7 @@ from typing import cast
 import msgspec
 from msgspec.structs import astuple, replace
 
-from shardkv_node.engine.rows.columns import compiled, expand_kinds, expand_u64, join_column, make_version, pack_u64
+from shardkv_node.engine.rows.columns import expand_kinds, expand_u64, join_column, make_version, pack_u64
 
 ROWS = 9
 """Type of a `RowsEntry`, for code that encodes one as a plain tuple of its fields."""
@@ -136,8 +136,6 @@ def split_by_tablet(rows: RowsEntry) -> dict[int, RowsEntry]:
     """Split the rows by tablet, keeping their order."""
     if isinstance(rows.tablets, int):
         return {rows.tablets: rows}
-    if compiled is not None:
-        return compiled.split_by_tablet(rows)
     places: dict[int, list[int]] = {}
     for place, tablet in enumerate(rows.tablets):
         if tablet in places:

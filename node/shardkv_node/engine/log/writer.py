@@ -34,7 +34,7 @@ from shardkv_node.engine.log.format import (
     PLACE,
     PLACED_GROUP,
 )
-from shardkv_node.engine.rows.columns import NO_EXPIRY, PUT, compiled
+from shardkv_node.engine.rows.columns import NO_EXPIRY, PUT
 
 JOINED_PAYLOADS = 1024
 JOINED_PAYLOAD_BYTES = 4096
@@ -69,9 +69,6 @@ def put_group(
     placed = _pack_placed(number, offset, GROUP_MAGIC, len(payload), hlc, synced, _crc(payload))
     header_crc: int = _crc(placed)
     return placed[_PLACE_BYTES:] + header_crc.to_bytes(4, "little") + payload
-
-
-_put_group = put_group if compiled is None else compiled.put_group
 
 
 def join_payloads(payloads: Sequence[bytes]) -> list[bytes]:
@@ -218,7 +215,7 @@ class LogWriter:
 
     def append_put(self, tablet: int, version: int, key: bytes, value: bytes, hlc: int) -> None:
         """Write a group with one put that never expires. Requires: the row has at most COPIED_BYTES_MAX bytes."""
-        group = _put_group(self.number, self.offset, hlc, self.synced_offset, tablet, version, key, value)
+        group = put_group(self.number, self.offset, hlc, self.synced_offset, tablet, version, key, value)
         self._write(group)
         self.hlc = hlc
         self.offset += len(group)

@@ -19,7 +19,6 @@ from shardkv_node.engine.rows.columns import (
     PUT,
     PUT_EXPIRING,
     Columns,
-    compiled,
     expand_kinds,
     expand_u64,
     pack_u64,
@@ -72,12 +71,9 @@ def cell_value_bytes(cell: bytes) -> int:
     return len(cell) - (EXPIRING_HEADER_BYTES if cell[0] == PUT_EXPIRING else CELL_HEADER_BYTES)
 
 
-def put_cell_in_python(version: int, value: bytes) -> bytes:
+def put_cell(version: int, value: bytes) -> bytes:
     """Return the cell of a put that never expires."""
     return (_PUT_STAMP | version).to_bytes(CELL_HEADER_BYTES, "big") + value
-
-
-put_cell = put_cell_in_python if compiled is None else compiled.put_cell
 
 
 def pack_cells(

@@ -1,6 +1,6 @@
 """The memtable: the latest row of each key of a tablet, in memory until it is flushed to tables.
 
-A row is one packed cell (cells.py). How the cells are kept is private to this module and rows/_writes.pyx.
+A row is one packed cell (cells.py). How the cells are kept is private to this module.
 
 Invariants:
   - keys are never removed (a delete is a cell too), so the latest keys are the last ones of a dict;
@@ -73,7 +73,7 @@ class Memtable(RangeSource):
         """The part that takes new keys."""
         self._full_parts: list[dict[bytes, bytes]] = []
         self.dicts: tuple[dict[bytes, bytes], ...] = (self._cells,)
-        """All parts, for the compiled writes. The first one takes new keys."""
+        """All parts. The first one takes new keys."""
         self.get: Callable[[bytes], bytes | None] = self._cells.get
         """Returns the cell of a key, or None. It is a C function while there is one part; do not keep it."""
         self.resident_bytes = 0
@@ -181,7 +181,7 @@ class Memtable(RangeSource):
         cells[key] = put_cell(version, value)
 
     def count_puts(self, new: int, taken: int) -> None:
-        """Account for calls of `put_uncounted`, or compiled writes, that added `new` keys and use `taken` bytes."""
+        """Account for calls of `put_uncounted` that added `new` keys and use `taken` bytes."""
         self.resident_bytes += taken
         if new:
             self._look_after(new)

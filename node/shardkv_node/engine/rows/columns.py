@@ -15,18 +15,8 @@ import sys
 from array import array
 from collections.abc import Iterable, Sequence
 from itertools import chain, repeat
-from typing import TYPE_CHECKING
 
 import msgspec
-
-from shardkv.platform.kernels import load_kernel
-
-if TYPE_CHECKING:
-    from shardkv_node.engine.rows import _writes
-
-    compiled = _writes
-else:
-    compiled = load_kernel("writes")[0]
 
 # Kinds of cells. Stored in log and tables: never renumber. 0 is reserved.
 PUT = 1

@@ -10,7 +10,6 @@ from itertools import compress
 
 from shardkv_node.engine.log.entries import RowsEntry, split_by_tablet
 from shardkv_node.engine.memtable.memtable import Memtable
-from shardkv_node.engine.rows.columns import compiled
 from shardkv_node.engine.tablets.tablet import Tablet
 
 
@@ -19,8 +18,6 @@ def apply_rows(rows: RowsEntry, tablets: Mapping[int, Tablet]) -> int:
 
     Requires: the rows are logged, and their versions are higher than any in their tablets.
     """
-    if compiled is not None and (taken := compiled.apply_rows(rows, tablets)):
-        return taken
     numbers, keys, versions = rows.tablets, rows.keys, rows.versions
     newest = versions if isinstance(versions, int) else int.from_bytes(versions[-8:], "little")
     if isinstance(numbers, int):

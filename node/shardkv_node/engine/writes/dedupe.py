@@ -42,7 +42,7 @@ from shardkv.topology.tokens import hash_token
 from shardkv.units import format_number
 from shardkv_node.engine.log.entries import RowsEntry, WriteId
 from shardkv_node.engine.memtable.cells import EXPIRING_HEADER_BYTES
-from shardkv_node.engine.rows.columns import PUT_EXPIRING, compiled, pack_u64
+from shardkv_node.engine.rows.columns import PUT_EXPIRING, pack_u64
 from shardkv_node.engine.writes.hidden_keys import POPPED_SUFFIX
 from shardkv_node.engine.writes.write_request import PlainWrites, WriteRequest
 
@@ -282,8 +282,6 @@ def hashed_parts(writes: PlainWrites) -> Iterable[tuple[int, int, bytes]]:
     """Return (place of the write, tablet, joined hashes of its keys there) for each tablet of each write."""
     if writes.sizes is None:
         return zip(itertools.count(), writes.tablets, map(xxh3_64_digest, writes.keys))
-    if compiled is not None:
-        return compiled.hashed_parts(writes.tablets, writes.keys, writes.sizes)
     hash_at = list(map(xxh3_64_digest, writes.keys)).__getitem__
     return [(at, tablet, b"".join(map(hash_at, rows))) for at, tablet, rows in writes.parts()]
 
