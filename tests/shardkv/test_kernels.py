@@ -47,7 +47,7 @@ def install(directory, **variables):
 
 
 @pytest.mark.skipif(why_uncompiled() is not None, reason="needs a build")
-def test_no_build_is_used_once_a_source_has_changed_or_a_module_is_missing(tmp_path):
+def test_no_build_is_used_once_a_source_has_changed_or_a_module_does_not_load(tmp_path):
     shutil.copytree(ROOT / "node", tmp_path / "node")
 
     def suffixes():
@@ -60,8 +60,21 @@ def test_no_build_is_used_once_a_source_has_changed_or_a_module_is_missing(tmp_p
     source.write_text((text := source.read_text()) + "# changed\n")
     assert suffixes() == {".py"}
     source.write_text(text)
-    os.remove(builds_in(str(tmp_path / ENGINE))["tablets/scans"])
+    build = Path(builds_in(str(tmp_path / ENGINE))["tablets/scans"])
+    build.write_text("as if for another C library")
     assert suffixes() == {".py"}
+    version = python("-m", "shardkv", "--version", PYTHONPATH=str(tmp_path / "node"))
+    assert "kernels: Python (" in version and build.name in version
+    build.unlink()
+    assert suffixes() == {".py"}
+
+
+@pytest.mark.skipif(why_uncompiled() is not None, reason="needs a build")
+def test_a_process_keeps_its_builds_when_an_upgrade_deletes_them(tmp_path):
+    shutil.copytree(ROOT / "node", tmp_path / "node")
+    builds = list(builds_in(str(tmp_path / ENGINE)).values())
+    code = f"import os, shardkv_node.engine.tables.merger; [*map(os.remove, {builds})]; {PRINT_FILES}"
+    assert python("-c", code, PYTHONPATH=str(tmp_path / "node")).split() == builds
 
 
 def test_each_source_is_part_of_the_checksum(tmp_path):
