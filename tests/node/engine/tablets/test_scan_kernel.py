@@ -11,6 +11,7 @@ import pytest
 from shardkv.errors import Corruption
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.tokens import hash_token
+from shardkv_node.engine import Engine
 from shardkv_node.engine.memtable import key_runs, memtable
 from shardkv_node.engine.memtable.memtable import Memtable
 from shardkv_node.engine.options import Options
@@ -149,3 +150,13 @@ def test_a_cold_page_names_the_blocks_of_all_tablets_at_once(reverse, monkeypatc
         loaded += [(files, offset, offset + size) for files, offset, size in miss.value.pieces]
     page = pages.read_page(tablets, (), start, stop, PageOptions(reverse, 200), int)
     assert page.keys == (KEYS[399:199:-1] if reverse else KEYS[400:600])
+
+
+@pytest.mark.parametrize("reverse", [None, 2, "yes"])
+def test_only_the_truth_of_reverse_counts_also_uncompiled(tmp_path, reverse):
+    with Engine.open(tmp_path, workers=0) as engine:
+        engine.put_many({"a": "", "b": "", "d": ""})
+        engine.flush()
+        engine.put("c", "")
+        keys = b"".join(key for key, _ in engine.scan(limit=9, reverse=reverse))
+        assert keys == (b"dcba" if reverse else b"abcd")
