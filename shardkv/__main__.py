@@ -1,7 +1,5 @@
 """`python -m shardkv` is the `shardkv` command."""
 
-from __future__ import annotations
-
 import sys
 
 from shardkv.cli.main import main

@@ -1,7 +1,5 @@
 """The pause before a retry, which grows with each failure. Pure: each caller adds its own jitter, and waits."""
 
-from __future__ import annotations
-
 GROWTH_STEPS_MAX = 64
 """Enough to reach any limit. Without it, the power would overflow after about 1,000 failures."""
 

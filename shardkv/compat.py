@@ -1,7 +1,5 @@
 """`KVClient`: the client class of the single-node store that shardkv succeeds. See docs/redis.md."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Self
 

@@ -4,8 +4,6 @@ Invariant: a match takes at most (length of the key) x (length of the pattern) s
 matched at its first occurrence, and never tried again.
 """
 
-from __future__ import annotations
-
 import re
 
 from shardkv.errors import InvalidArgument

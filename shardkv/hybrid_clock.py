@@ -8,8 +8,6 @@ Invariant: the readings of a clock strictly rise, and are above every reading th
 Expiry uses `steady_ms` instead: wall time that continues at its normal speed if the system clock is set back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 COUNTER_BITS = 16

@@ -6,8 +6,6 @@
 This is a stored format: never change it.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Iterator
@@ -57,7 +55,7 @@ def decode_value(key: bytes, stored: bytes) -> Any:
     """Return the value that is stored under `key`. Raises InvalidArgument if it is other binary data."""
     try:
         return parse_json(stored[len(MARKER) :]) if stored.startswith(MARKER) else stored.decode()
-    except (UnicodeDecodeError, InvalidArgument):
+    except UnicodeDecodeError, InvalidArgument:
         raise binary_value(key) from None
 
 

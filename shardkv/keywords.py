@@ -1,7 +1,5 @@
 """The keyword arguments that all overloads of a method share. Only type checkers use these."""
 
-from __future__ import annotations
-
 import os
 from typing import Literal, TypedDict
 

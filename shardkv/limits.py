@@ -4,8 +4,6 @@ They are configured in the section `[limits]` of a configuration file; the value
 bytes, times in milliseconds.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, fields
 from typing import Annotated, Any
 

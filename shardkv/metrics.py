@@ -4,8 +4,6 @@ These structs are sent as maps, so new fields need a default and no field is eve
 start of a process. Invariant: nothing here contains a key or a value.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 from typing import Any

@@ -9,8 +9,6 @@ To move or rename a class that tests/releases/test_pickles.py covers:
 Nothing is imported until a pickle asks for it.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from importlib import import_module

@@ -4,8 +4,6 @@ Invariant: a valid name is a single path component, and does not conflict with a
 cluster.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Literal
 

@@ -6,8 +6,6 @@ After each test, paused nodes are resumed and added nodes are removed.
 pytest imports this module in every run, so imports that only a running cluster needs are inside the functions.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

@@ -3,8 +3,6 @@
 Invariant: both follow from what was measured. Work that has stopped has a rate of 0 after WINDOW_S, and no time left.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from shardkv.units import size_text, time_text

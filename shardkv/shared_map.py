@@ -3,8 +3,6 @@
 Invariant: a changed copy, and the differences of two maps, cost about as much as the change, however large the map is.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, ItemsView, Iterator, Mapping, ValuesView
 from itertools import chain, compress
 from operator import is_not

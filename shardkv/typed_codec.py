@@ -3,8 +3,6 @@
 The stored format, number 1, is a JSON array of the tag and the value: `["mail",{"to":"ann"}]`.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

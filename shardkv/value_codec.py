@@ -4,8 +4,6 @@ Invariants: the built-in codecs store a 64-bit integer as decimal text, so `put`
 failure of any codec raises InvalidArgument. Keys never pass through a codec.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Literal, Protocol, TypeVar
 

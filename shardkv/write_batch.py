@@ -4,8 +4,6 @@
 columns, like on the wire and in the log, so that encoding a batch is a single step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any, Generic, cast, overload
 

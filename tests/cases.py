@@ -1,7 +1,5 @@
 """Combinations of parameters: a few for the default run, the others for the battery, and new seeds for the search."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Iterable
 from itertools import product

@@ -4,8 +4,6 @@ Fails unless all compiled modules are in use, and every command prints what docs
 only the standard library, and a package index for the dependencies.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

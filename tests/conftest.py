@@ -1,7 +1,5 @@
 """What holds for every run of the tests, however it was started."""
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

@@ -6,8 +6,6 @@ A twin has the same path, with `blocking` for `aio`. A test fails while they do 
 client has are comments that begin with `Client:`. Lines that it lacks end with the comment `asyncio only`.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 import subprocess

@@ -7,8 +7,6 @@ lead to, into a temporary folder for Sphinx. A source file or a folder becomes a
 to a code host. The navigation has the headings and links of docs/README.md.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import re

@@ -1,7 +1,5 @@
 """Print the changelog's section for a tag, such as v0.4.0. Fail if the tag, the version and the changelog disagree."""
 
-from __future__ import annotations
-
 import argparse
 import re
 import runpy

@@ -3,8 +3,6 @@
 What is counted are executed bytecode instructions, so the test does not depend on the speed of the machine.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The README's example and the tutorial, run command by command: what they show is what is printed."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """What users' type checkers see of the clients: `mypy --strict` accepts what is right and finds what is wrong."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

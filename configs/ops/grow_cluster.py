@@ -10,8 +10,6 @@ Exits with 0 if the cluster has the requested size, with 2 if that is too small 
 and with 3 if a job failed.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 

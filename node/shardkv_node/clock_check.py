@@ -9,8 +9,6 @@ A tie waits too: its peers would ignore the node anyway.
 - A waiting node answers with its own clock, so nodes that start together outvote a wrong metadata process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os
@@ -67,7 +65,7 @@ async def wait_for_clock(
             return True
         saved = read_topology(Path(directory), vfs)
         topology = saved.view() if saved else Topology()
-    except (StorageError, msgspec.MsgspecError, ValueError):  # the start reports that
+    except StorageError, msgspec.MsgspecError, ValueError:  # the start reports that
         return True
     if settings.name in topology.nodes and any(copies_of(each) > 1 for each in topology.shards.held_by(settings.name)):
         await until_first(ClockCheck(settings, topology, metas, stored_ms).run(), stop.wait())

@@ -1,7 +1,5 @@
 """`StorageEngine`: the engine class of the single-node store that shardkv succeeds. See docs/redis.md."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from typing import Any, Self

@@ -11,8 +11,6 @@ Invariants: the threads touch nothing but their piece. Each wait ends one piece,
 keeps nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections import OrderedDict

@@ -6,8 +6,6 @@ Invariants: it costs nothing while no SAMPLE_KEYS call is open. A key that the c
 sample, so it shows neither in a prefix nor in a total. SAMPLES_MAX and the limits of a `KeySample` bound the memory.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from operator import length_hint

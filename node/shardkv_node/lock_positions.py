@@ -1,7 +1,5 @@
 """`LockPositions`: answers LOCK_TURN from the queues that a node keeps in memory. See `shardkv.locks.queues`."""
 
-from __future__ import annotations
-
 from time import monotonic
 
 import xxhash

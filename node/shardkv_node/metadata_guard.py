@@ -6,8 +6,6 @@ After a rebuild that the node has missed, it first adds those changes to the met
 (`shardkv.control.recovery.rebuilding`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

@@ -3,8 +3,6 @@
 An open port is not enough: until the node is in sync again, its shards cannot afford to lose another replica.
 """
 
-from __future__ import annotations
-
 from shardkv.control.shards.replicas import intact_members
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.view import Topology

@@ -1,7 +1,5 @@
 """The node's account of a slow request: its shards, and what it had to wait for."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from shardkv.errors import InvalidArgument

@@ -6,8 +6,6 @@ topology.msgpack   a copy of a recent topology
 topology.changes   the changes since then, saved before the node acts on them
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import struct

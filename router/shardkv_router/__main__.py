@@ -1,7 +1,5 @@
 """`shardkv router`, or `python -m shardkv_router`: runs a single router process, for example under systemd."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 import click

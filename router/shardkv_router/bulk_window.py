@@ -6,8 +6,6 @@ callers may use only a part of that limit. The rest of them waits here, in turns
 Invariant: writes that wait on the node, for a lock or a slow replica, hold the window for at most SET_ASIDE_AFTER_S.
 """
 
-from __future__ import annotations
-
 from typing import Generic, TypeVar
 
 from shardkv.limits import Limits

@@ -3,8 +3,6 @@
 Invariant: each write that waits here is sent, placed again or failed, at the latest shortly before its deadline.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from contextlib import suppress

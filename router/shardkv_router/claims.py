@@ -4,8 +4,6 @@ The router keeps nothing between two calls. What it fails to release ends with i
 and T23 of node/shardkv_node/transactions/TRANSACTIONS.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from itertools import chain, groupby

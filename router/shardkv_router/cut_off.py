@@ -15,8 +15,6 @@ deadline stays, and gets its error.
 Invariant: no safety depends on the verdict. A wrong one only costs clients new connections.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 Invariant: the parts of an answer and its `rest` have each key of the request once, whatever happens to the shards.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 

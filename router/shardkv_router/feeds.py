@@ -5,8 +5,6 @@ It follows the same `WatchPlan` as a client, and hands the calls to `Watching` a
 Invariant: it reports each write after its start once and in the order of its key, or ends with an error.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from itertools import count

@@ -3,8 +3,6 @@
 Invariant: routers are owners to the nodes, so each request names the prefixes that the router's client may read.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

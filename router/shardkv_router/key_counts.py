@@ -3,8 +3,6 @@
 A count visits every key, so it runs in the background, only on demand, and for a small share of the time.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

@@ -6,8 +6,6 @@ Invariants: a request is passed on once. That is when its keyspace appears, or t
 was after the request came, or the read has failed or taken too long. At most one read is in flight.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 It looks at a connection only when that closes, or for a status, so requests cost nothing.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 

@@ -4,8 +4,6 @@ The router learns their size only when they start to arrive. If it has no room t
 runs again when it has. So a call that waits holds no page.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextvars import ContextVar
 

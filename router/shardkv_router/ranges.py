@@ -9,8 +9,6 @@ operations end. `NodeCalls` retries steps through restarts and changes of owner,
 split or merged, its part starts over on its successors.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable

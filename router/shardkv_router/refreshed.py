@@ -1,7 +1,5 @@
 """`Refreshed`: a value that is expensive to compute, for callers that must not wait long."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Generic, TypeVar

@@ -1,7 +1,5 @@
 """Registration of a router in the metadata store."""
 
-from __future__ import annotations
-
 import os
 
 import msgspec
@@ -25,7 +23,7 @@ async def register_router(client: MetaClient, document: RouterDocument) -> int:
     while True:
         try:
             reply = await client.txn([], [MetaPut(f"{ROUTERS}{document.name}", encode_document(document))])
-        except (UnavailableError, DeadlineExceeded, OutcomeUnknown, StorageError):
+        except UnavailableError, DeadlineExceeded, OutcomeUnknown, StorageError:
             await backoff.pause()
         else:
             return reply.revision

@@ -4,8 +4,6 @@ Invariants: a request that may have been applied is retried only if it is repeat
 at most `park_ms`, and ends early enough for the client to learn which shard did not answer.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from math import inf
 

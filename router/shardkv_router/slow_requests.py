@@ -1,7 +1,5 @@
 """The router's account of a slow request: the shards and nodes that it waited for."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from shardkv.topology.view import Topology

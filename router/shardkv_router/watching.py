@@ -7,8 +7,6 @@ Invariants: a forwarded call is answered when one of its shards gets a new epoch
 is refused as soon as its user loses the right to it (W17).
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

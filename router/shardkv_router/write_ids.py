@@ -1,7 +1,5 @@
 """`WriteIds`: the ids of the writes that a router sends in its own name."""
 
-from __future__ import annotations
-
 import itertools
 import os
 

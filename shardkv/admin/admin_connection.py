@@ -4,8 +4,6 @@ Invariant: each change has a token, and the cluster applies it at most once per 
 there is no answer in time, the token is in the `OutcomeUnknown` error.
 """
 
-from __future__ import annotations
-
 import random
 import secrets
 import threading

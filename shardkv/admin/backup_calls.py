@@ -1,7 +1,5 @@
 """The methods of `Admin` for backups. `shardkv.backup` lists, verifies and prunes them."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """The methods of `Admin` for the history that nodes keep for watches."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from shardkv.control.status.recorded_range import RecordedRange

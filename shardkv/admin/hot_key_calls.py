@@ -1,7 +1,5 @@
 """The method of `Admin` that names hot keys."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Says where a change of the setting `read_leases` has no effect."""
 
-from __future__ import annotations
-
 from shardkv.admin.admin import Admin
 from shardkv.control.status.read_leases import lease_notes, unknown_nodes
 from shardkv.errors import ShardKVError

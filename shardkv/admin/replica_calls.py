@@ -1,7 +1,5 @@
 """The methods of `Admin` for replicas: their number, waiting for them, and recovery."""
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Callable, Iterable, Iterator

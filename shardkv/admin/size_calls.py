@@ -1,7 +1,5 @@
 """The method of `Admin` for the maximum size of a keyspace."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

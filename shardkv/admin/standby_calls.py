@@ -1,7 +1,5 @@
 """The methods of `Admin` for standbys."""
 
-from __future__ import annotations
-
 import os
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """The cluster settings for which `cluster up`, `host up` and the Helm chart have an option."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

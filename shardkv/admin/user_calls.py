@@ -1,7 +1,5 @@
 """The methods of `Admin` for users. When a change returns, every process that answers enforces it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from shardkv.admin.admin_connection import AdminConnection

@@ -1,7 +1,5 @@
 """`BackgroundCall`: a function that runs in a thread of its own, so that a slow one delays nothing else."""
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """How a backup or restore reaches the cluster: admin commands through a router, and data directly to the nodes."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 Invariant: a table is never deleted here, and is replaced only by a checked copy of itself.
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import time

@@ -7,8 +7,6 @@ followers pin their copies at the primaries' positions.
 F10  A follower pins once it has applied its primary's position, and before the cut ends, so both have the same rows.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack, closing, suppress

@@ -1,7 +1,5 @@
 """Lists and verifies backups, and removes locks. None of this needs a cluster. All functions raise StorageError."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable
 from contextlib import suppress

@@ -4,8 +4,6 @@ Invariants: nothing is deleted while a backup may be out of sight (records.py), 
 known to be usable. A backup that is being read remains. No manifest outlives its files.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
@@ -186,7 +184,7 @@ def _retained(repository: Repository, retention: _Retention, unwanted: set[str])
                     raise known
                 if known is not None:  # that failure may have passed
                     deque(repository.read(file), maxlen=0)
-        except (Outage, UnsupportedFormat):
+        except Outage, UnsupportedFormat:
             raise
         except StorageError as error:
             advice = f"To delete the damaged backup too, add `--id {id}`."

@@ -1,7 +1,5 @@
 """`backup verify --repair`: replaces the newest backup of a cluster if it cannot be restored."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """What the backup functions return, and the commands print with --json."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Literal
 

@@ -3,8 +3,6 @@
 Invariant: a text that could mean two times is refused. A restore to the wrong hour would look like a success.
 """
 
-from __future__ import annotations
-
 import re
 import time as system_time
 from contextlib import suppress
@@ -72,7 +70,7 @@ def read_time(when: When, now_ms: int) -> tuple[int, str]:
         at_ms = (zoned - _EPOCH) // _MILLISECOND
         local = "" if zoned is found else f" ({zoned:%Y-%m-%d %H:%M:%S} in the local time zone, {zoned:%z})"
         return at_ms, format_time(at_ms) + local
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         raise InvalidArgument(f"Cannot read {str(when)[:LENGTH_MAX]!r} as a time.", hint=HINT) from None
 
 

@@ -1,7 +1,5 @@
 """`Transfer`: runs the threads that copy files, limits their rate, and reports their progress."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import FIRST_EXCEPTION, CancelledError, Future, wait

@@ -3,8 +3,6 @@
 Invariant: with --json, stdout contains one JSON object (for `watch`, one per line); all other messages go to stderr.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from decimal import Decimal
@@ -50,7 +48,7 @@ def parse_rate(value: str | int) -> int:
     text = str(value)
     try:
         rate = int(Decimal(text) * MB) if text[-1:].isdecimal() else parse_size(text)
-    except (ArithmeticError, ValueError):
+    except ArithmeticError, ValueError:
         rate = 0
     if rate < 1:
         raise click.BadParameter(

@@ -1,7 +1,5 @@
 """Stand-ins for standard streams that were closed when the process started, as by `>&-`. Python sets those to None."""
 
-from __future__ import annotations
-
 import io
 import os
 import sys

@@ -4,8 +4,6 @@ Invariant: `shardkv --help` and command lookup import no client, no asyncio and 
 1 not found or condition not met, 2 invalid usage or rejected request, 3 unavailable or another error of the cluster.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import sys

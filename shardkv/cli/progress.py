@@ -3,8 +3,6 @@
 Invariant: the bar is removed at the end, and messages are printed above it.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 import time

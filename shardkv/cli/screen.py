@@ -1,7 +1,5 @@
 """Shortens paragraphs of output so that they fit on a terminal. Pure."""
 
-from __future__ import annotations
-
 import math
 import os
 

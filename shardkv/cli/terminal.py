@@ -3,8 +3,6 @@
 Invariant: a terminal receives no control character from it but newline and tab. Files and pipes receive it unchanged.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 

@@ -4,8 +4,6 @@ Frameworks create their backends for every thread or request, and rarely close t
 and log in every time. A `Client` is safe under threads and forks, so they share one, which is never closed.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from shardkv.client.blocking.client import Client

@@ -5,8 +5,6 @@ Stored format 1: the key is the option `prefix` and Django's key. The value is a
 Invariant: no call touches a key outside the prefix.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import pickle

@@ -1,7 +1,5 @@
 """`CacheLock`: a shardkv lock with the interface that django-redis's `cache.lock` has."""
 
-from __future__ import annotations
-
 import threading
 from types import SimpleNamespace
 from typing import Any, Self

@@ -4,8 +4,6 @@ After a call has waited in vain, the next ones get a short timeout. They are not
 and a skipped write or delete would leave an outdated value there.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable

@@ -8,8 +8,6 @@ frozen worker return after their lease. It imports neither Celery nor the worker
 Invariant: a renewal requires the version of the job's key, so a late one can never revive a job that has ended.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import signal

@@ -8,8 +8,6 @@ decision.
 `tick` is called repeatedly with the newest topology, so a rejected transaction is planned again from current data.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field

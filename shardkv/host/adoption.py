@@ -15,8 +15,6 @@ Invariants: the embedded store is closed to every release before etcd gets its f
 them all. No old node gives up a copy before the replicas were found equal.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

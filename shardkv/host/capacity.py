@@ -3,8 +3,6 @@
 Invariant: a node never changes its name, disk or port. No option removes one.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """Finds what a machine lacks, before anything is changed. Each problem is a sentence, followed by what to do."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -1,7 +1,5 @@
 """The secret and certificates of a machine or of a Helm release, by file name. They never include the key of a CA."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

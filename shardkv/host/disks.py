@@ -4,8 +4,6 @@ Invariant: nothing is written in the place of a disk that is not mounted. Only `
 on a disk, and only while that disk has its recorded mount point. The node's unit does not start without both.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

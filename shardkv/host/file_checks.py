@@ -1,7 +1,5 @@
 """Checks the files that the services of a machine need: configuration, certificates, owners, and room."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import shlex

@@ -4,8 +4,6 @@ Addresses are in the units, which every run rewrites. The configuration is writt
 operator.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import sys

@@ -1,7 +1,5 @@
 """What the checks of a machine find, and which findings stop a command. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 
 import msgspec

@@ -4,8 +4,6 @@ Invariants: the embedded store opens again only once etcd can no longer get a co
 interruption, both `host uninstall` and `host up` can continue.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 from pathlib import Path

@@ -8,8 +8,6 @@ and `gather-on` or `gather-off` the value `gatherPrimaries`.
 raises their number.
 """
 
-from __future__ import annotations
-
 import secrets
 import sys
 import time
@@ -64,7 +62,7 @@ def finish(admin: Admin, nodes: set[str], routers: set[str], *, per_pod: int = 1
                 if has_empty_nodes and step != "install":
                     print(f"Job {admin.rebalance(token=token).id} moves shards to the new nodes.")
                 break
-        except (UnavailableError, DeadlineExceeded, OutcomeUnknown):  # the routers or the metadata may be restarting
+        except UnavailableError, DeadlineExceeded, OutcomeUnknown:  # the routers or the metadata may be restarting
             if time.monotonic() > end:
                 raise
         else:

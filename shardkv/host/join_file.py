@@ -3,8 +3,6 @@
 Unlike a token, a file needs no running server that signs certificates, so machines can be set up in any order.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Sequence
 from pathlib import Path

@@ -3,8 +3,6 @@
 Invariant: a copy counts only if the cluster reports it in sync, and its node accepts a connection now.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from pathlib import Path
 
@@ -28,7 +26,7 @@ def clusters_of_nodes(host: HostRecord) -> dict[str, str]:
     for place in host.places:
         try:
             cluster_id = msgspec.json.decode(Path(place.directory, "node.json").read_bytes())["cluster_id"]
-        except (OSError, ValueError, KeyError, TypeError):
+        except OSError, ValueError, KeyError, TypeError:
             has_files = any(Path(place.directory, name).exists() for name in ("store", "replication"))
             cluster_id = "" if has_files or (place.disk and not is_mounted(host, place.disk)) else None
         if cluster_id is not None:

@@ -1,7 +1,5 @@
 """The ports and paths of a machine, and the record of what it runs."""
 
-from __future__ import annotations
-
 import ipaddress
 import os
 import re

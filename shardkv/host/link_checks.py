@@ -4,8 +4,6 @@ A process of each other machine connects back to this one. A refused connection 
 listens. So this machine listens for a moment on the ports of services that cannot start yet.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -4,8 +4,6 @@ Invariants: every change goes through `Machine.will`, so a dry run lists the sam
 replaced atomically, and is never open to more users than its final mode allows.
 """
 
-from __future__ import annotations
-
 import os
 import pwd
 import shutil
@@ -116,7 +114,7 @@ def output_of(*command: str) -> str:
     """Return what a command prints; "" if it is missing or hangs."""
     try:
         done = subprocess.run(command, capture_output=True, text=True, errors="replace", timeout=30, check=False)
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return ""
     return done.stdout.strip()
 

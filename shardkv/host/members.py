@@ -4,8 +4,6 @@ The list comes from the peer port, where etcd's own members fetch it. Unlike the
 before a majority has started.
 """
 
-from __future__ import annotations
-
 import http.client
 import itertools
 import re

@@ -3,8 +3,6 @@
 Invariant: root touches the files of that cluster only with the rights of the user who runs it.
 """
 
-from __future__ import annotations
-
 import os
 import pwd
 import re

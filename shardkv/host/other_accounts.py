@@ -1,7 +1,5 @@
 """Finds the connected accounts that the restart of this machine into a new release would shut out."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from shardkv.host.layout import HostRecord, unit_of

@@ -1,7 +1,5 @@
 """Keeps `host up` and `host uninstall` away from the files of a cluster of `cluster up` on the same machine."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import suppress

@@ -7,8 +7,6 @@ Invariants: no member of the new etcd starts while an old one runs. No metadata 
 the new etcd is filled: it would create another cluster. Nothing is deleted, and an interrupted run can be repeated.
 """
 
-from __future__ import annotations
-
 import os
 import queue
 import time

@@ -3,8 +3,6 @@
 Both sides need a certificate from the CA of etcd, which gives full access to the metadata anyway.
 """
 
-from __future__ import annotations
-
 import http.client
 import socket
 import ssl

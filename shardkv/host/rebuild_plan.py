@@ -4,8 +4,6 @@ Invariant: silence proves nothing. A member of etcd is given up only if its own 
 operator names it as lost.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 import msgspec

@@ -6,8 +6,6 @@ Invariants: unless it is forced, no machine drops the old secret before every pr
 no connection, so it also works after the certificates have expired.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable

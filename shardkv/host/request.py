@@ -1,7 +1,5 @@
 """The arguments of `host up`, compared with the record of the machine, the join file and a cluster to adopt."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import re

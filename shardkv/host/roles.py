@@ -4,8 +4,6 @@ Invariants: an etcd member that has lost its data never starts under its old id,
 that still answers is never replaced.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Installs, starts and removes the units of a machine, and watches them while a command waits."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import time

@@ -1,7 +1,5 @@
 """`host restart` and `host upgrade` on a machine that has optional services for a cluster of `cluster up`."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import sys

@@ -4,8 +4,6 @@ Invariants: data is deleted only if other machines are proven to have it after t
 says so. The files of an adopted cluster are never deleted. The record goes last, so the command can be repeated.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import ssl

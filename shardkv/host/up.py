@@ -4,8 +4,6 @@ Invariants: nothing changes before all checks have passed. After an interruption
 the work. No data is deleted, except by an adoption.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import stat

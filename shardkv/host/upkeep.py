@@ -4,8 +4,6 @@ Invariants: a restart begins only while the cluster survives the loss of a machi
 machine is uninstalled only after the cluster has removed all of its nodes.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

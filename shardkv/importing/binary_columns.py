@@ -5,8 +5,6 @@ A nested column has the name `column.field`; the two sides of a map are `column.
 Invariant: one import stores all values of a column in the same way, whichever file or worker has them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from shardkv.errors import InvalidArgument

@@ -6,8 +6,6 @@ an empty line, it raises ValueError, and the reader then takes the same records 
 Invariant: the rows of a block are exactly those that rows.py builds from each record.
 """
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass

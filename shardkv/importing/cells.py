@@ -3,8 +3,6 @@
 A *kind* is what the stored definition knows of a field's type (`RecordField.kind`).
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from datetime import UTC, date, datetime
@@ -76,7 +74,7 @@ def value_of(text: str, kind: str, *, decimal_comma: bool = False) -> Any:
                 return datetime.fromisoformat(text).astimezone(UTC)
             text += ":00"
         return msgspec.convert(_MIDNIGHT.sub("", text) if kind == "date" else text, _TYPES[kind])
-    except (ValueError, KeyError, OverflowError, RecursionError, msgspec.DecodeError):
+    except ValueError, KeyError, OverflowError, RecursionError, msgspec.DecodeError:
         form = _FORMS[kind]
         raise ValueError(form.replace(".", ",") if decimal_comma and "number" in form else form) from None
 

@@ -3,8 +3,6 @@
 The files of an import are checked together. A pipe or a DataFrame can be read only once, so its part checks itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple

@@ -1,7 +1,5 @@
 """`ColumnChoice`: the columns that --columns and --ignore leave. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
 

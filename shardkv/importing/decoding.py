@@ -3,8 +3,6 @@
 Invariant: an 8-bit encoding is never guessed, because every guess would succeed. UTF-8 passes through unchecked.
 """
 
-from __future__ import annotations
-
 import codecs
 import re
 import zlib

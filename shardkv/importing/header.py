@@ -4,8 +4,6 @@ The header is the first line that has the columns which the import needs. That i
 cells contain too. A row can also hold a column's name, so the lines above the header must look like titles.
 """
 
-from __future__ import annotations
-
 import csv
 import re
 from typing import NamedTuple

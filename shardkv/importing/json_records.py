@@ -3,8 +3,6 @@
 Invariants: fields keep their JSON text, and duplicate names are rejected. `whole` means that rows are stored whole.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterator

@@ -3,8 +3,6 @@
 A column has one type throughout a part, so a few rows of each batch stand for it.
 """
 
-from __future__ import annotations
-
 import re
 
 from shardkv.importing.rows import quoted

@@ -3,8 +3,6 @@
 Invariant: only names decide. No table's metadata is parsed.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterable
@@ -73,5 +71,5 @@ def _names_in(folder: str) -> Iterable[str]:
 
             return Folder(folder).sizes()
         return os.listdir(folder)
-    except (OSError, InvalidArgument):  # the right to read an input need not include its parents
+    except OSError, InvalidArgument:  # the right to read an input need not include its parents
         return ()

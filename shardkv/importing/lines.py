@@ -4,8 +4,6 @@ Invariants: `offset`, `number` and `digest()` describe exactly the text that was
 has looked ahead. `row_bytes_max` bounds the memory.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import BinaryIO

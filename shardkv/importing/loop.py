@@ -3,8 +3,6 @@
 Invariant: a task is safe to repeat.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import dataclass, field

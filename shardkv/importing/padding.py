@@ -3,8 +3,6 @@
 A number without padding, as in `user:{id}`, is usually only a name. It gets no warning.
 """
 
-from __future__ import annotations
-
 import re
 from decimal import Decimal
 from itertools import repeat

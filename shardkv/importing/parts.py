@@ -3,8 +3,6 @@
 Invariant: the part of a file is a small value without a secret, and gives the same rows each time.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from abc import ABC, abstractmethod

@@ -1,7 +1,5 @@
 """`Patience`: how long imports and exports retry. An outage ends them after a time, but an overload never does."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable

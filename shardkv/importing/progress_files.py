@@ -10,8 +10,6 @@ Invariants: a file counts only acknowledged rows, and exists only while an impor
 without it. The id of a part changes with its file, so a corrected file is imported again.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shlex
@@ -198,7 +196,7 @@ class ImportCheckpoint(ProgressFile):
         except FileNotFoundError:
             self._note(f"No unfinished import of {part.name}; starting with the first row.")
             return 0
-        except (OSError, ValueError, KeyError, TypeError):
+        except OSError, ValueError, KeyError, TypeError:
             raise InvalidArgument(f"Cannot read {path}.", hint="Delete it, and import without --resume.") from None
         if contents.get("options") != json.loads(json.dumps(self._options)):
             problem = f"The unfinished import of {part.name} was started with {_options_text(contents.get('options'))}."

@@ -1,7 +1,5 @@
 """`ImportReader`: detects the format of a file, and yields its rows. Independent of the client."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass, field

@@ -3,8 +3,6 @@
 Invariant: a value is stored with the kind that the application reads, or the import stops at its row. It never guesses.
 """
 
-from __future__ import annotations
-
 import shlex
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
@@ -335,7 +333,7 @@ class _RecordBuilder(ABC):
     def _is_readable(self, name: str, data: msgspec.Raw) -> bool:
         try:
             return fits(msgspec.json.decode(data), self._forms[name])
-        except (ValueError, RecursionError, msgspec.DecodeError):  # such as a number that no float can hold
+        except ValueError, RecursionError, msgspec.DecodeError:  # such as a number that no float can hold
             return False
 
     def _has_value(self, cell: str, field: KnownField, choices: Collection[object] | None, *, is_quoted: bool) -> bool:
@@ -462,7 +460,7 @@ class RecordFile(_RecordBuilder):
             documents = self._block_documents(block, columns) if block.records else []
             if self._warnings != warnings:
                 raise ValueError("a warning needs its line")
-        except (ValueError, BadRow):
+        except ValueError, BadRow:
             self._warnings = warnings
             return False
         if documents:

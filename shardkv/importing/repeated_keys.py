@@ -7,8 +7,6 @@ Invariants: a report says whether it covers all rows. A failure of the temporary
 space and ends the search, but not the writes.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from array import array

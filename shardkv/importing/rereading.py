@@ -1,7 +1,5 @@
 """`Rereadable`: a pipe whose start can be read twice."""
 
-from __future__ import annotations
-
 from typing import IO, BinaryIO
 
 

@@ -7,8 +7,6 @@ Without a key template, a row has `key` and `value` (or `key_b64` and `value_b64
 written by `shardkv export`. With a template, the key is built from the columns, and the value is the row as JSON.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import json

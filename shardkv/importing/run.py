@@ -1,7 +1,5 @@
 """`import_files`: stores the parts of an input with ordinary writes, each in a task that is safe to repeat."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Iterator, Sequence

@@ -4,8 +4,6 @@ Invariants: only what is below a folder is ever skipped or adds a column, never 
 parts is that of the arguments, and then of the names.
 """
 
-from __future__ import annotations
-
 import os
 import posixpath
 import re

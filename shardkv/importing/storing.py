@@ -1,7 +1,5 @@
 """Stores the batches of an import, through short outages of the cluster."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from itertools import compress

@@ -4,8 +4,6 @@ Invariants: cells stay as they are written, and names lose only marks. Every ski
 is checked against the limits before the csv module splits it, because a cell takes far more memory than its text.
 """
 
-from __future__ import annotations
-
 import csv
 import re
 from collections import Counter

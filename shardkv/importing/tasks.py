@@ -1,7 +1,5 @@
 """Runs the tasks of an import through the caller's `map`, and reports their progress. There is no scheduler here."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial

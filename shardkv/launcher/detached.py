@@ -3,8 +3,6 @@
 The background process is a fork of the command. After that, the two are independent.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import pickle

@@ -6,8 +6,6 @@ A unit runs this before it starts its own process. So a process that was stopped
 started the unit is killed.
 """
 
-from __future__ import annotations
-
 import shutil
 import sys
 from collections.abc import Collection

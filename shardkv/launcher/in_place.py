@@ -9,8 +9,6 @@ for the new launcher.
 Later releases must accept the command line, LOCK_VARIABLE and TRIAL_VARIABLE that this one passes to them.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -5,8 +5,6 @@ options and the file of the last one, unless it overrides or forgets them. But n
 durability applies unless that start names it, or the file that sets it.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress

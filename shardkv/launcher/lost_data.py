@@ -3,8 +3,6 @@
 The metadata store rejects a node whose directory was emptied. So only the loss of that store needs a check here.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Finds the connected accounts that an upgrade would shut out. Up to 0.10.0, a loopback port serves every account."""
 
-from __future__ import annotations
-
 import pwd
 import time
 from collections import Counter

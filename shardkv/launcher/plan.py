@@ -4,8 +4,6 @@ Invariant: a start never changes the shape of an existing cluster silently. Opti
 the first start; options that differ from it are rejected.
 """
 
-from __future__ import annotations
-
 import functools
 import random
 from pathlib import Path

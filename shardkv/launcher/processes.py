@@ -4,8 +4,6 @@ Invariant: signals only reach processes that were identified as part of the clus
 a pidfd or start time since then. A process that has reused the pid, here or in another container, never gets one.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess
@@ -201,7 +199,7 @@ def command_of(pid: int) -> list[str]:
     """Return the command line of a process, escaped like `as_text`. Empty if the process has ended."""
     try:
         return [as_text(argument) for argument in psutil.Process(pid).cmdline()]
-    except (OSError, psutil.Error):
+    except OSError, psutil.Error:
         return []
 
 

@@ -4,8 +4,6 @@ A health check pings every process of a cluster, and reads through each router. 
 only if it answers at the address that is registered for the pid that runs now. Files are not trusted.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import time
@@ -99,7 +97,7 @@ def _check_web(health: HealthReport, port: int) -> None:
         with closing(HTTPConnection(WEB_HOST, port, timeout=PING_TIMEOUT_S)) as connection:
             connection.request("GET", "/ready")
             pid = msgspec.json.decode(connection.getresponse().read(PAGE_BYTES), type=dict[str, int])["pid"]
-    except (OSError, HTTPException, msgspec.MsgspecError, KeyError):
+    except OSError, HTTPException, msgspec.MsgspecError, KeyError:
         health.problems[WEB] = f"It does not answer at {url}."
     else:
         health.registered[WEB], health.addresses[WEB] = Registered(pid, url), url
@@ -195,7 +193,7 @@ class DesiredNodesWatcher:
                         deadline = time.monotonic() + WATCH_TIMEOUT_MS / 1000 + REPLY_GRACE_S
                         request = MetaWatch(self._topology.revision, WATCH_TIMEOUT_MS)
                         self._apply(MetaEntries.decode(connection.call(Op.META_WATCH, request, deadline)))
-            except (OSError, ShardKVError):
+            except OSError, ShardKVError:
                 self._closed.wait(RETRY_PAUSE_S)
 
     def _apply(self, reply: MetaEntries) -> None:

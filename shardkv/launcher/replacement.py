@@ -6,8 +6,6 @@ on any other signal. Its successor gets its user, environment, limits and contro
 Invariant: a launcher is replaced only if the new one would adopt every process, and is killed only if that stops none.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """The resource limits of a launcher, which the processes that it starts inherit."""
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Mapping
@@ -48,7 +46,7 @@ def restore_limits(limits: Mapping[str, tuple[int, int]], *, may_lower: bool) ->
             soft, hard = max(soft, own[0], key=size), max(hard, own[1], key=size)
         try:
             resource.setrlimit(getattr(resource, name), (soft, hard))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             if size(soft) > size(own[1]):
                 warnings.append(
                     f"The limit on {RESOURCES[name]} was {size(soft):.0f}, but this shell allows only {own[1]}. "

@@ -4,8 +4,6 @@ Invariant: this works without a running launcher, and does not trust recorded pr
 processes, a process serves if it answers a ping, and the launcher is the process that holds the lock.
 """
 
-from __future__ import annotations
-
 import signal
 import time
 from collections.abc import Iterator

@@ -6,8 +6,6 @@
 Invariant: an existing CA is never replaced, because clients trust it.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Iterable

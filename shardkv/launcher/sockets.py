@@ -6,8 +6,6 @@ is a separate folder under the temporary directory. `cluster.json` names it, so 
 Invariant: the folder belongs to the owner of the cluster, and no other user can enter it.
 """
 
-from __future__ import annotations
-
 import errno
 import itertools
 import os

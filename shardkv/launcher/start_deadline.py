@@ -3,8 +3,6 @@
 Invariant: only progress that is new extends the wait, so a node that crashes at the same point again ends it.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 from pathlib import Path

@@ -16,8 +16,6 @@ Invariant: both JSON files are replaced atomically. The pids in them are not tru
 processes of the cluster, so an outdated or copied file does no harm.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path
@@ -180,7 +178,7 @@ class ProcessesFile(msgspec.Struct, kw_only=True):
 def is_adopted(cluster_file: Path) -> bool:
     try:
         return msgspec.json.decode(cluster_file.read_bytes(), type=ClusterFile).format == FORMAT_ADOPTED
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

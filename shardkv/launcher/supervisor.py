@@ -7,8 +7,6 @@ restarted, without affecting the others, however often that happens. `processes.
 later commands and launchers; if it cannot be written, the cluster keeps running.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -8,8 +8,6 @@ the cluster is up, only a stop request or the loss of its data directory stops i
 processes keep running.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import signal

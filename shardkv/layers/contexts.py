@@ -1,7 +1,5 @@
 """What a store or a transaction declares to its layers, and keeps for them. Each has its context in `_layers`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar

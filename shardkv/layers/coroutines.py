@@ -1,7 +1,5 @@
 """Methods that tell a transaction about each call, so that its commit can refuse a missing `await`."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Callable, Coroutine

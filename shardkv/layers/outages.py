@@ -1,7 +1,5 @@
 """Which errors a loop that runs for the life of its program has to wait out."""
 
-from __future__ import annotations
-
 from shardkv.errors import StorageError, TryAgain, will_pass
 
 

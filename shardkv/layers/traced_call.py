@@ -1,7 +1,5 @@
 """The call whose span covers the current code. Clients and layers share it. It imports no OpenTelemetry."""
 
-from __future__ import annotations
-
 from contextvars import ContextVar
 from typing import Protocol
 

@@ -4,8 +4,6 @@ The calls go to a shallow copy that has other conversions. It has the class of t
 program's subclass see the calls of layers too.
 """
 
-from __future__ import annotations
-
 from typing import Any, TypeVar
 
 Original = TypeVar("Original")

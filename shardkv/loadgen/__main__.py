@@ -1,7 +1,5 @@
 """The generator as a process: a Load as JSON on standard input, its Figures as JSON on standard output."""
 
-from __future__ import annotations
-
 import gc
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Runs a load in a process of its own, so that neither the caller's work nor its memory shows in the figures."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

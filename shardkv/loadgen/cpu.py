@@ -1,7 +1,5 @@
 """CPU time of processes, from outside."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Mapping
 

@@ -4,8 +4,6 @@ Plain sockets and poll: two system calls and about a microsecond of Python for a
 with protocols and transports takes, and a fifth of what redis itself needs for a single request.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import socket

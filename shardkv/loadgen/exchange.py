@@ -4,8 +4,6 @@ A dialect turns keys and values into exchanges before the clock starts; while it
 asked whether an exchange is answered.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, NamedTuple, Protocol
 

@@ -7,8 +7,6 @@ decoded and compared in full.
 Invariant: an error, or a value of another size, never passes for an answer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from shardkv.errors import ShardKVError

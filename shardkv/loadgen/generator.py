@@ -1,7 +1,5 @@
 """Runs one load: encode, connect, warm up, measure, and let everything that was asked be answered."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import closing

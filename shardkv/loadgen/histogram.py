@@ -4,8 +4,6 @@ Invariant: a percentile is at most one step (about a microsecond) above what was
 step is kept exactly.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 STEP_BITS = 10

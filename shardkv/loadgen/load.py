@@ -1,7 +1,5 @@
 """A load as it is asked for, and the figures that come of it: what goes between a benchmark and its generator."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from random import Random
 from typing import Literal

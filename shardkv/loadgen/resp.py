@@ -4,8 +4,6 @@ Invariant: every byte of every reply is compared with what it must be, in one co
 whole. Replies come in the order of the requests, so there is nothing to match.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from shardkv.loadgen.exchange import Exchange, WrongReply

@@ -4,8 +4,6 @@ The ycsb-* mixes are those of Cooper and others, "Benchmarking Cloud Serving Sys
 generator is that of Gray and others, "Quickly Generating Billion-Record Synthetic Databases", 1994.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from random import Random
 from typing import Literal

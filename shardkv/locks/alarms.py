@@ -5,8 +5,6 @@ Most blocks end long before their lock's first extension, and a thread for each 
 Invariant: while a function is pending, a thread sleeps until `_wakes_at`, which is not after that function's time.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -4,8 +4,6 @@ The thread alone does not tell: frameworks enter a block in a thread of a pool, 
 block must have been entered in the caller's context, by a function that is still on the caller's stack.
 """
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Callable

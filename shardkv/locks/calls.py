@@ -1,7 +1,5 @@
 """`Calls`: logic that is written once, as a generator, and its drivers for blocking and asyncio programs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator
 from typing import Any, TypeAlias, TypeVar
 

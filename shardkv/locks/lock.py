@@ -13,8 +13,6 @@ child, the acquisitions of the parent count as not held.
 waiting.py has the wait for a lock, and takers.py says when an automatic extension ends.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import threading

@@ -5,8 +5,6 @@ The order is advice. Only the lock's key excludes other holders, so a waiter tha
 failover, or after it was dropped.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections import OrderedDict
 from collections.abc import Hashable

@@ -4,8 +4,6 @@ Neither is enough alone. A program may keep only the number that `acquire` retur
 thread. Once both are gone, nothing can release the lock or still relies on it, so it must expire.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from types import SimpleNamespace

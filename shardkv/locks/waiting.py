@@ -11,8 +11,6 @@ Of the threads or tasks of one client, only the first few wait like that. The ot
 send nothing, so the cost of a handover does not grow with their number.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import os

@@ -1,7 +1,5 @@
 """`LogEntry` and `PendingEntry`: what the reads of a log and the appends of a transaction return. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Generic

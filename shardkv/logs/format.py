@@ -18,8 +18,6 @@ Every append requires that its generation exists and the next one does not, so a
 the end. These keys sort after the entries, and so stay in the shard of the log's end when a range is split.
 """
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Asks the processes of a cluster whether a change of users has reached them, and about their credentials."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from time import monotonic

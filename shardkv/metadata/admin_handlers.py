@@ -7,8 +7,6 @@ Invariant: a command uses a view at least as new as its request. It includes all
 process made them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

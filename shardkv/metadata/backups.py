@@ -1,7 +1,5 @@
 """The admin commands with which `shardkv backup` reads the metadata, records a backup, and restores documents."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -7,8 +7,6 @@ store goes back, or its digest differs, the view is rebuilt from scratch. If the
 is reported as such.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter

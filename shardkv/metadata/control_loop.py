@@ -9,8 +9,6 @@ the transactions of the last one, or after a pause. So a transaction that was re
 planned again from current data.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os
@@ -134,7 +132,7 @@ class LeaderElection:
             try:
                 async with asyncio.timeout_at(term.until):
                     remaining_s = await self._store.keep_alive(term.lease)
-            except (UnavailableError, TimeoutError):
+            except UnavailableError, TimeoutError:
                 pause_s = RENEWAL_RETRY_S
             else:
                 pause_s = self._lease_s / RENEWALS_PER_LEASE

@@ -4,8 +4,6 @@ A follower asks for the changes since a revision. If the store was restored in t
 another history, and the follower would combine the two. Its digest then differs from that of the store.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from xxhash import xxh3_64_intdigest

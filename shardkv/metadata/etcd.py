@@ -9,8 +9,6 @@ Invariant: a follower does not stay on an endpoint that stopped working. While i
 endpoint a request that only a member in contact with the majority can answer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

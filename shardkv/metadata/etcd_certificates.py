@@ -1,7 +1,5 @@
 """Finds out when the certificates of etcd's members expire, also after they have."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Sequence

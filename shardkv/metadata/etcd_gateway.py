@@ -6,8 +6,6 @@ restored may keep its cluster id, so that is for callers to notice.
 The gateway sends numbers as strings and bytes as base64; msgspec decodes both. Callers interpret the replies.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -4,8 +4,6 @@ A member is checked at the configured endpoint that it answers at. Behind a forw
 advertises may be unreachable; that is only used for members without such an endpoint.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable

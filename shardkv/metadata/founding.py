@@ -4,8 +4,6 @@ Each metadata process stores the number of nodes on its machine. The cluster is 
 An adopted cluster is never created: its metadata processes wait until it is copied into their store.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import msgspec

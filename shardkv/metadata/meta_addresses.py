@@ -1,7 +1,5 @@
 """The registered addresses of the metadata processes, in the metadata store itself."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from contextlib import suppress
@@ -47,7 +45,7 @@ class MetaRegistration:
         while self._revision is None:
             try:
                 self._revision = (await self._store.txn([], [put])).revision
-            except (UnavailableError, OutcomeUnknown, DiskFull):
+            except UnavailableError, OutcomeUnknown, DiskFull:
                 await backoff.pause()
 
     async def remove(self) -> None:

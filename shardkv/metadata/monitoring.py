@@ -1,7 +1,5 @@
 """What a metadata process gathers for monitoring: slow requests, refused scripts, and the last backup."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -3,8 +3,6 @@
 Its timeouts also run while it is swapped out or waits for a CPU, so it can miss the answers of healthy peers.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 from typing import TypeVar

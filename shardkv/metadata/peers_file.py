@@ -5,8 +5,6 @@ Its units name the peers of the time when they were written. Each of these may s
 Invariant: the file only adds addresses to try, so a missing, damaged or outdated one stops nothing.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Sequence
@@ -22,7 +20,7 @@ log = logging.getLogger(__name__)
 def read_peers(path: str) -> list[str]:
     try:
         return [format_address(*parse_address(line)) for line in Path(path).read_text().split()]
-    except (OSError, UnicodeError, InvalidArgument):
+    except OSError, UnicodeError, InvalidArgument:
         return []
 
 

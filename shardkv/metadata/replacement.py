@@ -4,8 +4,6 @@ It may if each of the node's shards has an in-sync replica elsewhere. Those repl
 whose volume merely failed to mount could disown the last good copy.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

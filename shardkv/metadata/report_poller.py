@@ -7,8 +7,6 @@ Invariants: each node is polled by its own task, one request at a time, so a nod
 registered nodes that are not removed are polled.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

@@ -10,8 +10,6 @@ disk is full or read-only, the process keeps running for reads, because it could
 process: those of an earlier process are lost, and their keys are deleted as soon as there is a follower.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import functools
@@ -399,7 +397,7 @@ def _register() -> bool:
     try:
         library = ctypes.CDLL(_sqlite3.__file__)
         find, register = library.sqlite3_vfs_find, library.sqlite3_vfs_register
-    except (AttributeError, OSError):
+    except AttributeError, OSError:
         return False
     find.restype, find.argtypes = POINTER(_Vfs), [c_char_p]
     own = find(None).contents

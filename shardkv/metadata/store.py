@@ -8,8 +8,6 @@ If the outcome of a transaction is unknown, another transaction on one of its ke
 or rejected. A read does not, because the transaction may still be in flight.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence

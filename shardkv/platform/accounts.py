@@ -3,8 +3,6 @@
 Invariant: an account is reported only on proof. For most closed sockets, Linux has no owner and reports root.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 import sys

@@ -1,7 +1,5 @@
 """Finds the control groups of a process, and its CPU quota. See cgroups(7) and proc(5) for the files."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

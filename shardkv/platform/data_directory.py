@@ -5,8 +5,6 @@ even after a crash, because it is an flock; a leftover file has no effect, and c
 The file has the pid of the last holder, only for messages: the pid may have been reused, so check it with `holds_lock`.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re
@@ -265,7 +263,7 @@ def lock_holder(path: str | Path) -> int | None:
     """Return the pid in a lock file, or None. The process may no longer be running."""
     try:
         text = Path(path).read_text().strip()
-    except (OSError, UnicodeDecodeError):
+    except OSError, UnicodeDecodeError:
         return None
     return int(text) if text.isdigit() else None
 

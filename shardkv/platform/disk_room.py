@@ -5,8 +5,6 @@ then continues to serve reads instead of exiting, because it could not start aga
 start frees the space of its `Ballast` for the little that it must write.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from contextlib import suppress

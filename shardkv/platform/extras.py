@@ -4,8 +4,6 @@ shardkv is not on PyPI, where its name could lead to another package. So the com
 commit of this installation, which installers record in `direct_url.json` (PEP 610).
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shlex
@@ -49,7 +47,7 @@ def install_command(extra: str) -> str:
 
     try:
         arguments = _arguments(distribution("shardkv").read_text("direct_url.json") or "", extra)
-    except (PackageNotFoundError, OSError, ValueError, KeyError, TypeError):
+    except PackageNotFoundError, OSError, ValueError, KeyError, TypeError:
         arguments = None
     return shlex.join([_pip(), "install", *(arguments or [f"/path/to/shardkv[{extra}]"])])
 

@@ -5,8 +5,6 @@ of such an object also calls `notice_fork` before it uses its state. Hot paths t
 neither a function call nor, on Linux, a system call.
 """
 
-from __future__ import annotations
-
 import _thread
 import os
 from typing import Protocol

@@ -3,8 +3,6 @@
 Invariant: a directory with anything else in it is left alone. After `--data-dir .`, Git must still see the project.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from contextlib import suppress

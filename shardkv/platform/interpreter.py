@@ -5,8 +5,6 @@
 Invariant: a program that is not Python is never started in its place. A frozen program would run again from the top.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import site

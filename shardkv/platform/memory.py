@@ -6,8 +6,6 @@ found by their command lines, so it does not matter who has started them, or to 
 On systems without /proc, only the memory of the machine is known. See cgroups(7) and proc(5) for the files.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 Portable builds of Python, such as conda-forge's, lack `os.RWF_NOWAIT` although the system's C library has `preadv2`.
 """
 
-from __future__ import annotations
-
 import errno
 import mmap
 import os

@@ -1,7 +1,5 @@
 """Paths as users write them, where no shell expands them: in configuration files, arguments and `--option=~/...`."""
 
-from __future__ import annotations
-
 import os
 
 

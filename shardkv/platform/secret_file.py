@@ -6,8 +6,6 @@ Invariants: a file that is missing or invalid never replaces the secrets in use.
 only another secret. That is added until the next start, since the other machines may still have only the old one.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from dataclasses import dataclass

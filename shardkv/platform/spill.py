@@ -6,8 +6,6 @@ leave the page cache, which the system can reclaim.
 Invariant: a spill returns exactly what was appended, or raises StorageError.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import shutil

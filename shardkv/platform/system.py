@@ -6,8 +6,6 @@ are detected by name where possible, because sandboxes and libraries such as eve
 Every process imports this module, so large imports are inside the functions.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import select
@@ -268,7 +266,7 @@ def first_ephemeral_port() -> int:
     """Return the lowest port that the system may give to outgoing connections."""
     try:
         return int(_read_proc("sys/net/ipv4/ip_local_port_range").split()[0])
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         return 32_768
 
 
@@ -298,7 +296,7 @@ def birth_of(pid: int) -> str | None:
         try:
             fields = _read_proc(f"{pid}/stat").rpartition(")")[2].split()
             return None if fields[0] in "ZXx" else f"{_read_proc('sys/kernel/random/boot_id').strip()}/{fields[19]}"
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             return None
     import psutil
 
@@ -315,7 +313,7 @@ def works_in(pid: int, directory: str | os.PathLike[str]) -> bool:
 
     try:
         return os.path.samefile(f"/proc/{pid}/cwd" if HAS_PROC else psutil.Process(pid).cwd(), directory)
-    except (OSError, psutil.Error):
+    except OSError, psutil.Error:
         return False
 
 

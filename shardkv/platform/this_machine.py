@@ -1,7 +1,5 @@
 """Advice for a machine that `host up` has set up. There, `cluster up` would create a second, empty cluster."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

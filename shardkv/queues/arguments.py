@@ -1,7 +1,5 @@
 """Checks of the arguments of queues, and the rule for retries. Pure. Each function raises InvalidArgument."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterable, Mapping

@@ -4,8 +4,6 @@ cronsim only matches readings of the wall clock here. Its own handling of time z
 being skipped or repeated only for five fields, and it attaches zones with `replace`, which is wrong for those of pytz.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta, tzinfo

@@ -1,7 +1,5 @@
 """The error text of a dead letter. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 

@@ -49,8 +49,6 @@ Format 3, of 0.6.0 to 0.8.0, lacks the twelfth field, which is also written only
 job, and drop the field if they rewrite it.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from urllib.parse import quote, unquote
@@ -260,7 +258,7 @@ def decode_job(key: bytes, value: bytes, version: int) -> StoredJob:
     line, separator, inline = value.partition(b"\n")
     try:
         header = _decode_header(line)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise _not_a_job(key) from None
     if not (separator and header.format == FORMAT and 0 <= header.priority <= PRIORITY_MAX):
         raise _not_a_job(key)
@@ -282,7 +280,7 @@ def decode_notes(key: bytes, value: bytes | None) -> ScheduleNotes:
     """Parse the notes of a schedule, if it has any. Raises UnsupportedFormat."""
     try:
         return ScheduleNotes() if value is None else msgspec.json.decode(value, type=ScheduleNotes)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise _unsupported(key, "notes of a schedule") from None
 
 

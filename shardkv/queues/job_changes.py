@@ -5,8 +5,6 @@ and creates the next one in the same atomic write. So of two rival changes one f
 job in one of two places, never in none.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec import Struct

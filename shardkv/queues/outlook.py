@@ -3,8 +3,6 @@
 A *look* asks the node for the first ready jobs. A *sweep* finds the running jobs whose lease has ended.
 """
 
-from __future__ import annotations
-
 import math
 from contextlib import suppress
 

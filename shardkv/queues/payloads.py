@@ -3,8 +3,6 @@
 A job records the kind of its payload, so every worker reads what was put, whatever the options of its client.
 """
 
-from __future__ import annotations
-
 from typing import Any, cast
 
 import msgspec

@@ -3,8 +3,6 @@
 Times are microseconds since 1970.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import UTC, tzinfo
 from itertools import count, takewhile
@@ -104,7 +102,7 @@ def _to_timezone(timezone: str | tzinfo | None) -> tzinfo:
         return timezone or UTC
     try:
         return ZoneInfo(timezone)
-    except (ZoneInfoNotFoundError, ValueError, TypeError, OSError):
+    except ZoneInfoNotFoundError, ValueError, TypeError, OSError:
         raise InvalidArgument(
             f"There is no time zone {timezone!r:.60}.",
             hint="Use a name such as 'Europe/Berlin'. If this system has no time zones, install the package tzdata.",

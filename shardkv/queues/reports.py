@@ -1,7 +1,5 @@
 """What a queue reports about its jobs. Pure."""
 
-from __future__ import annotations
-
 from typing import Any, Generic, Literal, NamedTuple, cast
 
 from typing_extensions import TypeVar

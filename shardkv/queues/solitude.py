@@ -3,8 +3,6 @@
 Invariant: while a claim bars a worker, that worker starts no job.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -1,7 +1,5 @@
 """Turns SIGTERM into a request to stop while a `work` of the main thread runs, and ends children of its handlers."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

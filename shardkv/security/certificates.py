@@ -3,8 +3,6 @@
 Keys are ECDSA P-256, which every TLS client supports, and whose handshakes cost a server less than those of RSA.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import os
 from collections.abc import Iterable
@@ -70,7 +68,7 @@ def issue(authority: KeyPair, names: Iterable[str], *, days: float = VALID_DAYS)
     try:
         issuer = x509.load_pem_x509_certificate(authority.certificate.encode())
         signer = serialization.load_pem_private_key(authority.key.encode(), None)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         raise InvalidArgument("The certificate or the key of the CA is damaged.") from None
     if not isinstance(signer, ec.EllipticCurvePrivateKey) or signer.public_key() != issuer.public_key():
         raise InvalidArgument("The key of the CA is not the ECDSA key of its certificate.")
@@ -93,7 +91,7 @@ def covers(certificate: str, names: Iterable[str], *, ca: str, days: float = 30)
         parsed = x509.load_pem_x509_certificate(certificate.encode())
         parsed.verify_directly_issued_by(x509.load_pem_x509_certificate(ca.encode()))
         present = parsed.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except (ValueError, InvalidSignature, x509.ExtensionNotFound):
+    except ValueError, InvalidSignature, x509.ExtensionNotFound:
         return False
     return wanted <= set(present) and parsed.not_valid_after_utc > datetime.now(UTC) + timedelta(days)
 

@@ -4,8 +4,6 @@ A token has 256 random bits, so one SHA-256 protects it, and a login costs next 
 so it gets scrypt. The parameters are part of the stored format: others need a new `kind`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import os

@@ -17,8 +17,6 @@ also takes a size with a unit ("64M"), or `ms`. A key that ends in `_dir` or `_f
 Invariant: a Config is always valid. All problems of a file are reported together, each with its location.
 """
 
-from __future__ import annotations
-
 import codecs
 import os
 import sys

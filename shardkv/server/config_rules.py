@@ -1,7 +1,5 @@
 """The rules of the configuration that concern several keys."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from shardkv.errors import InvalidArgument

@@ -7,8 +7,6 @@ Invariants: a log has at most `files_kept` + 1 files of about `bytes_max` each. 
 keep it from starting: until the file can be written again, lines are lost or go to the original standard error.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import threading

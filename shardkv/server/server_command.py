@@ -1,7 +1,5 @@
 """The options and start that the commands `meta run`, `node run` and `router run` share."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Literal, NoReturn, TypeVar

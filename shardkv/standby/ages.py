@@ -5,8 +5,6 @@ says how old its data was then. Both are spans of monotonic time, so no wrong cl
 see is a location that delivers late. The status covers that with the wall clocks.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Collection, Iterable, Mapping
 

@@ -3,8 +3,6 @@
 Invariant: a goal or a copy is stored before the keyspace changes, and a position only after all its writes (Y3).
 """
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Iterator

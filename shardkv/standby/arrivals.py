@@ -3,8 +3,6 @@
 All functions raise StorageError.
 """
 
-from __future__ import annotations
-
 from shardkv.backup.location.changes_format import Stored
 from shardkv.backup.location.objects import Objects
 from shardkv.backup.location.series import list_numbers

@@ -1,7 +1,5 @@
 """`standby check`: tries what a promotion and a switch need. It writes only probes, which it deletes again."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import time

@@ -3,8 +3,6 @@
 The swap of a restore is atomic, so a keyspace is at a whole moment before and after it.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections import deque
 

@@ -1,7 +1,5 @@
 """`standby create` makes a cluster a standby, and `standby cancel` undoes that before the first copy is complete."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 from shardkv.backup.cut import caches_of, saved_keyspaces

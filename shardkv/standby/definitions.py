@@ -1,7 +1,5 @@
 """Gives a standby the users, caches and maximum sizes of its source. Its settings and replicas are its own."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from shardkv.backup.cut import caches_of

@@ -4,8 +4,6 @@ A node's expiry clock never goes back, so the keys that it has lost too early ar
 source's time and its own. To tell whether there can be any, each position has the span of its keyspace's expiries.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Decides whether the marks of a source still continue the data that a standby has (Y18 and Y20). Pure."""
 
-from __future__ import annotations
-
 from shardkv.backup.location.changes_format import MarkedRole
 from shardkv.standby.positions import Positions
 from shardkv.standby.source import LastMarks, stored_as

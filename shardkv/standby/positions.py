@@ -3,8 +3,6 @@
 A new field needs a default. tests/shardkv/standby/test_formats.py has a golden copy.
 """
 
-from __future__ import annotations
-
 from itertools import takewhile
 
 import msgspec

@@ -1,7 +1,5 @@
 """`standby promote`: lets programs write to a standby, and tells its source to stop (Y5 to Y7)."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import time

@@ -1,7 +1,5 @@
 """Decides whether `standby create` may make a cluster follow another one, and delete its data for that (Y14)."""
 
-from __future__ import annotations
-
 import time
 
 from shardkv.backup.location.changes_format import MarkedRole

@@ -1,7 +1,5 @@
 """What the calls for standbys return."""
 
-from __future__ import annotations
-
 import msgspec
 
 

@@ -1,7 +1,5 @@
 """`standby run`: keeps a standby current, and watches the other site while its own is no standby."""
 
-from __future__ import annotations
-
 import time
 from contextlib import closing
 from math import inf
@@ -76,7 +74,7 @@ class StandbyRun:
                         self._apply(role)
             except FINAL_ERRORS:
                 raise
-            except (ConditionFailed, ReadOnly):  # another command has taken over
+            except ConditionFailed, ReadOnly:  # another command has taken over
                 self._sleep(WAIT_S)
             except ShardKVError as error:
                 self._fail(error)

@@ -3,8 +3,6 @@
 While a standby keeps up, it reads the record of the ends and each new object once, and lists nothing.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence

@@ -3,8 +3,6 @@
 Invariant: a step can be repeated from its start, also with a later goal, whatever part of it was applied.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Collection, Iterator
 from itertools import chain, compress, repeat

@@ -1,7 +1,5 @@
 """The commands with which an operator stops the writes of a cluster, allows them again, and dismisses warnings."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from shardkv.backup.following.series_writer import cluster_id_of

@@ -10,8 +10,6 @@ Invariant: at most one of them is writable. Before step 4, a failure or the time
 After it, or after a kill, the same command continues.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import time

@@ -1,7 +1,5 @@
 """Writes and withdraws the records of a cluster's own promotion (Y7), also in locations that no command has named."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Iterable

@@ -3,8 +3,6 @@
 It reads the record of the ends in the other site's location, and fetches a mark only if the role there has changed.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from contextlib import suppress

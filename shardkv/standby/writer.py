@@ -4,8 +4,6 @@ Invariant: a writer is not used after a call with an unknown outcome. That call 
 writer's id keeps it from overwriting later rows. The lease only keeps appliers from displacing each other in turn.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import time

@@ -3,8 +3,6 @@
 Errors about a stored record name its key, and quote none of its other values: they end up in logs and replies.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from shardkv.errors import InvalidArgument, InvalidRecord, KeyTooLarge, ShardKVError, TableMismatch

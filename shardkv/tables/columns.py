@@ -4,8 +4,6 @@ Invariant: each function returns what its twin for one record would, or None. Af
 which handles every other case, and has the errors.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import date, datetime
@@ -44,7 +42,7 @@ def position_columns(
     try:
         documents = [*map(decode_document, values)] if fields else []
         parts = {field: _parts_in(field, documents) for field in fields}
-    except (InvalidArgument, KeyError, ValueError, RecursionError, msgspec.DecodeError):
+    except InvalidArgument, KeyError, ValueError, RecursionError, msgspec.DecodeError:
         return None
     return {
         name: table.keys.position_column(name, index, [parts[field] for field in index.fields], record_ids)

@@ -4,8 +4,6 @@ Index entries are computed from a record's JSON and the stored definition alone.
 newer code has added, even on fields that its own record type lacks.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from contextlib import suppress

@@ -3,8 +3,6 @@
 A commit that checks any one fence is safe. Choosing the one beside its record only keeps the commit in one shard.
 """
 
-from __future__ import annotations
-
 from functools import cache
 from itertools import count
 

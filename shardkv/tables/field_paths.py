@@ -3,8 +3,6 @@
 These are data, never functions, so the stored definition can hold them, and older code can maintain their indexes.
 """
 
-from __future__ import annotations
-
 import re
 import types
 import typing

@@ -3,8 +3,6 @@
 So that index keeps every record, and a unique one keeps refusing duplicates, until one on the new name replaces it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any
 

@@ -6,8 +6,6 @@ Invariant: where it is unclear what a type reads, as with a validator, its forms
 keeps them apart from the others, which must equal those that 0.8.0 computes.
 """
 
-from __future__ import annotations
-
 import typing
 from collections import abc
 from contextlib import suppress

@@ -4,8 +4,6 @@ Clients of 0.5.0 take the order of first writes for the order of versions, and e
 unless a later type has it. So each type must still enter the history before it writes (TABLES.md: unknown-fields).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Literal, TypeVar
 from zlib import crc32

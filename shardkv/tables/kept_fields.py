@@ -3,8 +3,6 @@
 Invariant: a put erases only the fields that the program has removed, or that its type reads as extra fields.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any, NamedTuple
 

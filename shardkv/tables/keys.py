@@ -5,8 +5,6 @@ a part, so a key sorts before the keys that it is a prefix of; no part contains 
 This is a stored format: never change what a value is encoded as.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from datetime import UTC, date, datetime
@@ -87,7 +85,7 @@ def decode_key(key: str | bytes, *types: type) -> tuple[Any, ...]:
         parts = tuple(_decode_part(text, wanted) for text, wanted in zip(texts, types, strict=True))
         if not rest and list(map(encode_part, parts)) == texts:
             return parts
-    except (ValueError, TypeError, ArithmeticError, LookupError, InvalidArgument):
+    except ValueError, TypeError, ArithmeticError, LookupError, InvalidArgument:
         pass
     names = ", ".join(getattr(wanted, "__name__", repr(wanted)) for wanted in types)
     raise InvalidArgument(

@@ -1,7 +1,5 @@
 """What a client remembers of the records that it reads with other values than an index has (TABLES.md: misread)."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterable

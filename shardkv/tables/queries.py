@@ -4,8 +4,6 @@ Invariant: a token can only narrow the range of the query that it is passed with
 no secret: a forged token moves to another position of the same query.
 """
 
-from __future__ import annotations
-
 import base64
 import zlib
 from collections.abc import Sequence

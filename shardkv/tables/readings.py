@@ -4,8 +4,6 @@ Index entries come from the JSON. A type with such a *reading* of an indexed fie
 once, and again when the reading changes (TABLES.md: reading). A false alarm only costs that comparison. Pure.
 """
 
-from __future__ import annotations
-
 import typing
 from collections.abc import Iterator
 from enum import EnumType, Flag

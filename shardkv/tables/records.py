@@ -3,8 +3,6 @@
 Invariant: a record is only stored if it comes back equal.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import re
@@ -194,7 +192,7 @@ class RecordCodec(Generic[Record]):
 def _is_json_object(data: bytes) -> bool:
     try:
         msgspec.json.decode(data, type=dict[str, msgspec.Raw])
-    except (ValueError, RecursionError, msgspec.DecodeError):
+    except ValueError, RecursionError, msgspec.DecodeError:
         return False
     return True
 
@@ -262,7 +260,7 @@ def _types_in(annotation: Any) -> set[Any]:
 def _has_json(value: object) -> bool:
     try:
         msgspec.json.encode(value, enc_hook=_dump_nested_model)
-    except (TypeError, ValueError, OverflowError, RecursionError, AttributeError, msgspec.EncodeError):
+    except TypeError, ValueError, OverflowError, RecursionError, AttributeError, msgspec.EncodeError:
         return False
     return True
 

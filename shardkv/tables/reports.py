@@ -1,7 +1,5 @@
 """What `verify` and the other long operations on a table report. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple, TypeAlias

@@ -1,7 +1,5 @@
 """`TableSchema`: what a `Table` declares, as the other files use it, and how it compares with what is stored. Pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -377,7 +375,7 @@ class TableSchema(Generic[Record]):
             else:
                 paths = zip(index.fields, self._index_paths[name], strict=True)
                 parts = [[*map(field.part_of, path.values_in(record))] for field, path in paths]
-        except (InvalidArgument, AttributeError, TypeError):
+        except InvalidArgument, AttributeError, TypeError:
             return None
         return {*self.keys.positions(name, index, parts, record_id)}
 
@@ -387,7 +385,7 @@ class TableSchema(Generic[Record]):
             return None
         try:
             columns = [_column_of(records, attribute, field) for field, attribute in self._plain_fields[name]]
-        except (InvalidArgument, AttributeError, TypeError):
+        except InvalidArgument, AttributeError, TypeError:
             return None
         return self.keys.position_column(name, self.declared.indexes[name], columns, record_ids)
 

@@ -6,8 +6,6 @@ items of `lines` is `lines.qty`. Longer paths would be endless for a type that c
 A class that is stored as an array, such as a NamedTuple, counts as an object whose names are the positions.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import types
 import typing

@@ -1,7 +1,5 @@
 """`Table`: a program's declaration of a table. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Generic
 

@@ -3,8 +3,6 @@
 Invariant: a field only stays with the object that it belonged to. Where that is unclear, it raises.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Collection, Mapping
 from itertools import starmap
@@ -35,7 +33,7 @@ def unknown_paths(shape: JsonShape, data: bytes) -> set[Steps]:
     """Return the fields in a stored value that a shape lacks. The value may be damaged."""
     try:
         return _unknown_in(shape, EXACT_JSON.decode(data), ())
-    except (ValueError, RecursionError, msgspec.DecodeError):
+    except ValueError, RecursionError, msgspec.DecodeError:
         return set()
 
 

@@ -3,8 +3,6 @@
 A record is the bytes of its JSON object. A put replaces all fields, and runs none of the application's validators.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from datetime import date, datetime

@@ -3,8 +3,6 @@
 It depends on no record, so a client computes it once for each copy of the definition.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from shardkv.tables.checks import LackedField, lacked_fields

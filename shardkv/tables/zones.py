@@ -3,8 +3,6 @@
 A time without a zone sorts as if it were in UTC. Among times with one, it silently selects other hours.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from operator import itemgetter

@@ -17,8 +17,6 @@ or a scan then has no message that could be published a second time.
 NAME is not escaped: the fixed ends of the key delimit it, and a prefix of names is a prefix of keys.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import accumulate
 from typing import Annotated, Literal
@@ -117,7 +115,7 @@ def decode_value(key: bytes, value: bytes) -> list[StoredMessage]:
     line, separator, body = value.partition(b"\n")
     try:
         header = _decode_header(line)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise _not_a_publication(key) from None
     is_whole = separator and len(header.kinds) == len(header.sizes) and sum(header.sizes) == len(body)
     if header.format != FORMAT or not is_whole:

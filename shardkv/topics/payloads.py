@@ -3,8 +3,6 @@
 A message records the kind of its payload, so every subscriber reads what was published, whatever its client's options.
 """
 
-from __future__ import annotations
-
 from typing import Any, Generic, cast
 
 import msgspec

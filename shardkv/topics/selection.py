@@ -3,8 +3,6 @@
 Invariant: the ranges are disjoint, so a message arrives once, however many names and patterns match its topic.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from shardkv.errors import InvalidArgument

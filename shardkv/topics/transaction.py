@@ -1,7 +1,5 @@
 """`TransactionTopic`: what `tx.topic(name)` returns. It makes no request, so it serves both kinds of client."""
 
-from __future__ import annotations
-
 from typing import Any, Generic
 
 from shardkv.errors import InvalidArgument

@@ -4,8 +4,6 @@ A node refuses to write a key to another shard than its own. Releases up to 0.2.
 also skip them: a stray key would move the frontier of a page past other shards, or hide the real key of that name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

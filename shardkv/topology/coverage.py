@@ -3,8 +3,6 @@
 Routers and direct clients both use them, so a scan is never silently incomplete, whichever way it takes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from operator import attrgetter
 

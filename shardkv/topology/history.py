@@ -9,8 +9,6 @@ Jobs, settings and registrations are not compared: no data depends on them. The 
 one may evict. So is the role, since an old one may allow writes.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from shardkv.topology.documents import SHARD_ID_COUNTER, SHARDS

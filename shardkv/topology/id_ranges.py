@@ -1,7 +1,5 @@
 """Sets of ids as sorted, half-open ranges that do not touch: `[(1, 4), (7, 8)]` is {1, 2, 3, 7}."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable
 

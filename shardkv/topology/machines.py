@@ -1,7 +1,5 @@
 """The machine that an address in the topology belongs to. Pure."""
 
-from __future__ import annotations
-
 LOCAL = "localhost"
 
 

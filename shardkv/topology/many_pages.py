@@ -8,8 +8,6 @@ Invariant: each node gets its ranges in the order of the request, and answers at
 the request always gets a page.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import cast

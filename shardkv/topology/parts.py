@@ -1,7 +1,5 @@
 """Splits what a transaction has read and writes into one part for each shard. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from shardkv.topology.documents import ShardDocument

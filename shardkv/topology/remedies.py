@@ -4,8 +4,6 @@ Invariant: the words of a step come from its fields, and an advice lists exactly
 Both structs are sent and stored as maps, so new fields need a default.
 """
 
-from __future__ import annotations
-
 import shlex
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 

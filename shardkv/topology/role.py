@@ -7,8 +7,6 @@
 All documents are stored formats: a new field needs a default.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 import msgspec

@@ -14,8 +14,6 @@ retries. The notes of shardkv/control/commands/roles.py do not count as changes.
 Invariant: from a role without `violations`, each function leads to another such role.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from msgspec.structs import replace

@@ -4,8 +4,6 @@ Invariant: according to the view, the node of each part owns the shards of all i
 epoch, so a node can reject rows that were routed with an outdated view.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """`ShardMap`: the shards of a cluster, with indexes for all who need only some of them."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 

@@ -8,8 +8,6 @@ is not noticed.
 `KnownStarts` is a part of backups, stored changes and positions, and so a stored format.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Literal
 

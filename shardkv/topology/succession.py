@@ -3,8 +3,6 @@
 These are parts of its role and of its marks, and so stored formats: a new field needs a default.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

@@ -7,8 +7,6 @@ range   token = the key itself.
 Invariant: these functions are part of the storage format. If they changed, existing keys would not be found.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 
 from xxhash import xxh3_64_intdigest

@@ -3,8 +3,6 @@
 `shardkv.security.access` says what its grants allow.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 ANONYMOUS = "anonymous"

@@ -1,7 +1,5 @@
 """`Backend`: what one call of `transact` needs from a cluster or an engine."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Generator, Sequence
 from typing import Any, Protocol, TypeAlias, TypeVar, TypeVarTuple
 

@@ -3,8 +3,6 @@
 Invariant: a key has one `BufferedWrite`, which has the effect of all its writes in their order.
 """
 
-from __future__ import annotations
-
 from operator import attrgetter
 from typing import NamedTuple
 

@@ -7,8 +7,6 @@ an earlier attempt made one like it.
 A write belongs to a function if it is made in its context: by its thread or task, or by a task that it has started.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextvars import ContextVar
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The entries that an attempt appends to a log, whose keys are known only after its commit. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Generic

@@ -19,8 +19,6 @@ A task's turn cannot hold back a `tx.put`, which is not awaited. If that changes
 again, with the rows that the attempt already has.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextvars import ContextVar
 from types import MappingProxyType

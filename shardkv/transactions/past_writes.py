@@ -3,8 +3,6 @@
 Thousands of queries may overlap, each with its own moment. A copy of the buffer for each would take gigabytes.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import ItemsView, Iterable, Iterator, Mapping
 from operator import itemgetter

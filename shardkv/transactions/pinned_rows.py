@@ -7,8 +7,6 @@ Besides those of cluster.py, the driver sends these requests:
 A snapshot is only a shortcut. After any error of one, the attempt continues without it.
 """
 
-from __future__ import annotations
-
 import string
 from collections.abc import Iterable
 from contextlib import suppress

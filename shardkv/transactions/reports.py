@@ -1,7 +1,5 @@
 """Tells a program why its transaction was slow: `AttemptReport`, and the log of conflicts."""
 
-from __future__ import annotations
-
 import inspect
 import logging
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """`ReservedRows`: the rows of a reservation, read at one moment. They answer the reads of its attempt (T23). Pure."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Sequence
 

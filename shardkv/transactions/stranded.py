@@ -8,8 +8,6 @@ well repeat a block without a new yield, so the conflict is raised only on one o
   only prints the conflict.
 """
 
-from __future__ import annotations
-
 import dis
 import inspect
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Finds work that a transaction's function has left for after the commit, which would then apply only a part of it."""
 
-from __future__ import annotations
-
 import gc
 import inspect
 import types

@@ -4,8 +4,6 @@ Invariants: a socket has mode 0600, in a directory that only its owner can enter
 connect. `connected_socket` connects only to processes of the same user; root can connect to any.
 """
 
-from __future__ import annotations
-
 import errno
 import ipaddress
 import os

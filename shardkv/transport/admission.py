@@ -12,8 +12,6 @@ handled as if it had just been sent. `Freshness` finds such frames by the sender
 stalls if it does not finish sending a frame, or does not read its replies; `StallDetector` measures for how long.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import inf
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 OpenSSL then chooses the chain, so expired or unrelated certificates elsewhere in the files do not count.
 """
 
-from __future__ import annotations
-
 import re
 import ssl
 from collections.abc import Sequence

@@ -7,8 +7,6 @@ owes a reply and is silent for `silence_timeout_ms` (its process is stopped, or 
 closed and opened again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import copy

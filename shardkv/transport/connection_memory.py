@@ -3,8 +3,6 @@
 Invariant: those of a request end with its answer. All end with the connection, except those of `keep_until_answered`.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Opens an outgoing connection on an event loop: a Unix socket, TCP, or TLS over TCP."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING
 

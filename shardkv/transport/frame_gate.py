@@ -10,8 +10,6 @@ is complete, it waits for its turn, and is then read back.
 Invariant: a skipped frame has had no effect. It is read back, or gets exactly one refusal.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Hashable

@@ -14,8 +14,6 @@ Invariant: a pool gives no room beyond its limit plus one call. Unless ample, it
 call.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Hashable
 from math import inf

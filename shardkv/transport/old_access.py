@@ -5,8 +5,6 @@ These are the addresses that its routers listened on, with the rules that applie
 Invariant: the old rules apply only to a connection whose local end is one of those addresses.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from contextlib import suppress

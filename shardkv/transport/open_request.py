@@ -4,8 +4,6 @@ Whatever a request waits for before it has an effect, it calls `wait`. That free
 and ends the wait at its deadline. The code that keeps the request calls `resume` before it continues with it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from math import inf

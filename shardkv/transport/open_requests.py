@@ -12,8 +12,6 @@ are *set aside*: they keep their deadline and their share of memory, but leave t
 those that `OpenRequest.wait`.
 """
 
-from __future__ import annotations
-
 from math import inf
 from time import monotonic
 from typing import TYPE_CHECKING, Any

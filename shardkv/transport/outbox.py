@@ -1,7 +1,5 @@
 """Writing frames and setting socket options, for servers and channels, and closing connections after an error."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import sys

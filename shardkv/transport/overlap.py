@@ -5,8 +5,6 @@ timeout would also end the attempts to a slow router. So attempts overlap, and t
 The idea is that of RFC 8305, "Happy Eyeballs".
 """
 
-from __future__ import annotations
-
 ATTEMPT_TIMEOUT_S = 5.0
 HURRIED_S = 1.5
 """With less time left, a client cannot wait for the late hello of a router that is cut off. All of them may be."""

@@ -4,8 +4,6 @@ Invariants: a token, and a password that was right before, never wait. Other pas
 thread, and the host and the name with the fewest recent attempts go first. Unknown users get the same work and answer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 import os

@@ -1,7 +1,5 @@
 """Tests whether TCP ports can be reached. A server does that for `host check`, which cannot see its own firewall."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Sequence
@@ -30,7 +28,7 @@ async def _state_of(host: str, port: int) -> str:
     loop = asyncio.get_running_loop()
     try:
         addresses = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return "silent"
     state = "silent"
     for *_, address in addresses:  # one by one, since asyncio would merge their errors

@@ -3,8 +3,6 @@
 A probe needs no credentials, so the answer contains no names and no data. Nothing after the request line is used.
 """
 
-from __future__ import annotations
-
 import re
 
 _REQUEST_LINE = re.compile(rb"GET /ready HTTP/1\.[01]\r?\n")

@@ -4,8 +4,6 @@ Invariant: peers cannot forge lines or push earlier ones out of the log. Their t
 refusal is logged at most once a second, with the number of all so far.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from time import monotonic

@@ -6,8 +6,6 @@ from a large reply until all is sent.
 Invariant: the peer gets all data in order, or loses its connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

@@ -9,8 +9,6 @@ Invariant: it ends with the timeout of the last request that the node has refuse
 Source: "Client-Side Throttling" in Beyer and others, "Site Reliability Engineering", 2016.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from shardkv.errors import Overloaded, ShardKVError

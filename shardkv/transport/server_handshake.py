@@ -3,8 +3,6 @@
 `shardkv.wire.hello` describes the hellos.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """One call to another process of the cluster, on a connection of its own."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -3,8 +3,6 @@
 Invariant: its cost is bounded. When all requests are slow, it keeps a sample of them, and logs one now and then.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence

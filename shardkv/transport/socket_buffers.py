@@ -7,8 +7,6 @@ So each client gets an equal share. For replies, that bounds only what is not se
 speed. A bound on received data does, since it ends the growth of the window. So that waits for a real shortage.
 """
 
-from __future__ import annotations
-
 import socket
 import sys
 from collections.abc import Collection

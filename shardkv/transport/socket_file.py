@@ -3,8 +3,6 @@
 Invariant: after the start, a file of another process at the same path is neither replaced nor removed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

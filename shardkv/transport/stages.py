@@ -4,8 +4,6 @@ Requests for a full stage stay in the server's waiting room, where they have had
 stage counts only work that advances. What waits for a lock, a watch or a failover must not be in its `used`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 

@@ -5,8 +5,6 @@ others after WAIT_S also counts as started, and `systemctl status` shows why it 
 machine of a cluster would not finish booting before the second one is up.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -7,8 +7,6 @@ Invariants: a peer's certificate is always verified. Files that cannot be loaded
 does a certificate that clients would refuse while they accept the current one.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import re

@@ -6,8 +6,6 @@ speed: items leave in the order in which they would then be finished. So a small
 Invariants: the items of one caller keep their order; no item is passed forever.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterator
 from heapq import heappop, heappush
 from typing import Generic, TypeVar

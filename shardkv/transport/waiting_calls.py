@@ -3,8 +3,6 @@
 Invariant: a waiting call counts against no limit on requests in flight, has no deadline, and does not delay a drain.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Generic, TypeVar
 

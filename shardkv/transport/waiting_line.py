@@ -13,8 +13,6 @@ it, and start beyond the stage's limit. And a round of many callers may take lon
 request of a *hurried* caller goes ahead of its turn, unless it is large. At most half of the rows go out of turn.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from heapq import heapify, heappop, heappush
 from itertools import count

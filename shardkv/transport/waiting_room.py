@@ -10,8 +10,6 @@ Invariants: a request that waits here has had no effect since it arrived; it sta
 unless the process is paused. A full stage delays no request for another one.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The routes of the web process. All of them only read."""
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import os
@@ -116,6 +114,6 @@ def _is_local(address: str) -> bool:
         if not is_socket(host):
             with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
                 probe.bind((host, 0))
-    except (OSError, InvalidArgument):
+    except OSError, InvalidArgument:
         return False
     return True

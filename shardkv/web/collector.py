@@ -5,8 +5,6 @@ once, so silent ones delay a snapshot by one timeout in all. While no metadata p
 are still asked.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace

@@ -6,8 +6,6 @@ their TLS handshake. Here a new connection closes an old one instead.
 Invariant: a connection whose request is being answered is closed only if all others are in that state, too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from typing import TYPE_CHECKING, Any, cast

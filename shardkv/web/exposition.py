@@ -4,8 +4,6 @@ Invariants: a silent process has `shardkv_up 0` and no other series. No label na
 the survey of the queues has a limit, so the number of series is bounded whatever the data.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """Judges a snapshot: the state of each shard, and the verdict at the top of the page."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from typing import Literal

@@ -4,8 +4,6 @@ Invariant: a login is needed once the configuration or any process says that the
 other accounts need one. While the metadata is unreachable, the last known users apply.
 """
 
-from __future__ import annotations
-
 import asyncio
 from base64 import b64decode
 from contextlib import suppress

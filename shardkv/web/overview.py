@@ -1,7 +1,5 @@
 """A snapshot as the JSON that the page polls. It is private to the page, and may change with any release."""
 
-from __future__ import annotations
-
 from heapq import nlargest
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The web process: it opens its port and serves until it is stopped, whether the cluster answers or not."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

@@ -3,8 +3,6 @@
 Invariants: a figure that could not be read is None, never 0. Only a viewer who may read a queue sees its name.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 from shardkv.queues.format import QueueKeys

@@ -7,8 +7,6 @@ the headers of delayed jobs, and of those whose lease has ended.
 `Queue.counts` does not serve here: a count visits every key of its range, while a scan can stop at a limit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from bisect import bisect_left

@@ -4,8 +4,6 @@ amount                  `-1`
 amount least most       `-1 0 100`; the lowest and the highest 64-bit integer stand for no bound
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from shardkv.units import LEAST, MOST, format_number, parse_number

@@ -8,8 +8,6 @@ A version is known only when the commit is sequenced. Until then, an entry has a
 version, such as `log:ffffffffffffffff0000`. That is as long as the key, and sorts after all entries.
 """
 
-from __future__ import annotations
-
 from shardkv.errors import InvalidArgument, ShardKVError
 
 ENTRIES_MAX = 1 << 16

@@ -1,7 +1,5 @@
 """The payloads of the calls with which `shardkv backup` reads shards from nodes, and writes them back."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

@@ -5,8 +5,6 @@ failed, but no cut ever succeeds with it on slow machines. So it starts short, a
 allows.
 """
 
-from __future__ import annotations
-
 HOLD_S = 0.5
 """The first hold, and the only one that nodes of version 0.4.0 know."""
 HOLD_S_MAX = 30.0

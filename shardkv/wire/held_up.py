@@ -11,8 +11,6 @@ The home of a transaction sets the same mark if another shard does not prepare. 
 is connected, and has merely not answered yet.
 """
 
-from __future__ import annotations
-
 from shardkv.errors import ShardFenced, ShardKVError, ShardUnavailable
 
 _MARK = "transaction"

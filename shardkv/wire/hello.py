@@ -21,8 +21,6 @@ TLS it cannot be relayed either.
 `hmac` loads OpenSSL, more than 1 MB, so only connections with proofs import it.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Generator
 from dataclasses import dataclass, field

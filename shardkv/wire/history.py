@@ -1,7 +1,5 @@
 """The payloads of the calls that list, end, limit and confirm the history of watches. See PROTOCOL.md."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from shardkv.wire.frames import Message

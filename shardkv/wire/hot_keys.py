@@ -4,8 +4,6 @@ One call samples for at most a second, and a client adds up as many calls as it 
 between calls, a sample follows moves and splits, and it ends within a second of its client.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from operator import itemgetter
 from typing import Annotated

@@ -1,7 +1,5 @@
 """The payload of LOCK_TURN. See PROTOCOL.md, and `shardkv.locks.queues`."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

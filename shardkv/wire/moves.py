@@ -4,8 +4,6 @@ A MOVE gives the first rows of a range new keys, and returns them. Callers that 
 without a collision. Queues take their jobs with it, but it knows nothing of their format.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Annotated
 

@@ -5,8 +5,6 @@ The guard, the meter, the waiting room and the slow log ask this table, so a new
 Invariant: each `Op` has an entry. One that lacks it, or its `reach`, is denied to users with grants for only some keys.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Literal, NamedTuple, get_args
 

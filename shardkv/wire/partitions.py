@@ -1,7 +1,5 @@
 """The payloads of DIVIDE, which cuts a range into parts of similar size. See PROTOCOL.md."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

@@ -4,8 +4,6 @@ Invariant: a `Reach` has every key that the handler of its call can read or writ
 Each function raises InvalidArgument for a malformed payload.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 

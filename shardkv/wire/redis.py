@@ -1,7 +1,5 @@
 """The payloads of the call REDIS, by which the routers of a cluster act as one Redis server."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

@@ -1,7 +1,5 @@
 """The payloads of SCAN_MANY: the next page of each of many ranges. See PROTOCOL.md."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import islice
 from typing import Annotated, Any, TypeVar
@@ -97,7 +95,7 @@ def to_ranges(ranges: Iterable[AnyRange], limit: RangeLimits, limits: Limits) ->
         check_range(start, stop, limits)
         try:
             known = wanted.setdefault(each, (start, stop, most))
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise InvalidArgument(f"{each!r:.60} cannot be a key of the result.", hint="Pass str or bytes.") from None
         if known[2] != most:
             raise InvalidArgument(f"The range {each!r:.60} is given twice, with different limits.")

@@ -1,7 +1,5 @@
 """The payloads of EXCHANGE_SIZES, with which the primaries of a keyspace keep it to its maximum. See PROTOCOL.md."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from shardkv.wire.frames import Message

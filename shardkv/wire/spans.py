@@ -1,7 +1,5 @@
 """Arithmetic of half-open ranges. It imports nothing, because the workers of the engine use it too."""
 
-from __future__ import annotations
-
 from typing import Any
 
 Span = tuple[Any, Any]

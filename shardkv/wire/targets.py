@@ -3,8 +3,6 @@
 Invariant: a page has targets only if every node that contributed to it has found a guard unchanged.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Sequence
 from itertools import accumulate

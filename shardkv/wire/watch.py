@@ -1,7 +1,5 @@
 """The payloads of WATCH, and the parts of a cursor. See PROTOCOL.md, and WATCH.md in the node's `watch` package."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

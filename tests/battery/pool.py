@@ -155,7 +155,7 @@ class Pool:
                 else:
                     self._results.finish(worker.job, *worker.lap())
                     self._assign(worker, self._waiting.take(worker.lanes, worker.job, self._running()))
-        except (EOFError, ConnectionResetError):
+        except EOFError, ConnectionResetError:
             has_ended = True
         if has_ended or worker.hangs():
             if problem := worker.close():

@@ -68,7 +68,7 @@ class Results:
     def _load(self, job: Job) -> Result:
         try:
             stored = Result(**json.loads(self._path(job).read_text()))
-        except (OSError, ValueError, TypeError):
+        except OSError, ValueError, TypeError:
             stored = Result()
         key = self._inputs.key(job)
         return stored if stored.key == key else Result(key, wall_s=stored.wall_s, cpu_s=stored.cpu_s)

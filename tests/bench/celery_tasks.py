@@ -1,7 +1,5 @@
 """Celery tasks per second: a cluster of three nodes against one redis-server. Both sync every write."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Starts a server, such as Redis, and stops it by its pid, come what may."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import signal

@@ -10,8 +10,6 @@ What "equal" means here:
 Everything else (block and table size, shape of the levels, threads) is what each one has by default.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import time

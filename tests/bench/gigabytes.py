@@ -27,8 +27,6 @@ answer ends the run; after a step that fails otherwise, the next one starts. It 
 has failed while all nodes were up.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

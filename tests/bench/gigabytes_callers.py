@@ -3,8 +3,6 @@
 Each is a process, so that its times do not include waits for the driver's interpreter.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import random
 import sys

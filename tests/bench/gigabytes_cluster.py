@@ -1,7 +1,5 @@
 """The steps of the benchmark `gigabytes` on a cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import statistics

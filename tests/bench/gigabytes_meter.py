@@ -1,7 +1,5 @@
 """Measures and prints the steps of the benchmark `gigabytes`, and stops it before the disk is full."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import time

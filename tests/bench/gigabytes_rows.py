@@ -1,7 +1,5 @@
 """The rows of the benchmark `gigabytes`, and their checks. A value follows from its key, so nothing is remembered."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The steps of the benchmark `gigabytes` that are the same for a cluster and for RocksDB."""
 
-from __future__ import annotations
-
 import os
 import statistics
 import time

@@ -14,8 +14,6 @@ More machines do not take over its work, so its share bounds the speedup.
 that removes rows includes the compactions that free their space.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import multiprocessing

@@ -15,8 +15,6 @@ The figures are those of the node, for one call. With `--against`, a second clus
 tables, and the two take turns call by call. So the ratio of their CPU times also holds on a busy machine.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import multiprocessing

@@ -1,7 +1,5 @@
 """The rows of the benchmark `large_node`, and its reads. A value follows from its key, so each read checks its rows."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Iterable, Iterator

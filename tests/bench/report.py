@@ -1,7 +1,5 @@
 """What the tables of all benchmarks share: a line with bar, ratio and spread, short numbers, facts of the machine."""
 
-from __future__ import annotations
-
 import os
 import platform
 import statistics

@@ -8,8 +8,6 @@ events of the last week outlive the run, so both ways end with the same rows. CP
 all processes of a cluster, until a minute after the load.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import statistics

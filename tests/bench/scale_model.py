@@ -10,8 +10,6 @@ The nodes are ideal: they report at every step, and a copy arrives in one step, 
 moves and measures the controller's CPU time, and says nothing about how long transfers take.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import random

@@ -1,7 +1,5 @@
 """The latest event of 1,000 devices: the CPU time of `scan_many`, and of a loop of scans."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 import time

@@ -9,8 +9,6 @@ of the nodes the one that grew most: what the kernel kept as the peak of its res
 A node's growth has its block cache in it.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

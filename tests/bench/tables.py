@@ -1,7 +1,5 @@
 """Tables beside PostgreSQL, with one blocking caller."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta

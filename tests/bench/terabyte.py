@@ -10,8 +10,6 @@
 Keys are random, and have 16 bytes. Values have 560 bytes, half of them compressible. All times are CPU times.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import subprocess

@@ -1,7 +1,5 @@
 """How many Python calls an operation costs in each process; tests/worlds/counting does the counting."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

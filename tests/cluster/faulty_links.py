@@ -1,7 +1,5 @@
 """What the tests of faulty links share: short timeouts, and a way back to health."""
 
-from __future__ import annotations
-
 import signal
 
 from shardkv.limits import Limits

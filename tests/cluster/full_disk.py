@@ -5,8 +5,6 @@
 Exit code 77: nothing could be mounted.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

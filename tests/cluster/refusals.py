@@ -1,7 +1,5 @@
 """The check that a refusal is a sentence."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

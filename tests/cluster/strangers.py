@@ -1,7 +1,5 @@
 """Raw connections to the processes of a cluster, and the check that they did no harm."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import struct

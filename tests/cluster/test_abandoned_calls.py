@@ -5,8 +5,6 @@ are made to their end, which fills what is kept for good: allocators, caches, a 
 once. From then on memory must stay as it is.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

@@ -1,7 +1,5 @@
 """Bad input from users: one clear sentence, nothing lost, nothing crashed, and an end in time."""
 
-from __future__ import annotations
-
 import random
 import subprocess
 from collections.abc import Iterator

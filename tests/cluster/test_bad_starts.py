@@ -1,7 +1,5 @@
 """Starts that cannot be: refused in one clear sentence, with nothing lost; and the limits of a configuration file."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Callable, Iterator

@@ -1,8 +1,6 @@
 """How many Python functions run for one operation, in client, router and node together: what decides the speed of all
 three, and unlike time does not depend on the machine."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path

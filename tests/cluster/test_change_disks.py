@@ -1,7 +1,5 @@
 """Disks that go wrong around changes of shards: the target's is full, a node starts on an old copy of its directory."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

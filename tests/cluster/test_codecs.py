@@ -1,7 +1,5 @@
 """Codecs, TTLs in batches and timedelta work alike on both clients and the engine."""
 
-from __future__ import annotations
-
 import enum
 import pickle
 from datetime import timedelta

@@ -2,8 +2,6 @@
 they flush and compact all the time. `test_killed_processes.py` has some of it while processes die.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from functools import partial

@@ -3,8 +3,6 @@
 Which way a call took is read from the router's own count of its requests.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

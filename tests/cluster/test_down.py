@@ -1,7 +1,5 @@
 """A process is down and stays down for a while: what still works, what is refused, in how long and in which words."""
 
-from __future__ import annotations
-
 import re
 import signal
 import time

@@ -1,7 +1,5 @@
 """A cluster whose metadata is in etcd, with real processes: what goes on while etcd or metadata processes are gone."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import signal

@@ -1,8 +1,6 @@
 """exists, ttl, expire, persist, pop, delete of several keys, counters that expire, and locks: on a real cluster, with
 both clients, through a router and directly."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import threading

@@ -4,8 +4,6 @@ Every link of the cluster runs through a proxy. By default the calls run in rang
 `test_scans_over_faulty_links.py` in hash mode, where they merge all shards; the long battery has both in both.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import signal
@@ -380,7 +378,7 @@ def test_a_write_that_was_refused_is_not_there_and_an_unknown_one_is_whole_or_no
             except OutcomeUnknown:
                 for key in pair:
                     allowed[key].add(value)
-            except (UnavailableError, DeadlineExceeded):
+            except UnavailableError, DeadlineExceeded:
                 pass
             else:
                 for key in pair:
@@ -457,7 +455,7 @@ def test_threads_that_time_out_never_get_what_was_meant_for_another(world: Wired
                 try:
                     assert db.get_many(many, timeout=timeout_s) == {key: own_value(key) for key in many}
                     counts["answered"] += 1
-                except (DeadlineExceeded, UnavailableError):
+                except DeadlineExceeded, UnavailableError:
                     counts["timed out"] += 1
         except BaseException as error:
             surprises.append(error)

@@ -3,8 +3,6 @@
 The story is in `full_disk.py`; it runs in a process with a mount of its own.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -6,8 +6,6 @@ writes anywhere. `fuzz_corpus/` holds single ones whose names say what they are:
 right answers; the reply stream is whole frames, and an error of the protocol is its last reply.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import struct

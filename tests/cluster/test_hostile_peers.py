@@ -3,8 +3,6 @@
 Every test ends with `unharmed`: the same processes run, none was restarted, what was written before is still there.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 import select

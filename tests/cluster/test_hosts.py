@@ -3,8 +3,6 @@
 What was acknowledged is there, every key is linearizable, and all serves again by itself.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """What connections cost that do nothing: memory of a node and of a router with 2,000 of them."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from collections.abc import Iterator

@@ -1,8 +1,6 @@
 """kill -9, SIGSTOP and SIGTERM of any processes under load: nothing acknowledged is lost or undone, nothing refused is
 applied, scans miss and repeat nothing, and the cluster comes back by itself."""
 
-from __future__ import annotations
-
 import random
 import signal
 import time

@@ -3,8 +3,6 @@
 The tests share one cluster; each ends when every process runs and serves again.
 """
 
-from __future__ import annotations
-
 import json
 import signal
 import threading

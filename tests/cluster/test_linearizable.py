@@ -3,8 +3,6 @@
 What each client was told is recorded, and a checker decides whether any order of the operations explains it all.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from pathlib import Path

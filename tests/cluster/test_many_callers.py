@@ -1,7 +1,5 @@
 """One client in many hands: threads, forks, cancelled calls, pickles, after its end; and many clients at once."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import os
@@ -240,7 +238,7 @@ def test_a_call_that_ran_out_of_time_never_applies_what_it_said_it_did_not(world
                 db.put(key, "x", timeout=rng.choice([2e-5, 1e-4, 3e-4, 5e-4, 1e-3, 2e-3]))
             except OutcomeUnknown:
                 pass
-            except (DeadlineExceeded, UnavailableError):
+            except DeadlineExceeded, UnavailableError:
                 refused.append(key)
         assert refused
         assert set(db.get_many(refused).values()) == {None}

@@ -1,7 +1,5 @@
 """A blocking client stays direct when its threads need more connections than one node may have."""
 
-from __future__ import annotations
-
 import contextlib
 import resource
 from concurrent.futures import ThreadPoolExecutor

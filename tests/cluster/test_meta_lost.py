@@ -1,7 +1,5 @@
 """The directory of the metadata store is lost, right after shards moved and split, with all processes killed."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Shards move while they are read, written and scanned: nothing is lost or doubled, and one node has each."""
 
-from __future__ import annotations
-
 import random
 import shutil
 import time

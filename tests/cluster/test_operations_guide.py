@@ -3,8 +3,6 @@
 `...` stands for anything, also for whole lines. The units for systemd call the programs with options they have.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """What a pipeline of requests on one key means, at a real node and through a real router, with and without order."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 import pytest

@@ -1,7 +1,5 @@
 """The guide to ordered data and the example of events do what they show."""
 
-from __future__ import annotations
-
 import doctest
 import runpy
 import shlex

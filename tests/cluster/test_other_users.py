@@ -1,7 +1,5 @@
 """Other users of the machine reach keys and values through the port of the routers, and nothing else of a cluster."""
 
-from __future__ import annotations
-
 import contextlib
 import stat
 from pathlib import Path

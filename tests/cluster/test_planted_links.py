@@ -3,8 +3,6 @@
 Each link leads to a file of root. It must keep its contents, or must not be created.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The sections of the guides, each by itself: its code is run, and its session shows what comes out."""
 
-from __future__ import annotations
-
 import doctest
 import functools
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """No process holds a scan: each grows by some pages while far more than it may grow passes through it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -3,8 +3,6 @@
 Every link of the cluster runs through a proxy.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Iterator

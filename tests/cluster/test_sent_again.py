@@ -4,8 +4,6 @@ Every caller's time is generous, so no outcome may stay unknown: each call ends 
 of one counter return are 1, 2, 3... without a gap or a double, which only writes that are made once, all of them, give.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import threading

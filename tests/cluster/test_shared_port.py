@@ -1,7 +1,5 @@
 """Routers that share a port: clients know one address, and reach another router when theirs is frozen."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Peers that take for ever on purpose, at all three kinds of process: let go, and nobody else waits for them."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import select

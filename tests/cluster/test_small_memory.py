@@ -1,7 +1,5 @@
 """Nodes with the default options and TLS in real control groups, through loads and crashes. `-s` shows their peaks."""
 
-from __future__ import annotations
-
 import random
 import shutil
 import subprocess
@@ -96,7 +94,7 @@ class SmallCluster(ExitStack):
             self.expect_no_kills()
             try:
                 return call(*arguments)
-            except (TryAgain, OutcomeUnknown):
+            except TryAgain, OutcomeUnknown:
                 if time.monotonic() > deadline:
                     raise
                 time.sleep(0.1)

@@ -1,7 +1,5 @@
 """What `cluster status` says of several machines, and its exit code, when any process is stopped or cut off."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Any

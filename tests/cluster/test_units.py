@@ -3,8 +3,6 @@
 systemd accepts the units, and does not give up on a machine that takes long to boot.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

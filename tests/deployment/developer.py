@@ -1,7 +1,5 @@
 """The user `dev` on box-1, who runs a cluster of `cluster up` and its programs."""
 
-from __future__ import annotations
-
 import shlex
 import shutil
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The steps of `host up` on new machines."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Writes that continue while a test changes the cluster."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import threading

@@ -1,7 +1,5 @@
 """`host up --adopt` for clusters that differ from the defaults, with kills and a power cut. See also test_story.py."""
 
-from __future__ import annotations
-
 import socket
 import tomllib
 

@@ -1,7 +1,5 @@
 """The rules that make an adoption safe, without systemd."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """The nodes, disks and routers of a machine, and the size of a new cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

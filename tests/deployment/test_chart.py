@@ -1,7 +1,5 @@
 """The Helm chart: a real API server accepts it, and the commands of its pods form a cluster."""
 
-from __future__ import annotations
-
 import base64
 import json
 import re

@@ -1,7 +1,5 @@
 """The switches of the Helm chart, and the extras of its image."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import tomllib

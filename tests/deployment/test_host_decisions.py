@@ -1,7 +1,5 @@
 """What `shardkv host up` makes of its input, and of the state of a cluster."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import re

@@ -1,7 +1,5 @@
 """`host service`, with its files in a temporary directory and a stand-in for systemd. See also test_systemd.py."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """`shardkv host up` on machines with a real systemd and etcd, as docs/several-machines.md describes it."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The checks and `host uninstall`, on a machine whose files are in a temporary directory, without systemd."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

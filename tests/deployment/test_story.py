@@ -1,7 +1,5 @@
 """The story of the README: the cluster of `./run_cluster.sh` grows to many machines while it runs."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

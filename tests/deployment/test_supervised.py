@@ -1,7 +1,5 @@
 """What systemd and Kubernetes need from the processes."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """The units in configs/systemd and those of `host service`, under a real systemd."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

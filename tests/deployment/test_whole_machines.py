@@ -1,7 +1,5 @@
 """Machines with several nodes, disks and routers, under a real systemd."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from collections import Counter

@@ -1,7 +1,5 @@
 """Zones: how a process gets one, and what the loss of one costs."""
 
-from __future__ import annotations
-
 import json
 import random
 import re

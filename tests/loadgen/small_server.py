@@ -1,7 +1,5 @@
 """A server of the wire protocol that keeps rows in a dict, in a thread of its own: something to put a load on."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 

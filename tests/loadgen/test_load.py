@@ -1,7 +1,5 @@
 """The records of a load, the percentiles, and whole runs of the generator against a server in this process."""
 
-from __future__ import annotations
-
 import socket
 from random import Random
 

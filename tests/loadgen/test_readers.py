@@ -1,7 +1,5 @@
 """What the generator sends is what each server understands, and it takes no wrong answer for a right one."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

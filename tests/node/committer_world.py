@@ -1,7 +1,5 @@
 """A committer on a store whose syncs the test releases."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace

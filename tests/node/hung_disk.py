@@ -1,7 +1,5 @@
 """A disk that hangs, and the options of a store on it."""
 
-from __future__ import annotations
-
 import threading
 
 from shardkv_node.engine.options import Options

@@ -1,7 +1,5 @@
 """`SyncedDisk`: what a power loss would leave of real files, known from the real syncs this process made."""
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Callable

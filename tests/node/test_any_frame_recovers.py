@@ -1,8 +1,6 @@
 """Whatever a node takes from the wire, its store opens again and holds the same: a client must not be able to make a
 store that never opens."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from types import SimpleNamespace

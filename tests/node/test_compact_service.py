@@ -1,7 +1,5 @@
 """Compaction of a node's store on request, while writes continue."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Writes that expect versions, as a client of the wire may send them: whatever is wrong with one costs no other."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """A disk that hangs in the middle of a change of files: the node answers reads and pings, and loses no write."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """The incarnation rises durably with every start, and a directory is taken for no other node's or cluster's."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A lost metadata store, made again from the directories of nodes: who owns a shard then, and who does not."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Sequence
 from pathlib import Path

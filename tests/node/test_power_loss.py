@@ -3,8 +3,6 @@
 `CrashVfs` shows that the engine syncs at the right moments; this shows that those syncs reach the kernel.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path

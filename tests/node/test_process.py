@@ -1,7 +1,5 @@
 """A node process inside the test's loop, against a real metadata service: when it serves, and when it must end."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A step of a range delete does not look up the keys that it has just scanned, and still counts exactly."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 

@@ -1,7 +1,5 @@
 """What one node makes of conditions, numbers, times to live, versions and ranges, as a router asks for them."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

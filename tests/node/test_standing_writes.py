@@ -1,7 +1,5 @@
 """A disk that does not answer holds up writes and nothing else: reads behind them on a connection are served."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any

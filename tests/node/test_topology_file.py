@@ -1,7 +1,5 @@
 """The topology that a node saves: what is read back after changes, crashes and restarts, and how much a save writes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

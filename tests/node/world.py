@@ -1,7 +1,5 @@
 """A real node and its metadata service inside the test's event loop, and requests to the node."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence

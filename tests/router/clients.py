@@ -1,7 +1,5 @@
 """Clients of a router's inside, which ask through the real service and server."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Nodes that answer requests for ranges from dicts, and such requests to a router's inside."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from shardkv.transport.server_connection import ServerConnection

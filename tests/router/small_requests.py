@@ -1,7 +1,5 @@
 """Small requests of many callers, sent to a router's inside at one moment."""
 
-from __future__ import annotations
-
 from itertools import count
 
 from shardkv.limits import DEFAULT_LIMITS

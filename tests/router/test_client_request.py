@@ -1,7 +1,5 @@
 """What a router knows of a client's request whose rows are answered at different times."""
 
-from __future__ import annotations
-
 from time import process_time
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Pipelines of several connections become one request, and none waits or fails because of another."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

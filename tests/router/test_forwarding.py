@@ -1,7 +1,5 @@
 """Requests on their way to nodes that restart, refuse, stop and drain: each ends once, truthfully, and in time."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import replace

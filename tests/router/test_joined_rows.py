@@ -1,7 +1,5 @@
 """Rows of many clients to one node go in one frame: each client gets its own, whatever becomes of the others'."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

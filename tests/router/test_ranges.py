@@ -1,7 +1,5 @@
 """Counting and deleting ranges over shards whose nodes stop, refuse, or talk nonsense."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

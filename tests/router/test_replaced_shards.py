@@ -1,7 +1,5 @@
 """Rows whose shard moves, is fenced, split or merged while they are on their way."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Pages of a scan while nodes are away, refuse, or stop: what is told, in how long, and at what cost for the others."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

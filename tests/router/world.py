@@ -1,7 +1,5 @@
 """A router's inside against nodes played by the test: real links, real sockets, answers as the test wants them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Mapping

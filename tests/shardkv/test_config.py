@@ -1,7 +1,5 @@
 """Configuration: every problem at once, options over files, and shipped files that say the truth."""
 
-from __future__ import annotations
-
 import dataclasses
 import io
 import re

@@ -1,7 +1,5 @@
 """Git takes neither data nor secrets, and still sees the project around them."""
 
-from __future__ import annotations
-
 import errno
 import os
 import subprocess

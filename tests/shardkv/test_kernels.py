@@ -1,7 +1,5 @@
 """The compiled modules are built where that is possible, and are never needed."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Logs of real processes: lines, rotation, and raw output that lands in the same file."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

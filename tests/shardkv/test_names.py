@@ -1,7 +1,5 @@
 """What things may be called, and that no name reaches anything but what it names."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 from typing import Any

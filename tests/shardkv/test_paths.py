@@ -1,7 +1,5 @@
 """Configuration files as editors save them, and `~` in paths."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv import ConfigError

@@ -1,7 +1,5 @@
 """The fixture `shardkv_cluster`, used by tests of a project of its own."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The limits that follow the data and the machine."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.limits import MIB, Limits

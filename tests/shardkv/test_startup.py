@@ -1,7 +1,5 @@
 """What the programs share on the command line."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket

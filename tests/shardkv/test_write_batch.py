@@ -1,7 +1,5 @@
 """A `WriteBatch` keeps what was added, in order, and takes nothing of what it refuses."""
 
-from __future__ import annotations
-
 import pickle
 
 import pytest

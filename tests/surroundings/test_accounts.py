@@ -33,7 +33,7 @@ def family_of(host):
 def connected(create=socket.socket, bound="127.0.0.1", dialed="127.0.0.1"):
     try:
         listener = socket.create_server((bound, 0), family=family_of(bound), dualstack_ipv6="::ffff:" in bound)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         pytest.skip(f"this machine has no address {bound}")
     with listener, create(family_of(dialed)) as client:
         client.connect((dialed, listener.getsockname()[1]))

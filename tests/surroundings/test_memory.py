@@ -1,7 +1,5 @@
 """A node's share of the memory, on imitations of /proc and of the control groups."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A user's program that `mypy --strict` has nothing to say about: what each call returns is asserted. Never run."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any, assert_type
 

@@ -1,7 +1,5 @@
 """A user's program with queues that `mypy --strict` has nothing to say about. Never run."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """A user's program with tables, which `mypy --strict` accepts. Never run."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, assert_type
 

@@ -1,7 +1,5 @@
 """A user's program with a mistake on every line that ends in `# wrong`, and no other. Never run."""
 
-from __future__ import annotations
-
 from shardkv import Admin, AsyncClient, Client, Codec, Transaction, WriteBatch
 
 

@@ -1,7 +1,5 @@
 """A user's program with queues, and a mistake on every line that ends in `# wrong`. Never run."""
 
-from __future__ import annotations
-
 from shardkv import AsyncClient, AsyncTransaction, Client, Codec, QueueJob, Transaction
 
 

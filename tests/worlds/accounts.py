@@ -1,7 +1,5 @@
 """Sockets and programs of another account of this machine. Each function skips its test unless root runs it."""
 
-from __future__ import annotations
-
 import os
 import socket
 import stat

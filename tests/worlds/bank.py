@@ -161,7 +161,7 @@ class Bank:
         started_at = self.clock()
         try:
             await writing
-        except (OutcomeUnknown, asyncio.CancelledError):
+        except OutcomeUnknown, asyncio.CancelledError:
             self.counts["unknown"] += 1
             self._record(book, reads, writes, started_at, FOREVER)
             raise

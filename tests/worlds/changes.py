@@ -4,8 +4,6 @@ Each is given a job, as the controller ends changes that have none: one that wai
 the controller begins nothing by itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import threading

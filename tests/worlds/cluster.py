@@ -4,8 +4,6 @@ Invariant: `close` leaves no process behind, also when the launcher was killed; 
 in this world's own directory are ever signalled.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

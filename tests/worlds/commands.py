@@ -1,7 +1,5 @@
 """`shardkv` commands that do not say that they are slow: on a busy machine any may be."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -8,8 +8,6 @@
 Invariant: only groups below that of this process are created or changed, and `close` removes them.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

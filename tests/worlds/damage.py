@@ -1,7 +1,5 @@
 """Damage to bytes and files."""
 
-from __future__ import annotations
-
 PIECES = [
     b"\r\n",
     b"\n",

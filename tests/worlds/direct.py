@@ -1,7 +1,5 @@
 """Whether a client's requests go straight to the nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

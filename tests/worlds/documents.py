@@ -1,7 +1,5 @@
 """The checkout's documents, and the examples and sessions that they show."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A real transport server with a service that echoes, and raw requests to it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

@@ -4,8 +4,6 @@ Invariant: `close` leaves no process behind; only processes started here are eve
 installed the test is skipped with a sentence.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import signal

@@ -4,8 +4,6 @@ all of these. Processes are called `meta-1`, `node-1`, `router-1` and so on; the
 Invariant: as of WiredCluster and EtcdWorld; nothing is left running.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path

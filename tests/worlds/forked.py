@@ -8,8 +8,6 @@ marked `new_interpreters`. Any start that a fork cannot imitate gets a new inter
     python -P -m tests.worlds.forked      serves the requests that arrive on its standard input, a socket
 """
 
-from __future__ import annotations
-
 import atexit
 import ctypes
 import gc

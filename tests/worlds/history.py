@@ -5,8 +5,6 @@ whose outcome was not known since. A refusal ("not applied") is believed, so a s
 caught as well.
 """
 
-from __future__ import annotations
-
 import random
 import threading
 import time

@@ -8,8 +8,6 @@ started on another. Each host has a directory that stands for its disk; no other
 Invariant: as of Network; only processes started here are signalled, and `close` ends them all.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex

@@ -7,8 +7,6 @@ failed         a read that raised: says nothing
 unknown        OutcomeUnknown, or cancelled: it may take effect at any time after the call, or never
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import random

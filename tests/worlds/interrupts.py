@@ -1,7 +1,5 @@
 """A signal handler that runs at every step of a call in turn."""
 
-from __future__ import annotations
-
 import gc
 import sys
 from collections.abc import Callable, Iterator

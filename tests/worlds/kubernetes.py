@@ -4,8 +4,6 @@ The stand-in runs the commands of a pod on a host of a `Network`, without an ima
 paths replace the mount points in commands, variables and files.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import http.client

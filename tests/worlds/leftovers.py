@@ -1,7 +1,5 @@
 """What a real cluster must look like once its moves, splits and merges have ended."""
 
-from __future__ import annotations
-
 import json
 from itertools import pairwise
 

@@ -20,8 +20,6 @@ without changing the verdict:
 What a model says of an operation is all the search knows of it: for counters, say, write another model.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Hashable, Iterable, Sequence

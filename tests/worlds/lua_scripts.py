@@ -1,7 +1,5 @@
 """Lua scripts that several tests send."""
 
-from __future__ import annotations
-
 DELETE_LISTED = """local count = 0
     for _, key in ipairs(redis.call('keys', ARGV[1] .. '*')) do count = count + redis.call('del', key) end
     return count"""

@@ -6,8 +6,6 @@ starts only the journal and the units that a test enables.
 Invariant: outside that directory, only a cgroup for each machine is created, and `close` removes it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The most memory processes take while something goes on, exactly: the kernel keeps it, nothing is sampled."""
 
-from __future__ import annotations
-
 import tracemalloc
 from collections.abc import Callable, Mapping
 from pathlib import Path

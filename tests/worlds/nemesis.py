@@ -4,8 +4,6 @@ Invariant: a fault has ended when its method returns: the process runs, the link
 stay mute: whoever uses them has to find out by himself.
 """
 
-from __future__ import annotations
-
 import random
 import signal
 import threading

@@ -11,8 +11,6 @@ Invariants: nothing outside the namespaces is changed; `close` removes them. Onl
 otherwise the test is skipped with a sentence.
 """
 
-from __future__ import annotations
-
 import ctypes
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Ports for tests: free now, on loopback; and raw connections to processes."""
 
-from __future__ import annotations
-
 import atexit
 import itertools
 import os

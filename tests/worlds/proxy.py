@@ -17,8 +17,6 @@ A separate process forwards the bytes (proxy_process.py), so a test that is shor
 Any thread may give a command. It is in effect when the call returns.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import contextlib

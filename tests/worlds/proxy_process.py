@@ -4,8 +4,6 @@ Its standard input is a socket, on which each line is a request in JSON. It exit
 It imports only the standard library, so that it starts quickly.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

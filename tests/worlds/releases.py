@@ -4,8 +4,6 @@ Each gets a virtual environment with its own source and the dependencies of the 
 Run its programs in a directory other than the checkout, whose `shardkv` would come first on the import path.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import re

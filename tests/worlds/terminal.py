@@ -1,7 +1,5 @@
 """A `shardkv` command that runs on a terminal of its own."""
 
-from __future__ import annotations
-
 import os
 import pty
 import re

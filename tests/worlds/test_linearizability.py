@@ -1,7 +1,5 @@
 """The checker of histories itself: it must see what is wrong, must not see what is not, and must end in time."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Hashable, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Waiting for a condition, in a thread or in an event loop. The limits are generous: a busy machine is no failure."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

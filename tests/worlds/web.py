@@ -1,7 +1,5 @@
 """A cluster with its web process, and ways to watch it and to slow it down."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

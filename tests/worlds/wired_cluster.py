@@ -6,8 +6,6 @@ by `restart`.
 Invariant: only processes started here are signalled, and `close` ends them all, also stopped ones.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -6,8 +6,6 @@ Invariants: nothing can be read from a primary whose cut was not confirmed. No r
 loss could still take it back.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The rows of a pinned tablet that are only in memory, as a file of a backup. See shardkv/backup/location/format.py."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import closing

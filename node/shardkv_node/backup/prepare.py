@@ -4,8 +4,6 @@ A dump is copied every time, so large memtables are flushed. A store that has be
 rewrite its tables, so that is awaited. One that is still written to never comes to rest, and is not waited for.
 """
 
-from __future__ import annotations
-
 import asyncio
 from time import monotonic
 

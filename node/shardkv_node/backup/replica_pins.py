@@ -1,7 +1,5 @@
 """What a backup needs of replication to read a follower. shardkv/backup/followers.py says why it does that."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from typing import TypeVar
 

@@ -4,8 +4,6 @@ Invariants: a connection has at most one cut or upload, which ends with it, or w
 run one at a time.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial

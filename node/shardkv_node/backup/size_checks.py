@@ -4,8 +4,6 @@ The checksums of a backup prove only that it is as its maker wrote it. The engin
 come before it sees them.
 """
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import msgspec

@@ -3,8 +3,6 @@
 Invariant: the tablet is created complete, by one manifest edit, and only for a shard that awaits an upload here.
 """
 
-from __future__ import annotations
-
 import os
 from functools import partial
 

@@ -26,8 +26,6 @@ nor its keys in advance.
     B11  Shards have half the split size. Split keys come from a sample.  splits rewrite everything at once
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import random
@@ -397,7 +395,7 @@ def _read(path: Path, kind: type[T]) -> T | None:
         return msgspec.msgpack.decode(path.read_bytes(), type=kind)
     except FileNotFoundError:
         return None
-    except (msgspec.DecodeError, UnicodeError):
+    except msgspec.DecodeError, UnicodeError:
         raise spills.damaged(path) from None
 
 

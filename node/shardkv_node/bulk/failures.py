@@ -4,8 +4,6 @@ Invariant: a failed load drops its staging keyspace, or says that it could not. 
 resumed keeps it, with the uploads.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

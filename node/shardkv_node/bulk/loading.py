@@ -4,8 +4,6 @@ Invariant: the keyspace changes only in the swap of that restore. What can be re
 first task.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """The shards of a loaded keyspace (B11). Pure."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from collections.abc import Sequence

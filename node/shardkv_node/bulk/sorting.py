@@ -3,8 +3,6 @@
 Invariant: memory follows `memory_bytes`, not the size of the shard (B7).
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable, Iterator
 from zlib import crc32

@@ -10,8 +10,6 @@
 Invariant: every read is checked against a checksum, since a table would give damaged rows a valid one.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 from collections.abc import Iterator

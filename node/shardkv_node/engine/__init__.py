@@ -20,8 +20,6 @@ The tests mirror this tree in tests/node/engine/. A new operation joins test_mod
 test_crash.py.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:

@@ -7,8 +7,6 @@ Invariants:
     segment is synced before, while writes continue. Full memtables also let deletions of files finish first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -3,8 +3,6 @@
 Sizes are in bytes, times in milliseconds.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated, get_args, get_type_hints
 

@@ -8,8 +8,6 @@ Invariants: a damaged table is reported only if it is still in use after the che
 any thread may read `findings`.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import threading

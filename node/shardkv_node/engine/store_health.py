@@ -4,8 +4,6 @@ Invariant: a poisoned store stays poisoned. After a failed write or sync, the co
 recovery, which reads them, can tell.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from shardkv.errors import DiskFull, ShardKVError, StorageError, StoreClosed, StorePoisoned, WritesBlocked

@@ -7,8 +7,6 @@ Invariants:
   - each change is one group of manifest edits: when the call returns, it is durable; if it fails, nothing has changed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 
 from shardkv.errors import InvalidArgument

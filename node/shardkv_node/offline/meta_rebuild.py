@@ -8,8 +8,6 @@ Invariant: the new store is installed by a single rename, and the old one is kep
 cluster is, and becomes usable with its last transaction.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

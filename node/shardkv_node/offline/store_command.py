@@ -1,7 +1,5 @@
 """`shardkv store`: inspect, verify, repair and compact a store while no process has it open."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """`HashScanTime`: the CPU time of scans that read all shards of a hash keyspace, for a note in the status."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from time import thread_time

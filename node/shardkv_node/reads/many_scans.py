@@ -4,8 +4,6 @@ Invariant: each page is read within one step, under the rules of a scan's step: 
 early, and no earlier commit has a lock in the range that it covers.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -5,8 +5,6 @@ expiry has no version at all. So for absent keys and for ranges, the answer hold
 tablet, in which nothing but its active memtable changes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import compress, repeat
 from operator import is_, itemgetter

@@ -3,8 +3,6 @@
 So the engine, the replicas and watches see only puts and deletes. The rules are in PROTOCOL.md, as M1 to M4.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from functools import partial

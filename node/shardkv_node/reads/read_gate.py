@@ -8,8 +8,6 @@ Two things can hold them back (P7 and P14 of replication/REPLICATION.md):
     would find the key gone, and a later one would find it again. So the read is repeated after that write.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Iterable
 from functools import partial

@@ -4,8 +4,6 @@ It reads no file: the top index of each table is in memory, and has a key for ab
 count until they are compacted. A wrong estimate makes uneven parts, but never loses a key.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterable, Iterator
 
 from shardkv.wire.partitions import Divide, SplitKeys

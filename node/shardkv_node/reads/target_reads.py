@@ -4,8 +4,6 @@ Invariant: it never waits. It returns a row only if a READ that arrived now woul
 the page covers. So the gate's check of the page covers its targets too. The client reads whatever is left out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from itertools import compress, repeat, starmap
 from typing import cast

@@ -6,8 +6,6 @@ Invariants: no result depends on it. It loads nothing unless all of them fit int
 cache, the reads decide which ones stay.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress

@@ -5,8 +5,6 @@ No safety depends on these counts. They lack the first second of an absence, and
 node. That only keeps the log for longer.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ position (COMPARE_STEP). Each then hashes the rows that are live at the latest o
 differ between healthy replicas, since each compacts by itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial

@@ -3,8 +3,6 @@
 Invariant: a replica counts as intact only if all its tables were read since the job began, and no damage is known.
 """
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

@@ -3,8 +3,6 @@
 Invariant: a file gets its final name only once it is complete and synced, so a later attempt can reuse it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Invariant: while a lease that this node has granted may be running, `node.json` 
 for its end, whatever the configuration and the cluster's setting say by then.
 """
 
-from __future__ import annotations
-
 import logging
 from contextlib import suppress
 from typing import Any

@@ -5,8 +5,6 @@ with `Replicated`, the others at once with nil. Requests with groups stay in ord
 pieces, so that a large group does not look like silence.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

@@ -3,8 +3,6 @@
 No safety depends on it: a learner that loses its hold fetches another snapshot.
 """
 
-from __future__ import annotations
-
 import logging
 from dataclasses import dataclass
 from time import monotonic

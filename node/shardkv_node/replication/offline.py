@@ -1,7 +1,5 @@
 """The replication log of a node that is not running, for `store verify`, `store repair` and `meta rebuild`."""
 
-from __future__ import annotations
-
 import os
 from collections import deque
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Invariant: the checkpoint of a snapshot is synced before its tablet exists. One 
 and drops the old one, so after a crash the node has one of them, with its position.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -3,8 +3,6 @@
 No safety depends on it: a replica that the log cannot bring up to date fetches a snapshot.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Mapping

@@ -6,8 +6,6 @@ A primary does the same with a group of its own that is overdue.
 Invariant: while the disk has room, the memory for large groups does not grow with the number of primaries.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from copy import copy
 

@@ -7,8 +7,6 @@
 Invariants: a connection has at most one pin, which ends with it. Only a replica that the shard lists has one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

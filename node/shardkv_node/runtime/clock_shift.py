@@ -6,8 +6,6 @@ both sides (Cristian, "Probabilistic clock synchronization", 1989).
 Invariant: equal clocks give no shift, however slow the answers are.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 CLOCK_SKEW_MS_MIN = 500

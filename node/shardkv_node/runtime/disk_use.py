@@ -1,7 +1,5 @@
 """What the files of a node take on its disk, by kind."""
 
-from __future__ import annotations
-
 from shardkv_node.engine.store import Store
 
 

@@ -56,8 +56,6 @@ A backup passes `backup.pinned`, `backup.resumed`, `backup.dump` and `backup.tab
 `restore.fetched` and `restore.installed`.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 from functools import cache

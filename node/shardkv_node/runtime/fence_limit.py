@@ -3,8 +3,6 @@
 No safety depends on it. An abort makes the shard available again, but throws away all the work of the change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from shardkv.metrics import Span

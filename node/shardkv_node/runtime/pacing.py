@@ -1,7 +1,5 @@
 """The progress of a transfer, and its rate limit."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from time import monotonic

@@ -1,7 +1,5 @@
 """`TopologyWatch`, the newest topology that a node knows, and `ChangeResolver`, which sends its transactions."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Collection

@@ -1,7 +1,5 @@
 """What makes a node slower than it could be, although all its answers are right."""
 
-from __future__ import annotations
-
 import logging
 import os
 

@@ -6,8 +6,6 @@ contains its current incarnation, and ignores a metadata store that is behind th
 handles one view at a time, and yields to the event loop every few milliseconds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

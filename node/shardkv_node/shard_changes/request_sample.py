@@ -3,8 +3,6 @@
 Invariant: it takes a bounded number of keys per round, and costs nothing between the last of them and the next round.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 

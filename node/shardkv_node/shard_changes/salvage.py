@@ -4,8 +4,6 @@ The node was down while the shard was split or merged. It cuts the shard's range
 and labels the result as a staging, which the reconciler adopts. The parents stay, so after a crash it starts over.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterable

@@ -4,8 +4,6 @@ Sizes are measured for a few shards at a time, so with thousands of shards they 
 report only assembles earlier measurements, unless the set of shards has changed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterable, Mapping

@@ -4,8 +4,6 @@ Invariant: a tablet is dropped only while the view for which the answers were gi
 The rule is in shardkv/control/shards/deletion.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import defaultdict

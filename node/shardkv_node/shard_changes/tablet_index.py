@@ -1,7 +1,5 @@
 """`TabletIndex`: the tablets of the store by shard, so that a node need not read all labels to find those of a few."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from shardkv.control.shards.node_report import TabletReport

@@ -1,7 +1,5 @@
 """Finds the part of a new topology for which a node may have steps to take."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import msgspec

@@ -1,7 +1,5 @@
 """`WritePace`: slows the writers of shards while their split or merge does not gain on them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection
 

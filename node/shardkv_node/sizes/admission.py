@@ -6,8 +6,6 @@ what a keyspace that evicts may be behind; once writes are refused, it is a rese
 Invariants: a write that waits has had no effect, and no later write to its keys passes it. It waits at most WAIT_S.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from functools import partial

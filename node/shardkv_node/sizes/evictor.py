@@ -4,8 +4,6 @@ Its *hand* moves through the keys in a circle, as in the CLOCK algorithm, but on
 the rows whose stamps are among the oldest of a sample (recency.py), apart from those that are spared (spared_rows.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager

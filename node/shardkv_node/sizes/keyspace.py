@@ -8,8 +8,6 @@ shards with the oldest keys to evict.
 Invariant: the total has no guess. It has the last size that was reported for each shard, and nothing for others.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterable

@@ -7,8 +7,6 @@ Invariant: the total is never too high. A row stops counting at most 1/256 of it
 that `is_fleeting` never counts.
 """
 
-from __future__ import annotations
-
 from heapq import heappop, heappush
 
 PRECISION_BITS = 9

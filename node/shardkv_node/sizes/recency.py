@@ -4,8 +4,6 @@ Time is counted in versions, since each row has that of its write. The *stamp* o
 version at its last read if that is later.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence

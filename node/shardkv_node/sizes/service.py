@@ -4,8 +4,6 @@ Invariant: `Committer.sized` has exactly the served tablets of usable keyspaces 
 it is empty, no read or write calls this package, and it has no timer.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Sequence

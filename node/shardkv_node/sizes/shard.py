@@ -6,8 +6,6 @@ Invariant: the total has exactly the rows below `uncounted`, as they are after t
 group may still be in flight, so a scan takes its keys from `last_rows`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from shardkv_node.engine.rows.source import ScanPage

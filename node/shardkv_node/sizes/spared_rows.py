@@ -7,8 +7,6 @@ which costs room but no data.
 A lock of redis-py is a UUID under any key, as many cached values are. These *tokens* stay only while they are few.
 """
 
-from __future__ import annotations
-
 import re
 from enum import IntEnum
 

@@ -7,8 +7,6 @@ Each belongs to a row that did need room, so they cannot grow a keyspace without
 keys, which are stored formats, so that the rule also holds for the clients of earlier releases.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 

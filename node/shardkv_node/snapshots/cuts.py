@@ -7,8 +7,6 @@ T18  The caller releases the cuts only when all nodes hold theirs. Together they
 Invariant: writes are held for at most the hold that the caller has named, whatever it does afterward.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from math import inf

@@ -1,7 +1,5 @@
 """The additions for which homes share a lock, and the write that computes their sums in its group (T41)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from itertools import islice
 from typing import NamedTuple

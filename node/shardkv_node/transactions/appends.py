@@ -4,8 +4,6 @@ Invariant: the versions of a shard only rise, and its groups are applied in thei
 empty and in one shard, every entry sorts after all that a reader can have seen.
 """
 
-from __future__ import annotations
-
 from collections.abc import Set
 
 from shardkv.errors import InvalidArgument, ShardKVError

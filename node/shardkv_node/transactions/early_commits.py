@@ -4,8 +4,6 @@ Others may already have overwritten what such a commit has read, so it has its p
 Invariant: while its write may still be applied, its keys are locked in every period of this node (T40).
 """
 
-from __future__ import annotations
-
 from shardkv_node.ownership import ServingPeriod
 from shardkv_node.runtime.node_context import NodeContext
 from shardkv_node.transactions.locking import LockedPart

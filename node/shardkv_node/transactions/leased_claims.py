@@ -3,8 +3,6 @@
 Invariant: they are only in memory, and each ends by itself. A waiting one ends with its request.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections import OrderedDict

@@ -1,7 +1,5 @@
 """Finds the parts and commit records in the files of a store, for `shardkv store inspect`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from typing import Any

@@ -3,8 +3,6 @@
 A connection is opened by the first call to its node. A call to this node takes no connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import replace

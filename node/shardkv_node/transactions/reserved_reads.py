@@ -1,7 +1,5 @@
 """Reads the rows of reservations, and keeps those with a TTL from expiring until the reservations end (T23, T3)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 

@@ -3,8 +3,6 @@
 Invariant: a `ShardState` belongs to one period. The next period starts from the stored rows alone (T7).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass

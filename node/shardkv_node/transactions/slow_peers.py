@@ -3,8 +3,6 @@
 A home holds its locks while it waits. A fixed timeout is too short for a slow disk, or too long for a frozen node.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 PATIENCE_FACTOR = 3

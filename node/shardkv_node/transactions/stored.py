@@ -10,8 +10,6 @@ count, a node finds all rows by lookups. A scan would make the hidden tablet sor
 These structures are on disk: add fields only at the end, with a default.
 """
 
-from __future__ import annotations
-
 from heapq import heapify, heappop, heappush
 from typing import TypeVar
 

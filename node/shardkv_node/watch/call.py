@@ -3,8 +3,6 @@
 Invariant: a part moves only past what the call has read, or what `Waiting` has passed without waking it (W10).
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import deque

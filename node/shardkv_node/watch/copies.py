@@ -1,7 +1,5 @@
 """The histories on a node's disk, including those of the shards that it only follows (W27)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from contextlib import suppress

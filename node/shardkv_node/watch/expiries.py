@@ -7,8 +7,6 @@ Invariant: once a sweep has ended, every timer below `NearTimers.horizon_ms` has
 write may have failed, or the key was written again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_left
 from collections.abc import Callable, Iterable

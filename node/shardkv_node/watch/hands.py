@@ -1,7 +1,5 @@
 """`Hands`: how the upkeep of a shard's history scans, writes and tries again."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence

@@ -4,8 +4,6 @@ Invariant: a reader needs all rows until it has confirmed a position to this kee
 stored: to forget one only keeps more.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from shardkv.wire.watch import Position, WatchRequest

@@ -1,7 +1,5 @@
 """`HistoryChecker`: asserts that the history of a served shard agrees with its rows. For tests."""
 
-from __future__ import annotations
-
 from shardkv.wire import watch
 from shardkv.wire.watch import Change
 from shardkv_node.engine.writes.history import ORDER, History

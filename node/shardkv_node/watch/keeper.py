@@ -5,8 +5,6 @@ writes, which are replicated like any other, and decided only when they are sequ
 whose write fails, does no harm.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Coroutine
 from contextlib import suppress

@@ -4,8 +4,6 @@ Invariant: a shard with recorded ranges is in `Recorder.recorded` from before it
 sequenced. The writes of a node without any history pay nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from math import inf

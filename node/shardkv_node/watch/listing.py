@@ -1,7 +1,5 @@
 """Lists the recorded ranges of a shard for an operator, with the size of their changes."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import AsyncIterator
 from itertools import accumulate

@@ -1,7 +1,5 @@
 """`Pace`: spreads the background work for watches over time, for all shards of a node together (W25)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

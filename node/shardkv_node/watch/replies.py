@@ -4,8 +4,6 @@ The replies of a tick share one sync of the log and one round trip to the follow
 which neither syncs nor knows calls that count against no limit of their connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field

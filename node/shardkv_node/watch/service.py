@@ -1,7 +1,5 @@
 """`WatchService`: accepts the WATCH calls of a node, and the calls about its history."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """`SpanSet`: a union of key ranges, in which a lookup is a bisection."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 
 from shardkv.wire.spans import Span

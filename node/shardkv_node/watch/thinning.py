@@ -4,8 +4,6 @@ A change row has the changes of all ranges, and lives as long as the longest `ke
 that follows the chain at that age. The rows stay as links, and name the keys that they have lost as `ended`.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from dataclasses import dataclass, field
 from math import inf

@@ -6,8 +6,6 @@ bounds. So a write costs nothing for each call that it does not wake.
 Invariant: no change row from the position at which a call was added up to `tail` concerns it.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from typing import Protocol

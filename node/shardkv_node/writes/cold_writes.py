@@ -7,8 +7,6 @@ writes pass it, as concurrent requests may.
 Invariant: a frame that waits has had no effect. It is handled again from the start, as if it had just arrived.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from itertools import repeat
 

@@ -4,8 +4,6 @@ Side lanes have stages of their own, so that their writes delay no others. Write
 that has stalled, belong to no stage. Nor does a commit while it waits for other nodes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Sequence
 from functools import partial

@@ -10,8 +10,6 @@ lane without a group, one for each reason.
 Invariants: a tablet is in at most one group in flight; its writes keep their order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass
 from time import monotonic

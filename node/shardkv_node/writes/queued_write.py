@@ -3,8 +3,6 @@
 The store needs none of this, so it is no part of the write.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Sequence
 
 import msgspec

@@ -4,8 +4,6 @@ Invariant: a write is judged when its group is formed, so none that has waited o
 refused only after its write id was looked up, so a retry still gets its earlier result.
 """
 
-from __future__ import annotations
-
 from shardkv.errors import ReadOnly, mark_final
 from shardkv.topology.role import WRITER_BYTES, WRITER_MARK, RoleDocument
 from shardkv_node.engine.writes.write_request import PlainWrites, WriteRequest, Writes

@@ -1,7 +1,5 @@
 """`Sizes`: what reads, writes and commits need of ../sizes/. They call it only while `Committer.sized` has a tablet."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Protocol
 

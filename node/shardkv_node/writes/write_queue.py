@@ -12,8 +12,6 @@ barrier; ordinary writes cannot starve bulk callers: for each group without a bu
 that is in no group by its deadline is refused then.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Hashable, Sequence

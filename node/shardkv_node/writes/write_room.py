@@ -6,8 +6,6 @@ room on the disk, or in memory for their keys, those writes are refused.
 Invariant: a write that it delays or refuses has had no effect.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -6,8 +6,6 @@ A connection pool may send the next page to another router, which then asks the 
 is kept after its use, because clients retry.
 """
 
-from __future__ import annotations
-
 import os
 from collections import OrderedDict
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """`Errand`: runs a command in the name of a peer, but apart from its connection. For work that others depend on."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import cast
 

@@ -1,7 +1,5 @@
 """What the session of a text protocol knows of its peer's login."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 

@@ -6,8 +6,6 @@ it, finds the items of a long array or object, and `json` gets a few of them at 
 Invariant: the result equals that of `shardkv.json_values` for the whole text. Errors are InvalidArgument.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable, Iterator, Sequence
@@ -94,7 +92,7 @@ def to_reply(key: bytes, stored: bytes, bytes_max: int = sys.maxsize) -> Steps[b
         text = stored[len(MARKER) :].strip(b" \t\r\n")
         yield from _check(text, NESTING_MAX)
         return (yield from _collect(_pieces(Raw(text), _REPLY), bytes_max, error))
-    except (UnicodeDecodeError, InvalidArgument):
+    except UnicodeDecodeError, InvalidArgument:
         raise binary_value(key) from None
 
 

@@ -12,8 +12,6 @@ Invariant: a web page cannot run commands. A browser's request starts with a req
 `{`.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Literal
 

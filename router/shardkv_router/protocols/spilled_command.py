@@ -1,7 +1,5 @@
 """`SpilledCommand`: the start of a Redis or JSON command that arrives slowly, in a file instead of in memory."""
 
-from __future__ import annotations
-
 from shardkv.platform.spill import SpillFile
 
 

@@ -1,7 +1,5 @@
 """Runs the steps of `shardkv.transactions` as those of a command."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import repeat
 from time import monotonic

@@ -14,8 +14,6 @@ Other operations have today's numbers and payloads. Nodes do not speak version 1
 addresses, and clients stay with the router.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from time import time_ns
 from typing import Annotated, Any

@@ -1,7 +1,5 @@
 """Tells the nodes which changes `follow` has stored, so that they can free them (F9 in follow.py)."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import socket

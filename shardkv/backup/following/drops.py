@@ -4,8 +4,6 @@ A drop takes no version, so versions cannot tell whether it came before a cut. T
 shard by a child with a higher one.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """`EndsRecord`: where the series of a location end, as `follow` records it. ../location/ends.py has the format."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection
 

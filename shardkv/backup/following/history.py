@@ -1,7 +1,5 @@
 """Lists and frees the history that the nodes keep for watches, such as those of a `follow` that has ended."""
 
-from __future__ import annotations
-
 import hashlib
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """What `follow` does besides storing moments: it resumes, starts and checks series, and notices new backups."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import ExitStack, suppress

@@ -3,8 +3,6 @@
 Invariant: the stored cursor is exactly behind the stored changes. Changes stay in memory until a write has succeeded.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection
 from contextlib import ExitStack, suppress

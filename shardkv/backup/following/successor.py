@@ -3,8 +3,6 @@
 Invariant: no failure of `SuccessorWatch` keeps a moment from being stored.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress

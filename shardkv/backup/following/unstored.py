@@ -7,8 +7,6 @@ Invariant: for each key, it has the last change up to the next mark, and the las
 because the mark after that is taken later than any of these events was read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import chain
 

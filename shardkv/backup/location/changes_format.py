@@ -34,8 +34,6 @@ covered by its `dropping`, or by its `drops` and those of earlier marks. A serie
 tests/shardkv/backup/golden has an example. Readers ignore unknown fields; any other change needs a new format number.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import re

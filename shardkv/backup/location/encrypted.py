@@ -7,8 +7,6 @@ Releases up to 0.4.0 do not know the marker. But they take a lock before they wr
 the marker is written, and again whenever a backup finds them free.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Iterable, Iterator

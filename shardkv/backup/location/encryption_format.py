@@ -27,8 +27,6 @@ and `sum` tells a damaged marker from a wrong key. Each object repeats the marke
 tests/shardkv/backup/golden has an example. Any change needs a new format number.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import os

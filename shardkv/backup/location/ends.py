@@ -14,8 +14,6 @@ Invariant: a record is written after the objects that it names, and `prune` keep
 long as it keeps the backup of its mark.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence

@@ -30,8 +30,6 @@ A table is identified by its store and name, never by size and CRC: each block e
 block out of the file's. Readers ignore unknown fields; any other change needs a new format number.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import time

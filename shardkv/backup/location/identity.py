@@ -5,8 +5,6 @@
 It is never encrypted or replaced. Only `host service` writes it, and a copy of the location has the same one.
 """
 
-from __future__ import annotations
-
 import os
 import re
 

@@ -3,8 +3,6 @@
 Invariant: no message or `repr` has a key, even one that was passed in place of a path.
 """
 
-from __future__ import annotations
-
 import codecs
 import os
 import re

@@ -1,7 +1,5 @@
 """A new location: signs that it is not where the operator meant it to be, and who owns it."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """`Objects`: where the files of backups are stored, and its form for a directory."""
 
-from __future__ import annotations
-
 import errno
 import os
 import time

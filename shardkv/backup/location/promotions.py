@@ -9,8 +9,6 @@ Only the first is ever replaced. So two promotions cannot hide each other, and n
 record is deleted: ../following/successor.py decides whether it still counts. Readers ignore unknown fields.
 """
 
-from __future__ import annotations
-
 import time
 from math import inf
 from typing import Annotated

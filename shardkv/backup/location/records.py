@@ -4,8 +4,6 @@ Invariant: whatever step a command is killed at, each table is in a manifest, or
 it. format.py lists the records.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 
 from shardkv.backup.location import format

@@ -1,7 +1,5 @@
 """`Repository`: the backups in a location, as of one listing of its objects."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re
@@ -186,7 +184,7 @@ class Repository:
                 yield chunk
             if digest.hexdigest() != file.sha256:
                 raise self._mismatch(file)
-        except (MissingObject, Outage):
+        except MissingObject, Outage:
             raise
         except StorageError as error:
             try:

@@ -1,7 +1,5 @@
 """`Bucket`: the objects of backups on an S3 server. Endpoint, region and keys come from the AWS_ variables."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import time

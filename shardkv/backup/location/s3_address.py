@@ -8,8 +8,6 @@ NAME is the name, or else the bucket, in capitals and with "_" for "-" and ".".
 Invariant: an address has no secret, so a cluster can store it and show it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import NamedTuple

@@ -9,8 +9,6 @@ renewals of a *side object*, whose name follows from its contents. Those exclude
 while the lease is far from expiring. Releases up to 0.9.0 see a lease that lasts for a day.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import socket

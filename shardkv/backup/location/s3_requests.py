@@ -3,8 +3,6 @@
 The retries are made here, because those of obstore cannot be interrupted, report nothing, and repeat hopeless requests.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import threading

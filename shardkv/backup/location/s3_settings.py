@@ -3,8 +3,6 @@
 A variable that obstore would ignore, or panic at, is passed on or refused by name. No message shows a secret.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Tries what backups need of an S3 server, with one small object. Servers that call themselves compatible lack some."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from contextlib import suppress

@@ -3,8 +3,6 @@
 Invariant: versions decide which objects a backup needs, never clocks. Times only select a mark.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence

@@ -4,8 +4,6 @@ are 1.2 million objects, which take half a gigabyte as a `StoredChanges`.
 Invariant: no function here lists the objects of a series before its newest usable backup, beyond one batch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 

@@ -4,8 +4,6 @@ Invariant: unless the operator names a backup or a time, a restore takes the new
 the choices, if that state would only bring back a loss, or if it would replace data and is later than the last backup.
 """
 
-from __future__ import annotations
-
 import itertools
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator

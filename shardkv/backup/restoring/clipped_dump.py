@@ -1,7 +1,5 @@
 """Takes the keys of dropped ranges out of the dump of a saved shard (F14). Pure."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Iterator, Sequence

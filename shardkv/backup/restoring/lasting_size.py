@@ -5,8 +5,6 @@ delete. Newer rows are in the levels above, and in the dump, which also has the 
 best, the rows that remain are the smallest of all these. The rows of one table count as equally large.
 """
 
-from __future__ import annotations
-
 import struct
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
@@ -52,7 +50,7 @@ def lasting_size(saved: SavedShard, dump: Iterable[bytes], now_ms: int) -> int:
             runs[level, "" if level else table.file_name].append(table)
     try:
         in_dump = [rows for frame in frames_of(dump) for rows in _rows_of_slice(frame, now_ms)] if runs else []
-    except (msgspec.MsgspecError, zstandard.ZstdError, struct.error, ValueError, RecursionError):
+    except msgspec.MsgspecError, zstandard.ZstdError, struct.error, ValueError, RecursionError:
         return 0  # the node will say what is wrong with it
 
     def size_of(run: list[SavedTable], level: int) -> int:

@@ -3,8 +3,6 @@
 A whole keyspace needs none of this: a backup has whole transactions, and workers notice that it was replaced.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import TYPE_CHECKING

@@ -6,8 +6,6 @@ one, and versions decide for each key. A delete leaves no version: a key that wa
 Invariant: no key gets an older value than it has. Each write requires the version that was compared.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import time

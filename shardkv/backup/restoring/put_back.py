@@ -6,8 +6,6 @@ writes, so the other keys, and all watches, continue undisturbed. It is not atom
 Invariant: nothing is written before all saved keys are read, and proven to be complete (scratch.py).
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections import Counter

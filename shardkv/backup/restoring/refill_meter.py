@@ -1,7 +1,5 @@
 """`RefillMeter`: how far the followers of restored shards have come."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 

@@ -4,8 +4,6 @@ The changes of each shard become further slices of its dump. They wait in a temp
 the order of time, and uploaded shard by shard. A drop clips the tables and the dump, and omits earlier changes (F14).
 """
 
-from __future__ import annotations
-
 import struct
 import tempfile
 import threading

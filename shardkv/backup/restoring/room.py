@@ -5,8 +5,6 @@ deleted, and with the followers placed wherever there is room. If it may fit onl
 One assumption remains, which lasting_size.py names. So the refusal says how to try anyway.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence

@@ -9,8 +9,6 @@ Invariant: its rows are used only if `prove`, after the last was read, has exclu
     someone wrote to it                         its `term_min` is above the term of every saved version
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from dataclasses import dataclass

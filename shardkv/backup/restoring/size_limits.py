@@ -1,7 +1,5 @@
 """Warns of a restore that takes a keyspace above its maximum size. The keyspace keeps that limit (Z4)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 

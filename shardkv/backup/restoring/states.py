@@ -1,7 +1,5 @@
 """`SavedStates`: the backups and moments in a location, by cluster and keyspace, as of one listing."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from contextlib import closing, suppress
 from dataclasses import dataclass

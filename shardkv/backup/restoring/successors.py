@@ -1,7 +1,5 @@
 """Warns if a restore brings back a cluster that another one has replaced, or takes the backup of a copy."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from shardkv.backup.location.changes_format import MarkedRole

@@ -4,8 +4,6 @@ A node serves an only copy without a lease, so one that has lost touch with the 
 Invariant: a restore succeeds only if every node that answers has stopped serving that data.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from contextlib import closing
 

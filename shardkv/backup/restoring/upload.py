@@ -1,7 +1,5 @@
 """Sends the shards of a backup to the nodes that await them."""
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, suppress

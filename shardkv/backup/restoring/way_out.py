@@ -1,7 +1,5 @@
 """What the operator can do about a restore that has failed or was interrupted."""
 
-from __future__ import annotations
-
 from shardkv.backup.location.format import BackupDamage
 from shardkv.errors import ShardKVError
 from shardkv.topology.remedies import Advice, Part, Step, advice, advice_of, advised

@@ -1,7 +1,5 @@
 """`shardkv backup`. backup_maintenance.py has the commands that work on a location."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 import click

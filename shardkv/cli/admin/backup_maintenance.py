@@ -1,7 +1,5 @@
 """`shardkv backup list`, `verify`, `prune` and `unlock`, which work on a location."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Callable
 from functools import partial

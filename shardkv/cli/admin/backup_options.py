@@ -1,7 +1,5 @@
 """The options that the commands for backups and standbys share."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from datetime import date

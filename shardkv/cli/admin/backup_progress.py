@@ -1,7 +1,5 @@
 """What the commands for backups and standbys print while they run, or wait for a lock."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress

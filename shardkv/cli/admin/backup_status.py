@@ -1,7 +1,5 @@
 """The lines of `shardkv cluster status` about backups."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from shardkv.control.status.stalled_follow import STALL_ADVICE, describe_stall, describe_unprotected

@@ -3,8 +3,6 @@
 Invariant: each command imports its modules when it runs. `up` starts the processes before it imports the client.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys

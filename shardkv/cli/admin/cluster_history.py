@@ -1,7 +1,5 @@
 """`shardkv cluster history` and `free-history`."""
 
-from __future__ import annotations
-
 import time
 from typing import TYPE_CHECKING
 

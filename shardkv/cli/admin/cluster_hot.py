@@ -1,7 +1,5 @@
 """`shardkv cluster hot`."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 import click

@@ -1,7 +1,5 @@
 """Commands of `shardkv cluster` that add and remove processes, balance and compact data, and change settings."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import shlex

@@ -1,7 +1,5 @@
 """`shardkv cluster set-replicas`."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import click

@@ -1,7 +1,5 @@
 """The output of `shardkv cluster status`: the processes from their launcher, and the cluster from its metadata."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """`shardkv cluster verify`."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import click

@@ -1,7 +1,5 @@
 """`shardkv host`: sets up the machines of a cluster."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import sys

@@ -1,7 +1,5 @@
 """`shardkv host rebuild-metadata`."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import click

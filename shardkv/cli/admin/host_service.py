@@ -1,7 +1,5 @@
 """`shardkv host service`."""
 
-from __future__ import annotations
-
 import shlex
 from typing import IO, TYPE_CHECKING, Any
 

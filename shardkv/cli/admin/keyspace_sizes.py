@@ -1,7 +1,5 @@
 """The maximum size of a keyspace on the command line: its options, its change, and its table in the status."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, TypeVar
 

@@ -3,8 +3,6 @@
 Invariant: without an explicit directory, they use ./shardkv-data only if all other commands would use that cluster too.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 
@@ -55,7 +53,7 @@ def is_default_cluster(router: str) -> bool:
 def _resolved(host: str) -> set[str]:
     try:
         return {str(found[4][0]) for found in socket.getaddrinfo(host, None)}
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return {host}
 
 

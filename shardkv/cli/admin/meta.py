@@ -1,7 +1,5 @@
 """`shardkv meta`: runs a single metadata process, for example with systemd, or rebuilds its store."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """`shardkv web` and `shardkv cluster slow`."""
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

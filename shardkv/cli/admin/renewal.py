@@ -1,7 +1,5 @@
 """`host secret`, `host renew-certificates` and `cluster renew-certificate`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`shardkv keyspace set`, and `wait`, `recover` and `forget-loss` of `shardkv cluster`."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 

@@ -1,7 +1,5 @@
 """What `shardkv backup restore` asks and prints. backup.py has its options."""
 
-from __future__ import annotations
-
 import functools
 import time
 from contextlib import AbstractContextManager, suppress

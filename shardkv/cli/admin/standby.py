@@ -1,7 +1,5 @@
 """`shardkv standby`."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext

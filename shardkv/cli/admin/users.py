@@ -1,7 +1,5 @@
 """`shardkv user`: users, their passwords and their rights."""
 
-from __future__ import annotations
-
 import sys
 from typing import TYPE_CHECKING
 

@@ -3,8 +3,6 @@
 Invariant: every operation is timed from the call until its result, and failed operations are counted separately.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math

@@ -4,8 +4,6 @@ Invariant: a round of figures counts only when both servers answered every reque
 to spare; else the ratio is missing and the reason is given.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

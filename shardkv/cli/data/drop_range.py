@@ -3,8 +3,6 @@
 Invariant: it drops nothing without a confirmation or --yes, and reads only a bounded number of keys before that.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 

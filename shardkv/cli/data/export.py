@@ -4,8 +4,6 @@ Invariants: a regular file changes only once the export is complete, and only it
 export does not replace a file that is not empty. Pipes and devices are written directly.
 """
 
-from __future__ import annotations
-
 import gzip
 import io
 import math

@@ -1,7 +1,5 @@
 """`shardkv export --format parquet`: chooses the snapshot and the processes for `Dataset.to_parquet`."""
 
-from __future__ import annotations
-
 import os
 import re
 import warnings

@@ -3,8 +3,6 @@
 Invariant: whatever refuses or ends it names --no-snapshot. An export never does without one by itself.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -40,7 +38,7 @@ def take_snapshot(db: Client[bytes], prefix: bytes | None, keep_s: float) -> Sna
 
     try:
         return patiently(attempt, advice=WITHOUT_SNAPSHOT)
-    except (AuthError, RouterUnavailable, UnknownKeyspace):  # a scan would fail too
+    except AuthError, RouterUnavailable, UnknownKeyspace:  # a scan would fail too
         raise
     except ShardKVError as error:
         error.hint = f"{error.hint} {WITHOUT_SNAPSHOT}".strip()

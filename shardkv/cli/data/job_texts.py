@@ -1,7 +1,5 @@
 """How `shardkv queue` shows jobs and dead letters: as fields of JSON, as a row of a table, and in full."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 

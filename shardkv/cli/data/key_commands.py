@@ -1,7 +1,5 @@
 """Commands for single keys: put, get, delete, pop, incr, batch, exists, ttl, expire and persist; and ping."""
 
-from __future__ import annotations
-
 import math
 import os
 import sys

@@ -4,8 +4,6 @@ Invariant: nothing that the command started outlives the lock, except with --kee
 that.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -10,8 +10,6 @@ Invariant: the guard exits only after the command and all its descendants have e
 the descendants of a command that ends while the lock is held.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

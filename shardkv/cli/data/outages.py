@@ -1,7 +1,5 @@
 """Lets the reads of an export outlast the outages that those of a partition do."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, TypeVar
 

@@ -4,8 +4,6 @@ On Linux, this process inherits the descendants whose parent ends, so none escap
 tree knows only the processes that it has seen while their parent lived.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """`shardkv queue work`: runs a program's handler for the jobs of the program's own queue objects."""
 
-from __future__ import annotations
-
 import logging
 import os
 import pkgutil

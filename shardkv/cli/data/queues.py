@@ -1,7 +1,5 @@
 """`shardkv queue`: list queues, put, inspect and cancel jobs, and handle dead letters."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 

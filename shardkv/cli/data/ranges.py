@@ -4,8 +4,6 @@ Invariant: delete-range deletes nothing without a confirmation or --yes. Without
 prefix.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

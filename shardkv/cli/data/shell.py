@@ -4,8 +4,6 @@ Invariants: an error or Ctrl-C ends the current command, not the shell. But pipe
 since its next lines would change the wrong keyspace. Its exit code is the highest one of all lines.
 """
 
-from __future__ import annotations
-
 import shlex
 import sys
 from collections.abc import Iterator

@@ -9,8 +9,6 @@ A key keeps the backslashes of its escapes even without quotes, so that one from
 If options come before `put`, only JSON stays as it is typed: scripts for 0.2.0 quote such a line as a command line.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shlex
@@ -126,5 +124,5 @@ def _closed_length(value: str) -> int:
     """Return the length of the JSON value or quoted string at the start of a text, or 0."""
     try:
         return json.JSONDecoder().raw_decode(value)[1]
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return quoted.end() if (quoted := STRING.match(value)) else 0

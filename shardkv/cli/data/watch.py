@@ -4,8 +4,6 @@ Invariant: the cursor file never gets ahead of the output, or of the last succes
 lines may be delivered again.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import os

@@ -3,8 +3,6 @@
 Invariants: no worker process outlives its command for long. The login goes only to the command's own processes.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

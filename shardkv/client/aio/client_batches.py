@@ -1,7 +1,5 @@
 """The methods of `AsyncClient` that read and write many keys in one call."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import Any, Literal, overload

@@ -1,7 +1,5 @@
 """The methods of `AsyncClient` that return tables, queues, logs and topics."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, cast
 

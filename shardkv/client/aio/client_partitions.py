@@ -1,7 +1,5 @@
 """The methods of `AsyncClient` that divide a range into partitions, and read one."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

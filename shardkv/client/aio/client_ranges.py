@@ -1,7 +1,5 @@
 """The methods of `AsyncClient` that scan, count and delete a range of keys."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterable
 from typing import Any, Literal, Unpack, overload
 

@@ -1,7 +1,5 @@
 """The methods of `AsyncClient` that start a watch."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import cast
 

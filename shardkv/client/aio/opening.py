@@ -1,7 +1,5 @@
 """Lets programs write `async with db.snapshot()` as well as `await db.snapshot()`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Generator
 from contextlib import AbstractAsyncContextManager
 from functools import wraps

@@ -5,8 +5,6 @@ many requests continues as long as they are answered; a write is retried only if
 `close` every use raises ClientClosed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence

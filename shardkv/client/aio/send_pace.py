@@ -1,7 +1,5 @@
 """`SendPace`: how many requests a client can send in one tick without holding up its event loop (O15)."""
 
-from __future__ import annotations
-
 from math import inf
 
 SENDING_S = 0.05

@@ -1,7 +1,5 @@
 """`AsyncSnapshot`: reads of one moment. `python -m tests.make_client` generates the blocking `Snapshot` from it."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial

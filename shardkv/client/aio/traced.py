@@ -5,8 +5,6 @@ their calls, and the copies that layers make of a client are traced too. A metho
 span for each request.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from functools import cache, wraps

@@ -3,8 +3,6 @@
 It has no task: it sends calls only while the program waits for events.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Generated from client/aio/client_batches.py by `python -m tests.make_client`: change that file."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, Literal, overload

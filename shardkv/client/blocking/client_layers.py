@@ -1,7 +1,5 @@
 """Generated from client/aio/client_layers.py by `python -m tests.make_client`: change that file."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """Generated from client/aio/client_partitions.py by `python -m tests.make_client`: change that file."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Generated from client/aio/client_watches.py by `python -m tests.make_client`: change that file."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import cast
 

@@ -5,8 +5,6 @@ late reply can never answer another request. An outcome reports reliably whether
 that the kernel did not take completely was not received.
 """
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Callable, Sequence
@@ -236,7 +234,7 @@ class BlockingConnection:
             start = len(body).to_bytes(HEADER_BYTES, "big") + body[:JOINED_BYTES_MAX]
             try:
                 sent = 0 if self._polls else (self._tls or self._sock).send(start)
-            except (BlockingIOError, TimeoutError):  # the kernel took nothing until the timeout
+            except BlockingIOError, TimeoutError:  # the kernel took nothing until the timeout
                 sent = 0
             while sent < size:
                 sent += self._send(_unsent(start, body, size - sent), deadline)
@@ -416,7 +414,7 @@ class BlockingConnection:
             return 0
         try:
             sent = (self._tls or self._sock).send(data)
-        except (BlockingIOError, TimeoutError):
+        except BlockingIOError, TimeoutError:
             self._on_socket_timeout(deadline, sending=True)
             return 0
         self._pinged = False
@@ -485,7 +483,7 @@ class BlockingConnection:
         try:
             if count is None:
                 count = (tls or self._sock).recv_into(self._inbox.room())
-        except (BlockingIOError, TimeoutError):
+        except BlockingIOError, TimeoutError:
             self._on_socket_timeout(deadline, sending=False)
             return
         if not count and tls is None:

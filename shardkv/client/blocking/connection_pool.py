@@ -11,8 +11,6 @@ the exception of a signal handler ends a call between two steps, its connection 
 more.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 import weakref

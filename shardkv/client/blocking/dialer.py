@@ -6,8 +6,6 @@ its own: see `shardkv.transport.overlap`.
 Invariant: of the connections that the attempts open, one is returned and all others are closed.
 """
 
-from __future__ import annotations
-
 import itertools
 import logging
 import random

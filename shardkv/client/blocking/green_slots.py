@@ -4,8 +4,6 @@ They cannot use a `SharedConnection`. Its event loop would be a green thread too
 their own running loop, a second client could not start one, and a forked child would keep reading the parent's replies.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 import time

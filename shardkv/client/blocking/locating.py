@@ -1,7 +1,5 @@
 """The clients of a process that runs tasks. They are shared, since a task is too short to connect and log in."""
 
-from __future__ import annotations
-
 import os
 import socket
 import time

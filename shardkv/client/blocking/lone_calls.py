@@ -5,8 +5,6 @@ If anything but a plain success comes back, the call is created afterwards, and 
 Invariant: ORDINARY is returned only if nothing was sent. All checks and errors are left to the usual code.
 """
 
-from __future__ import annotations
-
 from time import monotonic
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Generated from client/aio/runner.py by `python -m tests.make_client`: change that file."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NoReturn, Self, cast

@@ -8,8 +8,6 @@ Invariants: calls are changed only in their own thread. The background thread en
 collected. A forked child starts its own.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 import weakref

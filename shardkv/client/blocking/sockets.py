@@ -1,7 +1,5 @@
 """The socket of a blocking connection: opening it, with or without TLS, and its receive buffer."""
 
-from __future__ import annotations
-
 import socket
 import struct
 import time

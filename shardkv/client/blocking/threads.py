@@ -3,8 +3,6 @@
 They avoid `threading`, which takes locks: a signal handler may call the client at any point.
 """
 
-from __future__ import annotations
-
 import _thread
 from collections import deque
 from collections.abc import Callable

@@ -4,8 +4,6 @@ Invariants: `send` and `recv_into` wait at most once. Data counts as sent exactl
 so callers still know which requests may have arrived.
 """
 
-from __future__ import annotations
-
 import socket
 import ssl
 import time

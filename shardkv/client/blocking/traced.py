@@ -1,7 +1,5 @@
 """Generated from client/aio/traced.py by `python -m tests.make_client`: change that file."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from functools import cache, wraps

@@ -6,8 +6,6 @@ Invariant: only the reader uses the connection, except while it sleeps on it. Th
 calls, whose answers wake the reader. `_lock` guards that handover.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import time

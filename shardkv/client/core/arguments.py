@@ -4,8 +4,6 @@ Invariant: an argument of the wrong type raises InvalidArgument with a message t
 packs single keys and values, and `shardkv.wire.checks` checks their lengths.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable
 from functools import wraps
@@ -38,7 +36,7 @@ def to_column(values: Iterable[Text], what: str) -> list[bytes]:
     if items and type(items[0]) is str:
         try:
             return list(map(str.encode, cast(list[str], items)))
-        except (TypeError, UnicodeEncodeError):
+        except TypeError, UnicodeEncodeError:
             pass  # not all are valid str: convert them one by one, so that the error names the wrong one
     return pack_texts(items, what)
 
@@ -69,7 +67,7 @@ def to_addresses(addresses: str | Iterable[str] | None) -> list[Address]:
     try:
         texts = addresses.split(",") if isinstance(addresses, str) else list(addresses)
         found = [parse_address(text) for text in texts]
-    except (TypeError, AttributeError):
+    except TypeError, AttributeError:
         raise InvalidArgument(
             "Router addresses must be a string such as 127.0.0.1:7400, or a list of strings."
         ) from None
@@ -157,7 +155,7 @@ def listener_in(data_dir: str | Path) -> tuple[str | None, int] | None:
         port = msgspec.json.decode(path.read_bytes(), type=_ClusterFile).port
         path = run / "processes.json"
         bind = msgspec.json.decode(path.read_bytes(), type=_ProcessesFile).bind if path.exists() else None
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     except (OSError, ValueError) as error:  # msgspec's errors are ValueErrors, too
         raise StorageError(

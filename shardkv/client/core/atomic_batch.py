@@ -6,8 +6,6 @@ Without routes, a large batch starts as a transaction, so that it is not sent tw
 Invariant: the transaction starts only when no copy of the plain write was applied, or can still be.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from shardkv.client.core.calls import WriteCall

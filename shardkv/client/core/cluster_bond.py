@@ -15,8 +15,6 @@ Invariants: a refused router gets neither a login nor a request. All connections
 requests use none that leads to a cluster in `left`.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Iterable, Mapping

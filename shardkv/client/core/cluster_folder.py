@@ -4,8 +4,6 @@ It reads only what the clusters of all releases store, and does so for each conn
 been created there.
 """
 
-from __future__ import annotations
-
 import shlex
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What the connections of both clients share: the deadline of a request, and the errors of a failed connect."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Sequence
 

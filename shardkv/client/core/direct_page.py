@@ -6,8 +6,6 @@ Invariant: the outcome is a page only if every node answered for exactly its sha
 and the call treats it as it would that of a single node.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from shardkv.client.core.calls import PageCall, call_frame

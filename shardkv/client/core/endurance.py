@@ -3,8 +3,6 @@
 The calls themselves are retried, so a scan keeps its place, and a write its id. Other failures still end a call.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import inf
 

@@ -1,7 +1,5 @@
 """The rows that a client's calls write, for `shardkv.transactions.inner_writes`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import repeat
 

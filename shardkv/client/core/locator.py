@@ -3,8 +3,6 @@
 Invariant: its pickle has no login and no secret.
 """
 
-from __future__ import annotations
-
 import socket
 from dataclasses import dataclass, field
 from typing import Any

@@ -4,8 +4,6 @@ A queue only makes a lock fair. So after a failure, as with servers of 0.3.0 or 
 locks without asking for a while, and they depend on nothing but their keys.
 """
 
-from __future__ import annotations
-
 from shardkv.client.core.calls import ClientCall
 from shardkv.wire.lock_turns import LockTurn
 from shardkv.wire.messages import Op, decode_any

@@ -1,7 +1,5 @@
 """What a connection returns for a request: the reply, an error, or `ConnectionLost`."""
 
-from __future__ import annotations
-
 from typing import TypeAlias
 
 import msgspec

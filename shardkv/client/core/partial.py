@@ -1,7 +1,5 @@
 """Partial results, with the shards that are missing from them, the affected key ranges, and the reasons."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Self, TypeVar

@@ -4,8 +4,6 @@ Invariants: a partition is an interval of keys and, in a hash keyspace, of token
 its keys. It holds no position, and reading it closes nothing, so a task can read it again.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

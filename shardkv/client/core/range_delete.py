@@ -1,7 +1,5 @@
 """The call of a `delete_range`: its steps, their retries, and the count of deleted keys."""
 
-from __future__ import annotations
-
 import os
 
 from shardkv.client.core.calls import CallState, ClientCall

@@ -16,8 +16,6 @@ Cursors are opaque to users: the first number of the body is a format version, w
 cursor never expires, because restarts and shard moves do not affect its range and direction.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Iterator

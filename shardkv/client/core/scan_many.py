@@ -5,8 +5,6 @@ Servers up to 0.6.0 refuse SCAN_MANY. The ranges are then read with an ordinary 
 Invariant: every answer shrinks or finishes the first unread range, so the call always ends.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice

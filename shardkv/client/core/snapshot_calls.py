@@ -1,7 +1,5 @@
 """The calls of a snapshot, without I/O. Its reads are the client's ordinary ones, each in an envelope that names it."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from typing import Any

@@ -5,8 +5,6 @@ Only a client with `tracing` imports this file.
 Invariant: keys and values appear only on request. That includes the messages of errors, which can quote both.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, KeysView, Mapping, Sequence, ValuesView
 from contextlib import contextmanager
 from contextvars import ContextVar, Token

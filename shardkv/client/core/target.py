@@ -6,8 +6,6 @@ Invariant: no message repeats any part of an invalid URL but the name of an opti
 password anywhere in it.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from dataclasses import replace
@@ -208,7 +206,7 @@ def to_password(password: str) -> bytes:
     """Encode a password. Raises InvalidArgument."""
     try:
         encoded = password.encode(errors="surrogateescape")
-    except (AttributeError, UnicodeError):
+    except AttributeError, UnicodeError:
         raise InvalidArgument("A password must be a string of valid characters.") from None
     if len(encoded) > PASSWORD_BYTES_MAX:
         raise InvalidArgument(f"A password can have at most {PASSWORD_BYTES_MAX} bytes.")

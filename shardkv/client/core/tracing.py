@@ -1,7 +1,5 @@
 """What every client knows of tracing: its argument, and where to report events. It imports no OpenTelemetry."""
 
-from __future__ import annotations
-
 from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.layers.traced_call import TRACED_CALL
 

@@ -3,8 +3,6 @@
 Invariant: a TransactionConflict ends a call. Only a new attempt can overcome it.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 

@@ -3,8 +3,6 @@
 Invariant: no message repeats a part of the URL, except a word that is shaped like an option's name; see target.py.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Any
@@ -82,6 +80,6 @@ def parse_options(query: str) -> dict[str, Any]:
         parse, accepted = URL_OPTIONS[name]
         try:
             options[name] = parse(unquote(value, errors="surrogateescape"))
-        except (ValueError, KeyError, InvalidArgument):
+        except ValueError, KeyError, InvalidArgument:
             raise InvalidArgument(f"The option {name} of the URL must be {accepted}.") from None
     return options

@@ -7,8 +7,6 @@ watch, not its memory.
 Invariant: the cursor is right after the last event that was taken, whatever has arrived since (W8).
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Callable, Iterable

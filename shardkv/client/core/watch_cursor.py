@@ -3,8 +3,6 @@
 cursor = as for scans, with the body [2, cluster id, keyspace, start, stop, keep_ms, `ready` is due, parts, reader]
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from shardkv.client.core.scan import unpack_cursor

@@ -7,8 +7,6 @@ only once the new watch has started: a program that then reloads its state misse
 does not grow with the number of watches.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from math import inf
 from typing import Any

@@ -1,7 +1,5 @@
 """`WatchState`: what `Watch` and `AsyncWatch` have in common."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from shardkv.client.core.partial import Missing

@@ -1,7 +1,5 @@
 """`Dataset`: partitions with a schema."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """`ColumnDoubts`: notices columns that have no value in any row, and floats that have lost digits."""
 
-from __future__ import annotations
-
 import inspect
 import warnings
 from collections.abc import Iterable, Iterator
@@ -73,5 +71,5 @@ def _loses_digits(text: str) -> bool:
         exact = Decimal(text)
         digits = len(exact.as_tuple().digits)
         return digits > 15 and exact not in (Decimal(repr(float(text))), Decimal(f"{float(text):.{digits - 1}e}"))
-    except (ValueError, ArithmeticError):  # null, or a text that stands for it
+    except ValueError, ArithmeticError:  # null, or a text that stands for it
         return False

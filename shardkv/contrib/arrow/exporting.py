@@ -5,8 +5,6 @@ uses the partitions of its plan, since new ones would have other bounds. The pla
 direct a login elsewhere. No finished part is deleted without the caller's consent.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import os

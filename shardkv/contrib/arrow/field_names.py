@@ -1,7 +1,5 @@
 """`FieldNames`: finds the field of a column as --key does: `id` also as `ID`, and `device.id` inside `device`."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import NamedTuple
 

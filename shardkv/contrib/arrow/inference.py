@@ -3,8 +3,6 @@
 Invariant: each sampled value fits its column exactly. A text never becomes a number, so 007 stays as it is.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import re

@@ -4,8 +4,6 @@ Invariants: a value that does not fit raises an error with its key, and never be
 row only to find that key, for UUIDs, times of day and durations, for other spellings, and for the records of a table.
 """
 
-from __future__ import annotations
-
 import re
 import time
 import typing
@@ -249,7 +247,7 @@ def refuse_msgpack(key: bytes, value: bytes) -> None:
     """Raise InvalidArgument if a value that is not JSON is a record of the codec "msgpack"."""
     try:
         msgspec.msgpack.decode(value, type=dict)
-    except (ValueError, TypeError, RecursionError, msgspec.DecodeError):
+    except ValueError, TypeError, RecursionError, msgspec.DecodeError:
         return
     raise InvalidArgument(
         f"The row with the key {key[:200]!r} holds MessagePack, but columns are read only from JSON.",

@@ -1,7 +1,5 @@
 """The JSON values from which a type is inferred. A later value must be of the same kind. Pure."""
 
-from __future__ import annotations
-
 import re
 from typing import Annotated, Any, Literal
 

@@ -1,7 +1,5 @@
 """The names of types, for a `Dataset` and for `export --schema`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any

@@ -4,8 +4,6 @@ Arrow's scanner, which DuckDB 1.5 uses, reads ahead in its own threads, even aft
 is in Python when that shuts down, the process aborts or hangs.
 """
 
-from __future__ import annotations
-
 import atexit
 import threading
 import time

@@ -1,7 +1,5 @@
 """The columns of a table: from its record type or, for a command, from its stored definition."""
 
-from __future__ import annotations
-
 import re
 import typing
 from collections.abc import Callable

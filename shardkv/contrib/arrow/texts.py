@@ -3,8 +3,6 @@
 Invariant: nothing ambiguous is read, such as 1,5 or 01/02/2026. Functions raise ValueError.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from typing import Any

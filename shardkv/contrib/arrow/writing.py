@@ -1,7 +1,5 @@
 """`write_arrow`: stores the rows of a DataFrame."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 

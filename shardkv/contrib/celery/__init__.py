@@ -14,8 +14,6 @@ result_values.py   results of any size
 Every program that uses kombu imports this file through `plugin.py`, so it imports nothing at its top.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 __all__ = ["register"]

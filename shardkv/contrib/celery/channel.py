@@ -6,8 +6,6 @@ from the moment it is taken until it is acknowledged or rejected, or its channel
 Invariant: a forked child never settles or deletes what its parent consumes.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import threading
@@ -396,6 +394,6 @@ def _delay_s(message: Envelope) -> float:
     """Return the seconds until a task's ETA. Like Celery's workers, this takes a time without a zone as UTC."""
     try:
         eta = datetime.fromisoformat(message["headers"]["eta"])
-    except (KeyError, TypeError, ValueError):
+    except KeyError, TypeError, ValueError:
         return 0.0  # the worker reports an invalid one
     return max(eta.replace(tzinfo=eta.tzinfo or UTC).timestamp() - time.time(), 0.0)

@@ -18,8 +18,6 @@ Invariants: a task that runs twice counts once, so the body never starts early. 
 after a task has returned.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from urllib.parse import quote

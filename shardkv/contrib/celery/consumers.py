@@ -6,8 +6,6 @@ connection, and with it the leases of its tasks. Only the thread that drains the
 Invariant: every job that was taken is in the inbox, among a channel's unacknowledged messages, or with the settler.
 """
 
-from __future__ import annotations
-
 import logging
 import socket
 import threading
@@ -106,7 +104,7 @@ class Inbox:
             self._reader.settimeout(left_s)
             try:
                 self._reader.recv(4096)
-            except (TimeoutError, BlockingIOError):
+            except TimeoutError, BlockingIOError:
                 return False
 
     def deliver_all(self) -> None:
@@ -420,7 +418,7 @@ class MailboxReader:
             try:
                 with storage_as_outage():
                     self._read()
-            except (CursorExpired, ClientClosed):
+            except CursorExpired, ClientClosed:
                 continue  # the next watch starts with the stored messages
             except OUTAGES as error:
                 pause_after(error, "listen")

@@ -1,7 +1,5 @@
 """`DeclaredQueue`: the answer to `queue_declare`, which counts the messages only if they are asked for."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import cached_property
 from typing import Any, Self

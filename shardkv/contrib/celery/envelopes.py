@@ -10,8 +10,6 @@ A message that is too large for one value is stored in parts (see `parts.py`), a
 A worker of 0.4.0 makes a dead letter of such a reference.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 _MARK = b'{"shardkv":2,'

@@ -11,8 +11,6 @@ listener, and that it watches together with the topic. It leaves those messages 
 Invariant: a listener gets no message from before its first binding, and shares none with another of the same name.
 """
 
-from __future__ import annotations
-
 import logging
 import secrets
 import threading

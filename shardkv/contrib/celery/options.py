@@ -3,8 +3,6 @@
 0.4.0 accepted any option, so one that has no effect cannot be refused.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from functools import cache

@@ -1,7 +1,5 @@
 """What the broker does while the cluster is unavailable: workers wait, and other publishers fail soon."""
 
-from __future__ import annotations
-
 import logging
 import math
 import time

@@ -12,8 +12,6 @@ The job of such a task has ID as its unique key. The commit that puts it also de
 Invariant: the parts of a task are deleted only on that proof. They have no TTL, since a task may wait for any time.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable, Iterable
 from typing import Any

@@ -8,8 +8,6 @@ Invariant: it only adds two aliases, imports neither Celery nor a client, and ra
 first shardkv URL.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from shardkv.contrib.celery import _SCHEMES, _TRANSPORT, register

@@ -1,7 +1,5 @@
 """Stores a message in the task queues, mailboxes and topics that its exchange and routing key select."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple

@@ -6,8 +6,6 @@ their waiting, delayed and retried tasks, and those of publishers that are not u
 Invariant: it never runs a marked message from there, which is of an upgraded site without a prefix.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 INHERITED_FIRST_EVERY_S = 1.0

@@ -3,8 +3,6 @@
 None is refused, because programs of 0.4.0 could pass them all.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from dataclasses import dataclass

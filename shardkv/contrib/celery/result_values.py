@@ -9,8 +9,6 @@ Invariants: a key gets its list only while all the pieces exist, and the same co
 those of a writer that has died. Pieces expire just after their list.
 """
 
-from __future__ import annotations
-
 import logging
 import secrets
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 Invariant: a stored SUCCESS is never replaced, even by a second run of the task at the same moment.
 """
 
-from __future__ import annotations
-
 import itertools
 import logging
 import math

@@ -14,8 +14,6 @@ Format 1, of 0.4.0, ignores `global_keyprefix`, and its bindings end after the f
 can read each other's bindings. A program with a prefix *inherits* what those of format 1 have stored without it.
 """
 
-from __future__ import annotations
-
 import logging
 import secrets
 import time

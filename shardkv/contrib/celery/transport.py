@@ -1,7 +1,5 @@
 """Celery's broker: a kombu transport on shardkv queues and topics. It holds what the channels of a connection share."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from contextlib import suppress

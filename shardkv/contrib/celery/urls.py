@@ -1,7 +1,5 @@
 """The password in a shardkv URL, which Celery must not print. Its own parser rejects URLs with several routers."""
 
-from __future__ import annotations
-
 from functools import cache
 from typing import Any
 from urllib.parse import unquote

@@ -5,8 +5,6 @@ delivery carries a *receipt*, with which the process that runs the task deletes 
 own acknowledgement follows as usual, and is needed for a task that never starts.
 """
 
-from __future__ import annotations
-
 from functools import cache, partial
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet

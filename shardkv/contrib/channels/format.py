@@ -14,8 +14,6 @@ Only one process reads a channel with a `!`, so its messages need not be rows th
 group is one write for each process, however many members that has.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec
@@ -100,7 +98,7 @@ def decode_envelope(data: Any) -> ChannelEnvelope:
         envelope = _decode_envelope(data)
         if envelope.format == FORMAT:
             return envelope
-    except (ValueError, TypeError, RecursionError):
+    except ValueError, TypeError, RecursionError:
         pass
     raise UnsupportedFormat(
         f"A message of the channel layer is not in format {FORMAT}.",

@@ -1,7 +1,5 @@
 """`ShardKVChannelLayer`: checks the arguments of Channels' calls, and passes them to its station."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

@@ -4,8 +4,6 @@ Invariant: a message leaves its mailbox only in the caller's own step, and never
 cannot lose it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

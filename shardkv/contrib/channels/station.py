@@ -5,8 +5,6 @@ each would connect and log in every time, and no subscription could outlive its 
 own. Its coroutines run there, through `run`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import logging

@@ -1,7 +1,5 @@
 """Django's interface of a task backend: it enqueues tasks, and reads their results."""
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Iterator

@@ -9,8 +9,6 @@ Both are JSON. The job has all that a worker needs, so the second key can always
 purged leaves nothing behind.
 """
 
-from __future__ import annotations
-
 import json
 from datetime import datetime
 from typing import Any, Literal

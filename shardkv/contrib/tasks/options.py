@@ -1,7 +1,5 @@
 """The OPTIONS of a backend in the setting TASKS."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ An exception of the task is an outcome. Any other failure, such as a task that t
 a dead letter, which an operator can retry.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import secrets

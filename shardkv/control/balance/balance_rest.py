@@ -4,8 +4,6 @@ A full disk does not count, and neither do the replicas that fall behind on it: 
 These moves also continue in a degraded cluster, between the nodes that are fit for them.
 """
 
-from __future__ import annotations
-
 from shardkv.control.shards.node_report import NodeReport
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.state.links import broken_links

@@ -5,8 +5,6 @@ gives way to the jobs of an operator. The balancer only remembers since when a c
 decides the same, a little later.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from msgspec.structs import replace

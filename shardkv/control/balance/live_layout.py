@@ -3,8 +3,6 @@
 Invariant: it is only a cache. Where a shard is, is current; its size and load can be a few steps old.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from itertools import islice
 

@@ -4,8 +4,6 @@ A token only counts if it divides both the older and the newer half of the sampl
 the past, but all further requests would go to one side of it.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Sequence

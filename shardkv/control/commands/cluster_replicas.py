@@ -3,8 +3,6 @@
 Invariant: once the number is set, each keyspace is either named in the reply, has that number, or is created with it.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec.structs import replace

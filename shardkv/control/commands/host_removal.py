@@ -3,8 +3,6 @@
 Invariant: no job is created before all of these nodes are draining. So no copy moves to a node that leaves next.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from shardkv.control.planning.planner import after_moves, plan_drain

@@ -4,8 +4,6 @@ Invariant: every version from before a loss is in a term below the loss's, and e
 which backups, moments and keys are from before it, whatever the clocks say.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec.structs import replace

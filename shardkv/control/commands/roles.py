@@ -3,8 +3,6 @@
 Invariant: a role replaces only the one that its sender has seen.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec.structs import replace

@@ -3,8 +3,6 @@
 Invariant: a keyspace evicts only if a command has named eviction or a cache, and none has taken that back since.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from shardkv.control.planning.placement import outdated_processes, upgrade_hint

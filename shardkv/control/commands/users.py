@@ -1,7 +1,5 @@
 """The admin commands that change users. Clients send hashes, so no password reaches the metadata."""
 
-from __future__ import annotations
-
 import msgspec
 from msgspec.structs import replace
 

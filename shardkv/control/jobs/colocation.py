@@ -1,7 +1,5 @@
 """Brings two shards to the same nodes and the same primary, as their merge requires."""
 
-from __future__ import annotations
-
 from shardkv.control.planning.spread import Spread
 from shardkv.control.shards.replicas import copies_of
 from shardkv.control.state.cluster_state import ClusterState

@@ -3,8 +3,6 @@
 Invariant: the job ends only when it has no change in progress, so it deletes no key that is written after its end.
 """
 
-from __future__ import annotations
-
 from shardkv.control.jobs.job_txn import JobTxn
 from shardkv.control.jobs.job_waits import waiting_behind
 from shardkv.control.planning.placement import outdated_processes, upgrade_hint

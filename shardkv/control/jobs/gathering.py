@@ -8,8 +8,6 @@ Invariants: the decision and the required calm are stored, so a new controller c
 monotonic.
 """
 
-from __future__ import annotations
-
 import logging
 
 from shardkv.control.shards.meta_txn import MetaTxnBuilder

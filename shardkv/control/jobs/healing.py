@@ -4,8 +4,6 @@ While gathering.py says so, it gathers the primaries instead.
 The nodes fail over and catch up by themselves. Nothing here is needed to keep a shard available.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field

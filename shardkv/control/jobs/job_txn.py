@@ -1,7 +1,5 @@
 """`JobTxn`: what all kinds of jobs do in a step. It updates the job, and starts changes within the limits."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Why a job waits, if none of its own steps has said so: for another job, a handover, or a shard that is not served."""
 
-from __future__ import annotations
-
 from shardkv.control.recovery.doubts import doubt_advice
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.topology.documents import JobDocument, ShardDocument

@@ -6,8 +6,6 @@ to each other. So the nodes keep their copies, and a follower that reaches both 
 Invariant: it only requests handovers and aborts changes, which are safe at any time.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection
 

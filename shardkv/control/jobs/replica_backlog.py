@@ -3,8 +3,6 @@
 Invariant: it is only a cache, which spares each step a look at all shards. A new one gives the same shards.
 """
 
-from __future__ import annotations
-
 from itertools import chain, islice
 
 from shardkv.control.jobs.replica_count import is_complete, layout_of

@@ -4,8 +4,6 @@ Invariant: the job stores no plan. What remains to be done follows from the shar
 happen in between.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 from msgspec.structs import replace

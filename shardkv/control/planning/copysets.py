@@ -4,8 +4,6 @@ A node exchanges heartbeats with each of its peers, a scan asks them, and one th
 copies go to existing copysets where they can, and a rebalance keeps the number of peers within a limit.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping

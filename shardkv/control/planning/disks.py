@@ -3,8 +3,6 @@
 All sizes here are bytes on disk, after compression.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from statistics import median

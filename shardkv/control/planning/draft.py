@@ -4,8 +4,6 @@ Invariant: a shard is planned at most once, which may take a move for each of it
 more crowded, or goes to a node without room.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Collection, Iterator

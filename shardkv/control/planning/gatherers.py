@@ -5,8 +5,6 @@ Invariant: a choice that still meets every copyset gives way only to a strictly 
 end, and a node that returns from a restart gets no primaries without a reason.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from itertools import chain

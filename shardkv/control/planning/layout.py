@@ -7,8 +7,6 @@
 5. Few peers. They decide among the nodes that are not above their share.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from math import inf

@@ -4,8 +4,6 @@ Invariant: the node that gets load ends clearly less busy than the one that give
 and noise in the load does not reverse them.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from heapq import nsmallest

@@ -1,7 +1,5 @@
 """The moves that bring each node within its limit of peers: shards leave their copysets for those of the backbone."""
 
-from __future__ import annotations
-
 from shardkv.control.planning.copysets import Copyset
 from shardkv.control.planning.disks import AMPLE
 from shardkv.control.planning.draft import GOAL_MOVES_MAX, PlanDraft

@@ -1,7 +1,5 @@
 """Where the replicas of new shards go, and whether a cluster can have replicas at all."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence

@@ -6,8 +6,6 @@ Invariants: a balanced cluster gets an empty plan. Balancing never gathers the r
 on fewer hosts. No move goes to a node without room.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 

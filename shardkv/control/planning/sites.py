@@ -1,7 +1,5 @@
 """`NodeSite`: what placement knows about a node. Everything in it is optional, since 0.3.0 reports little of it."""
 
-from __future__ import annotations
-
 import msgspec
 
 from shardkv.control.shards.node_report import NodeReport

@@ -3,8 +3,6 @@
 Invariant: a move leaves its targets emptier than its fullest source was, so these moves come to an end.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain, filterfalse, islice

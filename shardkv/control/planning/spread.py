@@ -1,7 +1,5 @@
 """`Spread`: how well a set of copies is spread over zones and hosts, and each node's fair share under that rule."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import combinations
 

@@ -1,7 +1,5 @@
 """The moves that come before any balance: out of a crowded zone or host, and off a disk that is nearly full."""
 
-from __future__ import annotations
-
 from shardkv.control.planning.disks import LOW, RELIEVED, PlannedDisk
 from shardkv.control.planning.draft import GOAL_MOVES_MAX, PlanDraft
 from shardkv.control.planning.layout import ShardLoad

@@ -1,7 +1,5 @@
 """Shards in doubt in a running cluster: the controller ends the doubt once enough nodes have reported their copies."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 

@@ -9,8 +9,6 @@ served since that node's history. Shards that belong together are replaced toget
 exactly once.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 

@@ -4,8 +4,6 @@ Invariant: a shard changes only if the operator named every member of its ISR, a
 For a shard in doubt, these are all nodes that may have had its latest writes. survivors.py chooses the copy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any, Literal
 

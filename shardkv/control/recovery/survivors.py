@@ -7,8 +7,6 @@ Invariant: a doubt ends only on proof that the chosen copy has every acknowledge
 operator has given up every copy that could have more (`after_loss`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Literal
 

@@ -7,8 +7,6 @@ Invariant: the transaction that grants a term records it in the counter, which i
 counter and the registrations bound every version that a node has issued, also after that node is lost.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 

@@ -8,8 +8,6 @@ Invariant: the transaction that removes the last mention of a shard *retires* it
 without heirs goes if its id is retired. If the topology just does not know it, it stays.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace

@@ -5,8 +5,6 @@ once, even if it is sent twice, too late, or by two controllers. If its outcome 
 it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 import msgspec

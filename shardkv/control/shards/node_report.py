@@ -1,7 +1,5 @@
 """What a node reports about its shards and changes, as part of its status."""
 
-from __future__ import annotations
-
 import msgspec
 
 from shardkv.metrics import Latency, Pressure

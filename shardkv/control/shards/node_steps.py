@@ -15,8 +15,6 @@ label, either with a new tablet or in place of a staging's label.
     b"7/c0ffee@812"    a staging: shard 7 for change c0ffee, created at topology revision 812
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
 

@@ -9,8 +9,6 @@ The rules are in REPLICATION.md, beside the node's replication code. Invariants:
 `check_members` asserts them for every document that a transaction replaces.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 
 from msgspec.structs import replace

@@ -5,8 +5,6 @@ number of the next `rebalance`, so a rebalance releases all of them by raising o
 Invariant: all of this is derived from the store, so it outlasts a change of the controller.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from shardkv.topology.documents import REBALANCE_COUNTER, JobDocument, PlannedMove, ShardDocument

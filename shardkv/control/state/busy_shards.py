@@ -1,7 +1,5 @@
 """The shards that keep a node busy. One node has one core for its requests, however cheap or dear each key is."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 

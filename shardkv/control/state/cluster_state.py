@@ -6,8 +6,6 @@ Invariant: reservations only grow within a tick, so two jobs never start changes
 number of changes per node.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field

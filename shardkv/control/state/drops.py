@@ -3,8 +3,6 @@
 SHARD_CHANGES.md has the rules D1 to D12. Such a job has the kind `split`, since older clients reject new kinds.
 """
 
-from __future__ import annotations
-
 from shardkv.control.planning.placement import outdated_processes, upgrade_hint
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.control.state.job_documents import ENDED, new_job, next_job_id

@@ -4,8 +4,6 @@ Invariant: a feature that is enabled stays so. From then on the process talks to
 (`Identity.required_features`): an earlier primary would ignore locks, and write without recording its changes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from shardkv.control.planning.placement import outdated_processes, upgrade_hint

@@ -1,7 +1,5 @@
 """Whether the primaries are gathered now. ../jobs/gathering.py decides that, and stores it."""
 
-from __future__ import annotations
-
 from shardkv.topology.view import Topology
 from shardkv.wire.features import GATHERING
 

@@ -8,8 +8,6 @@ Invariants: a finished job never changes again; it is only deleted at some point
 compares the job's document, so a paused or cancelled job cannot start any.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections.abc import Collection, Iterable, Sequence

@@ -4,8 +4,6 @@ Invariant: a keyspace is only listed while all of its shards exist. Every transa
 so one that arrives late, after shards were split, merged or dropped, changes nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from itertools import islice
 from typing import Literal

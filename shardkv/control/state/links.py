@@ -4,8 +4,6 @@ One node cannot tell a broken link from a dead peer. A third node can: it reache
 arrive at different times, so each says for how long it has held, and only their overlap counts.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """The replicas in the status of a cluster: which are in sync, who is behind, and what the operator can do."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The sizes at which shards are split and merged now. `shardkv.sizing` has the reasons."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The remedy for replicas that share a zone or a host. A rebalance only separates them where a node has room."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 

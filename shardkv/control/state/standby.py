@@ -1,7 +1,5 @@
 """How a router, a backup and the status read the summary of a standby (Y4 of shardkv/standby/STANDBY.md). Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import msgspec

@@ -1,7 +1,5 @@
 """One advice for a machine whose nodes have all stopped answering, in place of one for each of its processes. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple
 

@@ -1,7 +1,5 @@
 """The advice in the status of a cluster: each problem, with what to do about it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """What the status says about automatic balance: where it cannot help, is not turned on, or rests."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 

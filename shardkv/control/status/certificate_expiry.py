@@ -1,7 +1,5 @@
 """The warnings about certificates that are about to expire, or that could not be replaced."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from shardkv.topology.view import Topology

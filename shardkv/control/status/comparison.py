@@ -1,7 +1,5 @@
 """What `cluster verify` asks the primary of a shard, and what it learns."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Literal
 

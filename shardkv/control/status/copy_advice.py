@@ -1,7 +1,5 @@
 """Advice about copies that the cluster does not rely on: their disk is full or slow, or they may lack writes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from shardkv.control.shards.node_report import NodeReport

@@ -1,7 +1,5 @@
 """Names each copy of a shard in which its node has found damage, and says how to replace it."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Builds the results of status.py from the topology and the reports of the nodes. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """Warns of disks that are filling up, while they still take writes."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 from shardkv.control.shards.node_report import NodeReport

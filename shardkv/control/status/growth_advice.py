@@ -1,7 +1,5 @@
 """Advice for a cluster that is older than growing shards, once it is large enough to gain from them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from shardkv.control.balance.balance_rest import is_upgrading

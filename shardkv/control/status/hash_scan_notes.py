@@ -3,8 +3,6 @@
 That is a choice of layout and no fault, so it gets only a note.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """The result of `cluster hot`: the hottest keys and prefixes in a sample. Pure."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from heapq import nlargest

@@ -4,8 +4,6 @@ A job counts keys and values before compression, as its plan does. Nodes report 
 compressed. So a shard counts by the share of its transfer that is done, and the time left allows for that ratio.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from shardkv.control.planning.planner import ASSUMED_BYTES_S

@@ -1,7 +1,5 @@
 """The part of the status that is about keyspaces with a maximum size. Pure."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from shardkv.control.state.cluster_state import ClusterState

@@ -1,7 +1,5 @@
 """Advice about broken links. The nodes at both ends run and have their data, so it never suggests a loss."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Names what keeps the replication log of a node long."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Advice about whole machines: the replacement of one that `host up` has set up, and an unfinished upgrade."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING

@@ -4,8 +4,6 @@ A node is on the machine that its `--host` names, since placement goes by that. 
 can have several, and several machines can be behind one.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence

@@ -7,8 +7,6 @@ Invariants: "survived" rests only on copies and processes that work now. On a cl
 with the step `wait` only if the cluster will remove its cause without an operator.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator
 from typing import TYPE_CHECKING, NamedTuple

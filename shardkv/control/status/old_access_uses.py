@@ -1,7 +1,5 @@
 """The clients that still depend on the access from before an adoption. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 import msgspec

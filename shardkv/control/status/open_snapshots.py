@@ -1,7 +1,5 @@
 """The snapshots that clients have open, from the reports of the nodes."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 import msgspec

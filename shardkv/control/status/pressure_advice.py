@@ -1,7 +1,5 @@
 """Says which processes are overloaded or short of memory, and what would help."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from shardkv.metrics import DISK_STAGE, MEMORY_STAGE, Pressure

@@ -1,7 +1,5 @@
 """Whether the freshness of reads depends on clocks, and which nodes do not follow the setting `read_leases`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from shardkv.control.status.status import Node

@@ -1,7 +1,5 @@
 """What `cluster history` lists."""
 
-from __future__ import annotations
-
 import builtins
 
 import msgspec

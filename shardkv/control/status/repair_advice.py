@@ -4,8 +4,6 @@ Only the controller knows for how long a node has been absent. So the status nam
 stops answering, which can be before the repair is due.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from shardkv.control.jobs.healing import HOLD_MS, is_drained, needs_repair, repair_sites

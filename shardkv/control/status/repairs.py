@@ -3,8 +3,6 @@
 Invariant: only what a node reports is shown. One that runs 0.5.0 reports nothing, and is only listed as behind.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from typing import NamedTuple
 

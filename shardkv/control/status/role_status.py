@@ -1,7 +1,5 @@
 """The role of a cluster in its status (Y9 and Y11 of shardkv/standby/STANDBY.md)."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator
 

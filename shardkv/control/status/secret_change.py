@@ -1,7 +1,5 @@
 """The advice during a change of the cluster's secret: who lacks the new one, and who still accepts the old one."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 SecretIds = Mapping[str, list[str]]

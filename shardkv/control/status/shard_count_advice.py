@@ -3,8 +3,6 @@
 A small keyspace does not need all nodes, and would merge its new shards again. So it gets only a note.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from shardkv.control.state.cluster_state import ClusterState

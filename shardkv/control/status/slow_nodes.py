@@ -3,8 +3,6 @@
 A node is compared with the others, so that large batches, which take long everywhere, do not make every node slow.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from shardkv.control.shards.node_report import NodeReport

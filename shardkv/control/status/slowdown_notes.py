@@ -1,7 +1,5 @@
 """Names the nodes that run without their compiled modules, or must block on their file system."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 

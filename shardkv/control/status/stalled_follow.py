@@ -1,7 +1,5 @@
 """Judges the last report of `backup follow`, for `cluster status` and the status page."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from shardkv.units import time_text

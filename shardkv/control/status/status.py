@@ -4,8 +4,6 @@ These structs are sent as maps between metadata processes and `shardkv.Admin`, s
 field is ever removed. Values from reports are hints; sizes are None while the owner of a shard does not report.
 """
 
-from __future__ import annotations
-
 from typing import Any, Literal
 
 import msgspec

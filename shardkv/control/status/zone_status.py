@@ -6,8 +6,6 @@ majority of etcd are left. A failover needs the last two.
 Invariant: "survived" rests only on copies and processes that work now, and whose zone is known.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass

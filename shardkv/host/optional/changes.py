@@ -5,8 +5,6 @@ its record is written before its units and deleted last, so that the same comman
 interruption.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterable, Mapping

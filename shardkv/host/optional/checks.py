@@ -1,7 +1,5 @@
 """The states of the optional services, and their part of `host check`."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 

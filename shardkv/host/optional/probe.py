@@ -5,8 +5,6 @@
 It writes an object that readers ignore, and deletes it again. At a setup, it also gives the location an id.
 """
 
-from __future__ import annotations
-
 import os
 import pwd
 import subprocess

@@ -1,7 +1,5 @@
 """The settings of an optional service, as stored in /etc/shardkv/services/NAME.json."""
 
-from __future__ import annotations
-
 import os
 import pwd
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Combines the options of `host service` with the stored settings, and refuses what no service could run with."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import re

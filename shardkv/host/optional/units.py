@@ -1,7 +1,5 @@
 """The systemd units of an optional service."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import sys

@@ -3,8 +3,6 @@
 Invariant: no message has a value, or any part of a line that could not be parsed.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

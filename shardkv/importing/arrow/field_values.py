@@ -3,8 +3,6 @@
 Invariant: where the forms do not show what a value should become, it is what stored_values.py returns, with a warning.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from decimal import Decimal
@@ -213,5 +211,5 @@ def _is_rounded(value: Any) -> bool:
     text = str(value)
     try:
         return len(text) > 15 and Decimal(text) not in (Decimal(repr(float(text))), Decimal(float(text)))
-    except (ValueError, ArithmeticError):  # it is no number, which gets a message of its own
+    except ValueError, ArithmeticError:  # it is no number, which gets a message of its own
         return False

@@ -1,7 +1,5 @@
 """`Folder`: a folder on a disk, or a prefix in S3, which takes the same AWS_ variables as backups do."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

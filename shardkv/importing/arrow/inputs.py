@@ -1,7 +1,5 @@
 """The inputs of an import that need pyarrow: Parquet files, Arrow's own files, and DataFrames."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress

@@ -12,8 +12,6 @@ ID is that of the plan. So a late task of an abandoned plan cannot replace a par
 An export without a schema has the columns of `EXACT`.
 """
 
-from __future__ import annotations
-
 import msgspec
 import pyarrow as pa
 

@@ -1,7 +1,5 @@
 """Lists and opens the objects of an import in S3. All functions raise InvalidArgument with what S3 has answered."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """`ObstoreSystem`: a bucket through the requests of backups, with the few methods that we call on Arrow's."""
 
-from __future__ import annotations
-
 import io
 import os
 from collections.abc import Callable, Iterator

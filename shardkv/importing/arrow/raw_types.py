@@ -1,7 +1,5 @@
 """Finds the columns whose type pyarrow shows only as its storage, such as an INTERVAL as twelve bytes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pyarrow as pa

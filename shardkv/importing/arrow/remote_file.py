@@ -1,7 +1,5 @@
 """`RemoteFile`: an object in S3 as a file that fetches neighboring bytes together. It holds one such span at a time."""
 
-from __future__ import annotations
-
 import io
 from bisect import bisect_right
 from collections.abc import Callable, Iterable

@@ -5,8 +5,6 @@ one of those is set, obstore takes over. If it cannot, a warning names the varia
 is refused instead if one of them asks for encryption.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from contextlib import suppress

@@ -8,8 +8,6 @@
 Without a template, `_expires_at_ms` or `expires_at_ms` is the expiry, and `_version` is left out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from itertools import repeat
 from typing import Any

@@ -3,8 +3,6 @@
 Invariant: a value is stored exactly or raises ValueError. It never becomes null.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Callable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """`copy_redis`: stores the strings of a Redis, and finds out whether keys may be missing."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from shardkv.errors import InvalidArgument

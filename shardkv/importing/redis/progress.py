@@ -4,8 +4,6 @@ Invariants: the file counts only acknowledged rows, exists only while an import 
 An import also works without it.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from contextlib import suppress
@@ -83,7 +81,7 @@ def _load(path: Path, run_id: str) -> RedisTally | None:
         tally = msgspec.json.decode(path.read_bytes(), type=RedisTally)
     except FileNotFoundError:
         return None
-    except (OSError, ValueError, msgspec.MsgspecError):
+    except OSError, ValueError, msgspec.MsgspecError:
         raise InvalidArgument(f"Cannot read {path}.", hint=hint) from None
     if tally.run_id != run_id:
         raise InvalidArgument("Redis has restarted since the import stopped, or another server answers.", hint=hint)

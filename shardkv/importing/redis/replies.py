@@ -5,8 +5,6 @@
 Invariant: a string past the limit of a value is skipped in pieces, and never held in memory.
 """
 
-from __future__ import annotations
-
 from typing import Any, BinaryIO, NamedTuple
 
 from shardkv.limits import DEFAULT_LIMITS

@@ -1,7 +1,5 @@
 """`RedisServerInfo`: what a Redis says about itself, and whether it can then have all keys of its database. Pure."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 

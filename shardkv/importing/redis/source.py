@@ -4,8 +4,6 @@ Invariant: it asks for about BATCH_BYTES of values at a time, so neither side bu
 so the clock of the server does not matter.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import socket

@@ -1,7 +1,5 @@
 """The TLS settings that the options of a Redis URL ask for."""
 
-from __future__ import annotations
-
 import os
 import re
 import ssl
@@ -31,7 +29,7 @@ def tls_context(options: dict[str, str]) -> ssl.SSLContext:
             context.minimum_version = ssl.TLSVersion(int(options["ssl_min_version"]))
         if "ssl_ciphers" in options:
             context.set_ciphers(options["ssl_ciphers"])
-    except (KeyError, ValueError, OverflowError, ssl.SSLError):
+    except KeyError, ValueError, OverflowError, ssl.SSLError:
         hint = "Check ssl_min_version, ssl_ciphers and the verify flags."
         raise InvalidArgument("An option for TLS in the URL has an invalid value.", hint=hint) from None
     try:

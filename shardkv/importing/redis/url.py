@@ -9,8 +9,6 @@ A URL means what it means to redis-py. Beyond that, a password may contain any c
 Invariant: no error repeats a part of the URL, because in a mistyped one any part may be the password.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field
 from urllib.parse import parse_qsl, unquote, unquote_to_bytes

@@ -3,8 +3,6 @@
 A client first tries the generation that it remembers, so the usual append takes one request.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import TYPE_CHECKING, TypeAlias
 

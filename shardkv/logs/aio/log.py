@@ -1,7 +1,5 @@
 """`AsyncLog`: appends to one log, reads it, and trims it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """`AsyncTransactionLog`: what `tx.log(name)` returns."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, cast

@@ -1,7 +1,5 @@
 """Generated from logs/aio/generations.py by `python -m tests.make_client`: change that file."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import TYPE_CHECKING, TypeAlias
 

@@ -1,7 +1,5 @@
 """Generated from logs/aio/log.py by `python -m tests.make_client`: change that file."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import suppress

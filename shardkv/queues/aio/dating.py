@@ -6,8 +6,6 @@ the clock is coarse or was set back. Their ids stay, and then no longer lead to 
 above all in 0.8.0. So no other job is dated again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any

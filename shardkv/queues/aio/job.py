@@ -1,7 +1,5 @@
 """`AsyncQueueJob`, a job that a worker has taken, and `AsyncQueueWorkers`, which the jobs of a queue share."""
 
-from __future__ import annotations
-
 import logging
 import os
 import random

@@ -1,7 +1,5 @@
 """`AsyncJobKeeper`: renews the leases of kept jobs, and of the jobs that wait in their batches."""
 
-from __future__ import annotations
-
 import logging
 import math
 import os
@@ -120,7 +118,7 @@ class AsyncJobKeeper:
         """Like `renew`, but log an error and return false."""
         try:
             await self.renew(jobs, batches)
-        except (ClientClosed, StoreClosed):
+        except ClientClosed, StoreClosed:
             raise
         except ShardKVError as problem:
             log.warning("leases_not_renewed queue=%r jobs=%d reason=%s", self._store.keys.name, len(jobs), problem)

@@ -7,8 +7,6 @@ Invariant: a listener reports unknown news after each start of a watch, and to e
 between a look and the watch.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading
@@ -116,7 +114,7 @@ class AsyncQueueListener:
                         await self._poll(POLL_INTERVAL_S)
         except AuthError:
             self._listeners.may_be_wide = False
-        except (ClientClosed, StoreClosed):
+        except ClientClosed, StoreClosed:
             pass
         finally:
             with self._listeners.mutex:

@@ -1,7 +1,5 @@
 """`AsyncQueueLookups`: finds, lists, counts and cancels the jobs of one queue, without holding any."""
 
-from __future__ import annotations
-
 from shardkv.queues import job_changes
 from shardkv.queues.aio.store import AsyncQueueStore, wall_us
 from shardkv.queues.format import TIME_LENGTH, StoredJob

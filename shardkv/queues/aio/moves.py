@@ -4,8 +4,6 @@ The imitation serves an engine, a cluster with servers of 0.4.0, and a queue tha
 results are the same, but clients that use it collide with each other.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

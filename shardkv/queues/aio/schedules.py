@@ -4,8 +4,6 @@ Invariant: the row of the schedule only grows, in the write that adds the job, s
 only in a write that requires the version of that row.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 

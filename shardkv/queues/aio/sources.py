@@ -1,7 +1,5 @@
 """`take_first`: takes jobs from the first of some queues that has any, and waits until one has."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Generic

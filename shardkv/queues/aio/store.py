@@ -1,7 +1,5 @@
 """`AsyncQueueStore`: reads and writes the keys of one queue. It keeps nothing between calls."""
 
-from __future__ import annotations
-
 import logging
 import os
 import time

@@ -1,7 +1,5 @@
 """`AsyncTransactionQueue`: what `tx.queue(name)` returns."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Generic, Never

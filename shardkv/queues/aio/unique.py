@@ -1,7 +1,5 @@
 """Finds the job that has taken a unique key, through a client or in a transaction."""
 
-from __future__ import annotations
-
 import logging
 
 from shardkv.layers.aio import AsyncRawReader, AsyncRawStore

@@ -3,8 +3,6 @@
 Its work depends on the number of queues that may have jobs, not on the number of all.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

@@ -9,8 +9,6 @@ another runner. A task is also cancelled.
 Invariant: a job that was taken is ended by one party: by its runner, unless the supervisor has abandoned that first.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging
@@ -103,7 +101,7 @@ class AsyncQueueWorker:
                     self._start(self._put_periodic)
                 try:
                     await self._supervise(flag)
-                except (KeyboardInterrupt, SystemExit):  # a second one ends the grace period
+                except KeyboardInterrupt, SystemExit:  # a second one ends the grace period
                     await self._finish_running()
                     raise
                 await self._finish_running()

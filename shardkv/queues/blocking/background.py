@@ -1,7 +1,5 @@
 """Threads, for the background work of a blocking queue. Its asyncio twin has the same names."""
 
-from __future__ import annotations
-
 import contextvars
 import os
 import sys

@@ -1,7 +1,5 @@
 """Generated from queues/aio/dating.py by `python -m tests.make_client`: change that file."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any

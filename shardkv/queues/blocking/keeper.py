@@ -1,7 +1,5 @@
 """Generated from queues/aio/keeper.py by `python -m tests.make_client`: change that file."""
 
-from __future__ import annotations
-
 import logging
 import math
 import os
@@ -118,7 +116,7 @@ class JobKeeper:
         """Like `renew`, but log an error and return false."""
         try:
             self.renew(jobs, batches)
-        except (ClientClosed, StoreClosed):
+        except ClientClosed, StoreClosed:
             raise
         except ShardKVError as problem:
             log.warning("leases_not_renewed queue=%r jobs=%d reason=%s", self._store.keys.name, len(jobs), problem)

@@ -1,7 +1,5 @@
 """Generated from queues/aio/listener.py by `python -m tests.make_client`: change that file."""
 
-from __future__ import annotations
-
 import logging
 import threading
 import time
@@ -109,7 +107,7 @@ class QueueListener:
                         self._poll(POLL_INTERVAL_S)
         except AuthError:
             self._listeners.may_be_wide = False
-        except (ClientClosed, StoreClosed):
+        except ClientClosed, StoreClosed:
             pass
         finally:
             with self._listeners.mutex:

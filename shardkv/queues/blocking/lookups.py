@@ -1,7 +1,5 @@
 """Generated from queues/aio/lookups.py by `python -m tests.make_client`: change that file."""
 
-from __future__ import annotations
-
 from shardkv.queues import job_changes
 from shardkv.queues.blocking.store import QueueStore, wall_us
 from shardkv.queues.format import TIME_LENGTH, StoredJob

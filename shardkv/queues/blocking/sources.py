@@ -1,7 +1,5 @@
 """Generated from queues/aio/sources.py by `python -m tests.make_client`: change that file."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Generic

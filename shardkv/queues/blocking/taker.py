@@ -1,7 +1,5 @@
 """Generated from queues/aio/taker.py by `python -m tests.make_client`: change that file."""
 
-from __future__ import annotations
-
 import math
 import os
 import threading
@@ -130,7 +128,7 @@ class QueueTaker:
             if moved is not None or isinstance(error, OutcomeUnknown):
                 self._give_back(targets, move.limit)
             raise
-        except (Exception, GeneratorExit):
+        except Exception, GeneratorExit:
             raise
         except BaseException:  # a cancellation or Ctrl-C, after which the program may soon close its client
             self._give_back(targets, move.limit).wait(GIVE_BACK_WAIT_S)

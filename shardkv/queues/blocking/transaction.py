@@ -1,7 +1,5 @@
 """Generated from queues/aio/transaction.py by `python -m tests.make_client`: change that file."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Generic, Never

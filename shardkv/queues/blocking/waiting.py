@@ -1,7 +1,5 @@
 """Generated from queues/aio/waiting.py by `python -m tests.make_client`: change that file."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time

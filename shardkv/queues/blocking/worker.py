@@ -1,7 +1,5 @@
 """Generated from queues/aio/worker.py by `python -m tests.make_client`: change that file."""
 
-from __future__ import annotations
-
 import inspect
 import logging
 import math
@@ -91,7 +89,7 @@ class QueueWorker:
                     self._start(self._put_periodic)
                 try:
                     self._supervise(flag)
-                except (KeyboardInterrupt, SystemExit):  # a second one ends the grace period
+                except KeyboardInterrupt, SystemExit:  # a second one ends the grace period
                     self._finish_running()
                     raise
                 self._finish_running()

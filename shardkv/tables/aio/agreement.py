@@ -6,8 +6,6 @@ other readings store are compared (TABLES.md: reading, note, misread). Readers n
 right, and their validators may destroy values.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from typing import Any

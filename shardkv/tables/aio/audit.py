@@ -3,8 +3,6 @@
 Filling an index and upgrading a table are such repairs too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from math import inf

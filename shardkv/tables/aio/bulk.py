@@ -1,7 +1,5 @@
 """Writes more records than fit into one transaction: `load`, and `migrate` (TABLES.md: migrate)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sized
 from itertools import islice
 from typing import Any, Generic

@@ -4,8 +4,6 @@ Invariant: a copy may be of any age. Whatever relies on its indexes also checks 
 definition itself.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import time

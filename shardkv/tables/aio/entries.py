@@ -3,8 +3,6 @@
 Invariant: the guard is read after the entries. If it is unchanged, the index was complete all along.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from itertools import compress

@@ -3,8 +3,6 @@
 It only saves work. Each step of a build is right by itself, so a program that has lost its lease just continues.
 """
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 
@@ -36,7 +34,7 @@ class AsyncTableLease:
             return False
         except AuthError:  # it can still check an index that is ready
             pass
-        except (KeyspaceFull, ReadOnly):  # the same, but a new index would stay unfinished
+        except KeyspaceFull, ReadOnly:  # the same, but a new index would stay unfinished
             if not is_stored:
                 raise
         return True

@@ -4,8 +4,6 @@ Notes have random names, so a scan cannot skip the known ones. Beside many of th
 that has caught up has seen all that a scan would (W18 of WATCH.md). After any trouble with it, the client scans again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from contextlib import suppress

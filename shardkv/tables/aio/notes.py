@@ -7,8 +7,6 @@ Invariants: a note commits with its records, and is never changed. It is deleted
 found misread, or after its reading has left the definition.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """`AsyncTableScan`: the iterator over the records of a query."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -1,7 +1,5 @@
 """What the long operations on a live table share: going through a range in steps, and waiting for clients of 0.4.0."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from math import ceil, inf

@@ -5,8 +5,6 @@ is filled, every put that takes a value writes its entry. The records without an
 scan outside the transaction finds each holder that the entries miss.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any

@@ -4,8 +4,6 @@ The definition says which steps are left, and each step is a transaction that re
 run this at once, and calling it again resumes it.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

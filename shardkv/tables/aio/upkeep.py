@@ -4,8 +4,6 @@ Each step is one transaction that also reads the definition. So any number of pr
 operation that was interrupted is resumed by calling it again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -5,8 +5,6 @@ A query for the wrong hours may find nothing, so its rows cannot tell. A client 
 Invariant: this never fails a call, and adds nothing to what a transaction has read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Generated from tables/aio/audit.py by `python -m tests.make_client`: change that file."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from math import inf

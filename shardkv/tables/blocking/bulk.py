@@ -1,7 +1,5 @@
 """Generated from tables/aio/bulk.py by `python -m tests.make_client`: change that file."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sized
 from itertools import islice
 from typing import Any, Generic

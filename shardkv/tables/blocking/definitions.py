@@ -1,7 +1,5 @@
 """Generated from tables/aio/definitions.py by `python -m tests.make_client`: change that file."""
 
-from __future__ import annotations
-
 import logging
 import os
 import time

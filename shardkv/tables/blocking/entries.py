@@ -1,7 +1,5 @@
 """Generated from tables/aio/entries.py by `python -m tests.make_client`: change that file."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from itertools import compress

@@ -1,7 +1,5 @@
 """Generated from tables/aio/leases.py by `python -m tests.make_client`: change that file."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 
@@ -33,7 +31,7 @@ class TableLease:
             return False
         except AuthError:  # it can still check an index that is ready
             pass
-        except (KeyspaceFull, ReadOnly):  # the same, but a new index would stay unfinished
+        except KeyspaceFull, ReadOnly:  # the same, but a new index would stay unfinished
             if not is_stored:
                 raise
         return True

@@ -1,7 +1,5 @@
 """Generated from tables/aio/note_feed.py by `python -m tests.make_client`: change that file."""
 
-from __future__ import annotations
-
 import os
 import threading
 from contextlib import suppress

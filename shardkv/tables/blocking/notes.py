@@ -1,7 +1,5 @@
 """Generated from tables/aio/notes.py by `python -m tests.make_client`: change that file."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Sequence
 from contextlib import suppress

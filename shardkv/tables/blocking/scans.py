@@ -1,7 +1,5 @@
 """Generated from tables/aio/scans.py by `python -m tests.make_client`: change that file."""
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Generated from tables/aio/steps.py by `python -m tests.make_client`: change that file."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from math import ceil, inf

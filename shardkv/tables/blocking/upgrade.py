@@ -1,7 +1,5 @@
 """Generated from tables/aio/upgrade.py by `python -m tests.make_client`: change that file."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

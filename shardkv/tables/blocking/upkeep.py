@@ -1,7 +1,5 @@
 """Generated from tables/aio/upkeep.py by `python -m tests.make_client`: change that file."""
 
-from __future__ import annotations
-
 import os
 import time
 from functools import partial

@@ -1,7 +1,5 @@
 """Generated from tables/aio/zones.py by `python -m tests.make_client`: change that file."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """`AsyncTopicSubscription`: turns the events of a set of watches into messages. It has no task or thread."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator

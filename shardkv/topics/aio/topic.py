@@ -1,7 +1,5 @@
 """`AsyncTopic`: publishes to one topic."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Generic
 

@@ -1,7 +1,5 @@
 """Generated from topics/aio/subscription.py by `python -m tests.make_client`: change that file."""
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Iterator

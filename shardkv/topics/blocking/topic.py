@@ -1,7 +1,5 @@
 """Generated from topics/aio/topic.py by `python -m tests.make_client`: change that file."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Generic
 

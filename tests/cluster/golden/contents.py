@@ -4,8 +4,6 @@ Structures are shown by the names under which their fields are stored, or by pos
 field may get a new name in the code, but not on disk. Bytes are shown as Latin-1 text.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sqlite3
 from collections.abc import Iterator

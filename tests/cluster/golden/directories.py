@@ -1,7 +1,5 @@
 """The committed data directories of earlier releases, and what each must show."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Writes with a chosen write id, which no client would use, so that they can be repeated years later."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

@@ -15,8 +15,6 @@ is not made again when the code changes: that every later version reads it is th
 stored, this script makes the next directory: raise `VERSION`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

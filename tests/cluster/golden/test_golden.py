@@ -6,8 +6,6 @@ what is stored as it is, or bring an upgrade, document it, and add a golden dire
 A copy of the data is started as it is, on a port of its own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

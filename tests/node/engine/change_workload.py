@@ -1,7 +1,5 @@
 """A workload of merges and moves of tablets to crash."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """A store whose time the test sets."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from shardkv_node.engine.log.syncer import InlineSyncer

@@ -3,8 +3,6 @@
 python -m tests.node.engine.embedded_writer DIRECTORY FIRST
 """
 
-from __future__ import annotations
-
 import sys
 
 from shardkv.write_batch import WriteBatch

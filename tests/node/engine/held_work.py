@@ -1,7 +1,5 @@
 """Stand-ins for a store's background work, which happens only when the test says so."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from shardkv_node.engine.compaction.runner import JobRunner

@@ -1,7 +1,5 @@
 """Moves a tablet from one store to another, step by step, as two nodes would, on one file system."""
 
-from __future__ import annotations
-
 from msgspec.msgpack import encode
 from msgspec.structs import replace
 

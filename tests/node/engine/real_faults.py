@@ -5,8 +5,6 @@
 Mounts are seen by this process alone and end with it, loop device included. Exit code 77: nothing could be mounted.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Drives a `Store` step by step, everything inline, and knows what it should hold after each write."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 from contextlib import suppress

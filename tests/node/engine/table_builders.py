@@ -1,7 +1,5 @@
 """Building blocks for the tests of tables: columns and tables out of plain dicts."""
 
-from __future__ import annotations
-
 import os
 import random
 from collections.abc import Iterator, Mapping

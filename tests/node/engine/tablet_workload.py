@@ -1,7 +1,5 @@
 """A workload of splits and drops of tablets to crash, and the check of what a crash leaves of it."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace

@@ -1,8 +1,6 @@
 """Power loss at every operation, and any operation failing, while a tablet comes from another store, is split with the
 whole kept, and its halves are merged again, in both ways."""
 
-from __future__ import annotations
-
 import errno
 
 import pytest

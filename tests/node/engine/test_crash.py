@@ -1,7 +1,5 @@
 """Power loss at every operation, every operation failing once, and every byte damaged: what the store makes of it."""
 
-from __future__ import annotations
-
 import errno
 import random
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The long battery: what test_crash.py samples is enumerated here. Every operation, every byte, nothing left out."""
 
-from __future__ import annotations
-
 import errno
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """kill -9 in a loop, under load, with flushes and compactions under way: 6 rounds, and 40 in the battery."""
 
-from __future__ import annotations
-
 import random
 import signal
 import subprocess

@@ -3,8 +3,6 @@
 Freezes and changes of the manifest wait for the disk in the background. Meanwhile, the owner of the store continues.
 """
 
-from __future__ import annotations
-
 import random
 from collections import deque
 from collections.abc import Callable

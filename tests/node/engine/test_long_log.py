@@ -1,7 +1,5 @@
 """The recovery of a log that is too long for the memtables: its memory, and a crash or failure at each of its steps."""
 
-from __future__ import annotations
-
 import errno
 import random
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Work on the thread that serves requests follows what has changed, not the number of tables."""
 
-from __future__ import annotations
-
 import logging
 import random
 import sys

@@ -1,7 +1,5 @@
 """The memory of a running engine is what its options say and its stats report."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

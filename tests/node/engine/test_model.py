@@ -3,8 +3,6 @@ snapshots, range deletes, splits, merges, moves, copies, drops, flushes, compact
 order, while the clock goes on, or back. There may be several tablets; the rules are about one of them at a time.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import replace

@@ -3,8 +3,6 @@
 The scenarios are in `real_faults.py`; each runs in a process with mounts of its own.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Power loss and failing operations while dead rows are removed: no live row is lost, and no dead one returns."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable
 from dataclasses import replace

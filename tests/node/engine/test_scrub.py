@@ -1,7 +1,5 @@
 """The background scrub: finds damage nobody has read yet, names it, keeps to its rate, and holds nobody up."""
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

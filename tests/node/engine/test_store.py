@@ -1,7 +1,5 @@
 """The store by hand: stages of a write, tablets, versions, stalls, refusals, damage met while running."""
 
-from __future__ import annotations
-
 import errno
 import random
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Power loss at every operation, and any operation failing, while tablets are split and dropped."""
 
-from __future__ import annotations
-
 import errno
 
 import pytest

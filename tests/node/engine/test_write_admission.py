@@ -1,7 +1,5 @@
 """Writers are slowed, then stopped, and stats say so; a freeze does not sync megabytes in its caller's time."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import replace

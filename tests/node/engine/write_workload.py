@@ -1,7 +1,5 @@
 """A workload of writes to crash, and the check of what a crash leaves of it."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

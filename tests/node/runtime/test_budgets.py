@@ -1,7 +1,5 @@
 """The budgets of a running store follow its tables and its memory, in both directions."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 from types import SimpleNamespace

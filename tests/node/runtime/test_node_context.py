@@ -1,7 +1,5 @@
 """What runs in threads for changes: what is removed after a change stays removed."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor

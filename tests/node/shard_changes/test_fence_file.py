@@ -1,7 +1,5 @@
 """Fences are on disk before they count, and stay until they are removed."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading

@@ -1,7 +1,5 @@
 """What a node answers for, and how it refuses the rest."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.errors import ShardFenced, ShardUnavailable, StaleEpoch, WrongShard

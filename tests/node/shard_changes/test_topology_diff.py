@@ -1,7 +1,5 @@
 """A part of a view gives the same duties as the whole: nothing that was left out had anything to do."""
 
-from __future__ import annotations
-
 import random
 import re
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """A stand-in for what a Redis session needs of a router."""
 
-from __future__ import annotations
-
 from collections import Counter
 from types import SimpleNamespace
 from weakref import WeakValueDictionary

@@ -1,7 +1,5 @@
 """Random Redis commands, wrong ones too. They avoid exactly the differences that docs/redis-details.md lists."""
 
-from __future__ import annotations
-
 import platform
 
 TAGGED = [b"{t}a", b"{t}b", b"{t}c"]

@@ -1,7 +1,5 @@
 """A client of the first version of the wire protocol."""
 
-from __future__ import annotations
-
 import msgpack
 
 from shardkv.wire.frames import encode_frame

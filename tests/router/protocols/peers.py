@@ -1,7 +1,5 @@
 """Clients of the text protocols on plain sockets, which show replies exactly as they were sent."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """JSON lines, and the classes and shell commands of the single-node store."""
 
-from __future__ import annotations
-
 import json
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Seeded properties of the parsers, alone and inside a router. With --long, each is fuzzed for five minutes."""
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 import json

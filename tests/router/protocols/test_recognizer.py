@@ -1,7 +1,5 @@
 """One port for all protocols, and none for web pages."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import time

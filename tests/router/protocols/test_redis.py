@@ -1,7 +1,5 @@
 """What the Redis protocol promises beyond giving the replies of Redis."""
 
-from __future__ import annotations
-
 import re
 import socket
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """What monitoring tools and other programs expect of a Redis server besides its data."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """The same random commands get the same replies from shardkv and from a real redis-server."""
 
-from __future__ import annotations
-
 import hashlib
 import random
 import time

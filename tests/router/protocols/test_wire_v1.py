@@ -1,7 +1,5 @@
 """Version 1 of the wire protocol: its frames, and the installed client of the first release."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.router.protocols.old_peer import HELLO, OldPeer, frame

@@ -1,7 +1,5 @@
 """`shardkv.Admin` against a real cluster: keyspaces, settings, jobs and how they are steered, nodes wanted."""
 
-from __future__ import annotations
-
 import signal
 import threading
 from collections.abc import Iterator

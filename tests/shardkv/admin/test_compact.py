@@ -1,7 +1,5 @@
 """Compaction on request: deleted and overwritten rows give their disk space back, while the cluster is in use."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -3,8 +3,6 @@
 After each step every key has the last value that was acknowledged for it, and a scan tells each key once.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import threading

@@ -1,7 +1,5 @@
 """`Admin` with a cluster of a newer version, whose replies have fields that this version does not know."""
 
-from __future__ import annotations
-
 import msgspec
 
 from shardkv import Admin

@@ -1,7 +1,5 @@
 """What `Admin` reports if the time for its retries runs out."""
 
-from __future__ import annotations
-
 import time
 from functools import partial
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """What each admin verb drafts, what it refuses and why, and what people are told: pure functions."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

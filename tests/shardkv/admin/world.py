@@ -1,7 +1,5 @@
 """What tests of the admin verbs look at: a situation made of documents and reports, without any process."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from shardkv.control.shards.node_report import ChangeReport, NodeReport, ShardReport

@@ -116,6 +116,6 @@ def test_any_file_is_accepted_or_refused_with_little_memory(tmp_path, meta, litt
     for attempt in attempts * 60:
         try:
             attempt()
-        except (InvalidArgument, UnsupportedFormat):
+        except InvalidArgument, UnsupportedFormat:
             refused += 1
     assert refused > 150

@@ -1,7 +1,5 @@
 """A router in this process, and the command line run against it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

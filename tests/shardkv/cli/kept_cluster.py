@@ -1,7 +1,5 @@
 """The data directory of a cluster that does not run."""
 
-from __future__ import annotations
-
 import json
 
 

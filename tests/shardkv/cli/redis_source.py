@@ -1,7 +1,5 @@
 """A real Redis server to import from."""
 
-from __future__ import annotations
-
 import contextlib
 
 from tests.bench.cluster_servers import _running

@@ -1,7 +1,5 @@
 """The commands that change a cluster, on a real one: what they print, as text and as JSON, and their exit codes."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """exists, ttl, expire, persist, pop, counters that expire, and `lock`: as their output and exit codes."""
 
-from __future__ import annotations
-
 import functools
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """Reading a file in blocks gives exactly what reading one record at a time gives: rows, positions, notes and errors."""
 
-from __future__ import annotations
-
 import io
 import json
 import random

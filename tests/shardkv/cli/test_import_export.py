@@ -1,7 +1,5 @@
 """import and export: what is read is what is stored, what is stored is what comes back, and nothing is skipped."""
 
-from __future__ import annotations
-
 import io
 import json
 import random

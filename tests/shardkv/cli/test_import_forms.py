@@ -1,7 +1,5 @@
 """Files as people have them give the rows of a clean file, or an error that names the cause."""
 
-from __future__ import annotations
-
 import csv
 import gzip
 import io

@@ -1,7 +1,5 @@
 """`shardkv import redis://...`, against a real redis-server."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

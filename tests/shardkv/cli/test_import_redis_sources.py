@@ -1,7 +1,5 @@
 """`shardkv import redis://...` takes the URLs of redis-py, resumes, and knows when it has seen only a part."""
 
-from __future__ import annotations
-
 import random
 from urllib.parse import quote, quote_plus
 

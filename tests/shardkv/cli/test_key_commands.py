@@ -1,7 +1,5 @@
 """put, get, delete, ping, scan, shell and bench, as their output and exit codes."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

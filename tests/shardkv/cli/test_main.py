@@ -1,7 +1,5 @@
 """The command line as a whole: finding commands, help, options, exit codes."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

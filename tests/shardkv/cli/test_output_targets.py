@@ -1,7 +1,5 @@
 """What commands write to users' files, pipes and terminals."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import os

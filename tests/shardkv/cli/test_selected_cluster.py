@@ -1,7 +1,5 @@
 """Commands and scripts act on the cluster that the user selected, and do what they announced."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """What is different on a terminal: the progress bar, and the shell's completion and history."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

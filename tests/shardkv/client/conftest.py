@@ -1,7 +1,5 @@
 """A misbehaving router, and both kinds of client connected to it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

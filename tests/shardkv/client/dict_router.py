@@ -4,8 +4,6 @@ What real routers do not do on demand: cut a connection before or after applying
 refuse the first requests, lose single shards.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Container, Sequence

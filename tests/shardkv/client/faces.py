@@ -1,7 +1,5 @@
 """Both clients behind one blocking face, so that one test speaks for both."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Calls, replies and routes made by hand, for tests of the client's core."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

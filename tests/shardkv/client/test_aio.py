@@ -1,7 +1,5 @@
 """The asyncio client: sharing the connection, cancelling, reading ahead, event loops."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import warnings

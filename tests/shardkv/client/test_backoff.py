@@ -1,7 +1,5 @@
 """Pauses between tries: they grow, they differ, they honour what an overloaded process asks for, they fit the time."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.client.core.calls import WriteCall, complete

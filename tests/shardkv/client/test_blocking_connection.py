@@ -1,7 +1,5 @@
 """One blocking connection: what is sent in pieces, and what its outcomes say when the time is over."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import socket

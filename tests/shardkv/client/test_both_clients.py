@@ -1,7 +1,5 @@
 """What holds for the blocking and the asyncio client alike: names, results, faults, deadlines."""
 
-from __future__ import annotations
-
 import importlib.metadata
 import pickle
 import pydoc

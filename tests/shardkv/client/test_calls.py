@@ -1,7 +1,5 @@
 """What answers and broken connections mean for a request: what is sent again, what is not, and what is told."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Steps of a delete of a range: what is asked next, what is counted, and what is told when it cannot go on."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.client.core.calls import CallState, complete, raise_failure

@@ -1,7 +1,5 @@
 """What direct mode sends where, and what the outcomes make of a call; played through without a cluster."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.client.core import requests

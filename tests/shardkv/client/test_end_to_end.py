@@ -1,7 +1,5 @@
 """Both clients, through routers and direct, against a real cluster, with hash and with range keyspaces."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import secrets

@@ -4,8 +4,6 @@ What must hold afterwards, also with a single connection: the next calls work, e
 what was begun is kept.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 

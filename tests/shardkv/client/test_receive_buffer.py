@@ -1,7 +1,5 @@
 """The buffer of a blocking connection: frames that come in pieces, together, and larger than it is."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,8 +1,6 @@
 """Joined requests each get an outcome, and one timer serves many deadlines: each is told, in time, once, and only while
 somebody waits."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Arguments become requests: types, sizes, cutting, and what is refused before anything is sent."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Paging: any sequence of honest pages gives each key of the range exactly once, in order."""
 
-from __future__ import annotations
-
 from itertools import islice
 
 import pytest

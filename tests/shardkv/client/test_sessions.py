@@ -1,7 +1,5 @@
 """Sessions: by which a client's writes are told apart, and what of a write is sent again."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """The blocking client: threads, forks, and its pool of connections."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -1,7 +1,5 @@
 """The number of replicas of a whole cluster."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """What a node does about the tablets and fences it has: nothing goes that something may still need."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """Plans: balanced where sizes allow it, each shard moved at most once, nothing moved that need not be."""
 
-from __future__ import annotations
-
 from hypothesis import example, given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """Shards grow with the data, unless a user has chosen their size."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

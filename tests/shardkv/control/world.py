@@ -1,7 +1,5 @@
 """Topologies made by hand, for tests of what is decided from one."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

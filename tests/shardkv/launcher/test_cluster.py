@@ -1,7 +1,5 @@
 """`shardkv cluster` on real processes: up, status, logs, down, and everything that may die on the way."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

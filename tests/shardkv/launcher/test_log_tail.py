@@ -1,7 +1,5 @@
 """Following logs: every line once, also across a rotation."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from shardkv.cli.admin.cluster import follow, last_lines

@@ -1,7 +1,5 @@
 """Nodes that are added to and removed from a launched cluster, and a rolling restart, on real processes."""
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What is started: the shape of a new cluster, of one that exists, and the command lines."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

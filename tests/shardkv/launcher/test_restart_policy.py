@@ -1,7 +1,5 @@
 """When a dead process comes back: a table of deaths and what follows."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.launcher.supervisor import RestartPolicy, describe_exit

@@ -1,7 +1,5 @@
 """run_cluster.sh with every Python a machine may have: none, an old one, one without venv, one that works."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Where the Unix sockets of a cluster are, whatever its data directory is called."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

@@ -1,7 +1,5 @@
 """The wait for a start continues while a node opens a large store, but not through a loop of crashes."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 from shardkv.launcher import start_deadline

@@ -1,7 +1,5 @@
 """Files for the next launcher, pids that are not trusted, and ports."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

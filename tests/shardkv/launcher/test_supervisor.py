@@ -1,7 +1,5 @@
 """The launcher's hold on its processes, on kernels with and without pidfds, and what keeps one from starting."""
 
-from __future__ import annotations
-
 import json
 import os
 import resource

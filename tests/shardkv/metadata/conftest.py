@@ -1,7 +1,5 @@
 """A metadata store of each kind, for tests that hold for all of them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Metadata stores, services and clients on a real etcd."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Writing, reading and following a metadata store of any kind."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """What the controller's loop does with a plan, and how it hears of nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence

@@ -1,8 +1,6 @@
 """The etcd back end where it differs: members that fall, answers that get lost, history that is compacted, and several
 metadata processes on one etcd."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Coroutine, Iterator
@@ -219,7 +217,7 @@ async def put_until_applied(store: MetaStore, key: str, value: bytes) -> int:
     while True:
         try:
             return (await put(store, key, value)).revision
-        except (MetadataUnavailable, OutcomeUnknown):
+        except MetadataUnavailable, OutcomeUnknown:
             await asyncio.sleep(0.05)
 
 
@@ -380,5 +378,5 @@ async def put_through(client: MetaClient, put: MetaPut) -> int:
     while True:
         try:
             return (await client.txn([MetaCompare("nobody", 0)], [put])).revision
-        except (MetadataUnavailable, OutcomeUnknown):
+        except MetadataUnavailable, OutcomeUnknown:
             await asyncio.sleep(0.05)

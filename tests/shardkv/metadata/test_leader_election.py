@@ -1,7 +1,5 @@
 """One controller at a time: who leads, when another takes over, and what a leader of the past can still do."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """The metadata store over a socket: transactions, long polls, following through restarts, registering."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import Callable, Coroutine

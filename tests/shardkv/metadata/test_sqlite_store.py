@@ -1,7 +1,5 @@
 """The SQLite back end: transactions, revisions, what survives a reopen, and files that are not ours."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from collections.abc import Sequence

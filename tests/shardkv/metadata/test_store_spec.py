@@ -1,7 +1,5 @@
 """What every back end of the metadata store promises, asked of each: embedded, and a real etcd."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 

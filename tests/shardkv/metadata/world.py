@@ -1,7 +1,5 @@
 """A real metadata service on a real socket, inside the test's event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """Many keys are routed to the shards that each one is."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """A keyspace of 10,000 shards stays small and quick to follow: sizes are asserted, times only printed."""
 
-from __future__ import annotations
-
 import time
 
 import msgspec

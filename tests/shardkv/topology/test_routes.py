@@ -1,7 +1,5 @@
 """What a router tells a client of the topology: small, complete, and judged before it is used."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

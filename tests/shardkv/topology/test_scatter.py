@@ -1,7 +1,5 @@
 """Every row of a request goes to the node that owns its shard, and names that shard."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from hypothesis import given, settings

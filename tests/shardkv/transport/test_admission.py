@@ -1,7 +1,5 @@
 """What a process takes on: who is refused when it is full, and what a refusal says."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.limits import Limits

@@ -3,8 +3,6 @@
 Connections here have no sockets, so that a test decides what arrives together.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The connection that mends itself: what breaks in the middle of anything is told, once, and truthfully."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """A frame counts as late only when the sender's clock and the silence before it agree."""
 
-from __future__ import annotations
-
 from shardkv.transport.admission import CLOCK_ACCEPTED_AFTER_S, USUAL_MS, Freshness
 
 HOUR_MS = 3_600_000

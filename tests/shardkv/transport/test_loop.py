@@ -1,7 +1,5 @@
 """How a program's process is set up."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """A real server on loopback, and peers that behave and misbehave."""
 
-from __future__ import annotations
-
 import asyncio
 import struct
 

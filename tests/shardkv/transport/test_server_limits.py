@@ -1,7 +1,5 @@
 """What one peer may cost a server: requests in flight, answers it does not read, connections, idleness."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """What connections owe each other: turns, and room in the process; and peers too slow with their part."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 

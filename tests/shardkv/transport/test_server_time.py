@@ -1,7 +1,5 @@
 """What time does to a server's requests and connections: deadlines, late answers, drains, and a sweep that goes on."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

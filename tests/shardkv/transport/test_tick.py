@@ -1,7 +1,5 @@
 """What is put off to the end of a loop's turn runs once, in order, whatever else fails, and leaves room for others."""
 
-from __future__ import annotations
-
 import asyncio
 
 from shardkv.transport.loop import ROUNDS_PER_TICK, tick_of

@@ -1,7 +1,5 @@
 """Unix sockets are used by clients of the same user on the same network stack, when nothing is in between."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import stat

@@ -1,7 +1,5 @@
 """Values that a peer may send in place of the expected ones."""
 
-from __future__ import annotations
-
 ODD: list[object] = [
     None,
     True,

@@ -1,7 +1,5 @@
 """Frames are plain msgpack arrays; hostile and broken ones are refused before they cost memory."""
 
-from __future__ import annotations
-
 import tracemalloc
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Payloads of calls: what does not fit is an invalid argument, refused before it costs memory."""
 
-from __future__ import annotations
-
 import tracemalloc
 
 import msgspec

@@ -4,8 +4,6 @@ The `Oracle` answers any frame. What it says of a row depends on the row alone, 
 come to the same.
 """
 
-from __future__ import annotations
-
 from itertools import compress, groupby
 from random import Random
 from time import process_time

@@ -225,7 +225,7 @@ class History:
             try:
                 linearizability.check(operations + _on(key, commands), _Places(), steps_max=STEPS_MAX // 100)
                 return
-            except (NotLinearizable, Undecided):
+            except NotLinearizable, Undecided:
                 waivers.apply(*({each.waiver for each in events} & LOSSES or causes))
         operations += _on(key, events)
         # A repeated increment can stand in for any other, so a crowd of them has too many orders. Most are not needed.

@@ -367,7 +367,7 @@ class Crowds:
         async def call(db, number):
             try:
                 taken.append(await db.transact(take))
-            except (errors.TransactionConflict, errors.Overloaded):
+            except errors.TransactionConflict, errors.Overloaded:
                 unsent.append(number)
                 raise
 

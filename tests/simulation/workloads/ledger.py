@@ -609,7 +609,7 @@ class Ledger(Owner):
                 await (reader.scan_partitions(self._db) if rng.random() < 0.2 else reader.read())
             else:
                 await self._close_snapshot()
-        except (errors.ShardKVError, Mismatch):
+        except errors.ShardKVError, Mismatch:
             await self._close_snapshot()
             raise
 

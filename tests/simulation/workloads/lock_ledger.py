@@ -90,7 +90,7 @@ class LockLedger(Solo):
         started_at = scheduler.peek()
         try:
             late = await self._acquire(ttl=SHORT_S)
-        except (LockHeld, LockLost):  # it has expired before the answer came
+        except LockHeld, LockLost:  # it has expired before the answer came
             require(scheduler.peek() > started_at + SHORT_S / 2, "A free lock is refused.")
             self.start_over()
             return

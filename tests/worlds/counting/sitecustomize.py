@@ -3,8 +3,6 @@
 On SIGUSR1 the process begins to count, on SIGUSR2 it writes the counts, by function, to CALLS_DIRECTORY/<pid>.
 """
 
-from __future__ import annotations
-
 import collections
 import json
 import os

@@ -8,8 +8,6 @@ The history for watches is merged in the same way, by `history_rows.merged_row`.
 deleted, so a pass also writes deletes. The rows of transactions are skipped: none is left when a shard is fenced.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 
 from shardkv_node.engine.compaction.compaction import OPEN_FILES_MAX, open_runs

@@ -3,8 +3,6 @@
 Pure: times are arguments, in seconds.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 JOBS_KEPT = 64

@@ -6,8 +6,6 @@ the middle of a job: its parent was killed then, and must not run into its write
 store deletes incomplete outputs.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

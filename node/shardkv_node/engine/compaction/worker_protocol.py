@@ -10,8 +10,6 @@ after an installation, a store of the earlier release starts workers of the new 
 fields at their end, with a default.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Any, BinaryIO
 

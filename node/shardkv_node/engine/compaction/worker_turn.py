@@ -5,8 +5,6 @@ A worker needs up to four copies of a huge value while it writes its block, and 
 Invariant: the turn of a worker ends with its process, since it is a lock on a directory.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 from contextlib import suppress

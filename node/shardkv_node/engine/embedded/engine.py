@@ -11,8 +11,6 @@ the mutex, except for `get`, which needs none; a forked child cannot use it, bec
 belong to the parent.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

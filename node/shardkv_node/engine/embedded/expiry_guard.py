@@ -10,8 +10,6 @@ A transaction that keeps meeting expiries *stops the clock* for its reservation:
 of its snapshot have expired, provided that no read has seen that. So reads wait for the reservation, as writes do.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import ParamSpec, TypeVar

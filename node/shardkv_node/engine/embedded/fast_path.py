@@ -13,8 +13,6 @@ In durability mode `always`, `log` logs a put, and the owner syncs and applies i
 between. Writes with conditions, an expiry or a write id need a group.
 """
 
-from __future__ import annotations
-
 import threading
 
 from shardkv.errors import StorageError

@@ -11,8 +11,6 @@ Invariants:
   - a thread that leaves `submit`, even by an exception, opens the gate it is responsible for.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Holds Ctrl-C back during short steps that must not stop half-way, such as pinning a snapshot."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from importlib import import_module
 

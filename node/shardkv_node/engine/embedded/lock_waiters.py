@@ -1,7 +1,5 @@
 """`LockWaiters`: the threads that wait for the locks of an engine. See `shardkv.locks.queues`."""
 
-from __future__ import annotations
-
 import threading
 import time
 

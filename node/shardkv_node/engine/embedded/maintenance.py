@@ -3,8 +3,6 @@
 Invariant: a wait for background work releases the mutex, and ends with an error if that work cannot finish.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from abc import ABC, abstractmethod

@@ -4,8 +4,6 @@ Invariants: transactions and writes pass in the order of their arrival; a reserv
 at most `RESERVATION_S`; the thread that has the reservation never waits for it. Every method requires the mutex.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import deque

@@ -4,8 +4,6 @@ Invariant: every write passes through `GroupCommit`, so it is as durable as the 
 returns.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager

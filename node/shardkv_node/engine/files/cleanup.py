@@ -6,8 +6,6 @@ thread does this in short steps, and releases the interpreter in between.
 Invariant: tasks run in the order submitted, each to completion, including those that are left when `close` is called.
 """
 
-from __future__ import annotations
-
 import queue
 import threading
 import time

@@ -1,7 +1,5 @@
 """Damaged files: how all tools report a damaged part, and how they read on after it."""
 
-from __future__ import annotations
-
 import msgspec
 
 from shardkv.errors import Corruption, StorageError

@@ -13,8 +13,6 @@ A retried job has a new id, so its files never collide with those of the first a
 for other names, and callers leave such files alone.
 """
 
-from __future__ import annotations
-
 import os
 import re
 

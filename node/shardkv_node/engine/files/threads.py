@@ -1,7 +1,5 @@
 """Starts the background threads of the engine."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 

@@ -12,8 +12,6 @@ All writes therefore have the same form, and the writes of a group share one ent
 column. The result of a write with a write id is a row of a hidden tablet (writes/dedupe.py) in the same group.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from itertools import chain, compress, groupby
 from typing import cast

@@ -43,8 +43,6 @@ put "k" = "v") at clock 0x0000000100000000, followed by the sync mark that cover
     007f  6f 00 00 00 00 00 00 00 00 00 00 00 41 ce 6e 03
 """
 
-from __future__ import annotations
-
 import struct
 
 LOG_MAGIC = b"shkvlog\n"

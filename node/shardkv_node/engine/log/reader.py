@@ -12,8 +12,6 @@ Memory: one window of the file, or one group if that is larger. All groups in a 
 that fails is examined separately.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Generic, TypeVar
 

@@ -3,8 +3,6 @@
 All rows in a window are combined and then split by tablet. The rows of a tablet stay in order of their versions.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterator
 from itertools import chain

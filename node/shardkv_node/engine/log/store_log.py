@@ -10,8 +10,6 @@ Invariants:
   - a segment that is replaced by the next one stays open until the last of its syncs has finished.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial

@@ -7,8 +7,6 @@ Invariants:
 The caller decides when to sync. After any error it must write nothing more, and must not retry.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 import threading

@@ -6,8 +6,6 @@ Invariant: IDENTITY is the last file created for a new store, so a directory tha
 the manifest is missing, data was lost, and the directory must not be treated as new. Data without IDENTITY is damage.
 """
 
-from __future__ import annotations
-
 import os
 
 import google_crc32c

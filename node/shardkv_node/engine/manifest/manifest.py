@@ -28,8 +28,6 @@ Invariants:
 After a failed append, the owner must not write or delete anything.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from contextlib import closing

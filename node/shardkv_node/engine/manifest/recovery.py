@@ -13,8 +13,6 @@ repeated any number of times. Damage raises `Corruption` and changes nothing. Me
 the log, unless the disk has no room for the tables.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ Invariant: they become part of the store all at once, with the manifest that end
 their rows, so a crash leaves only unreferenced files.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 import google_crc32c

@@ -5,8 +5,6 @@ A row is one packed `bytes` cell, which the garbage collector does not need to t
     cell = kind:u8 version:u64 big-endian [expiry_ms:u64 big-endian, only in PUT_EXPIRING] value
 """
 
-from __future__ import annotations
-
 import struct
 from bisect import bisect_right
 from collections.abc import Callable, Sequence

@@ -8,8 +8,6 @@ to keep up, and limits the time of a call.
 Invariants: every run is sorted; no key is in two runs; closed runs are ordered by age, and their sizes never increase.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Sequence
 from itertools import chain

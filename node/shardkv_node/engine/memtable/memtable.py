@@ -12,8 +12,6 @@ Sorting the keys costs more than the writes themselves, so it starts with the fi
 existing keys step by step. From then on each write sorts its share, so that later scans find little left to do.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial

@@ -7,8 +7,6 @@ view, then those of all newer views, then the memtable. So a write updates at mo
 Invariant: the first map that contains a key, starting from the view's own, has its cell at the time of the view.
 """
 
-from __future__ import annotations
-
 from shardkv_node.engine.memtable.cells import span_of
 from shardkv_node.engine.memtable.memtable import Memtable
 from shardkv_node.engine.rows.source import RangeSource, ScanRange, Span

@@ -9,8 +9,6 @@ rows. `Columns` is a msgspec struct with array layout, so its msgpack form is th
 format 1.
 """
 
-from __future__ import annotations
-
 import sys
 from array import array
 from collections.abc import Iterable, Sequence

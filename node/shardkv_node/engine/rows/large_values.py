@@ -5,8 +5,6 @@ Beyond the limit, such values are dropped as soon as they are read. Most are ove
 Invariant: a round ends at its first live row with a dropped value, which is read again.
 """
 
-from __future__ import annotations
-
 from shardkv_node.engine.rows.columns import Columns
 from shardkv_node.engine.rows.source import Part, RangeSource
 

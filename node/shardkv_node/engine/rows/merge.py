@@ -11,8 +11,6 @@ Scans need few rows, and most of them are in the oldest run. So a round reads as
 from the others only up to the last of these rows. Usually one round is enough for a page.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate, compress, pairwise, zip_longest

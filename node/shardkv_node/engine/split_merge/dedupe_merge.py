@@ -14,8 +14,6 @@ Invariants:
   - until `release`, the new tables are in no tablet's levels, and the tables to read are pinned.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 

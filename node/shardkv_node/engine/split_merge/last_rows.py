@@ -6,8 +6,6 @@ Invariants:
   - the log keeps these rows until the next regular flush, which skips them by `flushed_version`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from shardkv.errors import ShardKVError, StorageError

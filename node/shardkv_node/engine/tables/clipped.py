@@ -5,8 +5,6 @@ of its input tables in place as such views. Rows outside the clip use disk space
 inside.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Searches the index of a partition for the block of a key, whole or as a sketch (sketch.py). A kernel."""
 
-from __future__ import annotations
-
 from array import array
 
 from shardkv.platform.kernels import use_compiled

@@ -18,8 +18,6 @@ A hash shard is a range of the same hash. So in format 1 all its keys choose the
 key. The multiplier, about 2**32 divided by the golden ratio, spreads any range over all words.
 """
 
-from __future__ import annotations
-
 import sys
 from array import array
 from collections.abc import Sequence

@@ -48,8 +48,6 @@ distinguishes a damaged footer from a newer format. The magic ends in CR LF, so 
 renumber or reorder: a new layout is a new format version.
 """
 
-from __future__ import annotations
-
 import struct
 import sys
 from array import array

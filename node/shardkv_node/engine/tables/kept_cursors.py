@@ -10,8 +10,6 @@ Invariants:
   - a cursor holds no descriptor, and pins no file. That of a run which was replaced is dropped by the next attempt.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from shardkv_node.engine.rows.source import RangeSource

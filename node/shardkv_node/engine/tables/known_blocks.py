@@ -5,8 +5,6 @@ A large value has a block to itself, so that is nearly every block of such a tab
 Invariant: a stored form is used only for a body that is equal, byte for byte, to the one it was decompressed to.
 """
 
-from __future__ import annotations
-
 from xxhash import xxh3_64_intdigest
 
 BODY_BYTES_MIN = 16 * 1024

@@ -6,8 +6,6 @@ block can hold a value of many megabytes. With these keys, a page passes such a 
 They are kept apart from the blocks. There, the repeats of one page could evict what that page has learned, forever.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import OrderedDict
 

@@ -1,7 +1,5 @@
 """Metadata of a table. The manifest stores it, and a table must agree with it when opened."""
 
-from __future__ import annotations
-
 import msgspec
 
 

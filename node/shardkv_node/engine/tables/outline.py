@@ -7,8 +7,6 @@ from a block of table format 2 that passed its check, and is never stored.
 Invariant: only bytes with a correct checksum are used.
 """
 
-from __future__ import annotations
-
 import struct
 from array import array
 from bisect import bisect_left

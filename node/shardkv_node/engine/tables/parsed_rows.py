@@ -3,8 +3,6 @@
 Invariant: every read of a body is checked against its end, in `BodyReader`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

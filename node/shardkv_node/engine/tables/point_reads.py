@@ -6,8 +6,6 @@ Invariants:
   - another thread can run during any call, so each attribute is read once.
 """
 
-from __future__ import annotations
-
 from array import array
 from typing import TYPE_CHECKING, Any
 

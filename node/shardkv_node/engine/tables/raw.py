@@ -7,8 +7,6 @@ A compiled kernel never calls this module: raw.pxd has each function as a line o
   - every place is inside its text, array or buffer. Check a size that comes from a file first.
 """
 
-from __future__ import annotations
-
 from array import array
 
 Text = bytes

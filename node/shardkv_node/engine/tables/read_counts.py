@@ -4,8 +4,6 @@ They are entries of one array, which the kernels increment without creating obje
 and may lose an increment. A lookup is counted when it ends, so one that starts again after a fetch counts once.
 """
 
-from __future__ import annotations
-
 from array import array
 
 NAMES = (

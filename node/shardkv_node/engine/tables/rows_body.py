@@ -11,8 +11,6 @@ In format 1 a body is encoded `Columns`: [keys, kinds, versions, expiries, value
 apart.
 """
 
-from __future__ import annotations
-
 import struct
 import sys
 from bisect import bisect_left, bisect_right

@@ -4,8 +4,6 @@ Invariant: a read that may not wait opens about `LEARNED_BYTES_MAX` of large blo
 (see `NotInMemory`).
 """
 
-from __future__ import annotations
-
 import sys
 from bisect import bisect_left
 

@@ -6,8 +6,6 @@ their next use, and read them all for every page. So they have a budget of their
 Tables never change, so any scan may use what another one has left. Only the owner of the store uses this.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Sized
 from typing import Any

@@ -4,8 +4,6 @@ A lookup reads one table. A scan opens only the tables that it passes, one after
 tables costs a merge no more than a single table.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 

@@ -4,8 +4,6 @@ In the interpreter that would gain nothing. So each function answers that it can
 its caller asks the file (files/vfs.py).
 """
 
-from __future__ import annotations
-
 
 def pread(descriptor: int, offset: int, size: int, flags: int) -> bytes | None:
     """Return the bytes that could be read. They are fewer if the `flags` forbid waiting for them. None: ask."""

@@ -1,7 +1,5 @@
 """The number and size of table files, kept up to date so that a report does not have to visit every table."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 

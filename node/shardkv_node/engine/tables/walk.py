@@ -7,8 +7,6 @@ position of the block, so a false match has a chance of one in four billion.
 Invariant: blocks are returned in file order, with ascending keys. Everything unusable is reported.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

@@ -8,8 +8,6 @@ Invariant: no range has a live row. Applying rows calls `written` with their key
 call.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from typing import Protocol

@@ -7,8 +7,6 @@ pass through.
 An edge is where a scan continues: at the keys from it on, or in reverse at the keys below it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -4,8 +4,6 @@ The counts of a table cannot tell: a small delete may hide a large value, and on
 A sample is the row at some byte of the files, so the share of dead samples estimates the share of dead bytes.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Iterable
 from itertools import accumulate

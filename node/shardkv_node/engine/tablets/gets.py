@@ -4,8 +4,6 @@ Invariant: another thread can run during any call, so each attribute is read onc
 still current after the lookup.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any

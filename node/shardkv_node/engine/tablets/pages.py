@@ -1,7 +1,5 @@
 """A page of a scan over several tablets: which of them it reads, and which merge fills it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from operator import itemgetter
 from typing import cast

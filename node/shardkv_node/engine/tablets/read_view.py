@@ -6,8 +6,6 @@ any time: memtables are emptied, files deleted. So a result counts only if the v
 (see `Tablet.get`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NoReturn
 

@@ -4,8 +4,6 @@ Only the rows of the page are copied. It returns the same rows as `merge_page`, 
 scan into different pages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 

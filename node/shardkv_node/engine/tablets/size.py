@@ -9,8 +9,6 @@ Accuracy: a data block that contains the key counts for one side. So sizes are o
 table are estimated in proportion to its stored bytes. A key that is in several tables counts once for each.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Offline compaction: merges every tablet of a store into one level, and reports the progress."""
 
-from __future__ import annotations
-
 import queue
 from collections.abc import Callable
 from contextlib import closing

@@ -4,8 +4,6 @@ The first entry of each dict is "what". Bytes are shown as text, with unprintabl
 Nothing is read ahead, so the caller can stop at any time.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing

@@ -5,8 +5,6 @@ readable edit is collected: labels, dropped tablets, replaced tables. All other 
 used, because it is unknown which ones are obsolete.
 """
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from collections.abc import Iterator

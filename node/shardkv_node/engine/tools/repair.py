@@ -11,8 +11,6 @@ dropped: a cursor must not continue past a change that may be lost.
 Invariant: IDENTITY is written last. After a crash, a directory without it is not a store.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 from bisect import bisect_left

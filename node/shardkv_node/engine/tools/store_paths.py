@@ -3,8 +3,6 @@
 A file is identified by its name, otherwise by its magic.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ It changes nothing. Each file is checked as the engine reads it. Only if that fa
 damage. Unlike opening a store, it continues after the first problem.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from dataclasses import dataclass, field

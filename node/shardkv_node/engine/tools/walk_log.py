@@ -5,8 +5,6 @@ the position of the group, so bytes that pass as a header are one. Invariant: gr
 byte after the file header is in a group, in a `Damage` or in the `TornTail`.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Invariant: the store's term only rises to that of the rows, never beyond it. Oth
 would raise their terms with every group.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Sequence
 

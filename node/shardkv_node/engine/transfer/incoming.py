@@ -3,8 +3,6 @@
 Invariant: a snapshot is installed by one group of manifest edits: it is complete, or nothing has changed.
 """
 
-from __future__ import annotations
-
 from shardkv_node.engine.store_core import StoreCore, StorePart
 from shardkv_node.engine.store_tablets import with_hidden_tablet
 from shardkv_node.engine.transfer.outgoing import PinManifest

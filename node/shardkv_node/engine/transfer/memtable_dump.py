@@ -10,8 +10,6 @@ Invariant: the dump has the rows of that point in time, whatever is written late
 until the dump is closed, so it should not stay open for long.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from itertools import accumulate
 

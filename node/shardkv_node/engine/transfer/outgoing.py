@@ -1,7 +1,5 @@
 """Snapshots of tablets for another store, which reads their files and their dump from a `TabletPin`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -13,8 +13,6 @@ The dump is written to tables, not to the log, because its rows are not in the o
 requires.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable
 from contextlib import suppress

@@ -3,8 +3,6 @@
 Python runs once per tablet, C once per row.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from itertools import compress
 

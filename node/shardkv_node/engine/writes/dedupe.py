@@ -27,8 +27,6 @@ number (`WriteRequest.is_attempt`). A retry records only that number, even if it
 are still in flight are then refused. Attempts without `again` have nothing to supersede, and leave no record.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import compress

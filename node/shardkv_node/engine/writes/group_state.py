@@ -6,8 +6,6 @@ Invariants:
   - versions increase: a new term starts above all versions of the earlier ones.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from shardkv_node.engine.rows.columns import make_version

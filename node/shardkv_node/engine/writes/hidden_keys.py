@@ -11,8 +11,6 @@ Length and letter tell the kinds apart, whatever bytes a session has. Slots are 
 never change them.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 POPPED_SUFFIX = b"v"

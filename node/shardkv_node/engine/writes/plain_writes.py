@@ -6,8 +6,6 @@ may be a retry or its tablet rejects writes, `apart` converts all of them to sin
 Python runs once per tablet of a write, C once per key.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from itertools import accumulate, chain, repeat
 

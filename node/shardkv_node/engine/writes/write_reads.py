@@ -7,8 +7,6 @@ until the group is applied, reads of the tablet must wait: see `WriteGroup.read_
 Invariant: a key that was found alive stays so for the rest of its write, however long that takes.
 """
 
-from __future__ import annotations
-
 from shardkv_node.engine.rows.columns import NO_EXPIRY
 from shardkv_node.engine.tablets.tablet import Tablet
 from shardkv_node.engine.writes.write_request import FoundByScan

@@ -3,8 +3,6 @@
 A disk is compared with those of the node's peers. Giving way helps only if they are faster.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from math import inf
 

@@ -5,8 +5,6 @@ round trips: a busy process delays some of them, a slow link all. Lanes cost thr
 is far above even the slowest ones of a typical peer.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from math import inf

@@ -4,8 +4,6 @@ A disk can return with less than it has acknowledged: from a snapshot, or with a
 sound, so the evidence must come from the other replicas.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 
 from shardkv.control.shards.replicas import intact_members

@@ -5,8 +5,6 @@ This is the only part of the protocol whose safety depends on the speed of clock
 Invariant: a lease ends for the primary that holds it before it ends for the follower that granted it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from math import inf
 

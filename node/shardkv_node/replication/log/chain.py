@@ -3,8 +3,6 @@
 Invariants: each pending batch follows the one before it; a committed batch is never superseded.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 

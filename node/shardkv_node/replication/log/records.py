@@ -28,8 +28,6 @@ Worked example: at time 5, the empty first batch of epoch 2 of shard 7, with ver
     91 95 01 05 09 91 95 07 02 92 01 08 03 00 c4 01 90
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 

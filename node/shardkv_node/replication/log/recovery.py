@@ -4,8 +4,6 @@ No commit index is stored. A batch is committed if the engine has its rows or la
 a primary commits or supersedes them. Nothing here writes a file.
 """
 
-from __future__ import annotations
-
 import os
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator

@@ -6,8 +6,6 @@ Invariants:
   - after a failed write or sync, nothing more is written, and `synced` does not rise.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Invariant: for each shard it returns every applied batch after its cursor once, 
 names the shard as too old; nothing is skipped silently.
 """
 
-from __future__ import annotations
-
 import logging
 from bisect import bisect_left
 from collections.abc import Mapping

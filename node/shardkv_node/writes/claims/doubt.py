@@ -5,8 +5,6 @@ Such a lock lasts until the home of its transaction is available again. A node c
 Invariant: a key that a read would have to wait for (T5) is never returned or counted; it is named as missing.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_left
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ A *line* is a list of claims in that order. A search only finds candidates, and 
 Invariant: while a claim is in an index, its place and its keys do not change.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterable, Iterator
 from itertools import chain, islice

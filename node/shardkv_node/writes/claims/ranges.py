@@ -4,8 +4,6 @@ Every key of a range starts with the common prefix of its two ends. So the range
 search visits only the groups of the key's own prefixes.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterator
 from operator import itemgetter

@@ -4,8 +4,6 @@ Invariants: `queues` has only tablets with a claim, so that one test spares all 
 period in which it was made, and so do the queued writes that rely on it (T8).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Collection, Sequence

@@ -5,8 +5,6 @@ A channel is a topic of the keyspace `default`, whatever database a connection h
 Invariant: an audience exists only while a connection has joined it or is about to.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Protocol

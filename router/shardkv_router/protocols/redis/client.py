@@ -1,7 +1,5 @@
 """The commands about a connection: its protocol, login, database and name."""
 
-from __future__ import annotations
-
 import re
 from math import ceil
 from time import time_ns

@@ -15,8 +15,6 @@ its time in the queue counts toward its timeout. An outage that delays a convoy 
 shared commit is dropped if one of its clients has left.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Collection, Hashable

@@ -1,7 +1,5 @@
 """The Redis commands that add to a number. Pure."""
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING
 

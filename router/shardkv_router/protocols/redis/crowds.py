@@ -8,8 +8,6 @@ Invariants: a connection runs nothing else while its command is in a crowd. A co
 of another one, goes back to its connection, and runs as if it had just arrived.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from types import SimpleNamespace
 from typing import Any, cast

@@ -6,8 +6,6 @@ Invariant: a keyspace is created only for a write that the router's service has 
 whatever the service refuses creates nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from itertools import repeat

@@ -4,8 +4,6 @@ Requires: which keys a command reads, and whether with `get`, depends only on it
 draft finds out what to fetch.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Mapping
 from typing import NamedTuple

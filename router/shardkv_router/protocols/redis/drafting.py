@@ -1,7 +1,5 @@
 """Runs a list of commands on a draft, in slices, so that a long one does not hold up other connections."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from itertools import chain
 from typing import Any

@@ -1,7 +1,5 @@
 """The Redis commands that read and set the expiry of a key. Pure."""
 
-from __future__ import annotations
-
 from math import inf
 
 from shardkv.units import TTL_MS_MAX, in_range

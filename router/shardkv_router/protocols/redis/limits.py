@@ -1,7 +1,5 @@
 """The maximum size of the selected database, in the words of Redis, for INFO and CONFIG GET."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from shardkv_router.protocols.redis.database import Database

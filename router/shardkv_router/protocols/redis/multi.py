@@ -1,7 +1,5 @@
 """MULTI, EXEC, DISCARD, WATCH and UNWATCH: the transaction that a connection is preparing."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from itertools import chain
 from typing import Any

@@ -7,8 +7,6 @@ Invariants: a count or length past its limit is refused from the header alone. A
 arrives. One call parses about WINDOW_BYTES, or one long word. The commands before an error are returned first.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from contextlib import suppress

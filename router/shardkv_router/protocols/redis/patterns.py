@@ -1,7 +1,5 @@
 """The patterns of commands such as KEYS and SCAN. Pure."""
 
-from __future__ import annotations
-
 from shardkv.errors import InvalidArgument
 from shardkv.globs import Glob
 from shardkv_router.protocols.redis.replies import RedisError

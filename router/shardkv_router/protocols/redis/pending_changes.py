@@ -7,8 +7,6 @@ commands of its connection.
 Invariant: no PUBLISH waits for a change that arrived after one that waits for this PUBLISH. So there is no deadlock.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """PUBLISH, which writes to a topic, and PUBSUB, which lists the subscriptions of all routers."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping
 from contextlib import suppress

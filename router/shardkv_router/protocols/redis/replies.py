@@ -4,8 +4,6 @@ A result is bytes (a bulk string), str (a simple string), int, None, a list, a d
 Programs match the text of errors, so those that Redis also has are worded as there.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import chain
 from typing import Any

@@ -1,7 +1,5 @@
 """Calls to the other routers of the cluster. Clients that share a port cannot choose one, so they all answer alike."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

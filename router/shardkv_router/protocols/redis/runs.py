@@ -4,8 +4,6 @@ A run of SETs also takes a GET of a key that it has just set, which returns that
 A watch gets every value of a key that it sets several times (W33 in WATCH.md).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Sends the requests of `ClusterBackend` as frames of a Redis connection."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, TypeVar
 

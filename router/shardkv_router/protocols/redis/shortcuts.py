@@ -1,7 +1,5 @@
 """Commands that a node carries out by itself. Outside a MULTI they need one frame, and never conflict."""
 
-from __future__ import annotations
-
 from time import time_ns
 from typing import Any
 

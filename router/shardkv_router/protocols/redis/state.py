@@ -1,7 +1,5 @@
 """The state of a Redis connection. The commands that change it are in client.py, multi.py and subscriber.py."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable

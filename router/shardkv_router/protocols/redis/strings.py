@@ -1,7 +1,5 @@
 """The Redis commands that read, write and delete values. Each gets as many words as `table` allows. Pure."""
 
-from __future__ import annotations
-
 from shardkv_router.protocols.redis.draft import ABSENT, Draft, Row
 from shardkv_router.protocols.redis.expiry import UNITS_MS, to_ttl_ms
 from shardkv_router.protocols.redis.parser import Words

@@ -8,8 +8,6 @@ A command also starts those rounds to the nodes for the commands right behind it
 command with all their names costs, while each still succeeds or fails by itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import suppress

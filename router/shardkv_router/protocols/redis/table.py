@@ -1,7 +1,5 @@
 """The table of Redis commands: those that are served, and the reasons why others are not."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """`shardkv import`: stores the rows of a file or a Redis in batches, and reports what it skipped and replaced."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

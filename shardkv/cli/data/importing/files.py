@@ -1,7 +1,5 @@
 """What `import` and `table import` ask and print while they read files."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, ExitStack

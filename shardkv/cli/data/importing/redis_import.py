@@ -3,8 +3,6 @@
 Invariant: the command succeeds only if the source is known to be complete, or the user has accepted less.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 import click

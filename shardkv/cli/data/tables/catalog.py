@@ -1,7 +1,5 @@
 """Finds the tables of a keyspace. Nothing lists them, so it looks for the keys of their definitions."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """The commands of `shardkv table`."""
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Iterator, Sequence

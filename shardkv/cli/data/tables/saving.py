@@ -1,7 +1,5 @@
 """Writes the JSON of records as JSON lines or CSV. Independent of the client."""
 
-from __future__ import annotations
-
 import csv
 import io
 import tempfile

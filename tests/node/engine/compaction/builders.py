@@ -1,7 +1,5 @@
 """Jobs and descriptions of tables, made by hand."""
 
-from __future__ import annotations
-
 from shardkv_node.engine.compaction.job import FlushJob, SegmentSpan
 from shardkv_node.engine.compaction.picker import CompactionTask
 from shardkv_node.engine.tables.meta import TableMeta

@@ -1,7 +1,5 @@
 """Flushes and compactions as pure jobs: right rows out, bounded files, nothing left after a failure."""
 
-from __future__ import annotations
-
 import errno
 import random
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """The merge writes the same tables as its model, and refuses damaged bodies."""
 
-from __future__ import annotations
-
 import random
 from contextlib import suppress
 

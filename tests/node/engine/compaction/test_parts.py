@@ -1,7 +1,5 @@
 """Compaction in parts, moves, tables dense with deletes: nothing is lost, and no job is large."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The picker: right levels, right tables, and levels that stay disjoint whatever it is fed."""
 
-from __future__ import annotations
-
 from itertools import count
 
 from hypothesis import given, settings

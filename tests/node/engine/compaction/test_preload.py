@@ -1,7 +1,5 @@
 """A job's thread does what would delay all calls once the job's result is installed."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv_node.engine import Engine

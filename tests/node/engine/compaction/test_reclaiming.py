@@ -1,7 +1,5 @@
 """Dead rows leave the disk of a store that is never idle, and live ones are not rewritten for it."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The worker process: does jobs, dies with its parent, and may be killed at any time at the cost of a retry."""
 
-from __future__ import annotations
-
 import os
 import queue
 import re

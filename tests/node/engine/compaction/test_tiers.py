@@ -1,7 +1,5 @@
 """What tiered compaction costs a store under constant writes: rewrites and space."""
 
-from __future__ import annotations
-
 import random
 
 from shardkv_node.engine.compaction.picker import PickerOptions, is_worth_merging, pick_all

@@ -1,7 +1,5 @@
 """A store whose clock the test sets, for tests of what compaction does over time."""
 
-from __future__ import annotations
-
 from shardkv_node.engine.log.syncer import InlineSyncer
 from shardkv_node.engine.options import Options
 from shardkv_node.engine.store import Store

@@ -1,7 +1,5 @@
 """An engine whose sync waits for the test, so that writes queue behind it."""
 
-from __future__ import annotations
-
 import threading
 
 from shardkv_node.engine import Engine

@@ -3,8 +3,6 @@
 Thin on purpose: what the engine does not have is missing here, too, and the tests that want it fail.
 """
 
-from __future__ import annotations
-
 import functools
 import shutil
 import subprocess

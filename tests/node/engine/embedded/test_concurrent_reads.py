@@ -4,8 +4,6 @@ A get that starts after a put returned must find that value or a newer one, and 
 it reads two keys that are always written together, both have the same value.
 """
 
-from __future__ import annotations
-
 import random
 import sys
 import threading

@@ -1,7 +1,5 @@
 """The embedded engine as its users meet it: on a real disk, from many threads, across fork, kill and restart."""
 
-from __future__ import annotations
-
 import os
 import random
 import subprocess

@@ -1,7 +1,5 @@
 """Puts that take the quick lane: as good as those in a group, and none once something stands in the way."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import random

@@ -1,7 +1,5 @@
 """A freeze holds up writes until its syncs are done, so it lets the deletion of files finish first."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 

@@ -1,7 +1,5 @@
 """Many threads, one engine: who waits is woken, a flush gets its turn, an interrupted writer leaves nobody behind."""
 
-from __future__ import annotations
-
 import ctypes
 import signal
 import threading
@@ -115,7 +113,7 @@ def test_a_waiter_wakes_the_next_of_its_group_even_when_it_is_interrupted(interr
     try:
         engine.put("main", "v")
         assert interrupted == "none"
-    except (KeyboardInterrupt, Interrupted):
+    except KeyboardInterrupt, Interrupted:
         assert interrupted != "none"
     left.set()
     for thread in (*threads, helper):

@@ -1,7 +1,5 @@
 """The sessions of the guide to the embedded engine, typed in: what they show is what comes out."""
 
-from __future__ import annotations
-
 import doctest
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """plyvel's own tests, run against `Engine`: they fail only where ENGINE.md names a difference."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Snapshots: every read gives what it gave at their moment, whatever is written, flushed or compacted since."""
 
-from __future__ import annotations
-
 import os
 import random
 import threading

@@ -1,7 +1,5 @@
 """Chores: files go and memory is freed in a thread, in short steps, and nothing is left when the store is closed."""
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 from types import SimpleNamespace

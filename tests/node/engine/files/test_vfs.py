@@ -1,7 +1,5 @@
 """The file seam, on the real file system and in the crash model: the same promises."""
 
-from __future__ import annotations
-
 import errno
 import os
 import subprocess

@@ -7,8 +7,6 @@ Each was made once, by the code of its time, and is not made again when the code
 that every later release reads it is the point. A new format gets a new directory.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import sys

@@ -3,8 +3,6 @@
 `make.py` says what is in them: the same rows in all.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

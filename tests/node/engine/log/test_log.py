@@ -1,7 +1,5 @@
 """The log's bytes: the worked example, round trips, and the line between a torn tail and damage."""
 
-from __future__ import annotations
-
 import google_crc32c
 import msgspec
 import pytest

@@ -1,7 +1,5 @@
 """The rows of a log, read a window at once: the same as one by one, and damage found at the same place."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 

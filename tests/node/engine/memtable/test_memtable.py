@@ -1,7 +1,5 @@
 """Memtables against a dict: newest wins, order forward and reverse, however writes and scans mix."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Time to live: what has ended reads as absent everywhere, stays a delete on its way down, and leaves the disk."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

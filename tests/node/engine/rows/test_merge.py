@@ -1,7 +1,5 @@
 """Merges against the dict they should equal, over random sources, chunkings, limits and byte bounds."""
 
-from __future__ import annotations
-
 import random
 from bisect import bisect_left
 

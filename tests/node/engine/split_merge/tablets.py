@@ -1,7 +1,5 @@
 """Tablets to split and to merge, and the boundaries between their sides."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import replace

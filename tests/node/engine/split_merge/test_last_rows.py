@@ -1,7 +1,5 @@
 """The last rows of a split or merge: they wait for no other work, and are safe at every moment."""
 
-from __future__ import annotations
-
 import threading
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Splits that keep the whole, and merges: nothing is lost, and each can be taken back."""
 
-from __future__ import annotations
-
 import queue
 import random
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Splits of a tablet: at a key with shared files, at a hash token with rewritten ones; the fence; what survives."""
 
-from __future__ import annotations
-
 import queue
 import random
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Filters reject absent keys in any shard, and old ones are rewritten only on request."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

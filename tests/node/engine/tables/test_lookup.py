@@ -1,7 +1,5 @@
 """Looking one key up in all tables: the newest row, whatever is held in memory, inside the bound of the cache."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """The row cache: it answers what the tables would, at every turn of a key's life, inside the block cache's bound."""
 
-from __future__ import annotations
-
 import os
 import random
 import weakref

@@ -1,7 +1,5 @@
 """Bodies of data blocks: a search in the undecoded bytes finds what decoding them finds, whatever the rows hold."""
 
-from __future__ import annotations
-
 import random
 
 import msgspec

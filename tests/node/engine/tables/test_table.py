@@ -1,7 +1,5 @@
 """Tables: what was written is what is read; damage is named, never served."""
 
-from __future__ import annotations
-
 import random
 import re
 
@@ -202,7 +200,7 @@ def test_no_flipped_bit_gives_a_wrong_value() -> None:
                 for key in chance.sample(list(rows), 3):
                     assert value_in(table, key) == rows[key]
                 assert read_all(table) == rows
-            except (Corruption, UnsupportedFormat):
+            except Corruption, UnsupportedFormat:
                 noticed += 1
     assert noticed > 90_000
 

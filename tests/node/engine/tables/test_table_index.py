@@ -1,7 +1,5 @@
 """Lookups in tables whose filters and indexes do not fit in the cache."""
 
-from __future__ import annotations
-
 import random
 from contextlib import nullcontext
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """A queue: rows are added at its end and taken from its front, which stays as quick to find as it was."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable
 from dataclasses import replace

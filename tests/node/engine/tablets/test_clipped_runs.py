@@ -3,8 +3,6 @@
 Outside of its clip, a file has rows that do not count, and lacks those that do.
 """
 
-from __future__ import annotations
-
 import random
 from itertools import pairwise
 

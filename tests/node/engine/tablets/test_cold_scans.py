@@ -1,7 +1,5 @@
 """What scans fetch from a disk, and how often they read it."""
 
-from __future__ import annotations
-
 import random
 from contextlib import closing
 

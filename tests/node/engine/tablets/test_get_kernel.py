@@ -1,7 +1,5 @@
 """A get returns what was written, and survives damaged blocks."""
 
-from __future__ import annotations
-
 import random
 from contextlib import suppress
 from itertools import accumulate

@@ -1,7 +1,5 @@
 """Pages of many tablets that wait for the disk: what they read and keep, and that their rows are right."""
 
-from __future__ import annotations
-
 import random
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """Many tablets in one store: compactions take turns, and the one that holds up writers goes first."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from shardkv_node.engine.compaction.job import CompactionJob, FlushJob

@@ -1,7 +1,5 @@
 """A page that is filled row by row has the rows of one that is read in batches, and reports damage."""
 
-from __future__ import annotations
-
 import random
 from contextlib import suppress
 from unittest.mock import Mock

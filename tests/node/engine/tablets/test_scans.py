@@ -1,7 +1,5 @@
 """Scans over all tables of a tablet: overlapping runs, of both formats, clipped or not, cached or not."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from itertools import cycle

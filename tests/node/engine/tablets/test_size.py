@@ -1,7 +1,5 @@
 """Sizes and middle keys told by indexes, against what the rows really take."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import replace

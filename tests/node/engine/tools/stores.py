@@ -1,7 +1,5 @@
 """A small store on a real disk with everything in it: levels, deletes, two tablets, and rows only in the log."""
 
-from __future__ import annotations
-
 import random
 import shutil
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """The tools and the scrub on a store whose tablets share files through clips."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`shardkv store` as a person types it: output, bounds, exit codes, and refusals in one sentence."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

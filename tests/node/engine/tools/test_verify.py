@@ -1,7 +1,5 @@
 """`shardkv store verify`: a whole store passes, every kind of damage is named with its place, nothing is changed."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

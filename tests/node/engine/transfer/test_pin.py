@@ -1,7 +1,5 @@
 """A pinned tablet: files and dump together have all its rows at that moment, whatever happens later."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """A tablet moves to another store while it is written to: nothing is lost, doubled, or seen before its time."""
 
-from __future__ import annotations
-
 import random
 from contextlib import suppress
 from dataclasses import replace

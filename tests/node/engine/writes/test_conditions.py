@@ -1,7 +1,5 @@
 """Versions that can be read, and writes that are made only when a key still has the version one knows."""
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Writes with idempotency tokens: asked for twice they are made once, whatever happens in between."""
 
-from __future__ import annotations
-
 import errno
 import random
 from collections.abc import Callable, Sequence

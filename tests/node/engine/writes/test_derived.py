@@ -3,8 +3,6 @@
 `test_increment.py` has the increments.
 """
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 

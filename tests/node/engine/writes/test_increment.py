@@ -1,7 +1,5 @@
 """`incr`: numbers that are added to in one step, in the order writes are sequenced, whatever lies where."""
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Plain puts that go through the store together do what the same puts do one by one."""
 
-from __future__ import annotations
-
 import random
 from contextlib import closing
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Random Lua scripts and JSON texts. They avoid exactly the differences that docs/redis*.md list."""
 
-from __future__ import annotations
-
 import json
 
 from tests.router.protocols.commands import KEYS, ON_KEYS

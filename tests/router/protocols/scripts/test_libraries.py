@@ -1,7 +1,5 @@
 """Libraries that send scripts, from several processes, while a node is killed: their counts are exact."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Scripts that compute or list their keys: their cost, SCAN, and what they do while they wait."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from contextlib import closing

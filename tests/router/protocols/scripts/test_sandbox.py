@@ -1,7 +1,5 @@
 """Bad scripts: what they can reach, and their limits."""
 
-from __future__ import annotations
-
 import asyncio
 import resource
 import signal

@@ -1,7 +1,5 @@
 """Scripts as transactions, and their cache."""
 
-from __future__ import annotations
-
 import random
 import re
 import shlex

@@ -1,7 +1,5 @@
 """The scripts that a router knows, by their SHA-1. Pure."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 
 SCRIPTS_MAX = 10_000

@@ -4,8 +4,6 @@ Invariant: the kernel enforces its limits, so they hold inside any function of L
 Before the first script, the process loses the ability to open a file or socket.
 """
 
-from __future__ import annotations
-
 import fractions  # noqa: F401 - INCRBYFLOAT imports it, and no file can be opened then
 import gc
 import os

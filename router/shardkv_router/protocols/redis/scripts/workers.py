@@ -4,8 +4,6 @@ Invariants: a job gets an answer or an error, whatever its worker does. A worker
 finished the last one, also if that was abandoned. A job that waits long for rows yields its worker to waiting jobs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import signal

@@ -1,7 +1,5 @@
 """The management command that runs the tasks of one backend."""
 
-from __future__ import annotations
-
 from argparse import ArgumentParser
 from contextlib import suppress
 from typing import Any
