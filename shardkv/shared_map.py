@@ -6,18 +6,15 @@ Invariant: a changed copy, and the differences of two maps, cost about as much a
 from collections.abc import Hashable, ItemsView, Iterator, Mapping, ValuesView
 from itertools import chain, compress
 from operator import is_not
-from typing import Any, TypeVar, overload
+from typing import Any, overload
 
 BLOCK_BITS = 6
 
-K = TypeVar("K", bound=int | str)
-V = TypeVar("V")
-T = TypeVar("T")
 
 _NO_BLOCK: dict[Any, Any] = {}
 
 
-class SharedMap(Mapping[K, V]):
+class SharedMap[K: int | str, V](Mapping[K, V]):
     """An immutable map in blocks of neighboring keys. A changed copy has new blocks for the changed keys only."""
 
     __slots__ = ("_blocks",)
@@ -31,7 +28,7 @@ class SharedMap(Mapping[K, V]):
     @overload
     def get(self, key: K, /) -> V | None: ...
     @overload
-    def get(self, key: K, /, default: V | T) -> V | T: ...
+    def get[T](self, key: K, /, default: V | T) -> V | T: ...
     def get(self, key: K, /, default: Any = None) -> Any:
         return self._blocks.get(_block_of(key), _NO_BLOCK).get(key, default)
 
@@ -78,20 +75,20 @@ class SharedMap(Mapping[K, V]):
         return changed
 
 
-def _differences(after: dict[T, Any], before: dict[T, Any]) -> Iterator[T]:
+def _differences[T](after: dict[T, Any], before: dict[T, Any]) -> Iterator[T]:
     """Return the keys that only one of the dicts has, or that have another object as their value."""
     is_other = map(is_not, after.values(), map(before.get, after))
     return chain(compress(after, is_other), before.keys() - after.keys())
 
 
-class _Values(ValuesView[V]):
+class _Values[V](ValuesView[V]):
     _mapping: SharedMap[Any, V]
 
     def __iter__(self) -> Iterator[V]:
         return chain.from_iterable(block.values() for block in self._mapping._blocks.values())
 
 
-class _Items(ItemsView[K, V]):
+class _Items[K: int | str, V](ItemsView[K, V]):
     _mapping: SharedMap[K, V]
 
     def __iter__(self) -> Iterator[tuple[K, V]]:

@@ -5,7 +5,7 @@ failure of any codec raises InvalidArgument. Keys never pass through a codec.
 """
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Literal, Protocol, TypeVar
+from typing import Any, Literal, Protocol
 
 import msgspec
 
@@ -13,11 +13,10 @@ from shardkv.errors import InvalidArgument
 from shardkv.json_values import json_text
 from shardkv.units import encode_number, format_number, in_range, parse_number
 
-Item = TypeVar("Item")
 CodecName = Literal["json", "msgpack"]
 
 
-class Codec(Protocol[Item]):
+class Codec[Item](Protocol):
     """An object that converts values of one type to bytes, and back.
 
     A codec converts values only, never keys. Type checkers take the value type from it: a client whose codec converts

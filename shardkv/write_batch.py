@@ -5,23 +5,19 @@ columns, like on the wire and in the log, so that encoding a batch is a single s
 """
 
 from collections.abc import Iterable, Sequence
-from typing import Any, Generic, cast, overload
-
-from typing_extensions import TypeVar
+from typing import Any, cast, overload
 
 from shardkv.errors import InvalidArgument
 from shardkv.units import Ttl, Ttls, to_ttl_ms
-from shardkv.value_codec import Codec, CodecName, Item, to_codec
+from shardkv.value_codec import Codec, CodecName, to_codec
 
 PUT = 1
 DELETE = 2
 
 Text = str | bytes | bytearray | memoryview
-In = TypeVar("In", default=Text)
-"""The type of the values that a program writes."""
 
 
-class WriteBatch(Generic[In]):
+class WriteBatch[In = Text]:
     """A batch of puts and deletes. Strings are stored as UTF-8. Not thread-safe.
 
     `codec`: the codec of the client or engine that will write the batch, if it has one.
@@ -34,7 +30,7 @@ class WriteBatch(Generic[In]):
     @overload
     def __init__(self: WriteBatch[Any], *, codec: CodecName) -> None: ...
     @overload
-    def __init__(self: WriteBatch[Item], *, codec: Codec[Item]) -> None: ...
+    def __init__[Item](self: WriteBatch[Item], *, codec: Codec[Item]) -> None: ...
     def __init__(self, *, codec: CodecName | Codec[Any] | None = None) -> None:
         self._codec = None if codec is None else to_codec(codec)
         self._ttls_ms: dict[int, int] = {}

@@ -84,7 +84,7 @@ CHANGES = [
     (r"\bOpening\[(\w+\[.*?\])\]", r"\1"),
     (r"arguments\.require_awaitable\((.*?\))\)", r"\1"),
     (r"\b(client|transactions|layers|logs|tables|topics|queues)\.aio(?=\b|_loop)(?!\.opening)", r"\1.blocking"),
-    (r"\bAsyncGenerator\[Page, None\]", "Iterator[Page]"),
+    (r"\bAsyncGenerator\[Page\]", "Iterator[Page]"),
     (r"\bAsyncGenerator, Awaitable, ", "Iterator, "),
     (r"\bAsync(?=Transport|Runner)", "Blocking"),
     (r"\basynccontextmanager\b", "contextmanager"),

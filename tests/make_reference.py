@@ -11,6 +11,7 @@ import importlib
 import inspect
 import re
 import textwrap
+from annotationlib import Format, get_annotations
 from collections import Counter
 from itertools import zip_longest
 from pathlib import Path
@@ -285,7 +286,7 @@ def statements(kind):
 
 
 def signature(name, function):
-    found = inspect.signature(function)
+    found = inspect.signature(function, annotation_format=Format.STRING)
     parts = []
     for each in (each for each in found.parameters.values() if each.name != "self"):
         if each.kind is each.KEYWORD_ONLY and not any(part.startswith("*") for part in parts):
@@ -446,7 +447,7 @@ def api_text(docstring):
 def api_signature(name, function):
     """Return the signature. That of an overloaded function may return `object`, so show what its overloads return."""
     text = signature(name, function).replace(repr(shardkv.Limits()), "Limits()")
-    if results := [each.__annotations__["return"] for each in get_overloads(function)]:
+    if results := [get_annotations(each, format=Format.STRING)["return"] for each in get_overloads(function)]:
         alternatives = [part for result in results for part in re.split(r" \| (?![^\[]*\])", result)]
         text = re.sub(r"-> .*", "-> " + " | ".join(dict.fromkeys(alternatives)), text)
     return text

@@ -7,7 +7,7 @@ import sys
 from collections import Counter
 from collections.abc import Callable
 from types import FrameType
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -26,7 +26,6 @@ from shardkv_router.forwarding import Forwarder
 from shardkv_router.node_calls import NodeLinks
 from tests.shardkv.control.world import Book
 
-T = TypeVar("T")
 FEW, MANY = 20, 400
 NODES = ("n1", "n2", "n3")
 
@@ -84,7 +83,7 @@ class Cluster:
                 changes[self.tablets.number_of(step.label)] = None
         self.carried_out, self.labels = topology, self.labels.with_changes(changes)
 
-    def count(self, process: str, call: Callable[..., T], *arguments: Any) -> T:
+    def count[T](self, process: str, call: Callable[..., T], *arguments: Any) -> T:
         def trace(frame: FrameType, event: str, argument: Any) -> Any:
             frame.f_trace_opcodes, frame.f_trace_lines = True, False
             self.work[process] += event == "opcode"

@@ -11,7 +11,6 @@ import os
 import struct
 from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import TypeVar
 
 import google_crc32c
 import msgspec
@@ -43,10 +42,8 @@ FORMAT_WITH_ROLE = 6
 STARTS_KEPT = 100
 """Ids of registered starts that a node remembers. A restored backup of the metadata store has an earlier one."""
 
-T = TypeVar("T")
 
-
-def _read(vfs: Vfs, path: str, kind: type[T], format_max: int = FORMAT) -> T | None:
+def _read[T](vfs: Vfs, path: str, kind: type[T], format_max: int = FORMAT) -> T | None:
     """Read a JSON file. None: it does not exist."""
     return decode_state(vfs.read_all(path), path, kind, format_max=format_max) if vfs.exists(path) else None
 

@@ -6,8 +6,6 @@ callers may use only a part of that limit. The rest of them waits here, in turns
 Invariant: writes that wait on the node, for a lock or a slow replica, hold the window for at most SET_ASIDE_AFTER_S.
 """
 
-from typing import Generic, TypeVar
-
 from shardkv.limits import Limits
 from shardkv.transport.turns import Turns
 
@@ -19,10 +17,8 @@ GROWTH_DIVISOR = 16
 SET_ASIDE_AFTER_S = 1.0
 """Time without an answer after which the frames in flight no longer count."""
 
-T = TypeVar("T")
 
-
-class BulkWindow(Generic[T]):
+class BulkWindow[T]:
     """Add writes to `waiting`, with their size in bytes. Send those that `release` returns, and report their frames."""
 
     def __init__(self, limits: Limits) -> None:

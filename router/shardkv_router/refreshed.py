@@ -2,18 +2,15 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Generic, TypeVar
 
 from shardkv.errors import ShardKVError
-
-T = TypeVar("T")
 
 WAIT_S = 0.25
 """Callers wait for a computation until it is this old. Then they get the previous value."""
 RETRY_S = 5.0
 
 
-class Refreshed(Generic[T]):
+class Refreshed[T]:
     """Computes a value on demand, one computation at a time, and pauses after each for `pause_s(its duration)`."""
 
     def __init__(self, compute: Callable[[], Awaitable[T]], initial: T, pause_s: Callable[[float], float]) -> None:

@@ -10,7 +10,7 @@ import threading
 import time
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -52,8 +52,6 @@ handshake with every process. On a slow machine, no timeout would otherwise be l
 REPLY_TIME_MIN_S = 0.05
 RETRIED_ERRORS = (UnavailableError, OutcomeUnknown, DeadlineExceeded)
 
-T = TypeVar("T")
-
 
 class AdminConnection:
     """Keeps one connection, to the router that answered last. Thread-safe; requests are sent one at a time."""
@@ -74,17 +72,17 @@ class AdminConnection:
         self._lock = threading.Lock()
         self._drop()
 
-    def query(self, command: str, kind: type[T], /, *, field: str = "", timeout_s: float = 0, **args: Any) -> T:
+    def query[T](self, command: str, kind: type[T], /, *, field: str = "", timeout_s: float = 0, **args: Any) -> T:
         """Send a query without the arguments that are None, and return a `field` of the reply. Default: `command`."""
         given = {name: value for name, value in args.items() if value is not None}
         return _decode_field(self._send(command, given, timeout_s=timeout_s), field or command, kind)
 
-    def change(self, command: str, args: dict[str, Any], token: str | None, kind: type[T], *, field: str = "") -> T:
+    def change[T](self, command: str, args: dict[str, Any], token: str | None, kind: type[T], *, field: str = "") -> T:
         """Send a change, by default with a random token, and return the reply, or a `field` of it."""
         reply = self._send(command, args, token or secrets.token_hex(8))
         return _decode_field(reply, field, kind) if field else _decode(reply, kind)
 
-    def call(self, op: Op, message: Message, kind: type[T], *, takes_s: float) -> T:
+    def call[T](self, op: Op, message: Message, kind: type[T], *, takes_s: float) -> T:
         """Send a query that the router answers itself, after about `takes_s`, and return the reply."""
         return _decode(self._request(op, message, op.name.lower(), None, self._timeout_s + takes_s), kind)
 
@@ -211,12 +209,12 @@ class AdminConnection:
             self._connection = None
 
 
-def _decode_field(payload: msgspec.Raw, name: str, kind: type[T]) -> T:
+def _decode_field[T](payload: msgspec.Raw, name: str, kind: type[T]) -> T:
     """Return a field of a reply, which may have others that this version does not know."""
     return _decode(_decode(payload, dict[str, msgspec.Raw])[name], kind)
 
 
-def _decode(payload: msgspec.Raw, kind: type[T]) -> T:
+def _decode[T](payload: msgspec.Raw, kind: type[T]) -> T:
     try:
         return msgspec.msgpack.decode(payload, type=kind)
     except msgspec.MsgspecError as error:

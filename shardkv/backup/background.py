@@ -4,10 +4,6 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 READS_IN_FLIGHT_MAX = 32
 """A request to S3 takes tens of milliseconds, however small its object is."""
@@ -18,7 +14,7 @@ def start_thread(run: Callable[[], None]) -> None:
     threading.Thread(target=run, name="backup", daemon=True).start()
 
 
-class BackgroundCall(Generic[R]):
+class BackgroundCall[R]:
     def __init__(self, work: Callable[[], R]) -> None:
         self._work = work
         self._done = threading.Event()
@@ -47,7 +43,7 @@ class BackgroundCall(Generic[R]):
         return self._result
 
 
-def read_ahead(
+def read_ahead[T, R](
     read: Callable[[T], R], items: Iterable[T], share_of: Callable[[T], float] = lambda item: 0.0
 ) -> Iterator[R]:
     """Like `map`, but with several calls in flight. `share_of`: how much of the allowed memory a result takes."""

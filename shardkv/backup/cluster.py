@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import msgspec
 
@@ -45,8 +45,6 @@ KEEP_ALIVE_S = 20.0
 PAUSE_MIN_S, PAUSE_MAX_S = 0.02, 1.0
 UPGRADE_HINT = "Upgrade all processes of the cluster."
 
-T = TypeVar("T")
-
 
 def is_worth_retrying(error: ShardKVError) -> bool:
     """A full disk is not, since a restore fills the disk itself, and a backup keeps its files."""
@@ -56,9 +54,9 @@ def is_worth_retrying(error: ShardKVError) -> bool:
 class Connection(Protocol):
     """The connection of an `Admin`."""
 
-    def query(self, command: str, kind: type[T], /, *, field: str = "", **args: Any) -> T: ...
+    def query[T](self, command: str, kind: type[T], /, *, field: str = "", **args: Any) -> T: ...
 
-    def change(self, command: str, args: dict[str, Any], token: str | None, kind: type[T]) -> T: ...
+    def change[T](self, command: str, args: dict[str, Any], token: str | None, kind: type[T]) -> T: ...
 
     def open_node(self, name: str, address: str, deadline: float) -> BlockingConnection: ...
 
@@ -179,7 +177,7 @@ class Cluster:
             ) from error
         return NodeLink(name, connection, self.timeout_s)
 
-    def retrying(self, attempt: Callable[[], T], on_failure: Callable[[ShardKVError], object]) -> T:
+    def retrying[T](self, attempt: Callable[[], T], on_failure: Callable[[ShardKVError], object]) -> T:
         """Repeat `attempt` after errors that pass, for up to `timeout_s` after the first one.
 
         An overload may last for any time.

@@ -6,7 +6,7 @@ Invariant: with --json, stdout contains one JSON object (for `watch`, one per li
 import functools
 from collections.abc import Callable
 from decimal import Decimal
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate
 
 import click
 
@@ -33,8 +33,6 @@ if TYPE_CHECKING:
     from shardkv.admin import Admin, Job, Plan
     from shardkv.client.core.target import Target
 
-P = ParamSpec("P")
-R = TypeVar("R")
 
 ADDRESS = "shardkv.address"
 MOVES_SHOWN = 20
@@ -73,7 +71,7 @@ job_options = combined(
 """Options of commands that start a job."""
 
 
-def with_admin(command: Callable[Concatenate[Admin, P], R]) -> Callable[..., R]:
+def with_admin[**P, R](command: Callable[Concatenate[Admin, P], R]) -> Callable[..., R]:
     """Add --router, --data-dir and --timeout. The command gets an Admin as its first argument."""
 
     @router_options

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
 from itertools import islice
-from typing import Any, TypeVar
+from typing import Any
 
 from asgiref.sync import sync_to_async
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
@@ -47,8 +47,6 @@ CULLING_OPTIONS = ("MAX_ENTRIES", "CULL_FREQUENCY")
 KEYS_PER_DELETE = 1000
 KEY_MARK = "Any-Key-7f3a9c"
 """Shows where the KEY_FUNCTION puts a key."""
-
-Result = TypeVar("Result")
 
 
 class PickleSerializer:
@@ -148,7 +146,7 @@ class ShardKVCache(BaseCache):
     def _key(self, key: Any, version: int | None) -> str:
         return f"{self._prefix}{self.make_and_validate_key(key, version=version)}"
 
-    def _attempt(self, call: Callable[[float | None], Result], in_outage: Result) -> Result:
+    def _attempt[Result](self, call: Callable[[float | None], Result], in_outage: Result) -> Result:
         """Return the result of `call`, which takes a timeout. With IGNORE_EXCEPTIONS, an outage returns `in_outage`."""
         return call(None) if self._outages is None else self._outages.attempt(call, in_outage)
 

@@ -7,7 +7,6 @@ and a skipped write or delete would leave an outdated value there.
 import logging
 import time
 from collections.abc import Callable
-from typing import TypeVar
 from weakref import WeakKeyDictionary
 
 from shardkv.client.blocking.client import Client
@@ -16,7 +15,6 @@ from shardkv.layers.outages import is_outage
 
 log = logging.getLogger("shardkv.contrib.django")
 
-Result = TypeVar("Result")
 
 SHORT_TIMEOUT_SHARE = 0.05
 SHORT_PERIOD_S = 30.0
@@ -32,7 +30,7 @@ class CacheOutages:
         self._short_until = 0.0
         self._quiet_until = 0.0
 
-    def attempt(self, call: Callable[[float | None], Result], fallback: Result) -> Result:
+    def attempt[Result](self, call: Callable[[float | None], Result], fallback: Result) -> Result:
         """Return the result of `call`, which takes a timeout, or `fallback` if the cluster is unavailable."""
         is_short = time.monotonic() < self._short_until
         try:

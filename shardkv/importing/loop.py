@@ -7,16 +7,13 @@ from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TypeVar
 
 from shardkv.importing.key_notations import KeyNotations, Notations, add_notations
 from shardkv.importing.parts import InputPart, RowRules
 from shardkv.importing.reader import ImportBatch
 from shardkv.importing.tasks import ImportMeter, Note, TaskMap, run_tasks
 
-R = TypeVar("R")
-
-Destination = Callable[[InputPart, Iterator[ImportBatch], Note], R]
+type Destination[R] = Callable[[InputPart, Iterator[ImportBatch], Note], R]
 """Takes the batches of one part, and returns a receipt. With workers, both are pickled."""
 
 
@@ -27,7 +24,7 @@ class _PartReport:
     notations: Notations = field(default_factory=dict)
 
 
-def run_parts(
+def run_parts[R](
     parts: list[InputPart], rules: RowRules, destination: Destination[R], task_map: TaskMap | None, meter: ImportMeter
 ) -> Iterator[tuple[InputPart, R]]:
     """Yield each part that is finished, with its receipt."""
@@ -39,7 +36,7 @@ def run_parts(
         meter.advance(part.size, report.rows, report.notes + notations.warnings(part.name, report.notations))
 
 
-def _run_part(
+def _run_part[R](
     rules: RowRules, destination: Destination[R], meter: ImportMeter | None, part: InputPart
 ) -> tuple[R, _PartReport]:
     """`meter`: None on a worker, which reports only at the end."""

@@ -33,7 +33,7 @@ BATCH_ROWS = 4_000
 BATCH_BYTES = 4 * 1024 * 1024
 S3 = "s3://"
 
-Batches = Generator[ImportBatch, None, None]
+Batches = Generator[ImportBatch]
 
 
 @dataclass(frozen=True)

@@ -3,14 +3,11 @@
 import random
 import time
 from collections.abc import Callable
-from typing import TypeVar
 
 from shardkv.client.core.partitions import waiting_text
 from shardkv.client.core.retries import retry_after_s
 from shardkv.errors import Overloaded, ReadOnly, ShardKVError, will_pass
 from shardkv.importing.tasks import Note
-
-T = TypeVar("T")
 
 RETRY_PAUSE_S = 0.2
 SWITCH_FACTOR = 10
@@ -26,7 +23,7 @@ class Patience:
         self._give_up_at: float | None = None
         self._was_overloaded = False
 
-    def call(self, attempt: Callable[[], T]) -> T:
+    def call[T](self, attempt: Callable[[], T]) -> T:
         self.reset()
         while True:
             try:

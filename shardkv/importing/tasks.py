@@ -3,14 +3,11 @@
 import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import msgspec
 
 from shardkv.errors import InvalidArgument
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 TaskMap = Callable[[Any, Any], Iterable[Any]]
 """Calls a function with each item, anywhere. It returns the results or their futures, in any order."""
@@ -35,7 +32,7 @@ class ImportProgress(msgspec.Struct, frozen=True):
     """A warning or remark for the user."""
 
 
-def run_tasks(task_map: TaskMap | None, task: Callable[[T], R], items: Sequence[T]) -> Iterator[tuple[int, R]]:
+def run_tasks[T, R](task_map: TaskMap | None, task: Callable[[T], R], items: Sequence[T]) -> Iterator[tuple[int, R]]:
     """Yield the position and result of each item. Without `task_map`, the tasks run here, in order."""
     # Dask would return the results of an earlier call for equal tasks, without running them.
     numbered = partial(_run_task, task, os.urandom(8))
@@ -47,7 +44,7 @@ def run_tasks(task_map: TaskMap | None, task: Callable[[T], R], items: Sequence[
         raise InvalidArgument(f"`map` has returned {count} results for {len(items)} tasks.")
 
 
-def _run_task(task: Callable[[T], R], run_id: bytes, item: tuple[int, T]) -> tuple[int, R]:
+def _run_task[T, R](task: Callable[[T], R], run_id: bytes, item: tuple[int, T]) -> tuple[int, R]:
     return item[0], task(item[1])
 
 

@@ -19,7 +19,6 @@ processes of the cluster, so an outdated or copied file does no harm.
 import errno
 import os
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -35,7 +34,6 @@ from shardkv.platform.git_ignore import ignore_in_git
 FORMAT = 1
 FORMAT_ADOPTED = 2
 """Of `cluster.json`, once `host up --adopt` has begun. No launcher starts then."""
-State = TypeVar("State", "ClusterFile", "ProcessesFile")
 
 
 class ClusterPaths:
@@ -182,7 +180,7 @@ def is_adopted(cluster_file: Path) -> bool:
         return False
 
 
-def read_state(path: Path, kind: type[State]) -> State | None:
+def read_state[State: ("ClusterFile", "ProcessesFile")](path: Path, kind: type[State]) -> State | None:
     """Read a state file. Returns None if it does not exist. Raises UnsupportedFormat or StorageError."""
     try:
         data = path.read_bytes()

@@ -5,11 +5,9 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from math import inf
-from typing import Any, Protocol, TypeVar, cast
+from typing import Any, Protocol, cast
 
 from shardkv.limits import DEFAULT_LIMITS
-
-State = TypeVar("State")
 
 IS_BOOKKEEPING = ContextVar("shardkv_bookkeeping", default=False)
 
@@ -52,7 +50,7 @@ class LockWakeups(Protocol):
 class _StateKeeper:
     _states: dict[object, Any] = field(default_factory=dict, init=False)
 
-    def state(self, kind: Callable[[], State]) -> State:
+    def state[State](self, kind: Callable[[], State]) -> State:
         """Return the one object of a layer's class `kind` that lives as long as this context. Any thread may call."""
         if kind not in self._states:
             self._states.setdefault(kind, kind())

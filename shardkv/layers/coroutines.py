@@ -1,15 +1,12 @@
 """Methods that tell a transaction about each call, so that its commit can refuse a missing `await`."""
 
 import inspect
-import sys
 from collections.abc import Callable, Coroutine
 from functools import wraps
-from typing import Any, TypeVar, cast
-
-Method = TypeVar("Method", bound=Callable[..., Coroutine[Any, Any, Any]])
+from typing import Any, cast
 
 
-def must_be_awaited(method: Method) -> Method:
+def must_be_awaited[Method: Callable[..., Coroutine[Any, Any, Any]]](method: Method) -> Method:
     """Decorate a coroutine method of an object with a transaction `_tx`, so that the commit refuses a missing await.
 
     The object's `_accessor`, such as "table", tells the error how the program got the object.
@@ -26,12 +23,7 @@ def must_be_awaited(method: Method) -> Method:
     return cast(Method, as_coroutine_function(call))
 
 
-def as_coroutine_function(function: Method) -> Method:
+def as_coroutine_function[Method: Callable[..., Coroutine[Any, Any, Any]]](function: Method) -> Method:
     """Make `inspect`, and so mocks with a `spec`, treat a plain function that returns a coroutine as an `async def`."""
-    if sys.version_info >= (3, 12):
-        inspect.markcoroutinefunction(function)
-    else:
-        # Python 3.11 has no marker. There, the flag only informs `inspect`: an instruction creates the coroutine.
-        code = function.__code__
-        function.__code__ = code.replace(co_flags=code.co_flags | inspect.CO_COROUTINE)
+    inspect.markcoroutinefunction(function)
     return function

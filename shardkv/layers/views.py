@@ -4,14 +4,12 @@ The calls go to a shallow copy that has other conversions. It has the class of t
 program's subclass see the calls of layers too.
 """
 
-from typing import Any, TypeVar
-
-Original = TypeVar("Original")
+from typing import Any
 
 _KEPT_COPY = "_copy_for_layers"
 
 
-def copy_with(original: Original, **replaced: object) -> Original:
+def copy_with[Original](original: Original, **replaced: object) -> Original:
     """Return a shallow copy with some attributes replaced. It does not notice later assignments to the original."""
     copy = object.__new__(type(original))
     _update(copy, original, replaced)

@@ -1,14 +1,13 @@
 """`Calls`: logic that is written once, as a generator, and its drivers for blocking and asyncio programs."""
 
 from collections.abc import Callable, Generator
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
-Result = TypeVar("Result")
-Calls: TypeAlias = Generator[Callable[[], Any], Any, Result]
+type Calls[Result] = Generator[Callable[[], Any], Any, Result]
 """Yields calls. The driver makes each, awaits it if need be, and sends in its result or throws in its error."""
 
 
-def make_calls(calls: Calls[Result]) -> Result:
+def make_calls[Result](calls: Calls[Result]) -> Result:
     """Make each call, and return the result of the generator."""
     try:
         call = next(calls)
@@ -24,7 +23,7 @@ def make_calls(calls: Calls[Result]) -> Result:
         return result
 
 
-async def await_calls(calls: Calls[Result]) -> Result:
+async def await_calls[Result](calls: Calls[Result]) -> Result:
     """Make and await each call, and return the result of the generator."""
     try:
         call = next(calls)

@@ -20,7 +20,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any, Generic, Protocol, Self, TypeVar
+from typing import Any, Protocol, Self
 from weakref import WeakKeyDictionary, ref
 
 from shardkv.errors import ClientClosed, ConditionFailed, InvalidArgument, LockLost, ShardKVError, StoreClosed
@@ -38,12 +38,8 @@ EXTEND_TIMEOUT_S = 30.0
 
 log = logging.getLogger("shardkv.locks")
 
-Number = TypeVar("Number", covariant=True)
-Flag = TypeVar("Flag", covariant=True)
-Seconds = TypeVar("Seconds", covariant=True)
 
-
-class _Store(Protocol[Number, Flag, Seconds]):
+class _Store[Number, Flag, Seconds](Protocol):
     """The methods of a client or an engine that a lock uses."""
 
     def put(
@@ -53,9 +49,6 @@ class _Store(Protocol[Number, Flag, Seconds]):
     def delete(self, key: Text, *, if_version: int | None = ...) -> Flag: ...
 
     def ttl(self, key: Text) -> Seconds: ...
-
-
-Store = TypeVar("Store", bound=_Store[Any, Any, Any])
 
 
 class _Acquisition:
@@ -87,7 +80,7 @@ class _Acquisition:
         return self.is_wanted and self.pid == os.getpid() and time.monotonic() < self.until
 
 
-class _Lock(Generic[Store]):
+class _Lock[Store: _Store[Any, Any, Any]]:
     """The common part of `Lock` and `AsyncLock`."""
 
     def __init__(

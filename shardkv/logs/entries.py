@@ -2,16 +2,11 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, Generic
-
-from typing_extensions import TypeVar
-
-Logged = TypeVar("Logged", default=Any, covariant=True)
-"""The type of the values that a program reads from a log."""
+from typing import Any
 
 
 @dataclass(frozen=True, slots=True)
-class LogEntry(Generic[Logged]):
+class LogEntry[Logged = Any]:
     """An entry of a log, as `Log.read` returns it."""
 
     position: str

@@ -13,7 +13,7 @@ import random
 import ssl
 from collections.abc import AsyncGenerator, Iterable, Sequence
 from time import monotonic
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -140,8 +140,6 @@ class _Refusal(msgspec.Struct):
     code: int = 0
 
 
-Kind = TypeVar("Kind", bound=msgspec.Struct)
-
 _INVALID, _NOT_FOUND, _EXHAUSTED = 3, 5, 8
 """gRPC status codes of requests that were certainly not applied, unless etcd is out of space."""
 
@@ -194,7 +192,9 @@ class EtcdGateway:
             self._reordered.clear()
             await self._reordered.wait()
 
-    async def request(self, path: str, body: dict[str, Any], kind: type[Kind], *, only: str = "") -> Kind:
+    async def request[Kind: msgspec.Struct](
+        self, path: str, body: dict[str, Any], kind: type[Kind], *, only: str = ""
+    ) -> Kind:
         """Send an idempotent request and return the reply.
 
         `only`: use only this endpoint. Raises MetadataUnavailable, LeaseNotFound, InvalidArgument, ClusterMismatch.
@@ -234,7 +234,7 @@ class EtcdGateway:
             for copy in copies:
                 copy.cancel()
 
-    async def request_once(self, path: str, body: dict[str, Any], kind: type[Kind]) -> Kind:
+    async def request_once[Kind: msgspec.Struct](self, path: str, body: dict[str, Any], kind: type[Kind]) -> Kind:
         """Send a request that must not be applied twice, and return the reply.
 
         Raises OutcomeUnknown; and, if it was certainly not applied, the errors of `request`, Overloaded.
@@ -279,7 +279,7 @@ class EtcdGateway:
             raise outcome
         return outcome
 
-    async def _write(self, url: str, path: str, body: dict[str, Any], kind: type[Kind]) -> Kind:
+    async def _write[Kind: msgspec.Struct](self, url: str, path: str, body: dict[str, Any], kind: type[Kind]) -> Kind:
         try:
             async with asyncio.timeout(ONCE_TIMEOUT_S):
                 return await self._post(url, path, body, kind)
@@ -292,7 +292,7 @@ class EtcdGateway:
         except DiskFull as error:  # etcd also checks its quota while it applies a write, and then keeps the write
             raise _NoSpace(f"{error.message} The transaction may or may not have been applied. {error.hint}") from None
 
-    async def watch(self, body: dict[str, Any], *, url: str) -> AsyncGenerator[WatchReply, None]:
+    async def watch(self, body: dict[str, Any], *, url: str) -> AsyncGenerator[WatchReply]:
         """Yield the replies of a watch at this endpoint. Raises MetadataUnavailable, ClusterMismatch."""
         try:
             async with self._http.post(f"{url}/v3/watch", data=msgspec.json.encode(body), ssl=self._ssl) as response:
@@ -306,7 +306,7 @@ class EtcdGateway:
             raise MetadataUnavailable(f"The watch of etcd at {url} broke: {_reason(error)}.") from error
         raise MetadataUnavailable(f"etcd at {url} ended a watch.")
 
-    async def _post(self, url: str, path: str, body: dict[str, Any], kind: type[Kind]) -> Kind:
+    async def _post[Kind: msgspec.Struct](self, url: str, path: str, body: dict[str, Any], kind: type[Kind]) -> Kind:
         """Send a request. Raises MetadataUnavailable (not sent), OutcomeUnknown (sent), or the error from etcd."""
         try:
             async with self._http.post(url + path, data=msgspec.json.encode(body), ssl=self._ssl) as response:

@@ -5,21 +5,18 @@ Its timeouts also run while it is swapped out or waits for a CPU, so it can miss
 
 import asyncio
 from collections.abc import Awaitable
-from typing import TypeVar
 
 from msgspec.structs import replace
 
 from shardkv.control.status.status import Status
 from shardkv.topology.remedies import Advice
 
-T = TypeVar("T")
-
 TICK_S = 0.05
 STARVED_S = 0.5
 """Pauses that add up to this can make a peer miss its timeout, which is a second at least."""
 
 
-async def with_pauses(check: Awaitable[T]) -> tuple[T, float]:
+async def with_pauses[T](check: Awaitable[T]) -> tuple[T, float]:
     """Return the result of a check, and for how many seconds this process did not run during it."""
     loop, task = asyncio.get_running_loop(), asyncio.ensure_future(check)
     paused_s = 0.0

@@ -13,14 +13,11 @@ import stat
 import time
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
 from shardkv.errors import AuthError, StorageError, StoreLocked, UnsupportedFormat
 from shardkv.platform import system
-
-T = TypeVar("T")
 
 PRIVATE = 0o700
 PRIVATE_UMASK = 0o077
@@ -285,7 +282,7 @@ def is_locked(path: Path) -> bool:
         os.close(probe)
 
 
-def decode_state(
+def decode_state[T](
     data: bytes, path: str | Path, kind: type[T], *, format_max: int, hint: str = "Restore it from a backup."
 ) -> T:
     """Decode a JSON file of a data directory, which has its version in `format`.

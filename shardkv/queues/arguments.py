@@ -3,7 +3,7 @@
 import math
 import re
 from collections.abc import Iterable, Mapping
-from typing import Literal, NamedTuple, Protocol, TypeVar, get_args
+from typing import Literal, NamedTuple, Protocol, get_args
 
 from msgspec import Struct
 
@@ -25,7 +25,6 @@ DEFAULT_INTERRUPTIONS = 10
 JITTER = 0.25
 """A backoff is up to this much longer, so that jobs that have failed together do not return together."""
 
-Element = TypeVar("Element")
 UniqueWhile = Literal["exists", "waiting"]
 
 
@@ -138,7 +137,7 @@ def to_work_options(
     )
 
 
-def to_list(elements: Iterable[Element], what: str) -> list[Element]:
+def to_list[Element](elements: Iterable[Element], what: str) -> list[Element]:
     """Copy to a list. A string or a dict is refused: it is one payload or id, and iterating over it is a mistake."""
     if isinstance(elements, str | bytes | bytearray | memoryview | Mapping) or not isinstance(elements, Iterable):
         raise InvalidArgument(f"Expected a list of {what}, got one {type(elements).__name__}.")

@@ -1,15 +1,12 @@
 """What a queue reports about its jobs. Pure."""
 
-from typing import Any, Generic, Literal, NamedTuple, cast
-
-from typing_extensions import TypeVar
+from typing import Any, Literal, NamedTuple, cast
 
 from shardkv.errors import InvalidArgument
 from shardkv.queues.format import QueueKeys, StoredJob
 from shardkv.queues.payloads import StoredPayload, decode_payload
 from shardkv.value_codec import CheckedCodec
 
-Payload = TypeVar("Payload", default=Any)
 JobState = Literal["ready", "delayed", "running", "dead"]
 
 
@@ -30,7 +27,7 @@ class QueueCounts(NamedTuple):
     """The longest time in seconds that a job has been waiting for a worker; 0 if none is."""
 
 
-class JobInfo(Generic[Payload]):
+class JobInfo[Payload = Any]:
     """A job as `find` or `jobs` has seen it. The caller does not hold it."""
 
     def __init__(
@@ -72,7 +69,7 @@ class JobInfo(Generic[Payload]):
         return f"<JobInfo {self.id}: {self.state}>"
 
 
-class DeadLetter(Generic[Payload]):
+class DeadLetter[Payload = Any]:
     """A job that has used up its attempts."""
 
     def __init__(self, job: StoredJob, payload: StoredPayload, codec: CheckedCodec | None) -> None:

@@ -2,7 +2,7 @@
 
 import sys
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Literal, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, NoReturn
 
 import click
 
@@ -14,7 +14,6 @@ if TYPE_CHECKING:
     from shardkv.transport.loop import Main
     from shardkv.transport.tls import Tls
 
-C = TypeVar("C", bound=Callable[..., Any])
 
 config_option = click.option(
     "--config",
@@ -43,7 +42,7 @@ durability_option = click.option(
 )
 
 
-def combined(*options: Callable[[Any], Any]) -> Callable[[C], C]:
+def combined[C: Callable[..., Any]](*options: Callable[[Any], Any]) -> Callable[[C], C]:
     """Combine options to one decorator, for commands that share them."""
 
     def add_options(command: C) -> C:

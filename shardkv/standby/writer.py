@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from functools import partial
 from math import inf
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -52,7 +52,6 @@ POLL_S = 0.05
 CLIENTS_MAX = 16
 """Each has a connection to every node."""
 
-T = TypeVar("T")
 Transition = Callable[[RoleDocument], RoleDocument | None]
 """A function of shardkv/topology/role_changes.py, with its other arguments."""
 
@@ -284,10 +283,10 @@ class _WriterConnection:
     connection: Connection
     writer: bytes
 
-    def query(self, command: str, kind: type[T], /, *, field: str = "", **args: Any) -> T:
+    def query[T](self, command: str, kind: type[T], /, *, field: str = "", **args: Any) -> T:
         return self.connection.query(command, kind, field=field, **args)
 
-    def change(self, command: str, args: dict[str, Any], token: str | None, kind: type[T]) -> T:
+    def change[T](self, command: str, args: dict[str, Any], token: str | None, kind: type[T]) -> T:
         own = {"writer": self.writer} if command in DATA_COMMANDS else {}
         return self.connection.change(command, args | own, token, kind)
 

@@ -5,15 +5,13 @@ unless a later type has it. So each type must still enter the history before it 
 """
 
 from collections.abc import Collection, Mapping
-from typing import Literal, TypeVar
+from typing import Literal
 from zlib import crc32
 
 import msgspec
 from msgspec.structs import replace
 
 from shardkv.tables.forms import JsonForm
-
-T = TypeVar("T")
 
 READINGS_MAX = 100
 """Forgetting a reading only means that it is compared again."""
@@ -96,7 +94,7 @@ class TypeHistory(msgspec.Struct, frozen=True, omit_defaults=True):
         return {path for path, each in self.fields.items() if each.type > position}
 
 
-def _widened(
+def _widened[T](
     known: Mapping[str, tuple[T, ...]], fields: Collection[str], own: Mapping[str, tuple[T, ...]]
 ) -> dict[str, tuple[T, ...]]:
     """Return the entries that must change to allow a type's `own`. Its other `fields` allow anything."""

@@ -12,7 +12,7 @@ from decimal import Decimal
 from enum import Enum
 from itertools import repeat
 from operator import add, attrgetter, is_
-from typing import Any, TypeAlias
+from typing import Any
 from uuid import UUID
 
 import msgspec
@@ -20,7 +20,7 @@ import msgspec
 from shardkv.errors import InvalidArgument
 from shardkv.units import plain_number
 
-KeyPart: TypeAlias = str | int | float | Decimal | bytes | UUID | datetime | date | Enum | None
+type KeyPart = str | int | float | Decimal | bytes | UUID | datetime | date | Enum | None
 
 END = "#"
 NONE = "!"

@@ -10,13 +10,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import repeat
 from operator import attrgetter
-from typing import Any, Generic, NamedTuple
+from typing import Any, NamedTuple
 
 from shardkv.errors import InvalidArgument, InvalidRange
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.tables.definition import KeyField, join_parts
 from shardkv.tables.keys import END
-from shardkv.tables.records import Record
 from shardkv.tables.schema import TableSchema
 from shardkv.wire.checks import next_prefix
 
@@ -26,7 +25,7 @@ TOKEN_LENGTH_MAX = DEFAULT_LIMITS.key_bytes_max * 4 // 3
 
 
 @dataclass(frozen=True)
-class TablePage(Generic[Record]):
+class TablePage[Record]:
     """One page of a query."""
 
     items: list[Record]
@@ -44,7 +43,7 @@ class TablePage(Generic[Record]):
         return previous
 
 
-def page_of(items: list[Record], *, next_token: str | None, previous_token: str | None) -> TablePage[Record]:
+def page_of[Record](items: list[Record], *, next_token: str | None, previous_token: str | None) -> TablePage[Record]:
     page = TablePage(items, next_token)
     if previous_token is not None:
         vars(page)["_previous"] = previous_token

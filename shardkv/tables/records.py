@@ -14,7 +14,7 @@ from datetime import datetime
 from decimal import Decimal
 from functools import cached_property
 from operator import attrgetter
-from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar, Union
+from typing import Annotated, Any, Literal, NamedTuple, Union
 
 import msgspec
 
@@ -22,8 +22,6 @@ from shardkv.errors import InvalidArgument, InvalidRecord
 from shardkv.tables.keys import kind_of
 from shardkv.typed_codec import model_json
 from shardkv.units import encode_number
-
-Record = TypeVar("Record")
 
 _PYDANTIC_MARKERS = {"AwareDatetime": datetime, "NaiveDatetime": datetime, "EmailStr": str}
 """Annotations of pydantic that are not the types of their values."""
@@ -65,7 +63,7 @@ class RecordField(NamedTuple):
         return "text" if kind == "bytes" else kind or "json"
 
 
-class RecordCodec(Generic[Record]):
+class RecordCodec[Record]:
     """Converts the records of one type to JSON and back. Raises InvalidArgument for a type that it cannot convert."""
 
     def __init__(self, record_type: type[Record]) -> None:

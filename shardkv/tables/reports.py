@@ -2,13 +2,13 @@
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import Literal, NamedTuple, TypeAlias
+from typing import Literal, NamedTuple
 
 from shardkv.errors import InvalidRecord
 
 PROBLEMS_LISTED_MAX = 1000
 
-ProblemKind: TypeAlias = Literal["missing", "stale", "ttl", "duplicate", "invalid", "misread"]
+type ProblemKind = Literal["missing", "stale", "ttl", "duplicate", "invalid", "misread"]
 
 
 class TableProgress(NamedTuple):
@@ -23,8 +23,8 @@ class TableProgress(NamedTuple):
     an iterator, or while another program builds the index."""
 
 
-OnProgress: TypeAlias = Callable[[TableProgress], object]
-OnInvalid: TypeAlias = Callable[[InvalidRecord], object]
+type OnProgress = Callable[[TableProgress], object]
+type OnInvalid = Callable[[InvalidRecord], object]
 
 
 class TableProblem(NamedTuple):

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
 from operator import attrgetter
-from typing import Any, Generic
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -28,7 +28,7 @@ from shardkv.tables.forms import TEXT, JsonForm, exact_forms_of, inexact
 from shardkv.tables.history import KnownField, KnownReading, mark_of, type_mark
 from shardkv.tables.keys import NONE, decode_key, encode_column, kind_of
 from shardkv.tables.readings import choices_of, reading_of
-from shardkv.tables.records import Record, RecordCodec
+from shardkv.tables.records import RecordCodec
 from shardkv.tables.shapes import JsonShape, fields_by_path, shape_of
 from shardkv.tables.zones import TimeField, time_fields_of
 from shardkv.units import plain_number
@@ -38,7 +38,7 @@ NAME = re.compile(r"[\w./-]{1,100}", re.ASCII)
 FieldNames = str | Sequence[str]
 
 
-class TableSchema(Generic[Record]):
+class TableSchema[Record]:
     """A checked declaration. It takes the arguments of `Table`, and raises InvalidArgument."""
 
     def __init__(

@@ -1,15 +1,14 @@
 """`Table`: a program's declaration of a table. Pure."""
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Generic
+from typing import Any
 
 from shardkv.errors import InvalidArgument
 from shardkv.tables.definition import FORMAT, TableDefinition
-from shardkv.tables.records import Record
 from shardkv.tables.schema import FieldNames, TableSchema
 
 
-class Table(Generic[Record]):
+class Table[Record]:
     """The declaration of a table. It makes no request; pass it to `db.table` or `tx.table`.
 
         ORDERS = Table("orders", Order, key=("customer", "number"), indexes={"by_state": ("state", "placed")})
@@ -107,7 +106,7 @@ class Table(Generic[Record]):
         )
 
 
-def schema_of(table: Table[Record]) -> TableSchema[Record]:
+def schema_of[Record](table: Table[Record]) -> TableSchema[Record]:
     """Return the schema of what a program has passed as a table. Raises InvalidArgument."""
     if not isinstance(table, Table):
         raise InvalidArgument(

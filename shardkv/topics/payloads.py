@@ -3,24 +3,20 @@
 A message records the kind of its payload, so every subscriber reads what was published, whatever its client's options.
 """
 
-from typing import Any, Generic, cast
+from typing import Any, cast
 
 import msgspec
-from typing_extensions import TypeVar
 
 from shardkv.errors import InvalidArgument
 from shardkv.topics.format import StoredMessage
 from shardkv.value_codec import CheckedCodec, to_codec
 from shardkv.write_batch import pack_text
 
-Published = TypeVar("Published", default=Any)
-"""The type of the payloads of a topic."""
-
 _JSON = cast(CheckedCodec, to_codec("json"))
 _CODECS = {"json": _JSON, "text": CheckedCodec("text", str.encode, bytes.decode)}
 
 
-class TopicMessage(msgspec.Struct, Generic[Published], frozen=True):
+class TopicMessage[Published = Any](msgspec.Struct, frozen=True):
     """A message that a subscription has received."""
 
     topic: str

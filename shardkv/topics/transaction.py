@@ -1,12 +1,12 @@
 """`TransactionTopic`: what `tx.topic(name)` returns. It makes no request, so it serves both kinds of client."""
 
-from typing import Any, Generic
+from typing import Any
 
 from shardkv.errors import InvalidArgument
 from shardkv.layers.aio import AsyncRawTransaction
 from shardkv.layers.blocking import RawTransaction
 from shardkv.topics.format import TTL_MS, StoredMessage, encode_value, key_of
-from shardkv.topics.payloads import Published, encode_payload
+from shardkv.topics.payloads import encode_payload
 from shardkv.topics.selection import to_name
 from shardkv.value_codec import Codec, CodecName, to_codec
 
@@ -15,7 +15,7 @@ class _Unpublished(dict[bytes, list[StoredMessage]]):
     """The messages of an attempt, by the key of their topic. A commit writes a key once, so they share one value."""
 
 
-class TransactionTopic(Generic[Published]):
+class TransactionTopic[Published = Any]:
     """A topic inside a transaction. Its messages are published if the transaction commits."""
 
     def __init__(

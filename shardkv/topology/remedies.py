@@ -5,7 +5,7 @@ Both structs are sent and stored as maps, so new fields need a default.
 """
 
 import shlex
-from typing import TYPE_CHECKING, Any, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
 
@@ -64,8 +64,6 @@ if TYPE_CHECKING:
     ]  # fmt: skip
 else:
     Action = str  # a program must be able to read the actions of a later version
-
-E = TypeVar("E", bound=ShardKVError)
 
 
 class Step(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -167,7 +165,7 @@ def _flattened(part: Part) -> list[str | Step | Advice]:
     return [each for inner in part for each in _flattened(inner)] if isinstance(part, tuple) else [part]
 
 
-def refusal(kind: type[E], message: str, *hint: Part, detail: dict[str, Any] | None = None) -> E:
+def refusal[E: ShardKVError](kind: type[E], message: str, *hint: Part, detail: dict[str, Any] | None = None) -> E:
     """Return an error with a hint of these parts, and their steps in `detail["steps"]`."""
     joined = advice(*hint)
     return kind(message, hint=joined.text, detail={**(detail or {}), "steps": msgspec.to_builtins(joined.steps)})

@@ -1,16 +1,14 @@
 """`Backend`: what one call of `transact` needs from a cluster or an engine."""
 
 from collections.abc import Collection, Generator, Sequence
-from typing import Any, Protocol, TypeAlias, TypeVar, TypeVarTuple
+from typing import Any, Protocol
 
 from shardkv.transactions.buffered_write import StoredRow
 from shardkv.transactions.footprint import Footprint
 from shardkv.wire.frames import Message
 from shardkv.wire.messages import Page, ScanRequest
 
-Arguments = TypeVarTuple("Arguments")
-Result = TypeVar("Result")
-TransactionSteps: TypeAlias = Generator[tuple[Message, float], Any, Result]
+type TransactionSteps[Result] = Generator[tuple[Message, float], Any, Result]
 """An operation. It yields each request with its timeout in seconds; the driver sends in the answer, or throws in the
 error. The driver retries as it does for plain calls, but never after a TransactionConflict."""
 
@@ -60,7 +58,7 @@ class Backend(Protocol):
         ...
 
 
-def immediately(result: Result) -> TransactionSteps[Result]:
+def immediately[Result](result: Result) -> TransactionSteps[Result]:
     """Return the steps of an operation that needs no request."""
     yield from ()
     return result

@@ -2,14 +2,9 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Generic
-
-from typing_extensions import TypeVar
 
 from shardkv.errors import InvalidArgument
 from shardkv.wire.appends import stamped, under
-
-Out = TypeVar("Out", default=bytes, covariant=True)
 
 
 @dataclass(slots=True)
@@ -26,7 +21,7 @@ class PendingLog:
     """The keys that are in the footprint only because `Attempt.commit_to_log` has required their versions."""
 
 
-class Appended(Generic[Out]):
+class Appended[Out = bytes]:
     """An entry of a log, as `tx.append` returns it."""
 
     __slots__ = ("_decode_key", "_log", "_stand_in")

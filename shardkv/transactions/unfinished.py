@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Itera
 from contextlib import AbstractAsyncContextManager
 from functools import cached_property, partial, wraps
 from itertools import islice
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from shardkv.errors import InvalidArgument
 from shardkv.layers.contexts import LazyScan
@@ -27,7 +27,6 @@ OVERLAPPING_CALLS_MAX = 8
 """Each read that finishes checks all earlier ones, so thousands at once would cost the square of their number."""
 
 Semaphore = Callable[[int], AbstractAsyncContextManager[None]]
-Method = TypeVar("Method", bound=Callable[..., Coroutine[Any, Any, Any]])
 
 
 class Awaits:
@@ -87,11 +86,11 @@ class Awaits:
 
 
 @types.coroutine
-def _next_tick() -> Generator[None, None, None]:
+def _next_tick() -> Generator[None]:
     yield
 
 
-def awaited(*, writes: bool) -> Callable[[Method], Method]:
+def awaited[Method: Callable[..., Coroutine[Any, Any, Any]]](*, writes: bool) -> Callable[[Method], Method]:
     """Decorate a method of `AsyncTransaction`, so that its `Awaits` knows of each call, and limits how many overlap."""
 
     def decorate(method: Method) -> Method:

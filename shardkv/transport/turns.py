@@ -8,12 +8,9 @@ Invariants: the items of one caller keep their order; no item is passed forever.
 
 from collections.abc import Callable, Hashable, Iterator
 from heapq import heappop, heappush
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 
-class Turns(Generic[T]):
+class Turns[T]:
     """Waiting items. Sizes are positive, in any one unit."""
 
     def __init__(self) -> None:

@@ -4,7 +4,7 @@ Invariant: a waiting call counts against no limit on requests in flight, has no 
 """
 
 from collections.abc import Iterator
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from shardkv.errors import ShardKVError
 from shardkv.limits import KIB, Limits
@@ -15,10 +15,8 @@ from shardkv.wire.frames import Call
 BYTES_PER_CALL = 4 * KIB
 """A call counts once more for each such size of its payload, so that the limit also bounds their memory."""
 
-T = TypeVar("T")
 
-
-class WaitingCalls(Generic[T]):
+class WaitingCalls[T]:
     """The waiting calls of all connections, each with the state that its service keeps."""
 
     def __init__(self, limits: Limits) -> None:

@@ -9,7 +9,6 @@ import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from time import monotonic, time_ns
-from typing import TypeVar
 
 import msgspec
 
@@ -25,7 +24,6 @@ PROCESS_TIMEOUT_S = 1.0
 METADATA_TIMEOUT_S = 4.0
 """A metadata process may itself wait 2 seconds for its store, and then one for a silent node."""
 
-T = TypeVar("T")
 Target = tuple[str, str, str]
 """The role, name and address of a process."""
 
@@ -109,7 +107,7 @@ class Collector:
         shards = self._last.shards if shards is None else shards
         return ClusterSample(time_ns() // 1_000_000, processes, status, shards, problem)
 
-    async def query(self, verb: str, kind: type[T]) -> tuple[T | None, str]:
+    async def query[T](self, verb: str, kind: type[T]) -> tuple[T | None, str]:
         """Return the result of an admin query, or None and the reason."""
         try:
             payload = await self._metadata_channel().call(Op.META_ADMIN, {"verb": verb}, timeout_s=METADATA_TIMEOUT_S)

@@ -31,7 +31,7 @@ DRAIN_GRACE_S = 2
 
 class _Server(uvicorn.Server):
     @contextmanager
-    def capture_signals(self) -> Generator[None, None, None]:
+    def capture_signals(self) -> Generator[None]:
         """Leave signals to `run_program`. uvicorn would end the process by the signal, which counts as a crash."""
         yield
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 from itertools import islice
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import msgspec
 
@@ -22,8 +22,6 @@ Positive = Annotated[int, msgspec.Meta(ge=1)]
 LimitedRange = tuple[bytes, bytes | None, Positive]
 """The start, the stop, and the maximum number of rows."""
 
-AnyRange = TypeVar("AnyRange", bound=Text | tuple[Text, Text | None])
-"""What a program passes: a prefix, or (start, stop)."""
 RangeLimits = int | Iterable[int | None] | None
 WantedRange = tuple[bytes, bytes | None, int | None]
 
@@ -82,7 +80,9 @@ def first_ranges(ranges: Iterable[LimitedRange]) -> list[LimitedRange]:
     return taken
 
 
-def to_ranges(ranges: Iterable[AnyRange], limit: RangeLimits, limits: Limits) -> dict[AnyRange, WantedRange]:
+def to_ranges[AnyRange: Text | tuple[Text, Text | None]](
+    ranges: Iterable[AnyRange], limit: RangeLimits, limits: Limits
+) -> dict[AnyRange, WantedRange]:
     """Check the arguments of `scan_many`, and return the bounds and limit of each range. Raises RequestError."""
     if isinstance(ranges, str | bytes | bytearray | memoryview) or not isinstance(ranges, Iterable):
         raise InvalidArgument(

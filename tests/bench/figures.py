@@ -4,13 +4,10 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from statistics import median
-from typing import TypeVar
 
 from tests.worlds.documents import DOCS
 
 PAGE = DOCS.resolve() / "performance.md"
-Side = TypeVar("Side")
-Result = TypeVar("Result")
 
 
 @dataclass(frozen=True)
@@ -23,7 +20,7 @@ class Effort:
     def scaled(self, count: int, least: int = 1) -> int:
         return max(least, round(count * self.scale))
 
-    def turns(self, turn: Callable[[Side], Result], sides: Sequence[Side]) -> list[list[Result]]:
+    def turns[Side, Result](self, turn: Callable[[Side], Result], sides: Sequence[Side]) -> list[list[Result]]:
         """Return each side's results. The order alternates, so that a drift of the machine favors none of them."""
         results: list[list[Result]] = [[] for _ in sides]
         order = list(zip(sides, results, strict=True))

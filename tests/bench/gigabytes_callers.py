@@ -9,7 +9,6 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TypeVar
 
 from shardkv import Client, ShardKVError
 from tests.bench.gigabytes_rows import WrongAnswer, check, random_keys
@@ -20,7 +19,6 @@ PAUSE_S = 0.05
 WRITER_KEYS = 1000
 BATCH_KEYS = 1000
 
-Result = TypeVar("Result")
 FORK = multiprocessing.get_context("fork")
 
 
@@ -30,7 +28,7 @@ class CallLog:
     def __init__(self) -> None:
         self._figures = FORK.Array("d", 2)
 
-    def timed(self, call: Callable[..., Result], *arguments: object) -> Result:
+    def timed[Result](self, call: Callable[..., Result], *arguments: object) -> Result:
         started = time.perf_counter()
         has_failed = False
         try:

@@ -10,7 +10,7 @@ import threading
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -29,7 +29,6 @@ from tests.worlds.linearizability import Register, check
 from tests.worlds.waiting import poll_interval_s, until
 from tests.worlds.wired_cluster import WiredCluster
 
-T = TypeVar("T")
 TIMEOUT_S = 60.0
 """Only a change or call that hangs takes this long."""
 SCAN_PAUSE_S = 0.1
@@ -69,7 +68,7 @@ class Meta:
 
         self._with(run)
 
-    def _with(self, call: Callable[[MetaClient], Awaitable[T]]) -> T:
+    def _with[T](self, call: Callable[[MetaClient], Awaitable[T]]) -> T:
         async def run() -> T:
             client = MetaClient([self.address], me=lambda: Identity("client", "person"))
             client.start()

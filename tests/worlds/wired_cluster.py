@@ -14,7 +14,7 @@ import time
 import tomllib
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from unittest import mock
 
 from shardkv import Admin, Client
@@ -24,7 +24,6 @@ from tests.worlds.forked import start_module
 from tests.worlds.ports import kept_port
 from tests.worlds.proxy import Proxy
 
-T = TypeVar("T")
 HOST = "127.0.0.1"
 SERVING_TIMEOUT_S = 60
 
@@ -41,7 +40,7 @@ class Wires:
         self._proxies.append(proxy)
         return proxy
 
-    def do(self, command: Callable[[], T]) -> T:
+    def do[T](self, command: Callable[[], T]) -> T:
         """Run a proxy's command. Calling it directly does the same."""
         return command()
 

@@ -1,7 +1,6 @@
 """What a backup needs of replication to read a follower. shardkv/backup/followers.py says why it does that."""
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import TypeVar
 
 from shardkv.errors import ShardUnavailable
 from shardkv.wire.backup import DUMP, ListedTables
@@ -9,8 +8,6 @@ from shardkv_node.replication.log.chain import Chain
 from shardkv_node.replication.log.records import Position
 from shardkv_node.replication.replication import Replication
 from shardkv_node.runtime.node_context import NodeContext
-
-T = TypeVar("T")
 
 
 class BackupReplicas:
@@ -44,7 +41,7 @@ class BackupReplicas:
             raise ShardUnavailable("A shard has lost its followers during the cut.")
         return chain.applied.epoch, chain.applied.version
 
-    async def pin_at(self, positions: Mapping[int, Position], pin: Callable[[dict[int, int]], T]) -> T:
+    async def pin_at[T](self, positions: Mapping[int, Position], pin: Callable[[dict[int, int]], T]) -> T:
         """Apply the shards up to these committed positions, and call `pin` with the tablet of each.
 
         A replica may be further by then. Under a cut, later batches have only hidden rows. Raises ShardUnavailable.

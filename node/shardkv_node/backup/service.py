@@ -7,7 +7,7 @@ run one at a time.
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from shardkv.errors import InvalidArgument
 from shardkv.limits import MIB
@@ -26,7 +26,6 @@ from shardkv_node.replication.replication import Replication
 from shardkv_node.runtime.node_context import NodeContext
 
 _Answer = Callable[[ServerConnection, Call], Awaitable[Any]]
-T = TypeVar("T", Pins, CutPins, Upload)
 
 
 class BackupService:
@@ -80,7 +79,7 @@ class BackupService:
         self._tasks.cancel()
         await self._tasks.wait()
 
-    def _session(self, connection: ServerConnection, kind: type[T]) -> T:
+    def _session[T: (Pins, CutPins, Upload)](self, connection: ServerConnection, kind: type[T]) -> T:
         session = self._sessions.get(connection)
         if not isinstance(session, kind):
             raise InvalidArgument("This call must follow a BACKUP_PIN or RESTORE_BEGIN on the same connection.")

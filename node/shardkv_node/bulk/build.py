@@ -36,7 +36,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from itertools import chain, compress, repeat
 from pathlib import Path
-from typing import Any, BinaryIO, TypeVar
+from typing import Any, BinaryIO
 
 import msgspec
 
@@ -59,8 +59,6 @@ from shardkv_node.engine.compaction.picker import LEVELS_MAX
 from shardkv_node.engine.log.entries import RowsEntry, join_rows, split_by_tablet
 from shardkv_node.engine.rows.columns import NO_EXPIRY, PUT, PUT_EXPIRING, SEQNO_MAX, pack_u64
 from shardkv_node.engine.transfer.outgoing import PinManifest
-
-T = TypeVar("T")
 
 MEMORY_BYTES = 128 * MIB
 CACHE_BYTES = 2 * MIB
@@ -338,14 +336,14 @@ class Build(msgspec.Struct, frozen=True, kw_only=True):
         os.unlink(own)
         sync_directory(self._work)
 
-    def _commit(self, name: str, receipt: T) -> T:
+    def _commit[T](self, name: str, receipt: T) -> T:
         """Store a receipt, and return the one that counts."""
         with self._new_file() as file:
             file.write(msgspec.msgpack.encode(receipt))
         self._publish(file.name, self._work / name)
         return self._required(name, type(receipt))
 
-    def _receipt(self, name: str, kind: type[T]) -> T | None:
+    def _receipt[T](self, name: str, kind: type[T]) -> T | None:
         if self.release != __version__:
             problem = f"The load was started with shardkv {self.release}, but this process runs {__version__}."
             raise InvalidArgument(problem, hint="Install the same version on all workers.")
@@ -356,7 +354,7 @@ class Build(msgspec.Struct, frozen=True, kw_only=True):
             )
         return _read(self._work / name, kind)
 
-    def _required(self, name: str, kind: type[T]) -> T:
+    def _required[T](self, name: str, kind: type[T]) -> T:
         receipt = self._receipt(name, kind)
         if receipt is None:
             raise StorageError(f"The task {name} of the load has not finished.")
@@ -390,7 +388,7 @@ def _grouped(spilled: list[Spill], size_max: int) -> list[list[Spill]]:
     return groups
 
 
-def _read(path: Path, kind: type[T]) -> T | None:
+def _read[T](path: Path, kind: type[T]) -> T | None:
     try:
         return msgspec.msgpack.decode(path.read_bytes(), type=kind)
     except FileNotFoundError:

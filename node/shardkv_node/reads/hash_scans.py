@@ -3,11 +3,8 @@
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from time import thread_time
-from typing import TypeVar
 
 from shardkv.topology.documents import ShardDocument
-
-T = TypeVar("T")
 
 
 class HashScanTime:
@@ -16,7 +13,7 @@ class HashScanTime:
     def __init__(self) -> None:
         self._seconds: defaultdict[str, float] = defaultdict(float)
 
-    def timed(self, read: Callable[[], T], shards: Sequence[ShardDocument | None]) -> Callable[[], T]:
+    def timed[T](self, read: Callable[[], T], shards: Sequence[ShardDocument | None]) -> Callable[[], T]:
         """Return `read`, which counts its time if these are several shards of a hash keyspace."""
         if len(shards) < 2 or (shard := shards[0]) is None or isinstance(shard.start, bytes):
             return read

@@ -10,14 +10,11 @@ Invariant: writes are held for at most the hold that the caller has named, whate
 import asyncio
 from collections.abc import Callable
 from math import inf
-from typing import TypeVar
 
 from shardkv.errors import ShardUnavailable
 from shardkv.wire.cut_hold import HOLD_S, HOLD_SHARE, bounded_hold_s
 from shardkv_node.runtime.node_context import NodeContext
 from shardkv_node.writes.claims.queue import Claim
-
-T = TypeVar("T")
 
 
 class HoldBudget:
@@ -78,7 +75,7 @@ class HeldCut:
         self.failure = ""
         """Why it was abandoned."""
 
-    async def take(self, pin: Callable[[dict[int, int]], T]) -> T:
+    async def take[T](self, pin: Callable[[dict[int, int]], T]) -> T:
         """Claim the shards, and then call `pin` with the tablet of each, between two groups of writes."""
         self._require_open()
         self._timer = self._loop.call_later(HOLD_S, self._extend, self._hold_s - HOLD_S)

@@ -11,7 +11,6 @@ These structures are on disk: add fields only at the end, with a default.
 """
 
 from heapq import heapify, heappop, heappush
-from typing import TypeVar
 
 import msgspec
 
@@ -23,8 +22,6 @@ from shardkv_node.engine.writes.hidden_keys import PART, RECORD, SLOT_COUNT_KEY,
 
 SLOTS_PER_STEP = 16
 """The count rises in steps, so that it is rarely written."""
-
-T = TypeVar("T")
 
 
 class PartRows(msgspec.Struct, array_like=True, gc=False):
@@ -74,14 +71,14 @@ class Slots:
         self.records = self._load(RECORD, CommitRecord)
         """The rows that were stored when the period began, by slot."""
 
-    def _load(self, letter: bytes, kind: type[T]) -> dict[int, T]:
+    def _load[T](self, letter: bytes, kind: type[T]) -> dict[int, T]:
         keys = [slot_key(letter, slot) for slot in range(self._count)]
         values = [] if self._hidden is None else self._hidden.get_many(keys)
         self._free[letter] = free = [slot for slot, value in enumerate(values) if value is None]
         heapify(free)
         return {slot: self._decode(value, kind) for slot, value in enumerate(values) if value is not None}
 
-    def _decode(self, value: bytes, kind: type[T]) -> T:
+    def _decode[T](self, value: bytes, kind: type[T]) -> T:
         try:
             return msgspec.msgpack.decode(value, type=kind)
         except UNDECODABLE as error:

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
 from math import inf
-from typing import Any, TypeVar
+from typing import Any
 
 from shardkv.errors import ShardKVError
 from shardkv_node.disk_reads import DiskReads, Lookup
@@ -25,8 +25,6 @@ from shardkv_node.writes.queued_write import QueuedWrite
 log = logging.getLogger(__name__)
 
 RETRY_S = 0.2
-
-T = TypeVar("T")
 
 
 class Hands:
@@ -76,7 +74,7 @@ class Hands:
             lookups += [(tablet.records.touch, TIMERS + key) for key in keys]
         await self.disk.prepare(lookups)
 
-    async def in_background(self, start: bytes, stop: bytes, digest: Callable[[ScanPage], T]) -> T:
+    async def in_background[T](self, start: bytes, stop: bytes, digest: Callable[[ScanPage], T]) -> T:
         """Scan and digest one step of hidden rows, within the node's budget."""
 
         def step() -> T:

@@ -13,13 +13,11 @@ Invariants: a tablet is in at most one group in flight; its writes keep their or
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass
 from time import monotonic
-from typing import TypeVar
 
 from shardkv_node.engine.writes.write_request import WriteGroup
 from shardkv_node.writes.queued_write import QueuedWrite
 from shardkv_node.writes.write_queue import WriteQueue
 
-T = TypeVar("T")
 NO_TABLETS = frozenset[int]()
 NONE_HELD: Mapping[int, str] = {}
 
@@ -118,7 +116,7 @@ class Lanes:
         if self.main.group is not None:
             assert self.holding.keys().isdisjoint(self.main.group.tablets()), "a tablet is in two lanes"
 
-    def by_followers(self, items: Iterable[T], tablets_of: Callable[[T], Iterable[int]]) -> list[list[T]]:
+    def by_followers[T](self, items: Iterable[T], tablets_of: Callable[[T], Iterable[int]]) -> list[list[T]]:
         """Group replies by the lagging followers that must confirm them."""
         groups: dict[frozenset[str], list[T]] = {}
         for item in items:

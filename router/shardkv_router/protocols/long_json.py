@@ -9,7 +9,7 @@ Invariant: the result equals that of `shardkv.json_values` for the whole text. E
 import json
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 from msgspec import Raw
@@ -25,8 +25,6 @@ from shardkv.json_values import (
     parse_json,
 )
 from shardkv_router.protocols.steps import Steps, let_others_run
-
-T = TypeVar("T")
 
 SLICE_BYTES = 64 * 1024
 """Longer JSON is long. The slowest to convert, floats, take about 15 ms for this size."""
@@ -57,7 +55,7 @@ def split_object(text: bytes, names: Sequence[str], *, nesting_max: int) -> Step
     return fields | {name: _parse_short(fields[name]) for name in names if name in fields}
 
 
-def convert_items(array: Raw, convert: Callable[[Any], Steps[T]]) -> Steps[list[T] | None]:
+def convert_items[T](array: Raw, convert: Callable[[Any], Steps[T]]) -> Steps[list[T] | None]:
     """Return the result of `convert` for each item of a long array; None: it is no array. Items are as fields above."""
     if _first_byte(array) != b"[":
         return None
@@ -173,7 +171,7 @@ def _first_byte(text: Raw) -> bytes:
     return bytes(memoryview(text)[:1])
 
 
-def _decode(text: Raw | bytes, kind: type[T]) -> T:
+def _decode[T](text: Raw | bytes, kind: type[T]) -> T:
     try:
         return msgspec.json.decode(text, type=kind)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:

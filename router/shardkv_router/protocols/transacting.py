@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from itertools import repeat
 from time import monotonic
-from typing import Any, TypeVar
+from typing import Any
 
 from shardkv.errors import ShardKVError
 from shardkv.limits import Limits
@@ -18,12 +18,10 @@ from shardkv.wire.transactions import ClaimRequest, Release
 from shardkv_router.protocols.backend import ProtocolBackend
 from shardkv_router.protocols.steps import Steps, call_frame, checked, write_error
 
-T = TypeVar("T")
-
 _OPS: dict[type, Op] = {ClaimRequest: Op.CLAIM, Release: Op.RELEASE, ScanRequest: Op.SCAN}
 
 
-def run_steps(steps: TransactionSteps[T], answer_to: Callable[[Message, int | None], Steps[Any]]) -> Steps[T]:
+def run_steps[T](steps: TransactionSteps[T], answer_to: Callable[[Message, int | None], Steps[Any]]) -> Steps[T]:
     """Send the requests of an operation, and return its result. `answer_to` takes one and its `deadline_ms`."""
     try:
         request, timeout_s = next(steps)

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from obstore.exceptions import AlreadyExistsError, PreconditionError
 from obstore.store import S3Store
@@ -32,8 +32,6 @@ NEVER = timedelta(days=30)
 REASON_CHARS_MAX = 300
 
 NETWORK_HINT = "Check the network, the server and AWS_ENDPOINT_URL. A new run reuses the files that have arrived."
-
-T = TypeVar("T")
 
 
 class Conflict(StorageError):
@@ -97,7 +95,7 @@ class Requests:
         if self.is_reporting:
             self._on_progress(progress)
 
-    def once(self, action: str, name: str, call: Callable[[], T]) -> T:
+    def once[T](self, action: str, name: str, call: Callable[[], T]) -> T:
         """Raises MissingObject, Conflict, Transient, Outage, or another StorageError."""
         try:
             return call()
@@ -111,7 +109,7 @@ class Requests:
                 explained.hint += f" If it is on another server, set {self._address.variable_prefix}AWS_ENDPOINT_URL."
             raise explained from error
 
-    def retrying(self, action: str, name: str, call: Callable[[], T], *, patience_s: float | None = None) -> T:
+    def retrying[T](self, action: str, name: str, call: Callable[[], T], *, patience_s: float | None = None) -> T:
         failures = 0
         end = 0.0
         while True:

@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 from msgspec.structs import replace
@@ -38,8 +38,6 @@ SAME_TTL_S = 2.0
 
 _Row = tuple[bytes, bytes, float]
 """Key, value, and the monotonic time at which it expires."""
-_Left = TypeVar("_Left", bound=tuple[Any, ...])
-_Right = TypeVar("_Right", bound=tuple[Any, ...])
 _decode_batch = msgspec.msgpack.Decoder(tuple[list[_Row], list[bytes]]).decode
 
 
@@ -139,7 +137,9 @@ def rows_with_ttl(db: Client[bytes], prefix: bytes) -> Iterator[_Row]:
         yield key, value, time.monotonic() + ttl
 
 
-def join_rows(left: Iterator[_Left], right: Iterator[_Right]) -> Iterator[tuple[_Left | None, _Right | None]]:
+def join_rows[Left: tuple[Any, ...], Right: tuple[Any, ...]](
+    left: Iterator[Left], right: Iterator[Right]
+) -> Iterator[tuple[Left | None, Right | None]]:
     """Join two ordered scans by key."""
     one, other = next(left, None), next(right, None)
     while rows := [row for row in (one, other) if row is not None]:

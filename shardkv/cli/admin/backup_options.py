@@ -3,7 +3,7 @@
 import re
 from collections.abc import Callable
 from datetime import date
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import click
 
@@ -16,8 +16,6 @@ from shardkv.errors import ClusterMismatch
 if TYPE_CHECKING:
     from shardkv.admin import Admin
     from shardkv.backup.location.repository import Location
-
-T = TypeVar("T")
 
 
 def parse_share(text: str) -> tuple[int, int]:
@@ -56,7 +54,7 @@ wait_option = click.option(
 )
 
 
-def identity_options(command: Callable[..., T]) -> Callable[..., T]:
+def identity_options[T](command: Callable[..., T]) -> Callable[..., T]:
     """Add the options with which a service names what it was set up for. Pass them to `check_identity`."""
     cluster = click.option("--cluster-id", metavar="ID", help="Fail unless the cluster has this id.")
     location = click.option("--location-id", metavar="ID", help="Fail unless LOCATION has this id of `host service`.")

@@ -3,7 +3,7 @@
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import click
 
@@ -21,8 +21,6 @@ if TYPE_CHECKING:
     from shardkv.backup import Progress
 
 LOCK_PAUSE_MIN_S, LOCK_PAUSE_MAX_S = 0.2, 30.0
-
-T = TypeVar("T")
 
 
 class BackupProgress(ByteProgress):
@@ -114,7 +112,7 @@ def running(*, quiet: bool = False, when_slow: str = "") -> Iterator[BackupProgr
         yield progress
 
 
-def when_unlocked(call: Callable[[], T], wait_s: float, progress: BackupProgress) -> T:
+def when_unlocked[T](call: Callable[[], T], wait_s: float, progress: BackupProgress) -> T:
     """Repeat a call for up to `wait_s`, while another command holds the lock of its location."""
     from shardkv.backup import Progress
 

@@ -1,7 +1,7 @@
 """The maximum size of a keyspace on the command line: its options, its change, and its table in the status."""
 
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -12,14 +12,13 @@ from shardkv.units import size_text, table
 if TYPE_CHECKING:
     from shardkv.admin import Admin, Keyspace
 
-C = TypeVar("C", bound=Callable[..., Any])
 
 MAX_SIZE_HELP = "Limit on its keys and values, such as 500M; 0 for none."
 WHEN_FULL_HELP = "Beyond --max-size: refuse writes (the default), or evict keys that were not used recently."
 CACHE_HELP = "Make it a cache: it evicts beyond --max-size, and backups leave it out."
 
 
-def size_options(command: C) -> C:
+def size_options[C: Callable[..., Any]](command: C) -> C:
     """Add the options `max_bytes`, `when_full` and `cache`. Each is None unless it is given."""
     click.option("--cache/--no-cache", default=None, help=CACHE_HELP)(command)
     click.option("--when-full", type=click.Choice(["refuse", "evict"]), help=WHEN_FULL_HELP)(command)

@@ -1,7 +1,7 @@
 """Lets the reads of an export outlast the outages that those of a partition do."""
 
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from shardkv.cli.progress import cancel_slow_message
 from shardkv.cli.terminal import echo
@@ -11,8 +11,6 @@ from shardkv.importing.patience import Patience
 if TYPE_CHECKING:
     from shardkv.client.blocking.client import Client
     from shardkv.client.blocking.snapshot import Snapshot
-
-Result = TypeVar("Result")
 
 
 def _patience(advice: str = "") -> Patience:
@@ -26,12 +24,12 @@ def _warn(text: str) -> None:
     echo(text, err=True)
 
 
-def despite_overload(read: Callable[[], Result]) -> Result:
+def despite_overload[Result](read: Callable[[], Result]) -> Result:
     """Make the first call of a command. A wrong address is no outage to wait for."""
     return Patience(_warn).call(read)
 
 
-def patiently(read: Callable[[], Result], advice: str = "") -> Result:
+def patiently[Result](read: Callable[[], Result], advice: str = "") -> Result:
     """`advice`: follows each message about a wait."""
     return _patience(advice).call(read)
 

@@ -4,22 +4,21 @@ from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import Any, Literal, overload
 
-from shardkv.client.aio.client_base import AsyncClientBase, Key, Value
+from shardkv.client.aio.client_base import AsyncClientBase
 from shardkv.client.core import requests
-from shardkv.client.core.arguments import Out
 from shardkv.client.core.atomic_batch import OneShardBatchCall, name_the_option, starts_as_transaction
 from shardkv.client.core.partial import PartialDict, wants_partial
 from shardkv.errors import BatchTooLarge, ShardKVError
 from shardkv.transactions.aio import drive
 from shardkv.transactions.arguments import to_keys
 from shardkv.units import Ttl, Ttls
-from shardkv.write_batch import In, Text, WriteBatch
+from shardkv.write_batch import Text, WriteBatch
 
 
-class AsyncClientBatches(AsyncClientBase[Out, Value, In]):
+class AsyncClientBatches[Out: (bytes, str) = bytes, Value = Out, In = Text](AsyncClientBase[Out, Value, In]):
     """The part of a client for batches."""
 
-    async def put_many(
+    async def put_many[Key: (str, bytes)](
         self, mapping: Mapping[Key, In], *, ttl: Ttl | None = None, timeout: float | None = None
     ) -> None:
         """Store all pairs of `mapping`. Not atomic; many pairs are sent in several requests.
@@ -50,7 +49,7 @@ class AsyncClientBatches(AsyncClientBase[Out, Value, In]):
         await self._run(calls, timeout)
 
     @overload
-    async def get_many(
+    async def get_many[Key: (str, bytes)](
         self,
         keys: Iterable[Key],
         *,
@@ -59,7 +58,7 @@ class AsyncClientBatches(AsyncClientBase[Out, Value, In]):
         timeout: float | None = ...,
     ) -> dict[Key, Value | None]: ...
     @overload
-    async def get_many(
+    async def get_many[Key: (str, bytes)](
         self,
         keys: Iterable[Key],
         *,
@@ -68,7 +67,7 @@ class AsyncClientBatches(AsyncClientBase[Out, Value, In]):
         timeout: float | None = ...,
     ) -> dict[Key, tuple[Value, int] | None]: ...
     @overload
-    async def get_many(
+    async def get_many[Key: (str, bytes)](
         self,
         keys: Iterable[Key],
         *,
@@ -77,7 +76,7 @@ class AsyncClientBatches(AsyncClientBase[Out, Value, In]):
         timeout: float | None = ...,
     ) -> PartialDict[Key, Value | None]: ...
     @overload
-    async def get_many(
+    async def get_many[Key: (str, bytes)](
         self,
         keys: Iterable[Key],
         *,
@@ -85,7 +84,7 @@ class AsyncClientBatches(AsyncClientBase[Out, Value, In]):
         on_shard_error: Literal["partial"],
         timeout: float | None = ...,
     ) -> PartialDict[Key, tuple[Value, int] | None]: ...
-    async def get_many(
+    async def get_many[Key: (str, bytes)](
         self,
         keys: Iterable[Key],
         *,

@@ -3,10 +3,10 @@
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, cast
 
-from shardkv.client.aio.client_base import AsyncClientBase, Value
+from shardkv.client.aio.client_base import AsyncClientBase
 from shardkv.client.aio.opening import opening
 from shardkv.client.core import requests
-from shardkv.client.core.arguments import Out, as_given
+from shardkv.client.core.arguments import as_given
 from shardkv.client.core.scan import (
     plan_follow,
 )
@@ -15,29 +15,26 @@ from shardkv.layers.views import LayerView, copy_with
 from shardkv.logs.aio.log import AsyncLog
 from shardkv.queues.aio.queue import AsyncQueue
 from shardkv.queues.aio.store import names_of_queues
-from shardkv.queues.reports import Payload
 from shardkv.tables.aio.client import AsyncTableClient
-from shardkv.tables.records import Record
 from shardkv.tables.table import Table
 from shardkv.topics.aio.subscription import SUBSCRIPTION_KEEP_S, AsyncTopicSubscription, open_subscription
 from shardkv.topics.aio.topic import AsyncTopic
-from shardkv.topics.payloads import Published
 from shardkv.topics.selection import TopicSelection
 from shardkv.units import Ttl
 from shardkv.value_codec import Codec, CodecName, to_codec
 from shardkv.wire.messages import Follow, Page
 from shardkv.wire.moves import Moved, RowMove
-from shardkv.write_batch import In
+from shardkv.write_batch import Text
 
 
-class AsyncClientLayers(AsyncClientBase[Out, Value, In]):
+class AsyncClientLayers[Out: (bytes, str) = bytes, Value = Out, In = Text](AsyncClientBase[Out, Value, In]):
     """The part of a client for layers."""
 
-    def table(self, table: Table[Record]) -> AsyncTableClient[Record]:
+    def table[Record](self, table: Table[Record]) -> AsyncTableClient[Record]:
         """Return the records of a table in this keyspace. It makes no request, and ignores the client's codec."""
         return AsyncTableClient(table, self._raw)
 
-    def queue(
+    def queue[Payload = Any](
         self,
         name: str,
         *,
@@ -73,7 +70,9 @@ class AsyncClientLayers(AsyncClientBase[Out, Value, In]):
         """Return the log with this name, which can be any string and needs no setup. It makes no request."""
         return AsyncLog(self, name, self._decode_value)
 
-    def topic(self, name: str, *, codec: CodecName | Codec[Published] | None = None) -> AsyncTopic[Published]:
+    def topic[Published = Any](
+        self, name: str, *, codec: CodecName | Codec[Published] | None = None
+    ) -> AsyncTopic[Published]:
         """Return the topic with this name, which needs no setup.
 
         `codec`: converts the payloads. By default they are bytes, strings or JSON values, whatever the client's codec.
@@ -81,7 +80,7 @@ class AsyncClientLayers(AsyncClientBase[Out, Value, In]):
         return AsyncTopic(self._raw, name, codec=codec, value_bytes_max=self._limits.value_bytes_max)
 
     @opening
-    async def subscribe(
+    async def subscribe[Published = Any](
         self,
         *names: str,
         prefix: str | Iterable[str] | None = None,

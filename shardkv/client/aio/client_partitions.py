@@ -11,9 +11,8 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import cast
 
-from shardkv.client.aio.client_base import AsyncClientBase, Value
+from shardkv.client.aio.client_base import AsyncClientBase
 from shardkv.client.core import requests, snapshot_calls
-from shardkv.client.core.arguments import Out
 from shardkv.client.core.calls import PageCall
 from shardkv.client.core.partitions import (
     DivideCall,
@@ -30,7 +29,7 @@ from shardkv.errors import InvalidArgument, Overloaded, ShardKVError, SnapshotLo
 from shardkv.units import to_timeout_s
 from shardkv.wire.checks import to_bounds
 from shardkv.wire.messages import Page, ScanRequest
-from shardkv.write_batch import In, Text
+from shardkv.write_batch import Text
 
 PATIENCE_S = 120.0
 """How long a page waits by default. A large node restarts well within this time."""
@@ -58,7 +57,7 @@ class _Reading:
     renew_at: float = -inf
 
 
-class AsyncClientPartitions(AsyncClientBase[Out, Value, In]):
+class AsyncClientPartitions[Out: (bytes, str) = bytes, Value = Out, In = Text](AsyncClientBase[Out, Value, In]):
     """The part of a client for partitions."""
 
     async def partitions(
@@ -96,7 +95,7 @@ class AsyncClientPartitions(AsyncClientBase[Out, Value, In]):
 
     async def _partition_pages(
         self, partition: KeyPartition, scan: ScanRequest, timeout: float | None = None
-    ) -> AsyncGenerator[Page, None]:
+    ) -> AsyncGenerator[Page]:
         if (keyspace := partition._locator.keyspace) != self.keyspace:
             message = f"The partition belongs to keyspace {keyspace!r}; this client reads {self.keyspace!r}."
             raise InvalidArgument(message, hint="Use a client of that keyspace.")

@@ -3,18 +3,17 @@
 from collections.abc import Iterable
 from typing import cast
 
-from shardkv.client.aio.client_base import AsyncClientBase, Value
+from shardkv.client.aio.client_base import AsyncClientBase
 from shardkv.client.aio.opening import opening
 from shardkv.client.aio.watch import AsyncWatch
-from shardkv.client.core.arguments import Out
 from shardkv.client.core.watch import DEFAULT_KEEP_S, WatchPlan, plan_watch
 from shardkv.client.core.watch_set import WatchSet
 from shardkv.units import Ttl, to_timeout_s
 from shardkv.wire.spans import Span
-from shardkv.write_batch import In, Text
+from shardkv.write_batch import Text
 
 
-class AsyncClientWatches(AsyncClientBase[Out, Value, In]):
+class AsyncClientWatches[Out: (bytes, str) = bytes, Value = Out, In = Text](AsyncClientBase[Out, Value, In]):
     """The part of a client for watches."""
 
     @opening

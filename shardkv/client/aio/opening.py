@@ -3,13 +3,10 @@
 from collections.abc import Callable, Coroutine, Generator
 from contextlib import AbstractAsyncContextManager
 from functools import wraps
-from typing import Any, Generic, ParamSpec, TypeVar
-
-Arguments = ParamSpec("Arguments")
-Opened = TypeVar("Opened", bound=AbstractAsyncContextManager[Any])
+from typing import Any
 
 
-class Opening(Generic[Opened]):
+class Opening[Opened: AbstractAsyncContextManager[Any]]:
     """Await it to get the object, or use it in `async with`, which also closes the object."""
 
     def __init__(self, coroutine: Coroutine[Any, Any, Opened]) -> None:
@@ -26,7 +23,9 @@ class Opening(Generic[Opened]):
         await self._opened.__aexit__(*error)
 
 
-def opening(method: Callable[Arguments, Coroutine[Any, Any, Opened]]) -> Callable[Arguments, Opening[Opened]]:
+def opening[**Arguments, Opened: AbstractAsyncContextManager[Any]](
+    method: Callable[Arguments, Coroutine[Any, Any, Opened]],
+) -> Callable[Arguments, Opening[Opened]]:
     @wraps(method)
     def wrapper(*args: Arguments.args, **kwargs: Arguments.kwargs) -> Opening[Opened]:
         return Opening(method(*args, **kwargs))

@@ -139,7 +139,7 @@ class AsyncRunner:
                 self._transport.look_for_successor(error.detail)
             raise
 
-    async def _pages(self, plan: ScanPlan, timeout: float | None) -> AsyncGenerator[Page, None]:
+    async def _pages(self, plan: ScanPlan, timeout: float | None) -> AsyncGenerator[Page]:
         ahead = self._transport.ahead()
         prefetched: ClientCall | None = None
         first = True

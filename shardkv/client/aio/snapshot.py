@@ -3,12 +3,10 @@
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Generic, Literal, Self, Unpack, overload
-
-from typing_extensions import TypeVar
+from typing import Any, Literal, Self, Unpack, overload
 
 from shardkv.client.core import requests, snapshot_calls
-from shardkv.client.core.arguments import Decode, Out, as_given
+from shardkv.client.core.arguments import Decode, as_given
 from shardkv.client.core.calls import ClientCall, ReadCall
 from shardkv.client.core.locator import Locator
 from shardkv.client.core.partitions import DivideCall, KeyPartition, SharedSnapshot
@@ -20,22 +18,17 @@ from shardkv.layers.contexts import StoreContext
 from shardkv.layers.views import copy_with
 from shardkv.limits import Limits
 from shardkv.tables.aio.client import AsyncTableRecords
-from shardkv.tables.records import Record
 from shardkv.tables.table import Table
 from shardkv.transactions.arguments import to_keys
 from shardkv.wire.messages import Page
-from shardkv.wire.scan_many import AnyRange, RangeLimits, to_ranges
+from shardkv.wire.scan_many import RangeLimits, to_ranges
 from shardkv.wire.snapshot import SnapshotName, snapshot_lost
 from shardkv.write_batch import Text
-
-Key = TypeVar("Key", str, bytes)
-Default = TypeVar("Default")
-Value = TypeVar("Value", default=Out)
 
 CLOSE_TIMEOUT_S = 1.0
 
 
-class AsyncSnapshot(Generic[Out, Value]):
+class AsyncSnapshot[Out: (bytes, str) = bytes, Value = Out]:
     """The keys of a range as they were at one moment. The client's `snapshot` creates it.
 
     Its reading calls are those of the client. TTLs stand still. A range without a start or stop ends where the snapshot
@@ -46,7 +39,7 @@ class AsyncSnapshot(Generic[Out, Value]):
         self,
         name: SnapshotName,
         run: Callable[[Sequence[ClientCall], float | None], Awaitable[None]],
-        pages: Callable[[ScanPlan, float | None], AsyncGenerator[Page, None]],
+        pages: Callable[[ScanPlan, float | None], AsyncGenerator[Page]],
         *,
         keyspace: str,
         limits: Limits,
@@ -93,7 +86,7 @@ class AsyncSnapshot(Generic[Out, Value]):
         self, key: Text, *, with_version: Literal[False] = ..., timeout: float | None = ...
     ) -> Value | None: ...
     @overload
-    async def get(
+    async def get[Default](
         self, key: Text, default: Default, *, with_version: Literal[False] = ..., timeout: float | None = ...
     ) -> Value | Default: ...
     @overload
@@ -101,7 +94,7 @@ class AsyncSnapshot(Generic[Out, Value]):
         self, key: Text, *, with_version: Literal[True], timeout: float | None = ...
     ) -> tuple[Value, int] | None: ...
     @overload
-    async def get(
+    async def get[Default](
         self, key: Text, default: Default, *, with_version: Literal[True], timeout: float | None = ...
     ) -> tuple[Value, int] | Default: ...
     async def get(
@@ -123,14 +116,14 @@ class AsyncSnapshot(Generic[Out, Value]):
         return requests.ttl_of(call)
 
     @overload
-    async def get_many(
+    async def get_many[Key: (str, bytes)](
         self, keys: Iterable[Key], *, with_version: Literal[False] = ..., timeout: float | None = ...
     ) -> dict[Key, Value | None]: ...
     @overload
-    async def get_many(
+    async def get_many[Key: (str, bytes)](
         self, keys: Iterable[Key], *, with_version: Literal[True], timeout: float | None = ...
     ) -> dict[Key, tuple[Value, int] | None]: ...
-    async def get_many(
+    async def get_many[Key: (str, bytes)](
         self, keys: Iterable[Key], *, with_version: bool = False, timeout: float | None = None
     ) -> dict[Key, Any]:
         """Return the values of `keys` as a dict; a key that did not exist has the value None."""
@@ -208,7 +201,7 @@ class AsyncSnapshot(Generic[Out, Value]):
         return AsyncScan(plan, self._pages_of(plan, timeout), rows_of(self._decode, self._decode_value))
 
     @overload
-    async def scan_many(
+    async def scan_many[AnyRange: Text | tuple[Text, Text | None]](
         self,
         ranges: Iterable[AnyRange],
         *,
@@ -218,7 +211,7 @@ class AsyncSnapshot(Generic[Out, Value]):
         timeout: float | None = ...,
     ) -> dict[AnyRange, list[tuple[Out, Value]]]: ...
     @overload
-    async def scan_many(
+    async def scan_many[AnyRange: Text | tuple[Text, Text | None]](
         self,
         ranges: Iterable[AnyRange],
         *,
@@ -227,7 +220,7 @@ class AsyncSnapshot(Generic[Out, Value]):
         keys_only: Literal[True],
         timeout: float | None = ...,
     ) -> dict[AnyRange, list[Out]]: ...
-    async def scan_many(
+    async def scan_many[AnyRange: Text | tuple[Text, Text | None]](
         self,
         ranges: Iterable[AnyRange],
         *,
@@ -289,7 +282,7 @@ class AsyncSnapshot(Generic[Out, Value]):
         await self._run([call], timeout)
         return list(call.result)
 
-    def table(self, table: Table[Record]) -> AsyncTableRecords[Record]:
+    def table[Record](self, table: Table[Record]) -> AsyncTableRecords[Record]:
         """Return a table with its reading calls. The snapshot must have all keys that start with its name and ":"."""
         # A reader of an index may record what it has checked. Here it acts as one without the right to write.
         writes = dict.fromkeys(("put", "delete", "delete_range", "write", "transact"), _refuse_write)
@@ -302,7 +295,7 @@ class AsyncSnapshot(Generic[Out, Value]):
         await self._run(reads, timeout)
         return reads
 
-    def _pages_of(self, plan: ScanPlan, timeout: float | None) -> AsyncGenerator[Page, None]:
+    def _pages_of(self, plan: ScanPlan, timeout: float | None) -> AsyncGenerator[Page]:
         self._check_open()
         plan.new_call = partial(snapshot_calls.SnapshotPage, self._name)
         return self._pages(plan, timeout)

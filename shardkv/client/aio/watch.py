@@ -7,11 +7,11 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from functools import partial
 from math import inf
-from typing import Any, Generic, Self
+from typing import Any, Self
 
 from shardkv.client.aio.transport import AsyncTransport
 from shardkv.client.core.connecting import CTX, closed_error
-from shardkv.client.core.watch import Event, Key, Value, WatchPlan
+from shardkv.client.core.watch import Event, WatchPlan
 from shardkv.client.core.watch_groups import WatchGroup
 from shardkv.client.core.watch_state import FIRST_ANSWERS_S, WatchState, closed_watch_error
 from shardkv.errors import InvalidArgument, ShardKVError
@@ -23,7 +23,7 @@ from shardkv.wire.messages import Op
 from shardkv.wire.watch import WatchPage
 
 
-class AsyncWatch(WatchState, Generic[Key, Value]):
+class AsyncWatch[Key, Value](WatchState):
     """An asynchronous iterator over the changes of keys: see `AsyncClient.watch`. One task at a time may read it."""
 
     def __init__(self, plan: WatchPlan, transport: AsyncTransport) -> None:

@@ -4,22 +4,23 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, Literal, overload
 
-from shardkv.client.blocking.client_base import ClientBase, Key, Value
+from shardkv.client.blocking.client_base import ClientBase
 from shardkv.client.core import requests
-from shardkv.client.core.arguments import Out
 from shardkv.client.core.atomic_batch import OneShardBatchCall, name_the_option, starts_as_transaction
 from shardkv.client.core.partial import PartialDict, wants_partial
 from shardkv.errors import BatchTooLarge, ShardKVError
 from shardkv.transactions.arguments import to_keys
 from shardkv.transactions.blocking import drive
 from shardkv.units import Ttl, Ttls
-from shardkv.write_batch import In, Text, WriteBatch
+from shardkv.write_batch import Text, WriteBatch
 
 
-class ClientBatches(ClientBase[Out, Value, In]):
+class ClientBatches[Out: (bytes, str) = bytes, Value = Out, In = Text](ClientBase[Out, Value, In]):
     """The part of a client for batches."""
 
-    def put_many(self, mapping: Mapping[Key, In], *, ttl: Ttl | None = None, timeout: float | None = None) -> None:
+    def put_many[Key: (str, bytes)](
+        self, mapping: Mapping[Key, In], *, ttl: Ttl | None = None, timeout: float | None = None
+    ) -> None:
         """Store all pairs of `mapping`. Not atomic; many pairs are sent in several requests.
 
         `ttl`: as in `put`, for all keys. If it fails, the error's `detail` has the number of pairs that were `applied`,
@@ -48,7 +49,7 @@ class ClientBatches(ClientBase[Out, Value, In]):
         self._run(calls, timeout)
 
     @overload
-    def get_many(
+    def get_many[Key: (str, bytes)](
         self,
         keys: Iterable[Key],
         *,
@@ -57,7 +58,7 @@ class ClientBatches(ClientBase[Out, Value, In]):
         timeout: float | None = ...,
     ) -> dict[Key, Value | None]: ...
     @overload
-    def get_many(
+    def get_many[Key: (str, bytes)](
         self,
         keys: Iterable[Key],
         *,
@@ -66,7 +67,7 @@ class ClientBatches(ClientBase[Out, Value, In]):
         timeout: float | None = ...,
     ) -> dict[Key, tuple[Value, int] | None]: ...
     @overload
-    def get_many(
+    def get_many[Key: (str, bytes)](
         self,
         keys: Iterable[Key],
         *,
@@ -75,7 +76,7 @@ class ClientBatches(ClientBase[Out, Value, In]):
         timeout: float | None = ...,
     ) -> PartialDict[Key, Value | None]: ...
     @overload
-    def get_many(
+    def get_many[Key: (str, bytes)](
         self,
         keys: Iterable[Key],
         *,
@@ -83,7 +84,7 @@ class ClientBatches(ClientBase[Out, Value, In]):
         on_shard_error: Literal["partial"],
         timeout: float | None = ...,
     ) -> PartialDict[Key, tuple[Value, int] | None]: ...
-    def get_many(
+    def get_many[Key: (str, bytes)](
         self,
         keys: Iterable[Key],
         *,

@@ -3,9 +3,9 @@
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, cast
 
-from shardkv.client.blocking.client_base import ClientBase, Value
+from shardkv.client.blocking.client_base import ClientBase
 from shardkv.client.core import requests
-from shardkv.client.core.arguments import Out, as_given
+from shardkv.client.core.arguments import as_given
 from shardkv.client.core.scan import (
     plan_follow,
 )
@@ -14,29 +14,26 @@ from shardkv.layers.views import LayerView, copy_with
 from shardkv.logs.blocking.log import Log
 from shardkv.queues.blocking.queue import Queue
 from shardkv.queues.blocking.store import names_of_queues
-from shardkv.queues.reports import Payload
 from shardkv.tables.blocking.client import TableClient
-from shardkv.tables.records import Record
 from shardkv.tables.table import Table
 from shardkv.topics.blocking.subscription import SUBSCRIPTION_KEEP_S, TopicSubscription, open_subscription
 from shardkv.topics.blocking.topic import Topic
-from shardkv.topics.payloads import Published
 from shardkv.topics.selection import TopicSelection
 from shardkv.units import Ttl
 from shardkv.value_codec import Codec, CodecName, to_codec
 from shardkv.wire.messages import Follow, Page
 from shardkv.wire.moves import Moved, RowMove
-from shardkv.write_batch import In
+from shardkv.write_batch import Text
 
 
-class ClientLayers(ClientBase[Out, Value, In]):
+class ClientLayers[Out: (bytes, str) = bytes, Value = Out, In = Text](ClientBase[Out, Value, In]):
     """The part of a client for layers."""
 
-    def table(self, table: Table[Record]) -> TableClient[Record]:
+    def table[Record](self, table: Table[Record]) -> TableClient[Record]:
         """Return the records of a table in this keyspace. It makes no request, and ignores the client's codec."""
         return TableClient(table, self._raw)
 
-    def queue(
+    def queue[Payload = Any](
         self,
         name: str,
         *,
@@ -72,14 +69,16 @@ class ClientLayers(ClientBase[Out, Value, In]):
         """Return the log with this name, which can be any string and needs no setup. It makes no request."""
         return Log(self, name, self._decode_value)
 
-    def topic(self, name: str, *, codec: CodecName | Codec[Published] | None = None) -> Topic[Published]:
+    def topic[Published = Any](
+        self, name: str, *, codec: CodecName | Codec[Published] | None = None
+    ) -> Topic[Published]:
         """Return the topic with this name, which needs no setup.
 
         `codec`: converts the payloads. By default they are bytes, strings or JSON values, whatever the client's codec.
         """
         return Topic(self._raw, name, codec=codec, value_bytes_max=self._limits.value_bytes_max)
 
-    def subscribe(
+    def subscribe[Published = Any](
         self,
         *names: str,
         prefix: str | Iterable[str] | None = None,

@@ -9,9 +9,8 @@ from itertools import chain
 from math import inf
 from typing import cast
 
-from shardkv.client.blocking.client_base import ClientBase, Value
+from shardkv.client.blocking.client_base import ClientBase
 from shardkv.client.core import requests, snapshot_calls
-from shardkv.client.core.arguments import Out
 from shardkv.client.core.calls import PageCall
 from shardkv.client.core.partitions import (
     DivideCall,
@@ -28,7 +27,7 @@ from shardkv.errors import InvalidArgument, Overloaded, ShardKVError, SnapshotLo
 from shardkv.units import to_timeout_s
 from shardkv.wire.checks import to_bounds
 from shardkv.wire.messages import Page, ScanRequest
-from shardkv.write_batch import In, Text
+from shardkv.write_batch import Text
 
 PATIENCE_S = 120.0
 """How long a page waits by default. A large node restarts well within this time."""
@@ -56,7 +55,7 @@ class _Reading:
     renew_at: float = -inf
 
 
-class ClientPartitions(ClientBase[Out, Value, In]):
+class ClientPartitions[Out: (bytes, str) = bytes, Value = Out, In = Text](ClientBase[Out, Value, In]):
     """The part of a client for partitions."""
 
     def partitions(

@@ -3,9 +3,8 @@
 from collections.abc import Iterable, Iterator
 from typing import Any, Literal, Unpack, overload
 
-from shardkv.client.blocking.client_base import ClientBase, Value
+from shardkv.client.blocking.client_base import ClientBase
 from shardkv.client.core import requests
-from shardkv.client.core.arguments import Out
 from shardkv.client.core.partial import PartialCount, wants_partial
 from shardkv.client.core.scan import (
     Scan,
@@ -18,11 +17,11 @@ from shardkv.client.core.scan import (
 )
 from shardkv.client.core.scan_many import ManyScansPlan
 from shardkv.keywords import ScanKeywords
-from shardkv.wire.scan_many import AnyRange, RangeLimits, to_ranges
-from shardkv.write_batch import In, Text
+from shardkv.wire.scan_many import RangeLimits, to_ranges
+from shardkv.write_batch import Text
 
 
-class ClientRanges(ClientBase[Out, Value, In]):
+class ClientRanges[Out: (bytes, str) = bytes, Value = Out, In = Text](ClientBase[Out, Value, In]):
     """The part of a client for ranges."""
 
     @overload
@@ -122,7 +121,7 @@ class ClientRanges(ClientBase[Out, Value, In]):
         return Scan(plan, pages, pairs_of(self._decode, self._decode_value))
 
     @overload
-    def scan_many(
+    def scan_many[AnyRange: Text | tuple[Text, Text | None]](
         self,
         ranges: Iterable[AnyRange],
         *,
@@ -132,7 +131,7 @@ class ClientRanges(ClientBase[Out, Value, In]):
         timeout: float | None = ...,
     ) -> dict[AnyRange, list[tuple[Out, Value]]]: ...
     @overload
-    def scan_many(
+    def scan_many[AnyRange: Text | tuple[Text, Text | None]](
         self,
         ranges: Iterable[AnyRange],
         *,
@@ -141,7 +140,7 @@ class ClientRanges(ClientBase[Out, Value, In]):
         keys_only: Literal[True],
         timeout: float | None = ...,
     ) -> dict[AnyRange, list[Out]]: ...
-    def scan_many(
+    def scan_many[AnyRange: Text | tuple[Text, Text | None]](
         self,
         ranges: Iterable[AnyRange],
         *,

@@ -3,17 +3,16 @@
 from collections.abc import Iterable
 from typing import cast
 
-from shardkv.client.blocking.client_base import ClientBase, Value
+from shardkv.client.blocking.client_base import ClientBase
 from shardkv.client.blocking.watch import Watch
-from shardkv.client.core.arguments import Out
 from shardkv.client.core.watch import DEFAULT_KEEP_S, WatchPlan, plan_watch
 from shardkv.client.core.watch_set import WatchSet
 from shardkv.units import Ttl, to_timeout_s
 from shardkv.wire.spans import Span
-from shardkv.write_batch import In, Text
+from shardkv.write_batch import Text
 
 
-class ClientWatches(ClientBase[Out, Value, In]):
+class ClientWatches[Out: (bytes, str) = bytes, Value = Out, In = Text](ClientBase[Out, Value, In]):
     """The part of a client for watches."""
 
     def watch(

@@ -14,7 +14,6 @@ more.
 import threading
 import time
 import weakref
-from typing import TypeVar
 
 from shardkv.client.blocking.connection import BlockingConnection
 from shardkv.client.blocking.dialer import Dialer
@@ -33,9 +32,6 @@ class _Reservation:
 
     def close(self) -> None:
         self.closed = True
-
-
-Counted = TypeVar("Counted", BlockingConnection, _Reservation)
 
 
 class Pool:
@@ -133,7 +129,7 @@ class Pool:
             return True
         return False
 
-    def _register(self, connection: Counted) -> Counted:
+    def _register[Counted: (BlockingConnection, _Reservation)](self, connection: Counted) -> Counted:
         """Track a connection or reservation. Requires the lock."""
         self._existing = [one for one in self._existing if one() is not None]
         self._existing.append(weakref.ref(connection))

@@ -7,15 +7,13 @@ import _thread
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     import asyncio
 
-T = TypeVar("T")
 
-
-class Handover(Generic[T]):
+class Handover[T]:
     """Passes results from any thread to one that waits for them.
 
     A `queue.Queue` stays locked if a signal handler raises at the wrong step. In CPython 3.11, `SimpleQueue.get` waits

@@ -11,12 +11,12 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from math import inf
-from typing import Generic, Self
+from typing import Self
 
 from shardkv.client.blocking.connection import BlockingConnection, reason_of
 from shardkv.client.blocking.transport import BlockingTransport
 from shardkv.client.core.connecting import closed_error
-from shardkv.client.core.watch import Event, Key, Value, WatchPlan
+from shardkv.client.core.watch import Event, WatchPlan
 from shardkv.client.core.watch_groups import WatchGroup
 from shardkv.client.core.watch_state import FIRST_ANSWERS_S, WatchState, closed_watch_error
 from shardkv.errors import Draining, RouterUnavailable, ShardKVError
@@ -32,7 +32,7 @@ REPLACEABLE_SILENCE_S = 2.0
 """Instead of `silence_timeout_ms`, if another router could answer."""
 
 
-class Watch(WatchState, Generic[Key, Value]):
+class Watch[Key, Value](WatchState):
     """An iterator over the changes of keys: see `Client.watch`. One thread at a time may read it.
 
     - `incr`, `expire` and `persist` are reported as puts. A delete is reported even if the key did not exist. An expiry

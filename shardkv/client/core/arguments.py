@@ -8,10 +8,9 @@ import os
 from collections.abc import Callable, Iterable
 from functools import wraps
 from pathlib import Path
-from typing import Any, TypeAlias, cast
+from typing import Any, cast
 
 import msgspec
-from typing_extensions import TypeVar
 
 from shardkv.errors import InvalidArgument, StorageError
 from shardkv.platform.paths import expand_home
@@ -19,9 +18,7 @@ from shardkv.transport.address import Address, format_address, parse_address
 from shardkv.wire.messages import NAME_LENGTH_MAX
 from shardkv.write_batch import Text, pack_texts
 
-Out = TypeVar("Out", bytes, str, default=bytes)
-Init = TypeVar("Init", bound=Callable[..., None])
-Decode: TypeAlias = Callable[[bytes], Out]
+type Decode[Out] = Callable[[bytes], Out]
 """Converts a stored value to what the user gets: bytes, or str with `decode_responses`."""
 
 
@@ -41,7 +38,7 @@ def to_column(values: Iterable[Text], what: str) -> list[bytes]:
     return pack_texts(items, what)
 
 
-def explaining_host_and_port(init: Init) -> Init:
+def explaining_host_and_port[Init: Callable[..., None]](init: Init) -> Init:
     """Let a constructor explain its address to a caller who passes a host and a port, as other clients take them."""
 
     @wraps(init)

@@ -1,7 +1,5 @@
 """What a connection returns for a request: the reply, an error, or `ConnectionLost`."""
 
-from typing import TypeAlias
-
 import msgspec
 
 from shardkv.errors import ShardKVError
@@ -16,4 +14,4 @@ class ConnectionLost(msgspec.Struct, frozen=True):
     timed_out: bool = False
 
 
-Outcome: TypeAlias = Reply | ConnectionLost | ShardKVError
+type Outcome = Reply | ConnectionLost | ShardKVError

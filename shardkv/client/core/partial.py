@@ -2,14 +2,11 @@
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
-from typing import Self, TypeVar
+from typing import Self
 
 from shardkv.errors import InvalidArgument, ShardKVError, from_wire
 from shardkv.topology.documents import HASH_TOKENS
 from shardkv.wire.messages import ShardProblem
-
-Key = TypeVar("Key")
-Value = TypeVar("Value")
 
 FAIL, PARTIAL = "fail", "partial"
 """The values of `on_shard_error`."""
@@ -37,7 +34,7 @@ class Missing:
     """Why they could not be read."""
 
 
-class PartialDict(dict[Key, Value]):
+class PartialDict[Key, Value](dict[Key, Value]):
     """A dict of the keys that could be read. A key that does not exist has the value None; unread keys are absent."""
 
     __slots__ = ("missing",)

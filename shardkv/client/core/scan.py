@@ -23,17 +23,16 @@ from itertools import chain
 from math import inf
 from operator import length_hint
 from time import monotonic
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, cast
 
 import google_crc32c
 import msgspec
 
-from shardkv.client.core.arguments import Decode, Out, as_given
+from shardkv.client.core.arguments import Decode, as_given
 from shardkv.client.core.calls import PageCall
 from shardkv.client.core.partial import Missing, add_missing, missing_of, wants_partial
 from shardkv.errors import InvalidArgument, RemoteProtocolError
 from shardkv.limits import KIB, MIB, Limits
-from shardkv.value_codec import Item
 from shardkv.wire.checks import check_limit, check_range, check_with_version, to_bounds
 from shardkv.wire.messages import Follow, Page, ScanRequest
 from shardkv.write_batch import Text, pack_text
@@ -47,8 +46,7 @@ SHORT_PAGE_BYTES = 256 * KIB
 """A scan with a limit up to SHORT_SCAN_ROWS starts with a page of this size, so that it usually needs only one."""
 
 
-Row = TypeVar("Row")
-RowsOf = Callable[[Page, Iterator[bytes]], Iterable[Row]]
+type RowsOf[Row] = Callable[[Page, Iterator[bytes]], Iterable[Row]]
 """Builds the rows of a page. Must take each row's key from the iterator right before returning that row.
 
 The rows must not come from a generator, which an error of a codec would end: the scan would skip the rest of the page.
@@ -271,7 +269,7 @@ class _Progress:
         return list(self._plan.missing)
 
 
-class Scan(_Progress, Iterator[Row], Generic[Row]):
+class Scan[Row](_Progress, Iterator[Row]):
     """An iterator over rows, in key order. `cursor` can be read at any time."""
 
     def __init__(self, plan: ScanPlan, pages: Iterator[Page], rows_of: RowsOf[Row]) -> None:
@@ -288,10 +286,10 @@ class Scan(_Progress, Iterator[Row], Generic[Row]):
         return f"<Scan: {self._plan}; iterate over it>"
 
 
-class AsyncScan(_Progress, AsyncIterator[Row], Generic[Row]):
+class AsyncScan[Row](_Progress, AsyncIterator[Row]):
     """An asynchronous iterator over rows, in key order. `cursor` can be read at any time."""
 
-    def __init__(self, plan: ScanPlan, pages: AsyncGenerator[Page, None], rows_of: RowsOf[Row]) -> None:
+    def __init__(self, plan: ScanPlan, pages: AsyncGenerator[Page], rows_of: RowsOf[Row]) -> None:
         self._plan = plan
         self._rows = self._iterate(pages, rows_of)
 
@@ -308,7 +306,7 @@ class AsyncScan(_Progress, AsyncIterator[Row], Generic[Row]):
         """End the scan, and cancel the request for the next page."""
         await self._rows.aclose()
 
-    async def _iterate(self, pages: AsyncGenerator[Page, None], rows_of: RowsOf[Row]) -> AsyncGenerator[Row, None]:
+    async def _iterate(self, pages: AsyncGenerator[Page], rows_of: RowsOf[Row]) -> AsyncGenerator[Row]:
         try:
             async for page in pages:
                 for row in rows_of(page, self._plan.unread):
@@ -317,7 +315,9 @@ class AsyncScan(_Progress, AsyncIterator[Row], Generic[Row]):
             await pages.aclose()
 
 
-def pairs_of(decode: Decode[Out], decode_value: Callable[[bytes], Item]) -> RowsOf[tuple[Out, Item]]:
+def pairs_of[Out: (bytes, str), Item](
+    decode: Decode[Out], decode_value: Callable[[bytes], Item]
+) -> RowsOf[tuple[Out, Item]]:
     """Return a function that builds rows of (key, value), decoded."""
     if decode is as_given and decode_value is as_given:
         return lambda page, keys: cast(Iterator[tuple[Out, Item]], zip(keys, page.values or (), strict=False))
@@ -328,7 +328,9 @@ def pairs_of(decode: Decode[Out], decode_value: Callable[[bytes], Item]) -> Rows
     return lambda page, keys: map(row, keys, page.values or ())
 
 
-def expiring_of(decode: Decode[Out], decode_value: Callable[[bytes], Item]) -> RowsOf[tuple[Out, Item, float]]:
+def expiring_of[Out: (bytes, str), Item](
+    decode: Decode[Out], decode_value: Callable[[bytes], Item]
+) -> RowsOf[tuple[Out, Item, float]]:
     """Return a function that builds rows of (key, value, TTL in seconds), decoded. The TTL is inf for "never"."""
 
     def rows(page: Page, keys: Iterator[bytes]) -> Iterator[tuple[Out, Item, float]]:
@@ -343,7 +345,9 @@ def expiring_of(decode: Decode[Out], decode_value: Callable[[bytes], Item]) -> R
     return rows
 
 
-def versioned_of(decode: Decode[Out], decode_value: Callable[[bytes], Item]) -> RowsOf[tuple[Out, Item, int]]:
+def versioned_of[Out: (bytes, str), Item](
+    decode: Decode[Out], decode_value: Callable[[bytes], Item]
+) -> RowsOf[tuple[Out, Item, int]]:
     """Return a function that builds rows of (key, value, version), decoded."""
 
     def row(key: bytes, value: bytes, version: int) -> tuple[Out, Item, int]:
@@ -352,7 +356,7 @@ def versioned_of(decode: Decode[Out], decode_value: Callable[[bytes], Item]) -> 
     return lambda page, keys: map(row, keys, page.values or (), page.versions or ())
 
 
-def keys_of(decode: Decode[Out]) -> RowsOf[Out]:
+def keys_of[Out: (bytes, str)](decode: Decode[Out]) -> RowsOf[Out]:
     """Return a function that builds rows of only the key, decoded."""
     return lambda page, keys: map(decode, keys)
 

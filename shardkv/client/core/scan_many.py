@@ -8,7 +8,7 @@ Invariant: every answer shrinks or finishes the first unread range, so the call 
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
-from typing import Any, Generic
+from typing import Any
 
 import msgspec
 
@@ -20,7 +20,8 @@ from shardkv.topology.many_pages import DividedScans
 from shardkv.topology.view import KeyspaceView
 from shardkv.wire.frames import Request
 from shardkv.wire.messages import Op, Page, ScanRequest
-from shardkv.wire.scan_many import AnyRange, ManyPages, ScanMany, WantedRange, first_ranges
+from shardkv.wire.scan_many import ManyPages, ScanMany, WantedRange, first_ranges
+from shardkv.write_batch import Text
 
 _ALL_ROWS = 1 << 62
 RANGES_PER_PAGE = 8
@@ -87,7 +88,7 @@ class _RangeRows(msgspec.Struct, gc=False):
         return self.left <= 0 or (self.stop is not None and self.stop <= self.start)
 
 
-class ManyScansPlan(Generic[AnyRange]):
+class ManyScansPlan[AnyRange: Text | tuple[Text, Text | None]]:
     """One call of `scan_many`. Run the calls of each of its `rounds`, and then take the `result`."""
 
     def __init__(self, wanted: dict[AnyRange, WantedRange], *, reverse: bool, keys_only: bool) -> None:

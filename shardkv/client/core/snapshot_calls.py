@@ -4,7 +4,7 @@ import math
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from shardkv.client.core.arguments import Decode, Out
+from shardkv.client.core.arguments import Decode
 from shardkv.client.core.calls import ClientCall, CountCall, PageCall, ReadCall, call_frame
 from shardkv.client.core.scan import RowsOf
 from shardkv.client.core.scan_many import ManyPagesCall
@@ -52,7 +52,7 @@ def bounds_in(
     return low, high if high is None else max(low, high)
 
 
-def ttls_of(decode: Decode[Out], decode_value: Callable[[bytes], Any]) -> RowsOf[Any]:
+def ttls_of[Out: (bytes, str)](decode: Decode[Out], decode_value: Callable[[bytes], Any]) -> RowsOf[Any]:
     """Return a function that builds rows of (key, value, TTL in seconds at the moment of the snapshot)."""
 
     def row(key: bytes, value: bytes, ttl_ms: int) -> tuple[Out, Any, float]:

@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from math import inf
-from typing import Any, Generic, Literal, TypeVar
+from typing import Any, Literal
 
 import msgspec
 from msgspec.structs import replace
@@ -63,11 +63,8 @@ BUSY_CHANGES, BUSY_INTERVAL_S = 32, 0.01
 """A group that has reached the head with this many changes pauses this long. A call costs as much as dozens of events,
 so fewer, larger answers leave more CPU for the writers."""
 
-Key = TypeVar("Key", covariant=True)
-Value = TypeVar("Value", covariant=True)
 
-
-class Event(msgspec.Struct, Generic[Key, Value], frozen=True):
+class Event[Key, Value](msgspec.Struct, frozen=True):
     """A change of a key, or the end of the initial rows."""
 
     kind: Literal["put", "delete", "expire", "ready"]

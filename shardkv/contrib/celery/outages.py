@@ -5,7 +5,6 @@ import math
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TypeVar
 
 from shardkv.client.blocking.client import Client
 from shardkv.errors import OutcomeUnknown, ShardKVError, StorageError, TryAgain
@@ -22,8 +21,6 @@ OPEN_S = 10.0
 """How long a breaker stays open after a failure. Celery's three retries take about four seconds."""
 OPEN_MAX_S = 60.0
 """After this long, a call gets its whole timeout again. The cluster may be back, but too slow for the short reads."""
-
-Result = TypeVar("Result")
 
 
 class _StorageOutage(StorageError, OutcomeUnknown):
@@ -46,7 +43,7 @@ def pause_after(error: ShardKVError, action: str) -> None:
     time.sleep(RETRY_PAUSE_S)
 
 
-def retried(call: Callable[[], Result], action: str) -> Result:
+def retried[Result](call: Callable[[], Result], action: str) -> Result:
     """Repeat a call until no outage interrupts it."""
     while True:
         try:
@@ -69,7 +66,7 @@ class OutageBreaker:
         self._open_until = -math.inf
         self._opened_at = -math.inf
 
-    def call(self, place: str, call: Callable[[], Result]) -> Result:
+    def call[Result](self, place: str, call: Callable[[], Result]) -> Result:
         """Return the result of `call`. `place`: a key in the shard that it needs."""
         is_open = time.monotonic() < self._open_until
         try:

@@ -4,7 +4,7 @@ import os
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache, cached_property, partial
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import quote
 from weakref import WeakValueDictionary
 
@@ -32,8 +32,6 @@ from shardkv.contrib.clients import shared_client
 from shardkv.contrib.lease_renewer import LeaseRenewer
 from shardkv.errors import InvalidArgument
 from shardkv.version import __version__
-
-Result = TypeVar("Result")
 
 _breaker_of = cache(OutageBreaker)
 _event_queues: WeakValueDictionary[tuple[object, ...], ShardKVTransport] = WeakValueDictionary()
@@ -156,7 +154,7 @@ class ShardKVTransport(virtual.Transport):
         return with_password(url, quote(self.client.password, safe="") if include_password else mask)
 
     @storage_as_outage()
-    def guarded(self, place: str, call: Callable[[], Result]) -> Result:
+    def guarded[Result](self, place: str, call: Callable[[], Result]) -> Result:
         """Make a call of a publisher. No user waits for a worker, so that waits for the cluster in each retry."""
         return call() if workers.is_in_worker() else _breaker_of(self.db).call(place, call)
 

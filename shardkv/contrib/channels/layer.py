@@ -6,7 +6,7 @@ import threading
 import weakref
 from collections.abc import Coroutine, Mapping, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from channels.exceptions import ChannelFull, MessageTooLarge
 from channels.layers import BaseChannelLayer
@@ -17,8 +17,6 @@ from shardkv.contrib.channels.format import LayerKeys, decode_message, encode_me
 from shardkv.contrib.channels.station import ChannelStation
 from shardkv.errors import ClientClosed, ConfigError, InvalidArgument, ValueTooLarge
 from shardkv.platform.forks import call_on_fork, notice_fork
-
-Result = TypeVar("Result")
 
 CLIENT_OPTIONS = ("keyspace", "timeout", "user", "password", "ca_file", "cluster_id", "direct", "limits")
 OWN_OPTIONS = ("location", "prefix", "expiry", "group_expiry", "capacity", "channel_capacity")
@@ -213,7 +211,7 @@ def _encoded(message: object) -> bytes:
     return encode_message(message)
 
 
-async def _sent(station: ChannelStation, sending: Coroutine[Any, Any, Result]) -> Result:
+async def _sent[Result](station: ChannelStation, sending: Coroutine[Any, Any, Result]) -> Result:
     try:
         return await station.run(sending)
     except ValueTooLarge as error:

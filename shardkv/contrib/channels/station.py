@@ -16,7 +16,7 @@ from collections import Counter
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import AsyncExitStack, suppress
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakValueDictionary
 
 from shardkv.client.aio.client import AsyncClient
@@ -37,7 +37,6 @@ from shardkv.wire.watch import KEEP_MS_MAX, KEEP_MS_MIN
 
 log = logging.getLogger("shardkv.contrib.channels")
 
-Result = TypeVar("Result")
 
 RETRY_PAUSE_S = 0.5
 START_POLL_S = 0.001
@@ -102,7 +101,7 @@ class ChannelStation:
 
     # In any thread
 
-    async def run(self, work: Coroutine[Any, Any, Result]) -> Result:
+    async def run[Result](self, work: Coroutine[Any, Any, Result]) -> Result:
         """Run a coroutine in the station's loop. Its context is empty, or it would count as part of a transaction."""
         return await asyncio.wrap_future(contextvars.Context().run(asyncio.run_coroutine_threadsafe, work, self._loop))
 

@@ -13,7 +13,7 @@ import traceback
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from django.db import close_old_connections
 from django.utils import timezone
@@ -32,8 +32,6 @@ log = logging.getLogger("shardkv.contrib.tasks")
 OUTAGE_PAUSE_S = 0.5
 TRACEBACK_CHARACTERS_MAX = 100_000
 """The message of an exception can have any size, and a failure must always fit into a value."""
-
-Result = TypeVar("Result")
 
 
 class TaskRunner:
@@ -122,7 +120,7 @@ class TaskRunner:
         framework.signals.task_finished.send_robust(type(self._backend), task_result=result)
 
 
-def _through_outages(call: Callable[[], Result]) -> Result:
+def _through_outages[Result](call: Callable[[], Result]) -> Result:
     while True:
         try:
             return call()

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import timedelta
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import obstore
 import pyarrow as pa
@@ -19,8 +19,6 @@ from shardkv.backup.location.s3_requests import Requests
 from shardkv.backup.location.s3_settings import read_settings
 from shardkv.errors import InvalidArgument, StorageError
 from shardkv.importing.arrow.remote_file import RemoteFile
-
-T = TypeVar("T")
 
 UPLOAD_TIMEOUT = timedelta(minutes=10)
 """For one part of an upload, which allows a link of 20 KB/s."""
@@ -35,7 +33,7 @@ class ObstoreSystem:
         self._store = self._requests.open_store({}, disable_bulk_delete=True)
         self._upload_store = self._requests.open_store({"timeout": UPLOAD_TIMEOUT}, retries=True)
 
-    def _call(self, action: str, path: str, call: Callable[[str], T]) -> T:
+    def _call[T](self, action: str, path: str, call: Callable[[str], T]) -> T:
         name = path.partition("/")[2]
         send = self._requests.once if action == "write" else self._requests.retrying  # an upload retries its parts
         try:

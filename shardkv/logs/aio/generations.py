@@ -4,7 +4,7 @@ A client first tries the generation that it remembers, so the usual append takes
 """
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from shardkv.errors import ConditionFailed, ShardKVError, TransactionConflict
 from shardkv.layers.contexts import StoreContext, bookkeeping
@@ -14,7 +14,7 @@ from shardkv.wire.appends import is_blocked_end
 if TYPE_CHECKING:
     from shardkv.client.aio.client import AsyncClient
 
-BytesClient: TypeAlias = "AsyncClient[bytes]"
+type BytesClient = AsyncClient[bytes]
 """The `_raw` of a client. A log uses more of it than the protocols of the layers have: timeouts."""
 
 REMEMBERED_LOGS_MAX = 100_000

@@ -3,15 +3,15 @@
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Generic
+from typing import TYPE_CHECKING, Any
 
 from shardkv.errors import CursorExpired, DiskFull, EntriesTrimmed, KeyspaceFull, ShardKVError
 from shardkv.logs.aio.generations import BytesClient, after_refusal, last_seen
-from shardkv.logs.entries import LogEntry, Logged
+from shardkv.logs.entries import LogEntry
 from shardkv.logs.format import LogKeys, to_position
 from shardkv.units import Ttl, to_wait_s
 from shardkv.wire.checks import check_limit
-from shardkv.write_batch import In
+from shardkv.write_batch import Text
 
 if TYPE_CHECKING:
     from shardkv.transactions.aio import AsyncTransaction
@@ -24,7 +24,7 @@ FULL_DISK_HINT = (
 )
 
 
-class AsyncLog(Generic[Logged, In]):
+class AsyncLog[Logged = Any, In = Text]:
     """A named sequence of values in the order of their commits: see `AsyncClient.log`. Callers may share it.
 
     A position is a string of 28 hex digits. Positions sort like their entries, have gaps, and belong to one log.

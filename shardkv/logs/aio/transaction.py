@@ -2,13 +2,13 @@
 
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.logs.aio.generations import BytesClient, after_refusal, last_seen
 from shardkv.logs.entries import PendingEntry
 from shardkv.logs.format import LogGeneration, LogKeys
-from shardkv.write_batch import In
+from shardkv.write_batch import Text
 
 if TYPE_CHECKING:
     from shardkv.transactions.aio import AsyncTransaction
@@ -18,7 +18,7 @@ class _Chosen(dict[bytes, LogGeneration]):
     """The generation in which an attempt buffers the entries of its log."""
 
 
-class AsyncTransactionLog(Generic[In]):
+class AsyncTransactionLog[In = Text]:
     """A log inside a transaction. Its entries are appended if the transaction commits."""
 
     def __init__(self, tx: AsyncTransaction[Any, Any, In], name: str) -> None:

@@ -1,7 +1,7 @@
 """Generated from logs/aio/generations.py by `python -m tests.make_client`: change that file."""
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from shardkv.errors import ConditionFailed, ShardKVError, TransactionConflict
 from shardkv.layers.contexts import StoreContext, bookkeeping
@@ -11,7 +11,7 @@ from shardkv.wire.appends import is_blocked_end
 if TYPE_CHECKING:
     from shardkv.client.blocking.client import Client
 
-BytesClient: TypeAlias = "Client[bytes]"
+type BytesClient = Client[bytes]
 """The `_raw` of a client. A log uses more of it than the protocols of the layers have: timeouts."""
 
 REMEMBERED_LOGS_MAX = 100_000

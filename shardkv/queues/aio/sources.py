@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Generic
+from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary
 
 from shardkv.queues.aio.background import AsyncWakeup, current_owner
@@ -11,7 +11,6 @@ from shardkv.queues.aio.listener import FEW_QUEUES
 from shardkv.queues.aio.taker import AsyncQueueTaker
 from shardkv.queues.aio.waiting import AsyncQueueLine
 from shardkv.queues.arguments import WantedJobs
-from shardkv.queues.reports import Payload
 
 if TYPE_CHECKING:
     from shardkv.queues.aio.queue import AsyncQueue
@@ -21,7 +20,7 @@ class _SharedLines(WeakValueDictionary[frozenset[AsyncQueueTaker], AsyncQueueLin
     """The lines of a client's workers, by the takers of their queues."""
 
 
-class AsyncQueueSources(Generic[Payload]):
+class AsyncQueueSources[Payload = Any]:
     """A set of queues, and the line of the workers that wait for it."""
 
     def __init__(self, queues: list[AsyncQueue[Payload]]) -> None:
@@ -43,7 +42,7 @@ class AsyncQueueSources(Generic[Payload]):
         return []
 
 
-def _sources_of(queues: list[AsyncQueue[Payload]]) -> AsyncQueueSources[Payload]:
+def _sources_of[Payload](queues: list[AsyncQueue[Payload]]) -> AsyncQueueSources[Payload]:
     """Return the sources for a list. Those of a long one are kept, since creating them costs time for each queue."""
     known = queues[0]._known_sources
     if known is not None and known.owner == current_owner() and known.queues == frozenset(queues):
@@ -55,7 +54,7 @@ def _sources_of(queues: list[AsyncQueue[Payload]]) -> AsyncQueueSources[Payload]
     return sources
 
 
-async def take_first(
+async def take_first[Payload](
     queues: list[AsyncQueue[Payload]],
     wanted: WantedJobs,
     wakeup: AsyncWakeup | None = None,

@@ -19,7 +19,7 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from shardkv.errors import InvalidArgument, LeaseLost, ShardKVError
 from shardkv.layers.outages import is_outage
@@ -43,7 +43,6 @@ CLOCK_CHECK_S = 60.0
 """The longest sleep before a period. The wall clock may be set, or the machine suspended."""
 STOPPED = "The worker was stopped before the job was finished."
 
-Result = TypeVar("Result")
 
 log = logging.getLogger("shardkv.queues")
 
@@ -320,7 +319,7 @@ class AsyncQueueWorker:
             if not job._is_in_transaction:
                 log.warning("job_not_held queue=%r job=%s reason=%s", job.queue, job.id, problem)
 
-    async def _through_outages(
+    async def _through_outages[Result](
         self, call: Callable[[], Awaitable[Result]], action: str, gives_up: Callable[[], bool]
     ) -> Result | None:
         while True:

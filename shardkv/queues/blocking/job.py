@@ -6,7 +6,7 @@ import random
 import time
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Any, Generic, Literal, Self
+from typing import Any, Literal, Self
 
 from shardkv.errors import InvalidArgument, KeyspaceFull, LeaseLost, ShardKVError
 from shardkv.layers.blocking import RawStore
@@ -22,7 +22,6 @@ from shardkv.queues.failures import to_error_text
 from shardkv.queues.format import TIME_LENGTH, QueueKeys, StoredJob, new_token
 from shardkv.queues.job_changes import JobChange
 from shardkv.queues.payloads import StoredPayload, decode_payload
-from shardkv.queues.reports import Payload
 from shardkv.units import Ttl
 from shardkv.value_codec import CheckedCodec
 
@@ -32,7 +31,7 @@ RENEW_AFTER = 1 / 3
 log = logging.getLogger("shardkv.queues")
 
 
-class QueueJob(Generic[Payload]):
+class QueueJob[Payload = Any]:
     """A job that the caller has taken. No other worker gets it until its lease ends.
 
         with job:

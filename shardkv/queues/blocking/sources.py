@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Generic
+from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary
 
 from shardkv.queues.arguments import WantedJobs
@@ -11,7 +11,6 @@ from shardkv.queues.blocking.job import QueueJob
 from shardkv.queues.blocking.listener import FEW_QUEUES
 from shardkv.queues.blocking.taker import QueueTaker
 from shardkv.queues.blocking.waiting import QueueLine
-from shardkv.queues.reports import Payload
 
 if TYPE_CHECKING:
     from shardkv.queues.blocking.queue import Queue
@@ -21,7 +20,7 @@ class _SharedLines(WeakValueDictionary[frozenset[QueueTaker], QueueLine]):
     """The lines of a client's workers, by the takers of their queues."""
 
 
-class QueueSources(Generic[Payload]):
+class QueueSources[Payload = Any]:
     """A set of queues, and the line of the workers that wait for it."""
 
     def __init__(self, queues: list[Queue[Payload]]) -> None:
@@ -43,7 +42,7 @@ class QueueSources(Generic[Payload]):
         return []
 
 
-def _sources_of(queues: list[Queue[Payload]]) -> QueueSources[Payload]:
+def _sources_of[Payload](queues: list[Queue[Payload]]) -> QueueSources[Payload]:
     """Return the sources for a list. Those of a long one are kept, since creating them costs time for each queue."""
     known = queues[0]._known_sources
     if known is not None and known.owner == current_owner() and known.queues == frozenset(queues):
@@ -55,7 +54,7 @@ def _sources_of(queues: list[Queue[Payload]]) -> QueueSources[Payload]:
     return sources
 
 
-def take_first(
+def take_first[Payload](
     queues: list[Queue[Payload]],
     wanted: WantedJobs,
     wakeup: Wakeup | None = None,

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any, Generic, Never
+from typing import Any, Never
 
 from shardkv.errors import InvalidArgument
 from shardkv.layers.blocking import RawTransaction
@@ -15,7 +15,6 @@ from shardkv.queues.blocking.store import QueueStore, new_jobs
 from shardkv.queues.blocking.unique import holder_for_put, id_of
 from shardkv.queues.format import QueueKeys
 from shardkv.queues.job_changes import JobChange
-from shardkv.queues.reports import Payload
 from shardkv.units import Ttl
 from shardkv.value_codec import Codec, CodecName, to_codec
 
@@ -24,7 +23,7 @@ class _OwnJobs(dict[tuple[str, str], list[bytes]]):
     """By queue and id: the keys of the jobs that an attempt has put. Empty for those that it has cancelled."""
 
 
-class TransactionQueue(Generic[Payload]):
+class TransactionQueue[Payload = Any]:
     """A queue inside a transaction. Its changes are applied if the transaction commits.
 
     With asyncio, `finish`, `cancel` and `put_unique` must be awaited, but `put` and `put_many` must not.

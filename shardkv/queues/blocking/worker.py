@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from shardkv.errors import InvalidArgument, LeaseLost, ShardKVError
 from shardkv.layers.outages import is_outage
@@ -33,7 +33,6 @@ CLOCK_CHECK_S = 60.0
 """The longest sleep before a period. The wall clock may be set, or the machine suspended."""
 STOPPED = "The worker was stopped before the job was finished."
 
-Result = TypeVar("Result")
 
 log = logging.getLogger("shardkv.queues")
 
@@ -298,7 +297,9 @@ class QueueWorker:
             if not job._is_in_transaction:
                 log.warning("job_not_held queue=%r job=%s reason=%s", job.queue, job.id, problem)
 
-    def _through_outages(self, call: Callable[[], Result], action: str, gives_up: Callable[[], bool]) -> Result | None:
+    def _through_outages[Result](
+        self, call: Callable[[], Result], action: str, gives_up: Callable[[], bool]
+    ) -> Result | None:
         while True:
             try:
                 return call()

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable, Sized
 from itertools import islice
-from typing import Any, Generic
+from typing import Any
 
 import msgspec
 
@@ -14,7 +14,6 @@ from shardkv.tables.aio.writes import NamedFields, RecordPut, plan_put, plan_put
 from shardkv.tables.definition import MigrationProgress, parse_document, parse_migration
 from shardkv.tables.history import mark_of
 from shardkv.tables.readings import describe_function
-from shardkv.tables.records import Record
 from shardkv.tables.reports import OnProgress, TableProgress
 from shardkv.tables.schema import TableSchema, check_name
 from shardkv.units import Ttl, to_ttl_ms
@@ -31,7 +30,7 @@ _TRY_FEWER = BatchTooLarge, TransactionConflict
 Repair = Callable[[dict[str, Any]], dict[str, Any]]
 
 
-async def load_records(
+async def load_records[Record](
     store: AsyncRawStore,
     table: TableSchema[Record],
     records: Iterable[Record],
@@ -74,7 +73,7 @@ def _grown(size: int, size_max: int) -> int:
     return min(size + size // 16 + 1, size_max)
 
 
-class AsyncTableMigration(Generic[Record]):
+class AsyncTableMigration[Record]:
     """One call of `migrate`. It takes the arguments of that method."""
 
     def __init__(

@@ -9,14 +9,13 @@ from operator import attrgetter
 from shardkv.errors import InvalidArgument, InvalidRecord
 from shardkv.layers.contexts import AttemptContext, LazyScan
 from shardkv.tables.queries import BATCH_ROWS_MAX, FoundRecord, QueryBatch, TableQuery
-from shardkv.tables.records import Record
 from shardkv.tables.reports import OnInvalid
 
 _id_of = attrgetter("record_id")
 _outcome_of = attrgetter("outcome")
 
 
-class TableScan(Iterator[Record], LazyScan):
+class TableScan[Record](Iterator[Record], LazyScan):
     """Unlike a generator, it continues after an error, such as that for an invalid record.
 
     `reader`: returns the function that reads the next keys of a query, until one record is found. `first_rows`: how

@@ -3,7 +3,7 @@
 import time
 from collections.abc import Callable, Iterator
 from math import ceil, inf
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from shardkv.errors import BatchTooLarge, InvalidArgument
 from shardkv.layers.blocking import RawStore, RawTransaction
@@ -11,8 +11,6 @@ from shardkv.tables.reports import OnProgress, TableProgress
 from shardkv.tables.schema import TableSchema
 from shardkv.units import Ttl, to_seconds
 from shardkv.wire.checks import next_prefix
-
-Result = TypeVar("Result")
 
 STEP_KEYS = 200
 """Keys that one transaction checks. Writers of these keys wait for it after a conflict."""
@@ -67,7 +65,7 @@ def _steps_through(
             progress(TableProgress(phase, done, total))
 
 
-def transact_in_parts(
+def transact_in_parts[Result](
     store: RawStore, step: Callable[[RawTransaction, list[bytes]], Result], keys: list[bytes]
 ) -> list[Result]:
     """Run a step for some records, or for parts of them if they have too many entries for one transaction."""

@@ -4,12 +4,12 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncIterator
 from math import inf
-from typing import TYPE_CHECKING, Any, Generic, Self
+from typing import TYPE_CHECKING, Any, Self
 
 from shardkv.errors import ClientClosed, CursorExpired, InvalidArgument, MessagesMissed, ShardKVError, UnsupportedFormat
 from shardkv.layers.aio import AsyncRawClient
 from shardkv.topics.format import decode_value
-from shardkv.topics.payloads import Published, TopicMessage, decode_message
+from shardkv.topics.payloads import TopicMessage, decode_message
 from shardkv.topics.selection import TopicSelection
 from shardkv.units import Ttl, to_seconds
 from shardkv.value_codec import CheckedCodec
@@ -22,7 +22,7 @@ SUBSCRIPTION_KEEP_S = 300
 """Far longer than a failover. It is below that of a watch, because a busy topic fills the history for this long."""
 
 
-class AsyncTopicSubscription(Generic[Published]):
+class AsyncTopicSubscription[Published = Any]:
     """An iterator over the messages of some topics: see `AsyncClient.subscribe`. One caller at a time may read it.
 
     A subscription has no thread, so it works only while you read it, and `poll(0)` returns only the answers to earlier

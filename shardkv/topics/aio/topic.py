@@ -1,20 +1,20 @@
 """`AsyncTopic`: publishes to one topic."""
 
 from collections.abc import Iterable, Mapping
-from typing import Generic
+from typing import Any
 
 from shardkv.client.aio.opening import opening
 from shardkv.errors import InvalidArgument, ShardKVError, ValueTooLarge
 from shardkv.layers.aio import AsyncRawClient
 from shardkv.topics.aio.subscription import SUBSCRIPTION_KEEP_S, AsyncTopicSubscription, open_subscription
 from shardkv.topics.format import TTL_MS, encode_values, key_of
-from shardkv.topics.payloads import Published, encode_payload
+from shardkv.topics.payloads import encode_payload
 from shardkv.topics.selection import TopicSelection, to_name
 from shardkv.units import Ttl
 from shardkv.value_codec import Codec, CodecName, to_codec
 
 
-class AsyncTopic(Generic[Published]):
+class AsyncTopic[Published = Any]:
     """A named stream of messages: see `AsyncClient.topic`. It has no state, so any number of callers may share it.
 
     A name has from 1 to 1,024 bytes, and a message can be nearly as large as a value. If one `publish` returns before

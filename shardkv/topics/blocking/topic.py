@@ -1,19 +1,19 @@
 """Generated from topics/aio/topic.py by `python -m tests.make_client`: change that file."""
 
 from collections.abc import Iterable, Mapping
-from typing import Generic
+from typing import Any
 
 from shardkv.errors import InvalidArgument, ShardKVError, ValueTooLarge
 from shardkv.layers.blocking import RawClient
 from shardkv.topics.blocking.subscription import SUBSCRIPTION_KEEP_S, TopicSubscription, open_subscription
 from shardkv.topics.format import TTL_MS, encode_values, key_of
-from shardkv.topics.payloads import Published, encode_payload
+from shardkv.topics.payloads import encode_payload
 from shardkv.topics.selection import TopicSelection, to_name
 from shardkv.units import Ttl
 from shardkv.value_codec import Codec, CodecName, to_codec
 
 
-class Topic(Generic[Published]):
+class Topic[Published = Any]:
     """A named stream of messages: see `Client.topic`. It has no state, so any number of callers may share it.
 
     A name has from 1 to 1,024 bytes, and a message can be nearly as large as a value. If one `publish` returns before

@@ -4,7 +4,7 @@ import random
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from shardkv.errors import StorageError
 from shardkv_node.engine.files.vfs import Vfs
@@ -145,10 +145,7 @@ class HasStore(Protocol):
     store: Store
 
 
-D = TypeVar("D", bound=HasStore)
-
-
-def run_failing(
+def run_failing[D: HasStore](
     workload: Callable[[CrashVfs, Callable[[D], None]], object], n: int, code: int, *, sticky: bool
 ) -> tuple[CrashVfs, D | None]:
     """Run the workload with its n-th operation failing. Returns what is on disk, and the driver if one was made."""

@@ -19,7 +19,6 @@ from pydantic import (
     field_serializer,
     field_validator,
 )
-from typing_extensions import TypeAliasType
 
 from shardkv import Client, InvalidArgument, InvalidRecord, Table, TableMismatch, UniqueViolation
 from tests.shardkv.tables.users import UNIQUE, Renamed, User, Validated, open_table
@@ -131,7 +130,7 @@ Content = TypeVar("Content")
 
 
 @dataclass
-class Box(Generic[Content]):
+class Box(Generic[Content]):  # noqa: UP046 - users write both spellings
     first: Content
     others: list[Content]
 
@@ -160,12 +159,12 @@ class NewCat(Cat, tag="cat"):
 
 class Tree(BaseModel):
     id: int
-    children: list["Tree"] = []
+    children: list[Tree] = []
 
 
 class NewTree(BaseModel):
     id: int
-    children: list["NewTree"] = []
+    children: list[NewTree] = []
     label: str = ""
 
 
@@ -217,7 +216,7 @@ class PostInit:
         self.email = self.email.lower()
 
 
-LoweredText = TypeAliasType("LoweredText", Annotated[str, AfterValidator(str.lower)])
+type LoweredText = Annotated[str, AfterValidator(str.lower)]
 
 
 class Aliased(BaseModel):

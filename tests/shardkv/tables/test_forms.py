@@ -22,7 +22,7 @@ class Line:
 
 @dataclass
 class Tree:
-    a: "list[Tree]"
+    a: list[Tree]
 
 
 class Pair(NamedTuple):

@@ -25,7 +25,7 @@ class Line:
 class Order:
     id: int
     lines: list[Line] = field(default_factory=list)
-    returns: list["Order"] = field(default_factory=list)
+    returns: list[Order] = field(default_factory=list)
 
 
 A, B = {"sku": "a", "count": 1, "note": "A"}, {"sku": "b", "count": 1, "note": "B"}

@@ -45,7 +45,7 @@ class Pair(NamedTuple):
 
 
 class Tree(msgspec.Struct, array_like=True):
-    children: list["Tree"]
+    children: list[Tree]
 
 
 class Typed(TypedDict):
@@ -61,7 +61,7 @@ Bound = TypeVar("Bound", bound=Line)
 
 
 @dataclass
-class Box(Generic[Bound]):
+class Box(Generic[Bound]):  # noqa: UP046 - users write both spellings
     content: Bound
 
 

@@ -29,27 +29,20 @@ from shardkv.platform.forks import SAME_PROCESS, call_on_fork, notice_fork
 from shardkv.platform.git_ignore import STORE_NAMES, ignore_in_git
 from shardkv.queues.blocking.queue import Queue
 from shardkv.queues.blocking.store import names_of_queues
-from shardkv.queues.reports import Payload
 from shardkv.tables.blocking.client import TableStore
-from shardkv.tables.records import Record
 from shardkv.tables.table import Table
 from shardkv.transactions.arguments import Conversion
-from shardkv.transactions.backend import Arguments, Result
 from shardkv.transactions.blocking import Transaction
 from shardkv.transactions.blocking_loop import TransactionLoop
 from shardkv.transactions.reports import OnAttempt
 from shardkv.units import Ttl, plain_number
-from shardkv.value_codec import Codec, CodecName, Item, to_codec
-from shardkv.write_batch import In, Text
+from shardkv.value_codec import Codec, CodecName, to_codec
+from shardkv.write_batch import Text
 from shardkv_node.engine.embedded.fast_path import StoreGate
 from shardkv_node.engine.embedded.group_commit import GroupCommit
 from shardkv_node.engine.embedded.lock_waiters import LockWaiters
 from shardkv_node.engine.embedded.maintenance import EngineMaintenance
-from shardkv_node.engine.embedded.reader import (
-    EngineSnapshot,
-    Value,
-    pack_path,
-)
+from shardkv_node.engine.embedded.reader import EngineSnapshot, pack_path
 from shardkv_node.engine.embedded.transactions import (
     EngineBackend,
     EngineParts,
@@ -66,7 +59,7 @@ LABEL = b"default"
 TICK_S = 1.0
 
 
-class Engine(EngineWriter[Value, In], EngineMaintenance):
+class Engine[Value = bytes, In = Text](EngineWriter[Value, In], EngineMaintenance):
     """One ordered map of bytes to bytes, stored in a directory.
 
         with Engine.open("data") as engine:
@@ -90,7 +83,7 @@ class Engine(EngineWriter[Value, In], EngineMaintenance):
 
     @overload
     @classmethod
-    def open(
+    def open[Item](
         cls, directory: str | os.PathLike[str], *, vfs: Vfs | None = None, codec: Codec[Item], **options: Any
     ) -> Engine[Item, Item]: ...
 
@@ -202,7 +195,7 @@ class Engine(EngineWriter[Value, In], EngineMaintenance):
 
     # --- layers ---
 
-    def table(self, table: Table[Record]) -> TableStore[Record]:
+    def table[Record](self, table: Table[Record]) -> TableStore[Record]:
         """Return the records of a table in this store; see `shardkv.Client.table`. It has no `watch`."""
         return TableStore(table, self._raw)
 
@@ -210,7 +203,7 @@ class Engine(EngineWriter[Value, In], EngineMaintenance):
         """Return a lock for the threads of this program, kept in the store; see `shardkv.Client.lock`."""
         return Lock(self, name, ttl=ttl, wait=wait, auto_extend=auto_extend)
 
-    def queue(
+    def queue[Payload = Any](
         self,
         name: str,
         *,
@@ -248,7 +241,7 @@ class Engine(EngineWriter[Value, In], EngineMaintenance):
 
     # --- transactions ---
 
-    def transact(
+    def transact[Result, *Arguments](
         self,
         function: Callable[[Transaction[bytes, Value, In], *Arguments], Result],
         /,

@@ -12,14 +12,10 @@ of its snapshot have expired, provided that no read has seen that. So reads wait
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from typing import ParamSpec, TypeVar
 
 from shardkv_node.engine.embedded.fast_path import StoreGate
 from shardkv_node.engine.embedded.reservations import Reservation, Reservations
 from shardkv_node.engine.store import Store
-
-Arguments = ParamSpec("Arguments")
-Result = TypeVar("Result")
 
 
 class ExpiryGuard:
@@ -81,7 +77,9 @@ class ExpiryGuard:
             return False
         return min(group.read_limits.values()) <= self._store.time_ms()
 
-    def read(self, read: Callable[Arguments, Result], *args: Arguments.args, **options: Arguments.kwargs) -> Result:
+    def read[**Arguments, Result](
+        self, read: Callable[Arguments, Result], *args: Arguments.args, **options: Arguments.kwargs
+    ) -> Result:
         """Return the result of a read that runs under the mutex, twice if necessary."""
         with self._gate.mutex:
             if self.stopped_by is not None:

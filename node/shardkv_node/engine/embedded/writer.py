@@ -7,7 +7,7 @@ returns.
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any, Generic, cast, overload
+from typing import Any, cast, overload
 
 from shardkv.errors import InvalidArgument
 from shardkv.limits import Limits
@@ -19,16 +19,10 @@ from shardkv.transactions.inner_writes import RUNNING, check_inner_writes
 from shardkv.transactions.retries import Retries
 from shardkv.units import DEFAULT_TIMEOUT_S, Ttl, Ttls, from_ttl_ms, seconds_to_ms, to_timeout_s, to_ttl_ms
 from shardkv.wire.checks import check_bounded, check_keys, check_limit, check_values, to_amount, to_expected
-from shardkv.write_batch import In, Text, WriteBatch, pack_text
+from shardkv.write_batch import Text, WriteBatch, pack_text
 from shardkv_node.engine.embedded.fast_path import StoreGate
 from shardkv_node.engine.embedded.group_commit import GroupCommit
-from shardkv_node.engine.embedded.reader import (
-    Default,
-    EngineReader,
-    Value,
-    pack_bounds,
-    pair_columns,
-)
+from shardkv_node.engine.embedded.reader import EngineReader, pack_bounds, pair_columns
 from shardkv_node.engine.embedded.transactions import (
     EngineBackend,
     EngineParts,
@@ -43,7 +37,7 @@ RANGE_BATCH_KEYS = 1000
 """Keys that `delete_range` removes with one write."""
 
 
-class EngineWriter(EngineReader[Value], Generic[Value, In]):
+class EngineWriter[Value = bytes, In = Text](EngineReader[Value]):
     """The write operations. `Engine` sets the attributes."""
 
     _store: Store
@@ -132,7 +126,7 @@ class EngineWriter(EngineReader[Value], Generic[Value, In]):
     def pop(self, key: Text) -> Value | None: ...
 
     @overload
-    def pop(self, key: Text, default: Default) -> Value | Default: ...
+    def pop[Default](self, key: Text, default: Default) -> Value | Default: ...
 
     def pop(self, key: Text, default: object = None) -> object:
         """Delete `key` and return the value it had, in one step; or `default` if the key does not exist."""

@@ -13,7 +13,6 @@ that fails is examined separately.
 """
 
 from collections.abc import Iterator
-from typing import Generic, TypeVar
 
 import google_crc32c
 import msgspec
@@ -47,8 +46,6 @@ _unpack_group = WHOLE_GROUP.unpack_from
 _pack_placed = PLACED_GROUP.pack
 
 ENTRY_DECODER: msgspec.msgpack.Decoder[list[Entry]] = msgspec.msgpack.Decoder(list[Entry])
-
-E = TypeVar("E")
 
 
 class FileHeader(msgspec.Struct, frozen=True, gc=False):
@@ -93,7 +90,7 @@ class TornTail(msgspec.Struct, frozen=True, gc=False):
     problem: str
 
 
-class SegmentReader(Generic[E]):
+class SegmentReader[E]:
     """Reads one file. After `groups()`, see `valid_end`, `synced_end` and `torn_tail`.
 
     `end`: the file must be valid up to this offset and is not read further. None: it is the last segment.

@@ -7,7 +7,7 @@ damage. Unlike opening a store, it continues after the first problem.
 import os
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 from shardkv.errors import Corruption, InvalidArgument, StorageError, StoreMismatch, UnsupportedFormat
 from shardkv_node.engine.files import filenames
@@ -23,8 +23,6 @@ from shardkv_node.engine.tables.walk import TableWalk
 from shardkv_node.engine.tools.inventory import truncation_reason
 from shardkv_node.engine.tools.store_paths import StoreKind
 from shardkv_node.engine.tools.walk_log import EDIT_DECODER, LogWalk, walk_segments
-
-T = TypeVar("T")
 
 Progress = Callable[[int], None]
 """Called with the number of bytes read since the last call."""
@@ -110,7 +108,7 @@ class _StoreCheck:
         self._report.bytes += size
         self._progress(size)
 
-    def _check_small(self, path: str, read: Callable[[], T]) -> T | None:
+    def _check_small[T](self, path: str, read: Callable[[], T]) -> T | None:
         if not self._vfs.exists(path):
             self._report.problems.append(Damage(path, 0, 0, "the file is missing"))
             return None
@@ -189,7 +187,7 @@ def _walk_log(report: VerifyReport, walk: LogWalk[Any]) -> FileHeader | None:
     return walk.header
 
 
-def _try(report: VerifyReport, path: str, read: Callable[[], T]) -> T | None:
+def _try[T](report: VerifyReport, path: str, read: Callable[[], T]) -> T | None:
     try:
         return read()
     except (Corruption, StoreMismatch) as error:

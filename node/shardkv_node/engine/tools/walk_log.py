@@ -8,7 +8,6 @@ byte after the file header is in a group, in a `Damage` or in the `TornTail`.
 import os
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 import google_crc32c
 import msgspec
@@ -36,11 +35,10 @@ _WINDOW_BYTES = 1 << 20
 
 EDIT_DECODER: msgspec.msgpack.Decoder[list[Edit]] = msgspec.msgpack.Decoder(list[Edit])
 """The decoder for manifests; `log.reader.ENTRY_DECODER` is the one for segments."""
-E = TypeVar("E")
 
 
 @dataclass(frozen=True, slots=True)
-class WalkedGroup(Generic[E]):
+class WalkedGroup[E]:
     """One readable group and its entries. A sync mark has no entries."""
 
     offset: int
@@ -50,7 +48,7 @@ class WalkedGroup(Generic[E]):
     entries: list[E]
 
 
-class LogWalk(Generic[E]):
+class LogWalk[E]:
     """Salvaging reader of one file. If the header is damaged, `header` is None and `header_damage` is set.
 
     `end`: end of the valid data, as recorded by the next segment; None: this is the last segment, which may have a torn

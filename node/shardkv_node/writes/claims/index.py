@@ -8,7 +8,7 @@ from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterable, Iterator
 from itertools import chain, islice
 from operator import attrgetter
-from typing import TYPE_CHECKING, TypeAlias, TypeVar
+from typing import TYPE_CHECKING
 
 from shardkv.wire.transactions import Range
 from shardkv_node.writes.claims.ranges import RangeIndex
@@ -21,8 +21,7 @@ UNINDEXED_MAX = 24
 
 Place = tuple[int, ...]
 """A position in a line. There is always another one between two places."""
-Line: TypeAlias = "list[Claim]"
-Name = TypeVar("Name", bytes, Range)
+type Line = list[Claim]
 
 place_of = attrgetter("place")
 
@@ -196,7 +195,7 @@ class _Lines:
             yield from filter(None, (self._writers.get(written[at]), self.adders.get(written[at])))
 
 
-def _enter(lines: dict[Name, Line], names: Iterable[Name], claim: Claim) -> list[Name]:
+def _enter[Name: (bytes, Range)](lines: dict[Name, Line], names: Iterable[Name], claim: Claim) -> list[Name]:
     """Add a claim to these lines, and return the names of those that are new."""
     new = []
     for name in names:
@@ -208,7 +207,7 @@ def _enter(lines: dict[Name, Line], names: Iterable[Name], claim: Claim) -> list
     return new
 
 
-def _leave(lines: dict[Name, Line], names: Iterable[Name], claim: Claim) -> list[Name]:
+def _leave[Name: (bytes, Range)](lines: dict[Name, Line], names: Iterable[Name], claim: Claim) -> list[Name]:
     """Remove a claim from these lines, and return the names of those that end."""
     ended = []
     for name in names:

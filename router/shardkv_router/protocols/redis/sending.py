@@ -1,7 +1,7 @@
 """Sends the requests of `ClusterBackend` as frames of a Redis connection."""
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from shardkv.errors import ConditionFailed
 from shardkv.transactions import backend
@@ -13,14 +13,14 @@ from shardkv_router.protocols.redis.database import Database
 from shardkv_router.protocols.steps import Steps
 from shardkv_router.protocols.transacting import answer_in, frame_for, run_steps
 
-T = TypeVar("T")
-
 
 class KeysWatched(Exception):
     """A commit with WANT_UNWATCHED was refused. Nothing was written."""
 
 
-def sent(db: Database, steps: backend.TransactionSteps[T], adjust: Callable[[Write], None] | None = None) -> Steps[T]:
+def sent[T](
+    db: Database, steps: backend.TransactionSteps[T], adjust: Callable[[Write], None] | None = None
+) -> Steps[T]:
     """Send the requests of an operation, and return its result. `adjust` may change each write first."""
 
     def answer(request: Message, deadline_ms: int | None) -> Steps[Any]:

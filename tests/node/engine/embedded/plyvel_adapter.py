@@ -8,14 +8,13 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 from shardkv import WriteBatch
 from shardkv.errors import ConfigError, Corruption, InvalidArgument, ShardKVError, StorageError, StoreClosed
 from shardkv_node.engine import Engine
 
 Error, IOError, CorruptionError = ShardKVError, StorageError, Corruption
-R = TypeVar("R")
 
 OPTIONS = {
     "write_buffer_size": "memtable_bytes_max",
@@ -33,7 +32,7 @@ class IteratorInvalidError(Error):
     pass
 
 
-def with_plyvels_errors(call: Callable[..., R]) -> Callable[..., R]:
+def with_plyvels_errors[R](call: Callable[..., R]) -> Callable[..., R]:
     @functools.wraps(call)
     def translated(*args: Any, **options: Any) -> R:
         try:

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from functools import cache, partial
 from pathlib import Path
 from types import FrameType
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -25,8 +25,6 @@ from shardkv_node.engine.log.syncer import InlineSyncer
 from tests.cases import effort, seeds
 from tests.node.engine.crash_vfs import CrashVfs
 from tests.node.engine.held_work import PausedRunner
-
-Value = TypeVar("Value")
 
 
 class ReusedDescriptors(CrashVfs):
@@ -63,7 +61,7 @@ class Interruption:
         self._is_locked = is_locked
         self._event = "opcode" if bytecodes else "line"
 
-    def run(self, call: Callable[[], Value]) -> Value:
+    def run[Value](self, call: Callable[[], Value]) -> Value:
         before = sys.gettrace()
         sys.settrace(self._enter)
         try:

@@ -47,7 +47,7 @@ class ModelNode(NamedTuple):
     """Whether it has a new directory that is not registered yet."""
     mode: str = "down"
     """up; lag: its view stands still; cut: it has lost its peers too; down."""
-    view: "Metadata | None" = None
+    view: Metadata | None = None
     stale_keys: frozenset = NONE
     """The documents that have changed since its view."""
     is_lost: bool = False
