@@ -77,7 +77,7 @@ class SharedMap[K: int | str, V](Mapping[K, V]):
 
 def _differences[T](after: dict[T, Any], before: dict[T, Any]) -> Iterator[T]:
     """Return the keys that only one of the dicts has, or that have another object as their value."""
-    is_other = map(is_not, after.values(), map(before.get, after))
+    is_other = map(is_not, after.values(), map(before.get, after), strict=False)
     return chain(compress(after, is_other), before.keys() - after.keys())
 
 

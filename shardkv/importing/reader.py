@@ -275,7 +275,7 @@ class ImportReader(ColumnReader):
         check_sizes(len(self._prefix) + max(key_sizes), max(value_sizes), self._limits)
         if self._prefix:
             keys = [self._prefix + key for key in keys]
-        sizes = list(accumulate(map(add, map(len, keys), value_sizes)))
+        sizes = list(accumulate(map(add, map(len, keys), value_sizes, strict=False)))
         count = min(bisect_left(sizes, bytes_left) + 1, len(keys))
         batch.keys += keys[:count]
         batch.values += values[:count]

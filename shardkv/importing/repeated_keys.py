@@ -70,7 +70,7 @@ class KeyLog:
             return
         self._keys, self._lines = [], []
         self.rows += len(keys)
-        self.ascends = self.ascends and self.last < keys[0] and all(map(lt, keys, islice(keys, 1, None)))
+        self.ascends = self.ascends and self.last < keys[0] and all(map(lt, keys, islice(keys, 1, None), strict=False))
         self.first = self.first or keys[0]
         self.last = keys[-1]
         if self._space_bytes <= 0:
@@ -79,7 +79,9 @@ class KeyLog:
         if max(map(len, keys)) > longest:
             keys = [key[:KEY_BYTES_SHOWN] + xxh3_128_digest(key) if len(key) > longest else key for key in keys]
         # Without its position, a line is usually the same number for all rows, which takes no space.
-        chunk = zstandard.compress(msgspec.msgpack.encode((keys, list(map(sub, lines, range(len(lines)))))), 1)
+        chunk = zstandard.compress(
+            msgspec.msgpack.encode((keys, list(map(sub, lines, range(len(lines)), strict=False)))), 1
+        )
         self._space_bytes -= len(chunk) + HASH_BYTES * len(keys)
         if self._space_bytes >= 0:
             self.logged += len(keys)

@@ -101,7 +101,7 @@ class ApplierStep:
 def _are_in(moment: Versions, changes: list[Change]) -> list[bool]:
     tokens = TOKENS_OF[moment.partition]([*map(_key_of, changes)])
     shards = map(bisect_right, repeat(moment.starts[1:]), tokens)
-    return [*map(le, map(_version_of, changes), map(moment.last.__getitem__, shards))]
+    return [*map(le, map(_version_of, changes), map(moment.last.__getitem__, shards), strict=False)]
 
 
 def _is_cleared(drops: list[StoredDrop], key: bytes) -> bool:

@@ -72,4 +72,4 @@ def entry_column(
     if table.declared.tag:
         heads = map(itemgetter(0), map(bytes.partition, record_ids, repeat(b"}")))
         return [*map(b"%s%s}".__mod__, zip(positions, heads, strict=True))]
-    return [*map(add, positions, map((b"{" + table.keys.prefix + b"%s}").__mod__, record_ids))]
+    return [*map(add, positions, map((b"{" + table.keys.prefix + b"%s}").__mod__, record_ids), strict=False)]

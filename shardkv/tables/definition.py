@@ -329,7 +329,7 @@ class TableKeys:
         tails = map(bytes.translate, record_ids, repeat(None), repeat(b"{}"))
         if index.unique:
             return [head if is_exclusive(index, head) else head + tail for head, tail in zip(heads, tails, strict=True)]
-        return [*map(add, heads, tails)]
+        return [*map(add, heads, tails, strict=False)]
 
     def positions_in(
         self, name: str, index: IndexDefinition, record_id: bytes, document: dict[str, Any]

@@ -129,10 +129,10 @@ def encode_column(values: Sequence[Any], kind: str) -> list[str]:
         return [*values]
     if kind == "number" and types == {int} and min(values) >= 0 and max(values) < 10**SHORT_DIGITS_MAX:
         digits = [*map(str, values)]
-        return [*map(add, map(_LENGTH_LETTERS.__getitem__, map(len, digits)), digits)]
+        return [*map(add, map(_LENGTH_LETTERS.__getitem__, map(len, digits)), digits, strict=False)]
     if kind == "datetime" and types == {datetime} and all(map(is_, map(_tzinfo_of, values), repeat(UTC))):
         texts = msgspec.json.encode(values).decode()[len('["') : -len('Z"]')].split('Z","')
-        return [*map(add, texts, map(_TIME_ENDINGS.__getitem__, map(len, texts)))]
+        return [*map(add, texts, map(_TIME_ENDINGS.__getitem__, map(len, texts)), strict=False)]
     return [encode_part(value, kind) for value in values]
 
 

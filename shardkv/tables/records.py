@@ -327,7 +327,7 @@ def _is_same(given: Any, returned: Any) -> bool:
     if isinstance(given, datetime):
         return bool(given.isoformat() == returned.isoformat())
     if isinstance(given, list | tuple):
-        return len(given) == len(returned) and all(map(_is_same, given, returned))
+        return len(given) == len(returned) and all(map(_is_same, given, returned, strict=False))
     if isinstance(given, dict):
         return given.keys() == returned.keys() and all(_is_same(given[key], returned[key]) for key in given)
     names = _field_names(type(given))

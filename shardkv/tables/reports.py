@@ -8,7 +8,7 @@ from shardkv.errors import InvalidRecord
 
 PROBLEMS_LISTED_MAX = 1000
 
-type ProblemKind = Literal["missing", "stale", "ttl", "duplicate", "invalid", "misread"]
+ProblemKind = Literal["missing", "stale", "ttl", "duplicate", "invalid", "misread"]
 
 
 class TableProgress(NamedTuple):

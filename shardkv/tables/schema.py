@@ -81,7 +81,7 @@ class TableSchema[Record]:
                 names = self.index_names[index] = self._to_names(fields, f"The index {index}")
                 paths = self._index_paths[index] = [self._path(each, f"The index {index}") for each in names]
                 declared[index] = IndexDefinition(
-                    fields=tuple(map(self._key_field, names, paths)),
+                    fields=tuple(map(self._key_field, names, paths, strict=False)),
                     unique=argument == "unique",
                     tag=index in tagged or (bool(tag) and names[0] == self.key_names[0]),
                     layout="spread" if initial_format == 1 else "local",

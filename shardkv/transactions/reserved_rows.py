@@ -15,7 +15,9 @@ class ReservedRows:
     def __init__(self, reserved: Footprint, answer: ClaimedRows) -> None:
         self._reserved = reserved
         values = [value or b"" for value in answer.values]
-        self._rows = dict(zip(answer.keys, map(StoredRow, values, answer.versions, answer.ttls), strict=True))
+        self._rows = dict(
+            zip(answer.keys, map(StoredRow, values, answer.versions, answer.ttls, strict=False), strict=True)
+        )
         self._without_values = {key for key, value in zip(answer.keys, answer.values, strict=True) if value is None}
         self._sorted_keys = sorted(self._rows) if reserved.ranges else []
         self.first_id = answer.first_id

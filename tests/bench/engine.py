@@ -28,7 +28,7 @@ def new_value() -> bytes:
 
 def per_s(call, *columns) -> float:
     started = time.perf_counter()
-    for _ in map(call, *columns):
+    for _ in map(call, *columns, strict=False):
         pass
     return len(columns[0]) / (time.perf_counter() - started)
 

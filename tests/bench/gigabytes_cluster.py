@@ -111,7 +111,7 @@ class ClusterRun:
                 rows = self._meter.calls.timed(list, self._db.scan(start, limit=PAGE_ROWS))
                 times_s.append(time.perf_counter() - started)
                 keys = [key for key, _ in rows]
-                if len(keys) != PAGE_ROWS or keys[0] != start or not all(map(lt, keys, keys[1:])):
+                if len(keys) != PAGE_ROWS or keys[0] != start or not all(map(lt, keys, keys[1:], strict=False)):
                     raise WrongAnswer(f"The page from the key {start.hex()} on has wrong keys.")
                 loaded = {key: value for key, value in rows if len(key) == KEY_BYTES}
                 check([*loaded], [*loaded.values()])
@@ -254,7 +254,7 @@ class ClusterRun:
             scan = iter(self._db.scan(b"", found.stop))
             while rows := self._meter.calls.timed(list, islice(scan, BATCH_ROWS)):
                 keys = [key for key, _ in rows]
-                if not all(map(lt, [last, *keys], keys)):
+                if not all(map(lt, [last, *keys], keys, strict=False)):
                     raise WrongAnswer(f"The scan is out of order after the key {last.hex()}.")
                 last = keys[-1]
                 loaded = [key for key in keys if len(key) == KEY_BYTES]

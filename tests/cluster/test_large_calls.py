@@ -100,7 +100,7 @@ async def all_at_once(cluster, call, *, direct):
     try:
         for _ in range(20):  # a client learns the nodes from its first calls
             await asyncio.gather(*(db.get_many(["a", "b", "c", "d", "e"]) for db in clients), asyncio.sleep(0.05))
-        await asyncio.gather(*map(call, clients, range(CALLERS)))
+        await asyncio.gather(*map(call, clients, range(CALLERS), strict=False))
     finally:
         await asyncio.gather(*(db.close() for db in clients))
 

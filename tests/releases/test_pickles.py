@@ -29,7 +29,7 @@ def without_later_fields(found, expected):
     if isinstance(found, dict) and isinstance(expected, dict):
         return {name: without_later_fields(found[name], expected[name]) for name in expected if name in found}
     if isinstance(found, list) and len(found) == len(expected):
-        return list(map(without_later_fields, found, expected))
+        return list(map(without_later_fields, found, expected, strict=False))
     return found
 
 

@@ -106,7 +106,7 @@ class SimulationTurn(Turn):
         self.waived = waivers.parse_reports(output)
         *parts, _ = re.split(r"  To replay it: (.*)\n", output)
         texts = (STORY.split(before)[-1] for before in parts[::2])
-        return len(STORY.findall(output)), list(map(Finding, texts, parts[1::2]))
+        return len(STORY.findall(output)), list(map(Finding, texts, parts[1::2], strict=False))
 
 
 class PytestTurn(Turn):

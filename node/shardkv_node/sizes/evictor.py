@@ -123,9 +123,11 @@ class Evictor:
         page, kinds = scanned
         assert page.versions is not None and page.expiries is not None
         lowest_spared = RowKind.TOKEN if shard.spares_tokens else RowKind.SPARED  # Z13
-        is_old = [*map(and_, map(self._stamp_max.__ge__, page.versions), map(lowest_spared.__gt__, kinds))]
+        is_old = [
+            *map(and_, map(self._stamp_max.__ge__, page.versions), map(lowest_spared.__gt__, kinds), strict=False)
+        ]
         keys = [*compress(page.keys, is_old)]
-        sizes = map(add, map(len, keys), map(len, compress(page.values, is_old)))
+        sizes = map(add, map(len, keys), map(len, compress(page.values, is_old)), strict=False)
         rows = zip(keys, zip(sizes, compress(page.expiries, is_old), compress(kinds, is_old), strict=True), strict=True)
         shard.candidates.update(compress(rows, map(self._stamp_max.__ge__, self._reads.stamps(keys, repeat(0)))))
         for key in shard.last_rows.keys() & keys:  # their write is in flight

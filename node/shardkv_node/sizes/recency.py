@@ -34,7 +34,7 @@ class Reads:
 
     def stamps(self, keys: Iterable[bytes], versions: Iterable[int]) -> list[int]:
         """Return the stamp of each row."""
-        return list(map(max, versions, map(self._slots.__getitem__, _slots_of(keys))))
+        return list(map(max, versions, map(self._slots.__getitem__, _slots_of(keys)), strict=False))
 
 
 def _slots_of(keys: Iterable[bytes]) -> Iterator[int]:

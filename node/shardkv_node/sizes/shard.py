@@ -148,7 +148,7 @@ class ShardSize:
             shards=[self._views.newest.shards.get(self.period.shard)],
         )
         assert page.versions is not None and page.expiries is not None
-        kinds = [*map(kind_of, page.keys, page.values, page.expiries)]
+        kinds = [*map(kind_of, page.keys, page.values, page.expiries, strict=False)]
         for kind, sample in self._samples.items():
             for place in sample.chosen(page.keys) if kind in kinds else ():
                 key = page.keys[place]

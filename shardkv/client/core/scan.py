@@ -325,7 +325,7 @@ def pairs_of[Out: (bytes, str), Item](
     def row(key: bytes, value: bytes) -> tuple[Out, Item]:
         return decode(key), decode_value(value)
 
-    return lambda page, keys: map(row, keys, page.values or ())
+    return lambda page, keys: map(row, keys, page.values or (), strict=False)
 
 
 def expiring_of[Out: (bytes, str), Item](
@@ -340,7 +340,7 @@ def expiring_of[Out: (bytes, str), Item](
             left_s = max(0.0, ttl_ms / 1000 - (monotonic() - read_at)) if ttl_ms else inf
             return decode(key), decode_value(value), left_s
 
-        return map(row, keys, page.values or (), page.ttls or ())
+        return map(row, keys, page.values or (), page.ttls or (), strict=False)
 
     return rows
 
@@ -353,7 +353,7 @@ def versioned_of[Out: (bytes, str), Item](
     def row(key: bytes, value: bytes, version: int) -> tuple[Out, Item, int]:
         return decode(key), decode_value(value), version
 
-    return lambda page, keys: map(row, keys, page.values or (), page.versions or ())
+    return lambda page, keys: map(row, keys, page.values or (), page.versions or (), strict=False)
 
 
 def keys_of[Out: (bytes, str)](decode: Decode[Out]) -> RowsOf[Out]:

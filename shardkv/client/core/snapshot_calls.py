@@ -58,7 +58,7 @@ def ttls_of[Out: (bytes, str)](decode: Decode[Out], decode_value: Callable[[byte
     def row(key: bytes, value: bytes, ttl_ms: int) -> tuple[Out, Any, float]:
         return decode(key), decode_value(value), ms_to_seconds(ttl_ms)
 
-    return lambda page, keys: map(row, keys, page.values or (), page.ttls or ())
+    return lambda page, keys: map(row, keys, page.values or (), page.ttls or (), strict=False)
 
 
 def reads_in(name: SnapshotName, calls: Sequence[ReadCall]) -> list[ReadCall]:

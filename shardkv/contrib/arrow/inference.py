@@ -54,7 +54,7 @@ def infer_schema(sample: dict[bytes, bytes], given: list[str]) -> pa.Schema:
     """`given`: the columns whose types the caller will replace. Raises InvalidArgument."""
     is_text = all(key.decode(errors="ignore").encode() == key for key in sample)
     fields = [pa.field(KEY, pa.string() if is_text else pa.binary())]
-    for name, cells in _columns([*map(_record, sample, sample.values())]).items():
+    for name, cells in _columns([*map(_record, sample, sample.values(), strict=False)]).items():
         if name in ROW_COLUMNS:
             warn(f"The field {name!r} is left out, since that column describes the row. To get it, read _value.")
         elif (kind := _type_of(cells, 0)) is not None:

@@ -237,7 +237,7 @@ class PageConverter:
             texts = pa.array([*map(msgspec.json.encode, cells)], field.type)
             return pc.if_else(pc.equal(texts, "null"), None, texts)
         if self._has_null_texts(field):
-            cells = _converted([*map(self._nulls.get, cells, cells)], stored, python)
+            cells = _converted([*map(self._nulls.get, cells, cells, strict=False)], stored, python)
         elif is_loose and field.name in self._loose:
             cells = _converted(cells, stored, python)
         return from_stored(pa.array(cells, stored), field.type)

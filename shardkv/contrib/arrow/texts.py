@@ -30,7 +30,7 @@ def in_json_notation(cells: list[Any], python: type) -> list[Any]:
         if isinstance(cell, str):
             with suppress(ValueError):
                 rewritten[cell] = str(value_of(cell, "bool" if python is bool else "number"))
-    return [*map(rewritten.get, cells, cells)]
+    return [*map(rewritten.get, cells, cells, strict=False)]
 
 
 def time_ticks(text: str, unit: str) -> int:

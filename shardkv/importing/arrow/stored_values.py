@@ -113,7 +113,7 @@ def as_lists(maps: pa.Array) -> pa.Array:
 
 def to_records(names: Sequence[str], columns: Sequence[Iterable[Any]], count: int) -> Iterable[Any]:
     """Return `count` objects that have these fields as JSON."""
-    return map(_record_type(tuple(names)), *columns) if names else repeat({}, count)
+    return map(_record_type(tuple(names)), *columns, strict=False) if names else repeat({}, count)
 
 
 @lru_cache(maxsize=256)

@@ -92,7 +92,7 @@ class AsyncTableEntries:
         if None in values:
             keys = [prefix + record_id for record_id in record_ids]
             stored = await client.get_many([key for key, value in zip(keys, values, strict=True) if value is None])
-            values = [*map(stored.get, keys, values)]
+            values = [*map(stored.get, keys, values, strict=False)]
         return _existing(positions, record_ids, values), rest
 
     async def with_records(

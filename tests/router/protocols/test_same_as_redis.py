@@ -34,7 +34,7 @@ def comparable(command, reply):
 
 
 def replies_of(peer, commands):
-    replies = list(map(comparable, commands, peer.pipeline(*commands)))
+    replies = list(map(comparable, commands, peer.pipeline(*commands), strict=False))
     if commands[-1] == ["EXEC"] and isinstance(replies[-1], list):
         queued = [command for command, reply in zip(commands, replies, strict=True) if reply == "+QUEUED"]
         replies[-1] = [comparable(*pair) for pair in zip(queued, replies[-1], strict=True)]

@@ -34,7 +34,7 @@ def scan_of(limit=3, **options):
 
 def exchange(call, *outcomes):
     page = page_of_all_nodes(call, HASHED)
-    *early, whole = map(page.take, page.parts, outcomes)
+    *early, whole = map(page.take, page.parts, outcomes, strict=False)
     assert early == [None], "the call ends only when no answer is left on a connection"
     complete(call, whole)
 

@@ -96,7 +96,7 @@ def put_one(tx, key):
 @pytest.mark.parametrize(
     "lazy",
     [
-        lambda tx: map(tx.put, ["a"], [1]),
+        lambda tx: map(tx.put, ["a"], [1], strict=False),
         lambda tx: filter(lambda key: tx.put(key, 1), ["a"]),
         lambda tx: enumerate(map(partial(put_one, tx), ["a"])),
         lambda tx: itertools.starmap(put_one, [(tx, "a")]),

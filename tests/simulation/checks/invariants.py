@@ -39,7 +39,7 @@ def live_rows(store, tablet, shard):
     with patch.object(store.clock, "now_ms", lambda: 0):
         while start is not None:
             page = store.scan_page([tablet], start, None, with_expiries=True, bytes_max=1 << 30, shards=[shard])
-            rows += map(row_of, page.keys, page.values, page.expiries)
+            rows += map(row_of, page.keys, page.values, page.expiries, strict=False)
             start = page.frontier
     return rows
 

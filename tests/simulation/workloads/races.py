@@ -64,7 +64,7 @@ class Racers:
                 results.append(await race.run(db, way))
 
         clients = rng.sample(self._clients, len(race.ways))
-        calls = map(take_part, clients, race.ways)
+        calls = map(take_part, clients, race.ways, strict=False)
         await asyncio.gather(*(self._story.clients.attempt(call, what="a race") for call in calls))
         winners, is_complete = [*filter(None, results)], len(results) == len(race.ways)
         self._story.cluster.history.checked_calls += 1

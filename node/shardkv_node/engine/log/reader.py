@@ -138,7 +138,7 @@ class SegmentReader[E]:
     def groups(self) -> Iterator[LogGroup]:
         """Yield all groups in order, including sync marks. Raises `Corruption`."""
         for run in self.runs():
-            yield from map(LogGroup, run.offsets, run.ends(), run.hlcs, run.synced_offsets, run.payloads)
+            yield from map(LogGroup, run.offsets, run.ends(), run.hlcs, run.synced_offsets, run.payloads, strict=False)
 
     def runs(self) -> Iterator[GroupRun]:
         """Yield the groups in batches, one or more per window. Raises `Corruption`."""
@@ -160,7 +160,7 @@ class SegmentReader[E]:
         try:
             return [decode(payload) if payload else [] for payload in run.payloads]
         except msgspec.DecodeError:
-            groups = map(LogGroup, run.offsets, run.ends(), run.hlcs, run.synced_offsets, run.payloads)
+            groups = map(LogGroup, run.offsets, run.ends(), run.hlcs, run.synced_offsets, run.payloads, strict=False)
             return list(map(self.decode, groups))  # raises an error with the offset
 
     def decode(self, group: LogGroup) -> list[E]:

@@ -276,7 +276,9 @@ class LogReplay:
         versions, last = expand_u64(rows.versions, len(rows.keys)), self._seen.get(tablet, 0)
         if max(versions) >> SEQNO_BITS > self._state.term:
             return f"a term up to {self._state.term}", f"term {max(versions) >> SEQNO_BITS}"
-        if versions[0] <= last or (not isinstance(rows.versions, int) and any(map(gt, versions, versions[1:]))):
+        if versions[0] <= last or (
+            not isinstance(rows.versions, int) and any(map(gt, versions, versions[1:], strict=False))
+        ):
             return f"a version of tablet {tablet} above {last}, rising", f"version {versions[0]}"
         return None
 

@@ -158,7 +158,7 @@ class Memtable(RangeSource):
             parts[number] = memtable._cells
         cells = pack_cells(kinds, versions, expiries, values)
         before = list(map(len, parts.values()))
-        _run(map(setitem, map(parts.__getitem__, numbers), keys, cells))
+        _run(map(setitem, map(parts.__getitem__, numbers), keys, cells, strict=False))
         key_bytes, taken = sum(map(len, keys)), sum(map(len, cells))
         row_bytes = (taken + key_bytes) // len(keys) + KEY_OVERHEAD_BYTES
         for memtable, rows_before in zip(memtables.values(), before, strict=True):
@@ -314,7 +314,7 @@ class Memtable(RangeSource):
         One C call stores all of them, so that gets in other threads never see half of a batch.
         """
         place = {key: part for part in self._full_parts for key in part.keys() & keys}
-        _run(map(setitem, [place.get(key, self._cells) for key in keys], keys, packed))
+        _run(map(setitem, [place.get(key, self._cells) for key in keys], keys, packed, strict=False))
 
 
 def _find_cell(parts: Sequence[dict[bytes, bytes]], key: bytes) -> bytes | None:

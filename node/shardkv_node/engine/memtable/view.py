@@ -55,7 +55,7 @@ class MemtableView(RangeSource):
         """Return the previous cells of these keys, given their current ones. None: the key did not exist."""
         before: list[bytes | None] = list(cells)
         for undo in self._undos():
-            before = list(map(undo.get, keys, before))
+            before = list(map(undo.get, keys, before, strict=False))
         return before
 
     def close(self) -> None:

@@ -168,7 +168,7 @@ def join_column(columns: Sequence[int | bytes], counts: Sequence[int], width: in
         return b"".join(columns)  # type: ignore[arg-type]
     if types == {int}:
         single = counts.count(1) == len(counts)  # a log of single writes: four times as fast
-        numbers = columns if single else chain.from_iterable(map(repeat, columns, counts))
+        numbers = columns if single else chain.from_iterable(map(repeat, columns, counts, strict=False))
         return bytes(numbers) if width == 1 else pack_u64(numbers)  # type: ignore[arg-type]
     return b"".join(
         [

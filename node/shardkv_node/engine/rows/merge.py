@@ -368,7 +368,7 @@ def _newest_numbers(keys: list[bytes], parts: list[Part], column: Callable[[Colu
 
 def _count_fitting(keys: list[bytes], values: list[bytes], room_bytes: int) -> int:
     """Return how many of the first rows fit in this many bytes. `values` may be empty: keys only."""
-    sizes = map(add, map(len, keys), map(len, values)) if values else map(len, keys)
+    sizes = map(add, map(len, keys), map(len, values), strict=False) if values else map(len, keys)
     return bisect_right(list(accumulate(sizes)), room_bytes)
 
 

@@ -57,7 +57,7 @@ class EncodedRows:
         if self._width:
             self._ends = range(self._width, len(self._data) + 1, self._width)
         else:
-            sizes = map(add, _packed_sizes(self._key_sizes), _packed_sizes(self._value_sizes))
+            sizes = map(add, _packed_sizes(self._key_sizes), _packed_sizes(self._value_sizes), strict=False)
             self._ends = list(accumulate(sizes))
 
     def raw_bytes(self, rows: int) -> int:

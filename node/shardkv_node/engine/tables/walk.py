@@ -160,7 +160,9 @@ class TableWalk:
         """Decode a data block, and check that its keys ascend. Raises an error if not."""
         columns = decode_rows([body])
         keys = columns.keys
-        if (self._last_key is not None and keys[0] <= self._last_key) or any(map(bytes.__ge__, keys, keys[1:])):
+        if (self._last_key is not None and keys[0] <= self._last_key) or any(
+            map(bytes.__ge__, keys, keys[1:], strict=False)
+        ):
             raise ValueError("its keys do not ascend")
         self._last_key = keys[-1]
         return WalkedBlock(offset, size, columns)

@@ -46,7 +46,9 @@ def decode_slice(data: bytes) -> DumpSlice:
     except msgspec.MsgspecError as error:
         raise InvalidArgument(f"Invalid slice of a dump: {error}.") from error
     keys = found.rows.keys
-    problem = found.rows.check() or (None if all(map(bytes.__lt__, keys, keys[1:])) else "its keys do not ascend")
+    problem = found.rows.check() or (
+        None if all(map(bytes.__lt__, keys, keys[1:], strict=False)) else "its keys do not ascend"
+    )
     if problem is not None:
         raise InvalidArgument(f"A slice of a dump contradicts itself: {problem}.")
     return found

@@ -51,7 +51,7 @@ def sequence_plain(
             column = pack_u64(versions)
             writes.versions = [versions[end - 1] for end in accumulate(sizes)]
         else:
-            column = pack_u64(chain.from_iterable(map(repeat, versions, sizes)))
+            column = pack_u64(chain.from_iterable(map(repeat, versions, sizes, strict=False)))
         one = numbers[0] if len(touched) == 1 else numbers
         found.append(RowsEntry(one, column, writes.keys, writes.kinds, writes.expiries, writes.values))
         if writes.sessions is not None:

@@ -72,7 +72,7 @@ class Database:
             if reply is None:
                 rows.update(zip(some, repeat(ABSENT)))
                 continue
-            rows.update(zip(some, map(Row, reply.values, reply.ttls, reply.versions), strict=True))
+            rows.update(zip(some, map(Row, reply.values, reply.ttls, reply.versions, strict=False), strict=True))
             size += sum(map(len, filter(None, reply.values)))
             if size > self.limits.values_bytes_max:
                 raise too_much_read(self.limits.values_bytes_max)
