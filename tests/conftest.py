@@ -16,9 +16,18 @@ from tests.worlds.cluster import SMALL_ENGINE, ClusterWorld, cluster_world
 from tests.worlds.coroutines import pytest_pyfunc_call  # noqa: F401
 from tests.worlds.forked import FORKS
 from tests.worlds.timeouts import pytest_runtest_teardown, pytest_timeout_set_timer  # noqa: F401
+from tests.worlds.whole_runs import (  # noqa: F401
+    choose_default_tests,
+    pytest_addoption,
+    pytest_runtest_makereport,
+    pytest_xdist_make_scheduler,
+)
 
 # A shell starts what runs in the background with SIGINT ignored, and every program we start would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
+
+os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # or each new process would compile the sources again
+sys.dont_write_bytecode = False
 
 # tests/servers.sh installs there what Debian does not have.
 os.environ["PATH"] += f":{sys.prefix}/servers/conda/bin"
@@ -42,6 +51,7 @@ def _is_default_run(config: pytest.Config) -> bool:
 
 def pytest_configure(config: pytest.Config) -> None:
     """Property tests try the same examples in each run of the proof, and new ones in the search."""
+    choose_default_tests(config)
     if SEARCH_SEED is None:
         chosen = {"derandomize": True, "max_examples": 25 if _is_default_run(config) else 100}
     else:

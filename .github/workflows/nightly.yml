@@ -14,7 +14,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        command: [tests.battery, tests.search --minutes 60]
+        command: [pytest -n 3 --no-skips tests, tests.search --minutes 60]
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     container:
@@ -31,6 +31,6 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
-      - run: tests/servers.sh
+      - run: tests/servers.sh --long
       - run: .ci/install
       - run: .venv/bin/python -m ${{ matrix.command }}

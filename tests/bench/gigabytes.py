@@ -140,7 +140,7 @@ def parse_options() -> argparse.Namespace:
         parser.error(f"{options.directory} is not a directory")
     if options.checkout and options.checkout != Path(sys.prefix).resolve().parent:
         if not (options.checkout / ".venv/bin/python").exists():
-            parser.error(f"{options.checkout} has no .venv: run tests/run.sh there")
+            parser.error(f"{options.checkout} has no .venv: run .ci/install there")
         continue_in(options.checkout, options)
     if "rocksdb" in options.stores and not installed("rocksdb"):
         parser.error(f"rocksdict is not installed: run `{sys.executable} -m pip install rocksdict`, or pass --stores")

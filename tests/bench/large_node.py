@@ -245,7 +245,7 @@ def main() -> None:
     if options.rows < ROWS_MIN:
         parser.error(f"--rows must be at least {ROWS_MIN}")
     if options.against and not (options.against / ".venv/bin/python").exists():
-        parser.error(f"{options.against} has no .venv: run tests/run.sh there")
+        parser.error(f"{options.against} has no .venv: run .ci/install there")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("Stopped by a signal."))  # so that the clusters stop
     with tempfile.TemporaryDirectory(prefix="shardkv-large-") as temporary:
         folder = Path(options.keep or temporary).resolve()

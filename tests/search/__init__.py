@@ -1,4 +1,4 @@
-"""The search: the random tests with seeds that no run has tried. `tests/battery` is the proof, with fixed ones.
+"""The search: the random tests with seeds that no run has tried. The battery is the proof, with fixed ones.
 
     __main__.py  the command: shares the time among the kinds, and prints the findings and the effort
     turns.py     the kinds, and one short run of a kind

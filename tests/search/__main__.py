@@ -11,7 +11,7 @@ import sys
 import time
 from collections import Counter
 
-from tests.battery.pool import interrupt, stop_on_signals
+from tests.search.signals import interrupt, stop_on_signals
 from tests.search.turns import SHARES, SIMULATED, TURN_CPU_S, PytestTurn, SimulationTurn, files_of
 from tests.simulation.checks.waivers import WAIVERS
 

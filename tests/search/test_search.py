@@ -11,8 +11,8 @@ from types import SimpleNamespace
 import pytest
 
 from tests import cases
-from tests.battery.project import ROOT, VARIABLES, Project
 from tests.search import turns
+from tests.search.project import ROOT, VARIABLES, Project
 
 ONLY_NEW_SEEDS_FAIL = (
     "import pytest\nfrom tests.cases import seeds\n"
@@ -41,7 +41,7 @@ def test_a_finding_joins_the_battery_under_its_name():
 @pytest.mark.long
 def test_each_finding_has_a_new_seed_and_a_command_that_repeats_it(project):
     project.write("tests/test_a.py", ONLY_NEW_SEEDS_FAIL)
-    project.run("tests/run.sh")
+    project.run(sys.executable, "-m", "pytest", "tests/test_a.py")
     command = [sys.executable, "-m", "tests.search", "--only=properties", "--jobs=1", "--minutes=5"]
     with subprocess.Popen(command, cwd=project.root, env=VARIABLES, stdout=subprocess.PIPE, text=True) as search:
         next(line for line in search.stdout if "2 runs, 2 findings" in line)

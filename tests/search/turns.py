@@ -15,8 +15,8 @@ from typing import NamedTuple
 
 import psutil
 
-from tests.battery.cpu import become_idle
 from tests.simulation.checks import waivers
+from tests.worlds.cpu import become_idle
 
 ROOT = Path(__file__).resolve().parents[2]
 SHARES = {"schedules": 10, "scenarios": 2, "interruptions": 1, "sites": 2, "model": 3, "properties": 4}

@@ -62,7 +62,7 @@ def test_exactly_the_generated_files_are_marked():
     marked = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout.split()
     generated = {FOLDER / twin for twin in TWINS}
     generated |= {page for page in DOCS.glob("*.md") if NOTICE in page.read_text(encoding="utf-8")}
-    generated |= {ROOT / ".ci/requirements.txt", ROOT / "tests/battery/durations.json"}
+    generated |= {ROOT / ".ci/requirements.txt"}
     assert {ROOT / name for name in marked} == generated
 
 

@@ -230,7 +230,7 @@ def _serve_descendants(channel: socket.socket) -> tuple[Request, list[int]]:
         if request.new_session:
             os.setsid()
             if os.sched_getscheduler(0) == os.SCHED_IDLE:  # in the search; a new session has a normal share
-                importlib.import_module("tests.battery.cpu").become_idle()
+                importlib.import_module("tests.worlds.cpu").become_idle()
         module, *arguments = request.argv
         FORKS.enabled = module == "shardkv_node" or module.startswith(TEST_PROGRAMS) or "up" in arguments
         if not FORKS.enabled:

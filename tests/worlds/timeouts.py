@@ -1,23 +1,39 @@
 """Makes sure that a test ends after its timeout, so that a hang is reported and the run goes on.
 
 pytest-timeout interrupts a test once. Its clean-up may then wait for the same thread or process again, forever.
-The timeout of a test that only computes counts CPU time, since it runs at idle priority.
+The timeout of a test that only computes counts CPU time, since the search runs it at idle priority.
 """
 
 import os
 import signal
 import time
 from contextlib import suppress
+from fnmatch import fnmatch
 from pathlib import Path
 
 import pytest
 from pytest_timeout import Settings
 
-from tests.battery.cpu import family_cpu_s, family_wants_cpu
-from tests.battery.lanes import only_computes
+from tests.worlds.cpu import family_cpu_s, family_wants_cpu
 
 REPEAT_S_MAX = 15.0
 SETTINGS = pytest.StashKey[Settings]()
+ONLY_COMPUTING = (
+    "tests/simulation/*",
+    "tests/node/engine/test_*crash.*",
+    "tests/node/engine/test_every_fault.*",
+    "tests/node/engine/test_late_syncs.*",
+    "tests/node/engine/compaction/test_merger.*",
+    "tests/node/engine/tablets/test_*_kernel.*",
+    "tests/node/replication/test_log.*",
+    "tests/node/replication/test_sim.*",
+    "tests/shardkv/control/test_planner_goals.*",
+)
+"""Files whose tests never wait for real time. Their timeouts count CPU time."""
+
+
+def only_computes(file: str) -> bool:
+    return any(fnmatch(file, pattern) for pattern in ONLY_COMPUTING)
 
 
 class CpuLimit:
