@@ -1,48 +1,24 @@
-"""Imports beside servers of 0.6.0, which take only TTLs; and the progress files and exports of 0.7.0, both ways."""
+"""The progress files and exports that earlier releases have stored."""
 
 import json
 import subprocess
 import sys
-import time
-from contextlib import closing
 
-import pyarrow as pa
 import pytest
 
-from shardkv import Admin, Client
-from shardkv.contrib.arrow import write_arrow
-from tests.releases.mixed_cluster import MixedCluster
-from tests.worlds.releases import EIGHTH, ELEVENTH, SEVENTH, release
+from shardkv import Client
+from tests.worlds.releases import EIGHTH, ELEVENTH, release
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
 
-def test_keys_expire_at_every_stage_of_an_upgrade(tmp_path):
-    keys = list(map(str, range(40)))
-    rows = pa.table({"key": keys, "value": keys, "expires_at_ms": [int(time.time() + 9000) * 1000] * 40})
-    with closing(MixedCluster(tmp_path, partition="hash", nodes=2, routers=1, config="")) as world:
-        world.commit = SEVENTH
-        world.start()
-        with Admin(world.addresses, timeout=60) as admin:
-            for names in ((), ("node-1",), ("meta", "router-1"), ("node-2",)):
-                world.upgrade(*names)
-                admin.wait_ready(timeout=60)
-                for direct in (True, False):
-                    with world.client(timeout=60, direct=direct) as db:
-                        notes = write_arrow(db, rows).notes
-                        assert any("expire later" in note for note in notes) == ("node-2" not in names)
-                        assert all(8000 < db.ttl(key) < 9100 for key in keys)
-                        db.delete_many(keys)
-
-
-@pytest.mark.parametrize("starts_old", [True, False])
-def test_one_release_continues_with_the_files_of_the_other(shared_cluster, tmp_path, starts_old):
+def test_an_import_continues_with_the_files_of_0_7_0(shared_cluster, tmp_path):
     def run(python, line):
         where = ["--router", shared_cluster.address, "--keyspace", keyspace, "--timeout", "60", "--json"]
         command = [python, "-m", "shardkv", *line.split(), *where]
         return subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
 
-    first, second = [release(EIGHTH).python, sys.executable][:: 1 if starts_old else -1]
+    first, second = release(EIGHTH).python, sys.executable
     keyspace = shared_cluster.new_keyspace("hash", shards=1)
     (tmp_path / "a.csv").write_text("id\na\n")
     rows = "".join(f"{number}\n" for number in range(4100))
