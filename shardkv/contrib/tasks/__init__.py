@@ -1,6 +1,5 @@
 """`ShardKVTaskBackend`, a backend for Django's tasks framework, with its worker. See docs/web-applications.md.
 
-    framework    `django.tasks`, or its backport
     format       what is stored
     options      the settings, and their checks
     backend      enqueues tasks, and reads their results

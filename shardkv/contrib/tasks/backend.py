@@ -10,11 +10,15 @@ from typing import Any
 from django.apps import apps
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
+from django.tasks import signals
+from django.tasks.backends.base import BaseTaskBackend
+from django.tasks.base import TASK_MIN_PRIORITY, Task, TaskError, TaskResult, TaskResultStatus
+from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist
 from django.utils import timezone
+from django.utils.json import normalize_json
 from django.utils.module_loading import import_string
 
 from shardkv import Queue
-from shardkv.contrib.tasks import framework
 from shardkv.contrib.tasks.format import (
     RecordedError,
     TaskRecord,
@@ -31,7 +35,7 @@ ID_LENGTH_MAX = 64
 """Django's limit for the id of a result."""
 
 
-class ShardKVTaskBackend(framework.BaseTaskBackend):
+class ShardKVTaskBackend(BaseTaskBackend):
     """A backend for Django's tasks. Django creates one for each thread; they share one client.
 
     `OPTIONS` can have:
@@ -99,15 +103,15 @@ class ShardKVTaskBackend(framework.BaseTaskBackend):
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
         self.validate_task(task)
         if find_task(task.module_path).func is not task.func:
-            raise framework.InvalidTask(f"A worker would find another task at {task.module_path}.")
+            raise InvalidTask(f"A worker would find another task at {task.module_path}.")
         record = TaskRecord(
             id=secrets.token_hex(16),
             task=task.module_path,
             queue_name=task.queue_name,
             priority=int(task.priority),
             run_after=task.run_after,
-            args=framework.normalize_json(args),
-            kwargs=framework.normalize_json(kwargs),
+            args=normalize_json(args),
+            kwargs=normalize_json(kwargs),
             enqueued_at=timezone.now(),
         )
         data = encode_record(record)
@@ -115,9 +119,9 @@ class ShardKVTaskBackend(framework.BaseTaskBackend):
         settings = self._settings
         # The result comes first, or it could overwrite that of a fast worker.
         settings.db.put(result_key(settings.prefix, record.id), data, ttl=delay_s + settings.result_ttl_s)
-        self._queue(task.queue_name).put(data, delay=delay_s, priority=record.priority - framework.TASK_MIN_PRIORITY)
+        self._queue(task.queue_name).put(data, delay=delay_s, priority=record.priority - TASK_MIN_PRIORITY)
         result = self._to_result(record, task)
-        framework.signals.task_enqueued.send(type(self), task_result=result)
+        signals.task_enqueued.send(type(self), task_result=result)
         return result
 
     def get_result(self, result_id: str) -> Any:
@@ -125,7 +129,7 @@ class ShardKVTaskBackend(framework.BaseTaskBackend):
         could_exist = str(result_id).isascii() and len(str(result_id)) <= ID_LENGTH_MAX  # it may come from a browser
         data = settings.db.get(result_key(settings.prefix, result_id)) if could_exist else None
         if data is None:
-            raise framework.TaskResultDoesNotExist(result_id)
+            raise TaskResultDoesNotExist(result_id)
         record = decode_record(data)
         if record.status == "RUNNING":
             self._follow_job(record)
@@ -154,10 +158,10 @@ class ShardKVTaskBackend(framework.BaseTaskBackend):
         )
 
     def _to_result(self, record: TaskRecord, task: Any) -> Any:
-        result = framework.TaskResult(
+        result = TaskResult(
             task=task,
             id=record.id,
-            status=framework.TaskResultStatus(record.status),
+            status=TaskResultStatus(record.status),
             enqueued_at=record.enqueued_at,
             started_at=record.started_at,
             last_attempted_at=record.last_attempted_at,
@@ -166,7 +170,7 @@ class ShardKVTaskBackend(framework.BaseTaskBackend):
             kwargs=record.kwargs,
             backend=self.alias,
             errors=[
-                framework.TaskError(exception_class_path=error.exception_class_path, traceback=error.traceback)
+                TaskError(exception_class_path=error.exception_class_path, traceback=error.traceback)
                 for error in record.errors
             ],
             worker_ids=list(record.worker_ids),
@@ -180,7 +184,7 @@ def find_task(path: str) -> Any:
     try:
         task = import_string(path)
     except ImportError as error:
-        raise framework.InvalidTask(f"Cannot import the task {path}: {error}") from error
-    if not isinstance(task, framework.Task):
-        raise framework.InvalidTask(f"{path} is not a task. Decorate the function with @task where it is defined.")
+        raise InvalidTask(f"Cannot import the task {path}: {error}") from error
+    if not isinstance(task, Task):
+        raise InvalidTask(f"{path} is not a task. Decorate the function with @task where it is defined.")
     return task

@@ -16,10 +16,12 @@ from functools import partial
 from typing import Any
 
 from django.db import close_old_connections
+from django.tasks import signals
+from django.tasks.base import TaskContext
 from django.utils import timezone
+from django.utils.json import normalize_json
 
 from shardkv import QueueJob
-from shardkv.contrib.tasks import framework
 from shardkv.contrib.tasks.backend import ShardKVTaskBackend
 from shardkv.contrib.tasks.format import RecordedError, TaskRecord, decode_record, encode_record, result_key
 from shardkv.errors import BatchTooLarge, ConditionFailed, LeaseLost, ShardKVError, ValueTooLarge
@@ -79,10 +81,10 @@ class TaskRunner:
 
     def _run(self, job: QueueJob[bytes], record: TaskRecord, task: Any) -> None:
         result = self._backend._to_result(record, task)
-        framework.signals.task_started.send_robust(type(self._backend), task_result=result)
-        context = [framework.TaskContext(task_result=result)] if task.takes_context else []
+        signals.task_started.send_robust(type(self._backend), task_result=result)
+        context = [TaskContext(task_result=result)] if task.takes_context else []
         try:
-            record.return_value = framework.normalize_json(task.call(*context, *result.args, **result.kwargs))
+            record.return_value = normalize_json(task.call(*context, *result.args, **result.kwargs))
         except BaseException as error:  # noqa: BLE001 - as in Django's own backend, `sys.exit` fails only the task
             self._fail(job, record, task, error)
             return
@@ -117,7 +119,7 @@ class TaskRunner:
                 log.warning(event("task_outcome_dropped", id=record.id, reason="The worker no longer holds the job."))
                 return
         result = self._backend._to_result(record, task)
-        framework.signals.task_finished.send_robust(type(self._backend), task_result=result)
+        signals.task_finished.send_robust(type(self._backend), task_result=result)
 
 
 def _through_outages[Result](call: Callable[[], Result]) -> Result:

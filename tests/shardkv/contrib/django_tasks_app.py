@@ -2,12 +2,7 @@
 
 import sys
 
-import django
-
-if django.VERSION >= (6, 0):
-    from django.tasks import task
-else:
-    from django_tasks import task
+from django.tasks import task
 
 during_call = []
 """Functions that `call_back` calls."""

@@ -11,17 +11,18 @@ from contextlib import contextmanager
 from datetime import timedelta
 from importlib import import_module
 
-import django
 import pytest
 from asgiref.sync import sync_to_async
 from django.apps import apps as installed
 from django.conf import UserSettingsHolder, global_settings, settings
 from django.core.management import CommandError, call_command
+from django.tasks import signals, task_backends
+from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist
 from django.test import override_settings
 from django.utils import timezone
 
 from shardkv import Client, Limits, OutcomeUnknown, UnsupportedFormat
-from shardkv.contrib.tasks import framework, runner
+from shardkv.contrib.tasks import runner
 from shardkv.contrib.tasks.format import decode_record
 from shardkv.contrib.tasks.runner import TaskRunner
 from tests.shardkv.contrib.blocked_writes import fail_once
@@ -29,7 +30,6 @@ from tests.worlds.documents import section_of
 from tests.worlds.waiting import until
 
 BACKEND = "shardkv.contrib.tasks.ShardKVTaskBackend"
-PACKAGE = "django.tasks" if django.VERSION >= (6, 0) else "django_tasks"
 _numbers = itertools.count()
 
 
@@ -62,7 +62,7 @@ def django_settings():
 @contextmanager
 def configured(apps=("shardkv.contrib.tasks",), **params):
     with override_settings(TASKS={"default": {"BACKEND": BACKEND, **params}}, INSTALLED_APPS=apps, USE_TZ=True):
-        yield framework.task_backends["default"]
+        yield task_backends["default"]
 
 
 @pytest.fixture
@@ -90,7 +90,7 @@ def test_a_task_goes_through_its_states_and_signals(backend, tasks, db, prefix):
         seen.append((task_result.status, backend.get_result(task_result.id).status))
 
     for name in ("task_enqueued", "task_started", "task_finished"):
-        getattr(framework.signals, name).connect(receiver)
+        getattr(signals, name).connect(receiver)
     result = tasks.echo.using(queue_name="mail").enqueue((1, 2**70), math.inf, "\ud800", to=b"ann")
     run_next(backend, "mail")
     result.refresh()
@@ -184,7 +184,7 @@ def test_lost_replies_repeat_neither_an_attempt_nor_a_signal(backend, tasks, mon
         finished.append(task_result.id)
 
     finished = []
-    framework.signals.task_finished.connect(receiver)
+    signals.task_finished.connect(receiver)
     result = tasks.attempt.enqueue()
     job = backend._queue("default").take()
     monkeypatch.setattr(runner, "OUTAGE_PAUSE_S", 0)
@@ -207,7 +207,7 @@ def test_a_task_runs_although_its_result_has_expired(backend, tasks, db, prefix)
     result = tasks.attempt.enqueue()
     db.delete(f"{prefix}:result:{result.id}")
     for missing in (result.id, "x" * 100_000, "\ud800", 7):
-        with pytest.raises(framework.TaskResultDoesNotExist):
+        with pytest.raises(TaskResultDoesNotExist):
             backend.get_result(missing)
     run_next(backend)
     assert backend.get_result(result.id).return_value == 1
@@ -234,10 +234,10 @@ def test_format_1_is_read(backend, tasks, db, prefix):
 
 
 def test_only_tasks_are_enqueued_and_called(backend, tasks):
-    with pytest.raises(framework.InvalidTask, match="Decorate the function"):
+    with pytest.raises(InvalidTask, match="Decorate the function"):
         tasks.task(tasks.undecorated).enqueue()
     backend._queue("default").put(GOLDEN.replace(b"echo", b"undecorated"))
-    with pytest.raises(framework.InvalidTask, match="is not a task"):
+    with pytest.raises(InvalidTask, match="is not a task"):
         run_next(backend)
 
 
@@ -281,10 +281,9 @@ def hang(context, attempts):
 def project(tmp_path, url):
     """Save the files of the manual. Returns a function that starts a management command there."""
     page = section_of("web-applications.md", "Django's tasks")
-    page = page.replace("shardkv://127.0.0.1:7400", url).replace("django.tasks", PACKAGE)
+    page = page.replace("shardkv://127.0.0.1:7400", url)
     files = dict(re.findall(r"(?ms)^```python\n# (\w+\.py)\n(.*?)^```", page))
-    apps = ["django_tasks"] if PACKAGE == "django_tasks" else []
-    (tmp_path / "settings.py").write_text(f"INSTALLED_APPS = {apps}\n{files['settings.py']}")
+    (tmp_path / "settings.py").write_text(f"INSTALLED_APPS = []\n{files['settings.py']}")
     (tmp_path / "sums.py").write_text(files["sums.py"] + WAITING_TASK)
     (tmp_path / "page.md").write_text(page)
     env = os.environ | {"DJANGO_SETTINGS_MODULE": "settings", "TEST_URL": url}

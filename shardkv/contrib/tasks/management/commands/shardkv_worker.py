@@ -6,10 +6,10 @@ from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError
+from django.tasks import task_backends
 
 from shardkv import Queue
 from shardkv.contrib.tasks.backend import ShardKVTaskBackend
-from shardkv.contrib.tasks.framework import task_backends
 from shardkv.contrib.tasks.runner import TaskRunner
 from shardkv.errors import ShardKVError
 from shardkv.queues.arguments import DEFAULT_GRACE_S, DEFAULT_LEASE_S
