@@ -5,8 +5,6 @@ A key keeps the backslashes of its escapes even without quotes, so that one from
 
     [OPTIONS] put [OPTIONS] KEY [OPTIONS] VALUE [OPTIONS]
     [OPTIONS] put [OPTIONS] -- KEY VALUE
-
-If options come before `put`, only JSON stays as it is typed: scripts for 0.2.0 quote such a line as a command line.
 """
 
 import json
@@ -57,8 +55,6 @@ def split_line(line: str, known: Options) -> Line:
     if not literal and not _is_closed(value):
         value, more = _without_options(value, known)
         doubtful = None if _is_closed(value) else OPTION.search(value)
-    if before and not _is_closed(value):
-        return Line([*start, *_split(line[at:])])
     values = _split(value) if not value or QUOTED.fullmatch(value) else [value]
     return Line([*start, *more, "--", *_split(key[1], has_comment=False), *values], doubtful[0] if doubtful else "")
 

@@ -77,12 +77,10 @@ def test_a_comment_starts_only_at_the_start_of_a_word(line, words):
     assert split_line(line, PUT_OPTIONS).words == words
 
 
-@pytest.mark.parametrize(
-    ("typed", "value"), [("v # a comment", b"v"), (shlex.quote("it's"), b"it's"), ("a\\ b", b"a b")]
-)
-def test_a_put_after_options_is_quoted_as_in_earlier_releases(run, router, typed, value):
+@pytest.mark.parametrize("typed", ["v # no comment", "it's", "a  b"])
+def test_a_put_after_options_keeps_its_value_as_typed(run, router, typed):
     run("shell", stdin=f"--keyspace default put k {typed}".encode())
-    assert router.store == {b"k": value}
+    assert router.store == {b"k": typed.encode()}
 
 
 @pytest.mark.parametrize("error", [ShardUnavailable, DeadlineExceeded])
