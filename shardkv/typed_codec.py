@@ -61,7 +61,7 @@ def model_json(model: Any, **options: Any) -> str:
     try:
         return str(model.model_dump_json(by_alias=True, round_trip=True, **options))
     except ValueError:
-        with suppress(TypeError, ValueError):  # also before pydantic 2.11, which lacks `fallback`
+        with suppress(TypeError, ValueError):
             return str(model.model_dump_json(by_alias=True, round_trip=True, warnings=False, fallback=encode_number))
         raise
 

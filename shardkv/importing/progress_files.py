@@ -4,7 +4,7 @@
                       position = {path, rows, expired, offset, digest}, in the first unfinished part if that is text
     ImportCheckpoint  {rows, offset, digest, options}, beside the only text file of a command
 
-A reader skips the lines that it does not know. So 0.7.0 ignores a position, and repeats that part.
+A reader skips the lines that it does not know.
 
 Invariants: a file counts only acknowledged rows, and exists only while an import is unfinished. An import also works
 without it. The id of a part changes with its file, so a corrected file is imported again.

@@ -1,7 +1,7 @@
 """`LockQueues`: the order in which waiters may try to take locks. Pure. A node has one, and so does an engine.
 
-The order is advice. Only the lock's key excludes other holders, so a waiter that ignores the order, such as a client of
-0.3.0, is unfair but safe. Nothing is stored: each request has the waiter's age, which restores its place after a
+The order is advice. Only the lock's key excludes other holders, so a waiter that ignores the order is unfair but
+safe. Nothing is stored: each request has the waiter's age, which restores its place after a
 failover, or after it was dropped.
 """
 

@@ -37,16 +37,14 @@ take. One watch covers both ranges. The lease is a separate key so that the node
 leaves the job's version alone. The node takes a job without changing its value, so that does not count the attempt yet.
 
 Format 1, of 0.4.0, has neither `unique:` nor `period:`, nor the last three fields of the header. Its TOKEN has no
-letter, and its running jobs count their attempt. Programs of both formats can share a queue, so the first field of a
-header is still 1. Those of format 1 drop the new fields when they rewrite a job, and leave its `unique:` key behind.
-That is why only `payload:ID`, which they delete, proves that a unique job exists.
+letter, and its running jobs count their attempt. The first field of a header is 1 in all formats. A queue may hold
+`unique:` keys that 0.4.0 has left behind, so only `payload:ID` proves that a unique job exists.
 
 Format 2, of 0.5.0, lacks `unique:waiting:`, the notes, and the eleventh field of the header, which is written only if
-it is set. Its workers leave `unique:waiting:` behind, and would delete a `unique:` key that names a newer job. So the
-two kinds of unique keys have separate rows, and only the waiting key of the job proves that it still waits.
+it is set. A queue may hold `unique:waiting:` keys that 0.5.0 has left behind, so only the waiting key of the job proves
+that it still waits.
 
-Format 3, of 0.6.0 to 0.8.0, lacks the twelfth field, which is also written only if it is set. Its workers run such a
-job, and drop the field if they rewrite it.
+Format 3, of 0.6.0 to 0.8.0, lacks the twelfth field, which is also written only if it is set.
 """
 
 import hashlib

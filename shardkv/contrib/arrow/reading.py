@@ -435,18 +435,10 @@ def from_stored(array: pa.Array, kind: pa.DataType) -> pa.Array:
 
 def _to_times(texts: pa.Array, kind: pa.DataType) -> pa.Array:
     """A time without a zone counts as UTC."""
-    # Outside these years, nanoseconds overflow, which pyarrow 21 does not notice.
-    is_near = all("1678" <= text < "2262" for text in pc.min_max(texts).as_py().values() if text)
-    if is_near:
-        with suppress(pa.ArrowInvalid):
-            usual = pa.timestamp("ns", kind.tz)  # imports store nine digits, which only this unit accepts
-            texts[:16].cast(usual)  # Arrow would build an error for every text
-            return texts.cast(usual)
+    with suppress(pa.ArrowInvalid):
+        usual = pa.timestamp("ns", kind.tz)  # imports store nine digits, which only this unit accepts
+        texts[:16].cast(usual)  # Arrow would build an error for every text
+        return texts.cast(usual)
     for pattern, replacement in _TO_UTC:
         texts = pc.replace_substring_regex(texts, pattern, replacement)
-    times = texts.cast(pa.timestamp(kind.unit, "UTC"))
-    if kind.unit == "ns" and not is_near:
-        seconds = pc.replace_substring_regex(texts, r"\.\d+", "").cast(pa.timestamp("s", "UTC"))
-        if not pc.year(times.cast(pa.timestamp("ns"))).equals(pc.year(seconds.cast(pa.timestamp("s")))):
-            raise ValueError(f"the time is outside the range of {kind}")
-    return times
+    return texts.cast(pa.timestamp(kind.unit, "UTC"))

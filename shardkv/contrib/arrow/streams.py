@@ -1,6 +1,6 @@
 """Ends the open streams of datasets before Python shuts down.
 
-Arrow's scanner, which DuckDB 1.5 uses, reads ahead in its own threads, even after a query has ended. If one of them
+Arrow's scanner reads ahead in its own threads, even after a query has ended. If one of them
 is in Python when that shuts down, the process aborts or hangs.
 """
 

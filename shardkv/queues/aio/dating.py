@@ -2,8 +2,8 @@
 
 The key of a ready job has the time of its put. If a later job is queued by the time of the commit, the attempt's jobs
 of that priority get the time of the commit instead. So do jobs whose keys are not in the order of their puts, because
-the clock is coarse or was set back. Their ids stay, and then no longer lead to their keys, which makes `find` slower,
-above all in 0.8.0. So no other job is dated again.
+the clock is coarse or was set back. Their ids stay, and then no longer lead to their keys, which makes `find` slower.
+So no other job is dated again.
 """
 
 from collections.abc import Mapping

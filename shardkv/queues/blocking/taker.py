@@ -166,7 +166,7 @@ class QueueTaker:
         return jobs[:first]
 
     def _count_attempts(self, jobs: list[StoredJob], token: bytes, lease_s: float) -> list[StoredJob]:
-        """Store running jobs in format 1, so that their attempts count even if a worker of 0.4.0 reclaims them."""
+        """Store the attempts of running jobs, so that they count whatever the limits of a client that reclaims them."""
         retakes = [job_changes.retake(self.store.keys, job, token, lease_s) for job in jobs]
         self.store.apply_each([change for change, _ in retakes])
         found = {job.key: job for job in self.store.jobs_at([key for _, key in retakes], are_close=True)}

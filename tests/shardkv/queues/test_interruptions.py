@@ -66,7 +66,7 @@ def test_without_interruptions_every_take_uses_an_attempt(engine):
     jobs = queue.take_many(2)
     assert [(job.payload, job.attempt) for job in jobs] == [(1, 1), (2, 1)]
     stored = [decode_job(*row) for row in engine.scan(prefix="queue:{q}:run:", with_version=True)]
-    assert [job.header.attempts for job in stored] == [1, 1]  # as a worker of 0.4.0 reads them
+    assert [job.header.attempts for job in stored] == [1, 1]
     end_leases(engine)
     assert (queue.take(), numbers(queue)) == (None, (0, 0, 0, 3))
 

@@ -91,8 +91,6 @@ class _Lookups:
     def _look_up(self, side: int, sessions: Iterable[bytes]) -> _Rows:
         found: _Rows = {}
         for session in sorted(sessions):
-            # Not `TableLookup`: a worker of an earlier release may load this file after an installation, and has its
-            # own `SSTable`. Scans are the same in all of them.
             chunks = (chunk for run in self._sides[side] for chunk in run.chunks(session, session + b"\0"))
             row = next(chunks, EMPTY)
             if len(row) and (row.kind(0) == PUT or row.expiry(0) > self._now_ms):
