@@ -16,14 +16,19 @@ import subprocess
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
-if TYPE_CHECKING:
-    from shardkv.admin.admin import Admin
-    from shardkv.client.blocking.client import Client
-    from shardkv.launcher.processes import RunningProcess
+from shardkv.errors import InvalidArgument, LaunchError, ShardKVError
+lazy from shardkv.admin.admin import Admin
+lazy from shardkv.client.blocking.client import Client
+lazy from shardkv.client.core.arguments import address_in
+lazy from shardkv.launcher.processes import RunningProcess, take_over
+lazy from shardkv.launcher.running_cluster import stop_cluster
+lazy from shardkv.launcher.state import ClusterPaths, ProcessesFile, read_state
+lazy from shardkv.launcher.up import PARENT_VARIABLE
+lazy from shardkv.platform.interpreter import python_environment, python_executable
 
 TIMEOUT_S = 60.0
 """Timeout for starting the cluster, and for adding and removing a node."""
@@ -74,8 +79,6 @@ class ShardkvCluster:
 
     def client(self, **options: Any) -> Client[Any]:
         """Return a client of this test's keyspace. It is closed after the test. `options`: arguments of `Client`."""
-        from shardkv.client.blocking.client import Client
-
         client: Client[Any] = Client(self.address, **{"keyspace": self.keyspace, **options})
         return self._cleanup.enter_context(client)
 
@@ -103,8 +106,6 @@ class ShardkvCluster:
         This first waits until all replicas are in sync. The node is restarted empty, and fetches its shards from the
         others. Raises InvalidArgument if it has the only copy of a shard.
         """
-        from shardkv.errors import InvalidArgument
-
         name = name or self.nodes[0]
         admin = self._cleanup.enter_context(_admin(self.address))
         if any(node.name == name and node.sole_copies for node in admin.wait_ready().nodes):
@@ -152,10 +153,6 @@ class ShardkvCluster:
     @contextlib.contextmanager
     def _process(self, name: str) -> Iterator[RunningProcess]:
         """Wait until the process of a node is running, and return it."""
-        from shardkv.errors import InvalidArgument, LaunchError
-        from shardkv.launcher.processes import take_over
-        from shardkv.launcher.state import ClusterPaths, ProcessesFile, read_state
-
         layout, deadline = ClusterPaths(self.data_dir), time.monotonic() + TIMEOUT_S
         while time.monotonic() < deadline:
             file = read_state(layout.processes_file, ProcessesFile)
@@ -183,12 +180,6 @@ def _shardkv_running(
     pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[tuple[str, Path, Iterator[int]]]:
     """Start the cluster. Returns its address, its data directory, and numbers for its keyspaces."""
-    from shardkv.errors import LaunchError
-    from shardkv.launcher.running_cluster import stop_cluster
-    from shardkv.launcher.state import ClusterPaths
-    from shardkv.launcher.up import PARENT_VARIABLE
-    from shardkv.platform.interpreter import python_environment, python_executable
-
     directory = tmp_path_factory.mktemp("shardkv")
     data_dir, config, output = directory / "data", directory / "shardkv.toml", directory / "launcher.log"
     nodes = str(pytestconfig.getini("shardkv_nodes"))
@@ -241,9 +232,6 @@ def shardkv_cluster(shardkv_cluster_factory: ClusterFactory) -> Iterator[Shardkv
 
 @contextlib.contextmanager
 def _with_new_keyspace(address: str, data_dir: Path, numbers: Iterator[int]) -> Iterator[ShardkvCluster]:
-    from shardkv.errors import LaunchError
-    from shardkv.launcher.state import ClusterPaths
-
     if not ClusterPaths(data_dir).lock.exists():
         raise LaunchError(f"The data directory {data_dir} of the cluster for the tests was deleted or moved.")
     pid, cleanup = os.getpid(), contextlib.ExitStack()
@@ -264,16 +252,11 @@ def _drop(address: str, keyspace: str) -> None:
 
 
 def _admin(address: str, *, timeout: float = TIMEOUT_S) -> Admin:
-    from shardkv.admin.admin import Admin
-
     return Admin(address, timeout=timeout)
 
 
 def _wait_serving(launcher: subprocess.Popen[bytes], data_dir: Path, output: Path, nodes: int) -> str:
     """Wait until all nodes are serving, and return the address of the cluster. Raises LaunchError."""
-    from shardkv.client.core.arguments import address_in
-    from shardkv.errors import LaunchError, ShardKVError
-
     deadline = time.monotonic() + TIMEOUT_S
     while launcher.poll() is None and time.monotonic() < deadline:
         with contextlib.suppress(ShardKVError):

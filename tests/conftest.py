@@ -15,6 +15,7 @@ from tests.cases import SEARCH_SEED
 from tests.worlds.cluster import SMALL_ENGINE, ClusterWorld, cluster_world
 from tests.worlds.coroutines import pytest_pyfunc_call  # noqa: F401
 from tests.worlds.forked import FORKS
+from tests.worlds.lazy_imports import bind_loaded_names
 from tests.worlds.timeouts import pytest_runtest_teardown, pytest_timeout_set_timer  # noqa: F401
 from tests.worlds.whole_runs import (  # noqa: F401
     choose_default_tests,
@@ -70,6 +71,7 @@ def pytest_collection() -> Generator[None, object, object]:
     try:
         return (yield)
     finally:
+        bind_loaded_names()
         gc.freeze()
         gc.set_threshold(10_000)
         gc.enable()

@@ -1,14 +1,19 @@
 """`shardkv router`, or `python -m shardkv_router`: runs a single router process, for example under systemd."""
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
+lazy import msgspec
 
 from shardkv.server.server_command import lua_option, old_socket_option, run_server, server_options
-
-if TYPE_CHECKING:
-    from shardkv.server.config import Config
-    from shardkv.transport.loop import Main
+lazy from shardkv.host.layout import PEERS_FILE, belongs_to_host
+lazy from shardkv.names import check_name
+lazy from shardkv.platform.memory import node_memory_bytes, requested_bytes
+lazy from shardkv.server.config import Config
+lazy from shardkv.server.startup import share_open_files
+lazy from shardkv.transport.loop import Main
+lazy from shardkv.transport.old_access import OldAccess, OwnerFile
+lazy from shardkv_router.process import MEMORY_VARIABLE, RouterProcess, RouterSettings
 
 
 @click.group()
@@ -42,15 +47,6 @@ def run(*, meta: str, reuse_port: bool, own_port: int | None, lua: bool | None, 
         raise click.UsageError("--own-port needs --reuse-port, and no --socket.")
 
     def create(config: Config, settings: dict[str, Any]) -> Main:
-        import msgspec
-
-        from shardkv.host.layout import PEERS_FILE, belongs_to_host
-        from shardkv.names import check_name
-        from shardkv.platform.memory import node_memory_bytes, requested_bytes
-        from shardkv.server.startup import share_open_files
-        from shardkv.transport.old_access import OldAccess, OwnerFile
-        from shardkv_router.process import MEMORY_VARIABLE, RouterProcess, RouterSettings
-
         check_name(settings["name"], "router")
         if given["old_access"]:
             settings["old_access"] = msgspec.json.decode(given["old_access"], type=OldAccess)

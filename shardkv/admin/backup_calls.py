@@ -1,28 +1,28 @@
 """The methods of `Admin` for backups. `shardkv.backup` lists, verifies and prunes them."""
 
 import dataclasses
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterable
 
 from shardkv.admin.admin_connection import AdminConnection
 from shardkv.client.core.endurance import Endurance
 from shardkv.errors import InvalidArgument
 from shardkv.write_batch import Text, pack_text
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from shardkv.backup.cluster import Cluster
-    from shardkv.backup.following.follow import Stop
-    from shardkv.backup.location.format import SavedKeyspace
-    from shardkv.backup.location.key_file import KeyFile
-    from shardkv.backup.location.repository import Location
-    from shardkv.backup.results import Backup, OnProgress, Restored, RestorePlan
-    from shardkv.backup.times import When
-    from shardkv.client.blocking.client import Client
-    from shardkv.client.core.target import Target
-    from shardkv.control.status.status import Status
-    from shardkv.limits import Limits
-    from shardkv.units import Ttl
+lazy from shardkv.backup.cluster import Cluster
+lazy from shardkv.backup.create import checked_keyspaces, create
+lazy from shardkv.backup.following.follow import Following, Stop, follow
+lazy from shardkv.backup.following.history import unfollow, unfollow_location
+lazy from shardkv.backup.location.format import SavedKeyspace
+lazy from shardkv.backup.location.key_file import KeyFile, with_key
+lazy from shardkv.backup.location.repository import Location
+lazy from shardkv.backup.restoring.restore import Keyspaces, RestoreRequest, restore
+lazy from shardkv.backup.results import Backup, OnProgress, Restored, RestorePlan
+lazy from shardkv.backup.times import When
+lazy from shardkv.backup.transfer import ignore
+lazy from shardkv.client.blocking.client import Client
+lazy from shardkv.client.core.target import Target
+lazy from shardkv.control.status.status import Status
+lazy from shardkv.limits import Limits
+lazy from shardkv.units import Ttl
 
 
 class BackupCalls:
@@ -64,9 +64,6 @@ class BackupCalls:
 
         Raises StorageError if the location cannot be written, StoreLocked if another backup or prune is using it.
         """
-        from shardkv.backup.create import checked_keyspaces, create
-        from shardkv.backup.location.key_file import with_key
-
         location = with_key(location, key_file)
         return create(
             self._for_backup(rate_bytes_s, on_progress), location, full=full, keyspaces=checked_keyspaces(keyspaces)
@@ -102,9 +99,6 @@ class BackupCalls:
 
         With glibc, it needs less memory if the program starts with `MALLOC_ARENA_MAX=1`.
         """
-        from shardkv.backup.following.follow import Following, follow
-        from shardkv.backup.location.key_file import with_key
-
         location = with_key(location, key_file)
         how = Following.checked(every, keep, keyspaces, wait_for_lock=wait_for_lock)
         how = dataclasses.replace(how, location_id=location_id or "", rotates_ends=rotate_ends)
@@ -119,9 +113,6 @@ class BackupCalls:
         `location`: free only the history of this one. Any other `follow_backup` continues, and so does the monitoring.
         Returns False for a copy that was never followed: the history of its original stays.
         """
-        from shardkv.backup.following.history import unfollow, unfollow_location
-        from shardkv.backup.location.key_file import with_key
-
         if location is not None:
             return unfollow_location(self._for_backup(0, None), with_key(location, key_file))
         if key_file is not None:
@@ -176,9 +167,6 @@ class BackupCalls:
         Raises InvalidArgument, with the choices, if it is unclear which state is meant, and StorageError if the backup
         is damaged. After any error, the same call continues the restore.
         """
-        from shardkv.backup.location.key_file import with_key
-        from shardkv.backup.restoring.restore import Keyspaces, RestoreRequest, restore
-
         location = with_key(location, key_file)
         packed = None if prefix is None else pack_text(prefix, "prefix")
         keyspace = self._target.narrowed(keyspace)
@@ -191,9 +179,6 @@ class BackupCalls:
         return restore(self._for_backup(rate_bytes_s, on_progress), location, request, keyspaces)
 
     def _for_backup(self, rate_bytes_s: int, on_progress: OnProgress | None) -> Cluster:
-        from shardkv.backup.cluster import Cluster
-        from shardkv.backup.transfer import ignore
-
         return Cluster(self._connection, self._timeout_s, rate_bytes_s, on_progress or ignore, self._secret_file)
 
     def _create_like(self, name: str, saved: SavedKeyspace) -> None:

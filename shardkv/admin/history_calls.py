@@ -1,16 +1,13 @@
 """The methods of `Admin` for the history that nodes keep for watches."""
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterable
 
 from shardkv.control.status.recorded_range import RecordedRange
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from shardkv.backup.cluster import Cluster
-    from shardkv.backup.results import OnProgress
-    from shardkv.client.core.target import Target
-    from shardkv.control.status.status import Status
+lazy from shardkv.backup.cluster import Cluster
+lazy from shardkv.backup.following.history import chosen, free_ranges, list_ranges
+lazy from shardkv.backup.results import OnProgress
+lazy from shardkv.client.core.target import Target
+lazy from shardkv.control.status.status import Status
 
 
 class HistoryCalls:
@@ -24,8 +21,6 @@ class HistoryCalls:
 
     def history(self, keyspace: str | None = None) -> list[RecordedRange]:
         """Return the ranges that are recorded for watches, largest first; by default those of all keyspaces."""
-        from shardkv.backup.following.history import list_ranges
-
         return list_ranges(self._for_backup(0, None), keyspace, self.status().followed)
 
     def free_history(self, ids: Iterable[str] | None, *, keyspace: str | None = None) -> list[RecordedRange]:
@@ -36,8 +31,6 @@ class HistoryCalls:
         Their watches and cursors get CursorExpired, unless another range has their keys. Returns the ranges. Raises
         InvalidArgument, and frees nothing, if an id is not listed.
         """
-        from shardkv.backup.following.history import chosen, free_ranges
-
         ranges = chosen(self.history(self._target.narrowed(keyspace)), ids)
         free_ranges(self._for_backup(0, None), ranges)
         return ranges

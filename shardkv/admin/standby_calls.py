@@ -1,23 +1,25 @@
 """The methods of `Admin` for standbys."""
 
 import os
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 from shardkv.admin.backup_calls import BackupCalls
 from shardkv.errors import InvalidArgument
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from shardkv.admin.admin import Admin
-    from shardkv.backup.following.follow import Stop
-    from shardkv.backup.location.key_file import KeyFile
-    from shardkv.backup.location.repository import Location
-    from shardkv.backup.results import OnProgress
-    from shardkv.control.status.status import Job, Status
-    from shardkv.standby.results import Promotion, SiteChange, StandbyCheck
-    from shardkv.standby.writer import SiteAccess
-    from shardkv.topology.role import RoleDocument
+lazy from shardkv.admin.admin import Admin
+lazy from shardkv.backup.following.follow import Stop
+lazy from shardkv.backup.location.key_file import KeyedLocation, KeyFile, with_key
+lazy from shardkv.backup.location.repository import Location
+lazy from shardkv.backup.results import OnProgress
+lazy from shardkv.control.status.status import Job, Status
+lazy from shardkv.standby.checking import check
+lazy from shardkv.standby.creating import cancel, create
+lazy from shardkv.standby.promotion import promote, promote_again, promote_as_it_is, standby_role
+lazy from shardkv.standby.results import Promotion, SiteChange, StandbyCheck
+lazy from shardkv.standby.running import StandbyRun
+lazy from shardkv.standby.stopping import dismiss, reopen, resume_writes, stop_writes
+lazy from shardkv.standby.switching import switch, way_back_of
+lazy from shardkv.standby.writer import SiteAccess
+lazy from shardkv.topology.role import RoleDocument
 
 
 class StandbyCalls(BackupCalls):
@@ -43,9 +45,6 @@ class StandbyCalls(BackupCalls):
         this cluster may be the only one for its programs, unless `accept_no_writable_site` is true.
         `source_id`: the source, if the location has several clusters of which none has replaced the others.
         """
-        from shardkv.backup.location.key_file import with_key
-        from shardkv.standby.creating import create
-
         if accept_no_writable_site and not replace:
             raise InvalidArgument("--accept-no-writable-site is only for --replace.")
         return create(
@@ -61,8 +60,6 @@ class StandbyCalls(BackupCalls):
 
         It keeps the keyspaces and users that it has copied so far. Raises InvalidArgument if the copy is complete.
         """
-        from shardkv.standby.creating import cancel
-
         return cancel(self._site(None))
 
     def run_standby(
@@ -80,9 +77,6 @@ class StandbyCalls(BackupCalls):
         and makes this one read-only if that was promoted in its place. It reports failures to `on_progress`, and
         retries. `rate_bytes_s`: for each copy of whole keyspaces.
         """
-        from shardkv.backup.location.key_file import with_key
-        from shardkv.standby.running import StandbyRun
-
         StandbyRun(self._site(on_progress, rate_bytes_s), with_key(location, key_file), stop).run()
 
     def promote_standby(
@@ -107,10 +101,6 @@ class StandbyCalls(BackupCalls):
 
         Raises InvalidArgument if the standby lacks its first copy, or would have half a moment.
         """
-        from shardkv.backup.location.key_file import with_key
-        from shardkv.standby.promotion import promote, promote_again, promote_as_it_is, standby_role
-        from shardkv.standby.stopping import reopen
-
         site = self._site(on_progress)
         if accept_two_writable_sites:
             if rehearsal or without_location or accept_rehearsal_writes or location is not None or key_file is not None:
@@ -148,8 +138,6 @@ class StandbyCalls(BackupCalls):
 
         After an error, the same call continues the switch.
         """
-        from shardkv.standby.switching import switch
-
         if not isinstance(source, StandbyCalls):
             raise InvalidArgument(f"source must be an Admin, got {type(source).__name__}.")
         both = _BothLocations(location, back, key_file, back_key_file)
@@ -171,8 +159,6 @@ class StandbyCalls(BackupCalls):
 
         The arguments are those of `switch_standby`. Without `source`, it does not try the access to that.
         """
-        from shardkv.standby.checking import check
-
         if source is not None and not isinstance(source, StandbyCalls):
             raise InvalidArgument(f"source must be an Admin, got {type(source).__name__}.")
         both = _BothLocations(location, back, key_file, back_key_file)
@@ -180,14 +166,10 @@ class StandbyCalls(BackupCalls):
 
     def stop_writes(self) -> SiteChange:
         """Make this cluster read-only, and wait until all nodes refuse writes. It deletes nothing."""
-        from shardkv.standby.stopping import stop_writes
-
         return stop_writes(self._site(None))
 
     def resume_writes(self) -> SiteChange:
         """Undo `stop_writes`. Raises InvalidArgument if the cluster is read-only for another reason."""
-        from shardkv.standby.stopping import resume_writes
-
         return resume_writes(self._site(None))
 
     def dismiss_site_warnings(self) -> SiteChange:
@@ -195,13 +177,9 @@ class StandbyCalls(BackupCalls):
 
         On a standby, the promotions that it knows of then no longer stop it once it takes writes.
         """
-        from shardkv.standby.stopping import dismiss
-
         return dismiss(self._site(None))
 
     def _site(self, on_progress: OnProgress | None, rate_bytes_s: int = 0) -> SiteAccess:
-        from shardkv.standby.writer import SiteAccess
-
         return SiteAccess(self._for_backup(rate_bytes_s, on_progress), self._backup_client, self.job, self.status)
 
 
@@ -215,16 +193,11 @@ class _BothLocations:
         self._key_file, self._back_key_file = key_file, back_key_file
 
     def forward(self, role: RoleDocument) -> Location:
-        from shardkv.backup.location.key_file import with_key
-
         self._forward = with_key(role.location if self._forward is None else self._forward, self._key_file)
         return self._forward
 
     def back(self, role: RoleDocument) -> Location:
         """Requires: `forward` was called."""
-        from shardkv.backup.location.key_file import KeyedLocation, with_key
-        from shardkv.standby.switching import way_back_of
-
         back = way_back_of(role) if self._back is None else self._back
         if isinstance(self._forward, KeyedLocation) and self._back_key_file is None:  # the file may be a pipe
             return KeyedLocation(os.fspath(back), self._forward.key, self._forward.key_file)

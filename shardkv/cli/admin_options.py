@@ -6,9 +6,10 @@ Invariant: with --json, stdout contains one JSON object (for `watch`, one per li
 import functools
 from collections.abc import Callable
 from decimal import Decimal
-from typing import TYPE_CHECKING, Any, Concatenate
+from typing import Any, Concatenate
 
 import click
+lazy import msgspec
 
 from shardkv.cli.main import NOT_FOUND, UNAVAILABLE
 from shardkv.cli.options import (
@@ -28,11 +29,9 @@ from shardkv.server.server_command import combined
 from shardkv.units import counted, parse_size, table
 from shardkv.units import size_text as size_text
 from shardkv.units import time_text as time_text
-
-if TYPE_CHECKING:
-    from shardkv.admin import Admin, Job, Plan
-    from shardkv.client.core.target import Target
-
+lazy from shardkv.admin import Admin, Job, Plan
+lazy from shardkv.client.core.target import Target
+lazy from shardkv.control.state.replica_status import listed
 
 ADDRESS = "shardkv.address"
 MOVES_SHOWN = 20
@@ -79,8 +78,6 @@ def with_admin[**P, R](command: Callable[Concatenate[Admin, P], R]) -> Callable[
     @click.pass_context
     @functools.wraps(command)
     def with_connection(ctx: click.Context, /, *args: Any, **options: Any) -> R:
-        from shardkv.admin import Admin
-
         address = ctx.meta[ADDRESS] = router_address(ctx, options.pop("router"), options.pop("data_dir"))
         timeout_s = options.pop("timeout")
         if ctx.get_parameter_source("timeout") is click.core.ParameterSource.DEFAULT:
@@ -120,8 +117,6 @@ def require_whole_cluster(effect: str) -> None:
 
 def plain(value: Any) -> Any:
     """Convert a result of Admin to dicts, lists, strings and numbers for JSON. Tokens are formatted by `token_text`."""
-    import msgspec
-
     if isinstance(value, msgspec.Struct):
         fields = {name: getattr(value, name) for name in value.__struct_fields__}
         if {"start", "stop"} <= fields.keys():
@@ -158,8 +153,6 @@ def show_plan(plan: Plan) -> None:
     elif not plan.unplaced:
         click.echo("Plan: nothing to move.")
     if plan.unplaced:
-        from shardkv.control.state.replica_status import listed
-
         click.echo(
             f"No other running node can take {listed(plan.unplaced)}: each has a copy already, or no room. "
             "The removal waits until you start or add a node, or free disk space."
@@ -182,8 +175,6 @@ def confirm_exposure(plan: Plan, *, yes: bool, undo: str) -> None:
 
 
 def _exposure(place: str, shards: list[int]) -> str:
-    from shardkv.control.state.replica_status import listed
-
     return (
         f"Afterward, the loss of one {place} would make {listed(shards)} unavailable, because that {place} would "
         "have most of the copies."

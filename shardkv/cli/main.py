@@ -9,6 +9,7 @@ import os
 import sys
 from importlib import import_module
 from typing import Any
+lazy from difflib import get_close_matches
 
 import click
 
@@ -17,6 +18,10 @@ from shardkv.cli.closed_streams import replace_closed_streams
 from shardkv.cli.options import keyspaces
 from shardkv.cli.terminal import echo
 from shardkv.errors import ConditionFailed, ConfigError, InvalidArgument, RequestError, ShardKVError
+lazy from shardkv.cli.completion import answer
+lazy from shardkv.cli.progress import message_when_slow
+lazy from shardkv.platform.kernels import why_uncompiled
+lazy from shardkv.platform.this_machine import for_sudo
 
 NOT_FOUND, USAGE, UNAVAILABLE, INTERRUPTED = 1, 2, 3, 130
 
@@ -106,8 +111,6 @@ class LazyGroup(click.Group):
         try:
             return super().resolve_command(ctx, args)
         except click.UsageError as error:
-            from difflib import get_close_matches
-
             if close := SUGGESTIONS.get(args[0]) or "".join(get_close_matches(args[0], COMMANDS, n=1)):
                 raise click.UsageError(f"{error.message} Did you mean {close!r}?", ctx) from None
             raise
@@ -120,8 +123,6 @@ class LazyGroup(click.Group):
 def _print_version(ctx: click.Context, _: click.Parameter, wanted: bool) -> None:
     if wanted and not ctx.resilient_parsing:
         click.echo(f"shardkv, version {__version__}")
-        from shardkv.platform.kernels import why_uncompiled
-
         reason = why_uncompiled()
         click.echo("kernels: compiled" if reason is None else f"kernels: Python ({reason})")
         ctx.exit()
@@ -164,8 +165,6 @@ def cli(ctx: click.Context, router: str | None, keyspace: str | None) -> None:
     if given:
         ctx.obj.pop("client", None)
     if ctx.invoked_subcommand == "store":  # these commands work offline, and may take long
-        from shardkv.cli.progress import message_when_slow
-
         ctx.with_resource(message_when_slow("Still working on the store ..."))
 
 
@@ -173,8 +172,6 @@ def main(arguments: list[str] | None = None, *, obj: dict[str, Any] | None = Non
     """Run a command line and return the exit code. `obj`: the session, for a line of `shardkv shell`."""
     closed_stdout = replace_closed_streams()
     if instruction := os.environ.get("_SHARDKV_COMPLETE"):
-        from shardkv.cli.completion import answer
-
         return answer(cli, instruction)
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="surrogateescape")  # a path that is not UTF-8 is printed as it is
@@ -197,8 +194,6 @@ def main(arguments: list[str] | None = None, *, obj: dict[str, Any] | None = Non
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 0
     except ShardKVError as error:
-        from shardkv.platform.this_machine import for_sudo
-
         words = sys.argv[1:] if arguments is None else arguments
         echo(for_sudo(f"Error: {error}", of_host_command=words[:1] == ["host"]), err=True)
         return exit_code(error)

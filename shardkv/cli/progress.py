@@ -8,16 +8,15 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 import click
+lazy from rich.console import Console
+lazy from rich.progress import BarColumn, SpinnerColumn, TimeElapsedColumn, TimeRemainingColumn
+lazy from rich.progress import Progress as Bar
 
 from shardkv.cli.terminal import escaped
 from shardkv.rates import RecentRate, progress_text
-
-if TYPE_CHECKING:
-    from rich.progress import Progress as Bar
-
 
 SILENT_S = 1.0
 """How long a command may wait without any output."""
@@ -61,16 +60,10 @@ class ProgressBar:
 
     def _columns(self) -> list[Any]:
         """Return the columns between the label and the text."""
-        from rich.progress import BarColumn
-
         return [BarColumn(), "{task.percentage:>3.0f}%"]
 
     def __enter__(self) -> Self:
         if self._visible and sys.stderr.isatty():
-            from rich.console import Console
-            from rich.progress import Progress as Bar
-            from rich.progress import SpinnerColumn
-
             columns: list[Any] = [SpinnerColumn(), "{task.description}", *self._columns(), "{task.fields[text]}"]
             self._bar = Bar(*columns, console=Console(stderr=True), transient=True)
             cancel_slow_message()
@@ -100,8 +93,6 @@ class RowProgress(ProgressBar):
     """A progress bar for rows. `total`: bytes to read; None if that is not known, to show only count and rate."""
 
     def _columns(self) -> list[Any]:
-        from rich.progress import TimeElapsedColumn, TimeRemainingColumn
-
         return [TimeElapsedColumn()] if self._total is None else [*super()._columns(), "ETA", TimeRemainingColumn()]
 
     def show(self, bytes_done: int, rows: int) -> None:
@@ -128,8 +119,6 @@ class ByteProgress(ProgressBar):
         return super().__enter__()
 
     def _columns(self) -> list[Any]:
-        from rich.progress import BarColumn
-
         return [BarColumn(bar_width=10)]  # the figures need most of a line of 80 characters
 
     def show_bytes(self, done: int, total: int, *, label: str = "", note: str = "") -> None:

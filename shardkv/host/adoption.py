@@ -22,7 +22,6 @@ import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack, aclosing, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import msgspec
 import psutil
@@ -54,9 +53,7 @@ from shardkv.transport.address import SOCKET, is_loopback
 from shardkv.transport.loop import PAUSE_MAX_S
 from shardkv.transport.old_access import OWNER_FILE
 from shardkv.units import printable
-
-if TYPE_CHECKING:
-    from shardkv.metadata.etcd import EtcdStore
+lazy from shardkv.metadata.etcd import EtcdStore  # it needs an extra, which the checks ask for
 
 REPLICAS_MIN = 3
 COMPARISONS_MAX = 5
@@ -262,8 +259,6 @@ class Adoption:
 
 
 def etcd_of(host: HostRecord) -> EtcdStore:
-    from shardkv.metadata.etcd import EtcdStore  # it needs an extra, which the checks ask for
-
     tls_files = (f"{ETC}/etcd-ca.pem", f"{ETC}/etcd-cert.pem", f"{ETC}/etcd-key.pem")
     return EtcdStore([(address, ETCD_PORT) for address in host.founders], "default", tls_files)
 

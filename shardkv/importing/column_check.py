@@ -5,13 +5,11 @@ The files of an import are checked together. A pipe or a DataFrame can be read o
 
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from shardkv.errors import InvalidArgument
 from shardkv.importing.rows import FolderColumns, listed
-
-if TYPE_CHECKING:
-    from shardkv.importing.parts import RowRules
+lazy from shardkv.importing.parts import RowRules
 
 TOP_LEVEL_HINT = "Check the spelling. --columns takes only columns of the top level."
 

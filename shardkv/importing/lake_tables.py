@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from shardkv.errors import InvalidArgument
 from shardkv.importing.parts import S3
+lazy from shardkv.importing.arrow.folders import Folder
 
 
 class LakeFormat(NamedTuple):
@@ -67,8 +68,6 @@ def _parents(place: str) -> list[str]:
 def _names_in(folder: str) -> Iterable[str]:
     try:
         if folder.startswith(S3):
-            from shardkv.importing.arrow.folders import Folder
-
             return Folder(folder).sizes()
         return os.listdir(folder)
     except OSError, InvalidArgument:  # the right to read an input need not include its parents

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from itertools import chain
 from tempfile import SpooledTemporaryFile
-from typing import TYPE_CHECKING, BinaryIO, ClassVar, cast
+from typing import BinaryIO, ClassVar, cast
 
 from xxhash import xxh3_128_hexdigest
 
@@ -25,9 +25,8 @@ from shardkv.importing.rows import FolderColumns
 from shardkv.importing.table import DelimitedFile
 from shardkv.importing.tasks import Note
 from shardkv.limits import Limits
-
-if TYPE_CHECKING:
-    from shardkv.importing.records import RecordFile, RecordRules
+lazy from shardkv.importing.arrow.objects import is_same_object, open_object
+lazy from shardkv.importing.records import RecordFile, RecordRules
 
 BATCH_ROWS = 4_000
 BATCH_BYTES = 4 * 1024 * 1024
@@ -36,13 +35,17 @@ S3 = "s3://"
 Batches = Generator[ImportBatch]
 
 
+type TableRules = RecordRules
+"""A dataclass evaluates its annotations, but not an alias. records.py imports this module."""
+
+
 @dataclass(frozen=True)
 class RowRules:
     """How records become rows, and how large those may be."""
 
     options: ReadOptions
     limits: Limits
-    table: RecordRules | None = None
+    table: TableRules | None = None
     """None: the rows are plain keys and values."""
 
     def choice(self, above: FolderColumns) -> ColumnChoice:
@@ -77,8 +80,6 @@ class InputFile:
             if not may_change:
                 self._check_unchanged()
             if self.path.startswith(S3):
-                from shardkv.importing.arrow.objects import open_object
-
                 file = open_object(self.path, reads_all=reads_all)
             else:
                 file = open(self.path, "rb")  # noqa: SIM115
@@ -92,8 +93,6 @@ class InputFile:
         if self.modified_ns is None:
             return
         if self.path.startswith(S3):
-            from shardkv.importing.arrow.objects import is_same_object
-
             is_same = is_same_object(self.path, self.size, self.modified_ns)
         else:
             status = os.stat(self.path)

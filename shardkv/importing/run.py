@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager, closing, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from itertools import compress
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -24,10 +24,9 @@ from shardkv.importing.storing import RecordLoader, check_site, has_lost_site, s
 from shardkv.importing.tasks import ImportMeter, ImportProgress, Note, TaskMap
 from shardkv.limits import are_provisional
 from shardkv.units import counted
-
-if TYPE_CHECKING:
-    from shardkv.client.blocking.client import Client
-    from shardkv.client.core.locator import Locator
+lazy from shardkv.client.blocking.client import Client
+lazy from shardkv.client.blocking.locating import client_at
+lazy from shardkv.client.core.locator import Locator
 
 
 class ImportResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -144,7 +143,7 @@ def store_input(
 class _ImportCaller(NamedTuple):
     """What a task shares with its caller if both are in one process. It then records each batch."""
 
-    db: Client[Any]
+    db: "Client[Any]"  # noqa: UP037
     record: ProgressFile
 
 
@@ -158,8 +157,6 @@ class _PartWriter:
     caller: _ImportCaller | None
 
     def __call__(self, part: InputPart, batches: Iterator[ImportBatch], warn: Note) -> tuple[KeyLog, int]:
-        from shardkv.client.blocking.locating import client_at
-
         caller = self.caller
         db = caller.db if caller else client_at(self.locator)
         if are_provisional(db._limits):

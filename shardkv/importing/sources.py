@@ -30,6 +30,9 @@ from shardkv.importing.rows import ROW_NUMBER, FolderColumns, KeyTemplate, liste
 from shardkv.importing.tasks import ImportMeter, TaskMap, run_tasks
 from shardkv.limits import MIB
 from shardkv.units import counted
+lazy from shardkv.importing.arrow.inputs import arrow_parts, exported_names, frame_parts, parquet_parts
+lazy from shardkv.importing.arrow.objects import list_objects
+lazy from shardkv.importing.arrow.s3 import setting_warnings
 
 BUILD_SUFFIX = ".shardkv-load"
 PROGRESS_SUFFIX = ".shardkv-progress"
@@ -84,8 +87,6 @@ def open_source(
     if isinstance(source, list | tuple) and all(isinstance(each, str | os.PathLike) for each in source):
         found = _open_files([os.fspath(each) for each in source], rules, task_map, meter)
     else:
-        from shardkv.importing.arrow.inputs import frame_parts
-
         _refuse_patterns(options)
         found = ImportInput(*frame_parts(source, task_map))
     if counts_rows and len({part.name for part in found.parts}) > 1:
@@ -225,8 +226,6 @@ def _parts_unless_document(rules: RowRules, file: InputFile) -> list[InputPart] 
         with file.open(may_change=True) as stream:
             form = binary_format(stream)
             if form and rules.options.format in (None, form):
-                from shardkv.importing.arrow.inputs import arrow_parts, parquet_parts
-
                 return (parquet_parts if form == "parquet" else arrow_parts)(file, stream, rules)
     if form is None and file.is_below_folder and _is_document(file, rules):
         return None
@@ -293,9 +292,6 @@ def _files_of(place: str, options: ReadOptions, meter: ImportMeter, marks: _Fold
         return [InputFile("standard input", place)]
     try:
         if "://" in place and not os.path.exists(place):
-            from shardkv.importing.arrow.objects import list_objects
-            from shardkv.importing.arrow.s3 import setting_warnings
-
             for warning in setting_warnings():
                 meter.note(warning)
             root = place.rstrip("/")
@@ -410,8 +406,6 @@ def _exported_names(root: str, folders: list[str], mark: str) -> list[str] | Non
         with open(f"{folder}/{mark}", "rb") as file:
             if b'"shardkv_export"' not in file.read():  # a folder of text files needs no pyarrow
                 return None
-    from shardkv.importing.arrow.inputs import exported_names
-
     return exported_names(folder)
 
 

@@ -3,7 +3,7 @@
 import time
 from collections.abc import Callable
 from itertools import compress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from shardkv.client.core.requests import put_columns
 from shardkv.errors import (
@@ -23,11 +23,9 @@ from shardkv.importing.reader import ImportBatch
 from shardkv.importing.tasks import Note
 from shardkv.units import TTL_MS_MAX, to_ttl_ms
 from shardkv.wire.frames import EXPIRES_AT
-
-if TYPE_CHECKING:
-    from shardkv.client.blocking.client import Client
-    from shardkv.tables.reports import TableProgress
-    from shardkv.tables.untyped import UntypedTable
+lazy from shardkv.client.blocking.client import Client
+lazy from shardkv.tables.reports import TableProgress
+lazy from shardkv.tables.untyped import UntypedTable
 
 RETRY_S = 30.0
 """How long to retry a failed batch. A crashed node restarts well within this time."""

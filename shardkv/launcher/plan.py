@@ -20,6 +20,7 @@ from shardkv.platform.interpreter import python_executable
 from shardkv.server.config import ClusterSection, Config, load_config
 from shardkv.transport.address import format_address, is_loopback
 from shardkv.units import counted, printable
+lazy from shardkv.client.core.arguments import local_address
 
 META = "meta"
 WEB = "web"
@@ -63,8 +64,6 @@ class ClusterPlan(msgspec.Struct, frozen=True):
     @property
     def address(self) -> str:
         """Address for clients on this machine."""
-        from shardkv.client.core.arguments import local_address  # after the processes have started
-
         return local_address(self.bind, self.file.port)
 
 

@@ -10,6 +10,7 @@ import time
 from collections.abc import Container, Iterable, Mapping
 from contextlib import closing, suppress
 from typing import Any
+lazy from http.client import HTTPConnection, HTTPException
 
 import msgspec
 
@@ -90,8 +91,6 @@ def check_health(
 
 def _check_web(health: HealthReport, port: int) -> None:
     """Ask the web process for its pid, since it does not register in the metadata store."""
-    from http.client import HTTPConnection, HTTPException
-
     url = f"http://{WEB_HOST}:{port}"
     try:
         with closing(HTTPConnection(WEB_HOST, port, timeout=PING_TIMEOUT_S)) as connection:

@@ -3,6 +3,7 @@
 import math
 import sys
 from collections.abc import Mapping
+lazy import resource
 
 RESOURCES = {
     "RLIMIT_NOFILE": "open files",
@@ -20,8 +21,6 @@ ResourceLimits = dict[str, tuple[int, int]]
 
 def limits_of(pid: int | None = None) -> ResourceLimits:
     """Return the limits of a process; by default of this one. Empty if those of another one cannot be read."""
-    import resource
-
     if pid is None:
         return {name: resource.getrlimit(getattr(resource, name)) for name in RESOURCES}
     try:
@@ -34,7 +33,6 @@ def limits_of(pid: int | None = None) -> ResourceLimits:
 
 def restore_limits(limits: Mapping[str, tuple[int, int]], *, may_lower: bool) -> list[str]:
     """Give this process these limits. Returns a warning for each that it may not raise."""
-    import resource
 
     def size(limit: int) -> float:
         return math.inf if limit == resource.RLIM_INFINITY else limit

@@ -11,6 +11,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
+lazy import psutil
+
 from shardkv.client.core.arguments import local_address
 from shardkv.errors import InvalidArgument, LaunchError, ShardKVError, StorageError
 from shardkv.launcher.plan import META, address_of
@@ -30,6 +32,8 @@ from shardkv.launcher.supervisor import KILL_WAIT_S, stop_in_order
 from shardkv.platform.data_directory import holds_lock, is_locked, lock_holder
 from shardkv.platform.system import birth_of, memory_of
 from shardkv.platform.this_machine import start_hint
+lazy from shardkv.admin import Admin
+lazy from shardkv.launcher.readiness import HealthReport, Registered, check_health, routing_problem
 
 RESTART_ORDER = ("node", "router", "meta")
 """A cluster needs at least one process of each of these roles to serve."""
@@ -45,8 +49,6 @@ def cluster_status(layout: ClusterPaths, *, memory: bool = True) -> dict[str, An
     `memory`: include the memory use of each process, which takes a while to measure. Raises LaunchError if there is no
     cluster in `layout`.
     """
-    from shardkv.launcher.readiness import HealthReport, Registered, check_health
-
     cluster, file = cluster_files(layout)
     launcher = launcher_pid(layout)
     launched = is_locked(layout.lock)
@@ -94,8 +96,6 @@ def cluster_status(layout: ClusterPaths, *, memory: bool = True) -> dict[str, An
 
 def memory_bytes(pid: int) -> int | None:
     """Return the memory use of a process and its workers, or None if it has ended."""
-    import psutil
-
     try:
         process = psutil.Process(pid)
         total = memory_of(process)
@@ -277,8 +277,6 @@ def _wait_serving(layout: ClusterPaths, deadline: StartDeadline, complaint: str)
 
 
 def _problem(status: dict[str, Any]) -> str:
-    from shardkv.launcher.readiness import routing_problem
-
     for process in status["processes"]:
         if process["state"] != SERVING:
             return f"{process['name']} is {process['state']}."
@@ -287,8 +285,6 @@ def _problem(status: dict[str, Any]) -> str:
 
 
 def _replica_problem(status: dict[str, Any]) -> str:
-    from shardkv.admin import Admin
-
     if all(keyspace.get("replicas", 1) == 1 for keyspace in status["keyspaces"].values()):
         return ""
     try:

@@ -13,6 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from msgspec.structs import replace
+lazy import psutil
 
 from shardkv.errors import ConfigError, LaunchError
 from shardkv.launcher.last_start import last_start
@@ -22,6 +23,7 @@ from shardkv.launcher.state import ClusterFile, ClusterPaths, ProcessesFile, Pro
 from shardkv.platform.git_ignore import ignore_in_git
 from shardkv.server.config import SECURE_FILES, Config, load_config
 from shardkv.transport.address import parse_address
+lazy from shardkv.security.certificates import KeyPair, covers, create_authority, issue, renewed
 
 
 def with_last_security(config: Config) -> Config:
@@ -76,8 +78,6 @@ def how_to_connect(plan: ClusterPlan, command: str) -> list[str]:
 
 def ensure_certificates(directory: Path, config: Config) -> None:
     """Create what is missing, and renew a certificate that lacks an address or expires soon. Raises ShardKVError."""
-    from shardkv.security.certificates import KeyPair, covers, create_authority, issue
-
     ca_file, cert_file, key_file = (directory / name for name in SECURE_FILES)
     ca_key_file, names = ca_file.with_suffix(".key"), certificate_names(config)
     try:
@@ -100,8 +100,6 @@ def ensure_certificates(directory: Path, config: Config) -> None:
 
 def renew_certificate(directory: Path) -> Path:
     """Issue the certificate again, and return its path. Raises ShardKVError."""
-    from shardkv.security.certificates import KeyPair, renewed
-
     ca_file, cert_file, key_file = (directory / name for name in SECURE_FILES)
     hint = "Pass the directory of `cluster up --secure` with --data-dir. Replace a certificate of your own yourself."
     try:
@@ -124,8 +122,6 @@ def certificate_names(config: Config) -> list[str]:
     if advertise:
         names.append(parse_address(advertise)[0] if advertise[0] == "[" or advertise.count(":") == 1 else advertise)
     if bind in ("0.0.0.0", "::"):
-        import psutil
-
         found = [each for addresses in psutil.net_if_addrs().values() for each in addresses]
         names += [
             socket.gethostname(),

@@ -13,6 +13,7 @@ import socket
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
+lazy import tempfile
 
 from xxhash import xxh3_128_hexdigest
 
@@ -50,8 +51,6 @@ def socket_folder(layout: ClusterPaths, known: str = "") -> Path:
 def _candidates(layout: ClusterPaths) -> Iterator[Path]:
     """Generate the folders to try, best first."""
     yield layout.run
-    import tempfile  # rarely needed
-
     name = socket_folder_name(layout.directory)
     yield Path(tempfile.gettempdir(), name)
     yield Path("/tmp", name)

@@ -13,7 +13,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 import msgspec
 from msgspec.structs import replace
@@ -35,10 +35,8 @@ from shardkv.launcher.processes import (
 from shardkv.launcher.state import ProcessesFile, ProcessRecord, as_text, write_state
 from shardkv.server.config import LauncherSection
 from shardkv.server.startup import EXIT_NOT_STARTABLE, EXIT_OK, EXIT_USAGE
-
-if TYPE_CHECKING:
-    from shardkv.launcher.readiness import Registered
-    from shardkv.topology.documents import DesiredNodeDocument
+lazy from shardkv.launcher.readiness import Registered
+lazy from shardkv.topology.documents import DesiredNodeDocument
 
 PERMANENT_EXIT_CODES = (EXIT_USAGE, EXIT_NOT_STARTABLE)
 SERVED_PAUSE_MAX_S = 1.0

@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
@@ -50,9 +50,7 @@ from shardkv.server.config import Config
 from shardkv.server.startup import check_bind, open_files_max
 from shardkv.transport.address import SOCKET
 from shardkv.units import table
-
-if TYPE_CHECKING:
-    from shardkv.launcher.readiness import HealthReport
+lazy from shardkv.launcher.readiness import DesiredNodesWatcher, HealthReport, check_health, forget, routing_problem
 
 DEFAULT_PORT = 7400
 
@@ -294,8 +292,6 @@ def _wait_until_ready(
     Unless that timeout is set, the wait also continues while nodes open their stores or register.
     Raises LaunchError if the processes that serve are not enough for a cluster and none was `adopted`.
     """
-    from shardkv.launcher.readiness import check_health
-
     is_fixed = "launcher.ready_timeout_ms" in plan.config.given
     logs = [] if is_fixed else map(plan.layout.log_of, plan.nodes)
     deadline = StartDeadline(plan.config.launcher.ready_timeout_ms / 1000, logs, started=start_time)
@@ -340,8 +336,6 @@ def _forget_old_routers(plan: ClusterPlan, supervisor: Supervisor) -> None:
 
     Killed routers stay registered, and the status of the cluster would report them as missing.
     """
-    from shardkv.launcher.readiness import check_health, forget
-
     registered = check_health(plan.meta_address, {}).registered
     for name in registered.keys() - supervisor.children.keys():
         if name.startswith("router-") and registered[name].address.startswith(SOCKET):
@@ -350,8 +344,6 @@ def _forget_old_routers(plan: ClusterPlan, supervisor: Supervisor) -> None:
 
 def _routing_problems(plan: ClusterPlan, supervisor: Supervisor, health: HealthReport) -> dict[str, str]:
     """Check that the routers reach every shard. Return the problem, or an empty dict."""
-    from shardkv.launcher.readiness import routing_problem
-
     routers = [health.addresses[name] for name, child in supervisor.children.items() if child.spec.role == "router"]
     problem = routing_problem([*routers, plan.address], health.cluster_id, health.keyspaces)
     return {"the routers": problem} if problem else {}
@@ -362,8 +354,6 @@ def _watch(plan: ClusterPlan, supervisor: Supervisor, signals: _Signals) -> bool
 
     Returns True if it ends earlier, because the launcher is to replace itself.
     """
-    from shardkv.launcher.readiness import DesiredNodesWatcher, check_health
-
     watcher = DesiredNodesWatcher(plan.meta_address)
     try:
         while not _must_stop(supervisor, signals):

@@ -22,6 +22,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Protocol, Self
 from weakref import WeakKeyDictionary, ref
+lazy import asyncio
 
 from shardkv.errors import ClientClosed, ConditionFailed, InvalidArgument, LockLost, ShardKVError, StoreClosed
 from shardkv.layers.contexts import context_of
@@ -373,14 +374,10 @@ class AsyncLock(_Lock[_Store[Awaitable[int], Awaitable[object], Awaitable[float 
 
     async def acquire(self) -> int:
         """Wait for the lock and take it; return the fencing number. Raises LockHeld when the time to wait is over."""
-        import asyncio  # here, because it takes long to load, and blocking programs do not need it
-
         face = Face(sleep=asyncio.sleep, new_event=_TaskEvent, loop=asyncio.get_running_loop())
         return await await_calls(self._acquiring(face))
 
     def _start_extending(self, held: _Acquisition) -> None:
-        import asyncio
-
         async def extend() -> None:
             pause_s: float | None = 0.0
             while pause_s is not None:
@@ -425,8 +422,6 @@ class AsyncLock(_Lock[_Store[Awaitable[int], Awaitable[object], Awaitable[float 
 
     async def extend(self, ttl: Ttl | None = None) -> None:
         """Hold the lock for `ttl` seconds from now, or for its own TTL. Raises LockLost if it has expired."""
-        import asyncio
-
         # If the caller is cancelled, the release still needs the new version.
         await asyncio.shield(self._extend(self._acquisition(), self.ttl if ttl is None else to_seconds(ttl)))
 
@@ -454,16 +449,12 @@ class AsyncLock(_Lock[_Store[Awaitable[int], Awaitable[object], Awaitable[float 
             await await_calls(self._exiting(held, failed=failure[0] is not None))
 
     def _caller(self) -> object:
-        import asyncio
-
         try:
             return asyncio.current_task() or threading.current_thread()
         except RuntimeError:  # `fence` is read outside of the event loop
             return threading.current_thread()
 
     def _new_mutex(self) -> Any:
-        import asyncio
-
         return asyncio.Lock()
 
 
@@ -471,8 +462,6 @@ class _TaskEvent:
     """An event of asyncio whose wait has a timeout, like that of a thread."""
 
     def __init__(self) -> None:
-        import asyncio
-
         self._done = asyncio.get_running_loop().create_future()
 
     def set(self) -> None:
@@ -480,8 +469,6 @@ class _TaskEvent:
             self._done.set_result(None)
 
     async def wait(self, seconds: float) -> None:
-        import asyncio
-
         await asyncio.wait([self._done], timeout=seconds)
 
 

@@ -6,6 +6,7 @@ from time import monotonic
 
 from shardkv.control.status.secret_change import with_old_secret
 from shardkv.errors import ShardKVError
+from shardkv.metadata.etcd_certificates import member_expiries
 from shardkv.metadata.meta_addresses import registered_metas
 from shardkv.metadata.store import StoreSpec, StoreView
 from shardkv.platform.secret_file import SecretFile
@@ -101,8 +102,6 @@ class AccessStates:
     async def _ask_members(self) -> None:
         """A silent member is left out: it may have been replaced."""
         if self._etcd is not None and self._etcd.tls_files is not None:
-            from shardkv.metadata.etcd_certificates import member_expiries  # it loads OpenSSL
-
             self._member_expiries = await member_expiries(self._etcd.endpoints, self._etcd.tls_files)
 
     def _routers_and_nodes(self) -> dict[Identity, str]:

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
@@ -71,9 +71,7 @@ from shardkv.topology.view import Topology
 from shardkv.transport.single_call import call_once
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import NOTHING, Compact, CompactReply, MetaCompare, MetaPut, MetaTxn, Op
-
-if TYPE_CHECKING:
-    from shardkv.metadata.service import MetaService
+lazy from shardkv.metadata.service import MetaService
 
 REPLIES = "asks/"
 REPLY_RETENTION_MS = 3_600_000

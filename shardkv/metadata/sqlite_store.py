@@ -25,6 +25,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Literal
 from urllib.parse import quote
+lazy import _sqlite3
 
 from shardkv.control.status.status import Process
 from shardkv.errors import DiskFull, InvalidArgument, OutcomeUnknown, StorageError, StorePoisoned, UnsupportedFormat
@@ -392,8 +393,6 @@ _FULL_PATH = CFUNCTYPE(c_int, c_void_p, c_char_p, c_int, c_void_p)(_copy_path)
 @functools.cache
 def _register() -> bool:
     """Register the VFS for the life of the process. Return False if Python's SQLite library is not accessible."""
-    import _sqlite3
-
     try:
         library = ctypes.CDLL(_sqlite3.__file__)
         find, register = library.sqlite3_vfs_find, library.sqlite3_vfs_register

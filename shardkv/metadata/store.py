@@ -27,6 +27,8 @@ from shardkv.server.config import MetadataSection
 from shardkv.topology.view import Topology
 from shardkv.transport.address import Address, parse_address
 from shardkv.wire.messages import MetaCompare, MetaEntries, MetaEntry, MetaPut, MetaTxnReply
+lazy from shardkv.metadata.etcd import EtcdStore
+lazy from shardkv.metadata.sqlite_store import SqliteStore
 
 NO_LEASE = 0
 
@@ -159,13 +161,9 @@ async def open_store(choice: StoreSpec, data_dir: Path | None) -> AsyncIterator[
     Raises StoreLocked, StorageError; InvalidArgument without a directory; ConfigError if a library is missing.
     """
     if choice.endpoints:
-        from shardkv.metadata.etcd import EtcdStore
-
         async with aclosing(EtcdStore(choice.endpoints, choice.name, choice.tls_files)) as etcd:
             yield etcd
         return
-    from shardkv.metadata.sqlite_store import SqliteStore
-
     if data_dir is None:
         raise InvalidArgument("The embedded metadata store needs a directory.", hint="Pass --data-dir.")
     ballast = Ballast(data_dir)

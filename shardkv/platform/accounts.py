@@ -9,6 +9,8 @@ import sys
 from contextlib import suppress
 from typing import Any
 
+lazy import psutil
+
 from shardkv.platform.system import user_id
 
 # See sock_diag(7).
@@ -69,8 +71,6 @@ def _from_kernel(local: Any, remote: Any) -> int | None:
 
 def from_processes(local: Any, remote: Any) -> int | None:
     """Search the processes that this one may inspect for a socket, the newest first. macOS has no lookup."""
-    import psutil
-
     wanted = [(_host_of(end), end[1]) for end in (local, remote)]
     for pid in reversed(psutil.pids()):
         with suppress(psutil.Error):

@@ -13,6 +13,7 @@ import stat
 import time
 from contextlib import suppress
 from pathlib import Path
+lazy import logging
 
 import msgspec
 
@@ -140,8 +141,6 @@ _unsynced_devices: set[int] = set()
 
 
 def _warn_of_unsynced(directory: Path, device: int) -> None:
-    import logging  # storage workers have no other use for it
-
     if device not in _unsynced_devices:
         _unsynced_devices.add(device)
         logging.getLogger(__name__).warning(

@@ -11,6 +11,8 @@ import sys
 from collections.abc import Iterable
 from importlib.util import find_spec
 from urllib.parse import unquote, urlsplit
+lazy from importlib.metadata import PackageNotFoundError, distribution
+lazy from shutil import which
 
 from shardkv.errors import InvalidArgument, LaunchError
 
@@ -43,8 +45,6 @@ def require_extras(needed: Iterable[str]) -> None:
 
 def install_command(extra: str) -> str:
     """Return the pip command that adds an extra, with a placeholder for the path if the source is unknown or gone."""
-    from importlib.metadata import PackageNotFoundError, distribution  # slow to import, and needed only for errors
-
     try:
         arguments = _arguments(distribution("shardkv").read_text("direct_url.json") or "", extra)
     except PackageNotFoundError, OSError, ValueError, KeyError, TypeError:
@@ -54,8 +54,6 @@ def install_command(extra: str) -> str:
 
 def _pip() -> str:
     """Return the pip of this installation. That of /opt/shardkv, for example, is not on the PATH."""
-    from shutil import which
-
     own = os.path.join(os.path.dirname(sys.executable or ""), "pip")
     return own if os.path.isfile(own) and which("pip") != own else "pip"
 

@@ -1,6 +1,8 @@
 """Paths as users write them, where no shell expands them: in configuration files, arguments and `--option=~/...`."""
 
 import os
+lazy import logging
+lazy from hashlib import blake2b  # loads OpenSSL, more than 1 MB
 
 
 def expand_home(path: str) -> str:
@@ -11,8 +13,6 @@ def expand_home(path: str) -> str:
     expanded = os.path.expanduser(path)
     if expanded == path or not _holds_data(path):
         return expanded
-    import logging
-
     literal = os.path.abspath(path)
     logging.getLogger(__name__).warning(
         "Warning: using %s for %s, because it holds data. To use %s, stop shardkv and move the data there.",
@@ -36,6 +36,4 @@ def socket_folder_name(data_dir: os.PathLike[str]) -> str:
 
     It is the same for every user, including root.
     """
-    from hashlib import blake2b  # loads OpenSSL, more than 1 MB
-
     return f"{SOCKET_FOLDER_PREFIX}{blake2b(os.fsencode(data_dir), digest_size=16).hexdigest()}"

@@ -11,6 +11,7 @@ import stat
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
+lazy from hashlib import sha256  # it loads OpenSSL
 
 from shardkv.errors import AuthError
 from shardkv.platform.data_directory import read_secrets
@@ -69,6 +70,4 @@ class SecretFile:
 
 def secret_id(secret: bytes) -> str:
     """Return a name for a secret that does not reveal it."""
-    from hashlib import sha256  # it loads OpenSSL
-
     return sha256(b"id" + secret).hexdigest()[:12]

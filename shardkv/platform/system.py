@@ -15,13 +15,13 @@ import sys
 import time
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING
+lazy import ctypes
+lazy import fcntl
+lazy import mmap
+lazy import resource
+lazy import socket
 
-if TYPE_CHECKING:
-    import mmap
-    import socket
-
-    import psutil
+lazy import psutil
 
 EPOCH_NS = time.time_ns() - time.monotonic_ns()
 """Turns the monotonic clock into time since 1970, by the system clock at the start of the process. Requests carry that
@@ -68,8 +68,6 @@ def is_open_to_others(mode: int) -> bool:
 def sync_file(descriptor: int) -> None:
     """Make a file survive a power loss. On macOS, `fsync` alone leaves it in the drive's cache. Raises OSError."""
     if sys.platform == "darwin":
-        import fcntl
-
         try:
             fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
             return
@@ -100,8 +98,6 @@ def try_lock(descriptor: int, *, shared: bool = False) -> bool:
     if sys.platform == "win32":
         raise _unsupported("flock; stores and clusters need Linux or macOS")
     else:  # noqa: RET506 (for type checkers)
-        import fcntl
-
         try:
             fcntl.flock(descriptor, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -112,8 +108,6 @@ def try_lock(descriptor: int, *, shared: bool = False) -> bool:
 def unlock(descriptor: int) -> None:
     """Release the lock of `try_lock`, also for forked children. Raises OSError."""
     if sys.platform != "win32":
-        import fcntl
-
         fcntl.flock(descriptor, fcntl.LOCK_UN)
 
 
@@ -125,8 +119,6 @@ def has_spare_descriptors() -> bool:
     if sys.platform == "win32":
         return True
     else:
-        import resource
-
         try:
             lowest = os.open(os.devnull, os.O_RDONLY)
         except OSError:
@@ -141,8 +133,6 @@ def raise_open_files_limit() -> int:
     if sys.platform == "win32":
         return sys.maxsize
     else:
-        import resource
-
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
         for wanted in (hard, max(soft, _MACOS_OPEN_MAX)):  # macOS may reject its own hard limit
             with suppress(ValueError, OSError):
@@ -163,8 +153,6 @@ _SOL_LOCAL, _LOCAL_PEERCRED = 0, 1
 
 def unix_socket() -> socket.socket:
     """Create a non-blocking Unix socket. Raises OSError, also if the system has none."""
-    import socket
-
     if hasattr(socket, "AF_UNIX"):
         sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         sock.settimeout(0)
@@ -184,8 +172,6 @@ def bind_private(sock: socket.socket, path: str) -> None:
 
 def peer_user_id(sock: socket.socket, path: str) -> int:
     """Return the user of the process that listens on `path`, to which `sock` is connected. Raises OSError."""
-    import socket
-
     if hasattr(socket, "SO_PEERCRED"):
         return int(_UCRED.unpack(sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size))[1])
     if sys.platform == "darwin":
@@ -195,8 +181,6 @@ def peer_user_id(sock: socket.socket, path: str) -> int:
 
 def peer_process(sock: socket.socket) -> tuple[int, str]:
     """Return the id and the name of the process at the other end of a Unix socket; (0, "") if they are unknown."""
-    import socket
-
     if hasattr(socket, "SO_PEERCRED"):
         try:
             pid = _UCRED.unpack(sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size))[0]
@@ -217,8 +201,6 @@ def has_kernel_timeouts(sock: socket.socket) -> bool:
 
 def set_kernel_timeouts(sock: socket.socket, timeout_s: float) -> None:
     """Make each send and receive raise BlockingIOError after `timeout_s`, but at least a millisecond."""
-    import socket
-
     timeval = struct.pack("@ll", *divmod(max(1000, int(timeout_s * 1_000_000)), 1_000_000))
     for option in (socket.SO_RCVTIMEO, socket.SO_SNDTIMEO):
         sock.setsockopt(socket.SOL_SOCKET, option, timeval)
@@ -226,8 +208,6 @@ def set_kernel_timeouts(sock: socket.socket, timeout_s: float) -> None:
 
 def reset_on_close(sock: socket.socket) -> None:
     """Make `close` free the port of a TCP socket immediately, without the state TIME_WAIT."""
-    import socket
-
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("@ii" if IS_UNIX else "@HH", 1, 0))
 
 
@@ -298,8 +278,6 @@ def birth_of(pid: int) -> str | None:
             return None if fields[0] in "ZXx" else f"{_read_proc('sys/kernel/random/boot_id').strip()}/{fields[19]}"
         except FileNotFoundError, ProcessLookupError:
             return None
-    import psutil
-
     try:
         process = psutil.Process(pid)
         return None if process.status() == psutil.STATUS_ZOMBIE else repr(process.create_time())
@@ -309,8 +287,6 @@ def birth_of(pid: int) -> str | None:
 
 def works_in(pid: int, directory: str | os.PathLike[str]) -> bool:
     """Return whether this very directory is the working directory of a process. False if that cannot be read."""
-    import psutil
-
     try:
         return os.path.samefile(f"/proc/{pid}/cwd" if HAS_PROC else psutil.Process(pid).cwd(), directory)
     except OSError, psutil.Error:
@@ -319,8 +295,6 @@ def works_in(pid: int, directory: str | os.PathLike[str]) -> bool:
 
 def has_open(pid: int, path: str | os.PathLike[str]) -> bool:
     """Return whether a process has this very file open. False if its open files cannot be read."""
-    import psutil
-
     with suppress(OSError, psutil.Error):
         if HAS_PROC:
             files = [f"/proc/{pid}/fd/{number}" for number in os.listdir(f"/proc/{pid}/fd")]
@@ -364,8 +338,6 @@ def signal_pidfd(descriptor: int, number: int) -> None:
 
 def _system_call(number: int, *arguments: int) -> int:
     """Call Linux directly: a Python that was built against old headers, such as conda-forge's, lacks newer calls."""
-    import ctypes
-
     result: int = ctypes.CDLL(None, use_errno=True).syscall(*map(ctypes.c_long, (number, *arguments)))
     if result < 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
@@ -385,8 +357,6 @@ def inherit_orphans(*, enabled: bool) -> bool:
     """Make descendants whose parent ends children of this process. Returns False if the system cannot do that."""
     if not HAS_PROC:
         return False
-    import ctypes
-
     return bool(ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, *map(ctypes.c_ulong, (enabled, 0, 0, 0))) == 0)
 
 
@@ -427,16 +397,12 @@ def _tune_malloc(parameter: int, value: int) -> None:
     if sys.platform != "linux":
         return
     with suppress(ImportError, OSError, AttributeError):  # a Python without ctypes, a static one, or another C library
-        import ctypes
-
         ctypes.CDLL(None).mallopt(parameter, value)
 
 
 def memory_wiped_on_fork() -> mmap.mmap | None:
     """Return a page that the kernel fills with zeros in each forked child, or None if it cannot do that."""
     if sys.platform == "linux":
-        import mmap
-
         with suppress(OSError):
             page = mmap.mmap(-1, mmap.PAGESIZE, flags=mmap.MAP_PRIVATE)
             try:

@@ -8,6 +8,8 @@ from bisect import bisect_left
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta, tzinfo
 
+lazy from cronsim import CronSim, CronSimError
+
 from shardkv.errors import InvalidArgument
 
 _NICKNAMES = {
@@ -77,13 +79,11 @@ class CronTimes:
     def _next_reading(self, reading: int) -> int | None:
         """Return the first later reading of the wall clock that matches; None if there is none in 50 years."""
         try:
-            from cronsim import CronSim, CronSimError
+            match = next(CronSim(" ".join(self._fields), _EPOCH + reading * _SECOND), None)
         except ImportError:
             raise InvalidArgument(
                 "A cron expression needs the package cronsim.", hint="Install shardkv with its extra `cron`."
             ) from None
-        try:
-            match = next(CronSim(" ".join(self._fields), _EPOCH + reading * _SECOND), None)
         except CronSimError as error:
             raise InvalidArgument(
                 f"The cron expression {self._given!r:.100} is not valid: {str(error).lower()}.",

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from itertools import islice
+lazy import traceback
 
 from shardkv.errors import InvalidArgument
 
@@ -50,8 +51,6 @@ def _chain_of(error: BaseException) -> Iterator[tuple[str, BaseException]]:
 
 
 def _describe(label: str, error: BaseException, length_max: int) -> str:
-    import traceback  # here, because it takes long to load
-
     summary = _storable(label + "".join(traceback.format_exception_only(error)))[: length_max // 2].rstrip()
     frames = _storable("".join(traceback.format_tb(error.__traceback__)))
     return f"{summary}\n{frames[-(length_max // 2) + 2 :]}".rstrip()

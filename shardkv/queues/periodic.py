@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from datetime import UTC, tzinfo
 from itertools import count, takewhile
 from typing import Any
+lazy from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from shardkv.errors import InvalidArgument
 from shardkv.queues.arguments import to_duration_s, to_integer
@@ -96,8 +97,6 @@ class Periodic:
 
 
 def _to_timezone(timezone: str | tzinfo | None) -> tzinfo:
-    from zoneinfo import ZoneInfo, ZoneInfoNotFoundError  # here, because few programs need it
-
     if timezone is None or isinstance(timezone, tzinfo):
         return timezone or UTC
     try:

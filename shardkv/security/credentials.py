@@ -4,11 +4,11 @@ A token has 256 random bits, so one SHA-256 protects it, and a login costs next 
 so it gets scrypt. The parameters are part of the stored format: others need a new `kind`.
 """
 
-import hashlib
-import hmac
 import os
 import re
 from collections.abc import Sequence
+lazy import hashlib  # it loads OpenSSL
+lazy import hmac
 
 from shardkv.topology.users import Credential
 

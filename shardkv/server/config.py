@@ -25,6 +25,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any, Literal
+lazy import difflib
+lazy import tomllib
 
 import msgspec
 
@@ -318,8 +320,6 @@ def _read_text(path: str | Path) -> bytes:
 
 
 def _parse_tables(text: bytes, where: str, problems: list[str]) -> dict[str, dict[str, Any]]:
-    import tomllib
-
     if len(text) > FILE_BYTES_MAX:
         raise ConfigError([f"The file is larger than {FILE_BYTES_MAX // MIB} MiB. Pass a TOML file."], where=where)
     encoding = "utf-16" if text.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
@@ -374,8 +374,6 @@ def _path(text: str) -> str:
 
 def _suggestion(wrong: str, known: Iterable[str], form: str = "{!r}") -> str:
     """Return a suffix for an error message, with the closest known name, or all of them if none is close."""
-    import difflib
-
     known = list(known)
     near = difflib.get_close_matches(wrong, known, n=1)
     if near:

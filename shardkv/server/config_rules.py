@@ -1,13 +1,9 @@
 """The rules of the configuration that concern several keys."""
 
-from typing import TYPE_CHECKING
-
 from shardkv.errors import InvalidArgument
 from shardkv.limits import KIB, SHARDS_MAX
 from shardkv.names import check_zone
-
-if TYPE_CHECKING:
-    from shardkv.server.config import Config
+lazy from shardkv.server.config import Config
 
 
 def broken_rules(config: Config) -> list[str]:

@@ -2,18 +2,21 @@
 
 import sys
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Literal, NoReturn
+from typing import Any, Literal, NoReturn
+lazy from pathlib import Path
 
 import click
+lazy import msgspec
 
 from shardkv.errors import ConfigError
 from shardkv.platform.paths import expand_home
-
-if TYPE_CHECKING:
-    from shardkv.server.config import Config
-    from shardkv.transport.loop import Main
-    from shardkv.transport.tls import Tls
-
+lazy from shardkv.platform.data_directory import make_secret
+lazy from shardkv.platform.secret_file import SecretFile
+lazy from shardkv.server.config import SECURE_FILES, Config, load_config
+lazy from shardkv.server.logs import configure_logging
+lazy from shardkv.server.startup import advertised, check_bind, guarded
+lazy from shardkv.transport.loop import Main, run_program
+lazy from shardkv.transport.tls import Tls
 
 config_option = click.option(
     "--config",
@@ -79,9 +82,6 @@ def tls_of(config: Config) -> Tls | None:
     section = config.tls
     if not section.cert_file and not config.cluster.secure:
         return None
-    from shardkv.server.config import SECURE_FILES
-    from shardkv.transport.tls import Tls
-
     files = (section.ca_file, section.cert_file, section.key_file) if section.cert_file else SECURE_FILES
     return Tls(*files, name=section.name, mode=section.mode)
 
@@ -98,16 +98,6 @@ def run_server(
     configuration and all `ServerSettings` except the limits, and returns the server: a function that runs until the
     event that it gets is set.
     """
-    from pathlib import Path
-
-    import msgspec
-
-    from shardkv.platform.data_directory import make_secret
-    from shardkv.platform.secret_file import SecretFile
-    from shardkv.server.config import load_config
-    from shardkv.server.logs import configure_logging
-    from shardkv.server.startup import advertised, check_bind, guarded
-    from shardkv.transport.loop import run_program
 
     def prepare_and_start() -> int:
         keys = ("bind", "advertise", "zone", "insecure", "secure", "secret_file")

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from functools import partial
 from math import inf
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -39,9 +39,7 @@ from shardkv.topology.role_changes import check_writer, role_changed
 from shardkv.topology.view import Topology
 from shardkv.wire.checks import DELETE, PUT
 from shardkv.wire.frames import EXPIRES_AT, WANT_VERSIONS
-
-if TYPE_CHECKING:
-    from shardkv.client.blocking.client import Client
+lazy from shardkv.client.blocking.client import Client
 
 LEASE_ROW = b"{standby}lease"
 RELEASED = b"released by "
@@ -70,7 +68,7 @@ class SiteAccess:
     """What the commands need of an `Admin`."""
 
     cluster: Cluster
-    client: Callable[[str], Client[bytes]]
+    client: "Callable[[str], Client[bytes]]"  # noqa: UP037
     job: Callable[[int], Job]
     status: Callable[[], Status]
 

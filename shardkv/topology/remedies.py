@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import msgspec
 
 from shardkv.errors import ShardKVError
+lazy from shardkv.topology.view import Topology
 
 _WORDS = {
     "wait": "wait",
@@ -53,8 +54,6 @@ _ADDITION_BY_HOST_UP = (
 _WARNING = " (this gives up the only copy of some data)"
 
 if TYPE_CHECKING:
-    from shardkv.topology.view import Topology
-
     Action = Literal[
         "wait", "retry", "start", "restart", "stop", "upgrade", "connect", "free_disk", "wipe_directory",
         "correct_clock", "accept_clock", "recover", "add_node", "remove_node", "forget", "rebalance", "move_shard",

@@ -5,7 +5,6 @@ Invariant: those of a request end with its answer. All end with the connection, 
 
 import math
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from shardkv.errors import Overloaded
 from shardkv.metrics import MEMORY_STAGE
@@ -13,10 +12,8 @@ from shardkv.platform.spill import SpillSpace
 from shardkv.transport.admission import overloaded
 from shardkv.transport.memory_budget import Allotment
 from shardkv.wire.frames import Request
-
-if TYPE_CHECKING:
-    from shardkv.transport.server import Server
-    from shardkv.transport.server_connection import ServerConnection
+lazy from shardkv.transport.server import Server
+lazy from shardkv.transport.server_connection import ServerConnection
 
 RETRY_AFTER_S = 0.25
 NEEDED_SHARE = 1 / 5

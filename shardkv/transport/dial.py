@@ -1,12 +1,10 @@
 """Opens an outgoing connection on an event loop: a Unix socket, TCP, or TLS over TCP."""
 
 import asyncio
-from typing import TYPE_CHECKING
 
 from shardkv.transport.address import Address, check_not_itself, connected_socket, format_address, is_socket
-
-if TYPE_CHECKING:
-    from shardkv.transport.tls import TlsStream
+lazy from shardkv.transport.tls import TlsStream
+lazy from shardkv.transport.tls_transport import TlsConnector
 
 
 async def dial(address: Address, protocol: asyncio.Protocol, tls: TlsStream | None) -> None:
@@ -16,8 +14,6 @@ async def dial(address: Address, protocol: asyncio.Protocol, tls: TlsStream | No
     elif tls is None:
         await _over_tcp(address, protocol)
     else:
-        from shardkv.transport.tls_transport import TlsConnector
-
         connector = TlsConnector(tls, protocol, format_address(*address))
         await connector.run(await _over_tcp(address, connector))
 

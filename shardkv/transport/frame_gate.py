@@ -15,7 +15,6 @@ import logging
 from collections.abc import Hashable
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING
 
 from shardkv.errors import Overloaded, StorageError
 from shardkv.limits import MIB
@@ -25,10 +24,8 @@ from shardkv.transport.memory_budget import Allotment
 from shardkv.wire.frames import Call, Read, head_fields
 from shardkv.wire.messages import NOTHING
 from shardkv.wire.operations import work_of
-
-if TYPE_CHECKING:
-    from shardkv.transport.frame_connection import FrameConnection
-    from shardkv.transport.server import Server
+lazy from shardkv.transport.frame_connection import FrameConnection
+lazy from shardkv.transport.server import Server
 
 log = logging.getLogger(__name__)
 

@@ -10,12 +10,15 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
+lazy from pathlib import Path
 
 import msgspec
 
 from shardkv.platform.system import peer_process
 from shardkv.transport.address import format_address, is_loopback
 from shardkv.wire.hello import Identity
+lazy from shardkv.platform.data_directory import prepare_directory, write_private
+lazy from shardkv.transport.tls import Tls
 
 OWNER_FILE = "owner.json"
 
@@ -82,10 +85,6 @@ class OwnerFile(msgspec.Struct, frozen=True):
 
 def prepare_folder(router_socket: str, owner: OwnerFile) -> None:
     """Set up the folder of an old socket. Raises StorageError, OSError."""
-    from pathlib import Path  # clients also import this module
-
-    from shardkv.platform.data_directory import prepare_directory, write_private
-
     socket = Path(router_socket)
     # A reboot deletes a folder in /tmp. If the one in the data directory is missing, its disk is not mounted.
     if socket.parent.name == "run":
@@ -100,8 +99,6 @@ def for_nodes(me: Identity, router_socket: str) -> Identity:
     """Return the identity with which the user of this socket, who owns the cluster, reaches other machines."""
     path = os.path.join(os.path.dirname(router_socket), OWNER_FILE)
     with suppress(OSError, msgspec.MsgspecError), open(path, "rb") as file:
-        from shardkv.transport.tls import Tls
-
         owner = msgspec.json.decode(file.read(), type=OwnerFile)
         return replace(me, secret=owner.secret, tls=Tls(owner.ca_file, name=owner.tls_name))
     return me

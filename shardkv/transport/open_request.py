@@ -7,16 +7,14 @@ and ends the wait at its deadline. The code that keeps the request calls `resume
 import asyncio
 from collections.abc import Callable
 from math import inf
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
 from shardkv.errors import ShardKVError
 from shardkv.transport.stages import ROW_BYTES, Stage
 from shardkv.wire.frames import LARGE_BYTES, Answer, Call, Request
-
-if TYPE_CHECKING:
-    from shardkv.transport.server_connection import ServerConnection
+lazy from shardkv.transport.server_connection import ServerConnection
 
 FRAME_ROWS = 8
 """Cost of a frame in addition to its rows, expressed in rows."""
@@ -27,7 +25,7 @@ CALL_ROWS = 64
 class OpenRequest(msgspec.Struct, eq=False):
     """What a service gets for each request. Only `OpenRequests` creates one, and changes its slot."""
 
-    connection: ServerConnection
+    connection: "ServerConnection"  # noqa: UP037
     request: Request
     deadline: float | None
     """When every wait ends, as a `loop.time()`. Its sender waits `margin_s` longer."""

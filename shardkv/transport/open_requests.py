@@ -14,7 +14,7 @@ those that `OpenRequest.wait`.
 
 from math import inf
 from time import monotonic
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from shardkv.errors import DeadlineExceeded, OutcomeUnknown, ShardKVError
 from shardkv.limits import Limits
@@ -24,9 +24,7 @@ from shardkv.transport.open_request import OpenRequest
 from shardkv.wire.frames import Call, Request, Write
 from shardkv.wire.messages import Op
 from shardkv.wire.operations import changes_data
-
-if TYPE_CHECKING:
-    from shardkv.transport.server_connection import ServerConnection
+lazy from shardkv.transport.server_connection import ServerConnection
 
 CLIENT_SHARE = 4
 """Factor by which the limit on bytes of expected replies is lower for a client than for a router. Otherwise the replies

@@ -4,6 +4,8 @@ import asyncio
 import socket
 import sys
 from contextlib import suppress
+lazy from fcntl import ioctl
+lazy from termios import TIOCOUTQ
 
 from shardkv.wire.frames import HEADER_BYTES
 
@@ -44,9 +46,6 @@ def undelivered_bytes(transport: asyncio.BaseTransport) -> int:
     """
     sock = transport.get_extra_info("socket")
     if sys.platform == "linux" and sock is not None:
-        from fcntl import ioctl
-        from termios import TIOCOUTQ
-
         with suppress(OSError, ValueError):  # it is closed
             return int.from_bytes(ioctl(sock.fileno(), TIOCOUTQ, bytes(4)), sys.byteorder)
     return 0

@@ -5,12 +5,12 @@ thread, and the host and the name with the fewest recent attempts go first. Unkn
 """
 
 import asyncio
-import hmac
 import os
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from time import monotonic
+lazy import hmac  # it loads OpenSSL
 
 from shardkv.errors import AuthError, Overloaded
 from shardkv.security.credentials import find_credential, is_token

@@ -6,7 +6,6 @@
 import asyncio
 import os
 import socket
-from typing import TYPE_CHECKING
 
 from shardkv.errors import AuthError, RemoteProtocolError, ShardKVError, UnavailableError
 from shardkv.limits import ANNOUNCED
@@ -17,9 +16,7 @@ from shardkv.transport.address import is_beside, is_loopback, link_to
 from shardkv.wire.frames import Call, Request
 from shardkv.wire.hello import CHALLENGE_BYTES, Carrier, answer_challenge, check_hello, is_proof, tls_required
 from shardkv.wire.messages import Hello, Op
-
-if TYPE_CHECKING:
-    from shardkv.transport.server import Server
+lazy from shardkv.transport.server import Server
 
 
 class ServerHandshake:

@@ -12,12 +12,9 @@ import sys
 from collections.abc import Collection
 from contextlib import suppress
 from math import inf
-from typing import TYPE_CHECKING
 
 from shardkv.limits import KIB, MIB
-
-if TYPE_CHECKING:
-    from shardkv.transport.server_connection import ServerConnection
+lazy from shardkv.transport.server_connection import ServerConnection
 
 SHARE_BYTES_MAX = 8 * MIB
 """With this share for each direction, the kernel's own limits are lower, and no option is set."""

@@ -7,7 +7,6 @@ Invariants: a peer's certificate is always verified. Files that cannot be loaded
 does a certificate that clients would refuse while they accept the current one.
 """
 
-import hashlib
 import logging
 import re
 import ssl
@@ -15,6 +14,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from time import monotonic
+lazy import hashlib
 
 from shardkv.errors import ConfigError
 from shardkv.limits import KIB, MIB

@@ -17,7 +17,7 @@ from collections import OrderedDict
 from heapq import heapify, heappop, heappush
 from itertools import count
 from math import inf
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from shardkv.hybrid_clock import COUNTER_BITS
 from shardkv.transport.open_request import OpenRequest
@@ -25,9 +25,7 @@ from shardkv.transport.stages import Stage
 from shardkv.transport.turns import Turns
 from shardkv.wire.frames import Call, Request
 from shardkv.wire.operations import SHORT_ROWS, is_short
-
-if TYPE_CHECKING:
-    from shardkv.transport.server_connection import ServerConnection
+lazy from shardkv.transport.server_connection import ServerConnection
 
 RANK_MS = 64
 """Deadlines within this time share a rank, since the parts of a call are not sent in the same millisecond."""
@@ -51,7 +49,7 @@ LEAD_ROWS = 4 * SHORT_ROWS
 class Caller(NamedTuple):
     """The unit that takes turns."""
 
-    connection: ServerConnection
+    connection: "ServerConnection"  # noqa: UP037
     ctx: int
     """A router names its client there."""
     is_short: bool

@@ -14,7 +14,6 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable
 from math import inf
-from typing import TYPE_CHECKING
 
 from shardkv.transport.admission import overloaded
 from shardkv.transport.loop import Alarm, tick_of
@@ -23,9 +22,7 @@ from shardkv.transport.stages import Stage
 from shardkv.transport.waiting_line import HURRIED_BELOW_S, Caller, WaitingLine, caller_of, timeout_of
 from shardkv.wire.frames import Request
 from shardkv.wire.operations import WORKS, Work, work_of
-
-if TYPE_CHECKING:
-    from shardkv.transport.server_connection import ServerConnection
+lazy from shardkv.transport.server_connection import ServerConnection
 
 TURN_S = 0.05
 """A commit takes dozens of turns, and a heartbeat must be answered within a few."""

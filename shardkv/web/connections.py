@@ -8,15 +8,13 @@ Invariant: a connection whose request is being answered is closed only if all ot
 
 import asyncio
 import ssl
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from shardkv.platform.accounts import peer_account
 from shardkv.transport.tls_transport import TlsTransport
-
-if TYPE_CHECKING:
-    from shardkv.transport.tls import Tls, TlsStream
+lazy from shardkv.transport.tls import Tls, TlsStream
 
 CONNECTIONS_MAX = 256
 

@@ -24,16 +24,15 @@ TLS it cannot be relayed either.
 import os
 from collections.abc import Callable, Generator
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from hmac import compare_digest, digest
 
 import msgspec
 
 from shardkv.errors import AuthError, ClusterMismatch, RemoteProtocolError, UnavailableError, VersionMismatch
 from shardkv.wire.features import DROPS, FEATURES, SIZES, STANDBY
 from shardkv.wire.messages import MAGIC, PROTOCOL_VERSION, Hello, Lineage, Login, Op
-
-if TYPE_CHECKING:
-    from shardkv.platform.secret_file import SecretFile
+lazy from shardkv.platform.secret_file import SecretFile
 
 CHALLENGE_BYTES = 16
 ROLES = ("client", "router", "node", "meta", "launcher")
@@ -74,7 +73,7 @@ class Identity:
     cluster_id: str | None = None
     """None: unknown. So it is for a client, and for a process that has not reached the metadata store yet."""
     incarnation: int = 0
-    secret: bytes | SecretFile | None = field(default=None, repr=False)
+    secret: "bytes | SecretFile | None" = field(default=None, repr=False)  # noqa: UP037
     """Secret of the cluster. A process that has it requires the other side to prove that it has it, too."""
     tls: Any = field(default=None, repr=False, compare=False)
     """Its `shardkv.transport.tls.Tls`, for the transports; None: plain text."""
@@ -238,12 +237,8 @@ def prove(me: Identity, peer: Hello, challenge: bytes, fingerprint: bytes = b"")
 
 def is_proof(given: bytes | None, expected: bytes | None) -> bool:
     """Compare two proofs in constant time. False if either is None."""
-    from hmac import compare_digest
-
     return given is not None and expected is not None and compare_digest(given, expected)
 
 
 def _proof(secret: bytes, side: bytes, client: bytes, server: bytes) -> bytes:
-    from hmac import digest
-
     return digest(secret, side + client + server, "sha256")

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from shardkv.backup.location.key_file import KEY_VARIABLE, create_key_file
 from shardkv.cli.admin import host as commands
+from shardkv.cli.admin import host_service
 from shardkv.errors import InvalidArgument, LaunchError, ShardKVError, UnsupportedFormat
 from shardkv.host import adoption, layout, machine, uninstall
 from shardkv.host.machine import Machine
@@ -297,13 +298,15 @@ def test_a_repeated_command_moves_a_service_only_to_the_cluster_that_has_adopted
     box.service("follow vault")
     monkeypatch.setattr(request, "_owner", lambda data_dir: (os.getuid(), os.getgid()))
     for host, moves in ((HOST, False), (adopting("shardkv-data"), False), (adopting("shardkv-data", "done"), True)):
-        monkeypatch.setattr(layout, "read_host", Mock(return_value=host))
+        for module in (layout, host_service):
+            monkeypatch.setattr(module, "read_host", Mock(return_value=host))
         box.service("follow")
         assert ("User=shardkv" in (box.units / "shardkv-follow.service").read_text()) == moves
 
 
 def test_the_units_follow_the_addresses_of_the_peers(box, monkeypatch):
-    monkeypatch.setattr(layout, "read_host", lambda: HOST)
+    for module in (layout, host_service):
+        monkeypatch.setattr(module, "read_host", lambda: HOST)
     monkeypatch.setattr(request, "_owner", lambda data_dir: (os.getuid(), os.getgid()))
     with pytest.raises(InvalidArgument, match="Omit --data-dir"):
         box.service("follow vault --data-dir shardkv-data")

@@ -110,7 +110,7 @@ def test_a_typo_stops_a_restart_but_a_wrong_clock_does_not(machine, monkeypatch)
 
 
 def test_the_command_prints_the_findings(monkeypatch):
-    monkeypatch.setattr("shardkv.host.up.host_check", lambda request: [HostFinding("ports", request.address)])
+    monkeypatch.setattr("shardkv.cli.admin.host.host_check", lambda request: [HostFinding("ports", request.address)])
     assert f"Problem: {A}" in CliRunner().invoke(check, [A], catch_exceptions=False).output
 
 

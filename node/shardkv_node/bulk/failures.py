@@ -7,7 +7,6 @@ resumed keeps it, with the uploads.
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING
 
 from shardkv.backup.restoring.restore import DROP_WAIT_S
 from shardkv.backup.restoring.way_out import how_to_continue, how_to_free
@@ -15,9 +14,7 @@ from shardkv.control.commands.restore import stagings
 from shardkv.errors import ShardKVError, StorageError
 from shardkv.topology.remedies import Advice, advice_of, advised
 from shardkv_node.bulk.build import Build
-
-if TYPE_CHECKING:
-    from shardkv.admin import Admin
+lazy from shardkv.admin import Admin
 
 
 @contextmanager

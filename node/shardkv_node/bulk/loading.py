@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
@@ -34,9 +34,7 @@ from shardkv.write_batch import Text, pack_text
 from shardkv_node.bulk.build import MEMORY_BYTES, Build, ShardReceipt, describe_repeats
 from shardkv_node.bulk.failures import naming_the_disk, way_out
 from shardkv_node.bulk.shape import shard_count
-
-if TYPE_CHECKING:
-    from shardkv.admin import Admin
+lazy from shardkv.admin import Admin
 
 SHARDS_MIN = 16
 """As for any new keyspace."""

@@ -20,17 +20,6 @@ The tests mirror this tree in tests/node/engine/. A new operation joins test_mod
 test_crash.py.
 """
 
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from shardkv_node.engine.embedded.engine import Engine
+lazy from shardkv_node.engine.embedded.engine import Engine
 
 __all__ = ["Engine"]
-
-
-def __getattr__(name: str) -> Any:
-    if name != "Engine":
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from shardkv_node.engine.embedded.engine import Engine
-
-    return Engine

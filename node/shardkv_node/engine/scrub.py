@@ -20,9 +20,11 @@ import google_crc32c
 from shardkv.errors import Corruption, StorageError
 from shardkv.platform.system import HAS_THREAD_PRIORITIES
 from shardkv_node.engine.files import filenames
+from shardkv_node.engine.files.damage import Damage
 from shardkv_node.engine.files.threads import start_thread
 from shardkv_node.engine.files.vfs import Vfs
 from shardkv_node.engine.tables.meta import TableMeta
+from shardkv_node.engine.tables.walk import TableWalk
 
 log = logging.getLogger(__name__)
 
@@ -157,9 +159,6 @@ class Scrub:
 
     def _locate_damage(self, path: str, meta: TableMeta, crc: int) -> Corruption:
         """Return the error with the offset of the damaged block, or 0 if no single block is damaged."""
-        from shardkv_node.engine.files.damage import Damage
-        from shardkv_node.engine.tables.walk import TableWalk
-
         found = next((step for step in TableWalk(self._vfs, path).steps() if isinstance(step, Damage)), None)
         problem, offset = ("Bad checksum of a table", 0) if found is None else ("Damage", found.offset)
         return Corruption(problem, path=path, offset=offset, expected=f"{meta.crc32c:08x}", got=f"{crc:08x}")

@@ -63,6 +63,7 @@ from shardkv_node.state_files import (
     encode_topology,
     read_topology,
 )
+lazy from shardkv.metadata.etcd import EtcdStore
 
 META = "meta"
 ELECTION_TIMEOUT_S = 120.0
@@ -444,8 +445,6 @@ def _registrations(topology: Topology, nodes: list[_Node], accepted: set[str]) -
 
 
 async def _restore_etcd(spec: StoreSpec, revision: int, puts: list[MetaPut]) -> None:
-    from shardkv.metadata.etcd import EtcdStore
-
     async with aclosing(EtcdStore(spec.endpoints, spec.name, spec.tls_files)) as etcd:
         await etcd.restore(revision, puts)
 

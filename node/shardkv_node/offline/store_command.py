@@ -6,14 +6,22 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import asdict
 from itertools import chain, islice
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
+lazy import msgspec
 
 from shardkv.units import counted
-
-if TYPE_CHECKING:
-    from shardkv_node.engine.tools.compact import CompactReport
+lazy from shardkv_node.engine.files.vfs import OsVfs
+lazy from shardkv_node.engine.manifest.identity import read_identity
+lazy from shardkv_node.engine.tables.format import FORMAT_VERSION
+lazy from shardkv_node.engine.tools.compact import CompactReport, compact_store, outdated_tables
+lazy from shardkv_node.engine.tools.dump import dump, store_stats
+lazy from shardkv_node.engine.tools.repair import put_in_place, repair_store
+lazy from shardkv_node.engine.tools.store_paths import StoreKind, find_store, find_target, offline
+lazy from shardkv_node.engine.tools.verify import verify_file, verify_store
+lazy from shardkv_node.replication.offline import mark_repaired, verify_log
+lazy from shardkv_node.transactions.offline import unfinished_transactions
 
 DAMAGED = 1
 """Exit code if the store has problems, or a repair lost data."""
@@ -58,11 +66,6 @@ def inspect(path: str, limit: int, hidden: bool, as_json: bool) -> int:
     Example:
       shardkv store inspect shardkv-data/node-1/store/wal/000001.wal --limit 20
     """
-    from shardkv_node.engine.files.vfs import OsVfs
-    from shardkv_node.engine.tools.dump import dump
-    from shardkv_node.engine.tools.store_paths import StoreKind, find_target
-    from shardkv_node.transactions.offline import unfinished_transactions
-
     vfs = OsVfs()
     kind, found = find_target(path, vfs)
     if hidden and kind is not StoreKind.STORE:
@@ -92,11 +95,6 @@ def verify(path: str, as_json: bool) -> int:
     Example:
       shardkv store verify shardkv-data/node-1
     """
-    from shardkv_node.engine.files.vfs import OsVfs
-    from shardkv_node.engine.tools.store_paths import StoreKind, find_target, offline
-    from shardkv_node.engine.tools.verify import verify_file, verify_store
-    from shardkv_node.replication.offline import verify_log
-
     vfs = OsVfs()
     kind, found = find_target(path, vfs)
     if kind is StoreKind.STORE:
@@ -160,12 +158,6 @@ def repair(path: str, to: str | None, replace: bool, labels: tuple[str, ...], as
     the store of a node, a label is the number of a shard; in an embedded store, it is `default`. A hidden tablet is
     then no longer recognized and needs a label too, and writes that were in flight may be applied twice.
     """
-    from shardkv_node.engine.files.vfs import OsVfs
-    from shardkv_node.engine.tools.repair import put_in_place, repair_store
-    from shardkv_node.engine.tools.store_paths import find_store, offline
-    from shardkv_node.engine.tools.verify import verify_store
-    from shardkv_node.replication.offline import mark_repaired, verify_log
-
     if replace and to:
         raise click.UsageError("--replace writes the repaired store to the original path; omit --to.")
     vfs = OsVfs()
@@ -220,8 +212,6 @@ def compact(path: str, as_json: bool, rewrite_filters: bool) -> int:
     Example:
       shardkv store compact shardkv-data/node-1
     """
-    from shardkv_node.engine.tools.store_paths import find_store
-
     found = find_store(path)
     report = _compact(found, "Compacting", rewrite_filters=rewrite_filters)
     if as_json:
@@ -242,10 +232,6 @@ def stats(path: str, as_json: bool) -> int:
     Example:
       shardkv store stats shardkv-data/node-1 --json
     """
-    from shardkv_node.engine.files.vfs import OsVfs
-    from shardkv_node.engine.tools.dump import store_stats
-    from shardkv_node.engine.tools.store_paths import find_store
-
     facts = store_stats(OsVfs(), find_store(path))
     if as_json:
         click.echo(_json(facts))
@@ -273,12 +259,6 @@ def upgrade(path: str, as_json: bool) -> int:
     Example:
       shardkv store upgrade shardkv-data/node-1
     """
-    from shardkv_node.engine.files.vfs import OsVfs
-    from shardkv_node.engine.manifest.identity import read_identity
-    from shardkv_node.engine.tables.format import FORMAT_VERSION
-    from shardkv_node.engine.tools.compact import outdated_tables
-    from shardkv_node.engine.tools.store_paths import find_store, offline
-
     vfs = OsVfs()
     found = find_store(path)
     with offline(vfs, found):
@@ -297,9 +277,6 @@ def upgrade(path: str, as_json: bool) -> int:
 
 def _compact(found: str, what: str, *, rewrite_filters: bool = False) -> CompactReport:
     """Compact the store and show the progress."""
-    from shardkv_node.engine.files.vfs import OsVfs
-    from shardkv_node.engine.tools.compact import compact_store
-
     size, shown = _bytes_below(found), 0
     with _bytes_bar(size, what) as progress:
 
@@ -336,8 +313,6 @@ def _bytes_below(directory: str) -> int:
 
 
 def _json(value: object) -> str:
-    import msgspec
-
     return msgspec.json.encode(value).decode()
 
 

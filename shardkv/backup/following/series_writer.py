@@ -8,7 +8,6 @@ from collections.abc import Callable, Collection
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from itertools import takewhile
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -44,10 +43,8 @@ from shardkv.topology.tokens import TOKEN_OF
 from shardkv.topology.view import Topology
 from shardkv.wire import watch as wire
 from shardkv.wire.features import STANDBY
-
-if TYPE_CHECKING:
-    from shardkv.client.blocking.client import Client
-    from shardkv.client.blocking.watch import Watch
+lazy from shardkv.client.blocking.client import Client
+lazy from shardkv.client.blocking.watch import Watch
 
 LATE_S = 5.0
 """A mark stands for the time until the next one is this late, or two intervals if that is more."""
@@ -68,7 +65,7 @@ class WriterContext:
     """What the writers of one `follow` share."""
 
     objects: Objects
-    client: Callable[[str], Client[bytes]]
+    client: "Callable[[str], Client[bytes]]"  # noqa: UP037
     check_lock: Callable[[], None]
     every_s: float
     keep_s: float

@@ -6,6 +6,7 @@ import shlex
 import stat
 from contextlib import suppress
 from pathlib import Path
+lazy import pwd
 
 from shardkv.backup.location.key_file import KEY_VARIABLE, KeyedLocation
 from shardkv.backup.location.objects import Objects
@@ -89,8 +90,6 @@ def _service_owner(secret_file: str) -> tuple[int, int] | None:
     """Return the ids of the units' user, if this is root, and the secret belongs to that user or to its group."""
     if not IS_UNIX or user_id() != 0 or not secret_file:
         return None
-    import pwd
-
     with suppress(KeyError, OSError):
         user, secret = pwd.getpwnam(SERVICE_USER), os.stat(secret_file)
         if secret.st_uid == user.pw_uid or (secret.st_gid == user.pw_gid and secret.st_mode & stat.S_IRGRP):

@@ -17,6 +17,8 @@ from shardkv.backup.results import Backup, OnProgress, Progress
 from shardkv.backup.transfer import ignore
 from shardkv.errors import InvalidArgument, StorageError
 from shardkv.platform.extras import install_command, require_extras
+lazy from shardkv.backup.location.encrypted import EncryptedObjects
+lazy from shardkv.backup.location.s3 import Bucket
 
 Location = str | os.PathLike[str]
 
@@ -25,8 +27,6 @@ def open_objects(location: Location, on_progress: OnProgress = ignore) -> Object
     """Raises InvalidArgument if the location is invalid, or lacks its key (see `with_key`); StorageError."""
     if isinstance(location, KeyedLocation):
         require_extras(["encryption"])
-        from shardkv.backup.location.encrypted import EncryptedObjects
-
         return EncryptedObjects(open_storage(location, on_progress, format.ENCRYPTED), location, on_progress)
     storage = open_storage(location, on_progress)
     if is_encrypted(storage):
@@ -50,10 +50,10 @@ def open_storage(location: Location, on_progress: OnProgress, suffix: str = "") 
     text = os.fspath(location)
     if address := S3Address.parse(text):
         try:
-            from shardkv.backup.location.s3 import Bucket
+            bucket_class = Bucket
         except ImportError as error:
             raise InvalidArgument("S3 needs the package obstore.", hint=f"Run `{install_command('s3')}`.") from error
-        return Bucket(address, on_progress, suffix)
+        return bucket_class(address, on_progress, suffix)
     if not text or "\0" in text or re.match(r"\w\w+:/", text):
         raise InvalidArgument(f"{text!r} is not a location for backups.", hint="Use a directory or s3://BUCKET/PREFIX.")
     return Directory(os.path.expanduser(text), suffix)

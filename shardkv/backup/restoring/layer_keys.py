@@ -5,7 +5,6 @@ A whole keyspace needs none of this: a backup has whole transactions, and worker
 
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from shardkv.errors import UnsupportedFormat
 from shardkv.queues.format import ALL_QUEUES, QueueKeys, queue_of
@@ -13,9 +12,7 @@ from shardkv.tables.definition import TableKeys, parse_definition
 from shardkv.tables.schema import NAME
 from shardkv.topology.remedies import Advice
 from shardkv.units import key_option
-
-if TYPE_CHECKING:
-    from shardkv.client.blocking.client import Client
+lazy from shardkv.client.blocking.client import Client
 
 
 class RestoredLayers:

@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -27,9 +27,7 @@ from shardkv.topology.documents import HASH_TOKENS, Loss
 from shardkv.topology.tokens import has_one_tag, hash_token
 from shardkv.wire.checks import next_prefix
 from shardkv.wire.frames import encode
-
-if TYPE_CHECKING:
-    from shardkv.client.blocking.client import Client
+lazy from shardkv.client.blocking.client import Client
 
 BATCH_KEYS = 1000
 BATCH_BYTES = 4 * MIB

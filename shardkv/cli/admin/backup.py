@@ -1,6 +1,6 @@
 """`shardkv backup`. backup_maintenance.py has the commands that work on a location."""
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -31,10 +31,9 @@ from shardkv.cli.options import (
 )
 from shardkv.platform.system import share_heaps_among_threads
 from shardkv.units import counted
-
-if TYPE_CHECKING:
-    from shardkv.admin import Admin
-    from shardkv.backup import Backup
+lazy from shardkv.admin import Admin
+lazy from shardkv.backup import Backup
+lazy from shardkv.backup.location.key_file import create_key_file
 
 
 @click.group()
@@ -232,8 +231,6 @@ def new_key(file: str) -> None:
     Example:
       shardkv backup new-key backup.key
     """
-    from shardkv.backup.location.key_file import create_key_file
-
     create_key_file(file)
     show(
         {"key_file": file}, f"Created {file}. Keep a copy in a safe place: without it, the backups cannot be restored."

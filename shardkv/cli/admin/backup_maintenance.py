@@ -3,7 +3,7 @@
 import shlex
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -28,10 +28,20 @@ from shardkv.cli.options import (
 )
 from shardkv.cli.terminal import escaped
 from shardkv.units import counted, table
-
-if TYPE_CHECKING:
-    from shardkv.backup import Backup, Period, Verified
-    from shardkv.backup.location.repository import Location
+lazy from shardkv.admin import Admin
+lazy from shardkv.backup import (
+    Backup,
+    Period,
+    Verified,
+    list_backups,
+    list_periods,
+    prune_backups,
+    unlock_backups,
+    verify_backups,
+)
+lazy from shardkv.backup.location.repository import Location
+lazy from shardkv.backup.repair import repaired
+lazy from shardkv.backup.times import format_time
 
 PROBLEMS_SHOWN = 20
 NAMES_SHOWN = 3
@@ -50,8 +60,6 @@ def list_command(location: str, key_file: str | None) -> int:
     Example:
       shardkv backup list /mnt/backups
     """
-    from shardkv.backup import list_backups, list_periods
-
     keyed = keyed_location(location, key_file)
     with running(when_slow="Reading the manifests ...") as progress:
         backups = list_backups(keyed, on_progress=progress)
@@ -98,8 +106,6 @@ def verify(location: str, quiet: bool, **options: Any) -> int:
       shardkv backup verify /mnt/backups
       shardkv backup verify /mnt/backups --share daily/28
     """
-    from shardkv.backup import verify_backups
-
     selected, repairs = (options.pop("router"), options.pop("data_dir")), options.pop("repair")
     if any(selected) and not repairs:
         raise click.UsageError("Only --repair needs a cluster. Add that, or leave out --router and --data-dir.")
@@ -149,9 +155,6 @@ def _repaired(
     progress: BackupProgress,
 ) -> Verified:
     """`selected`: --router and --data-dir."""
-    from shardkv.admin import Admin
-    from shardkv.backup.repair import repaired
-
     with Admin(router_address(click.get_current_context(), *selected)) as admin:
         last, is_unmarked = admin.status().last_backup, bool(progress.warnings)  # it warns if it cannot mark damage
         create = partial(admin.create_backup, location, full=is_unmarked, on_progress=progress)
@@ -193,8 +196,6 @@ def prune(location: str, wait_s: float, quiet: bool, yes: bool, **options: Any) 
     Example:
       shardkv backup prune /mnt/backups --keep 7
     """
-    from shardkv.backup import prune_backups
-
     keyed = keyed_location(location, options.pop("key_file"))
     chosen = {name: options[name] for name in ("keep", "ids", "force")}
     if options["ids"] and not options["dry_run"] and not prune_backups(keyed, dry_run=True, **chosen).kept:
@@ -231,7 +232,6 @@ def unlock(location: str, yes: bool) -> None:
     Example:
       shardkv backup unlock s3://backups/shardkv
     """
-    from shardkv.backup import unlock_backups
 
     def on_holder(holder: str, may_run: bool) -> None:
         effect = "If that still runs, this ends it." if may_run else "That has ended."
@@ -252,8 +252,6 @@ def _listing(backups: list[Backup], location: str) -> str:
 
 
 def _periods(periods: list[Period]) -> str:
-    from shardkv.backup.times import format_time
-
     rows = [
         (
             *map(format_time, (each.from_ms, each.to_ms)),

@@ -3,7 +3,6 @@
 import re
 from collections.abc import Callable
 from datetime import date
-from typing import TYPE_CHECKING
 
 import click
 
@@ -12,10 +11,12 @@ from shardkv.cli.options import (
     SECONDS,
 )
 from shardkv.errors import ClusterMismatch
-
-if TYPE_CHECKING:
-    from shardkv.admin import Admin
-    from shardkv.backup.location.repository import Location
+lazy from shardkv.admin import Admin
+lazy from shardkv.backup.following.series_writer import cluster_id_of
+lazy from shardkv.backup.location.identity import check_location_id
+lazy from shardkv.backup.location.key_file import with_key
+lazy from shardkv.backup.location.repository import Location, open_storage
+lazy from shardkv.backup.transfer import ignore
 
 
 def parse_share(text: str) -> tuple[int, int]:
@@ -63,11 +64,6 @@ def identity_options[T](command: Callable[..., T]) -> Callable[..., T]:
 
 def check_identity(admin: Admin, location: str, cluster_id: str | None, location_id: str | None) -> None:
     """The `Admin` keeps to the cluster that it has reached first."""
-    from shardkv.backup.following.series_writer import cluster_id_of
-    from shardkv.backup.location.identity import check_location_id
-    from shardkv.backup.location.repository import open_storage
-    from shardkv.backup.transfer import ignore
-
     if cluster_id is not None and (found := cluster_id_of(admin._for_backup(0, None).topology())) != cluster_id:
         raise ClusterMismatch(
             f"The cluster at {selected_address()} is {found}, not {cluster_id}. Nothing was written.",
@@ -79,6 +75,4 @@ def check_identity(admin: Admin, location: str, cluster_id: str | None, location
 
 def keyed_location(location: str, key_file: str | None) -> Location:
     """Read the key once for several calls: its file may be a pipe."""
-    from shardkv.backup.location.key_file import with_key
-
     return with_key(location, key_file)

@@ -3,7 +3,6 @@
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
-from typing import TYPE_CHECKING
 
 import click
 
@@ -16,9 +15,8 @@ from shardkv.cli.progress import FIRST_LINE_S, LINE_INTERVAL_S, ByteProgress, ca
 from shardkv.cli.terminal import escaped
 from shardkv.errors import StoreLocked
 from shardkv.units import counted, time_text
-
-if TYPE_CHECKING:
-    from shardkv.backup import Progress
+lazy from shardkv.backup import Progress
+lazy from shardkv.backup.times import format_time
 
 LOCK_PAUSE_MIN_S, LOCK_PAUSE_MAX_S = 0.2, 30.0
 
@@ -52,8 +50,6 @@ class BackupProgress(ByteProgress):
 
     def _show_following(self, progress: Progress) -> None:
         """Print a moment only if it is the first, or follows a problem, and a problem only now and then."""
-        from shardkv.backup.times import format_time
-
         if progress.problem:
             if not self._is_behind or time.monotonic() >= self._problem_at:
                 self._problem_at = time.monotonic() + LINE_INTERVAL_S
@@ -114,8 +110,6 @@ def running(*, quiet: bool = False, when_slow: str = "") -> Iterator[BackupProgr
 
 def when_unlocked[T](call: Callable[[], T], wait_s: float, progress: BackupProgress) -> T:
     """Repeat a call for up to `wait_s`, while another command holds the lock of its location."""
-    from shardkv.backup import Progress
-
     if not wait_s >= 0:
         raise click.BadParameter("It must be zero or more.", param_hint="--wait")
     end, failures = time.monotonic() + wait_s, 0

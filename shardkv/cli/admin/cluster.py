@@ -12,7 +12,9 @@ from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
 from time import sleep as pause
-from typing import TYPE_CHECKING, Any, BinaryIO
+from typing import Any, BinaryIO
+lazy import json
+lazy import shutil
 
 import click
 
@@ -34,13 +36,31 @@ from shardkv.cli.options import (
     yes_option,
 )
 from shardkv.cli.progress import cancel_slow_message, message_when_slow
+from shardkv.errors import InvalidArgument, LaunchError, ShardKVError
 from shardkv.platform.this_machine import is_host, start_hint
 from shardkv.server.server_command import config_option, durability_option, insecure_option, lua_option
-
-if TYPE_CHECKING:
-    from shardkv.launcher.state import ClusterPaths
-    from shardkv.launcher.up import Started
-    from shardkv.server.config import Config
+lazy from shardkv.admin import Admin
+lazy from shardkv.admin.switches import set_switch
+lazy from shardkv.cli.admin.cluster_status import cluster_text, seen_by_meta, seen_by_router, serves
+lazy from shardkv.cli.admin.local_cluster import check_cluster_id, check_default_directory, is_default_cluster
+lazy from shardkv.launcher.detached import run_detached, stay_detached
+lazy from shardkv.launcher.in_place import TRIAL_VARIABLE, is_replacing
+lazy from shardkv.launcher.last_start import next_start
+lazy from shardkv.launcher.lost_data import check_existing
+lazy from shardkv.launcher.other_accounts import shut_out_of
+lazy from shardkv.launcher.replacement import replace_launcher
+lazy from shardkv.launcher.running_cluster import (
+    Restarted,
+    cluster_status,
+    launcher_pid,
+    restart_one,
+    restart_rolling,
+    stop_cluster,
+)
+lazy from shardkv.launcher.state import ClusterPaths, is_adopted
+lazy from shardkv.launcher.up import Started, run_cluster, summary, try_start
+lazy from shardkv.platform.data_directory import PRIVATE_UMASK
+lazy from shardkv.server.config import Config, load_config
 
 REFRESH_INTERVAL_S = 2.0
 LOG_INTERVAL_S = 0.2
@@ -185,12 +205,6 @@ def up(
     If the processes still run, and only their launcher is gone, the command adopts them with the options that they
     have. It restarts them only if you pass a different option or file.
     """
-    from shardkv.launcher.in_place import TRIAL_VARIABLE, is_replacing
-    from shardkv.launcher.last_start import next_start
-    from shardkv.launcher.lost_data import check_existing
-    from shardkv.launcher.state import ClusterPaths, is_adopted
-    from shardkv.platform.data_directory import PRIVATE_UMASK
-
     if wants_json() and not detach:
         raise click.UsageError(
             "--json needs --detach, because a cluster in the foreground prints messages while it runs."
@@ -209,8 +223,6 @@ def up(
     if existing:
         check_existing(ClusterPaths(config.cluster.data_dir))
     if TRIAL_VARIABLE in os.environ:
-        from shardkv.launcher.up import try_start
-
         try_start(config, config_file)
         return 0
     if remembered:
@@ -219,8 +231,6 @@ def up(
         _warn(warning)
     switches = {"read_leases": read_leases, "gather_primaries": gather_primaries}
     if detach:
-        from shardkv.launcher.detached import run_detached, stay_detached
-
         if is_replacing():
             stay_detached(config, config_file=config_file)
         with message_when_slow(f"Starting the cluster in {Path(config.cluster.data_dir).resolve()} ..."):
@@ -228,12 +238,9 @@ def up(
             for name, is_on in switches.items():
                 serving &= _set_switch(config, name, is_on=is_on)
         if wants_json():
-            from shardkv.launcher.running_cluster import cluster_status
-
             text = as_json(cluster_status(ClusterPaths(config.cluster.data_dir)))
         click.echo(text)
         return 0 if serving else UNAVAILABLE
-    from shardkv.launcher.up import run_cluster, summary
 
     def show_summary(started: Started) -> None:
         for name, is_on in switches.items():
@@ -253,11 +260,6 @@ def _set_switch(config: Config, name: str, *, is_on: bool | None) -> bool:
     """Apply the option, if given, to the cluster that has just started. Returns False after reporting a failure."""
     if is_on is None:
         return True
-    from shardkv.admin import Admin
-    from shardkv.admin.switches import set_switch
-    from shardkv.errors import ShardKVError
-    from shardkv.launcher.running_cluster import cluster_status
-    from shardkv.launcher.state import ClusterPaths
 
     def warn(text: str) -> None:
         with suppress(OSError):  # as in `_print`
@@ -349,11 +351,6 @@ def status(
 
     If no metadata process answers, the cluster counts as degraded, because the shards cannot be checked.
     """
-    import json
-    import shutil
-
-    from shardkv.cli.admin.cluster_status import cluster_text, serves
-
     while True:
         with message_when_slow("Waiting for the cluster's processes ..."):
             report = _status(ctx, data_dir, config_file, router)
@@ -375,18 +372,12 @@ def status(
 
 def _status(ctx: click.Context, data_dir: str | None, config_file: str | None, router: str | None) -> dict[str, Any]:
     """Return the status of the selected cluster; with its processes if it runs in the data directory."""
-    from shardkv.cli.admin.cluster_status import seen_by_meta, seen_by_router, serves
-    from shardkv.cli.admin.local_cluster import is_default_cluster
-
     if router and data_dir:
         raise click.UsageError("--router and --data-dir both select a cluster; pass only one of them.")
     if router or (data_dir is None and config_file is None):
         address, _ = selected_cluster(ctx, router, None)
         if router is not None or not is_default_cluster(without_password(address)):
             return {"cluster": seen_by_router(_watched_routers(ctx, router, None))}
-    from shardkv.launcher.running_cluster import cluster_status
-    from shardkv.launcher.state import is_adopted
-
     layout = _layout(data_dir, config_file)[1]
     if is_adopted(layout.cluster_file):
         return {"cluster": seen_by_router(_watched_routers(ctx, None, str(layout.directory)))}
@@ -465,10 +456,6 @@ def restart(
             "Pass --rolling to restart one process at a time, or the name of one process. To restart all at once, "
             "run `shardkv cluster down`, then `up`."
         )
-    from shardkv.launcher.other_accounts import shut_out_of
-    from shardkv.launcher.replacement import replace_launcher
-    from shardkv.launcher.running_cluster import Restarted, restart_one, restart_rolling
-
     (config, layout), rows = _layout(data_dir, config_file), []
     grace_s = config.launcher.stop_grace_ms / 1000
     has_port = name is None or name == "web" or name.startswith("router-")
@@ -502,8 +489,6 @@ def down(data_dir: str | None, config_file: str | None) -> None:
     Example:
       shardkv cluster down
     """
-    from shardkv.launcher.running_cluster import launcher_pid, stop_cluster
-
     config, layout = _layout(data_dir, config_file)
     launched = launcher_pid(layout) is not None
     with message_when_slow(f"Stopping the cluster in {layout.directory} ..."):
@@ -560,8 +545,6 @@ def logs(
 
 def _log_files(layout: ClusterPaths, name: str | None) -> list[Path]:
     """Return the log files of all processes, or of one. Raises LaunchError if there are none, or InvalidArgument."""
-    from shardkv.errors import InvalidArgument, LaunchError
-
     paths = {path.stem: path for path in sorted(layout.logs.glob("*.log"))}
     if not paths:
         raise LaunchError(f"No logs in {layout.logs}.", hint="Pass the cluster's --data-dir.")
@@ -573,10 +556,6 @@ def _log_files(layout: ClusterPaths, name: str | None) -> list[Path]:
 
 
 def _layout(data_dir: str | None, config_file: str | None) -> tuple[Config, ClusterPaths]:
-    from shardkv.cli.admin.local_cluster import check_cluster_id, check_default_directory
-    from shardkv.launcher.state import ClusterPaths
-    from shardkv.server.config import load_config
-
     if data_dir is None and config_file is None:
         check_default_directory()
     config = load_config(config_file, {"cluster.data_dir": data_dir})

@@ -1,7 +1,6 @@
 """`shardkv cluster history` and `free-history`."""
 
 import time
-from typing import TYPE_CHECKING
 
 import click
 
@@ -17,9 +16,8 @@ from shardkv.cli.admin_options import (
 from shardkv.cli.options import confirm, json_option, keyspace_option, keyspaces, show, yes_option
 from shardkv.cli.progress import cancel_slow_message
 from shardkv.units import counted, table
-
-if TYPE_CHECKING:
-    from shardkv.admin import Admin, RecordedRange
+lazy from shardkv.admin import Admin, RecordedRange
+lazy from shardkv.backup.following.history import chosen
 
 _keyspace = click.option(
     "--keyspace", metavar="NAME", shell_complete=keyspaces, help="Only this keyspace.  [default: all]"
@@ -60,8 +58,6 @@ def free_history(admin: Admin, ids: tuple[str, ...], keyspace: str | None, *, fr
     Example:
       shardkv cluster free-history --all --keyspace sessions
     """
-    from shardkv.backup.following.history import chosen
-
     if frees_all == bool(ids):
         raise click.UsageError("Pass either --all, or ids from `shardkv cluster history`.")
     ranges = chosen(admin.history(selected_routers().named_keyspace), ids or None)

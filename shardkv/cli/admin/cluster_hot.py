@@ -1,6 +1,6 @@
 """`shardkv cluster hot`."""
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -10,9 +10,7 @@ from shardkv.cli.options import SECONDS, as_fields, json_option, keyspace_option
 from shardkv.cli.progress import ProgressBar, cancel_slow_message
 from shardkv.cli.terminal import echo
 from shardkv.units import shortened, size_text, table
-
-if TYPE_CHECKING:
-    from shardkv.admin import Admin, HotKey, HotKeys, KeyConflicts
+lazy from shardkv.admin import Admin, HotKey, HotKeys, KeyConflicts
 
 KEY_CHARACTERS_MAX = 1000
 LISTS = ("keys_by_calls", "keys_by_bytes", "prefixes_by_calls", "prefixes_by_bytes")

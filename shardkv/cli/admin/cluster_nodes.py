@@ -4,7 +4,8 @@ import itertools
 import os
 import shlex
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy import json
 
 import click
 
@@ -26,10 +27,15 @@ from shardkv.cli.main import UNAVAILABLE
 from shardkv.cli.options import confirm, json_option, show, wants_json, yes_option
 from shardkv.cli.options import nodes as node_names
 from shardkv.cli.progress import ProgressBar, cancel_slow_message
+from shardkv.errors import DeadlineExceeded, LaunchError
 from shardkv.units import counted, parse_size, table
-
-if TYPE_CHECKING:
-    from shardkv.admin import Admin, Compaction, Node
+lazy from shardkv.admin import Admin, Compaction, Node
+lazy from shardkv.admin.read_leases import lease_warnings
+lazy from shardkv.control.jobs.job_steps import first_stage
+lazy from shardkv.platform.data_directory import SECRET_VARIABLE
+lazy from shardkv.topology.machines import LOCAL, host_in
+lazy from shardkv.topology.remedies import Step, refusal
+lazy from shardkv.transport.address import is_loopback, parse_address
 
 START_TIMEOUT_S = 60.0
 """How long to wait for a node that the local launcher starts."""
@@ -97,9 +103,6 @@ def add_node(
 
 def _check_kind_of_cluster(admin: Admin, *, waits_for_launcher: bool) -> None:
     """Send the operator of a cluster of `host up` to that command. One who starts nodes by hand may continue."""
-    from shardkv.errors import LaunchError
-    from shardkv.topology.remedies import Step, refusal
-
     if not admin.status().by_host_up:
         return
     problem = "This cluster belongs to `host up`, and has no launcher that would start the node."
@@ -111,8 +114,6 @@ def _check_kind_of_cluster(admin: Admin, *, waits_for_launcher: bool) -> None:
 
 def _wait_joined(admin: Admin, name: str, timeout_s: float) -> Node:
     """Wait until the node serves. Raises LaunchError after `timeout_s`."""
-    from shardkv.errors import DeadlineExceeded, LaunchError
-
     try:
         node = admin.wait_joined(name, timeout=timeout_s)
     except DeadlineExceeded as error:
@@ -129,9 +130,6 @@ def _wait_joined(admin: Admin, name: str, timeout_s: float) -> Node:
 
 def _start_instructions(admin: Admin, names: list[str], host: str) -> str:
     """Return the commands that start the nodes on another host."""
-    from shardkv.platform.data_directory import SECRET_VARIABLE
-    from shardkv.transport.address import is_loopback, parse_address
-
     status = admin.status()
     meta = status.meta
     addresses = ",".join(meta) or f"META-HOST:{META_PORT}"
@@ -155,8 +153,6 @@ def _start_instructions(admin: Admin, names: list[str], host: str) -> str:
 
 def _machine_at(host: str, nodes: list[Node]) -> str:
     """Return the name for a machine. The nodes that it has already may use another one, such as its host name."""
-    from shardkv.topology.machines import LOCAL, host_in
-
     local = {LOCAL, "127.0.0.1", "::1"}
     addresses = local if host in local else {host}
     beside = (node for node in nodes if node.wish != "removed" and host_in(node.address) in addresses)
@@ -165,8 +161,6 @@ def _machine_at(host: str, nodes: list[Node]) -> str:
 
 def _free_ports(admin: Admin, host: str) -> Iterator[int]:
     """Iterate over ports from NODE_PORT on that no node on the host uses."""
-    from shardkv.transport.address import parse_address
-
     known = [(node.host, *parse_address(node.address)) for node in admin.nodes() if node.address]
     taken = {port for name, at, port in known if host in (name, at)}
     return (port for port in itertools.count(NODE_PORT) if port not in taken)
@@ -290,8 +284,6 @@ def rebalance(admin: Admin, *, dry_run: bool, max_moves: int | None, rate_bytes_
       shardkv cluster rebalance --dry-run
       shardkv cluster rebalance --max-moves 4 --rate 50
     """
-    from shardkv.control.jobs.job_steps import first_stage
-
     plan = admin.rebalance(dry_run=True, moves_max=max_moves, rate_bytes_s=rate_bytes_s)
     show_plan(plan)
     if dry_run or not (plan.moves or _has_pins(admin)):
@@ -323,10 +315,6 @@ def settings(admin: Admin, changes: tuple[str, ...]) -> None:
       shardkv cluster settings auto_split=false rate_bytes_s=50M
       shardkv cluster settings read_leases=true
     """
-    import json
-
-    from shardkv.admin.read_leases import lease_warnings
-
     changed: dict[str, Any] = {}
     for change in changes:
         name, _, value = change.partition("=")

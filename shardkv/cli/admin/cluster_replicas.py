@@ -1,7 +1,5 @@
 """`shardkv cluster set-replicas`."""
 
-from typing import TYPE_CHECKING
-
 import click
 
 from shardkv.cli.admin.replica_commands import confirm_clocks, undo_replicas
@@ -19,9 +17,7 @@ from shardkv.cli.admin_options import (
 from shardkv.cli.options import confirm, json_option, show, wants_json, yes_option
 from shardkv.cli.progress import cancel_slow_message
 from shardkv.units import counted, table
-
-if TYPE_CHECKING:
-    from shardkv.admin import Admin
+lazy from shardkv.admin import Admin
 
 
 @click.command("set-replicas", short_help="Change the number of replicas of all keyspaces, including later ones.")

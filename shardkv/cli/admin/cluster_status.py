@@ -9,9 +9,16 @@ from shardkv.cli.admin.backup_status import backup_lines
 from shardkv.cli.admin.keyspace_sizes import size_tables
 from shardkv.cli.admin_options import plain, size_text, time_text
 from shardkv.cli.screen import fitted, rows_on
+from shardkv.errors import DeadlineExceeded, OutcomeUnknown, RouterUnavailable, ShardKVError, UnavailableError
 from shardkv.metrics import duration_text
 from shardkv.platform.this_machine import for_sudo, is_host
 from shardkv.units import counted, table
+lazy from shardkv import Client
+lazy from shardkv.admin import Admin, Node, Status, Step
+lazy from shardkv.cli.options import with_secret
+lazy from shardkv.control.status.advice import WITHOUT_METADATA
+lazy from shardkv.control.status.machine_status import one_copy_text
+lazy from shardkv.topology.remedies import advice
 
 SERVING = "serving"
 TIMEOUT_S = 6.0
@@ -39,9 +46,6 @@ VERDICTS = {
 
 def seen_by_meta(address: str) -> dict[str, Any] | None:
     """Return `Admin.status` as plain data, or None if no metadata process answers."""
-    from shardkv.admin import Admin
-    from shardkv.errors import ShardKVError
-
     with Admin(address, timeout=TIMEOUT_S) as admin:
         try:
             status: dict[str, Any] = plain(admin.status())
@@ -56,11 +60,6 @@ def seen_by_router(address: str) -> dict[str, Any]:
     If no metadata process answers, the result is what the router itself knows. `address` may also be that of a metadata
     process. Raises ShardKVError if nothing answers there.
     """
-    from shardkv import Client
-    from shardkv.admin import Admin
-    from shardkv.cli.options import with_secret
-    from shardkv.errors import DeadlineExceeded, OutcomeUnknown, RouterUnavailable, ShardKVError, UnavailableError
-
     with Admin(address, timeout=TIMEOUT_S) as admin:
         try:
             status: dict[str, Any] = plain(admin.status())
@@ -85,10 +84,6 @@ def seen_by_router(address: str) -> dict[str, Any]:
 
 def _by_router_alone(router_status: dict[str, Any], problem: str) -> dict[str, Any]:
     """Convert a router's own status to the format of `Admin.status`."""
-    from shardkv.admin import Node, Status, Step
-    from shardkv.control.status.advice import WITHOUT_METADATA
-    from shardkv.topology.remedies import advice
-
     owners = [shard["node"] for keyspace in router_status["keyspaces"].values() for shard in keyspace["shards"]]
     # The router does not know their desired state.
     nodes = [Node(each, "serving", "-", shards=owners.count(each)) for each in router_status["nodes"]]  # type: ignore[arg-type]
@@ -117,8 +112,6 @@ def _by_router_alone(router_status: dict[str, Any], problem: str) -> dict[str, A
 
 def _with_unreached(status: dict[str, Any], router_status: dict[str, Any]) -> dict[str, Any]:
     """Mark nodes that a router cannot reach, although others may reach them."""
-    from shardkv.topology.remedies import Step, advice
-
     name = router_status["router"]["name"]
     for node in status["nodes"]:
         seen = router_status["nodes"].get(node["name"], {"up": True})
@@ -411,8 +404,6 @@ def _machines(cluster: dict[str, Any]) -> list[str]:
 
 def machine_verdict(survival: dict[str, Any]) -> str:
     """Format `Status.machine_survival` as a sentence, with its reasons."""
-    from shardkv.control.status.machine_status import one_copy_text
-
     headline = VERDICTS[survival["loss"]].format("machine")
     if survival["safe"] and survival["one_copy"]:
         headline = "Only keyspaces with replicas survive the loss of any one machine:"

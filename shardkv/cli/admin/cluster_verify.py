@@ -1,16 +1,12 @@
 """`shardkv cluster verify`."""
 
-from typing import TYPE_CHECKING
-
 import click
 
 from shardkv.cli.admin_options import plain, with_admin
 from shardkv.cli.options import json_option, keyspace_option, keyspaces, quiet_option, show
 from shardkv.cli.progress import ByteProgress
 from shardkv.units import counted
-
-if TYPE_CHECKING:
-    from shardkv.admin import Admin
+lazy from shardkv.admin import Admin
 
 DIFFERENT, INCOMPLETE = 1, 3
 

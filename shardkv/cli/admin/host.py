@@ -5,7 +5,7 @@ import shlex
 import sys
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 import click
 
@@ -16,19 +16,24 @@ from shardkv.cli.admin_options import plain
 from shardkv.cli.main import USAGE
 from shardkv.cli.options import SecondsType, as_json, confirm, json_option, show, wants_json, yes_option
 from shardkv.cli.terminal import echo
-from shardkv.host.findings import SKIPPABLE_CHECKS
-from shardkv.host.layout import NODES_MAX, ROUTERS_MAX
+from shardkv.host.findings import SKIPPABLE_CHECKS, HostFinding
+from shardkv.host.layout import ADMIN_FILE, ETC, NODES_MAX, ROUTERS_MAX, is_host_name, parse_host, read_host
 from shardkv.limits import SHARDS_MAX
 from shardkv.names import check_zone
 from shardkv.platform.paths import expand_home
 from shardkv.platform.this_machine import for_sudo
 from shardkv.server.server_command import combined
-
-if TYPE_CHECKING:
-    from shardkv.host.findings import HostFinding
-    from shardkv.host.machine import Machine
-    from shardkv.host.request import HostUpRequest
-    from shardkv.host.up import Result
+lazy from shardkv.host import adoption, credentials, other_accounts, single_machine, upkeep
+lazy from shardkv.host import uninstall as uninstalling
+lazy from shardkv.host.capacity import Capacity
+lazy from shardkv.host.disks import mount_point, parse_directory
+lazy from shardkv.host.join_file import parse_peers
+lazy from shardkv.host.machine import Machine, system_errors
+lazy from shardkv.host.optional.checks import service_findings
+lazy from shardkv.host.request import HostUpRequest
+lazy from shardkv.host.single_machine import served_directories
+lazy from shardkv.host.up import Result, host_check, host_up
+lazy from shardkv.platform.extras import require_extras
 
 JOIN_FILE = "cluster.join"
 _OWN_ADDRESS = "<own>"
@@ -169,8 +174,6 @@ def up(**options: Any) -> int:
     that was off while all peers changed needs `host up ADDRESS --join` with that file.
     """
     _require_cryptography()
-    from shardkv.host.up import host_up
-
     request = _request(**options)
     echo(f"{'Dry run for' if request.dry_run else 'Setting up'} {request.address} ...", err=True)
     result = host_up(request, _report_progress)
@@ -214,18 +217,11 @@ def check(address: str | None, **options: Any) -> int:
     `host up`, `restart` and `upgrade` stop for what would make them fail or do harm, and warn of the rest.
     `--skip-check NAME` overrides any check but the last two; `--force` overrides none.
     """
-    from shardkv.host.layout import read_host
-    from shardkv.host.machine import system_errors
-    from shardkv.host.optional.checks import service_findings
-    from shardkv.host.single_machine import served_directories
-
     with system_errors():
         own = read_host()
         if address is None and not any(options.values()) and served_directories():
             return _show_findings("", [*service_findings(None)])
     _require_cryptography()
-    from shardkv.host.up import host_check
-
     if address is None:
         if own is None:
             raise click.UsageError("This machine is not set up. Pass its ADDRESS, with --peers or --join.")
@@ -255,8 +251,6 @@ def _show_findings(address: str, findings: list[HostFinding]) -> int:
 
 
 def _require_cryptography() -> None:
-    from shardkv.platform.extras import require_extras
-
     if find_spec("cryptography") is None:  # without it, the checks that name all other problems cannot run
         require_extras(["tls", "etcd"])
 
@@ -278,12 +272,6 @@ def _request(
     timeout: float,
     skipped: tuple[str, ...],
 ) -> HostUpRequest:
-    from shardkv.host.capacity import Capacity
-    from shardkv.host.disks import mount_point, parse_directory
-    from shardkv.host.join_file import parse_peers
-    from shardkv.host.layout import parse_host
-    from shardkv.host.request import HostUpRequest
-
     request = HostUpRequest(
         address=parse_host(address),
         peers=[] if peers is None else parse_peers(peers.split(",")),
@@ -318,8 +306,6 @@ def _report_progress(line: str) -> None:
 
 
 def _summary(request: HostUpRequest, result: Result) -> list[str]:
-    from shardkv.host.layout import ADMIN_FILE, ETC
-
     if result.problems:
         return ["Nothing was changed. Correct this first:", *(f"- {problem}" for problem in result.problems)]
     if request.dry_run:
@@ -355,8 +341,6 @@ def _summary(request: HostUpRequest, result: Result) -> list[str]:
 
 
 def _machine(*, dry_run: bool = False) -> Machine:
-    from shardkv.host.machine import Machine
-
     return Machine(_report_progress, dry_run=dry_run)
 
 
@@ -394,9 +378,6 @@ def restart(force: bool, yes: bool, timeout: float, skipped: tuple[str, ...]) ->
     stops its nodes before its etcd. Nodes do not wait if all stop at once, or if the metadata has already been down for
     that long.
     """
-    from shardkv.host import other_accounts, single_machine, upkeep
-    from shardkv.host.machine import system_errors
-
     with system_errors():
         machine = _machine()
         if directories := _single_machine(overrides=force or bool(skipped)):
@@ -421,8 +402,6 @@ def _confirm_restart(question: str, *, yes: bool) -> None:
 
 def _single_machine(*, overrides: bool) -> list[str]:
     """Return the clusters of `cluster up` that a restart concerns, after checking them. Raises ShardKVError."""
-    from shardkv.host import single_machine
-
     if directories := single_machine.served_directories():
         if overrides:
             raise click.UsageError("--force and --skip-check apply only to a machine of `host up`.")
@@ -446,9 +425,6 @@ def upgrade(source: str, force: bool, yes: bool, timeout: float, skipped: tuple[
     Example:
       shardkv host upgrade './shardkv[etcd,tls]'
     """
-    from shardkv.host import upkeep
-    from shardkv.host.machine import system_errors
-
     # The new release writes its own units.
     command = [sys.executable, "-P", "-m", "shardkv", "host", "restart", f"--timeout={timeout}"]
     command += [flag for flag, is_set in (("--force", force), ("--yes", yes), ("--json", wants_json())) if is_set]
@@ -479,10 +455,6 @@ def remove(address: str | None, dry_run: bool) -> None:
       shardkv host remove
       shardkv host remove 10.0.0.4
     """
-    from shardkv.host import upkeep
-    from shardkv.host.layout import parse_host
-    from shardkv.host.machine import system_errors
-
     with system_errors():
         machine, own = _machine(dry_run=dry_run), upkeep.own_record()
         address = own.address if address is None else parse_host(address)
@@ -510,9 +482,6 @@ def uninstall(delete_last_copy: bool, dry_run: bool) -> None:
     Example:
       shardkv host uninstall --dry-run
     """
-    from shardkv.host import uninstall as uninstalling
-    from shardkv.host.machine import system_errors
-
     with system_errors():
         result = uninstalling.uninstall(_machine(dry_run=dry_run), delete_last_copy=delete_last_copy)
     lines = [f"{result.address} is uninstalled.", *(f"Kept {path}" for path in result.kept), *result.next_steps]
@@ -539,9 +508,6 @@ def close_old_access(dry_run: bool) -> None:
       shardkv host close-old-access --dry-run
       shardkv host close-old-access
     """
-    from shardkv.host import adoption, upkeep
-    from shardkv.host.machine import system_errors
-
     with system_errors():
         machine, own = _machine(dry_run=dry_run), upkeep.own_record(may_be_closing=True)
         uses = adoption.report_old_access(machine, own).uses
@@ -564,9 +530,6 @@ def kubernetes_secret(release: str, namespace: str, names: tuple[str, ...]) -> N
     Example:
       shardkv host kubernetes-secret kv | kubectl create -f -
     """
-    from shardkv.host import credentials
-    from shardkv.host.layout import is_host_name, parse_host
-
     for name in (release, namespace):
         if not is_host_name(name) or "." in name:
             raise click.UsageError(f"{name!r} is not a valid name. Use lower-case letters, digits and hyphens.")

@@ -9,6 +9,10 @@ from shardkv.cli.options import SecondsType, json_option, show
 from shardkv.cli.terminal import echo
 from shardkv.platform.this_machine import for_sudo
 from shardkv.units import counted
+lazy from shardkv.host.layout import parse_host
+lazy from shardkv.host.machine import Machine, installation_lock, system_errors
+lazy from shardkv.host.rebuild import MetadataRebuild
+lazy from shardkv.host.upkeep import own_record
 
 
 @click.command("rebuild-metadata", short_help="Rebuild the metadata after most members of etcd have lost it.")
@@ -31,11 +35,6 @@ def rebuild_metadata(lost: tuple[str, ...], timeout: float) -> int:
       shardkv host rebuild-metadata
       shardkv host rebuild-metadata --lost 10.0.0.3
     """
-    from shardkv.host.layout import parse_host
-    from shardkv.host.machine import Machine, installation_lock, system_errors
-    from shardkv.host.rebuild import MetadataRebuild
-    from shardkv.host.upkeep import own_record
-
     with system_errors(), installation_lock(shared=False):
         machine = Machine(partial(echo, err=True), dry_run=False)
         host = own_record(may_be_rebuilding=True)

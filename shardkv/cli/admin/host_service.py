@@ -1,27 +1,30 @@
 """`shardkv host service`."""
 
 import shlex
-from typing import IO, TYPE_CHECKING, Any
+from typing import IO, Any
 
 import click
 
 from shardkv.cli.options import SECONDS, json_option, show
 from shardkv.cli.terminal import echo
-from shardkv.host.optional.record import SETTINGS
+from shardkv.host.optional.record import SETTINGS, ServiceRecord, read_service, read_services
 from shardkv.platform.this_machine import for_sudo
 from shardkv.units import counted, table
-
-if TYPE_CHECKING:
-    from shardkv.host.machine import Machine
-    from shardkv.host.optional.record import ServiceRecord
-    from shardkv.host.optional.request import ServiceRequest
+lazy from shardkv.cli.admin.backup_options import parse_share
+lazy from shardkv.host.layout import read_host, url_of
+lazy from shardkv.host.machine import Machine, installation_lock, system_errors
+lazy from shardkv.host.old_cluster import launcher_unit
+lazy from shardkv.host.optional import changes, units
+lazy from shardkv.host.optional.changes import set_up
+lazy from shardkv.host.optional.checks import state_of
+lazy from shardkv.host.optional.request import ServiceRequest
+lazy from shardkv.host.optional.variables import parse_variables
+lazy from shardkv.launcher.state import ClusterPaths
 
 ENV_FILE_CHARS_MAX = 1 << 20
 
 
 def _verify(ctx: click.Context, option: click.Parameter, text: str | None) -> str | None:
-    from shardkv.cli.admin.backup_options import parse_share
-
     if text is None or text in ("all", "quick"):
         return text
     if not text.startswith("daily/"):
@@ -92,10 +95,6 @@ def service(
     is. For a new LOCATION, both default to those of another service with that location, then to those that the service
     has, and then to your own environment.
     """
-    from shardkv.host.machine import Machine, installation_lock, system_errors
-    from shardkv.host.optional.request import ServiceRequest
-    from shardkv.host.optional.variables import parse_variables
-
     settings = {key: value for key, value in options.items() if value is not None}
     _check_options(name, remove=remove)
     machine = Machine(lambda line: echo(for_sudo(line, of_host_command=True), err=True), dry_run=dry_run)
@@ -136,8 +135,6 @@ def _described(service: ServiceRecord) -> dict[str, Any]:
 
 def _work_of(service: ServiceRecord) -> str:
     """Describe what a service does, as the predicate of a sentence."""
-    from shardkv.host.layout import read_host, url_of
-
     if service.name == "monitoring":
         host = None if service.data_dir else read_host()
         return f"serves {url_of(host.address, service.port) if host else f'http://127.0.0.1:{service.port}'}"
@@ -151,9 +148,6 @@ def _work_of(service: ServiceRecord) -> str:
 
 
 def _list() -> None:
-    from shardkv.host.optional.checks import state_of
-    from shardkv.host.optional.record import read_services
-
     found = [(each, state_of(each)) for each in read_services()]
     rows = [(each.name, state, each.user_name, each.cluster_id[:8] or "-", _work_of(each)) for each, state in found]
     text = (
@@ -165,11 +159,6 @@ def _list() -> None:
 
 
 def _set_up(machine: Machine, request: ServiceRequest) -> None:
-    from shardkv.host.old_cluster import launcher_unit
-    from shardkv.host.optional.changes import set_up
-    from shardkv.host.optional.record import read_service
-    from shardkv.launcher.state import ClusterPaths
-
     before = read_service(request.name)
     after = set_up(machine, request)
     lines = [f"The service {after.name} {_work_of(after)}."]
@@ -198,9 +187,6 @@ def _next_steps(before: ServiceRecord | None, after: ServiceRecord) -> list[str]
 
 
 def _remove(machine: Machine, name: str) -> None:
-    from shardkv.host.optional import changes, units
-    from shardkv.host.optional.record import read_service
-
     changes.check_system()
     before = read_service(name)
     changes.remove(machine, [name])

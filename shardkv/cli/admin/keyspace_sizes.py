@@ -1,17 +1,14 @@
 """The maximum size of a keyspace on the command line: its options, its change, and its table in the status."""
 
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
 from shardkv.cli.admin_options import plain, selected_address
 from shardkv.cli.options import confirm, show, size
 from shardkv.units import size_text, table
-
-if TYPE_CHECKING:
-    from shardkv.admin import Admin, Keyspace
-
+lazy from shardkv.admin import Admin, Keyspace
 
 MAX_SIZE_HELP = "Limit on its keys and values, such as 500M; 0 for none."
 WHEN_FULL_HELP = "Beyond --max-size: refuse writes (the default), or evict keys that were not used recently."

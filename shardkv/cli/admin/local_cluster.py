@@ -7,10 +7,13 @@ import os
 import socket
 
 import click
+lazy import psutil
 
 from shardkv.cli.options import without_password
 from shardkv.client.core.arguments import ANY_HOST, DATA_DIR, LOOPBACK, VARIABLE, address_in, listener_in, to_addresses
 from shardkv.errors import ClusterMismatch, InvalidArgument
+lazy from shardkv.client.core.cluster_folder import ClusterFolder
+lazy from shardkv.client.core.target import ID_VARIABLE
 
 
 def check_default_directory(how: str = "--data-dir") -> None:
@@ -29,9 +32,6 @@ def check_default_directory(how: str = "--data-dir") -> None:
 
 def check_cluster_id(directory: str) -> None:
     """Raise ClusterMismatch if the environment has the id of another cluster than the one in `directory`."""
-    from shardkv.client.core.cluster_folder import ClusterFolder
-    from shardkv.client.core.target import ID_VARIABLE
-
     wanted = os.environ.get(ID_VARIABLE, "").strip().lower()
     if wanted and (ids := ClusterFolder(directory).cluster_ids()) and wanted not in ids:
         raise ClusterMismatch(
@@ -58,6 +58,4 @@ def _resolved(host: str) -> set[str]:
 
 
 def _own_hosts() -> set[str]:
-    import psutil
-
     return {LOOPBACK, *ANY_HOST} | {each.address for found in psutil.net_if_addrs().values() for each in found}

@@ -1,8 +1,9 @@
 """`shardkv meta`: runs a single metadata process, for example with systemd, or rebuilds its store."""
 
 import os
+from importlib import import_module
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -10,10 +11,17 @@ from shardkv.cli.options import json_option, shape_options, wants_json
 from shardkv.cli.progress import message_when_slow
 from shardkv.platform.paths import expand_home
 from shardkv.server.server_command import config_option, run_server, server_options
-
-if TYPE_CHECKING:
-    from shardkv.server.config import Config
-    from shardkv.transport.loop import Main
+lazy from shardkv.cli.admin.local_cluster import check_cluster_id, check_default_directory
+lazy from shardkv.host.layout import belongs_to_host
+lazy from shardkv.metadata.founding import Founding
+lazy from shardkv.metadata.service import MetaSettings, run_meta
+lazy from shardkv.metadata.store import parse_store
+lazy from shardkv.names import check_name
+lazy from shardkv.platform.data_directory import PRIVATE_UMASK
+lazy from shardkv.server.config import Config, load_config
+lazy from shardkv.server.startup import share_open_files
+lazy from shardkv.topology.documents import ClusterDocument
+lazy from shardkv.transport.loop import Main
 
 
 @click.group()
@@ -63,12 +71,6 @@ def rebuild(directory: str, accepted: tuple[str, ...], store: str, config_file: 
       shardkv meta rebuild shardkv-data
       shardkv meta rebuild nodes --store etcd://10.0.0.1:2379,10.0.0.2:2379/shop
     """
-    from importlib import import_module
-
-    from shardkv.cli.admin.local_cluster import check_cluster_id, check_default_directory
-    from shardkv.platform.data_directory import PRIVATE_UMASK
-    from shardkv.server.config import load_config
-
     if click.get_current_context().get_parameter_source("directory") is click.core.ParameterSource.DEFAULT:
         check_default_directory("the argument DIR")
     check_cluster_id(directory)
@@ -111,14 +113,6 @@ def run(store: str | None, data_dir: str | None, **given: Any) -> None:
     """
 
     def create(config: Config, settings: dict[str, Any]) -> Main:
-        from shardkv.host.layout import belongs_to_host
-        from shardkv.metadata.founding import Founding
-        from shardkv.metadata.service import MetaSettings, run_meta
-        from shardkv.metadata.store import parse_store
-        from shardkv.names import check_name
-        from shardkv.server.startup import share_open_files
-        from shardkv.topology.documents import ClusterDocument
-
         cluster = config.cluster
         initial = ClusterDocument(
             cluster_id="",

@@ -3,17 +3,24 @@
 import os
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
+lazy import msgspec
 
 from shardkv.cli.admin_options import plain, with_admin
 from shardkv.cli.options import json_option, router_address, router_options, show
 from shardkv.server.server_command import config_option, insecure_option, secure_option
 from shardkv.units import table
-
-if TYPE_CHECKING:
-    from shardkv.admin import Admin, SlowRequest, SlowRequests
+lazy from shardkv.admin import Admin, SlowRequest, SlowRequests
+lazy from shardkv.client.core.target import to_target
+lazy from shardkv.metrics import SLOW_S, duration_text, spent_text
+lazy from shardkv.platform.data_directory import SECRET_VARIABLE
+lazy from shardkv.platform.extras import require_extras
+lazy from shardkv.platform.secret_file import SecretFile
+lazy from shardkv.server.config import load_config
+lazy from shardkv.server.logs import configure_logging
+lazy from shardkv.transport.loop import run_program
+lazy from shardkv.web.process import WebProcess
 
 
 @click.command(short_help="Serve the status page and Prometheus metrics.")
@@ -64,19 +71,7 @@ def web(
     of its map shows up to 96 shards, preferring those with problems or high load. Each process keeps the history for
     the charts in memory, so a crash loses it unless the page was open or /metrics was scraped.
     """
-    import msgspec
-
-    from shardkv.client.core.target import to_target
-    from shardkv.platform.data_directory import SECRET_VARIABLE
-    from shardkv.platform.extras import require_extras
-    from shardkv.platform.secret_file import SecretFile
-    from shardkv.server.config import load_config
-    from shardkv.server.logs import configure_logging
-    from shardkv.transport.loop import run_program
-
     require_extras(["web"])
-    from shardkv.web.process import WebProcess
-
     config = load_config(
         config_file, {"cluster.web_port": port, "cluster.secret_file": secret_file, "cluster.secure": secure}
     )
@@ -143,8 +138,6 @@ def slow(admin: Admin, limit: int) -> None:
 
 
 def _slow_text(found: SlowRequests) -> str:
-    from shardkv.metrics import SLOW_S, duration_text
-
     notes = [f"Node {name} is slow. {reason}" for name, reason in sorted(found.slow_nodes.items())]
     notes += [f"No report from {name}: {problem}" for name, problem in sorted(found.silent.items())]
     listing = f"No request has taken longer than {duration_text(SLOW_S)}."
@@ -155,8 +148,6 @@ def _slow_text(found: SlowRequests) -> str:
 
 
 def _row(request: SlowRequest) -> tuple[str, ...]:
-    from shardkv.metrics import duration_text, spent_text
-
     return (
         time.strftime("%b %d %H:%M:%S", time.localtime(request.at_ms / 1000)),
         duration_text(request.seconds),

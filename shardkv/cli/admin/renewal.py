@@ -3,7 +3,6 @@
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
@@ -11,19 +10,20 @@ from shardkv.cli.options import json_option, show
 from shardkv.cli.terminal import echo
 from shardkv.platform.paths import expand_home
 from shardkv.platform.this_machine import for_sudo
-
-if TYPE_CHECKING:
-    from shardkv.host.layout import HostRecord
-    from shardkv.host.machine import Machine
+lazy from shardkv.cli.admin.local_cluster import check_cluster_id, check_default_directory
+lazy from shardkv.client.core.arguments import DATA_DIR
+lazy from shardkv.host import renewal
+lazy from shardkv.host.layout import HostRecord
+lazy from shardkv.host.machine import Machine, system_errors
+lazy from shardkv.host.renewal import add_secret, drop_old_secret, new_secret
+lazy from shardkv.host.upkeep import own_record
+lazy from shardkv.launcher import secure
 
 _join_option = click.option("--join", required=True, type=expand_home, metavar="FILE", help="The cluster's join file.")
 
 
 def _on_this_machine(step: Callable[[Machine, HostRecord], list[str]]) -> tuple[list[str], list[str]]:
     """Run a step. Returns its changes, and its result."""
-    from shardkv.host.machine import Machine, system_errors
-    from shardkv.host.upkeep import own_record
-
     with system_errors():
         machine = Machine(partial(echo, err=True), dry_run=False)
         return machine.changes, step(machine, own_record(may_be_rebuilding=True))  # these start no service
@@ -51,8 +51,6 @@ def new(join: str) -> None:
     Example:
       shardkv host secret new --join cluster.join
     """
-    from shardkv.host.renewal import new_secret
-
     _show_lacking(*_on_this_machine(partial(new_secret, join_file=Path(join))))
 
 
@@ -66,8 +64,6 @@ def add(join: str) -> None:
     Example:
       shardkv host secret add --join cluster.join
     """
-    from shardkv.host.renewal import add_secret
-
     _show_lacking(*_on_this_machine(partial(add_secret, join_file=Path(join))))
 
 
@@ -91,8 +87,6 @@ def drop_old(force: bool) -> None:
     Example:
       shardkv host secret drop-old
     """
-    from shardkv.host.renewal import drop_old_secret
-
     changes, remaining = _on_this_machine(partial(drop_old_secret, force=force))
     text = "All processes accept only the newest secret. Replace your copies of the join file."
     if remaining:
@@ -112,8 +106,6 @@ def renew_certificates(join: str) -> None:
     Example:
       shardkv host renew-certificates --join cluster.join
     """
-    from shardkv.host import renewal
-
     changes, foreign = _on_this_machine(partial(renewal.renew_certificates, join_file=Path(join)))
     lines = [f"Renewed the certificates from the CAs of {join}."] if changes else []
     lines += [f"Not renewed: {path} is not from a CA of {join}. Replace it and its key yourself." for path in foreign]
@@ -132,10 +124,6 @@ def renew_certificate(data_dir: str | None) -> None:
     Example:
       shardkv cluster renew-certificate
     """
-    from shardkv.cli.admin.local_cluster import check_cluster_id, check_default_directory
-    from shardkv.client.core.arguments import DATA_DIR
-    from shardkv.launcher import secure
-
     if data_dir is None:
         check_default_directory()
     check_cluster_id(data_dir or DATA_DIR)

@@ -1,7 +1,9 @@
 """`shardkv keyspace set`, and `wait`, `recover` and `forget-loss` of `shardkv cluster`."""
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from time import monotonic
+from typing import Any
 
 import click
 
@@ -29,9 +31,8 @@ from shardkv.cli.options import (
 from shardkv.cli.progress import cancel_slow_message
 from shardkv.errors import ShardKVError
 from shardkv.units import counted, table
-
-if TYPE_CHECKING:
-    from shardkv.admin import Admin, Keyspace, Recovered
+lazy from shardkv.admin import Admin, Keyspace, Recovered
+lazy from shardkv.cli.admin.cluster_status import machine_verdict
 
 WAIT_MESSAGE_INTERVAL_S = 2.0
 RESTORE_HINT = "If you have a backup, put back the lost keys with `shardkv backup restore LOCATION --lost`."
@@ -126,12 +127,6 @@ def wait(
       shardkv cluster wait --timeout 60
       shardkv cluster wait --safe
     """
-    from functools import partial
-    from time import monotonic
-
-    from shardkv.admin import Admin
-    from shardkv.cli.admin.cluster_status import machine_verdict
-
     if safe and ignore_restores:
         raise click.UsageError("--safe waits for all keyspaces, so it takes no --ignore-restores.")
     shown, shown_at = "", monotonic()

@@ -3,7 +3,7 @@
 import functools
 import time
 from contextlib import AbstractContextManager, suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -13,11 +13,11 @@ from shardkv.cli.options import confirm, printable, show
 from shardkv.cli.terminal import escaped
 from shardkv.errors import InvalidArgument
 from shardkv.units import table
-
-if TYPE_CHECKING:
-    from shardkv.admin import Admin
-    from shardkv.backup import Progress, Restored, RestoredKeyspace, RestorePlan
-    from shardkv.cli.admin.backup_progress import BackupProgress
+lazy from shardkv.admin import Admin
+lazy from shardkv.backup import Progress, Restored, RestoredKeyspace, RestorePlan
+lazy from shardkv.backup.restoring.restore import DELETES_ALL
+lazy from shardkv.backup.times import format_time, is_latest, read_time
+lazy from shardkv.cli.admin.backup_progress import BackupProgress
 
 
 def run_restore(
@@ -30,8 +30,6 @@ def run_restore(
     **options: Any,
 ) -> int:
     """Return the exit code. `options`: the arguments of `Admin.restore_backup`."""
-    from shardkv.backup.times import format_time, is_latest, read_time
-
     read_as = ""
     if options["at"] is not None and not is_latest(options["at"]):
         at_ms, shown = read_time(options["at"], time.time_ns() // 1_000_000)
@@ -70,8 +68,6 @@ def run_restore(
 
 
 def _report(progress: BackupProgress, report: Progress, *, yes: bool) -> None:
-    from shardkv.backup.restoring.restore import DELETES_ALL
-
     if report.warning.endswith(DELETES_ALL) and not yes:
         with progress.hidden():
             confirm(f"Warning: {report.warning}", yes=False)
@@ -85,14 +81,10 @@ def _has_saved_keys(result: Restored) -> bool:
 
 
 def _source(id: str, taken_ms: int, *, is_moment: bool) -> str:
-    from shardkv.backup.times import format_time
-
     return f"the moment {format_time(taken_ms)}" if is_moment else f"backup {id}"
 
 
 def _restored(result: Restored, prefix: bytes | None, *, only_lost: bool, dry_run: bool) -> list[str]:
-    from shardkv.backup.times import format_time
-
     source = _source(result.id, result.taken_ms, is_moment=result.at_ms is not None)
     keys = "the lost keys" if only_lost else "" if prefix is None else "the keys"
     keys += "" if prefix is None else f" with the prefix {printable(prefix)}"

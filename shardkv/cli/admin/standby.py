@@ -4,7 +4,7 @@ import shlex
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from functools import partial, reduce
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -22,10 +22,11 @@ from shardkv.cli.main import NOT_FOUND
 from shardkv.cli.options import confirm, json_option, quiet_option, show, yes_option
 from shardkv.cli.terminal import escaped
 from shardkv.platform.system import share_heaps_among_threads
-
-if TYPE_CHECKING:
-    from shardkv.admin import Admin, Promotion, SiteChange
-    from shardkv.backup.results import Progress
+lazy from shardkv.admin import Admin, Promotion, SiteChange
+lazy from shardkv.backup.results import Progress
+lazy from shardkv.backup.times import format_time
+lazy from shardkv.client.core.cluster_bond import ClusterBond
+lazy from shardkv.client.core.target import to_target
 
 Command = Callable[..., Any]
 PATH = click.Path(readable=False)
@@ -150,8 +151,6 @@ def promote(admin: Admin, /, location: str | None, **options: Any) -> None:
       shardkv standby promote
       shardkv standby promote --rehearsal
     """
-    from shardkv.backup.times import format_time
-
     with _running() as progress:
         result = admin.promote_standby(location, on_progress=progress, **options)
     text = f"Cluster {result.cluster_id} now takes writes."
@@ -182,10 +181,6 @@ def _switch_options(*, needs_source: bool) -> Callable[[Command], Command]:
 
 
 def _source_admin(admin: Admin, source: str, secret_file: str | None, ca_file: str | None) -> Admin:
-    from shardkv.admin import Admin
-    from shardkv.client.core.cluster_bond import ClusterBond
-    from shardkv.client.core.target import to_target
-
     # SHARDKV_CLUSTER_ID names this cluster. The command itself checks that the other one is its source.
     target = to_target(source, ca_file=ca_file).with_identity(bond=ClusterBond(stays=True))
     return Admin(target, secret_file=secret_file, timeout=admin._timeout_s)

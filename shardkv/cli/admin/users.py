@@ -1,7 +1,6 @@
 """`shardkv user`: users, their passwords and their rights."""
 
 import sys
-from typing import TYPE_CHECKING
 
 import click
 
@@ -13,9 +12,7 @@ from shardkv.cli.terminal import echo
 from shardkv.server.server_command import combined
 from shardkv.topology.users import CLUSTER_RIGHTS, DATA_RIGHTS, Grant
 from shardkv.units import table
-
-if TYPE_CHECKING:
-    from shardkv.admin import Admin
+lazy from shardkv.admin import Admin
 
 INPUT_BYTES_MAX = 4096
 

@@ -11,9 +11,11 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 import click
+lazy from rich.console import Console
+lazy from rich.live import Live
 
 from shardkv.cli.main import UNAVAILABLE
 from shardkv.cli.options import ClientOptions, SecondsType, json_option, show, size, with_target
@@ -21,9 +23,9 @@ from shardkv.cli.progress import cancel_slow_message
 from shardkv.errors import ShardKVError
 from shardkv.loadgen.workloads import INSERT, MODIFY, READ, SCAN, WORKLOADS, Chooser, key_of
 from shardkv.units import counted
-
-if TYPE_CHECKING:
-    from shardkv.client.aio.client import AsyncClient
+lazy from shardkv.cli.data import bench_peer
+lazy from shardkv.client.aio.client import AsyncClient
+lazy from shardkv.transport.loop import run_program
 
 DEFAULT_SECONDS = 10.0
 LOAD_BATCH = 4_000
@@ -76,10 +78,6 @@ def bench(target: ClientOptions, /, peer: str | None, rounds: int, **options: An
 def _compare(
     target: ClientOptions, peer: str, rounds: int, *, workload: str, clients: int, pipeline: int, **options: Any
 ) -> int:
-    from rich.console import Console
-
-    from shardkv.cli.data import bench_peer
-
     chosen = click.get_current_context().get_parameter_source("workload") is not click.core.ParameterSource.DEFAULT
     if options.pop("operations") is not None or (chosen and workload not in PEER_OPERATIONS):
         raise click.UsageError("--peer compares the workloads fill and read, for --seconds.")
@@ -106,12 +104,6 @@ def _measure(
     seconds: float | None,
     seed: int | None,
 ) -> int:
-    from rich.console import Console
-    from rich.live import Live
-
-    from shardkv.client.aio.client import AsyncClient
-    from shardkv.transport.loop import run_program
-
     if operations is None and seconds is None:
         operations, seconds = (keys, None) if workload == "fill" else (None, DEFAULT_SECONDS)
     chance = random.Random(seed)

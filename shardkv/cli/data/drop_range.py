@@ -4,7 +4,6 @@ Invariant: it drops nothing without a confirmation or --yes, and reads only a bo
 """
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 import click
 
@@ -24,9 +23,11 @@ from shardkv.cli.options import (
 from shardkv.errors import AuthError, TryAgain
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.wire.checks import check_droppable, limited_to, to_bounds
-
-if TYPE_CHECKING:
-    from shardkv.client.blocking.client import Client
+lazy from shardkv.admin import Admin
+lazy from shardkv.cli.data.tables.catalog import possible_table
+lazy from shardkv.client.blocking.client import Client
+lazy from shardkv.queues.format import ALL_QUEUES, queue_of
+lazy from shardkv.tables.definition import TableKeys
 
 PAGES_MAX = 20
 PAGE_KEYS = 500
@@ -85,8 +86,6 @@ def drop_range(
     If a node's manifest is damaged, `store repair` can revive the rows of cut files, and warns about that. After a
     rebuild of the metadata, check recent drops: those that were unfinished have failed.
     """
-    from shardkv.admin import Admin
-
     keys = to_bounds(start, stop, prefix, DEFAULT_LIMITS)
     check_droppable(*keys)
     check_named_bounds(start, stop, prefix, open_wanted=is_open)
@@ -109,9 +108,6 @@ def _layer_warnings(db: Client[bytes], start: bytes, stop: bytes | None) -> Iter
 
 
 def _table_warnings(db: Client[bytes], start: bytes, stop: bytes | None) -> Iterator[str]:
-    from shardkv.cli.data.tables.catalog import possible_table
-    from shardkv.tables.definition import TableKeys
-
     position = start
     for _ in range(PAGES_MAX):
         keys = [*db.scan(position, stop, limit=PAGE_KEYS, keys_only=True)]
@@ -137,8 +133,6 @@ def _table_warnings(db: Client[bytes], start: bytes, stop: bytes | None) -> Iter
 
 
 def _queue_warnings(db: Client[bytes], start: bytes, stop: bytes | None) -> Iterator[str]:
-    from shardkv.queues.format import ALL_QUEUES, queue_of
-
     position, end = limited_to(ALL_QUEUES, start, stop)
     assert end is not None
     for _ in range(PAGES_MAX):

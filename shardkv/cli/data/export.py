@@ -17,7 +17,7 @@ import zlib
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any
+from typing import IO, Any
 
 import click
 
@@ -43,9 +43,8 @@ from shardkv.platform.data_directory import open_private, sync_directory
 from shardkv.platform.extras import require_extras
 from shardkv.platform.system import sync_file
 from shardkv.units import counted
-
-if TYPE_CHECKING:
-    from shardkv.client.blocking.client import Client
+lazy from shardkv.cli.data.export_parquet import ParquetCommand, ParquetOptions
+lazy from shardkv.client.blocking.client import Client
 
 ROWS_PER_UPDATE = 1_000
 """Rows between two updates of the progress bar."""
@@ -226,8 +225,6 @@ def _export_parquet(
 ) -> int:
     """Return the number of rows."""
     require_extras(["arrow"])
-    from shardkv.cli.data.export_parquet import ParquetCommand, ParquetOptions
-
     despite_overload(db.ping)
     return ParquetCommand(target, db, place, prefix, ParquetOptions(**given)).run(snapshot=snapshot).rows
 

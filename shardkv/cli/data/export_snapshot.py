@@ -6,17 +6,14 @@ Invariant: whatever refuses or ends it names --no-snapshot. An export never does
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING
 
 import click
 
 from shardkv.cli.data.outages import patiently
 from shardkv.client.core.snapshot_calls import renew_call
 from shardkv.errors import AuthError, DiskFull, RouterUnavailable, ShardKVError, SnapshotLost, UnknownKeyspace
-
-if TYPE_CHECKING:
-    from shardkv.client.blocking.client import Client
-    from shardkv.client.blocking.snapshot import Snapshot
+lazy from shardkv.client.blocking.client import Client
+lazy from shardkv.client.blocking.snapshot import Snapshot
 
 KEEP_S = 600.0
 """How long the snapshot outlives a command that was killed or suspended."""

@@ -1,14 +1,12 @@
 """How `shardkv queue` shows jobs and dead letters: as fields of JSON, as a row of a table, and in full."""
 
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from shardkv.cli.options import as_fields, printable
 from shardkv.units import printable_value
-
-if TYPE_CHECKING:
-    from shardkv.queues.payloads import StoredPayload
-    from shardkv.queues.reports import DeadLetter, JobInfo
+lazy from shardkv.queues.payloads import StoredPayload
+lazy from shardkv.queues.reports import DeadLetter, JobInfo
 
 CELL_LENGTH_MAX = 60
 

@@ -1,22 +1,19 @@
 """Lets the reads of an export outlast the outages that those of a partition do."""
 
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from shardkv.cli.progress import cancel_slow_message
 from shardkv.cli.terminal import echo
 from shardkv.errors import ShardKVError
 from shardkv.importing.patience import Patience
-
-if TYPE_CHECKING:
-    from shardkv.client.blocking.client import Client
-    from shardkv.client.blocking.snapshot import Snapshot
+lazy from shardkv.client.blocking import client_partitions
+lazy from shardkv.client.blocking.client import Client
+lazy from shardkv.client.blocking.snapshot import Snapshot
 
 
 def _patience(advice: str = "") -> Patience:
-    from shardkv.client.blocking.client_partitions import PATIENCE_S
-
-    return Patience(lambda text: _warn(f"{text} {advice}".rstrip()), PATIENCE_S)
+    return Patience(lambda text: _warn(f"{text} {advice}".rstrip()), client_partitions.PATIENCE_S)
 
 
 def _warn(text: str) -> None:

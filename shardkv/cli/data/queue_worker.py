@@ -6,12 +6,14 @@ import pkgutil
 import sys
 from collections.abc import Mapping
 from typing import Any
+lazy import asyncio
 
 import click
 
 from shardkv.cli.options import SECONDS
 from shardkv.errors import InvalidArgument
 from shardkv.queues.arguments import DEFAULT_GRACE_S, DEFAULT_LEASE_S
+lazy from shardkv import AsyncQueue, Queue
 
 
 @click.command("work", short_help="Run a worker.")
@@ -40,8 +42,6 @@ def work(queues: str, handler: str, **options: Any) -> None:
     Example:
       shardkv queue work tasks:mail tasks:send --concurrency 4
     """
-    from shardkv import AsyncQueue, Queue
-
     given = click.get_current_context().find_root().params
     if given.get("router") or given.get("keyspace"):
         raise click.UsageError("The program's own client chooses the cluster, so leave out --router and --keyspace.")
@@ -61,8 +61,6 @@ def work(queues: str, handler: str, **options: Any) -> None:
     if isinstance(listed[0], Queue):
         Queue.work_any(listed, function, **options)
     else:
-        import asyncio
-
         asyncio.run(AsyncQueue.work_any(listed, function, **options))
 
 

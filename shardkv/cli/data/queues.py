@@ -1,7 +1,7 @@
 """`shardkv queue`: list queues, put, inspect and cancel jobs, and handle dead letters."""
 
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 import msgspec
@@ -39,10 +39,8 @@ from shardkv.errors import InvalidArgument
 from shardkv.queues.arguments import to_id
 from shardkv.queues.format import PRIORITY_MAX
 from shardkv.units import counted, printable_value, table
-
-if TYPE_CHECKING:
-    from shardkv.queues.blocking.queue import Queue
-    from shardkv.queues.reports import DeadLetter, JobState
+lazy from shardkv.queues.blocking.queue import Queue
+lazy from shardkv.queues.reports import DeadLetter, JobState
 
 NOT_FOUND = 1
 LETTERS_PER_PAGE = 4

@@ -8,7 +8,7 @@ import os
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -31,9 +31,8 @@ from shardkv.cli.terminal import echo, escaped_bytes
 from shardkv.errors import DeadlineExceeded, InvalidRange, OutcomeUnknown
 from shardkv.units import counted, key_option, printable_value
 from shardkv.wire.checks import check_bounded
-
-if TYPE_CHECKING:
-    from shardkv.client.core.partial import Missing
+lazy from shardkv.client.core.partial import Missing
+lazy from shardkv.client.core.scan import decode_cursor
 
 STEPS_PER_S = 10
 """With --rate, the keys of a second are deleted in this many steps, so that other calls see an even load."""
@@ -94,8 +93,6 @@ def scan(
     _note_pattern(start, stop)
     options["on_shard_error"] = "partial" if partial else "fail"
     if options["cursor"] is not None and not start and stop is None and options["prefix"] is None:
-        from shardkv.client.core.scan import decode_cursor
-
         rest = decode_cursor(options["cursor"], keyspace=target.keyspace)
         if not rest.continues(start, stop):
             start, stop, options["prefix"] = rest.start, rest.stop, b""

@@ -9,9 +9,13 @@ import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
+lazy from prompt_toolkit import PromptSession
+lazy from prompt_toolkit.completion import CompleteEvent, Completer, Completion
+lazy from prompt_toolkit.document import Document
+lazy from prompt_toolkit.history import FileHistory, History, InMemoryHistory
 
 from shardkv.cli.data.key_commands import put
 from shardkv.cli.data.shell_line import split_line
@@ -20,9 +24,8 @@ from shardkv.cli.options import DEFAULT_KEYSPACE, ClientOptions, with_target
 from shardkv.cli.progress import cancel_slow_message
 from shardkv.cli.terminal import echo
 from shardkv.errors import AuthError, DeadlineExceeded, ShardKVError, ShardUnavailable
-
-if TYPE_CHECKING:
-    from prompt_toolkit import PromptSession
+lazy from shardkv.cli.completion import Candidates, typed_words
+lazy from shardkv.client.core.target import to_target
 
 HISTORY_FILE = "~/.shardkv_history"
 PUT_OPTIONS = {name: not each.is_flag for each in put.params if isinstance(each, click.Option) for name in each.opts}
@@ -58,8 +61,6 @@ def shell(target: ClientOptions) -> int:
       shardkv shell
       echo 'scan user:1000 user:2000' | shardkv shell
     """
-    from shardkv.client.core.target import to_target
-
     cancel_slow_message()  # it waits for the user, not for the cluster
     with target.client() as db:
         routers = to_target(target.router)  # the keyspace is kept apart, since `use` changes it
@@ -161,13 +162,6 @@ def _run_interactive(session: Session, target: ClientOptions) -> int:
 
 
 def _prompt(session: Session) -> PromptSession[str]:
-    from prompt_toolkit import PromptSession
-    from prompt_toolkit.completion import CompleteEvent, Completer, Completion
-    from prompt_toolkit.document import Document
-    from prompt_toolkit.history import FileHistory, History, InMemoryHistory
-
-    from shardkv.cli.completion import Candidates, typed_words
-
     class Words(Completer):
         """The same completion as on the command line."""
 

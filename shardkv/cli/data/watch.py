@@ -13,7 +13,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -35,12 +35,12 @@ from shardkv.cli.progress import cancel_slow_message
 from shardkv.cli.terminal import echo, escaped_bytes
 from shardkv.errors import CursorExpired, InvalidArgument
 from shardkv.units import printable_value
-
-if TYPE_CHECKING:
-    from shardkv.client.blocking.client import Client
-    from shardkv.client.blocking.watch import Watch
-    from shardkv.client.core.partial import Missing
-    from shardkv.client.core.watch import Event
+lazy from shardkv.client.blocking.client import Client
+lazy from shardkv.client.blocking.watch import Watch
+lazy from shardkv.client.core.partial import Missing
+lazy from shardkv.client.core.watch import Event
+lazy from shardkv.client.core.watch_cursor import decode_watch_cursor, plan_watch
+lazy from shardkv.limits import DEFAULT_LIMITS
 
 KEEP_S_WITHOUT_FILE, KEEP_S_WITH_FILE = 60, 3600
 POLL_S = 1.0
@@ -134,9 +134,6 @@ def watch(
 def _start(
     db: Client[bytes], file: _CursorFile, keep: float, *, keys_only: bool, initial: bool, **keys: Any
 ) -> Watch[bytes, bytes]:
-    from shardkv.client.core.watch_cursor import decode_watch_cursor, plan_watch
-    from shardkv.limits import DEFAULT_LIMITS
-
     has_range = bool(keys["start"]) or keys["stop"] is not None or keys["prefix"] is not None
     if keys["key"] is not None and has_range:
         raise click.UsageError("Pass KEY, or --prefix, --start and --stop, not both.")

@@ -9,19 +9,22 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy import multiprocessing
+lazy from concurrent.futures import BrokenExecutor, CancelledError, ProcessPoolExecutor, as_completed
+lazy from multiprocessing.connection import Connection
 
 import click
+lazy import distributed
 
 from shardkv.cli.options import ClientOptions
 from shardkv.errors import LaunchError
 from shardkv.server.server_command import combined
-
-if TYPE_CHECKING:
-    from multiprocessing.connection import Connection
-
-    from shardkv.platform.secret_file import SecretFile
-    from shardkv.wire.messages import Login
+lazy from shardkv.client.blocking.locating import use_login
+lazy from shardkv.client.core.target import to_target
+lazy from shardkv.platform.extras import require_extras
+lazy from shardkv.platform.secret_file import SecretFile
+lazy from shardkv.wire.messages import Login
 
 Map = Callable[[Callable[[Any], Any], Iterable[Any]], Iterator[Any]]
 
@@ -50,11 +53,6 @@ def task_map(target: ClientOptions, jobs: int | None, dask: str | None) -> Abstr
 
 @contextmanager
 def _in_processes(target: ClientOptions, jobs: int) -> Iterator[Map]:
-    import multiprocessing
-    from concurrent.futures import BrokenExecutor, ProcessPoolExecutor, as_completed
-
-    from shardkv.client.core.target import to_target
-
     def run(task: Callable[[Any], Any], items: Iterable[Any]) -> Iterator[Any]:
         try:
             for future in as_completed([pool.submit(_run_task, task, item) for item in items]):
@@ -75,8 +73,6 @@ def _in_processes(target: ClientOptions, jobs: int) -> Iterator[Map]:
 
 
 def _start_worker(login: Login | None, secret: bytes | SecretFile | None, command: Connection) -> None:
-    from shardkv.client.blocking.locating import use_login
-
     signal.signal(signal.SIGINT, _interrupt)
     use_login(login, secret)
     threading.Thread(target=_stop_with, args=(command,), daemon=True).start()
@@ -108,12 +104,7 @@ def _run_task(task: Callable[[Any], Any], item: Any) -> Any:
 
 @contextmanager
 def _on_dask(address: str, timeout_s: float) -> Iterator[Map]:
-    from concurrent.futures import CancelledError
-
-    from shardkv.platform.extras import require_extras
-
     require_extras(["dask"])
-    import distributed
 
     def run(task: Callable[[Any], Any], items: Iterable[Any]) -> Iterator[Any]:
         try:

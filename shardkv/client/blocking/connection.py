@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from itertools import accumulate
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import msgspec
 
@@ -46,9 +46,7 @@ from shardkv.wire.frames import (
 )
 from shardkv.wire.hello import Carrier, Exchange, Identity, OnHello, authenticate, greet
 from shardkv.wire.messages import NOTHING, Context, Hello, Op, raw
-
-if TYPE_CHECKING:
-    from shardkv.client.blocking.tls_socket import TlsSocket
+lazy from shardkv.client.blocking.tls_socket import TlsSocket
 
 SILENCE_BEFORE_PING_S = 0.4
 """Silence of a replaceable peer before it is pinged, and then again before the connection is closed."""

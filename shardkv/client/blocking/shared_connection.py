@@ -23,6 +23,8 @@ from shardkv.errors import RouterUnavailable, ShardKVError
 from shardkv.platform.forks import call_on_fork
 from shardkv.transport.address import format_address
 from shardkv.wire.frames import Request
+lazy from shardkv.client.aio.transport import AsyncTransport
+lazy from shardkv.transport.loop import Tasks
 
 LATE_S = 1.0
 """How long after its deadline a thread still waits for the event loop to report the timeout."""
@@ -88,9 +90,6 @@ class _Background:
     """The event loop and its transport. Any thread may call `submit` and `stop`."""
 
     def __init__(self, dialer: Dialer) -> None:
-        from shardkv.client.aio.transport import AsyncTransport  # most blocking clients never need asyncio
-        from shardkv.transport.loop import Tasks
-
         self._transport = AsyncTransport(
             dialer.addresses,
             me=dialer.me,

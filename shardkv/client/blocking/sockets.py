@@ -4,7 +4,6 @@ import socket
 import struct
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from shardkv.limits import KIB, MIB
 from shardkv.transport.address import (
@@ -17,10 +16,8 @@ from shardkv.transport.address import (
     resolvable,
 )
 from shardkv.wire.frames import HEADER_BYTES, frame_too_large
-
-if TYPE_CHECKING:
-    from shardkv.client.blocking.tls_socket import TlsSocket
-    from shardkv.transport.tls import TlsStream
+lazy from shardkv.client.blocking.tls_socket import TlsSocket
+lazy from shardkv.transport.tls import TlsStream
 
 
 def open_socket(
@@ -33,8 +30,6 @@ def open_socket(
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         if tls is not None:
-            from shardkv.client.blocking.tls_socket import TlsSocket
-
             layer = TlsSocket(sock, tls)
             layer.shake(format_address(*address), deadline, is_wanted)
     except BaseException:

@@ -7,10 +7,7 @@ import _thread
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    import asyncio
+lazy import asyncio
 
 
 class Handover[T]:
@@ -47,8 +44,6 @@ def start_thread(run: Callable[[], object]) -> None:
 
 def start_loop() -> asyncio.AbstractEventLoop:
     """Run a new event loop in a thread, until it is stopped. Raises RuntimeError, and OSError without descriptors."""
-    import asyncio  # most blocking clients never need it
-
     loop = asyncio.SelectorEventLoop()
 
     def run() -> None:

@@ -19,15 +19,13 @@ import logging
 import time
 from collections.abc import Iterable, Mapping
 from math import inf
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from shardkv.backoff import backoff_s
 from shardkv.errors import ClusterMismatch, RouterUnavailable, UnavailableError
 from shardkv.transport.address import Address, format_address
 from shardkv.wire.messages import Hello, Lineage
-
-if TYPE_CHECKING:
-    from shardkv.client.core.cluster_folder import ClusterFolder
+lazy from shardkv.client.core.cluster_folder import ClusterFolder
 
 log = logging.getLogger("shardkv.client")
 

@@ -16,6 +16,7 @@ from shardkv.platform.paths import SOCKET_FOLDER_PREFIX, expand_home, socket_fol
 from shardkv.platform.this_machine import start_hint
 from shardkv.transport.address import Address, is_socket, parse_address
 from shardkv.wire.messages import Hello
+lazy from shardkv.platform.data_directory import is_locked
 
 
 class _NodeFile(msgspec.Struct):
@@ -81,6 +82,4 @@ class ClusterFolder:
         return sockets.name == "run"
 
     def _has_running_node(self) -> bool:
-        from shardkv.platform.data_directory import is_locked  # rarely needed
-
         return any(map(is_locked, self.path.glob("*/store/LOCK")))

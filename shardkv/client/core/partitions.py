@@ -25,6 +25,7 @@ from shardkv.wire.frames import Request, route_of
 from shardkv.wire.messages import Op, Page, ScanRequest, raw
 from shardkv.wire.partitions import Divide, RangeDivision, RangePart, Tokens
 from shardkv.wire.snapshot import InSnapshot, SnapshotName
+lazy from shardkv.client.blocking.locating import client_at
 
 CLOCKS_AGREE_MS = 2000
 
@@ -72,8 +73,6 @@ class KeyPartition:
         return self._part.nodes[0]
 
     def __iter__(self) -> Iterator[tuple[bytes, bytes]]:
-        from shardkv.client.blocking.locating import client_at  # which imports this module
-
         return client_at(self._locator).scan_partition(self)
 
     def __hash__(self) -> int:

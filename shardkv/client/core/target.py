@@ -10,6 +10,7 @@ import os
 from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any, Self, cast
+lazy from urllib.parse import unquote
 
 from shardkv.client.core.arguments import VARIABLE, default_cluster, to_addresses
 from shardkv.client.core.cluster_bond import ClusterBond
@@ -21,6 +22,7 @@ from shardkv.transport.address import Address, format_address, is_socket, parse_
 from shardkv.units import DEFAULT_TIMEOUT_S
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import NAME_LENGTH_MAX, PASSWORD_BYTES_MAX, Login
+lazy from shardkv.transport.tls import Tls
 
 DEFAULT_PORT = 7400
 ID_VARIABLE = "SHARDKV_CLUSTER_ID"
@@ -112,8 +114,6 @@ def to_target(
         ca_file = url.get("ca_file") or inherited or None
     tls = None
     if ca_file is not None or url.get("scheme") == "shardkvs":
-        from shardkv.transport.tls import Tls
-
         tls = Tls("" if ca_file is None else _to_path(ca_file))
     if cluster_id is None:
         # The variable also applies to a socket if the environment has chosen that, too.
@@ -149,8 +149,6 @@ def split_urls(addresses: str | Iterable[str]) -> tuple[list[Address], UrlParts]
 
 
 def _parse_url(url: str) -> tuple[list[str], UrlParts]:
-    from urllib.parse import unquote
-
     scheme, _, rest = url.strip().partition("://")
     credentials, _, rest = rest.rpartition("@")
     rest, _, query = rest.partition("?")

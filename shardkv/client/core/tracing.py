@@ -2,6 +2,7 @@
 
 from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.layers.traced_call import TRACED_CALL
+lazy from shardkv.platform.extras import require_extras
 
 
 def note_retry(cause: ShardKVError) -> None:
@@ -24,7 +25,5 @@ def wants_tracing(tracing: object) -> bool:
         return False
     if tracing is not True and tracing not in ("keys", "values"):
         raise InvalidArgument(f'tracing must be True, False, "keys" or "values", got {tracing!r:.40}.')
-    from shardkv.platform.extras import require_extras
-
     require_extras(["tracing"])
     return True

@@ -6,6 +6,7 @@ Invariant: no message repeats a part of the URL, except a word that is shaped li
 import re
 from collections.abc import Callable
 from typing import Any
+lazy from urllib.parse import unquote
 
 from shardkv.errors import InvalidArgument
 from shardkv.units import TIMEOUT_S_MAX, parse_seconds, to_timeout_s
@@ -64,8 +65,6 @@ URL_OPTIONS: dict[str, tuple[Callable[[str], object], str]] = {
 
 def parse_options(query: str) -> dict[str, Any]:
     """Raises InvalidArgument."""
-    from urllib.parse import unquote
-
     options: dict[str, Any] = {}
     for pair in re.split(r"&(?=\w+=)", query) if query else ():  # any other & is a part of a path
         name, _, value = pair.partition("=")

@@ -9,6 +9,8 @@ from typing import Any
 import msgspec
 import pyarrow as pa
 import pyarrow.compute as pc
+lazy import pandas
+lazy from dask import dataframe
 
 from shardkv.client.blocking.snapshot import Snapshot
 from shardkv.client.core.partitions import KeyPartition
@@ -142,8 +144,6 @@ class Dataset:
 
         In a column of floats, NaN becomes null, as pandas expects.
         """
-        import pandas
-
         table = pa.table([*map(_with_nan_as_null, self.to_arrow().columns)], names=self.schema.names)
         return table.to_pandas(types_mapper=pandas.ArrowDtype)
 
@@ -156,8 +156,6 @@ class Dataset:
         by `bool[pyarrow]` with nulls. So give such a column of your own `.astype("boolean")`.
         """
         require_extras(["dask"])
-        from dask import dataframe
-
         self._warn_of_unsampled()
         empty = copy_with(self, partitions=[])
         parts = [copy_with(self, partitions=[each], _is_one_task=True) for each in self.partitions]
@@ -230,8 +228,6 @@ def _with_nan_as_null(column: pa.ChunkedArray) -> pa.ChunkedArray:
 
 def _frame(data: Dataset, columns: Sequence[str] | None = None, read_id: bytes = b"") -> Any:
     """Dask passes the columns that it needs. To count rows, it needs none."""
-    import pandas
-
     if columns is not None:
         data = data.select(columns) if columns else copy_with(data, schema=pa.schema([EXACT.field(KEY)]))
     frame = data.to_pandas()

@@ -1,12 +1,10 @@
 """`write_arrow`: stores the rows of a DataFrame."""
 
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from shardkv.importing.run import ImportResult, import_files
-
-if TYPE_CHECKING:
-    from shardkv.client.blocking.client import Client
+lazy from shardkv.client.blocking.client import Client
 
 
 def write_arrow(

@@ -11,10 +11,18 @@ routes.py          the stored bindings, and the mailboxes that serve temporary q
 results.py         the result backend, with `chords.py` and `result_options.py`
 result_values.py   results of any size
 
-Every program that uses kombu imports this file through `plugin.py`, so it imports nothing at its top.
+Every program that uses kombu imports this file through `plugin.py`, so its imports are lazy.
 """
 
+import sys
 from typing import Any
+
+lazy from celery.app.backends import BACKEND_ALIASES
+lazy from celery.signals import worker_init
+lazy from celery.worker.consumer import Mingle
+lazy from kombu.transport import TRANSPORT_ALIASES
+
+lazy from shardkv.contrib.celery.urls import let_kombu_mask_urls
 
 __all__ = ["register"]
 
@@ -27,14 +35,6 @@ def register() -> None:
 
     Only a program without the entry points of an installed shardkv needs this, such as a frozen one.
     """
-    import sys
-
-    from celery.app.backends import BACKEND_ALIASES
-    from celery.signals import worker_init
-    from kombu.transport import TRANSPORT_ALIASES
-
-    from shardkv.contrib.celery.urls import let_kombu_mask_urls
-
     let_kombu_mask_urls()
     for scheme in _SCHEMES:
         TRANSPORT_ALIASES[scheme] = _TRANSPORT
@@ -46,6 +46,4 @@ def register() -> None:
 
 def _allow_mingle(**_: Any) -> None:
     """Have a new worker ask the others for the revoked tasks. Celery does that only with the brokers that it lists."""
-    from celery.worker.consumer import Mingle  # slow to import, and only workers need it
-
     Mingle.compatible_transports = {*Mingle.compatible_transports, "shardkv"}

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from weakref import WeakSet
 
 from amqp.protocol import queue_declare_ok_t
@@ -30,9 +30,7 @@ from shardkv.contrib.celery.parts import MessageParts
 from shardkv.contrib.celery.publisher import OutgoingMessage, publish_to_exchange, publish_to_queue
 from shardkv.contrib.celery.routes import MailboxTerms, MessageBox, StoredBinding
 from shardkv.errors import InvalidArgument
-
-if TYPE_CHECKING:
-    from shardkv.contrib.celery.transport import ShardKVTransport
+lazy from shardkv.contrib.celery.transport import ShardKVTransport
 
 Envelope = dict[str, Any]
 

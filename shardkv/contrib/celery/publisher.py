@@ -2,15 +2,13 @@
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from shardkv.contrib.celery import listeners
 from shardkv.contrib.celery.envelopes import marked
 from shardkv.contrib.celery.parts import MessageParts, store_in_any_size
 from shardkv.contrib.celery.routes import MessageBox, StoredBinding, exchange_prefix
-
-if TYPE_CHECKING:
-    from shardkv.contrib.celery.transport import ShardKVTransport
+lazy from shardkv.contrib.celery.transport import ShardKVTransport
 
 
 class OutgoingMessage(NamedTuple):

@@ -8,15 +8,12 @@ counter and the registrations bound every version that a node has issued, also a
 """
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
 
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import TERM_COUNTER, CounterDocument
 from shardkv.topology.view import Topology
-
-if TYPE_CHECKING:
-    from shardkv.control.state.cluster_state import ClusterState
+lazy from shardkv.control.state.cluster_state import ClusterState
 
 TERM_MAX = 2**24 - 1
 TERM_GAP = 1_000

@@ -1,7 +1,7 @@
 """One advice for a machine whose nodes have all stopped answering, in place of one for each of its processes. Pure."""
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.state.job_documents import check_removable
@@ -11,15 +11,13 @@ from shardkv.control.status.machine_advice import peer_replacement, replacement
 from shardkv.control.status.machine_names import nodes_by_machine, processes_by_machine
 from shardkv.errors import InvalidArgument
 from shardkv.topology.remedies import Advice, Part, Step, advice, node_addition
-
-if TYPE_CHECKING:
-    from shardkv.control.status.status import Node, Process
+lazy from shardkv.control.status.status import Node, Process
 
 
 class AbsentMachine(NamedTuple):
     name: str
-    nodes: list[Node]
-    processes: list[Process]
+    nodes: "list[Node]"  # noqa: UP037
+    processes: "list[Process]"  # noqa: UP037
     """Those that do not answer either."""
 
 

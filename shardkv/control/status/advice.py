@@ -1,7 +1,6 @@
 """The advice in the status of a cluster: each problem, with what to do about it."""
 
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING
 
 from shardkv.control.commands.restore import stagings
 from shardkv.control.planning.placement import upgrade_hint, upgrade_problem
@@ -26,9 +25,7 @@ from shardkv.errors import InvalidArgument
 from shardkv.topology.history import OUTDATED_HINT, has_ended
 from shardkv.topology.remedies import Advice, Step, advice, advice_of, node_addition
 from shardkv.units import counted
-
-if TYPE_CHECKING:
-    from shardkv.control.status.status import Job, Node, Process
+lazy from shardkv.control.status.status import Job, Node, Process
 
 WITHOUT_METADATA = "No node can start, no shard can move or fail over, and a shard that needs an absent node is down."
 

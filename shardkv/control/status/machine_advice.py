@@ -2,14 +2,11 @@
 
 import re
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING
 
 from shardkv.topology.machines import host_in
 from shardkv.topology.remedies import Advice, Step, advice
 from shardkv.topology.view import Topology
-
-if TYPE_CHECKING:
-    from shardkv.control.status.status import Node, Process
+lazy from shardkv.control.status.status import Node, Process
 
 
 def replacement(topology: Topology, address: str) -> Step | None:

@@ -7,14 +7,11 @@ can have several, and several machines can be behind one.
 import shlex
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING
 
 from shardkv.control.status.zone_status import shown_names
 from shardkv.topology.machines import host_in
 from shardkv.topology.remedies import Advice
-
-if TYPE_CHECKING:
-    from shardkv.control.status.status import Node, Process
+lazy from shardkv.control.status.status import Node, Process
 
 
 def nodes_by_machine(nodes: Iterable[Node]) -> dict[str, list[Node]]:

@@ -9,7 +9,7 @@ with the step `wait` only if the cluster will remove its cause without an operat
 
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
@@ -32,9 +32,7 @@ from shardkv.control.status.zone_status import (
     worst_outlook,
 )
 from shardkv.topology.remedies import Advice, Part, Step, advice
-
-if TYPE_CHECKING:
-    from shardkv.control.status.status import Node, Shard, Status
+lazy from shardkv.control.status.status import Node, Shard, Status
 
 _HOW_TO_SPREAD = {
     "etcd": "Run the members of etcd on three machines, with fewer than half of them on each.",

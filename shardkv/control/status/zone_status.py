@@ -9,7 +9,7 @@ Invariant: "survived" rests only on copies and processes that work now, and whos
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 import msgspec
 
@@ -21,9 +21,7 @@ from shardkv.control.state.spread_advice import how_to_separate
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.remedies import Advice, Step, advice, node_addition
 from shardkv.topology.view import Topology
-
-if TYPE_CHECKING:
-    from shardkv.control.status.status import Process
+lazy from shardkv.control.status.status import Process
 
 ZoneOutlook = Literal["survived", "unknown", "not survived"]
 _BEST_FIRST: list[ZoneOutlook] = ["survived", "unknown", "not survived"]

@@ -16,6 +16,15 @@ import msgspec
 
 from shardkv.errors import InvalidArgument, ShardKVError, StorageError
 from shardkv.host.optional.record import ServiceRecord
+lazy from shardkv.admin import Admin
+lazy from shardkv.backup.location.identity import check_location_id, ensure_location_id, read_location_id
+lazy from shardkv.backup.location.key_file import with_key
+lazy from shardkv.backup.location.repository import Repository, open_objects, open_storage
+lazy from shardkv.client.core.arguments import address_in
+lazy from shardkv.client.core.target import to_target
+lazy from shardkv.platform.extras import require_extras
+lazy from shardkv.standby.checking import PROBE
+lazy from shardkv.standby.telling import impatient
 
 CLUSTER_TIMEOUT_S = 30.0
 TIMEOUT_S = 120.0
@@ -67,12 +76,6 @@ def probe(service: ServiceRecord, variables: Mapping[str, str]) -> list[str]:
 
 
 def _try_location(service: ServiceRecord) -> Iterator[str]:
-    from shardkv.backup.location.identity import check_location_id
-    from shardkv.backup.location.key_file import with_key
-    from shardkv.backup.location.repository import Repository, open_objects, open_storage
-    from shardkv.standby.checking import PROBE
-    from shardkv.standby.telling import impatient
-
     if service.location_id:  # first, so that nothing is written to another one
         check_location_id(open_storage(service.location, impatient()), service.location_id)
     is_empty = not Repository(open_objects(with_key(service.location, None), impatient())).ids
@@ -91,19 +94,11 @@ def _try_location(service: ServiceRecord) -> Iterator[str]:
 
 
 def _location_id(service: ServiceRecord, *, writes: bool) -> str:
-    from shardkv.backup.location.identity import ensure_location_id, read_location_id
-    from shardkv.backup.location.repository import open_storage
-    from shardkv.standby.telling import impatient
-
     return (ensure_location_id if writes else read_location_id)(open_storage(service.location, impatient()))
 
 
 def _try_cluster(service: ServiceRecord) -> str:
     """Return its id."""
-    from shardkv.admin import Admin
-    from shardkv.client.core.arguments import address_in
-    from shardkv.client.core.target import to_target
-
     address = address_in(service.data_dir) if service.data_dir else None
     if service.data_dir and address is None:
         raise InvalidArgument(f"There is no cluster in {service.data_dir}.", hint="Pass its directory with --data-dir.")
@@ -113,8 +108,6 @@ def _try_cluster(service: ServiceRecord) -> str:
 
 
 def main() -> None:
-    from shardkv.platform.extras import require_extras
-
     service = msgspec.json.decode(sys.stdin.buffer.read(), type=ServiceRecord)
     try:
         if service.name == "monitoring":

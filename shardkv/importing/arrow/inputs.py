@@ -8,6 +8,7 @@ from typing import Any, BinaryIO
 
 import pyarrow as pa
 import pyarrow.parquet as pq
+lazy import dask
 
 from shardkv.errors import InvalidArgument
 from shardkv.importing.arrow.field_values import binary_columns
@@ -341,8 +342,6 @@ def frame_parts(data: Any, task_map: TaskMap | None) -> tuple[list[InputPart], T
 
 def _on_dask(task: Callable[[Any], Any], items: list[tuple[int, Any]]) -> Any:
     """A `TaskMap` for Dask's current scheduler. A partition is computed where its task runs."""
-    import dask
-
     calls = []
     for number, item in items:
         name = f"shardkv-{os.urandom(16).hex()}"

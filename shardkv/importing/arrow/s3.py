@@ -18,6 +18,7 @@ from pyarrow import fs
 from shardkv.backup.location.s3_settings import CLIENT_OPTIONS, HINT, KEYS, REGIONS, SET_KEYS, hint_for, read_settings
 from shardkv.errors import InvalidArgument
 from shardkv.platform.extras import install_command
+lazy from shardkv.importing.arrow.obstore_system import ObstoreSystem
 
 S3_ATTEMPTS = 8
 S3_TIMEOUT_S = 60
@@ -81,8 +82,6 @@ def _way_to_obstore() -> str:
 
 @lru_cache(maxsize=4)
 def _obstore(bucket: str, environment: frozenset[tuple[str, str]], pid: int) -> Any:
-    from shardkv.importing.arrow.obstore_system import ObstoreSystem
-
     return ObstoreSystem(bucket)
 
 

@@ -1,6 +1,6 @@
 """`copy_redis`: stores the strings of a Redis, and finds out whether keys may be missing."""
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from shardkv.errors import InvalidArgument
 from shardkv.importing.parts import Batches, InputPart, RowRules
@@ -11,9 +11,7 @@ from shardkv.importing.run import store_input
 from shardkv.importing.sources import ImportInput
 from shardkv.importing.tasks import ImportMeter, Note
 from shardkv.units import counted
-
-if TYPE_CHECKING:
-    from shardkv.client.blocking.client import Client
+lazy from shardkv.client.blocking.client import Client
 
 
 class _RedisPart(InputPart):

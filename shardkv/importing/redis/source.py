@@ -20,6 +20,7 @@ from shardkv.importing.redis.replies import ErrorReply, Skipped, read_reply
 from shardkv.importing.redis.server import RedisServerInfo, parse_hello, parse_info
 from shardkv.importing.redis.url import RedisUrl
 from shardkv.importing.rows import ImportRow, check_sizes
+lazy from shardkv.importing.redis.tls import tls_context
 
 PASSWORD_VARIABLE = "REDISCLI_AUTH"
 SCAN_COUNT = 2_000
@@ -161,8 +162,6 @@ class RedisSource:
                 return local.dup()
         if url.tls is None:
             return socket.create_connection((url.host, url.port), TIMEOUT_S)
-        from shardkv.importing.redis.tls import tls_context
-
         context = tls_context(url.tls)
         with socket.create_connection((url.host, url.port), TIMEOUT_S) as plain:
             return context.wrap_socket(plain, server_hostname=url.host)

@@ -4,15 +4,12 @@ A client first tries the generation that it remembers, so the usual append takes
 """
 
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from shardkv.errors import ConditionFailed, ShardKVError, TransactionConflict
 from shardkv.layers.contexts import StoreContext, bookkeeping
 from shardkv.logs.format import FIRST_GENERATION, LogGeneration, LogKeys
 from shardkv.wire.appends import is_blocked_end
-
-if TYPE_CHECKING:
-    from shardkv.client.aio.client import AsyncClient
+lazy from shardkv.client.aio.client import AsyncClient
 
 type BytesClient = AsyncClient[bytes]
 """The `_raw` of a client. A log uses more of it than the protocols of the layers have: timeouts."""

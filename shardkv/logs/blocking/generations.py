@@ -1,15 +1,12 @@
 """Generated from logs/aio/generations.py by `python -m tests.make_client`: change that file."""
 
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from shardkv.errors import ConditionFailed, ShardKVError, TransactionConflict
 from shardkv.layers.contexts import StoreContext, bookkeeping
 from shardkv.logs.format import FIRST_GENERATION, LogGeneration, LogKeys
 from shardkv.wire.appends import is_blocked_end
-
-if TYPE_CHECKING:
-    from shardkv.client.blocking.client import Client
+lazy from shardkv.client.blocking.client import Client
 
 type BytesClient = Client[bytes]
 """The `_raw` of a client. A log uses more of it than the protocols of the layers have: timeouts."""

@@ -3,7 +3,7 @@
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from shardkv.errors import CursorExpired, DiskFull, EntriesTrimmed, KeyspaceFull, ShardKVError
 from shardkv.logs.blocking.generations import BytesClient, after_refusal, last_seen
@@ -12,9 +12,7 @@ from shardkv.logs.format import LogKeys, to_position
 from shardkv.units import Ttl, to_wait_s
 from shardkv.wire.checks import check_limit
 from shardkv.write_batch import Text
-
-if TYPE_CHECKING:
-    from shardkv.transactions.blocking import Transaction
+lazy from shardkv.transactions.blocking import Transaction
 
 WATCH_KEEP_S = 10
 """The least that a watch accepts. A reader needs no history, since it takes its entries from scans."""

@@ -2,16 +2,14 @@
 
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.logs.blocking.generations import BytesClient, after_refusal, last_seen
 from shardkv.logs.entries import PendingEntry
 from shardkv.logs.format import LogGeneration, LogKeys
 from shardkv.write_batch import Text
-
-if TYPE_CHECKING:
-    from shardkv.transactions.blocking import Transaction
+lazy from shardkv.transactions.blocking import Transaction
 
 
 class _Chosen(dict[bytes, LogGeneration]):

@@ -6,7 +6,7 @@ import os
 import threading
 import time
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from weakref import WeakKeyDictionary, ref
 
 from shardkv.errors import ClientClosed, ShardKVError, StoreClosed
@@ -14,9 +14,7 @@ from shardkv.layers.contexts import before_lease_ends
 from shardkv.queues import job_changes
 from shardkv.queues.aio.background import AsyncWakeup, spawn
 from shardkv.queues.aio.store import AsyncQueueStore
-
-if TYPE_CHECKING:
-    from shardkv.queues.aio.job import AsyncQueueJob
+lazy from shardkv.queues.aio.job import AsyncQueueJob
 
 RENEW_EARLY = 1 / 6
 """The part of a lease by which its renewal may come early, to share a write with others."""

@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from weakref import WeakValueDictionary
 
 from shardkv.queues.aio.background import AsyncWakeup, current_owner
@@ -11,9 +11,7 @@ from shardkv.queues.aio.listener import FEW_QUEUES
 from shardkv.queues.aio.taker import AsyncQueueTaker
 from shardkv.queues.aio.waiting import AsyncQueueLine
 from shardkv.queues.arguments import WantedJobs
-
-if TYPE_CHECKING:
-    from shardkv.queues.aio.queue import AsyncQueue
+lazy from shardkv.queues.aio.queue import AsyncQueue
 
 
 class _SharedLines(WeakValueDictionary[frozenset[AsyncQueueTaker], AsyncQueueLine]):

@@ -19,7 +19,7 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from shardkv.errors import InvalidArgument, LeaseLost, ShardKVError
 from shardkv.layers.outages import is_outage
@@ -30,9 +30,7 @@ from shardkv.queues.arguments import StopFlag, WantedJobs, WorkOptions
 from shardkv.queues.periodic import Periodic
 from shardkv.queues.solitude import solitude_of_process
 from shardkv.queues.termination import exit_child, termination
-
-if TYPE_CHECKING:
-    from shardkv.queues.aio.queue import AsyncQueue
+lazy from shardkv.queues.aio.queue import AsyncQueue
 
 CHECK_INTERVAL_S = 0.1
 """Between two checks of the stop flag and of the time limits."""

@@ -6,7 +6,7 @@ import os
 import threading
 import time
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from weakref import WeakKeyDictionary, ref
 
 from shardkv.errors import ClientClosed, ShardKVError, StoreClosed
@@ -14,9 +14,7 @@ from shardkv.layers.contexts import before_lease_ends
 from shardkv.queues import job_changes
 from shardkv.queues.blocking.background import Wakeup, spawn
 from shardkv.queues.blocking.store import QueueStore
-
-if TYPE_CHECKING:
-    from shardkv.queues.blocking.job import QueueJob
+lazy from shardkv.queues.blocking.job import QueueJob
 
 RENEW_EARLY = 1 / 6
 """The part of a lease by which its renewal may come early, to share a write with others."""

@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from weakref import WeakValueDictionary
 
 from shardkv.queues.arguments import WantedJobs
@@ -11,9 +11,7 @@ from shardkv.queues.blocking.job import QueueJob
 from shardkv.queues.blocking.listener import FEW_QUEUES
 from shardkv.queues.blocking.taker import QueueTaker
 from shardkv.queues.blocking.waiting import QueueLine
-
-if TYPE_CHECKING:
-    from shardkv.queues.blocking.queue import Queue
+lazy from shardkv.queues.blocking.queue import Queue
 
 
 class _SharedLines(WeakValueDictionary[frozenset[QueueTaker], QueueLine]):

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from shardkv.errors import InvalidArgument, LeaseLost, ShardKVError
 from shardkv.layers.outages import is_outage
@@ -20,9 +20,7 @@ from shardkv.queues.blocking.sources import take_first
 from shardkv.queues.periodic import Periodic
 from shardkv.queues.solitude import solitude_of_process
 from shardkv.queues.termination import exit_child, termination
-
-if TYPE_CHECKING:
-    from shardkv.queues.blocking.queue import Queue
+lazy from shardkv.queues.blocking.queue import Queue
 
 CHECK_INTERVAL_S = 0.1
 """Between two checks of the stop flag and of the time limits."""

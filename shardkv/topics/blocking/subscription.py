@@ -4,7 +4,7 @@ import time
 from collections import deque
 from collections.abc import Iterator
 from math import inf
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 from shardkv.errors import ClientClosed, CursorExpired, InvalidArgument, MessagesMissed, ShardKVError, UnsupportedFormat
 from shardkv.layers.blocking import RawClient
@@ -14,9 +14,7 @@ from shardkv.topics.selection import TopicSelection
 from shardkv.units import Ttl, to_seconds
 from shardkv.value_codec import CheckedCodec
 from shardkv.wire.checks import check_limit
-
-if TYPE_CHECKING:
-    from shardkv.client.core.partial import Missing
+lazy from shardkv.client.core.partial import Missing
 
 SUBSCRIPTION_KEEP_S = 300
 """Far longer than a failover. It is below that of a watch, because a busy topic fills the history for this long."""

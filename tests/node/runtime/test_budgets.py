@@ -12,7 +12,6 @@ from shardkv.server import startup
 from shardkv.server.config import load_config
 from shardkv.sizing import GROWING_OPTIONS, BudgetGrowth
 from shardkv_node import __main__ as program
-from shardkv_node import process
 from shardkv_node.engine.options import Options
 from shardkv_node.runtime import budgets
 from shardkv_node.runtime.budgets import UPDATES_PER_MEASUREMENT, BudgetKeeper, describe_shortage
@@ -119,7 +118,7 @@ def test_node_run_lets_only_the_options_grow_that_are_not_set(monkeypatch, tmp_p
 
         found = []
         monkeypatch.setattr(program, "run_server", run_server)
-        monkeypatch.setattr(process, "run_node", lambda settings, stop: found.append(settings))
+        monkeypatch.setattr(program, "run_node", lambda settings, stop: found.append(settings))
         program.run.main(["--name=a", "--meta=127.0.0.1:1", f"--data-dir={tmp_path}"], standalone_mode=False)
         return found[0]
 

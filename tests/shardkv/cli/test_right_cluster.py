@@ -97,14 +97,14 @@ def test_a_machine_of_host_up_is_not_sent_to_cluster_up(run, router, host, tmp_p
     for done in (run("cluster", "status"), run("cluster", "status", "--data-dir", str(tmp_path))):
         assert "admin.env" in done.err and "cluster up" not in done.err
     monkeypatch.setattr("os.umask", lambda mask: mask)
-    monkeypatch.setattr("shardkv.launcher.detached.run_detached", lambda *_, **__: ("", True))
+    monkeypatch.setattr("shardkv.cli.admin.cluster.run_detached", lambda *_, **__: ("", True))
     done = run("cluster", "up", "--detach", "--data-dir", str(tmp_path))
     assert done.code == 0 and "separate cluster" in done.err and "`host up`" in done.err
 
 
 def test_the_next_steps_of_host_up_keep_sudo(run, host, monkeypatch):
     result = Result(address="a", node="n", routers="", changes=[], problems=[], missing=["b"], adoption_on="a")
-    monkeypatch.setattr("shardkv.host.up.host_up", lambda request, report: result)
+    monkeypatch.setattr("shardkv.cli.admin.host.host_up", lambda request, report: result)
     monkeypatch.setenv("SUDO_USER", "ann")
     assert run("host", "up", "a").out.count(b"\n  sudo shardkv host up ") == 2
 

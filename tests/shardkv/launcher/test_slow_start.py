@@ -31,7 +31,7 @@ def wait_for_processes(monkeypatch, ready_after_s, given=(), logs=None, on_check
             (health.addresses if clock.monotonic() >= seconds else health.problems)[name] = "some text"
         return health
 
-    monkeypatch.setattr("shardkv.launcher.readiness.check_health", check_health)
+    monkeypatch.setattr(up, "check_health", check_health)
     monkeypatch.setattr(up, "time", clock)
     monkeypatch.setattr(start_deadline, "time", clock)
     for name in ("_must_stop", "restore_folder", "_routing_problems"):

@@ -1,5 +1,6 @@
 """One job for each period."""
 
+import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime
@@ -111,10 +112,10 @@ def test_a_schedule_that_a_wrong_clock_has_advanced_says_what_to_delete(engine, 
     assert "schedule_is_ahead key=b'queue:{q}:period:tick'" in caplog.text
 
 
-def test_cron_names_its_extra(monkeypatch):
-    monkeypatch.setitem(sys.modules, "cronsim", None)
-    with pytest.raises(InvalidArgument, match="extra `cron`"):
-        Periodic("job", cron="* * * * *")
+def test_cron_names_its_extra():
+    program = "import sys, shardkv; sys.modules['cronsim'] = None; shardkv.Periodic('job', cron='* * * * *')"
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
+    assert "InvalidArgument: A cron expression needs" in done.stderr and "extra `cron`" in done.stderr
 
 
 def test_a_changed_schedule_starts_with_its_next_period_also_during_a_deploy_and_after_a_rollback(engine, set_clock):

@@ -17,7 +17,6 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import chain, islice, repeat
 from operator import setitem
-from typing import TYPE_CHECKING
 
 from shardkv_node.engine.files.cleanup import BackgroundTasks
 from shardkv_node.engine.memtable.cells import CELL_HEADER_BYTES, pack_cells, put_cell, span_of
@@ -28,9 +27,7 @@ from shardkv_node.engine.rows.columns import (
     PUT_EXPIRING,
 )
 from shardkv_node.engine.rows.source import RangeSource, ScanRange, Span
-
-if TYPE_CHECKING:
-    from shardkv_node.engine.memtable.view import MemtableView
+lazy from shardkv_node.engine.memtable.view import MemtableView
 
 PART_ROWS = 160_000
 """Maximum number of rows of a part. When a dict with 16-byte keys grows, CPython takes 5 ms at 87,000 rows, 10 ms at

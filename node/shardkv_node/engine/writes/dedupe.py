@@ -30,7 +30,7 @@ are still in flight are then refused. Attempts without `again` have nothing to s
 import itertools
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import compress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 from xxhash import xxh3_64_digest
@@ -43,9 +43,7 @@ from shardkv_node.engine.memtable.cells import EXPIRING_HEADER_BYTES
 from shardkv_node.engine.rows.columns import PUT_EXPIRING, pack_u64
 from shardkv_node.engine.writes.hidden_keys import POPPED_SUFFIX
 from shardkv_node.engine.writes.write_request import PlainWrites, WriteRequest
-
-if TYPE_CHECKING:  # a worker of 0.3.0 may load this file after an installation, and cannot load that one
-    from shardkv_node.engine.tablets.tablet import Tablet
+lazy from shardkv_node.engine.tablets.tablet import Tablet
 
 RETENTION_MS = 25 * 3600 * 1000
 """How long a record is kept. This exceeds the maximum timeout of a request (server.DEADLINE_MS_MAX)."""

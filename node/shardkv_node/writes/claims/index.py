@@ -8,13 +8,10 @@ from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterable, Iterator
 from itertools import chain, islice
 from operator import attrgetter
-from typing import TYPE_CHECKING
 
 from shardkv.wire.transactions import Range
 from shardkv_node.writes.claims.ranges import RangeIndex
-
-if TYPE_CHECKING:
-    from shardkv_node.writes.claims.queue import Claim
+lazy from shardkv_node.writes.claims.queue import Claim
 
 UNINDEXED_MAX = 24
 """Up to this many claims, comparing their sets of keys costs less than filing each key."""

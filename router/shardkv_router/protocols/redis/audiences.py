@@ -7,7 +7,7 @@ Invariant: an audience exists only while a connection has joined it or is about 
 
 import logging
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from shardkv.errors import Overloaded, ShardKVError, UnsupportedFormat
 from shardkv.limits import Limits
@@ -15,9 +15,7 @@ from shardkv.topics.format import check_length, decode_value, name_in, span_of_n
 from shardkv.wire.spans import Span
 from shardkv_router.protocols.redis.patterns import Pattern
 from shardkv_router.protocols.redis.replies import encode_pushes
-
-if TYPE_CHECKING:
-    from shardkv_router.feeds import Feed
+lazy from shardkv_router.feeds import Feed
 
 log = logging.getLogger(__name__)
 

@@ -1,15 +1,12 @@
 """The Redis commands that add to a number. Pure."""
 
 import re
-from typing import TYPE_CHECKING
+lazy from fractions import Fraction  # loads `decimal`, which few routers need
 
 from shardkv.units import format_number, in_range
 from shardkv_router.protocols.redis.draft import Draft
 from shardkv_router.protocols.redis.parser import Words
 from shardkv_router.protocols.redis.replies import OVERFLOW, RedisError, to_integer
-
-if TYPE_CHECKING:
-    from fractions import Fraction
 
 MANTISSA_BITS = 64
 DECIMALS = 17
@@ -55,8 +52,6 @@ def incrbyfloat(draft: Draft, words: Words) -> bytes:
 
 def _to_float(word: bytes) -> Fraction | None:
     """Parse a decimal number; None: it is infinite."""
-    from fractions import Fraction  # loads `decimal`, which few routers need
-
     if _INFINITY.fullmatch(word):
         return None
     if len(word) > FLOAT_BYTES_MAX or not _FLOAT.fullmatch(word):

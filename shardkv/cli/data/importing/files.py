@@ -4,7 +4,7 @@ import os
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, ExitStack
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 import click
 import msgspec
@@ -23,10 +23,10 @@ from shardkv.importing.run import ImportResult, store_input
 from shardkv.importing.sources import PROGRESS_SUFFIX, is_lone_text, is_regular, open_lone_text, open_source
 from shardkv.importing.tasks import ImportMeter
 from shardkv.units import counted, size_text
-
-if TYPE_CHECKING:
-    from shardkv.client.blocking.client import Client
-    from shardkv.importing.records import RecordRules
+lazy from shardkv.admin import Admin
+lazy from shardkv.client.blocking.client import Client
+lazy from shardkv.client.core.target import to_target
+lazy from shardkv.importing.records import RecordRules
 
 Workers = AbstractContextManager[Map | None]
 
@@ -129,9 +129,6 @@ def import_rows(target: ClientOptions, files: Sequence[str], **options: Any) -> 
 
 def import_bulk(target: ClientOptions, files: Sequence[str], workers: Workers, *, yes: bool, **options: Any) -> None:
     """`options`: the arguments of `bulk_load`."""
-    from shardkv.admin import Admin
-    from shardkv.client.core.target import to_target
-
     bulk_load = import_module("shardkv_node.bulk").bulk_load  # by name, like the node's commands
     announce(target, f"Loading {shown(files)} into")
     timeout_s = (

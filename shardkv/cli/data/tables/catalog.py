@@ -2,16 +2,13 @@
 
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from shardkv.errors import InvalidArgument, UnsupportedFormat
 from shardkv.tables.definition import TableKeys, parse_definition, parse_migration
 from shardkv.tables.schema import NAME, check_name
 from shardkv.tables.untyped import UntypedTable
-
-if TYPE_CHECKING:
-    from shardkv.client.blocking.client import Client
-    from shardkv.client.blocking.snapshot import Snapshot
+lazy from shardkv.client.blocking.client import Client
+lazy from shardkv.client.blocking.snapshot import Snapshot
 
 SCAN_KEYS = 1000
 

@@ -4,7 +4,7 @@ import math
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 import msgspec
@@ -41,11 +41,9 @@ from shardkv.tables.table import schema_of
 from shardkv.tables.untyped import UntypedTable
 from shardkv.units import counted
 from shardkv.units import table as aligned
-
-if TYPE_CHECKING:
-    from shardkv.client.blocking.client import Client
-    from shardkv.client.blocking.snapshot import Snapshot
-    from shardkv.tables.reports import TableProgress
+lazy from shardkv.client.blocking.client import Client
+lazy from shardkv.client.blocking.snapshot import Snapshot
+lazy from shardkv.tables.reports import TableProgress
 
 FAILED = 1
 ROWS_PER_UPDATE = 1000
