@@ -1,14 +1,17 @@
 """Times as people type, paste and read them. Pure, except for the time zones of this machine.
 
 Invariant: a text that could mean two times is refused. A restore to the wrong hour would look like a success.
+dateutil knows the spellings, but guesses whatever is unclear. So it gets the day and the time of day separately, and
+never the zone: it reads UTC+2 as -02:00, and ignores CST.
 """
 
 import re
 import time as system_time
-from contextlib import suppress
 from datetime import UTC, date, datetime, time, timedelta, tzinfo
 from decimal import Decimal
 from zoneinfo import ZoneInfo, available_timezones
+
+lazy from dateutil import parser
 
 from shardkv.errors import InvalidArgument
 from shardkv.units import read_seconds
@@ -21,22 +24,17 @@ HINT = (
     "Jan 31 14:01 Europe/Berlin, @1801404060 or the output of `LC_ALL=C date`."
 )
 LENGTH_MAX = 100
-_TIME_OF_DAY = re.compile(r"\d\d:\d\d.*")
-_MISREAD = re.compile(r"^\d{4}-?\d\d-?\d\d[+-]|(?:[T _]|^)\d\d(?::?\d\d)?[.,]|^\d{4}-?\d\d-?\d\d.\d\d-\d\d(?:\d\d)?$")
-"""Python takes the zone after a date for its time, 14.30 for 0.3 seconds after 14:00, and 14-01 for 14:00 -01:00."""
+_ISO_WITHOUT_CLOCK = re.compile(r"\d{4}-?\d\d-?\d\d(T\d\dZ?|T\d{4}(\d\d([.,]\d+)?)?(Z|[+-]\d\d(:?\d\d)?)?)?")
 _UNIX_TIME = re.compile(r"@(\d+(?:\.\d+)?)", re.ASCII)
-_CLOCK = re.compile(r"(?<![\d:+-])(\d\d?)(?::(\d\d)(:\d\d(?:[.,]\d+)?)?(?: ?([AP]M)\b)?| ?([AP]M)\b)", re.ASCII)
-_NUMERIC_DATE = re.compile(r"(\d{4})([-/])(\d\d?)\2(\d\d?)T?", re.ASCII)
-"""Only with the year first: 01/02/2027 is in January or in February."""
+_CLOCK = re.compile(r"(?<![\d:+-])\d\d?(?::\d\d(?::\d\d(?:[.,]\d+)?)?(?: ?[AP]M\b)?| ?[AP]M\b)", re.ASCII)
+_CLEAR_DAY = re.compile(r"^\d{4}[-/.]|[A-Z]{3}")
+"""With the year first, or the name of the month: 01/02/2027 is in January or in February."""
+_DEFAULTS = datetime(2000, 1, 1, 1, 1, 1), datetime(2004, 3, 3, 3, 3, 3)
+"""They differ in each field, so two readings show which fields dateutil has filled in."""
 _OFFSET = re.compile(r"[+-]\d\d(?::?\d\d)?", re.ASCII)
 _CLOCK_AND_DASH = re.compile(r"(T?\d\d?:\d\d(?::[\d.,]+)? ?)-(\d\d?)(:?)(\d\d)?", re.ASCII)
 _WESTERN_OFFSETS = {*((hours, 0) for hours in range(13)), (2, 30), (3, 30), (9, 30)}
 """The hours and minutes by which a time zone can be behind UTC."""
-_MONTHS = (
-    *("JANUARY", "FEBRUARY", "MARCH", "APRIL", "MAY", "JUNE"),
-    *("JULY", "AUGUST", "SEPTEMBER", "OCTOBER", "NOVEMBER", "DECEMBER"),
-)
-_WEEKDAYS = ("MONDAY", "TUESDAY", "WEDNESDAY", "THURSDAY", "FRIDAY", "SATURDAY", "SUNDAY")
 _DAYS_AGO = {"TODAY": 0, "YESTERDAY": 1}
 _ABBREVIATIONS = {
     **dict.fromkeys(("WET", "WEST"), "Europe/Lisbon"),
@@ -102,13 +100,13 @@ def _parse(text: str, now_ms: int) -> datetime | timedelta:
             f"{text!r} looks like a range of times.",
             hint="Pass one time, such as 14:00. If you mean an offset from UTC, put a space before it: 03:00 -05:00.",
         )
-    with suppress(ValueError):
-        return _parse_iso(text.upper(), now_ms)
+    if _ISO_WITHOUT_CLOCK.fullmatch(text.upper()):
+        return datetime.fromisoformat(text.upper())
     return _parse_words(text.upper(), now_ms)
 
 
 def _looks_like_range(text: str) -> bool:
-    """Python reads 9:00-10:00 as a time in Hawaii. Programs print offsets after seconds, a T or a space."""
+    """9:00-10:00 would be a time in Hawaii. Programs print offsets after seconds, a T or a space."""
     if (found := _CLOCK_AND_DASH.search(text)) is None:
         return False
     start, end = found[1], (int(found[2]), int(found[4] or 0))
@@ -119,27 +117,14 @@ def _looks_like_range(text: str) -> bool:
     return end == (0, 0) or end > tuple(map(int, start.split(":")))
 
 
-def _parse_iso(text: str, now_ms: int) -> datetime:
-    text = re.sub(r" ?(?:UTC|GMT)$", "Z", text)
-    text = re.sub(r" (?=Z$|[+-]\d\d(?::?\d\d)?$)", "", text)
-    text = re.sub(r"(?:^|(?<=\d[T ]))(?=\d:\d\d)", "0", text)
-    if _MISREAD.search(text):
-        raise ValueError("unclear")
-    if not _TIME_OF_DAY.fullmatch(text):
-        return datetime.fromisoformat(text)
-    clock = time.fromisoformat(text)
-    now = datetime.fromtimestamp(now_ms / 1000, clock.tzinfo)
-    today = datetime.combine(now.date(), clock)
-    return today if today <= now else today - timedelta(days=1)
-
-
 def _parse_words(text: str, now_ms: int) -> datetime:
     """Read a time of day, and around it a day and a zone in any order: `date` orders them by the locale."""
     found = _CLOCK.search(text)
     if found is None:
         raise ValueError("no time of day")
-    clock = _read_clock(found)
-    words = f"{text[: found.start()]} {text[found.end() :]}".replace(",", " ").split()
+    clock = parser.parse(found[0], default=_EPOCH).time()
+    before = re.sub(r"(?<=\d)[T_]$", "", text[: found.start()])
+    words = f"{before} {text[found.end() :]}".replace(",", " ").split()
     zones = [word for word in words if _is_zone(word)]
     if len(zones) > 1:
         raise ValueError("several zones")
@@ -153,43 +138,34 @@ def _parse_words(text: str, now_ms: int) -> datetime:
     return _in_zone(naive, zone, abbreviation) if zones else naive
 
 
-def _read_clock(found: re.Match[str]) -> time:
-    hour = int(found[1])
-    if half := found[4] or found[5]:
-        if not 1 <= hour <= 12:
-            raise ValueError("no hour of a half day")
-        hour = hour % 12 + (12 if half == "PM" else 0)
-    return time.fromisoformat(f"{hour:02}:{found[2] or '00'}{found[3] or ''}")
-
-
-def _index_of(word: str, names: tuple[str, ...]) -> int | None:
-    return next((index for index, name in enumerate(names) if word in (name, name[:3])), None)
-
-
 def _is_zone(word: str) -> bool:
-    is_day = word in _DAYS_AGO or _index_of(word, (*_MONTHS, *_WEEKDAYS)) is not None
+    names = parser.parserinfo()
+    is_day = word in _DAYS_AGO or names.month(word) or names.weekday(word) is not None
     return not is_day and not word[0].isdigit()
 
 
 def _read_day(words: list[str], today: date) -> date:
-    weekday = _index_of(words[0], _WEEKDAYS)
-    match words if weekday is None else words[1:]:
-        case [word] if word in _DAYS_AGO:
-            day = today - timedelta(days=_DAYS_AGO[word])
-        case [word] if numeric := _NUMERIC_DATE.fullmatch(word):
-            day = date(int(numeric[1]), int(numeric[3]), int(numeric[4]))
-        case [first, second, *years] if len(years) <= 1 and all(len(year) == 4 for year in years):
-            number, name = (first, second) if first.isdigit() else (second, first)
-            if (index := _index_of(name, _MONTHS)) is None:
-                raise ValueError("no month")
-            in_year = (index + 1, int(number))
-            last_year = today.year - (in_year > (today.month, today.day))  # the journal prints no year
-            day = date(int(years[0]) if years else last_year, *in_year)
-        case _:
-            raise ValueError("no day")
-    if weekday is not None and weekday != day.weekday():
-        raise InvalidArgument(f"{day} is not a {_WEEKDAYS[weekday].title()}.", hint="Check the day, and add its year.")
+    names = parser.parserinfo()
+    weekdays = {word: number for word in words if (number := names.weekday(word)) is not None}
+    text = " ".join(word for word in words if word not in weekdays)
+    day = today - timedelta(days=_DAYS_AGO[text]) if text in _DAYS_AGO else _read_date(text, today)
+    for number in set(weekdays.values()) - {day.weekday()}:
+        raise InvalidArgument(f"{day} is not a {names.WEEKDAYS[number][1]}.", hint="Check the day, and add its year.")
     return day
+
+
+def _read_date(text: str, today: date) -> date:
+    first, second = readings = [parser.parse(text, default=default, ignoretz=True) for default in _DEFAULTS]
+    in_year = (first.month, first.day)
+    if in_year != (second.month, second.day) or not _CLEAR_DAY.search(text):
+        raise ValueError("no clear day")
+    if [each.time() for each in readings] != [each.time() for each in _DEFAULTS]:
+        raise ValueError("a second time of day")
+    if first.year != second.year:  # the journal prints no year
+        return date(today.year - (in_year > (today.month, today.day)), *in_year)
+    if str(first.year) not in text:
+        raise ValueError("a year of two digits")
+    return first.date()
 
 
 def _read_zone(word: str) -> tuple[tzinfo | None, str]:

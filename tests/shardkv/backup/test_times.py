@@ -37,6 +37,7 @@ def in_berlin():
         ("2027-01-31T14:30:00.000Z", ["now", "0s"]),
         ("2027-01-31T13:01:00.000Z", ["2:01 PM", "2:01pm", "today 14:01", "Jan 31 14:01:00", "@1801400460"]),
         ("2027-01-31T13:01:00.000Z", ["8:01 EST", "22:01 asia/tokyo", "2027/01/31 14:01", "31 January 2027, 14:01"]),
+        ("2027-01-31T13:01:00.000Z", ["31-Jan-2027 14:01", "Jan 31st 14:01", "2027-01-31_14:01", "14:01 Sun 31 Jan"]),
         ("2027-01-29T23:00:00.000Z", ["yesterday 12 AM", "Sat Jan 30 00:00 CET"]),
         ("2026-12-31T11:00:00.000Z", ["Dec 31 12:00:00", "Dec 31 12 PM"]),
         ("2026-10-25T00:30:00.000Z", ["Sun Oct 25 02:30:00 CEST 2026"]),
@@ -65,7 +66,7 @@ def test_what_is_unclear_is_refused(text):
     "text",
     ["2027-01-31 14.30", "14:01.5", "2027-01-31 +02:00", "2027-01-31-05:00", "2027-01-31 14-01", "2027-01-31_14-01"],
 )
-def test_what_python_would_read_as_another_time_is_refused(text):
+def test_what_a_parser_would_read_as_another_time_is_refused(text):
     with pytest.raises(InvalidArgument, match="as a time"):
         read_time(text, NOW_MS)
 
@@ -104,6 +105,8 @@ def test_a_local_time_that_occurs_twice_or_never_needs_its_offset(text):
         ("Mon Jan 31 14:01 2027", "not a Monday"),
         *((text, "as a time") for text in ("13:01 PM", "14:01 UTC+2", "01/02/2027 14:01", "Jan 31 27 14:01")),
         *((text, "as a time") for text in ("Sunday 14:01", "14:01 15:01", "@1801400460000", "Jan 31")),
+        *((f"{day} 14:01", "as a time") for day in ("Jan 32", "31", "Jan 2027", "2027-13-01", "1.2.2027", "27-01-31")),
+        *((text, "as a time") for text in ("Jan 31 14:01 00:00", "Jan 31 2027 14:01 15", "Jan 31 14:01 5m")),
     ],
 )
 def test_a_time_with_two_meanings_or_none_is_refused(text, reason):
