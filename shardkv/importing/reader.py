@@ -1,5 +1,6 @@
 """`ImportReader`: detects the format of a file, and yields its rows. Independent of the client."""
 
+import re
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass, field
@@ -77,7 +78,7 @@ class ReadOptions:
 
 def format_of_name(name: str) -> str | None:
     """Return the format that a file name suggests."""
-    return SUFFIXES.get(PurePath(name.lower().removesuffix(".gz").removesuffix(".zst").removesuffix(".zstd")).suffix)
+    return SUFFIXES.get(PurePath(re.sub(r"\.(gz|zstd?|xz|bz2)$", "", name.lower())).suffix)
 
 
 class ColumnReader:

@@ -5,6 +5,7 @@
     paths, data_directory, git_ignore, disk_room
                         directories, their locks and small files, and full disks
     secret_file         follows the file with the cluster's secret
+    text_files          the encoding of a file that a user has saved
     no_wait             reads that do not wait for the disk
     control_groups      finds those of a process, and its CPU quota
     memory              a node's share of the memory of its machine and control groups

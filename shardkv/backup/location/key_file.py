@@ -3,7 +3,6 @@
 Invariant: no message or `repr` has a key, even one that was passed in place of a path.
 """
 
-import codecs
 import os
 import re
 import shlex
@@ -13,6 +12,7 @@ from pathlib import Path
 from shardkv.errors import InvalidArgument
 from shardkv.platform.data_directory import sync_directory
 from shardkv.platform.system import is_open_to_others, sync_file
+from shardkv.platform.text_files import unicode_encoding
 
 KEY_VARIABLE = "SHARDKV_BACKUP_KEY_FILE"
 KEY_BYTES = 32
@@ -73,17 +73,12 @@ def _checked_path(key_file: KeyFile) -> str:
     return os.path.expanduser(path)
 
 
-def _decoded(data: bytes) -> str:
-    """Editors on Windows may add a byte order mark, and PowerShell writes UTF-16."""
-    is_utf_16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    return data.decode("utf-16" if is_utf_16 else "utf-8-sig", errors="replace")
-
-
 def _read_key(path: str) -> bytes:
     try:
         with open(path, "rb") as file:
             status = os.fstat(file.fileno())
-            text = _decoded(file.read(FILE_BYTES_MAX))
+            data = file.read(FILE_BYTES_MAX)
+            text = data.decode(unicode_encoding(data), errors="replace")
     except OSError as error:
         hint = "Give it to this user with `chown`." if isinstance(error, PermissionError) else _NEW_KEY_HINT
         raise InvalidArgument(f"Cannot read the key file {path}: {error.strerror}.", hint=hint) from None

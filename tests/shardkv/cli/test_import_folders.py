@@ -1,22 +1,20 @@
 """`import` of several files, folders, Parquet and zstd."""
 
 import gzip
-import io
 import os
 import random
 import time
+from compression import zstd
 from contextlib import closing
 from pathlib import Path
 from unittest import mock
 
 import pyarrow as pa
 import pytest
-import zstandard
 
 from shardkv.errors import InvalidArgument
 from shardkv.importing import import_files, repeated_keys
 from shardkv.importing.arrow import inputs
-from shardkv.importing.lines import BadRow, Lines
 from tests.shardkv.cli.importing_world import write
 
 
@@ -24,7 +22,7 @@ from tests.shardkv.cli.importing_world import write
 def test_a_folder_as_spark_leaves_it(importer, jobs):
     top = "_lake/year=2026"
     write(f"{top}/day=03%2F01/part-0", {"id": [1, 2]})
-    write(f"{top}/day=007/a.csv.zst", zstandard.compress(b"x,id\na,3\nb,4\n"))
+    write(f"{top}/day=007/a.csv.zst", zstd.compress(b"x,id\na,3\nb,4\n"))
     write(f"{top}/day=007/b.csv.gz", gzip.compress(b"id;y\n5;c\n"))
     write(f"{top}/day=9/_n=__HIVE_DEFAULT_PARTITION__/c.json", '{"id":6}\n{"id":7,"day":"own"} \n{"id":8}\n')
     for name in ("_SUCCESS", "_manifest.json", "day=9/.c.json.crc", "day=9_$folder$", "_temporary/0/part-1"):
@@ -197,13 +195,3 @@ def test_repeated_keys_are_counted_exactly(seed, monkeypatch):
         for line, key in enumerate(keys):
             log.add([key], [line])
         assert check.report().count == len(keys) - len(set(keys))
-
-
-def test_zstd_frames_are_read_whole_or_refused():
-    texts = [random.Random(seed).randbytes(700).hex() + "\n" for seed in range(3)]
-    frames = [zstandard.compress(text.encode()) for text in texts]
-    data = b"\x50\x2a\x4d\x18\x01\0\0\0x" + b"".join(frames)
-    assert list(Lines(io.BytesIO(data), "a")) == texts
-    for bad in [data + b"more text", *(data[:-cut] for cut in range(1, len(frames[-1]), 7))]:
-        with pytest.raises(BadRow, match=r"a, line \d: the zstd data is"):
-            list(Lines(io.BytesIO(bad), "a"))

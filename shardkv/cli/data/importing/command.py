@@ -146,8 +146,8 @@ def import_command(
 ) -> None:
     """Import files, folders, s3:// URLs or a Redis, one key per row. Pass `-` to read standard input.
 
-    A file holds Parquet, Arrow, JSON, CSV or TSV; text may be gzip or zstd. With --key, the value is the whole
-    row as JSON. Otherwise, a row has the columns "key" and "value", or those that `export` writes.
+    A file holds Parquet, Arrow, JSON, CSV or TSV; text may be gzip, zstd, xz or bzip2. With --key, the value is the
+    whole row as JSON. Otherwise, a row has the columns "key" and "value", or those that `export` writes.
     docs/cli-import.md has the rules. For --bulk, see docs/large-data.md.
 
     \b
@@ -191,6 +191,9 @@ def import_command(
 
     A space after each delimiter stays in the keys and values, with a warning, unless you pass --skip-spaces. If a quote
     in a TSV file joins lines that also look like rows, the import stops and asks for --quotes.
+
+    Compression and Unicode are recognized by the content. A file of `zstd --long` needs as much memory as its window,
+    at most 2 GiB. A byte order mark takes precedence over --encoding.
 
     An 8-bit encoding cannot be detected, so pass --encoding. Save a workbook as CSV first. A row can have up to 24 MiB
     and 500,000 columns; a longer one often means a quote that is never closed.
