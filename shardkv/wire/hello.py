@@ -30,6 +30,7 @@ lazy from hmac import compare_digest, digest
 import msgspec
 
 from shardkv.errors import AuthError, ClusterMismatch, RemoteProtocolError, UnavailableError, VersionMismatch
+from shardkv.version import __version__
 from shardkv.wire.features import DROPS, FEATURES, SIZES, STANDBY
 from shardkv.wire.messages import MAGIC, PROTOCOL_VERSION, Hello, Lineage, Login, Op
 lazy from shardkv.platform.secret_file import SecretFile
@@ -100,6 +101,8 @@ class Identity:
         fields.setdefault("is_hurried", self.is_hurried)
         fields.setdefault("resends", self.role == "router")
         fields.setdefault("lineage", self.lineage)
+        fields.setdefault("limits", None)
+        fields.setdefault("release", __version__)
         return Hello(MAGIC, PROTOCOL_VERSION, self.role, self.name, self.cluster_id, self.incarnation, **fields)
 
 
@@ -169,6 +172,11 @@ def check_hello(me: Identity, peer: Hello, *, expected: Identity | None = None) 
             f"The {peer.role} {peer.name!r} speaks protocol version {peer.protocol}, this {me.role} speaks "
             f"version {PROTOCOL_VERSION}.",
             hint="Install the same version of shardkv on both.",
+        )
+    if peer.is_unsupported:
+        raise VersionMismatch(
+            f"The {peer.role} {peer.name!r} runs a release before 0.10.0, which cannot work with {__version__}.",
+            hint=f"Stop its cluster, install shardkv {__version__}, and start it on the same directories.",
         )
     if me.cluster_id and peer.cluster_id and me.cluster_id != peer.cluster_id:
         raise ClusterMismatch(

@@ -119,7 +119,9 @@ def frame(body: bytes) -> bytes:
 
 
 def hello(*, magic: str = MAGIC, protocol: int = PROTOCOL_VERSION, role: str = "client", cluster: Any = None) -> bytes:
-    return frame(encode(call(Op.HELLO, Hello(magic, protocol, role, "stranger", cluster, 0), request_id=0)))
+    return frame(
+        encode(call(Op.HELLO, Hello(magic, protocol, role, "stranger", cluster, 0, limits=None), request_id=0))
+    )
 
 
 def is_sentence(message: str) -> bool:
