@@ -22,8 +22,6 @@ lazy from celery.signals import worker_init
 lazy from celery.worker.consumer import Mingle
 lazy from kombu.transport import TRANSPORT_ALIASES
 
-lazy from shardkv.contrib.celery.urls import let_kombu_mask_urls
-
 __all__ = ["register"]
 
 _SCHEMES = ("shardkv", "shardkvs")
@@ -35,7 +33,6 @@ def register() -> None:
 
     Only a program without the entry points of an installed shardkv needs this, such as a frozen one.
     """
-    let_kombu_mask_urls()
     for scheme in _SCHEMES:
         TRANSPORT_ALIASES[scheme] = _TRANSPORT
         BACKEND_ALIASES[scheme] = "shardkv.contrib.celery.results:ShardKVResultBackend"

@@ -11,7 +11,7 @@ import os
 import threading
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any
@@ -44,12 +44,12 @@ class Subscription:
     queue: str
     callback: Callable[[Any], object]
     no_ack: bool
-    readers: list[MailboxReader] = field(default_factory=list)
+    reader: MailboxReader | None = None
     listener: TopicListener | None = None
 
     @property
     def takes_jobs(self) -> bool:
-        return not self.readers and self.listener is None
+        return self.reader is None and self.listener is None
 
 
 class ShardKVChannel(virtual.Channel):
@@ -124,7 +124,7 @@ class ShardKVChannel(virtual.Channel):
         transport = self._transport
         if (box := transport.listener(queue) or transport.mailbox(queue)) is not None:
             return box.purge()
-        count = transport.queue(queue).purge()
+        count = transport.queue(queue).purge_waiting()
         MessageParts(transport.db, transport.queue(queue).name).sweep()
         return count
 
@@ -173,7 +173,7 @@ class ShardKVChannel(virtual.Channel):
         with self._lock:
             self._subscriptions[consumer_tag] = subscription
             if box is not None:
-                subscription.readers = self._start_readers(queue, box)
+                subscription.reader = self._start_reader(queue, box)
             elif listener is None:
                 self._update_taker()
         if listener is not None:
@@ -181,18 +181,13 @@ class ShardKVChannel(virtual.Channel):
             deliver = partial(self._deliver_from, listener, consumer_tag)
             listener.attach(consumer_tag, lambda count: inbox.post(*[deliver] * count))
 
-    def _start_readers(self, queue: str, box: MessageBox) -> list[MailboxReader]:
+    def _start_reader(self, queue: str, box: MessageBox) -> MailboxReader:
         transport = self._transport
 
         def on_message(payload: bytes) -> None:
             self._on_arrival([Delivery(queue, payload=payload)])
 
-        db = transport.db
-        readers = [MailboxReader(db, box, transport.inbox, on_message, partial(transport.renew_bindings, queue))]
-        if transport.options.inherits:
-            old_box = MessageBox(db, queue, box.terms)
-            readers.append(MailboxReader(db, old_box, transport.inbox, on_message, lambda: None, is_inherited=True))
-        return readers
+        return MailboxReader(transport.db, box, transport.inbox, on_message, partial(transport.renew_bindings, queue))
 
     def basic_cancel(self, consumer_tag: str) -> None:
         if self._pid != os.getpid():
@@ -209,8 +204,8 @@ class ShardKVChannel(virtual.Channel):
                     self._requeue(delivery)
         if subscription.listener is not None:
             subscription.listener.detach(consumer_tag)
-        for reader in subscription.readers:
-            reader.stop(self._transport.timeout_s)
+        if subscription.reader is not None:
+            subscription.reader.stop(self._transport.timeout_s)
 
     def _update_taker(self) -> None:
         transport = self._transport

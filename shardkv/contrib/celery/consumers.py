@@ -380,10 +380,7 @@ def settle(step: Callable[[], object]) -> None:
 
 
 class MailboxReader:
-    """Passes the messages of a mailbox to `on_message`, and calls `renew` often enough to keep its bindings.
-
-    `is_inherited`: the mailbox lacks the program's prefix, so it takes only the messages of 0.4.0.
-    """
+    """Passes the messages of a mailbox to `on_message`, and calls `renew` often enough to keep its bindings."""
 
     def __init__(
         self,
@@ -392,10 +389,7 @@ class MailboxReader:
         inbox: Inbox,
         on_message: Callable[[bytes], None],
         renew: Callable[[], None],
-        *,
-        is_inherited: bool = False,
     ) -> None:
-        self._pop = partial(box.pop_if, is_wanted=lambda payload: not is_marked(payload)) if is_inherited else db.pop
         self._db = db
         self._box = box
         self._inbox = inbox
@@ -436,5 +430,5 @@ class MailboxReader:
                     self._renew()
                     renew_at = time.monotonic() + renewal_interval_s
                 for change in watch.poll(max(renew_at - time.monotonic(), 0)):
-                    if change.kind == "put" and (payload := self._pop(change.key)) is not None:
+                    if change.kind == "put" and (payload := self._db.pop(change.key)) is not None:
                         self._on_message(whole_mail(self._db, payload))

@@ -1,13 +1,11 @@
 """The stored form of a message, number 2. Pure.
 
-A message is kombu's JSON envelope. In format 2, its first field is `"shardkv":2`, which 0.4.0 ignores. That mark says
+A message is kombu's JSON envelope. In format 2, its first field is `"shardkv":2`; 0.4.0 stored none. That mark says
 that the publisher has honored `global_keyprefix`. Without it, a message in an unprefixed queue may be of any site.
 
 A message that is too large for one value is stored in parts (see `parts.py`), and a reference stands in its place:
 
     {"shardkv":2,"parts":{"id":"9f0c...","count":5}}
-
-A worker of 0.4.0 makes a dead letter of such a reference.
 """
 
 import msgspec

@@ -5,8 +5,8 @@ Stored format 1: a topic as in `shardkv.topics.format`, whose key has `celery-` 
 
     celery-topic:{celeryev/#}:message
 
-Publishers of 0.4.0 know only mailboxes. For them, the binding of a listener names a mailbox that is new for each
-listener, and that it watches together with the topic. It leaves those messages to expire.
+Only a listener's first binding uses a topic. Further ones name a mailbox that is new for each listener, and that it
+watches together with the topic. It leaves those messages to expire.
 
 Invariant: a listener gets no message from before its first binding, and shares none with another of the same name.
 """

@@ -1,6 +1,6 @@
 """`broker_transport_options`: the options that shardkv honors, and a warning for each other one.
 
-0.4.0 accepted any option, so one that has no effect cannot be refused.
+None is refused, because kombu's transports ignore unknown options, and programs share them between brokers.
 """
 
 import logging
@@ -27,7 +27,7 @@ class BrokerOptions(NamedTuple):
     max_attempts: int | None
     prefix: str
     inherits: bool
-    """Whether it also serves what programs of 0.4.0 store without the prefix. False if there is no prefix."""
+    """Whether it also serves the tasks of format 1, stored without the prefix. False if there is no prefix."""
     order_strategy: str
 
 

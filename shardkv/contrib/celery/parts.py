@@ -23,7 +23,7 @@ from shardkv.errors import DeadlineExceeded, ValueTooLarge
 from shardkv.limits import DEFAULT_LIMITS
 
 WHOLE_BYTES_MAX = DEFAULT_LIMITS.value_bytes_max - MARK_BYTES - 64
-"""A message of up to this size is one value, also with the header of a topic. Workers of 0.4.0 can read those."""
+"""A message of up to this size is one value, also with the header of a topic."""
 PART_BYTES = 4 << 20
 UPLOAD_TTL_S = 600.0
 """Renewed with each part. If a publisher dies, its parts can be deleted after this long."""

@@ -50,7 +50,7 @@ def publish_to_exchange(
         elif binding.mailbox is not None:
             boxes.append(MessageBox(transport.db, queue, binding.mailbox))
         else:
-            # Without the mark, this site's workers take it from an inherited queue once they are upgraded.
+            # Without the mark, this site's workers take it from an inherited queue too.
             _put_job(transport, queue, message, is_marked=binding not in inherited)
     _put_mail(transport, boxes, topics, message)
 

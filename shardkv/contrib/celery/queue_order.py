@@ -1,9 +1,9 @@
 """The order in which a worker asks its queues for jobs, and which jobs of unprefixed queues it may run. No I/O.
 
-0.4.0 ignored `global_keyprefix`. So a worker with a prefix also *inherits* the queues of the same names without it:
-their waiting, delayed and retried tasks, and those of publishers that are not upgraded yet.
+0.4.0 stored tasks without `global_keyprefix`. So a worker with a prefix also *inherits* the queues of the same names
+without it: their waiting, delayed and retried tasks.
 
-Invariant: it never runs a marked message from there, which is of an upgraded site without a prefix.
+Invariant: it never runs a marked message from there, which is of a site without a prefix.
 """
 
 from collections.abc import Iterable

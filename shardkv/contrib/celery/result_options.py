@@ -1,6 +1,6 @@
 """The settings of the result backend, and a warning for each setting of Celery's Redis backend that has no effect.
 
-None is refused, because programs of 0.4.0 could pass them all.
+None is refused, because a program may use the same settings for Redis.
 """
 
 import logging

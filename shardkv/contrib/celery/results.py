@@ -6,7 +6,6 @@ Invariant: a stored SUCCESS is never replaced, even by a second run of the task 
 import itertools
 import logging
 import math
-import operator
 import time
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
@@ -26,7 +25,7 @@ from shardkv.client.core.target import timeout_in
 from shardkv.contrib.celery.chords import ChordProgress
 from shardkv.contrib.celery.result_options import read_options
 from shardkv.contrib.celery.result_values import ResultValues
-from shardkv.contrib.celery.urls import let_kombu_mask_urls, masked
+from shardkv.contrib.celery.urls import masked
 from shardkv.contrib.clients import shared_client
 from shardkv.errors import TryAgain
 from shardkv.layers.outages import is_outage
@@ -76,9 +75,6 @@ class ShardKVResultBackend(KeyValueStoreBackend):
     A chord counts each task once, and the worker of its last task sends the body. It can run for any time, as long as
     one of its tasks returns every `result_expires`. To allow longer pauses, set `result_chord_expires`. The keys of a
     chord that never finishes expire within twice that time.
-
-    With Celery 5.5 and 5.6, if only the result backend is shardkv and its URL has several routers, `celery report`
-    needs a call of `shardkv.contrib.celery.register()` before you create the app.
     """
 
     chord_keyprefix: Any = "celery-chord-"  # Celery adds `global_keyprefix`, and encodes it
@@ -97,7 +93,6 @@ class ShardKVResultBackend(KeyValueStoreBackend):
         timeout_s = self._options.timeout_s
         self._db = shared_client(url, timeout=DEFAULT_TIMEOUT_S if timeout_s is None else timeout_s)
         self._values = ResultValues(self._db, root=self.task_keyprefix.decode())
-        let_kombu_mask_urls()  # with another broker, nothing has called `register`
 
     @property
     def _sending_db(self) -> Client[bytes]:
@@ -235,9 +230,8 @@ class ShardKVResultBackend(KeyValueStoreBackend):
             return
         chord = self._chord(request.group, self._db)
         outcome = self.encode([request.group_index, request.id, state, self.encode_result(result, state)])
-        retry = getattr(self, "_ensure_retryable", operator.call)  # Celery 5.5 retries only results
-        retry(chord.record, request.id, request.group_index, outcome)
-        retry(chord.send_if_complete, partial(self._send_body, chord, request))
+        self._ensure_retryable(chord.record, request.id, request.group_index, outcome)
+        self._ensure_retryable(chord.send_if_complete, partial(self._send_body, chord, request))
 
     def _send_body(self, chord: ChordProgress, request: Any, size: int) -> None:
         """Send the body with the results of the header. If one has failed, or sending does, fail the body."""
@@ -245,9 +239,8 @@ class ShardKVResultBackend(KeyValueStoreBackend):
         # An outage in these reads is no failure of the chord: the caller may retry.
         outcomes = chord.outcomes()
         header = chord.header()
-        publish = getattr(self.app.amqp, "_retry_publish", operator.call)  # since Celery 5.7
         try:
-            publish(body.delay, self._header_results(outcomes, header, size))
+            self.app.amqp._retry_publish(body.delay, self._header_results(outcomes, header, size))
         except Exception as error:
             log.exception(event("chord_failed", group=request.group))
             failure = error if isinstance(error, ChordError) else _chord_error(f"Callback error: {error!r}", error)

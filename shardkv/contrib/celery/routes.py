@@ -10,8 +10,8 @@ Stored format 2, with percent-encoded names, each of which starts with `global_k
 
 Every mailbox is also bound to `amq.default`, for publishers that know only its name.
 
-Format 1, of 0.4.0, ignores `global_keyprefix`, and its bindings end after the field `mailbox`. Programs of both formats
-can read each other's bindings. A program with a prefix *inherits* what those of format 1 have stored without it.
+Format 1, of 0.4.0, ignores `global_keyprefix`, and its bindings end after the field `mailbox`. Those of task queues
+never expire, so a program with a prefix *inherits* the ones that are stored without it.
 """
 
 import logging
@@ -60,9 +60,9 @@ class StoredBinding(msgspec.Struct, frozen=True):
     mailbox: MailboxTerms | None = None
     format: int = 1
     topic: str = ""
-    """Of a listener: publishers of format 2 use this topic instead of the mailbox."""
+    """Of a listener: publishers use this topic instead of the mailbox."""
     is_copy: bool = False
-    """Whether a program with a prefix has stored it without that, for publishers of format 1 only."""
+    """Whether it repeats another site's binding without the prefix, as 0.10.0 stores them. Publishers skip it."""
 
     @property
     def key(self) -> str:
@@ -93,8 +93,8 @@ class BindingTable:
 
     def add(self, binding: StoredBinding) -> None:
         ttl = None if binding.mailbox is None else binding.mailbox.binding_ttl
-        for row in self._rows(binding):
-            self._db.put(row.key, msgspec.json.encode(row), ttl=ttl)
+        row = self._row(binding)
+        self._db.put(row.key, msgspec.json.encode(row), ttl=ttl)
         if self._inherits and binding.mailbox is None:
             self._adopt(binding.key)
 
@@ -104,7 +104,7 @@ class BindingTable:
         `is_wanted` tells whether it should still exist: another thread may have removed it.
         """
         terms = binding.mailbox
-        if terms is None or all(self._db.expire(row.key, terms.binding_ttl) for row in self._rows(binding)):
+        if terms is None or self._db.expire(self._row(binding).key, terms.binding_ttl):
             return
         if is_wanted():
             reason = "Its binding had expired, so publishers have skipped it."
@@ -119,38 +119,32 @@ class BindingTable:
                 self._db.put(key, msgspec.json.encode(replace(old, format=FORMAT)), if_version=version)
 
     def remove(self, bindings: list[StoredBinding]) -> None:
-        self._db.delete_many([row.key for binding in bindings for row in self._rows(binding)])
+        self._db.delete_many([self._row(binding).key for binding in bindings])
 
     def clear(self, exchange: str) -> None:
         self._db.delete_many([row.key for row in self.of_exchange(exchange)])
 
-    def _rows(self, binding: StoredBinding) -> list[StoredBinding]:
+    def _row(self, binding: StoredBinding) -> StoredBinding:
         prefix = self._prefix
-        row = replace(binding, exchange=prefix + binding.exchange, queue=prefix + binding.queue, format=FORMAT)
-        # A copy for a queue that old programs consume too would give it each message twice, unless it is a broadcast.
-        if self._inherits and binding.mailbox is not None and (binding.topic or binding.exchange_type == "fanout"):
-            return [row, replace(row, exchange=binding.exchange, is_copy=True)]
-        return [row]
+        return replace(binding, exchange=prefix + binding.exchange, queue=prefix + binding.queue, format=FORMAT)
 
     def of_exchange(self, exchange: str) -> list[StoredBinding]:
         return [row for row in self._scan(self._prefix + exchange) if not row.is_copy]
 
     def inherited(self, exchange: str, own: list[StoredBinding]) -> list[StoredBinding]:
-        """Return the bindings of format 1 that no binding in `own` has replaced."""
+        """Return the bindings of task queues in format 1 that no binding in `own` has replaced."""
         if not self._inherits:
             return []
-        replaced = {row.queue for row in own if row.mailbox is None or row.exchange_type != "fanout"}
-        return [row for row in self._scan(exchange) if row.format < FORMAT and self._prefix + row.queue not in replaced]
+        replaced = {row.queue for row in own}
+        old = [row for row in self._scan(exchange) if row.format < FORMAT and row.mailbox is None]
+        return [row for row in old if self._prefix + row.queue not in replaced]
 
     def _scan(self, exchange: str) -> list[StoredBinding]:
         return [_decode_binding(value) for _, value in self._db.scan(prefix=exchange_prefix(exchange))]
 
     def mailbox(self, queue: str) -> MessageBox | None:
         """Return None unless the queue is a mailbox."""
-        binding = default_binding(queue)
-        row = self._get(self._rows(binding)[0].key)
-        if row is None and self._inherits and (old := self._get(binding.key)) and old.format < FORMAT:
-            row = old
+        row = self._get(self._row(default_binding(queue)).key)
         return None if row is None or row.mailbox is None else MessageBox(self._db, row.queue, row.mailbox)
 
     def _get(self, key: str) -> StoredBinding | None:
@@ -177,11 +171,6 @@ class MessageBox:
             if (payload := self._db.pop(keys[0])) is not None:
                 return payload
         return None
-
-    def pop_if(self, key: bytes, is_wanted: Callable[[bytes], bool]) -> bytes | None:
-        """Remove a message and return it, unless it is not wanted or another reader was first."""
-        payload = self._db.get(key)
-        return self._db.pop(key) if payload is not None and is_wanted(payload) else None
 
     def count(self) -> int:
         return self._db.count(prefix=self.prefix)

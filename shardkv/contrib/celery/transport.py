@@ -49,8 +49,8 @@ class ShardKVTransport(virtual.Transport):
     - `timeout`: seconds that a call waits for the cluster. Celery then retries by its own policy. Default: 15.
     - `global_keyprefix`: keeps the tasks, commands and events of several sites apart. With `shop:`, the Celery queue
       `celery` is the shardkv queue `shop:celery`. Default: none.
-    - `inherit_unprefixed`: whether a program with a prefix also serves what release 0.4.0 has stored without it. If
-      there is nothing of that release, False saves some requests. Default: True.
+    - `inherit_unprefixed`: whether a program with a prefix also runs the tasks that release 0.4.0 has stored without
+      it. If there are none, False saves some requests. Default: True.
     - `queue_order_strategy`: with `"priority"`, a worker takes from the first of its queues that has a task; with
       `"sorted"`, in alphabetical order. Default: `"round_robin"`.
 
@@ -188,7 +188,7 @@ class ShardKVTransport(virtual.Transport):
     def declare_mailbox(self, queue: str, terms: MailboxTerms, *, is_exclusive: bool) -> None:
         box = self.declared[queue] = MessageBox(self.db, self.options.prefix + queue, terms)
         if is_control_name(queue):
-            return  # its binding starts a listener, and the mailbox of this name may be that of a worker of 0.4.0
+            return  # its binding starts a listener, which has a mailbox of its own
         if is_exclusive and queue not in self._exclusive:
             box.purge()  # it must not get what was meant for its predecessor
             self._exclusive.add(queue)

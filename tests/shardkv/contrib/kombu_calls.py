@@ -31,13 +31,7 @@ def counts(db, queue="tasks"):
 
 
 def as_of_old_publisher(body):
-    """Return a message as 0.4.0 stores it."""
+    """Return a message as 0.4.0 stored it."""
     properties = {"delivery_info": {}, "delivery_tag": "tag"}
     envelope = {"body": json.dumps(body), "content-type": "application/json", "headers": {}, "properties": properties}
     return json.dumps(envelope).encode()
-
-
-def publish_as_old(db, exchange, body):
-    """Do what 0.4.0 does: put the message into the mailbox of each binding."""
-    for key in db.scan(prefix=f"celery-binding:{{{exchange}}}:", keys_only=True):
-        db.put(b"celery-mail:{%s}:0:0" % key.split(b":")[2], as_of_old_publisher(body), ttl=60)

@@ -14,7 +14,6 @@ from tests.shardkv.contrib.kombu_calls import (
     consume,
     counts,
     publish,
-    publish_as_old,
 )
 
 
@@ -99,27 +98,28 @@ def test_a_prefixed_worker_runs_the_waiting_delayed_and_dead_tasks_of_0_4_0(conn
     assert TASKS(connect(global_keyprefix="one:", inherit_unprefixed=False)).get() is None
 
 
-def test_a_prefixed_program_uses_the_bindings_and_mailboxes_of_0_4_0(connect, db):
+def test_a_prefixed_program_uses_the_stored_bindings_of_0_4_0(connect, db):
     db.put(
         "celery-binding:{all}:tasks:", '{"exchange":"all","exchange_type":"fanout","routing_key":"","queue":"tasks"}'
     )
     one, two = connect(global_keyprefix="one:"), connect(global_keyprefix="two:")
-    publish(one, "for a worker of 0.4.0", exchange="all")
+    publish(one, "by the old binding", exchange="all")
     assert counts(db)[0] == 1
     Queue("tasks", Exchange("all", "fanout"))(one).declare()
     for connection in (one, two):
         publish(connection, "upgraded", exchange="all")
     assert (counts(db)[0], counts(db, "one:tasks")[0]) == (1, 1)
-    assert TASKS(one).get(no_ack=True).payload == "for a worker of 0.4.0"
+    assert TASKS(one).get(no_ack=True).payload == "by the old binding"
 
-    receive = consume(two, COMMANDS, no_ack=True)
-    publish_as_old(db, "celery.pidbox", "revoke")
-    assert receive().payload == "revoke"
 
-    temporary = Queue("temporary", auto_delete=True)
-    unprefixed = temporary(connect())
-    unprefixed.declare()
-    publish(connect(), "of another site", "temporary")
-    db.put("celery-mail:{temporary}:z:0", as_of_old_publisher("old"))
-    assert consume(one, temporary, no_ack=True)().payload == "old"
-    assert unprefixed.get().payload == "of another site"
+def test_a_site_stores_no_copy_of_its_bindings_and_skips_those_of_0_10_0(connect, db):
+    broadcast = Queue("box", Exchange("all", "fanout"), auto_delete=True)
+    consume(connect(global_keyprefix="one:"), broadcast, no_ack=True)
+    assert db.count(prefix="celery-binding:{all}") == 0
+    db.put(
+        "celery-binding:{all}:two%3Abox:",
+        '{"exchange":"all","exchange_type":"fanout","routing_key":"","queue":"two:box",'
+        '"mailbox":{"binding_ttl":60.0,"message_ttl":60.0},"format":2,"topic":"","is_copy":true}',
+    )
+    publish(connect(), "of a site without a prefix", exchange="all")
+    assert db.count(prefix="celery-mail:") == 0

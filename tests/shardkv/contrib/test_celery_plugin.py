@@ -7,9 +7,6 @@ import sys
 from importlib.util import find_spec
 
 import pytest
-from kombu.utils import url as kombu_urls
-
-from shardkv.contrib.celery import register
 
 URL = "shardkvs://ann:secret@127.0.0.1:1,127.0.0.1:2/jobs"
 PROGRAM = """
@@ -55,9 +52,3 @@ def test_a_report_shows_several_routers_but_no_password(tmp_path):
     report = run(tmp_path, "-m", "celery", "-b", URL, "--result-backend", URL, "report")
     assert "transport:shardkvs" in report and "@127.0.0.1:1,127.0.0.1:2/jobs" in report
     assert "secret" not in report
-
-
-def test_kombu_hides_the_password_of_a_url_with_several_routers():
-    register()
-    assert kombu_urls.maybe_sanitize_url(URL, "***") == URL.replace("secret", "***")
-    assert kombu_urls.maybe_sanitize_url("redis://:secret@host:1/2") == "redis://:**@host:1/2"

@@ -191,7 +191,7 @@ def test_results_and_parts_can_be_larger_than_a_value_and_a_frame(world, sent):
     sizes = {"a": 15_000_000, "b": 15_000_000, "c": 15_000_000, "d": 40_000_000}
     for name, size in sizes.items():
         world.app.backend.mark_as_done(name, name * size)
-    assert world.db.get("celery-task-meta-a").startswith(b'{"status": "SUCCESS"'), "0.4.0 can read what it could store."
+    assert world.db.get("celery-task-meta-a").startswith(b'{"status": "SUCCESS"'), "It is stored as plain JSON."
     results = world.app.ResultSet([world.app.AsyncResult(name) for name in sizes])
     assert list(map(len, results.get(timeout=60))) == list(sizes.values())
     world.app.backend.set_chord_size("group-id", 1)
@@ -290,7 +290,7 @@ def test_pieces_in_format_1_are_read(world):
 # Options
 
 
-def test_a_global_keyprefix_separates_sites_with_the_keys_of_0_4_0(small_values, new_world, url, monkeypatch):
+def test_a_global_keyprefix_separates_sites_with_celerys_usual_keys(small_values, new_world, url, monkeypatch):
     world = new_world(url, result_backend_transport_options={"global_keyprefix": "shop"})
     sent = []
     monkeypatch.setattr(world.app, "send_task", lambda name, args, *_, **__: sent.append(args[0]))
@@ -343,7 +343,7 @@ def test_sending_a_chord_does_not_wait_as_long_as_a_worker(new_world, monkeypatc
         world.app.backend.set_chord_size("group-id", 1)
 
 
-def test_a_read_waits_as_long_as_in_0_4_0(world):
+def test_a_read_waits_for_the_whole_timeout(world):
     assert world.app.backend._db._timeout_s == 30
 
 

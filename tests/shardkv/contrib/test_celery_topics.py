@@ -6,7 +6,7 @@ from kombu.pidbox import Mailbox
 
 from shardkv import Admin
 from shardkv.contrib.celery import listeners
-from tests.shardkv.contrib.kombu_calls import COMMANDS, WAIT_S, as_of_old_publisher, consume, publish, publish_as_old
+from tests.shardkv.contrib.kombu_calls import COMMANDS, WAIT_S, as_of_old_publisher, consume, publish
 from tests.worlds.waiting import until
 
 EVENTS = Exchange("celeryev", "topic")
@@ -20,13 +20,11 @@ def test_workers_of_one_name_get_all_commands_since_their_start(connect, db):
     publisher = connect()
     first = consume(connect(), COMMANDS, no_ack=True)
     publish(publisher, "shutdown", "", exchange="celery.pidbox")
-    publish_as_old(db, "celery.pidbox", "old shutdown")
     second = consume(connect(), COMMANDS, no_ack=True)
-    publish_as_old(db, "celery.pidbox", "old revoke")
     db.delete_range(prefix="celery-binding:")  # as if the workers had been stalled
     publish(publisher, "revoke", "", exchange="celery.pidbox")
-    assert {first().payload for _ in range(4)} == {"shutdown", "old shutdown", "revoke", "old revoke"}
-    assert {second().payload for _ in range(2)} == {"revoke", "old revoke"}
+    assert [first().payload for _ in range(2)] == ["shutdown", "revoke"]
+    assert second().payload == "revoke"
 
 
 def test_a_reply_that_precedes_its_consumer_arrives_and_no_key_stays(connect, db):
