@@ -68,8 +68,8 @@ class Limits:
         """Maximum size of the values in one answer. The rest of the frame is reserved for its other columns."""
         return self.frame_bytes_max - self.frame_bytes_max // 64
 
-    def _load_pickle(self, values: list[int]) -> None:
-        """Load a pickle. Those of earlier versions lack the last limits, which get their defaults."""
+    def __setstate__(self, values: list[int]) -> None:
+        """Load a pickle. If it lacks the last limits, they get their defaults."""
         for index, one in enumerate(fields(self)):
             object.__setattr__(self, one.name, values[index] if index < len(values) else one.default)
 
@@ -78,9 +78,6 @@ class Limits:
         changed = [f"{one.name}={value}" for one in fields(self) if (value := getattr(self, one.name)) != one.default]
         return f"Limits({', '.join(changed)})"
 
-
-# Assigned afterwards, because `dataclass` replaces a `__setstate__` of the class in Python 3.11.2, which Debian 12 has.
-Limits.__setstate__ = Limits._load_pickle  # type: ignore[attr-defined]
 
 DEFAULT_LIMITS = Limits()
 

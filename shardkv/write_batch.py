@@ -42,7 +42,7 @@ class WriteBatch[In = Text]:
         """Indexes of the deletes."""
 
     def __setstate__(self, state: tuple[None, dict[str, Any]]) -> None:
-        """Load a pickle. Those of earlier versions have neither a codec nor TTLs."""
+        """Load a pickle. It may have neither a codec nor TTLs."""
         self._codec, self._ttls_ms = None, {}
         for name, value in state[1].items():
             setattr(self, name, value)

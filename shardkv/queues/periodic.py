@@ -37,8 +37,6 @@ class Periodic:
     one, remove it from your code.
     """
 
-    overlap = True  # for a pickle of 0.5.0
-
     def __init__(
         self,
         name: str,

@@ -57,7 +57,6 @@ class Dataset:
     JSON too, and applies no defaults.
     """
 
-    _whole = WholeSchema()  # for the pickles of 0.7.0
     _is_one_task = False
     _sure: Collection[str] = ()
     """The columns whose names cannot be misspelled."""
