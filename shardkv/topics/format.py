@@ -26,6 +26,9 @@ import msgspec
 from shardkv.errors import InvalidArgument, UnsupportedFormat
 from shardkv.wire.spans import Span, next_prefix
 
+SUBSCRIPTION_KEEP_S = 300
+"""Far longer than a failover. It is below that of a watch, because a busy topic fills the history for this long."""
+
 FORMAT = 1
 """Never renumber. Fields that older readers may drop go to the end of the header; other changes need a number."""
 TTL_MS = 1

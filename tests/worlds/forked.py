@@ -43,6 +43,9 @@ PRELOADED = (
     "shardkv.client.blocking.client",
     "shardkv.launcher.readiness",
     "shardkv.launcher.up",
+    "shardkv.locks.lock",
+    "shardkv.queues.blocking.queue",
+    "shardkv.tables.blocking.client",
     "shardkv.server.logs",
     "shardkv.metadata.service",
     "shardkv.server.server_command",
@@ -91,6 +94,10 @@ class Forks:
     def __init__(self) -> None:
         self.enabled = False
         self.own(None)
+        self.adopt_environment()
+
+    def adopt_environment(self) -> None:
+        """Give the server, which has not started yet, the current environment variables."""
         self._fixed = _fixed(os.environ)
         self._environment = dict(os.environ)
 

@@ -12,19 +12,20 @@ from shardkv.client.core.scan import (
 )
 from shardkv.layers.aio import AsyncRawClient
 from shardkv.layers.views import LayerView, copy_with
-from shardkv.logs.aio.log import AsyncLog
-from shardkv.queues.aio.queue import AsyncQueue
-from shardkv.queues.aio.store import names_of_queues
-from shardkv.tables.aio.client import AsyncTableClient
-from shardkv.tables.table import Table
-from shardkv.topics.aio.subscription import SUBSCRIPTION_KEEP_S, AsyncTopicSubscription, open_subscription
-from shardkv.topics.aio.topic import AsyncTopic
-from shardkv.topics.selection import TopicSelection
+from shardkv.topics.format import SUBSCRIPTION_KEEP_S
 from shardkv.units import Ttl
 from shardkv.value_codec import Codec, CodecName, to_codec
 from shardkv.wire.messages import Follow, Page
 from shardkv.wire.moves import Moved, RowMove
 from shardkv.write_batch import Text
+lazy from shardkv.logs.aio.log import AsyncLog
+lazy from shardkv.queues.aio.queue import AsyncQueue
+lazy from shardkv.queues.aio.store import names_of_queues
+lazy from shardkv.tables.aio.client import AsyncTableClient
+lazy from shardkv.tables.table import Table
+lazy from shardkv.topics.aio.subscription import AsyncTopicSubscription, open_subscription
+lazy from shardkv.topics.aio.topic import AsyncTopic
+lazy from shardkv.topics.selection import TopicSelection
 
 
 class AsyncClientLayers[Out: (bytes, str) = bytes, Value = Out, In = Text](AsyncClientBase[Out, Value, In]):

@@ -11,19 +11,20 @@ from shardkv.client.core.scan import (
 )
 from shardkv.layers.blocking import RawClient
 from shardkv.layers.views import LayerView, copy_with
-from shardkv.logs.blocking.log import Log
-from shardkv.queues.blocking.queue import Queue
-from shardkv.queues.blocking.store import names_of_queues
-from shardkv.tables.blocking.client import TableClient
-from shardkv.tables.table import Table
-from shardkv.topics.blocking.subscription import SUBSCRIPTION_KEEP_S, TopicSubscription, open_subscription
-from shardkv.topics.blocking.topic import Topic
-from shardkv.topics.selection import TopicSelection
+from shardkv.topics.format import SUBSCRIPTION_KEEP_S
 from shardkv.units import Ttl
 from shardkv.value_codec import Codec, CodecName, to_codec
 from shardkv.wire.messages import Follow, Page
 from shardkv.wire.moves import Moved, RowMove
 from shardkv.write_batch import Text
+lazy from shardkv.logs.blocking.log import Log
+lazy from shardkv.queues.blocking.queue import Queue
+lazy from shardkv.queues.blocking.store import names_of_queues
+lazy from shardkv.tables.blocking.client import TableClient
+lazy from shardkv.tables.table import Table
+lazy from shardkv.topics.blocking.subscription import TopicSubscription, open_subscription
+lazy from shardkv.topics.blocking.topic import Topic
+lazy from shardkv.topics.selection import TopicSelection
 
 
 class ClientLayers[Out: (bytes, str) = bytes, Value = Out, In = Text](ClientBase[Out, Value, In]):

@@ -16,9 +16,6 @@ from shardkv.value_codec import CheckedCodec
 from shardkv.wire.checks import check_limit
 lazy from shardkv.client.core.partial import Missing
 
-SUBSCRIPTION_KEEP_S = 300
-"""Far longer than a failover. It is below that of a watch, because a busy topic fills the history for this long."""
-
 
 class AsyncTopicSubscription[Published = Any]:
     """An iterator over the messages of some topics: see `AsyncClient.subscribe`. One caller at a time may read it.

@@ -6,8 +6,8 @@ from typing import Any
 from shardkv.client.aio.opening import opening
 from shardkv.errors import InvalidArgument, ShardKVError, ValueTooLarge
 from shardkv.layers.aio import AsyncRawClient
-from shardkv.topics.aio.subscription import SUBSCRIPTION_KEEP_S, AsyncTopicSubscription, open_subscription
-from shardkv.topics.format import TTL_MS, encode_values, key_of
+from shardkv.topics.aio.subscription import AsyncTopicSubscription, open_subscription
+from shardkv.topics.format import SUBSCRIPTION_KEEP_S, TTL_MS, encode_values, key_of
 from shardkv.topics.payloads import encode_payload
 from shardkv.topics.selection import TopicSelection, to_name
 from shardkv.units import Ttl

@@ -5,8 +5,8 @@ from typing import Any
 
 from shardkv.errors import InvalidArgument, ShardKVError, ValueTooLarge
 from shardkv.layers.blocking import RawClient
-from shardkv.topics.blocking.subscription import SUBSCRIPTION_KEEP_S, TopicSubscription, open_subscription
-from shardkv.topics.format import TTL_MS, encode_values, key_of
+from shardkv.topics.blocking.subscription import TopicSubscription, open_subscription
+from shardkv.topics.format import SUBSCRIPTION_KEEP_S, TTL_MS, encode_values, key_of
 from shardkv.topics.payloads import encode_payload
 from shardkv.topics.selection import TopicSelection, to_name
 from shardkv.units import Ttl

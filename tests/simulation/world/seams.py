@@ -10,6 +10,7 @@ import time
 from contextlib import suppress
 
 from tests.simulation.world import network, scheduler, threads
+from tests.worlds.lazy_imports import resolve_lazy_imports
 
 on_failpoint = []
 """Calls that get the name of each failpoint that a node reaches."""
@@ -37,6 +38,8 @@ def install():
         "shardkv.backup.restoring.restore",
     ):
         importlib.import_module(name)
+    layers = tuple(f"shardkv.{layer}." for layer in ("locks", "logs", "queues", "tables", "topics"))
+    resolve_lazy_imports(lambda target: target.startswith(layers))  # only loaded modules get the stand-ins
     program_threads = importlib.import_module("tests.simulation.world.program_threads")
     program_threads.install()
     background = importlib.import_module("shardkv.backup.background")

@@ -10,7 +10,6 @@ deleted, so a pass also writes deletes. The rows of transactions are skipped: no
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from shardkv_node.engine.compaction.compaction import OPEN_FILES_MAX, open_runs
 from shardkv_node.engine.compaction.job import CompactionInput, DedupeMergeJob
 from shardkv_node.engine.files.vfs import Vfs
 from shardkv_node.engine.rows.columns import (
@@ -31,6 +30,7 @@ from shardkv_node.engine.tables.output import TableOutput
 from shardkv_node.engine.writes import history_rows
 from shardkv_node.engine.writes.dedupe import united
 from shardkv_node.engine.writes.hidden_keys import is_of_transaction, is_of_watch
+lazy from shardkv_node.engine.compaction.compaction import OPEN_FILES_MAX, open_runs
 
 LEFT, RIGHT = 0, 1
 _GATHER_BYTES = 256 * 1024
