@@ -22,9 +22,8 @@ DEPTH_MAX = 10_000
 LONG_CHARACTERS = 2 * COLUMNS_MAX
 """The columns of a longer record are checked before it is parsed, which takes up to 30 times its size."""
 _NOT_SPACE = re.compile(rb"[^ \t\r\n]")
-# A group before `*+` or `++` is atomic: otherwise Python 3.11.2 keeps what a failed repetition has matched.
-_FLAT = rb'[^"{}]++|"(?>[^"\\]++|\\.)*+"'
-_TO_BRACE = re.compile(rb"(?>%b|\{(?>%b)*+\})*+([{}])" % (_FLAT, _FLAT), re.DOTALL)
+_FLAT = rb'[^"{}]++|"(?:[^"\\]++|\\.)*+"'
+_TO_BRACE = re.compile(rb"(?:%b|\{(?:%b)*+\})*+([{}])" % (_FLAT, _FLAT), re.DOTALL)
 """Text up to the next brace that is neither in a string nor part of an innermost object."""
 _BETWEEN_ITEMS = re.compile(rb"[ \t\r\n]*+,[ \t\r\n]*+(?=\{)")
 _ESCAPED_COLON = re.compile(rb"\\u003[aA]")
@@ -190,7 +189,7 @@ def _check_value_size(text: str, limits: Limits, *, whole: bool) -> None:
             raise ValueError(f"its value has more than {limits.value_bytes_max:,} bytes")
 
 
-_OBJECT = object()
+_OBJECT = sentinel("_OBJECT")
 """Stands for a JSON object that was checked."""
 _decode_object = msgspec.json.Decoder(dict[str, Any]).decode
 

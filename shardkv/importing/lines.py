@@ -17,8 +17,7 @@ from shardkv.limits import DEFAULT_LIMITS, Limits
 BOM = "\ufeff"
 ROW_BYTES_MAX = 24 * 1024 * 1024
 """Enough for a value of the maximum size as base64."""
-# A group before `*+` or `++` is atomic: otherwise Python 3.11.2 keeps what a failed repetition has matched.
-_ENDS_WITH_CR = re.compile(rb'(?>[^"\r\n]++|"[^"]*+")*+\r++[^\n]')
+_ENDS_WITH_CR = re.compile(rb'(?:[^"\r\n]++|"[^"]*+")*+\r++[^\n]')
 
 
 class BadRow(InvalidArgument):

@@ -352,5 +352,4 @@ class DelimitedFile:
     def _cell_pattern(self) -> re.Pattern[str]:
         """Return what matches one cell and the delimiter after it."""
         delimiter, spaces = re.escape(self._delimiter), " *+" * self._skips_spaces
-        # A group before `*+` or `++` is atomic: otherwise Python 3.11.2 keeps what a failed repetition has matched.
-        return re.compile(f'{spaces}(?:(?>"[^"]*+")++|(?!")[^{delimiter}]*+){delimiter}')
+        return re.compile(f'{spaces}(?:(?:"[^"]*+")++|(?!")[^{delimiter}]*+){delimiter}')

@@ -20,10 +20,4 @@ def must_be_awaited[Method: Callable[..., Coroutine[Any, Any, Any]]](method: Met
         owner._tx._awaits.add(coroutine, writes=True)
         return cast(Coroutine[Any, Any, Any], coroutine)
 
-    return cast(Method, as_coroutine_function(call))
-
-
-def as_coroutine_function[Method: Callable[..., Coroutine[Any, Any, Any]]](function: Method) -> Method:
-    """Make `inspect`, and so mocks with a `spec`, treat a plain function that returns a coroutine as an `async def`."""
-    inspect.markcoroutinefunction(function)
-    return function
+    return cast(Method, inspect.markcoroutinefunction(call))  # for mocks with a `spec`

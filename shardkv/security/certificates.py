@@ -128,7 +128,7 @@ def _subject(name: str) -> x509.Name:
 def _builder(
     subject: x509.Name, key: ec.EllipticCurvePrivateKey, days: float, *, is_ca: bool
 ) -> x509.CertificateBuilder:
-    """Start a certificate with the extensions that strict verification, the default since Python 3.13, requires."""
+    """Start a certificate with the extensions that strict verification, Python's default, requires."""
     now = datetime.now(UTC)
     end = now + timedelta(days)
     usage = x509.KeyUsage(

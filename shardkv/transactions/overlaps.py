@@ -21,7 +21,6 @@ again, with the rows that the attempt already has.
 
 from collections.abc import Mapping
 from contextvars import ContextVar
-from types import MappingProxyType
 
 from shardkv.errors import InvalidArgument
 from shardkv.transactions.attempt import Attempt
@@ -32,7 +31,7 @@ from shardkv.transactions.logs import second_home
 Runs = Mapping[object, int]
 """For some loops of `db.transaction()`: the number of one run of its block, from 0."""
 
-NO_RUNS: Runs = MappingProxyType({})
+NO_RUNS: Runs = frozendict()
 RUNS: ContextVar[Runs] = ContextVar("shardkv_block_runs", default=NO_RUNS)
 """The runs around the current code. A task keeps those in which it was started."""
 

@@ -4,8 +4,7 @@ After a conflict, the loop would yield again, and `contextlib` would raise "gene
 well repeat a block without a new yield, so the conflict is raised only on one of two proofs:
 
 - The block has no way around its `yield`. The next attempt then never starts, and reserves nothing.
-- `contextlib` closes the generator. Before Python 3.11.7 and 3.12.1, it leaves that to the garbage collector, which
-  only prints the conflict.
+- `contextlib` closes the generator.
 """
 
 import dis

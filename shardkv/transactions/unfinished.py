@@ -12,7 +12,6 @@ from typing import Any, cast
 
 from shardkv.errors import InvalidArgument
 from shardkv.layers.contexts import LazyScan
-from shardkv.layers.coroutines import as_coroutine_function
 from shardkv.transactions.attempt import Attempt
 
 OBJECTS_MAX = 10_000
@@ -112,7 +111,7 @@ def awaited[Method: Callable[..., Coroutine[Any, Any, Any]]](*, writes: bool) ->
             tx._awaits.add(coroutine, writes=writes)
             return coroutine
 
-        return cast(Method, as_coroutine_function(call))
+        return cast(Method, inspect.markcoroutinefunction(call))  # for mocks with a `spec`
 
     return decorate
 

@@ -8,7 +8,6 @@ import ssl
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import datetime
-from typing import Any
 
 _VALIDITY = re.compile(rb"\x30[\x1e\x20\x22]" + 2 * rb"(?:\x17\x0d|\x18\x0f)(\d{12,14}Z)")
 """The two times in the DER form of a certificate."""
@@ -61,14 +60,12 @@ def _verified_chain(
     context.verify_flags |= flags
     context.load_verify_locations(cadata=b"".join(authorities))
     to_client, to_server = ssl.MemoryBIO(), ssl.MemoryBIO()
-    client: Any = context.wrap_bio(to_client, to_server, server_hostname=name)
+    client = context.wrap_bio(to_client, to_server, server_hostname=name)
     peer = server.wrap_bio(to_server, to_client, server_side=True)
     for side in (client, peer) * _FLIGHTS_MAX:
         with suppress(ssl.SSLWantReadError):
             side.do_handshake()
-    if hasattr(client, "get_verified_chain"):  # public since Python 3.13
-        return list(client.get_verified_chain())
-    return [ssl.PEM_cert_to_DER_cert(one.public_bytes()) for one in client._sslobj.get_verified_chain()]
+    return client.get_verified_chain()
 
 
 def expiry_of(certificate: bytes) -> int:

@@ -14,14 +14,12 @@ COPIED_BYTES_MAX = 64 * 1024
 LINGER_S = 2.0
 LINGERING_MAX = 1000
 """Maximum number of lingering connections in a process. Further ones are closed immediately."""
-WRITELINES_IS_UNBOUNDED = (3, 12) <= sys.version_info < (3, 12, 9) or (3, 13) <= sys.version_info < (3, 13, 2)
-"""In these versions, asyncio's `writelines` never calls `pause_writing` (CVE-2024-12254), so every body is copied."""
 
 
 def write_frame(transport: asyncio.Transport, body: bytes) -> None:
     """Send a frame with this body."""
     header = len(body).to_bytes(HEADER_BYTES, "big")
-    if len(body) <= COPIED_BYTES_MAX or WRITELINES_IS_UNBOUNDED:
+    if len(body) <= COPIED_BYTES_MAX:
         transport.write(header + body)
     else:
         transport.writelines((header, body))

@@ -89,7 +89,7 @@ def write(keys: list[bytes], values: list[bytes], kinds: int | bytes = 1, **colu
 # What is not the protocol
 
 LEVELS = 1_000_000
-"""More than any version of Python decodes: 3.11 takes 1,000, 3.13 takes 10,000, 3.14 what the stack has room for."""
+"""More than Python decodes, which is what the stack has room for."""
 NESTED = b"\x91" * LEVELS + b"\xc0"
 CALL_HEAD = b"\x97\x0c\x05\x00\x00\xc0\x02"
 """A CALL up to its payload."""

@@ -15,8 +15,7 @@ from typing import NamedTuple
 
 from shardkv.cli.key_arguments import ShellWord
 
-# A group before `*+` or `++` is atomic: otherwise Python 3.11.2 keeps what a failed repetition has matched.
-WORD = re.compile(r"""\s*+((?>"(?>\\.|[^"\\])*+"|'[^']*+'|\\.|[^\s"'\\])++)(?=\s|$)""", re.DOTALL)
+WORD = re.compile(r"""\s*+((?:"(?:\\.|[^"\\])*+"|'[^']*+'|\\.|[^\s"'\\])++)(?=\s|$)""", re.DOTALL)
 STRING = re.compile(r"""(?:"(?:\\.|[^"\\])*"|'[^']*')""", re.DOTALL)
 QUOTED = re.compile(STRING.pattern + r"(?:\s+#.*)?", re.DOTALL)
 OPTION = re.compile(r"(?<!\S)--[a-z][\w-]*")

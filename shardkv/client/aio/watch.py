@@ -5,6 +5,7 @@ It has no task: it sends calls only while the program waits for events.
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
 from functools import partial
 from math import inf
 from typing import Any, Self
@@ -92,15 +93,12 @@ class AsyncWatch[Key, Value](WatchState):
         """
         timeout_s, number, woken = to_wait_s(timeout, "timeout"), self._plan.catch_up(), asyncio.Event()
         self._waiters[woken.set] = number
-        # Before Python 3.11.3, `asyncio.timeout` would raise CancelledError in the clean-up of a cancelled task.
-        timer = None if timeout_s == inf else asyncio.get_running_loop().call_later(timeout_s, woken.set)
         try:
             self._wake()
             if not self._closed and self._plan.error is None:
-                await woken.wait()
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(woken.wait(), None if timeout_s == inf else timeout_s)
         finally:
-            if timer is not None:
-                timer.cancel()
             del self._waiters[woken.set]
         self._require_handled(number, timeout_s)
 

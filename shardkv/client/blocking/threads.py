@@ -13,8 +13,7 @@ lazy import asyncio
 class Handover[T]:
     """Passes results from any thread to one that waits for them.
 
-    A `queue.Queue` stays locked if a signal handler raises at the wrong step. In CPython 3.11, `SimpleQueue.get` waits
-    forever if its timeout passes just as it begins.
+    A `queue.Queue` stays locked if a signal handler raises at the wrong step.
     """
 
     def __init__(self) -> None:

@@ -1,17 +1,12 @@
 """Blocks that run only once: `with db.transaction()`, and a loop that cannot repeat."""
 
 import asyncio
-import sys
 from contextlib import asynccontextmanager, closing, contextmanager, suppress
 from dataclasses import dataclass
 
 import pytest
 
 from shardkv import AsyncClient, InvalidArgument, Table, TransactionConflict
-
-closes_generators = pytest.mark.skipif(
-    sys.version_info < (3, 11, 7) or sys.version_info[:3] == (3, 12, 0), reason="this Python leaves generators open"
-)
 
 
 @dataclass
@@ -128,7 +123,6 @@ async def test_a_loop_in_an_asyncio_context_manager_reports_its_conflict(async_d
                 await tx.commit()
 
 
-@closes_generators
 def test_a_conditional_yield_reports_its_conflict(db):
     @contextmanager
     def transaction():

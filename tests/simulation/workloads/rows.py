@@ -9,7 +9,7 @@ from functools import partial
 
 PRECISION_S = 0.003
 """Nodes count whole milliseconds."""
-NOT_GIVEN = object()
+NOT_GIVEN = sentinel("NOT_GIVEN")
 
 
 class Mismatch(Exception):

@@ -60,7 +60,7 @@ MIXED_PATIENCE_S = 1.0
 UNMIXED_S = 30.0
 """How long convoys then stay divided. While a shard is down, each new try delays the other members once more."""
 
-_ALONE = object()
+_ALONE = sentinel("_ALONE")
 """The outcome of a member that must run by itself."""
 
 

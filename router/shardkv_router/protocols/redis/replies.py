@@ -11,7 +11,7 @@ from typing import Any
 from shardkv.units import parse_number
 
 OK = "OK"
-NO_ARRAY = object()
+NO_ARRAY = sentinel("NO_ARRAY")
 """The result of an EXEC whose watched keys have changed."""
 
 SYNTAX = "syntax error"

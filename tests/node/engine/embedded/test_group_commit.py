@@ -132,7 +132,7 @@ class HoldingMutex:
         self.late: threading.Thread | None = None
         self.stands, self.go = threading.Event(), threading.Event()
         self.acquire, self.release = self.lock.acquire, self.lock.release
-        self.locked = lambda: False  # threading.Condition wants one since Python 3.14, and calls it only in its repr
+        self.locked = lambda: False  # threading.Condition wants one, and calls it only in its repr
 
     def __enter__(self) -> None:
         self.lock.acquire()
