@@ -42,6 +42,8 @@ FILE_BYTES_MAX = 16 * MIB
 """Enough for the split keys of the largest keyspace."""
 SECURE_FILES = ("tls/ca.pem", "tls/cert.pem", "tls/key.pem")
 """The CA, certificate and key of `cluster up --secure`, relative to the working directory of its processes."""
+REMOVED_KEYS = frozenset({"engine.level1_bytes_max", "engine.level_multiplier", "router.wire_v1"})
+"""Stored files may still have these. The key with the closest name is no substitute for them."""
 
 Port = Annotated[int, msgspec.Meta(ge=0, le=65535)]
 Tables = Annotated[int, msgspec.Meta(ge=1, le=1 << 20)]
@@ -144,10 +146,6 @@ class EngineSection:
     """Number of flushed tables of a tablet that slows down writes, more with each further table. Keep the default."""
     l0_stall_tables: Annotated[int, msgspec.Meta(ge=2, le=1 << 20)] = 12
     """Number of flushed tables of a tablet at which writers wait for compaction. Keep the default."""
-    level1_bytes_max: Bytes = 64 * MIB
-    """Accepted for earlier configurations; has no effect."""
-    level_multiplier: Annotated[int, msgspec.Meta(ge=2, le=1 << 20)] = 10
-    """Accepted for earlier configurations; has no effect."""
     compaction_bytes_max: Bytes = 128 * MIB
     """Approximate input of one compaction; larger ones are divided into several. Keep the default."""
     compaction_bytes_per_s: BytesOrNone = 0
@@ -158,9 +156,9 @@ class EngineSection:
     scrub_bytes_per_s: BytesOrNone = 1 * MIB
     """Rate at which tables are re-read in the background, at most once an hour, to detect damage; 0: off. The default
     reads 86 GB a day."""
-    workers: Annotated[int, msgspec.Meta(ge=0, le=2)] = 1
+    workers: Annotated[int, msgspec.Meta(ge=0, le=1)] = 1
     """Number of processes for flushes, and as many for compactions, and for splits and merges. They exit when idle.
-    0: that work runs inside the caller, which waits for it. 2 means the same as 1."""
+    0: that work runs inside the caller, which waits for it."""
     open_files_max: Annotated[int, msgspec.Meta(ge=8, le=1 << 20)] = 256
     """Number of tables kept open for reading. Stay well below the file limit of the process."""
     manifest_bytes_max: Bytes = 4 * MIB
@@ -203,8 +201,6 @@ class RouterSection(msgspec.Struct, frozen=True, kw_only=True):
     """Make MULTI, MSET, MGET, DEL and EXISTS atomic across shards. If false, they are atomic per shard, and faster."""
     json_lines: bool = True
     """Serve clients that send one JSON object per line."""
-    wire_v1: bool = True
-    """Serve clients that speak version 1 of the wire protocol."""
     command_timeout_ms: Annotated[int, msgspec.Meta(ge=1, le=3_600_000)] = 5_000
     """Deadline of each read and write of a Redis or JSON client. Keep it within the client's own timeout."""
     lua: bool | Literal["owner"] = "owner"
@@ -347,7 +343,8 @@ def _section(name: str, kind: type[Any], table: Mapping[str, Any], problems: lis
     values: dict[str, Any] = {}
     for key, value in table.items():
         if key not in types:
-            problems.append(f"[{name}] has no key {key!r}{_suggestion(key, types)}")
+            advice = " any more. Delete its line." if f"{name}.{key}" in REMOVED_KEYS else _suggestion(key, types)
+            problems.append(f"[{name}] has no key {key!r}{advice}")
             continue
         try:
             if isinstance(value, str) and "bytes" in key.split("_"):

@@ -16,7 +16,6 @@ ACCOUNTS = [b"account:%02d" % number for number in range(20)]
 TINY: dict[str, Any] = {
     "memtable_bytes_max": 16_384,
     "table_bytes_max": 16_384,
-    "level1_bytes_max": 65_536,
     "l0_compaction_trigger": 2,
     "block_bytes": 512,
     "block_cache_bytes": 0,

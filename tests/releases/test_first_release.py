@@ -18,8 +18,8 @@ from tests.worlds.ports import free_port
 from tests.worlds.waiting import until
 
 
-def test_the_engine_takes_ttl_ms_and_two_workers(tmp_path):
-    with Engine.open(tmp_path, workers=2) as store:
+def test_the_engine_takes_ttl_ms(tmp_path):
+    with Engine.open(tmp_path) as store:
         store.put(b"a", b"1", ttl_ms=900_000)
         store.incr("b", ttl_ms=900_000)
         store.put_many({"c": "1"}, ttl_ms=900_000)
@@ -46,7 +46,7 @@ def test_inspect_prints_terms_and_sequence_numbers(tmp_path):
     assert ([entry["tablet"]], entry["term"], entry["seqno"]) == (entry["tablets"], *divmod(logged, 2**40))
 
 
-@pytest.mark.parametrize("process", ["meta", "node-1"])
+@pytest.mark.parametrize("process", ["meta", "node-1", "router-1"])
 def test_wire_version_1_is_refused_in_its_own_framing(shared_cluster, process):
     hello = msgspec.msgpack.encode(
         [1, [[0, 0, 0, None, None, None, ["shardkv", 1, "client", "", None, 0, None, False]]]]

@@ -88,6 +88,16 @@ def test_each_problem_says_what_would_be_right(tmp_path: Path, text: str, said: 
     assert said in problem
 
 
+def test_a_removed_key_is_named_without_a_substitute() -> None:
+    with pytest.raises(ConfigError) as raised:
+        load_config(text=b"[engine]\nlevel1_bytes_max = 1024\nworkers = 2\n[router]\nwire_v1 = true\n")
+    assert raised.value.problems == [
+        "[engine] has no key 'level1_bytes_max' any more. Delete its line.",
+        "[engine] workers = 2: expected an integer of at least 0 and at most 1.",
+        "[router] has no key 'wire_v1' any more. Delete its line.",
+    ]
+
+
 def test_a_missing_and_a_binary_file_are_named(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"nowhere\.toml:\n  - Cannot read the file: No such file"):
         load_config(tmp_path / "nowhere.toml")
@@ -175,7 +185,6 @@ def test_shipped_files_load_and_state_the_real_defaults(name: str) -> None:
 
 def test_the_one_machine_file_holds_every_key_at_its_default() -> None:
     found = tomllib.loads(with_all_keys(CONFIGS / "one-machine.toml"))
-    found["engine"] |= {key: DEFAULTS["engine"][key] for key in ("level1_bytes_max", "level_multiplier")}  # no effect
     assert {
         name: {key: in_bytes(key, value) for key, value in section.items()} for name, section in found.items()
     } == DEFAULTS

@@ -1,4 +1,4 @@
-"""Other protocols on the router's port: Redis, JSON lines, and version 1 of the wire protocol.
+"""Other protocols on the router's port: Redis and JSON lines.
 
 `recognizer` tells them apart by the first bytes of a connection. Each translates its commands to frames of the wire
 protocol.

@@ -1,6 +1,5 @@
 """Recognizes the protocol of a new connection by its first bytes, and hands the connection over.
 
-    00 xx xx xx 92              wire version 1: the first frame is an array of two
     00, or other binary data    the wire protocol
     16                          TLS on a port without it: closed. With TLS, this sees decrypted bytes
     {                           JSON lines
@@ -21,7 +20,6 @@ from shardkv.transport.frame_connection import FrameConnection
 from shardkv.transport.probe import http_response, is_probe
 from shardkv.transport.server import Server
 from shardkv.transport.server_connection import ServerConnection
-from shardkv.wire.frames import HEADER_BYTES
 from shardkv.wire.hello import tls_required
 from shardkv_router.protocols.backend import ProtocolBackend
 from shardkv_router.protocols.json_lines import JsonSession
@@ -32,11 +30,10 @@ from shardkv_router.protocols.redis.server import RedisServer
 from shardkv_router.protocols.redis.session import RedisSession
 from shardkv_router.protocols.redis.table import is_redis_command
 from shardkv_router.protocols.text_connection import TextConnection, may_stay_idle
-from shardkv_router.protocols.wire_v1 import WireV1Connection
 
-Kind = Literal["wire", "wire_v1", "redis", "json_lines", "http", "tls"]
+Kind = Literal["wire", "redis", "json_lines", "http", "tls"]
 
-_TLS_HANDSHAKE, _ARRAY_OF_TWO = 0x16, 0x92
+_TLS_HANDSHAKE = 0x16
 _BLANK = re.compile(rb"(?:\xef(?:\xbb\xbf?)?)?\s*")
 """White space, after a byte order mark or its start."""
 _HTTP_VERSION = re.compile(rb" HTTP/\d\.\d\r?\n")
@@ -48,11 +45,6 @@ _NOT_HTTP = (
 
 def recognize(start: bytes | bytearray) -> Kind | None:
     """Return the protocol of a connection that starts with these bytes, at least one; None: it takes more to tell."""
-    if start[0] == 0:
-        if len(start) > HEADER_BYTES:
-            return "wire_v1" if start[HEADER_BYTES] == _ARRAY_OF_TWO else "wire"
-        is_short_frame = 0 < int.from_bytes(start) <= DEFAULT_LIMITS.hello_bytes_max
-        return None if len(start) < HEADER_BYTES or is_short_frame else "wire"
     if start[0] == _TLS_HANDSHAKE:
         return "tls"
     blank = _BLANK.match(start, 0, LINE_BYTES_MAX)
@@ -110,7 +102,7 @@ class Recognizer(FrameConnection):
             return RedisConnection(server, self._redis, RedisSession(self._redis, self.limits, login))
         if kind == "json_lines":
             return TextConnection(server, backend, JsonSession(backend, self.limits, login))
-        return WireV1Connection(server, backend) if kind == "wire_v1" else FrameConnection(server)
+        return FrameConnection(server)
 
     def _send_last_error(self, error: ShardKVError) -> None:
         if self._kind == "http" and self._transport is not None:

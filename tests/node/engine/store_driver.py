@@ -22,7 +22,6 @@ TINY = Options(
     memtable_bytes_max=1500,
     block_bytes=128,
     table_bytes_max=1024,
-    level1_bytes_max=2048,
     l0_compaction_trigger=2,
     compaction_bytes_max=2048,
     block_cache_bytes=16 * 1024,

@@ -26,7 +26,6 @@ engine = Engine.open(
     memtable_bytes_max=int(sys.argv[2]),
     frozen_memtables_max=1,
     block_cache_bytes=int(sys.argv[3]),
-    level1_bytes_max=4 << 20,
 )
 opened = me.memory_full_info().uss
 for number in range(100):

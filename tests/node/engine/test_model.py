@@ -45,17 +45,14 @@ class StoreMachine(RuleBasedStateMachine):
     @initialize(
         memtable=st.sampled_from([1024, 4000]),
         trigger=st.integers(1, 3),
-        level1=st.sampled_from([1024, 3000]),
         table=st.sampled_from([1024, 1500]),
         cache=st.sampled_from([0, 8192]),
     )
-    def begin(self, memtable: int, trigger: int, level1: int, table: int, cache: int) -> None:
+    def begin(self, memtable: int, trigger: int, table: int, cache: int) -> None:
         self.options = replace(
             TINY,
             memtable_bytes_max=memtable,
             l0_compaction_trigger=trigger,
-            level1_bytes_max=level1,
-            level_multiplier=2,
             table_bytes_max=table,
             block_cache_bytes=cache,
         )

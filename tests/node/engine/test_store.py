@@ -156,7 +156,7 @@ def test_the_first_scan_of_many_rows_gets_ready_in_steps() -> None:
 
 
 def test_deletes_above_older_levels_survive_every_compaction() -> None:
-    store = open_store(CrashVfs(), replace(TINY, level1_bytes_max=1024, level_multiplier=2))
+    store = open_store(CrashVfs(), TINY)
     tablet = store.tablets.create(b"t")
     chance = random.Random(1)
     for number in range(150):

@@ -8,7 +8,6 @@ import socket
 from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
-import msgpack
 import psutil
 import pytest
 
@@ -16,7 +15,6 @@ from shardkv import json_values
 from shardkv.errors import InvalidArgument, RemoteProtocolError
 from shardkv.json_values import decode_value, encode_value, parse_json
 from shardkv.limits import DEFAULT_LIMITS, MIB
-from shardkv.wire.frames import FrameDecoder, encode_frame
 from shardkv_router.protocols import long_json
 from shardkv_router.protocols.redis.parser import Parser
 from shardkv_router.protocols.redis.patterns import Pattern
@@ -24,7 +22,6 @@ from shardkv_router.protocols.redis.table import COMMANDS
 from tests.cases import seeds
 from tests.router.protocols.commands import WORDS
 from tests.router.protocols.conftest import FAST
-from tests.router.protocols.old_peer import HELLO, OldPeer, frame
 from tests.router.protocols.peers import JsonPeer, RedisPeer, pack
 from tests.worlds.cluster import cluster_world
 from tests.worlds.damage import PIECES, damaged
@@ -173,40 +170,13 @@ def talk_json(rng, address):
         assert peer.stream.read() == b""
 
 
-def talk_wire_v1(rng, address):
-    keys, pick = rng.choices([b"y", b"yy", b"yyy", b""], k=rng.choice([0, 1, 1, 2])), rng.choice
-    write_id, conditions = (
-        pick([None, [b"y" * 16, rng.randrange(3)]]),
-        pick([None, [keys, [0]], [[b"y"], [pick([0, -1])]]]),
-    )
-    write = [write_id, conditions, pick([1, 1, 2, 5, 6, 7, 8, b"\1\2"]), keys, [pick([b"1", b""])] * len(keys), True]
-    requests = [
-        (1, 10, [keys, pick([True, False]), pick([True, False])]),
-        (2, 11, [*write, pick([None, None, 0, 1])]),
-        (3, 12, [b"y", b"z", False, False, 2, 100, None]),
-        (4, 21, [None, 0]),
-    ]
-    with OldPeer(address) as peer:
-        peer.send(HELLO)
-        peer.read()
-        for piece in cut(
-            rng, encode_frame(damaged(rng, frame(*rng.sample(requests, 3))[4:])) + frame((2**40, 2, None))
-        ):
-            peer.send(piece)
-        while peer.read()[0] not in (0, 2**40):
-            pass
-        say(rng, peer, damaged(rng, HELLO))
-        for body in FrameDecoder(MIB).feed(peer.stream.read()):
-            assert len(msgpack.unpackb(body)) == 2
-
-
 def assert_no_crash(world):
     for log in (world.data_dir / "logs").glob("*.log"):
         assert log.read_text().partition("Traceback")[2][:3000] == ""
         assert "incarnation=2" not in log.read_text(), "a node has restarted"
 
 
-@pytest.mark.parametrize("talk", [talk_redis, talk_json, talk_wire_v1])
+@pytest.mark.parametrize("talk", [talk_redis, talk_json])
 def test_damaged_conversations(world, talk):
     for seed in range(60):
         talk(random.Random(seed), world.address)
@@ -219,16 +189,16 @@ def test_fuzzing_all_protocols_at_once(tmp_path, first):
         for seed in range(first, first + CONVERSATIONS):
             try:
                 talk(rng := random.Random(seed), world.address)
-                for _ in range(5 if check else 0):
+                for _ in range(5):
                     check(rng)
             except BaseException as error:
                 error.add_note(f"{talk.__name__} with seed {seed!r}")
                 raise
 
-    with cluster_world(tmp_path, "--nodes", "1", "--routers", "1", config=FAST) as world, ThreadPoolExecutor(3) as pool:
+    with cluster_world(tmp_path, "--nodes", "1", "--routers", "1", config=FAST) as world, ThreadPoolExecutor(2) as pool:
         router = psutil.Process(world.pid("router-1"))
         before = router.memory_info().rss
-        list(pool.map(fuzz, [talk_redis, talk_json, talk_wire_v1], [check_resp, check_json, None]))
+        list(pool.map(fuzz, [talk_redis, talk_json], [check_resp, check_json]))
         grown = router.memory_info().rss - before
         print(f"The router grew by {grown / MIB:.1f} MiB")
         assert grown < 64 * MIB

@@ -9,7 +9,6 @@ import pytest
 
 from shardkv_router.protocols.recognizer import recognize
 from tests.router.protocols.conftest import FAST
-from tests.router.protocols.old_peer import HELLO
 from tests.router.protocols.peers import JsonPeer, Peer, RedisPeer, needs, pack
 from tests.worlds.cluster import cluster_world
 from tests.worlds.waiting import until
@@ -19,7 +18,6 @@ from tests.worlds.waiting import until
     ("start", "kind"),
     [
         (b"\0\0\0\x29\x98", "wire"),
-        (HELLO, "wire_v1"),
         (pack("PING"), "redis"),
         (b"\r\nget a\n", "redis"),
         (b"\xef\xbb\xbf {", "json_lines"),
@@ -77,10 +75,10 @@ def test_a_user_may_take_longer_than_a_hello_to_type(world):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("off", ["redis", "json_lines", "wire_v1"])
+@pytest.mark.parametrize("off", ["redis", "json_lines"])
 def test_each_protocol_can_be_turned_off(tmp_path, off):
     with cluster_world(tmp_path, "--nodes", "1", config=f"{FAST}[router]\n{off} = false\n") as world:
-        for name, start in {"redis": pack("PING"), "json_lines": b'{"command": "ping"}\n', "wire_v1": HELLO}.items():
+        for name, start in {"redis": pack("PING"), "json_lines": b'{"command": "ping"}\n'}.items():
             with RedisPeer(world.address) as peer:
                 peer.send(start)
                 reply = peer.stream.read1()

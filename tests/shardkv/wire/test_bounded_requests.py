@@ -10,13 +10,12 @@ from shardkv.errors import InvalidArgument
 from shardkv.wire import backup, frames, messages, snapshot, transactions, watch
 from shardkv.wire.frames import COLUMN_LENGTH_HARD_MAX, Message, encode
 from shardkv.wire.messages import Count, CountReply, CountSoFar, Hello, ShardProblem
-from shardkv_router.protocols import wire_v1
 
 REPLIES = {"Problem", "Values", "Written", "Answer", "RawAnswer", "Refused", "ShardProblem", "Page", "CountReply"}
 REPLIES |= {"RoutesReply", "MetaEntries", "BackupPinned", "ListedTables", "PinnedShard", "WatchPage", "WatchAnswer"}
 MESSAGES = {
     name: kind
-    for module in (frames, messages, backup, snapshot, transactions, watch, wire_v1)
+    for module in (frames, messages, backup, snapshot, transactions, watch)
     for name, kind in vars(module).items()
     if isinstance(kind, type) and issubclass(kind, Message) and name not in REPLIES
 }
@@ -36,7 +35,7 @@ def is_bounded(kind):
 
 
 def test_every_list_in_every_request_has_a_limit():
-    assert {"Count", "Write", "_Write", "BackupPin"} <= MESSAGES.keys()
+    assert {"Count", "Write", "BackupPin"} <= MESSAGES.keys()
     assert [name for name, kind in MESSAGES.items() if not is_bounded(inspect.type_info(kind))] == []
 
 

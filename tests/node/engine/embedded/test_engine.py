@@ -295,7 +295,7 @@ def test_data_ten_times_the_memtable_and_larger_than_the_cache_reads_back_after_
         "disk_reserve_bytes": 0,
     }
     model: dict[bytes, bytes] = {}
-    with Engine.open(tmp_path, l0_compaction_trigger=3, level1_bytes_max=512 * 1024, **options) as engine:
+    with Engine.open(tmp_path, l0_compaction_trigger=3, **options) as engine:
         for _ in range(100):
             items = {b"key%06d" % chance.randrange(60_000): chance.randbytes(100) for _ in range(300)}
             engine.put_many(items)

@@ -13,7 +13,7 @@ from tests.node.engine.crash_vfs import CrashVfs, keep_everything
 from tests.node.engine.store_driver import STORE, TINY, Rows, commit, open_store
 
 LABELS = (b"left", b"right")
-DEEP = replace(TINY, level1_bytes_max=3000, level_multiplier=2, compaction_bytes_max=1500)
+DEEP = replace(TINY, compaction_bytes_max=1500)
 TOKEN = 1 << 63
 KEY = b"k060"
 

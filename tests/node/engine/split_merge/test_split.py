@@ -265,7 +265,7 @@ def test_a_split_at_a_token_takes_writes_until_its_last_stretch() -> None:
 
 def test_a_split_at_a_token_catches_up_with_a_writer_that_is_fast_at_first(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rewrite, "FENCE_BYTES", 2000)
-    options = replace(DEEP, level1_bytes_max=1024, memtable_bytes_max=2000, l0_stall_tables=99, l0_slow_tables=99)
+    options = replace(DEEP, memtable_bytes_max=2000, l0_stall_tables=99, l0_slow_tables=99)
     vfs = CrashVfs()
     store, whole, rows = filled(vfs, options, writes=400)
     store.close()

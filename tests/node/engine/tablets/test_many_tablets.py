@@ -8,7 +8,7 @@ from tests.node.engine.crash_vfs import CrashVfs
 from tests.node.engine.held_work import PausedRunner, paused_store
 from tests.node.engine.store_driver import TINY, commit, open_store, scan
 
-ROOMY = replace(TINY, memtable_bytes_max=1 << 20, level1_bytes_max=1 << 20, compaction_bytes_max=1 << 20)
+ROOMY = replace(TINY, memtable_bytes_max=1 << 20, compaction_bytes_max=1 << 20)
 
 
 def flush(store: Store, runner: PausedRunner, tablets: list[int], number: int) -> None:

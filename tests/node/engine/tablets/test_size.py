@@ -16,7 +16,6 @@ ROOMY = replace(
     memtable_bytes_max=1 << 20,
     block_bytes=2048,
     table_bytes_max=256 * 1024,
-    level1_bytes_max=256 * 1024,
     compaction_bytes_max=1 << 20,
     manifest_bytes_max=1 << 20,
     block_cache_bytes=1 << 20,

@@ -13,9 +13,7 @@ from shardkv_node.engine.store import Store
 from tests.node.engine.moving import Move
 from tests.node.engine.store_driver import TINY, Rows, commit, scan
 
-SMALL = replace(
-    TINY, memtable_bytes_max=16 * 1024, table_bytes_max=8 * 1024, level1_bytes_max=16 * 1024, durability="os"
-)
+SMALL = replace(TINY, memtable_bytes_max=16 * 1024, table_bytes_max=8 * 1024, durability="os")
 
 
 @dataclass
