@@ -22,23 +22,14 @@ from shardkv.platform.data_directory import decode_state
 from shardkv.topology.documents import METAS, ROUTERS, encode_document
 from shardkv.topology.remedies import Step, refusal
 from shardkv.topology.view import Topology
-from shardkv.wire.features import DROPS, SIZES, STANDBY
 from shardkv_node.engine.files.vfs import OsVfs, Vfs, WritableFile
 
 IDENTITY_FILE, FENCES_FILE = "node.json", "fences.json"
 TOPOLOGY_FILE, TOPOLOGY_CHANGES_FILE = "topology.msgpack", "topology.changes"
 FORMAT = 1
-"""The format of each file."""
-FORMAT_WITH_LOG = 2
-"""The format of `node.json` once the node has a replication log. Earlier versions then refuse the directory."""
-FORMAT_WITH_FEATURES = 3
-"""The format of `node.json` once the cluster has enabled transactions or watches. Version 0.2.0 refuses it."""
-FORMAT_WITH_SIZES = 4
-"""The format of `node.json` while a keyspace has a maximum size. Version 0.4.0, which would ignore that, refuses it."""
-FORMAT_WITH_DROPS = 5
-"""The format of `node.json` once a range was dropped. Version 0.6.0, whose watches would miss that, refuses it."""
-FORMAT_WITH_ROLE = 6
-"""The format of `node.json` once the cluster has a role. Version 0.7.0, which would take any write, refuses it."""
+"""The format of each file but `node.json`."""
+IDENTITY_FORMAT = 6
+"""The format of `node.json`. Formats 1 to 5 have some of its fields, and format 2 implies a replication log."""
 STARTS_KEPT = 100
 """Ids of registered starts that a node remembers. A restored backup of the metadata store has an earlier one."""
 
@@ -61,21 +52,27 @@ class NodeFile(msgspec.Struct, frozen=True, kw_only=True):
     repairs: int = 0
     """How often `store repair` has changed the store. Each time, the node's replicas count as lost."""
     features: int = 0
-    """From format 3: the bits of `shardkv.wire.features` that the node has enabled."""
+    """The bits of `shardkv.wire.features` that the node has enabled."""
     replication_log: bool = False
-    """From format 3: whether the node has a replication log. In format 2 it always has one."""
+    """Whether the node has a replication log."""
     grants_leases: bool = False
-    """Whether a read lease that the node has granted may still be running. Versions up to 0.7.0 ignore it."""
+    """Whether a read lease that the node has granted may still be running."""
 
-    @property
-    def has_replication_log(self) -> bool:
-        return self.format == FORMAT_WITH_LOG or self.replication_log
+
+def _read_identity(vfs: Vfs, directory: str) -> NodeFile | None:
+    """Read `node.json`, of any format, as the newest. None: it does not exist."""
+    file = _read(vfs, os.path.join(directory, IDENTITY_FILE), NodeFile, IDENTITY_FORMAT)
+    if file is None:
+        return None
+    return msgspec.structs.replace(
+        file, format=IDENTITY_FORMAT, replication_log=file.replication_log or file.format == 2
+    )
 
 
 def needs_replication_log(vfs: Vfs, directory: str) -> bool:
     """Return whether a directory is that of a node with a replication log."""
-    file = _read(vfs, os.path.join(directory, IDENTITY_FILE), NodeFile, FORMAT_WITH_ROLE)
-    return file is not None and file.has_replication_log
+    file = _read_identity(vfs, directory)
+    return file is not None and file.replication_log
 
 
 class NodeIdentity:
@@ -94,9 +91,9 @@ class NodeIdentity:
         """Its contents."""
 
     def _load(self, name: str) -> NodeFile:
-        stored_file = _read(self._vfs, self._path, NodeFile, FORMAT_WITH_ROLE)
+        stored_file = _read_identity(self._vfs, os.path.dirname(self._path))
         if stored_file is None:
-            return NodeFile(format=FORMAT, name=check_name(name, "node"), cluster_id=None, incarnation=0)
+            return NodeFile(format=IDENTITY_FORMAT, name=check_name(name, "node"), cluster_id=None, incarnation=0)
         if stored_file.name != name:
             raise StoreMismatch(
                 f"The data directory of {self._path} belongs to node {stored_file.name!r}, not to {name!r}.",
@@ -117,22 +114,15 @@ class NodeIdentity:
 
     @property
     def has_replication_log(self) -> bool:
-        return self.file.has_replication_log
+        return self.file.replication_log
 
     def note_replication_log(self) -> None:
         """Record that the node has a replication log, and must not start without it."""
-        number = max(self.file.format, FORMAT_WITH_LOG)
-        self._store(msgspec.structs.replace(self.file, format=number, replication_log=True))
+        self._store(msgspec.structs.replace(self.file, replication_log=True))
 
     def note_features(self, features: int) -> None:
-        """Record that these features are enabled. A version without them must not start in this directory."""
-        file = msgspec.structs.replace(self.file, replication_log=self.has_replication_log)
-        number = FORMAT_WITH_SIZES if features & SIZES else FORMAT_WITH_FEATURES
-        if features & DROPS:
-            number = FORMAT_WITH_DROPS
-        if features & STANDBY:
-            number = FORMAT_WITH_ROLE
-        self._store(msgspec.structs.replace(file, format=number, features=features))
+        """Record that these features are enabled."""
+        self._store(msgspec.structs.replace(self.file, features=features))
 
     def note_leases(self, *, grants: bool) -> None:
         self._store(msgspec.structs.replace(self.file, grants_leases=grants))

@@ -40,11 +40,22 @@ def test_a_directory_knows_its_latest_starts(tmp_path: Path, monkeypatch) -> Non
     assert NodeIdentity(str(tmp_path), "node-1").file.start_ids == drawn[-2:]
 
 
-def test_format_4_opens_and_lasts_only_while_a_keyspace_has_a_limit(tmp_path: Path) -> None:
-    golden = '{"format":4,"name":"node-1","cluster_id":"a","incarnation":2,"features":38,"replication_log":true}'
-    (tmp_path / "node.json").write_text(golden)
+@pytest.mark.parametrize(
+    ("number", "fields", "features", "has_log"),
+    [
+        (1, "", 0, False),
+        (2, "", 0, True),
+        (3, ',"features":6,"replication_log":false', 6, False),
+        (4, ',"features":38,"replication_log":true', 38, True),
+        (5, ',"start_ids":["00ff"],"repairs":0,"features":134,"replication_log":true', 134, True),
+    ],
+)
+def test_each_format_opens_and_is_stored_as_the_newest(
+    tmp_path: Path, number: int, fields: str, features: int, has_log: bool
+) -> None:
+    path = tmp_path / "node.json"
+    path.write_text(f'{{"format":{number},"name":"node-1","cluster_id":"a","incarnation":2{fields}}}')
+    assert NodeIdentity(str(tmp_path), "node-1").begin() == 2
+    assert path.read_text().startswith('{"format":6,')
     identity = NodeIdentity(str(tmp_path), "node-1")
-    identity.note_replication_log()
-    assert (identity.file.format, identity.file.features) == (4, 38)
-    identity.note_features(6)
-    assert (identity.file.format, identity.has_replication_log) == (3, True)
+    assert (identity.file.cluster_id, identity.file.features, identity.has_replication_log) == ("a", features, has_log)

@@ -28,7 +28,7 @@ def node(tmp_path):
 
 def test_the_part_the_record_and_the_identity_are_read(node):
     file = NodeIdentity(str(node), "node-1").file
-    assert (file.format, file.features, file.has_replication_log) == (3, TRANSACTIONS | WATCH, False)
+    assert (file.features, file.replication_log) == (TRANSACTIONS | WATCH, False)
     with closing(Store.open(str(node / "store"), Options(workers=0), post=lambda call: None)) as store:
         slots = [Slots(store.tablets.find(number)) for number in store.tablets.labels]
     [part] = [part for each in slots for part in each.parts.values()]

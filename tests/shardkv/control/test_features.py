@@ -7,9 +7,8 @@ from shardkv.control.state.features import FeatureGate
 from shardkv.errors import InvalidArgument, VersionMismatch
 from shardkv.topology.documents import NodeDocument, RouterDocument, encode_document
 from shardkv.topology.view import Topology
-from shardkv.wire.features import DROPS, FEATURES, REPLICATION, TRANSACTIONS, WATCH
+from shardkv.wire.features import FEATURES, REPLICATION, TRANSACTIONS, WATCH
 from shardkv.wire.hello import Identity, check_hello
-from shardkv_node.state_files import NodeIdentity
 
 
 def topology(router_features):
@@ -39,23 +38,3 @@ def test_only_old_nodes_and_routers_are_refused():
         check_hello(Identity("node", "n1"), old := Identity(role, "old").hello(features=0))
         with pytest.raises(VersionMismatch, match="'old' runs a version without transactions"):
             check_hello(me, old)
-
-
-@pytest.mark.parametrize("steps", ["features", "log features", "features log"])
-def test_format_3_of_the_identity_still_says_whether_there_is_a_replication_log(tmp_path, steps):
-    for step in steps.split():
-        identity = NodeIdentity(str(tmp_path), "n1")
-        identity.note_replication_log() if step == "log" else identity.note_features(TRANSACTIONS)
-    identity = NodeIdentity(str(tmp_path), "n1")
-    assert (identity.file.format, identity.has_replication_log) == (3, "log" in steps)
-
-
-def test_format_5_of_the_identity_stays_as_it_was_first_written(tmp_path):
-    (tmp_path / "node.json").write_text(
-        '{"format":5,"name":"n1","cluster_id":"c1","incarnation":2,"start_ids":["00ff"],"repairs":0,"features":134,'
-        '"replication_log":true}'
-    )
-    identity = NodeIdentity(str(tmp_path), "n1")
-    golden = identity.file
-    identity.note_features(TRANSACTIONS | WATCH | DROPS)
-    assert identity.file == golden and identity.has_replication_log
