@@ -5,9 +5,10 @@ python -m shardkv.host.helm_hooks STEP RELEASE FIRST_POD PODS ROUTERS [NODES_PER
 The steps `check` and `finish` run before and after it. `leases-on` or `leases-off` applies the value `readLeases`,
 and `gather-on` or `gather-off` the value `gatherPrimaries`.
 `install` runs after an installation with several nodes in a pod. `widen` takes the place of `finish` if an upgrade
-raises their number.
+raises their number. `config` checks the configuration in CONFIG_VARIABLE, and needs no cluster.
 """
 
+import os
 import secrets
 import sys
 import time
@@ -15,11 +16,12 @@ import time
 from shardkv.admin import Admin, Status
 from shardkv.admin.switches import set_switch
 from shardkv.errors import DeadlineExceeded, InvalidArgument, OutcomeUnknown, UnavailableError
+from shardkv.server.config import load_config
 from shardkv.server.startup import EXIT_OK, guarded
-from shardkv.version import __version__
 
 TIMEOUT_S = 1800.0
 POLL_INTERVAL_S = 1.0
+CONFIG_VARIABLE = "SHARDKV_NEW_CONFIG"
 SWITCHES = {"leases": "read_leases", "gather": "gather_primaries"}
 """The settings, by the first word of their steps."""
 
@@ -51,10 +53,6 @@ def finish(admin: Admin, nodes: set[str], routers: set[str], *, per_pod: int = 1
             has_empty_nodes = any(node.wish == "active" and not node.replicas for node in status.nodes)
             # An upgrade that adds no nodes keeps what the operator has set.
             separates = per_pod > 1 and (step != "finish" or has_empty_nodes)
-            if separates:  # the setting for that is refused until all metadata pods are upgraded
-                awaited |= {
-                    each.name for each in status.processes if each.role == "meta" and each.version != __version__
-                }
             if not awaited:
                 _forget_other_routers(admin, status, routers)
                 if separates:
@@ -100,6 +98,9 @@ def _forget_other_routers(admin: Admin, status: Status, routers: set[str]) -> No
 
 
 def main(step: str, release: str, first: int, pods: int, routers: int, per_pod: int = 1) -> int:
+    if step == "config":
+        load_config("the chart's value `config`", text=os.environb[CONFIG_VARIABLE.encode()])
+        return EXIT_OK
     suffixes = ["", *(f"-{number}" for number in range(2, per_pod + 1))]
     nodes = {f"{release}-node-{pod}{suffix}" for pod in range(first, first + pods) for suffix in suffixes}
     router_names = {f"{release}-router-{number}" for number in range(routers)}

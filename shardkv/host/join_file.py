@@ -11,13 +11,13 @@ from typing import Annotated, Literal
 import msgspec
 
 from shardkv.errors import InvalidArgument
-from shardkv.host.layout import ROUTER_PORT, Origin, Sections, parse_host
+from shardkv.host.layout import ROUTER_PORT, Origin, Sections, migrate_settings, parse_host
 from shardkv.limits import MIB, SHARDS_MAX
 from shardkv.platform.data_directory import SECRET_BYTES
 from shardkv.security.certificates import KeyPair, create_authority
 
 FORMAT = 2
-"""A file without an `origin` keeps format 1, which 0.6.0 reads."""
+"""Format 1 lacks the fields from `origin` on."""
 BYTES_MAX = 8 * MIB
 """An operator's ca.pem can be a whole bundle."""
 SHARDS = 32
@@ -25,7 +25,7 @@ _COPY_HINT = "Copy the file that `host up --peers` wrote on the first machine."
 
 
 class _Versioned(msgspec.Struct, frozen=True, kw_only=True):
-    format: int = 1
+    format: int = FORMAT
 
 
 class JoinFile(_Versioned, frozen=True, kw_only=True):
@@ -55,7 +55,6 @@ class JoinFile(_Versioned, frozen=True, kw_only=True):
 def new_join_file(peers: Sequence[str], shards: int | None = None, origin: Origin = "") -> JoinFile:
     """Create the secret and the CAs of a new cluster."""
     return JoinFile(
-        format=FORMAT if origin else 1,
         origin=origin,
         cluster=secrets.token_hex(8),
         peers=list(peers),
@@ -92,4 +91,6 @@ def read_join_file(path: Path) -> JoinFile:
         raise InvalidArgument(f"Cannot read the join file {path}: {error.strerror}.", hint=_COPY_HINT) from None
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise InvalidArgument(f"{path} is not a valid join file: {error}.", hint=_COPY_HINT) from None
-    return msgspec.structs.replace(join, peers=parse_peers(join.peers))
+    return msgspec.structs.replace(
+        join, format=FORMAT, peers=parse_peers(join.peers), settings=migrate_settings(join.settings)
+    )

@@ -12,6 +12,7 @@ import msgspec
 from shardkv.errors import InvalidArgument
 from shardkv.names import HOST_BYTES_MAX, SERVICE_USER
 from shardkv.platform.data_directory import decode_state
+from shardkv.server.config import REMOVED_KEYS
 from shardkv.transport.address import format_address
 from shardkv.transport.old_access import OldAccess
 
@@ -35,7 +36,7 @@ ETCD_DATA = f"{DATA}/etcd"
 PEERS_FILE = f"{DATA}/peers"
 """See metadata/peers_file.py."""
 HOST_FORMAT = 2
-"""A record that needs none of the fields after `zone` keeps format 1, which 0.6.0 reads."""
+"""Format 1 lacks the fields after `zone`."""
 
 Origin = Literal["", "machines", "adopted"]
 """How a cluster began. "machines": it was sized for the nodes of its founders. "": for one node on each.
@@ -102,7 +103,7 @@ class OldCluster(msgspec.Struct, frozen=True, kw_only=True):
 class HostRecord(msgspec.Struct, frozen=True, kw_only=True):
     """The place of a machine in its cluster, as stored in HOST_FILE."""
 
-    format: int = 1
+    format: int = HOST_FORMAT
     cluster: str
     """The id in the join file."""
     shards: int
@@ -147,7 +148,8 @@ class HostRecord(msgspec.Struct, frozen=True, kw_only=True):
             )
 
     @property
-    def needs_format_2(self) -> bool:
+    def is_sized(self) -> bool:
+        """Whether it, or its cluster, was set up for more than one node and one router on each machine."""
         return bool(self.origin or self.nodes or self.routers > 1)
 
     @property
@@ -206,7 +208,19 @@ def read_host() -> HostRecord | None:
     if not os.path.exists(HOST_FILE):
         return None
     hint = f"Move {ETC} and the units shardkv-* away, and repeat the command with --join FILE."
-    return decode_state(Path(HOST_FILE).read_bytes(), HOST_FILE, HostRecord, format_max=HOST_FORMAT, hint=hint)
+    host = decode_state(Path(HOST_FILE).read_bytes(), HOST_FILE, HostRecord, format_max=HOST_FORMAT, hint=hint)
+    return msgspec.structs.replace(host, format=HOST_FORMAT, settings=migrate_settings(host.settings))
+
+
+def migrate_settings(stored: Sections) -> Sections:
+    """Return the settings of a `host.json` or join file without the keys and values that are no longer valid."""
+    settings = {
+        name: {key: value for key, value in keys.items() if f"{name}.{key}" not in REMOVED_KEYS}
+        for name, keys in stored.items()
+    }
+    if settings.get("engine", {}).get("workers") == 2:  # it meant the same as 1
+        settings["engine"]["workers"] = 1
+    return {name: keys for name, keys in settings.items() if keys}
 
 
 def belongs_to_host(secret_file: str | None) -> bool:

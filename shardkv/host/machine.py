@@ -63,7 +63,6 @@ class Machine:
         return True
 
     def record(self, host: HostRecord) -> None:
-        host = msgspec.structs.replace(host, format=2 if host.needs_format_2 else 1)
         if host != read_host():
             self.write(HOST_FILE, record_text(host))
 

@@ -20,7 +20,8 @@ from shardkv.errors import InvalidArgument
 from shardkv.host.join_file import JoinFile
 from shardkv.host.layout import OldCluster, Sections
 from shardkv.host.machine import other_unit_property
-from shardkv.launcher.last_start import config_of, last_start
+from shardkv.launcher.installation import check_supported
+from shardkv.launcher.last_start import config_of
 from shardkv.launcher.plan import META, address_of
 from shardkv.launcher.processes import find_running
 from shardkv.launcher.running_cluster import launcher_pid
@@ -82,8 +83,7 @@ def read_heritage(directory: str, peers: Sequence[str]) -> Heritage:
         raise InvalidArgument(
             f"No cluster runs in {directory}.", hint="Start it with `shardkv cluster up`, and pass its data directory."
         )
-    if not launched.hands_over:
-        raise _outdated(["the launcher"])
+    check_supported(paths, launched)
     with Admin(address_of(file, META)) as admin:
         status = admin.status()
         has_anonymous = any(user.name == ANONYMOUS for user in admin.users())
@@ -91,7 +91,7 @@ def read_heritage(directory: str, peers: Sequence[str]) -> Heritage:
     router = psutil.Process(routers[0].pid)
     user, group = router.uids().real, router.gids().real
     with as_user(user, group):
-        config = config_of(last_start(launched))
+        config = config_of(launched.start)
         secret = read_secret(paths.directory / (config.cluster.secret_file or paths.secret))
         ca_file = paths.directory / SECURE_FILES[0]
         has_own_ca = config.cluster.secure and not config.tls.cert_file
@@ -191,14 +191,10 @@ def _check_processes(status: Status, records: list[ProcessRecord], directory: st
             f"`cluster up` has not started {', '.join(foreign)}.", hint="Remove them from the cluster first."
         )
     if older := [name for name, (_, version) in states.items() if version != __version__]:
-        raise _outdated(older)
-
-
-def _outdated(names: list[str]) -> InvalidArgument:
-    return InvalidArgument(
-        f"All processes must run this release before an adoption, and these do not: {', '.join(names)}.",
-        hint="Follow the rolling restart in docs/upgrading.md, which also replaces the launcher.",
-    )
+        raise InvalidArgument(
+            f"All processes must run this release before an adoption, and these do not: {', '.join(older)}.",
+            hint="Follow the rolling restart in docs/upgrading.md.",
+        )
 
 
 def _settings_of(config: Config) -> Sections:

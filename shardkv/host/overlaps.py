@@ -13,7 +13,7 @@ from shardkv.host.findings import DATA_CHECK, HostFinding
 from shardkv.host.layout import USER, HostRecord, OldCluster
 from shardkv.host.machine import is_owner
 from shardkv.host.old_cluster import as_user
-from shardkv.launcher.last_start import config_of, last_start
+from shardkv.launcher.last_start import config_of
 from shardkv.launcher.plan import META
 from shardkv.launcher.state import ClusterPaths, ProcessesFile, StartOptions, read_state
 
@@ -32,7 +32,7 @@ def needed_by(old: OldCluster) -> list[Path]:
     paths, names = ClusterPaths(old.directory), [".", META, *old.nodes]
     with suppress(ShardKVError), as_user(old.user, old.group):
         launched = read_state(paths.processes_file, ProcessesFile)
-        config = config_of(last_start(launched) if launched else StartOptions())
+        config = config_of(launched.start if launched else StartOptions())
         names += filter(
             None, (config.cluster.secret_file, config.tls.ca_file, config.tls.cert_file, config.tls.key_file)
         )

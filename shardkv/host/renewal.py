@@ -51,8 +51,8 @@ def new_secret(machine: Machine, host: HostRecord, join_file: Path) -> list[str]
         if not ids or not all(ids.values()):
             silent = ", ".join(name for name in ids if not ids[name]) or "the metadata process"
             raise UnavailableError(
-                f"Nothing was changed. These do not answer, or run 0.7.0 or older: {silent}.",
-                hint="Start, upgrade or remove them first; see `shardkv cluster status`.",
+                f"Nothing was changed. These do not answer: {silent}.",
+                hint="Start or remove them first; see `shardkv cluster status`.",
             )
         own = own[0], os.urandom(SECRET_BYTES)
     _install(machine, *own)

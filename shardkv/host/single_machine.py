@@ -9,8 +9,8 @@ from shardkv.host import layout
 from shardkv.host.machine import Machine
 from shardkv.host.optional import changes
 from shardkv.host.optional.record import read_services
-from shardkv.launcher.processes import find_running
-from shardkv.launcher.running_cluster import SERVING, cluster_status
+from shardkv.launcher.installation import check_supported
+from shardkv.launcher.running_cluster import SERVING, cluster_files, cluster_status, launcher_pid
 from shardkv.launcher.state import ClusterPaths
 
 
@@ -24,18 +24,20 @@ def check_restart(directories: list[str]) -> None:
     changes.check_system()
     for directory in directories:
         paths = ClusterPaths(directory)
+        if launcher_pid(paths):
+            check_supported(paths, cluster_files(paths)[1])
         status = cluster_status(paths, memory=False)
         if status["state"] != SERVING or not status["launcher_pid"]:
             raise InvalidArgument(
                 f"Nothing was changed: the cluster in {directory} needs its launcher and all its processes.",
                 hint=f"See `shardkv cluster status --data-dir {shlex.quote(directory)}`.",
             )
-        for python in {record.command[0] for record in find_running(paths)}:
-            if os.path.realpath(os.path.dirname(python)) != os.path.realpath(os.path.dirname(sys.executable)):
-                raise InvalidArgument(
-                    f"Nothing was changed: the cluster in {directory} runs from another installation.",
-                    hint=f"Repeat the command with {shlex.quote(python)} -m shardkv.",
-                )
+        python = cluster_files(paths)[1].python
+        if os.path.realpath(os.path.dirname(python)) != os.path.realpath(os.path.dirname(sys.executable)):
+            raise InvalidArgument(
+                f"Nothing was changed: the cluster in {directory} runs from another installation.",
+                hint=f"Repeat the command with {shlex.quote(python)} -m shardkv.",
+            )
 
 
 def restart(machine: Machine, directories: list[str], timeout_s: float) -> None:

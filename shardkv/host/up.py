@@ -286,7 +286,7 @@ class _Setup:
     def _with_processes(self, host: HostRecord) -> HostRecord:
         """Return the record with the nodes and routers that the options ask for, or that the replaced machine had."""
         request, is_new = self._request, not self._host.node
-        if not (request.capacity or request.replaces or host.needs_format_2):
+        if not (request.capacity or request.replaces or host.is_sized):
             return host
         inherited: list[str] = []
         is_founding = host.member and not request.replaces
@@ -345,15 +345,9 @@ class _Setup:
         machine, host = self._machine, role.host
         is_new = not self._host.node and self._known is not None
         gets_several = len(host.places) > 1 and (is_new or self._new_nodes(host))
-        if gets_several and machine.will("set replace_on_same_host=false"):  # first, since 0.6.0 refuses it
-            try:
-                with self._admin() as admin:
-                    _keep_copies_apart(admin)
-            except InvalidArgument as error:
-                if self._new_nodes(host):
-                    raise
-                # It only gets the nodes of a lost machine, without which no upgrade could finish.
-                self._report(f"Warning: {error} Then run `shardkv cluster settings replace_on_same_host=false`.")
+        if gets_several and machine.will("set replace_on_same_host=false"):
+            with self._admin() as admin:
+                admin.change_settings(replace_on_same_host=False)
         if host.address != self._host.address:
             self._leave_address(role)
         self._save_join_file(host)
@@ -437,18 +431,9 @@ class _Setup:
             is_uneven = self._request.replaces and any(not node.replicas for node in nodes_at(nodes, host.address))
             is_last_founder = host.member and not (self._host.node or self._request.replaces)
             if is_last_founder and not host.origin and any(len(nodes_at(nodes, each)) > 1 for each in host.founders):
-                _keep_copies_apart(admin)  # only later founders had options, so it was placed on the first three nodes
+                # Only later founders had options, so the cluster was placed on the first three nodes.
+                admin.change_settings(replace_on_same_host=False)
                 is_uneven = True
             if is_uneven and self._machine.will("rebalance the cluster"):
                 admin.rebalance()
                 admin.wait_ready(timeout=self._request.timeout_s, on_wait=on_wait)
-
-
-def _keep_copies_apart(admin: Admin) -> None:
-    try:
-        admin.change_settings(replace_on_same_host=False)
-    except InvalidArgument as error:
-        raise InvalidArgument(
-            f"The cluster cannot yet keep the copies of several nodes apart: {error.message}",
-            hint="Upgrade all machines first; see docs/upgrading.md.",
-        ) from error

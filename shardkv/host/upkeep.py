@@ -7,6 +7,7 @@ machine is uninstalled only after the cluster has removed all of its nodes.
 import os
 import shutil
 import sys
+import time
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 from pathlib import Path
@@ -29,9 +30,12 @@ from shardkv.host.roles import nodes_at, processes_at, with_current_founders
 from shardkv.limits import MIB
 from shardkv.rates import progress_text
 from shardkv.units import size_text
+from shardkv.version import __version__
 
 INSTALL_BYTES = 32 * MIB
 """The least room in which pip can put a release beside the installed one."""
+REPORT_TIMEOUT_S = 15.0
+"""How long the status may take to show the release of a process that has restarted."""
 
 
 def own_record(*, may_be_closing: bool = False, may_be_rebuilding: bool = False) -> HostRecord:
@@ -132,6 +136,31 @@ def restart(machine: Machine, host: HostRecord, timeout_s: float, *, force: bool
     with admin_of(host) as admin:
         wait = admin.wait_ready if force else admin.wait_safe
         wait(timeout=timeout_s, on_wait=services.progress(machine.report, host.ports))
+        _check_releases(admin, host, timeout_s)
+
+
+def _check_releases(admin: Admin, host: HostRecord, timeout_s: float) -> None:
+    """Raise LaunchError unless the processes of this machine report the release of this command."""
+    end = time.monotonic() + min(timeout_s, REPORT_TIMEOUT_S)
+    while True:
+        status = admin.status()
+        releases = {each.name: each.version for each in status.nodes}
+        releases |= {each.name: each.version for each in status.processes}
+        names = [*(place.name for place in host.places), *host.router_services.values()]
+        names += [host.name_of("meta")] if host.member else []
+        others = [
+            f"{name} ({releases[name] or 'unknown'})"
+            for name in names
+            if releases.get(name, __version__) != __version__
+        ]
+        if not others:
+            return
+        if time.monotonic() > end:
+            raise LaunchError(
+                f"The services have restarted, but these do not run shardkv {__version__}: {', '.join(others)}.",
+                hint="Look for an override of ExecStart or PYTHONPATH with `systemctl cat 'shardkv-*'`.",
+            )
+        time.sleep(services.POLL_INTERVAL_S)
 
 
 def install_release(machine: Machine, source: str) -> None:

@@ -8,7 +8,6 @@ durability applies unless that start names it, or the file that sets it.
 import os
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
-from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
@@ -28,26 +27,6 @@ IN_CLUSTER_FILE = ("cluster.port", "cluster.secure")
 SHAPE = frozenset(f"cluster.{name}" for name in ("nodes", "replicas", "partition", "shards", "split_at"))
 """In a remembered file, these say nothing: options or later commands may have given the cluster another shape."""
 PORTS = ("cluster.port", "cluster.web_port")
-
-
-def last_start(file: ProcessesFile) -> StartOptions:
-    """Return the options of the launcher that wrote this file. Before 0.10.0, they stand only in its commands."""
-    if file.start is not None:
-        return file.start
-    words = [word for record in file.processes if record.role in ("node", "router") for word in record.command]
-    values = dict(pairwise(words))
-    options: dict[str, str | int | bool] = {"cluster.bind": file.bind}
-    if "--port" in values:
-        options["cluster.port"] = int(values["--port"])
-    if routers := sum(record.role == "router" for record in file.processes):
-        options["cluster.routers"] = routers
-    if file.web_port:
-        options |= {"cluster.web": True, "cluster.web_port": file.web_port}
-    options |= {key: True for key in ("cluster.secure", "cluster.insecure", "router.lua") if FLAGS[key] in words}
-    for key in ("engine.memtable_bytes_max", "engine.durability"):
-        if (text := values.get(FLAGS[key])) is not None:
-            options[key] = int(text) if text.isdigit() else text
-    return StartOptions(config_file=values.get("--config"), options=options)
 
 
 def config_of(start: StartOptions) -> Config:
@@ -93,7 +72,7 @@ def next_start(config_file: str | None, options: Mapping[str, object], forget: C
         return NextStart(config, config_file, [])
     if before is None or known is None:
         return NextStart(config, config_file, [])
-    last = last_start(before)
+    last = before.start
     if has_launcher:  # it is replacing itself, and passes the keys of its file as options too
         return NextStart(replace(config, options=_passed(last)), config_file, [])
     if forget or _contradicts(config, config_file, last) or not find_running(layout):
@@ -141,7 +120,7 @@ def _with_remembered(
 ) -> NextStart:
     """Complete the configuration that a command names with the options and the file of the last start."""
     last_file, warnings = last.config_file if config_file is None and CONFIG not in forget else None, []
-    if last_file and last.passed is None and not os.path.lexists(last_file):  # that release let you delete it
+    if last_file and last.passed is None and not os.path.lexists(last_file):  # it may have been passed just once
         last_file, warnings = None, [f"The last start had {CONFIG}={last_file}, and that file is gone."]
     kept = {
         key: value

@@ -1,4 +1,4 @@
-"""Finds the connected accounts that an upgrade would shut out. Up to 0.10.0, a loopback port serves every account."""
+"""Finds the connected accounts that an upgrade would shut out. The running routers may serve every account."""
 
 import pwd
 import time
@@ -10,7 +10,6 @@ from typing import Any
 import psutil
 
 from shardkv.errors import ShardKVError
-from shardkv.launcher.last_start import last_start
 from shardkv.launcher.plan import address_of
 from shardkv.launcher.processes import find_running
 from shardkv.launcher.readiness import connect
@@ -36,7 +35,7 @@ def shut_out_of(layout: ClusterPaths, more_pids: Sequence[int] = ()) -> str:
         return ""
     pids = [record.pid for record in running if record.role in ("router", "web")]
     text = connected_text([*pids, *more_pids], _owner_of(routers[0].pid))
-    if not text or load_config(last_start(file).config_file).cluster.insecure:
+    if not text or load_config(file.start.config_file).cluster.insecure:
         return ""
     hellos = unchecking_routers(address_of(cluster, record.name) for record in routers)
     if all(hello.requires_users for hello in hellos):
@@ -49,7 +48,7 @@ def unchecking_routers(sockets: Iterable[str]) -> list[Hello]:
     hellos = []
     for address in sockets:
         deadline = time.monotonic() + HELLO_TIMEOUT_S
-        with suppress(OSError, ShardKVError), closing(connect(address, deadline)) as connection:  # else it serves none
+        with suppress(ShardKVError), closing(connect(address, deadline)) as connection:  # else it serves none
             hellos.append(connection.hello)
     return [hello for hello in hellos if hello is not None and hello.serves_all_accounts is None]
 

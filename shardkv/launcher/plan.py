@@ -86,7 +86,7 @@ def make_plan(
     `known`, `before`: the cluster and its processes, as recorded by an earlier start. `sockets`: folder for sockets.
     """
     section = config.cluster
-    _check_extras(config)
+    check_extras(config)
     nodes = _node_names(known.nodes if known is not None else section.nodes, before, layout)
     if known is not None:
         _check_shape(config, known, layout, len(nodes))
@@ -104,7 +104,8 @@ def make_plan(
     )
 
 
-def _check_extras(config: Config) -> None:
+def check_extras(config: Config) -> None:
+    """Raise ShardKVError if this installation lacks an extra that the cluster needs."""
     needs = {
         "web": config.cluster.web,
         "tls": config.cluster.secure and not config.tls.cert_file,

@@ -131,20 +131,25 @@ def forget(meta_address: str, name: str) -> None:
 def ask(address: str, op: Op, message: Any, *, timeout_s: float, cluster_id: str | None = None) -> msgspec.Raw:
     """Send one request on a new connection, and return the reply. Raises ShardKVError."""
     deadline = time.monotonic() + timeout_s
-    try:
-        connection = connect(address, deadline, cluster_id)
-    except OSError as error:
-        raise UnavailableError(f"{address} does not answer: {reason_of(error)}.") from error
-    with closing(connection):
+    with closing(connect(address, deadline, cluster_id)) as connection:
         return connection.call(op, message, deadline)
 
 
+def release_at(address: str, timeout_s: float) -> str | None:
+    """Return the release that a process names in its hello. Raises ShardKVError."""
+    with closing(connect(address, time.monotonic() + timeout_s)) as connection:
+        return connection.hello.release if connection.hello else None
+
+
 def connect(address: str, deadline: float, cluster_id: str | None = None) -> BlockingConnection:
-    """Open a connection. Raises ShardKVError, OSError."""
+    """Open a connection. Raises ShardKVError."""
     me = Identity("launcher", "launcher", cluster_id)
-    return BlockingConnection.open(
-        parse_address(address), me=me, keyspace=KEYSPACE, limits=DEFAULT_LIMITS, deadline=deadline
-    )
+    try:
+        return BlockingConnection.open(
+            parse_address(address), me=me, keyspace=KEYSPACE, limits=DEFAULT_LIMITS, deadline=deadline
+        )
+    except OSError as error:
+        raise UnavailableError(f"{address} does not answer: {reason_of(error)}.") from error
 
 
 WATCH_TIMEOUT_MS = 20_000

@@ -15,6 +15,7 @@ lazy import psutil
 
 from shardkv.client.core.arguments import local_address
 from shardkv.errors import InvalidArgument, LaunchError, ShardKVError, StorageError
+from shardkv.launcher.installation import check_release, check_restart
 from shardkv.launcher.plan import META, address_of
 from shardkv.launcher.processes import RunningProcess, find_running, is_running, take_over, wait_for_end
 from shardkv.launcher.sockets import remove_folder
@@ -33,7 +34,7 @@ from shardkv.platform.data_directory import holds_lock, is_locked, lock_holder
 from shardkv.platform.system import birth_of, memory_of
 from shardkv.platform.this_machine import start_hint
 lazy from shardkv.admin import Admin
-lazy from shardkv.launcher.readiness import HealthReport, Registered, check_health, routing_problem
+lazy from shardkv.launcher.readiness import HealthReport, Registered, check_health, release_at, routing_problem
 
 RESTART_ORDER = ("node", "router", "meta")
 """A cluster needs at least one process of each of these roles to serve."""
@@ -185,6 +186,7 @@ def restart_rolling(layout: ClusterPaths, *, timeout_s: float, patient: bool = F
             pid = _wait_restarted(layout, record, started + timeout_s, timeout_s)
             deadline = StartDeadline(timeout_s, [layout.log_of(record.name)] if patient else [], started=started)
             _wait_serving(layout, deadline, f"{record.name} was restarted, but the cluster is not healthy")
+            _check_restarted(layout, record, timeout_s)
             yield Restarted(record.name, pid, time.monotonic() - started)
 
 
@@ -215,7 +217,15 @@ def restart_one(
                 hint=f"See `shardkv cluster logs {name}`.",
             )
         time.sleep(POLL_INTERVAL_S)
+    _check_restarted(layout, records[name], timeout_s)
     return Restarted(name, status["pid"], time.monotonic() - started)
+
+
+def _check_restarted(layout: ClusterPaths, record: ProcessRecord, timeout_s: float) -> None:
+    """Raise ShardKVError unless a process that serves again runs this release."""
+    cluster, file = cluster_files(layout)
+    if record.role != "web" and record.name not in file.removed:  # the page has no hello
+        check_release(record.name, release_at(address_of(cluster, record.name), timeout_s))
 
 
 def _status_of(layout: ClusterPaths, name: str) -> dict[str, Any]:
@@ -226,16 +236,12 @@ def _status_of(layout: ClusterPaths, name: str) -> dict[str, Any]:
 
 
 def _check_launcher(layout: ClusterPaths) -> None:
-    if reachable_launcher(layout) is None:
+    if (pid := reachable_launcher(layout)) is None:
         raise LaunchError(
             f"The cluster in {layout.directory} has no running launcher to restart its processes.",
             hint="Start one with `shardkv cluster restart launcher`, or with `shardkv cluster up` if no process runs.",
         )
-    if not cluster_files(layout)[0].sockets:
-        raise LaunchError(
-            "Nothing was restarted: this cluster was started by the first release, and its upgrade needs a full stop.",
-            hint="Run `shardkv cluster down`, then `shardkv cluster up`.",
-        )
+    check_restart(layout, cluster_files(layout)[1], pid)
 
 
 def _end(record: ProcessRecord, layout: ClusterPaths, *, grace_s: float) -> None:

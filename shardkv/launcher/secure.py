@@ -16,7 +16,6 @@ from msgspec.structs import replace
 lazy import psutil
 
 from shardkv.errors import ConfigError, LaunchError
-from shardkv.launcher.last_start import last_start
 from shardkv.launcher.plan import ClusterPlan
 from shardkv.launcher.processes import is_running
 from shardkv.launcher.state import ClusterFile, ClusterPaths, ProcessesFile, ProcessRecord, read_state
@@ -43,7 +42,7 @@ def check_last_config(config: Config, before: ProcessesFile | None) -> None:
     """
     if config.requires_users or {"auth.required", "cluster.secure"} & config.given:
         return
-    file = None if before is None else last_start(before).config_file
+    file = None if before is None else before.start.config_file
     with suppress(ConfigError):
         if file is not None and load_config(file).requires_users:
             raise LaunchError(

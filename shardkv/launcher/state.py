@@ -18,6 +18,8 @@ processes of the cluster, so an outdated or copied file does no harm.
 
 import errno
 import os
+import re
+from itertools import pairwise
 from pathlib import Path
 
 import msgspec
@@ -101,7 +103,7 @@ class ClusterFile(msgspec.Struct, frozen=True, kw_only=True):
     split_at: list[str]
     port: int
     meta_port: int = 0
-    """TCP port of the metadata process in versions without Unix sockets."""
+    """Unused. The files of 0.1.0 have the TCP port of the metadata process here."""
     sockets: str = ""
     """Folder of the Unix sockets."""
     replicas: int = 1
@@ -143,7 +145,7 @@ repeated: that would undo what was changed since."""
 
 
 class StartOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """What another launcher needs to adopt the processes as they are. Read it with `last_start`."""
+    """What another launcher needs to adopt the processes as they are."""
 
     config_file: str | None = None
     options: dict[str, str | int | bool] = {}
@@ -151,11 +153,11 @@ class StartOptions(msgspec.Struct, frozen=True, kw_only=True):
     limits: dict[str, tuple[int, int]] = {}
     """The launcher's soft and hard resource limits."""
     passed: dict[str, str | int | bool] | None = None
-    """The options that came from a command line instead of the file. None before 0.11.0."""
+    """The options that came from a command line instead of the file. None in files of 0.10.0 and older."""
 
 
 class ProcessesFile(msgspec.Struct, kw_only=True):
-    """`processes.json`."""
+    """`processes.json`. `read_state` completes the files of older launchers."""
 
     format: int = FORMAT
     bind: str
@@ -165,12 +167,41 @@ class ProcessesFile(msgspec.Struct, kw_only=True):
     web_port: int | None = None
     launcher_version: str = "0.1.0"
     """0.1.0 does not record it."""
-    hands_over: bool = False
-    """Whether the launcher supports an adoption."""
     launcher_pid: int = 0
-    """The launcher that has written this file; 0 before 0.9.0."""
-    start: StartOptions | None = None
-    """None before 0.10.0. A launcher that records it can also replace itself."""
+    """The launcher that has written this file; 0 in files before 0.9.0."""
+    start: StartOptions = StartOptions()
+    python: str = ""
+    """The interpreter with which the launcher starts processes. Those that it has adopted may have another."""
+    python_path: str | None = None
+    """The PYTHONPATH that it gives them. None in files of 0.10.0 and older."""
+
+    @property
+    def is_supported(self) -> bool:
+        """Whether the launcher that has written this file can be upgraded while its cluster serves."""
+        return [*map(int, re.findall(r"\d+", self.launcher_version))] >= [0, 10]
+
+
+def _migrate_processes(file: ProcessesFile) -> None:
+    """Take from the commands what a file lacks: `start` before 0.10.0, and `python` in 0.10.0 too."""
+    commands = [record.command for record in file.processes if record.role in ("node", "router")]
+    if commands and not file.python:
+        file.python = commands[0][0]
+    if file.start.options:  # a launcher that records them always has the port
+        return
+    words = [word for command in commands for word in command]
+    values = dict(pairwise(words))
+    options: dict[str, str | int | bool] = {"cluster.bind": file.bind}
+    if "--port" in values:
+        options["cluster.port"] = int(values["--port"])
+    if routers := sum(record.role == "router" for record in file.processes):
+        options["cluster.routers"] = routers
+    if file.web_port:
+        options |= {"cluster.web": True, "cluster.web_port": file.web_port}
+    options |= {key: True for key in ("cluster.secure", "cluster.insecure", "router.lua") if FLAGS[key] in words}
+    for key in ("engine.memtable_bytes_max", "engine.durability"):
+        if (text := values.get(FLAGS[key])) is not None:
+            options[key] = int(text) if text.isdigit() else text
+    file.start = StartOptions(config_file=values.get("--config"), options=options)
 
 
 def is_adopted(cluster_file: Path) -> bool:
@@ -195,7 +226,10 @@ def read_state[State: ("ClusterFile", "ProcessesFile")](path: Path, kind: type[S
             "cluster, choose another --data-dir.",
         )
     hint = "Restore it from a backup, or move it away; it will be recreated."
-    return decode_state(data, path, kind, format_max=FORMAT, hint=hint)
+    state = decode_state(data, path, kind, format_max=FORMAT, hint=hint)
+    if isinstance(state, ProcessesFile):
+        _migrate_processes(state)
+    return state
 
 
 def write_state(path: Path, state: ClusterFile | ProcessesFile) -> None:

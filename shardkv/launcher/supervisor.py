@@ -33,6 +33,7 @@ from shardkv.launcher.processes import (
     wait_for_end,
 )
 from shardkv.launcher.state import ProcessesFile, ProcessRecord, as_text, write_state
+from shardkv.platform.interpreter import python_environment, python_executable
 from shardkv.server.config import LauncherSection
 from shardkv.server.startup import EXIT_NOT_STARTABLE, EXIT_OK, EXIT_USAGE
 lazy from shardkv.launcher.readiness import Registered
@@ -136,6 +137,8 @@ class Supervisor:
         self._report = report
         start = start_options(plan)
         self._start_options = replace(start, config_file=start.config_file and as_text(start.config_file))
+        self._python = as_text(python_executable())
+        self._python_path = as_text(python_environment().get("PYTHONPATH", ""))
         self._grace_s = plan.config.launcher.stop_grace_ms / 1000
         self._removed: set[str] = set(plan.removed)
         self._invalid_names: set[str] = set()
@@ -197,7 +200,7 @@ class Supervisor:
         return Child(spec, record, RestartPolicy(self._plan.config.launcher))
 
     def _add(self, name: str) -> None:
-        """Start a new node, unless its name is invalid: earlier versions allowed more names."""
+        """Start a new node, unless its name in the metadata is invalid."""
         if os.path.exists(self._plan.layout.released):
             return
         try:
@@ -371,9 +374,10 @@ class Supervisor:
             removed=sorted(self._removed),
             web_port=self._plan.web_port,
             launcher_version=__version__,
-            hands_over=True,
             launcher_pid=os.getpid(),
             start=self._start_options,
+            python=self._python,
+            python_path=self._python_path,
         )
         contents = msgspec.json.encode(file)
         if contents == self._saved or self.displaced():

@@ -22,9 +22,10 @@ import msgspec
 from shardkv.errors import LaunchError, StorageError, StoreLocked, UnsupportedFormat
 from shardkv.launcher import in_place
 from shardkv.launcher.in_place import STOP_SIGNALS
+from shardkv.launcher.installation import check_supported
 from shardkv.launcher.lost_data import check_metadata, displaced_error
 from shardkv.launcher.plan import WEB, WEB_HOST, ClusterPlan, make_plan, start_options
-from shardkv.launcher.processes import cluster_at
+from shardkv.launcher.processes import cluster_at, find_running
 from shardkv.launcher.secure import (
     check_adopted,
     check_last_config,
@@ -199,6 +200,8 @@ def _prepare(
     config: Config, config_file: str | None, layout: ClusterPaths, before: ProcessesFile | None
 ) -> ClusterPlan:
     """Return the plan, once it is checked against the last start and has its certificates."""
+    if before is not None and not before.is_supported and find_running(layout):
+        check_supported(layout, before)
     check_last_config(config, before)
     known = read_state(layout.cluster_file, ClusterFile)
     sockets = socket_folder(layout, known.sockets if known is not None else "")

@@ -8,7 +8,7 @@ lazy from hashlib import blake2b  # loads OpenSSL, more than 1 MB
 def expand_home(path: str) -> str:
     """Replace a leading `~` with the home directory, unless the literal path holds data; then warn and keep it.
 
-    Earlier releases created a folder named `~`. Starting empty beside it would look like a loss of all data.
+    A stored data directory may be in a folder named `~`. Starting empty beside it would look like a loss of all data.
     """
     expanded = os.path.expanduser(path)
     if expanded == path or not _holds_data(path):

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import json
 import random
 from pathlib import Path
 
@@ -10,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from shardkv.errors import InvalidArgument
-from shardkv.host import disks, files
+from shardkv.host import disks, files, layout
 from shardkv.host.capacity import Capacity, next_machine_node, unused_capacity, with_capacity, without_nodes
 from shardkv.host.join_file import read_join_file
 from shardkv.host.layout import HostRecord
@@ -25,7 +26,7 @@ TWO_DISKS = {"/a": "/a", "/b": "/b"}
 
 
 def test_without_options_a_machine_only_says_what_it_leaves_unused():
-    assert with_capacity(HOST, Capacity(cores=32), ["node-2"], ()) == HOST and not HOST.needs_format_2
+    assert with_capacity(HOST, Capacity(cores=32), ["node-2"], ()) == HOST and not HOST.is_sized
     cores, free = unused_capacity(HOST, 32, ["/a"])
     assert "1 of 32 cores" in cores and "--nodes auto" in cores and "/a" in free
 
@@ -115,6 +116,15 @@ async def test_a_new_cluster_is_sized_for_the_nodes_of_all_machines(tmp_path, si
         first, *others = await asyncio.gather(*(open_cluster(store, requested, part) for part in parts))
         assert (first.nodes_wanted, first.shards) == (36, shards) and others == [first, first]
         assert not (await store.read(FOUNDING)).entries
+
+
+def test_stored_settings_lose_what_no_process_would_start_with(tmp_path, monkeypatch):
+    stored = {"router": {"wire_v1": True}, "engine": {"level_multiplier": 10, "workers": 2, "block_bytes": 512}}
+    for name in "join-2.json", "host-2.json":
+        (tmp_path / name).write_text(json.dumps(json.loads((GOLDEN / name).read_text()) | {"settings": stored}))
+    monkeypatch.setattr(layout, "HOST_FILE", str(tmp_path / "host-2.json"))
+    for file in read_join_file(tmp_path / "join-2.json"), layout.read_host():
+        assert file.settings == {"engine": {"workers": 1, "block_bytes": 512}}
 
 
 def test_files_of_format_2_are_read():

@@ -1,12 +1,15 @@
 """The switches of the Helm chart, and the extras of its image."""
 
+import json
 import re
 import subprocess
+import sys
 import tomllib
 from pathlib import Path
 
 import pytest
 
+from shardkv.host.helm_hooks import CONFIG_VARIABLE
 from shardkv.platform.memory import REQUEST_VARIABLE
 from tests.router.protocols.peers import needs
 
@@ -30,6 +33,20 @@ def test_a_switch_means_the_same_as_a_string(name, sign):
             assert (sign in rendered.stdout) == (value == "true")
     assert f"{name} must be true or false" in render("--set", f"{name}=flase").stderr
     assert (sign in render().stdout) == (name != "backup.follow")
+
+
+@needs("helm")
+@pytest.mark.long
+@pytest.mark.parametrize(("key", "code"), [("redis", 0), ("wire_v1", 2)])
+def test_a_job_checks_the_configuration_before_an_upgrade(key, code):
+    assert "kv-config" not in render().stdout
+    documents = render("--set", f"config=[router]\n{key} = true").stdout.split("\n---")
+    [job] = [document for document in documents if "name: kv-config\n" in document]
+    assert "helm.sh/hook: pre-upgrade\n" in job
+    variables = {CONFIG_VARIABLE: json.loads(re.search(rf"{CONFIG_VARIABLE}\s+value: (.*)", job)[1])}
+    command = [sys.executable, "-m", "shardkv.host.helm_hooks", "config", "kv", "0", "3", "2", "1"]
+    done = subprocess.run(command, env=variables, capture_output=True, text=True, check=False)
+    assert (done.returncode, key in done.stderr) == (code, bool(code)), done.stderr
 
 
 @needs("helm")

@@ -210,7 +210,7 @@ def test_files_of_format_1_are_read():
     golden = Path(__file__).parent / "golden"
     assert read_join_file(golden / "join-1.json").peers == ["a", "b", "c"]
     assert msgspec.json.decode((golden / "host-1.json").read_bytes(), type=HostRecord) == replace(
-        new("b"), node="node-2"
+        new("b"), node="node-2", format=1
     )
 
 

@@ -32,7 +32,7 @@ def test_a_status_from_before_a_restart_does_not_refuse_a_new_secret(monkeypatch
 def test_a_process_that_stays_silent_does(monkeypatch):
     monkeypatch.setattr(renewal, "STATUS_WAIT_S", 0)
     machine = Mock()
-    with pytest.raises(UnavailableError, match="older: node-3"):
+    with pytest.raises(UnavailableError, match="answer: node-3"):
         start_change(monkeypatch, machine, SILENT)
     assert not machine.write.called
 

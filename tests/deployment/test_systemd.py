@@ -25,7 +25,7 @@ sed -i 's/^nodes = 3/nodes = 2/' /etc/shardkv/shardkv.toml && systemctl daemon-r
 
 def test_a_cluster_outlives_the_job_that_has_replaced_its_launcher(tmp_path):
     up = "shardkv cluster up --detach --nodes 1 --shards 1 --timeout 100"
-    make_old = """sed -i 's/"start":/"unknown":/' shardkv-data/run/processes.json"""
+    lose_launcher = "kill -9 $(cat shardkv-data/run/launcher.lock) && flock shardkv-data/run/launcher.lock true"
     with machines_world(tmp_path, ["box"]) as world:
         world.boot("box")
 
@@ -44,9 +44,9 @@ def test_a_cluster_outlives_the_job_that_has_replaced_its_launcher(tmp_path):
 
         in_unit("boot", up, "RemainAfterExit=yes\nGuessMainPID=no")
         replace_launcher()
-        run(make_old)
+        run(lose_launcher)
         replace_launcher()
-        run(f"shardkv cluster down && {up} && {make_old}")  # its control group is outside of the machine now
+        run(f"shardkv cluster down && {up} && {lose_launcher}")  # its control group is outside of the machine now
         replace_launcher(code=1)
         until(lambda: "would belong to deploy.service" in run("journalctl -u deploy"))
 
@@ -194,9 +194,9 @@ def test_the_services_and_the_launcher_of_a_single_machine(tmp_path):
         run(f"shardkv cluster restart launcher --data-dir {DATA}")
         assert launcher() == (old, processes) and pid_of(run, "cluster") == old
         until(lambda: run("journalctl -u shardkv-cluster").count("Already running") == 1, timeout_s=120)
-        run(f"""sed -i 's/"start":/"unknown":/' {DATA}/run/processes.json""")  # as if it were of 0.9.0
-        assert "KillMode=process" in run(f"shardkv cluster restart launcher --data-dir {DATA}", code=3)
-        run(f"sed -i 's,=mixed,=process,' {edit} && shardkv cluster restart launcher --data-dir {DATA}")
+        run(
+            f"sed -i 's,=mixed,=process,' {edit} && kill -9 {old} && shardkv cluster restart launcher --data-dir {DATA}"
+        )
         assert launcher() == (pid_of(run, "cluster"), processes) and pid_of(run, "cluster") != old
 
         world.power_off("box-1")

@@ -6,9 +6,8 @@ from collections import Counter
 
 import pytest
 
-from tests.deployment.founding import DISKS, admin_of, each_copy_moving_once, mount_disks, provide, up, user_of
+from tests.deployment.founding import DISKS, admin_of, each_copy_moving_once, found, mount_disks, provide, up, user_of
 from tests.deployment.load import checked_load
-from tests.worlds import releases
 from tests.worlds.machines import machines_world
 from tests.worlds.waiting import until
 
@@ -92,23 +91,10 @@ def test_machines_grow_lose_a_disk_and_change_their_address(tmp_path):
             }
 
 
-def test_machines_of_0_6_0_are_upgraded_and_a_lost_one_is_removed(tmp_path):
-    old = releases.release(releases.SEVENTH).shardkv
+def test_a_machine_with_several_nodes_joins_and_is_lost_and_removed(tmp_path):
     with machines_world(tmp_path, ["box-1", "box-2", "box-3", "box-4"]) as world:
         a, b, c, d, _ = world.net.addresses.values()
-        world.boot("box-1")
-        world.run("box-1", f"{old} host up {a} --peers {a},{b},{c} --shards 8")
-        shutil.copy(world.path("box-1", "/root/cluster.join"), tmp_path)
-        for host, address in (("box-2", b), ("box-3", c)):
-            provide(world, host)
-            world.run(host, f"{old} host up {address} --join cluster.join")
-        with admin_of(world, [a, b]) as admin, user_of(world, admin, [a, b]) as db, checked_load(db):
-            record = world.path("box-1", "/etc/shardkv/host.json").read_text()
-            assert "Upgrade all machines first" in up(world, "box-1", f"{a} --nodes 2", code=2)
-            for host in ("box-1", "box-2", "box-3"):
-                world.run(host, "shardkv host restart")
-            assert world.path("box-1", "/etc/shardkv/host.json").read_text() == record
-
+        with found(world, a, b, c) as db, admin_of(world, [a, b]) as admin, checked_load(db):
             provide(world, "box-4")
             up(world, "box-4", f"{d} --join cluster.join --nodes 2 --routers 2")
             assert not admin.settings().replace_on_same_host

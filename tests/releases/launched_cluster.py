@@ -6,6 +6,7 @@ import subprocess
 from contextlib import contextmanager
 
 from shardkv import __version__
+from shardkv.launcher.readiness import release_at
 from tests.worlds.ports import free_port
 from tests.worlds.releases import ROOT, Installation, release
 from tests.worlds.waiting import first_result
@@ -33,8 +34,8 @@ class UpgradableInstallation(Installation):
 class LaunchedCluster:
     """A cluster from `cluster up`, with two routers. All commands come from its own installation."""
 
-    def __init__(self, commit, directory):
-        self.installation = UpgradableInstallation.of(commit, directory / "venv")
+    def __init__(self, commit, directory, installation=None):
+        self.installation = installation or UpgradableInstallation.of(commit, directory / "venv")
         self.directory = directory
         self.port = free_port()
         self.address = f"127.0.0.1:{self.port}"
@@ -44,9 +45,9 @@ class LaunchedCluster:
         (self.directory / "small.toml").write_text(config)
         self.run(f"cluster up --detach {options}")
 
-    def run(self, line, *, code=0, input=None):
+    def run(self, line, *, code=0, input=None, installation=None):
         """Run `shardkv`, and return its output; if it is to fail, its errors."""
-        command = [self.installation.shardkv, *line.split()]
+        command = [(installation or self.installation).shardkv, *line.split()]
         done = subprocess.run(command, cwd=self.directory, capture_output=True, text=True, input=input)
         assert done.returncode == code, done.stdout + done.stderr
         return done.stderr if code else done.stdout
@@ -70,19 +71,25 @@ class LaunchedCluster:
         cluster = self.status()["cluster"]
         return {process["version"] for process in cluster["nodes"] + cluster["processes"]}
 
+    def pids(self):
+        return [record["pid"] for record in self._records()]
+
+    def _records(self):
+        return json.loads((self.directory / "shardkv-data/run/processes.json").read_text())["processes"]
+
     def record_of(self, name):
         """Return what the launcher has recorded about a process."""
-        records = json.loads((self.directory / "shardkv-data/run/processes.json").read_text())["processes"]
-        return next(record for record in records if record["name"] == name)
+        return next(record for record in self._records() if record["name"] == name)
 
     def restart_as_documented(self):
         """Take the steps of docs/upgrading.md that follow the installation."""
         self.run("cluster restart --rolling")
         assert self.versions() == {__version__}
+        assert {release_at(self.record_of(name)["address"], 60) for name in ("meta", "node-1")} == {__version__}
         before = self.status()
         self.run("cluster restart launcher")
         after = self.status()
-        assert after["launcher_version"] == __version__ and after["launcher_pid"] != before["launcher_pid"]
+        assert after["launcher_version"] == __version__ and after["launcher_pid"] == before["launcher_pid"]
         assert {each["pid"] for each in after["processes"]} == {each["pid"] for each in before["processes"]}
 
     def add_user(self, right):

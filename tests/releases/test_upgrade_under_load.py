@@ -1,8 +1,5 @@
-"""Secured, replicated clusters are upgraded in place, under load.
+"""Secured, replicated clusters of the last release are upgraded in place, under load.
 
-0.3.0 has transactions, watchers and `backup follow`. 0.4.0 has a table, a queue and Celery's workers.
-0.7.0 gets both loads, and then read leases and a standby. 0.8.0 has both already, and switches sites afterward.
-So does 0.9.0, which also has a log.
 With UPGRADE_MB=2000, the first test upgrades that much data at the default sizes.
 """
 
@@ -12,7 +9,6 @@ import random
 import re
 import shutil
 import signal
-import subprocess
 import time
 from contextlib import ExitStack, closing, contextmanager, suppress
 from datetime import UTC, datetime, timedelta
@@ -24,14 +20,14 @@ import redis
 from shardkv import Admin, AuthError, Client, LockHeld, ReadOnly, UnknownKeyspace, __version__
 from tests.releases import upgrade_load
 from tests.releases.launched_cluster import LaunchedCluster, old_cluster, scrape
+from tests.releases.running_load import CELERY_SETTINGS, ended, finish, running_load
 from tests.shardkv.contrib.celery_world import CeleryWorld
 from tests.worlds.ports import free_port
-from tests.worlds.releases import EIGHTH, FIFTH, FOURTH, NINTH, ROOT, SEVENTH, SIXTH, TENTH, release
+from tests.worlds.releases import ELEVENTH, ROOT, release
 from tests.worlds.waiting import until
 from tests.worlds.web import total
 
-COMMITS = {"0.3.0": FOURTH, "0.4.0": FIFTH, "0.5.0": SIXTH, "0.6.0": SEVENTH, "0.7.0": EIGHTH}
-LAST = "0.7.0"
+LAST = "0.10.0"
 MEGABYTES = int(os.environ.get("UPGRADE_MB", "0"))
 SCRIPT = """
 local keys = redis.call('KEYS', 'lua:*')
@@ -42,41 +38,9 @@ PASSWORD = "a-password-for-the-test"
 INTERRUPTED_START = re.compile(r'Traceback .*\n(  .*\n)*  File .*/compaction/worker.py", .*<module>\n(  .*\n)*.*')
 """A storage worker that starts during the installation sees files of both releases. Its node starts another."""
 SHOP_PREFIXES = ("orders:", "queue:", "celery", "runs:", "notes")
-"""The grants that the manual of 0.4.0 names for a table, queues and Celery, and those for the keys of the tasks."""
-CELERY_SETTINGS = {
-    "task_acks_late": True,
-    "broker_transport_options": {"timeout": 60},
-    "result_backend_transport_options": {"timeout": 60},
-}
+"""The grants that the manual names for a table, queues and Celery, and those for the keys of the tasks."""
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900 + MEGABYTES)]
-
-
-@contextmanager
-def ended(process):
-    """Stop the process at the end of the block, if it still runs."""
-    with process:
-        try:
-            yield process
-        finally:
-            process.terminate()
-
-
-@contextmanager
-def running_load(python, *arguments):
-    """Start `upgrade_load.py`, and wait until all its parts have made progress."""
-    command = [python, "-I", upgrade_load.__file__, *arguments]
-    environment = os.environ | {"TEST_SETTINGS": json.dumps(CELERY_SETTINGS)}
-    with ended(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment)) as load:
-        assert load.stdout.readline() == b"running\n"
-        yield load
-
-
-def finish(load):
-    """Stop a load, none of whose calls or checks may have failed. Return what it prints at its end."""
-    printed, _ = load.communicate()
-    assert load.returncode == 0
-    return printed
 
 
 def check_logs(directory):
@@ -99,7 +63,7 @@ def megabyte(number):
     return {b"%05d:%06d" % (number, at): data[at : at + 4000] for at in range(0, len(data), 4000)}
 
 
-def use_old_processes(cluster, version, admin, login, web_port):
+def use_old_processes(cluster, admin, login, web_port):
     """Make the old processes load modules and start programs, which now come from the new files."""
     cluster.run("user add ann --password-stdin", input=PASSWORD)
     cluster.run("user grant ann admin")
@@ -114,14 +78,14 @@ def use_old_processes(cluster, version, admin, login, web_port):
     halves = [shard.id for shard in admin.shards() if shard.id not in before]
     assert admin.wait_job(admin.merge_shards(*halves).id).state == "done"
     cluster.run("cluster compact")
-    assert cluster.versions() == {version}
+    assert cluster.versions() == {LAST}
 
 
-def use_old_launcher(cluster, version, admin):
+def use_old_launcher(cluster, admin):
     """It starts nodes of the new release."""
     cluster.run("cluster add-node --no-rebalance")
     os.kill(cluster.record_of("node-2")["pid"], signal.SIGKILL)
-    expected = {"node-1": version, "node-2": __version__, "node-3": version, "node-4": __version__}
+    expected = {"node-1": LAST, "node-2": __version__, "node-3": LAST, "node-4": __version__}
     until(lambda: {node.name: node.version for node in admin.nodes()} == expected, timeout_s=60)
     cluster.run("cluster wait")
 
@@ -142,7 +106,7 @@ def running_standby(source, login):
     """Start a standby on the location that the old `follow` began. Yield it, and a client with the source's login."""
     directory = source.directory / "west"
     directory.mkdir()
-    standby = LaunchedCluster(COMMITS[LAST], directory)
+    standby = LaunchedCluster(ELEVENTH, directory)
     standby.installation.upgrade()
     standby.up("--nodes 1 --secure", config="")
     try:
@@ -172,14 +136,12 @@ def check_promotion(db, standby, copy):
     copy.put("moment", "promoted")
 
 
-@pytest.mark.parametrize("version", ["0.3.0", "0.5.0", "0.6.0", LAST])
-def test_nothing_is_lost_or_missed_and_moments_from_both_sides_restore(tmp_path, version):
-    commit = COMMITS[version]
+def test_nothing_is_lost_or_missed_and_moments_from_both_sides_restore(tmp_path):
     web_port = free_port()
     with ExitStack() as stack:
         options = f"--replicas 3 --secure --lua --web-port {web_port}"
         sizes = {"config": ""} if MEGABYTES else {}
-        cluster = stack.enter_context(old_cluster(commit, tmp_path, options, **sizes))
+        cluster = stack.enter_context(old_cluster(ELEVENTH, tmp_path, options, **sizes))
         login = cluster.add_user("admin")
         db = stack.enter_context(Client(cluster.address, timeout=60, **login))
         admin = stack.enter_context(Admin(cluster.address, timeout=120, **login))
@@ -187,8 +149,7 @@ def test_nothing_is_lost_or_missed_and_moments_from_both_sides_restore(tmp_path,
         archive = stack.enter_context(Client(cluster.address, keyspace="archive", timeout=120, **login))
         for number in range(MEGABYTES):
             archive.put_many(megabyte(number))
-        pause_s = "0.03" if version == LAST else "0.2"  # the load takes most of the test's CPU time
-        load = stack.enter_context(running_load(release(commit).python, cluster.address, json.dumps(login), pause_s))
+        load = stack.enter_context(running_load(release(ELEVENTH).python, cluster.address, json.dumps(login), "0.1"))
         holder = stack.enter_context(ended(cluster.start("lock --ttl 40 nightly -- cat")))
         until(lambda: db.exists("nightly"), timeout_s=60)
 
@@ -196,17 +157,16 @@ def test_nothing_is_lost_or_missed_and_moments_from_both_sides_restore(tmp_path,
         with ended(cluster.start(follow)) as follower:
             moments = {"before": stored_moment(follower, db, "before")}
             cluster.installation.upgrade()
-            use_old_processes(cluster, version, admin, login, web_port)
-            use_old_launcher(cluster, version, admin)
+            use_old_processes(cluster, admin, login, web_port)
+            use_old_launcher(cluster, admin)
             cluster.restart_as_documented()
             moments["restarted"] = stored_moment(follower, db, "restarted")
         with ended(cluster.start(follow)) as follower:
             stored_moment(follower, db, "first-of-the-new-follower")
             moments["after"] = stored_moment(follower, db, "after")
-            if version == LAST:
-                turn_on_leases(cluster, db, login, web_port)
-                standby, copy = stack.enter_context(running_standby(cluster, login))
-                check_standby(db, copy)
+            turn_on_leases(cluster, db, login, web_port)
+            standby, copy = stack.enter_context(running_standby(cluster, login))
+            check_standby(db, copy)
 
             with pytest.raises(LockHeld):
                 db.lock("nightly", ttl=1, wait=0).acquire()
@@ -224,13 +184,12 @@ def test_nothing_is_lost_or_missed_and_moments_from_both_sides_restore(tmp_path,
                 assert restored.get("moment") == name.encode()
                 assert upgrade_load.check_state(restored) >= fewest_rows
         assert moments["before"][1] < moments["restarted"][1] < moments["after"][1], "the load has paused"
-        if version == LAST:
-            check_promotion(db, standby, copy)
+        check_promotion(db, standby, copy)
     check_logs(tmp_path)
 
 
 def add_shop_user(cluster, ca_file):
-    """Return the URL of a user who has only the rights that the shops needed in 0.4.0."""
+    """Return the URL of a user who has only the rights that the shops need."""
     token = cluster.run("user add shop").strip()
     for prefix in SHOP_PREFIXES:
         cluster.run(f"user grant shop write --prefix {prefix}")
@@ -246,21 +205,19 @@ def wait_for_shop(db, shop):
     until(lambda: db.exists(f"runs:{shop}:{tasks}"), timeout_s=120)
 
 
-@pytest.mark.parametrize("version", ["0.4.0", LAST])
-def test_no_order_job_or_task_is_lost_or_doubled(tmp_path, version):
+def test_no_order_job_or_task_is_lost_or_doubled(tmp_path):
     """The workers and the new shop share the installation of the cluster. The old shop has its own."""
-    commit = COMMITS[version]
     shutil.copy(ROOT / "tests/shardkv/contrib/celery_app.py", tmp_path)
     with ExitStack() as stack:
-        cluster = stack.enter_context(old_cluster(commit, tmp_path, "--replicas 3 --secure"))
+        cluster = stack.enter_context(old_cluster(ELEVENTH, tmp_path, "--replicas 3 --secure"))
         python = cluster.installation.python
         login = cluster.add_user("admin")
         url = add_shop_user(cluster, login["ca_file"])
         db = stack.enter_context(Client(cluster.address, timeout=60, **login))
         workers = stack.enter_context(closing(CeleryWorld(url, tmp_path, **CELERY_SETTINGS)))
         workers.start("old", app="celery_app", cwd=tmp_path, python=python)
-        old_shop = stack.enter_context(running_load(release(commit).python, url, "--shop", "old"))
-        assert cluster.versions() == {version}
+        old_shop = stack.enter_context(running_load(release(ELEVENTH).python, url, "--shop", "old"))
+        assert cluster.versions() == {LAST}
 
         cluster.run("backup create backups")
         cluster.installation.upgrade()
@@ -274,14 +231,12 @@ def test_no_order_job_or_task_is_lost_or_doubled(tmp_path, version):
         wait_for_shop(db, "old")
         reports = {"old": json.loads(finish(old_shop))}
 
-        if version == "0.4.0":
-            assert upgrade_load.orders_in(db).upgrade(wait=0), "the table has left format 1 beside a client of 0.4.0"
         wait_for_shop(db, "new")
         reports["new"] = json.loads(finish(new_shop))
         assert workers.shut_down("new").wait(120) == 0
 
         print(reports)
-        assert [report["version"] for report in reports.values()] == [version, __version__]
+        assert [report["version"] for report in reports.values()] == [LAST, __version__]
         upgrade_load.check_shops(db, reports)
         assert workers.counts() == {}
         for name in ("old", "new"):
@@ -293,11 +248,11 @@ def test_no_order_job_or_task_is_lost_or_doubled(tmp_path, version):
 class Site:
     """An earlier cluster with read leases, and with the two commands that docs/standby.md runs at each site."""
 
-    def __init__(self, stack, commit, directory, other):
+    def __init__(self, stack, directory, other):
         directory.mkdir()
         self.web_port = free_port()
         options = f"--replicas 3 --secure --web-port {self.web_port}"
-        self.cluster = stack.enter_context(old_cluster(commit, directory, options))
+        self.cluster = stack.enter_context(old_cluster(ELEVENTH, directory, options))
         self.cluster.run("cluster settings read_leases=true")
         self.data = directory / "shardkv-data"
         self._location = directory.with_name(f"from-{directory.name}")
@@ -353,12 +308,11 @@ def wait_for_copy(db, copy):
 
 
 @pytest.mark.parametrize("first", ["standby", "source"])
-@pytest.mark.parametrize("commit", [NINTH, TENTH])
-def test_two_sites_are_upgraded_one_after_the_other_and_then_switch(tmp_path, commit, first):
+def test_two_sites_are_upgraded_one_after_the_other_and_then_switch(tmp_path, first):
     """All loads are clients of the earlier release."""
-    python = release(commit).python
+    python = release(ELEVENTH).python
     with ExitStack() as stack:
-        east, west = Site(stack, commit, tmp_path / "east", "west"), Site(stack, commit, tmp_path / "west", "east")
+        east, west = Site(stack, tmp_path / "east", "west"), Site(stack, tmp_path / "west", "east")
         (tmp_path / "cas.pem").write_text("".join((site.data / "tls/ca.pem").read_text() for site in (east, west)))
         login = east.cluster.add_user("admin") | {"ca_file": str(tmp_path / "cas.pem")}
         east_id = json.loads((east.data / "node-1/node.json").read_text())["cluster_id"]
@@ -370,7 +324,7 @@ def test_two_sites_are_upgraded_one_after_the_other_and_then_switch(tmp_path, co
         west.start_run()
         load = stack.enter_context(running_load(python, both, "{}", "0.1"))
         shop = stack.enter_context(running_load(python, both, "--orders", "east"))
-        log = stack.enter_context(running_load(python, both, "--log", "sales")) if commit == TENTH else None
+        log = stack.enter_context(running_load(python, both, "--log", "sales"))
         wait_for_copy(db, copy)
         west.start_follow()
         reader = stack.enter_context(running_load(python, url_of(login, west), "--standby"))
@@ -382,8 +336,8 @@ def test_two_sites_are_upgraded_one_after_the_other_and_then_switch(tmp_path, co
         east.wait_for_leased_reads(db, login)
         finish(reader), finish(load)
         reports = {"east": json.loads(finish(shop))}
-        entries = int(finish(log)) if log else 0
-        db.append(upgrade_load.log_prefix("sales"), str(entries))  # servers of 0.8.0 would refuse it
+        entries = int(finish(log))
+        db.append(upgrade_load.log_prefix("sales"), str(entries))
         db.queue("mail").put("waits through the switch")
         expected = dict(db.scan())
 

@@ -1,9 +1,9 @@
 """Loads that check their own results. A client of an earlier release runs one of them until stdin closes.
 
-    PYTHON -I upgrade_load.py ADDRESS LOGIN_AS_JSON PAUSE_S    writes, transfers and watchers; from 0.3.0 on
-    PYTHON -I upgrade_load.py URL --shop NAME                  a table, a queue and Celery's tasks; from 0.4.0 on
+    PYTHON -I upgrade_load.py ADDRESS LOGIN_AS_JSON PAUSE_S    writes, transfers and watchers
+    PYTHON -I upgrade_load.py URL --shop NAME                  a table, a queue and Celery's tasks
     PYTHON -I upgrade_load.py URL --orders NAME                the same without Celery
-    PYTHON -I upgrade_load.py URL --log NAME                   appends, and a reader of them; from 0.9.0 on
+    PYTHON -I upgrade_load.py URL --log NAME                   appends, and a reader of them
     PYTHON -I upgrade_load.py URL --standby                    reads of the first load's rows on a standby
 
 It prints a line once all its parts have made progress. Any error of a call is a failure.

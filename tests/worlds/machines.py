@@ -36,6 +36,8 @@ class Machines:
 
     def __init__(self, directory: Path, net: Network) -> None:
         self.directory, self.net = directory, net
+        self.more_shared: list[Path] = []
+        """Further folders that machines see read-only, if they boot later."""
         self._running: dict[str, subprocess.Popen[bytes]] = {}
 
     def path(self, host: str, path: str = "") -> Path:
@@ -50,6 +52,7 @@ class Machines:
         enter = "".join(f"echo $$ >{cgroup}/cgroup.procs && " for cgroup in _cgroups(host))
         etcd = Path(shutil.which("etcd")).parent
         shared = {"/usr", "/etc/alternatives", "/etc/hosts", sys.prefix, sys.base_prefix, str(PROJECT), str(etcd)}
+        shared |= {*map(str, self.more_shared)}
         command = ["sh", "-c", f'{enter}mount -t tmpfs tmpfs /run && exec "$@"', "sh", "systemd-nspawn"]
         command += ["--register=no", "--keep-unit", "--link-journal=no", "--resolv-conf=off", "--timezone=off"]
         command += [f"--directory={self.path(host)}", *(f"--bind-ro={path}" for path in sorted(shared))]

@@ -100,7 +100,7 @@ def create(
 @click.option("--keep", type=SECONDS, default="1d", metavar="TIME", help="How long it may be down and still continue.")
 @click.option("--keyspace", "keyspaces", metavar="NAME", multiple=True, help="Only this keyspace. Can be repeated.")
 @click.option("--wait-for-lock", is_flag=True, help="If another `follow` uses LOCATION, wait to take over from it.")
-@click.option("--rotate-ends", is_flag=True, help="For a bucket with versions. 0.9.0 cannot read LOCATION then.")
+@click.option("--rotate-ends", is_flag=True, help="For a bucket with versions.")
 @identity_options
 @rate_option
 @quiet_option

@@ -429,10 +429,14 @@ def restart(
     In a rolling restart, each process waits until all others serve, and all replicas are in sync. A scan may have to
     wait for several nodes in a row. With `cluster up --routers 2`, clients always have a router.
 
-    # Other accounts
+    # Checks
 
-    Up to 0.10.0, a cluster without logins serves every account of its machine. If others than its own and root are
-    connected to such routers or their status page, the command names them, and asks before it restarts anything.
+    The launcher starts processes from its own installation. Before it stops anything, the command checks that this has
+    the same code as the command, and that the file of `--config` is valid. It checks the release of each restarted
+    node, router and metadata process.
+
+    If the running routers serve every account of the machine, and the restart would shut out accounts that are
+    connected to them or to the status page, the command names those, and asks first.
 
     # Replacing the launcher
 
@@ -440,11 +444,8 @@ def restart(
     parent, terminal, environment, control group and resource limits, whoever runs this command. The command
     first tries the new version as the launcher's user, and changes nothing if that could not start.
 
-    A launcher of 0.9.0 or older cannot do that, so the command kills it and starts a new one in the background. That
-    gets the options, user, environment, limits and control group of the old one, or the command warns or refuses. If a
-    systemd unit runs the old launcher, systemd starts the new one from that unit, which needs `KillMode=process` and
-    `Restart=always`. Under another supervisor, restart the cluster through that. In a container, the old launcher must
-    be detached or started from a terminal by hand, since the container may end with any other.
+    If the launcher is gone, the command starts one in the background. That gets the options, user, environment, limits
+    and control group of the processes, or the command warns or refuses.
 
     # New settings without a full stop
 

@@ -87,7 +87,6 @@ def service(
     A service records the ids of both, and writes nothing if either is another one, as when a share is not mounted. The
     id of a location is in its file `shardkv-location`, which `backup` and `follow` create, and `standby` only reads. To
     accept another cluster, repeat the command. To accept another location at the same path, remove the service first.
-    A service of 0.9.0 gets the ids when you repeat its command.
 
     # Keys and variables
 

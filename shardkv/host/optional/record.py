@@ -40,7 +40,7 @@ class ServiceRecord(msgspec.Struct, frozen=True, kw_only=True):
     """The page of `cluster up --web` has 7480, and keeps it in an adoption."""
     cluster_id: str = ""
     location_id: str = ""
-    """It writes nothing if its cluster or its location has another id. Empty: 0.9.0 has set it up."""
+    """It writes nothing if its cluster or its location has another id. Empty in the files of 0.9.0."""
 
     @property
     def user_name(self) -> str:

@@ -10,11 +10,19 @@ from msgspec.structs import replace
 
 from shardkv.errors import ConfigError
 from shardkv.launcher import last_start as module
-from shardkv.launcher.last_start import last_start, next_start
+from shardkv.launcher.last_start import next_start
 from shardkv.launcher.plan import make_plan, process_specs
 from shardkv.launcher.running_cluster import launcher_pid
 from shardkv.launcher.secure import with_last_security
-from shardkv.launcher.state import FLAGS, ClusterFile, ClusterPaths, ProcessesFile, read_state, write_state
+from shardkv.launcher.state import (
+    FLAGS,
+    ClusterFile,
+    ClusterPaths,
+    ProcessesFile,
+    StartOptions,
+    read_state,
+    write_state,
+)
 from shardkv.launcher.supervisor import Supervisor
 from shardkv.server.config import load_config
 from tests.cases import seeds
@@ -35,7 +43,7 @@ def plan(request, tmp_path):
     write_state(layout.cluster_file, plan.file)
     Supervisor(plan, report=print).save()
     stored = read_state(layout.processes_file, ProcessesFile)
-    starts = {"stored": stored.start, "of 0.10.0": replace(stored.start, passed=None), "of 0.9.0": None}
+    starts = {"stored": stored.start, "of 0.10.0": replace(stored.start, passed=None), "of 0.9.0": StartOptions()}
     write_state(layout.processes_file, replace(stored, start=starts[request.param]))
     return plan
 
@@ -69,7 +77,7 @@ def test_any_other_start_adds_the_options_of_the_last_one(plan, monkeypatch, is_
 
 def test_a_remembered_file_is_read_again_and_must_be_there(plan):
     os.unlink(plan.config_file)
-    if last_start(read_state(plan.layout.processes_file, ProcessesFile)).passed is None:  # an earlier release's
+    if read_state(plan.layout.processes_file, ProcessesFile).start.passed is None:  # an earlier release's
         assert "that file is gone" in start_again(plan).warnings[0]
         return
     with pytest.raises(ConfigError, match="Cannot read") as raised:
@@ -180,7 +188,7 @@ def test_starts_in_random_order_agree_with_a_model(tmp_path, seed):
 
 
 def test_the_options_are_the_same_whether_stored_or_read_from_commands(plan):
-    start = last_start(read_state(plan.layout.processes_file, ProcessesFile))
+    start = read_state(plan.layout.processes_file, ProcessesFile).start
     assert start.options == OPTIONS | {"cluster.bind": "127.0.0.1", "engine.memtable_bytes_max": 1 << 20}
 
 

@@ -2,7 +2,6 @@
 
 import json
 import os
-import shlex
 import signal
 import socket
 import subprocess
@@ -16,13 +15,15 @@ import pytest
 from shardkv import Admin
 from shardkv.errors import LaunchError
 from shardkv.launcher import in_place, replacement
+from shardkv.launcher.installation import Installation
 from shardkv.launcher.plan import make_plan
 from shardkv.launcher.processes import find_running
 from shardkv.launcher.running_cluster import launcher_pid
 from shardkv.launcher.state import ClusterPaths, ProcessesFile, StartOptions, write_state
 from shardkv.launcher.supervisor import Supervisor
+from shardkv.platform.data_directory import is_locked
 from shardkv.server.config import load_config
-from tests.worlds.cluster import READY, ClusterWorld, cluster_world, shardkv
+from tests.worlds.cluster import ClusterWorld, cluster_world, shardkv
 from tests.worlds.ports import connect
 from tests.worlds.waiting import until
 
@@ -40,12 +41,6 @@ def threads_that_take_sigterm(process):
     statuses = {each.id: Path(f"/proc/{process.pid}/task/{each.id}/status").read_text() for each in process.threads()}
     masks = {id: int(status.partition("SigBlk:")[2].split()[0], 16) for id, status in statuses.items()}
     return [id for id, mask in masks.items() if not mask >> (signal.SIGTERM - 1) & 1]
-
-
-def make_old(world):
-    """Make the launcher look like one of 0.9.0, which cannot replace itself."""
-    path = ClusterPaths(world.data_dir).processes_file
-    path.write_text(json.dumps({key: value for key, value in json.loads(path.read_text()).items() if key != "start"}))
 
 
 def test_a_launcher_in_the_foreground_replaces_itself_and_stays_the_parent(tmp_path):
@@ -141,22 +136,8 @@ def test_a_stop_signal_during_the_replacement_stops_the_cluster(tmp_path):
 
 
 @pytest.mark.long
-def test_the_successor_of_an_old_launcher_gets_its_limits(tmp_path):
-    with cluster_world(tmp_path, "--detach", "--nodes", "1") as world:
-        layout = ClusterPaths(world.data_dir)
-        psutil.Process(launcher_pid(layout)).rlimit(psutil.RLIMIT_NOFILE, (3000, 3000))
-        make_old(world)
-        assert replace(world).returncode == 0
-        assert psutil.Process(launcher_pid(layout)).rlimit(psutil.RLIMIT_NOFILE) == (3000, 3000)
-        make_old(world)
-        done = replace(world, "prlimit", "--nofile=2000")
-        files = psutil.Process(launcher_pid(layout)).rlimit(psutil.RLIMIT_NOFILE)[1]
-        assert (files, "limit on open files was 3000" in done.stderr) in ((3000, False), (2000, True)), done.stderr
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("is_old", [False, True])
-def test_the_new_launcher_keeps_all_processes_and_restarts_them_as_the_old_one_would(tmp_path, monkeypatch, is_old):
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_the_new_launcher_keeps_all_processes_and_restarts_them_as_the_old_one_would(tmp_path, monkeypatch, is_lost):
     options = "--nodes 1 --routers 2 --secure --lua --web-port 0 --durability always --memtable-bytes 1M --read-leases"
     monkeypatch.setenv("OF_THE_LAUNCHER", "kept")
     with cluster_world(tmp_path, "--detach", *options.split(), config="[node]\n") as world, world.client() as db:
@@ -167,12 +148,14 @@ def test_the_new_launcher_keeps_all_processes_and_restarts_them_as_the_old_one_w
             admin.change_settings(read_leases=False)
             db.put("key", "value")
             before, command = pids(world), world.records()["node-1"]["command"]
-            if is_old:
-                make_old(world)
-            old, done = launcher_pid(ClusterPaths(world.data_dir)), replace(world)
+            old = launcher_pid(ClusterPaths(world.data_dir))
+            if is_lost:
+                os.kill(old, signal.SIGKILL)
+                until(lambda: not is_locked(ClusterPaths(world.data_dir).lock))
+            done = replace(world)
             assert done.returncode == 0, done.stderr
             new = launcher_pid(ClusterPaths(world.data_dir))
-            assert json.loads(done.stdout)["restarted"][0]["pid"] == new and (new != old) == is_old
+            assert json.loads(done.stdout)["restarted"][0]["pid"] == new and (new != old) == is_lost
             assert pids(world) == before and not admin.settings().read_leases
         world.kill("node-1")
         until(lambda: world.pid("node-1") not in (0, before["node-1"]))
@@ -209,18 +192,11 @@ def test_it_finishes_after_an_interruption_and_needs_no_standard_input(tmp_path)
 
 
 @pytest.mark.long
-def test_a_frozen_launcher_is_replaced_and_one_that_survives_is_reported(tmp_path, monkeypatch):
+def test_a_frozen_launcher_is_replaced(tmp_path):
     with cluster_world(tmp_path, "--detach", "--nodes", "1") as world:
         layout, before = ClusterPaths(world.data_dir), pids(world)
         os.kill(launcher_pid(layout), signal.SIGSTOP)
         assert replace(world).returncode == 0 and pids(world) == before
-        os.kill(launcher_pid(layout), signal.SIGSTOP)
-        make_old(world)
-        assert replace(world).returncode == 0 and pids(world) == before
-        make_old(world)
-        monkeypatch.setattr(replacement, "_kill", Mock())  # as in a write to a disk that hangs
-        with pytest.raises(LaunchError, match="has not started"):
-            replacement.replace_launcher(layout, timeout_s=60, warn=print)
 
 
 @pytest.mark.long
@@ -236,61 +212,6 @@ def test_new_settings_need_no_full_stop(tmp_path):
         until(lambda: "node-1 keeps crashing" in (world.data_dir / "logs" / "launcher.log").read_text())
 
 
-@pytest.mark.long
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can start a container")
-@pytest.mark.parametrize("has_operator", [False, True])
-def test_in_a_container_an_old_launcher_is_replaced_only_if_an_operator_has_started_it(tmp_path, has_operator):
-    world, output = ClusterWorld(tmp_path), tmp_path / "output"
-    up = f"{shlex.join(shardkv('cluster', 'up', '--nodes=1', '--port=0', '--data-dir=data'))} >output\n"
-    (tmp_path / "entrypoint").write_text(f"{up}exit\n")
-    output.touch()
-    keyboard, terminal = os.openpty()
-    command = ["unshare", "--pid", "--mount-proc", "--kill-child", "setsid", "--ctty", "sh"]
-    command += [] if has_operator else ["entrypoint"]
-    with subprocess.Popen(command, cwd=tmp_path, stdin=terminal, stdout=terminal, stderr=terminal) as container:
-        try:
-            os.write(keyboard, up.encode())
-            until(lambda: READY in output.read_text(), timeout_s=60)
-            (first,), before = psutil.Process(container.pid).children(), pids(world)
-            inside = "nsenter", "--pid", "--mount", f"--target={first.pid}"
-            assert replace(world, *inside).returncode == 0
-            until(lambda: output.read_text().count(READY) == 2, timeout_s=60)
-            make_old(world)
-            done = replace(world, *inside)
-            assert (done.returncode == 0) if has_operator else ("Restart the container" in done.stderr), done.stderr
-            assert container.poll() is None and pids(world) == before
-        finally:
-            container.kill()
-            os.close(keyboard)
-            os.close(terminal)
-
-
-def launcher(pid=7, parents=(), words=("cluster", "up"), environment=(), terminal=None):
-    """`parents`: their commands by pid, from the nearest."""
-    parents = [Mock(pid=number, cmdline=command.split) for number, command in dict(parents or {5: "sh"}).items()]
-    process = Mock(pid=pid, ppid=lambda: parents[0].pid, parents=lambda: parents, terminal=lambda: terminal)
-    process.configure_mock(cmdline=lambda: [*words], environ=lambda: dict.fromkeys(environment))
-    return process
-
-
-def test_a_launcher_whose_end_may_end_the_cluster_is_refused(monkeypatch):
-    monkeypatch.setattr(replacement, "_is_container", lambda: True)
-    for fatal in (
-        launcher(pid=1),
-        launcher(words=["--detach"], environment=[replacement.PARENT_VARIABLE]),
-        launcher(parents={1: "/bin/sh /entrypoint.sh"}),
-        launcher(parents={1: "sh"}),
-        launcher(parents={5: "bash -c start", 1: "tini -- start.sh"}, terminal="/dev/pts/0"),
-    ):
-        with pytest.raises(LaunchError, match="Nothing was changed"):
-            replacement._check_parent(fatal)
-    replacement._check_parent(launcher(parents={1: "tini -- start.sh"}, words=["--detach"]))
-    replacement._check_parent(launcher(parents={5: "sudo shardkv", 4: "-bash", 1: "sshd"}, terminal="/dev/pts/0"))
-    replacement._check_parent(launcher(parents={5: "make run"}, terminal="/dev/pts/0"))  # docker exec -it
-    monkeypatch.setattr(replacement, "_is_container", lambda: False)
-    replacement._check_parent(launcher(parents={1: "init"}))  # after nohup
-
-
 def test_the_launcher_of_a_unit_counts_once_it_has_recorded_the_processes(tmp_path, monkeypatch):
     layout = ClusterPaths(tmp_path)
     layout.create_directories()
@@ -300,10 +221,10 @@ def test_the_launcher_of_a_unit_counts_once_it_has_recorded_the_processes(tmp_pa
     write_state(layout.cluster_file, plan.file)
     write_state(layout.processes_file, ProcessesFile(bind="", processes=[]))
     with pytest.raises(LaunchError, match="has not started"):
-        replacement._wait_for_unit(layout, "kv.service", 7, 0.01)
+        replacement._wait_for_unit(layout, "kv.service", 0.01)
     Supervisor(plan, report=print).save()
     os.utime(layout.processes_file, (0, 0))  # the clock was set back
-    assert replacement._wait_for_unit(layout, "kv.service", 7, 1) == os.getpid()
+    assert replacement._wait_for_unit(layout, "kv.service", 1) == os.getpid()
 
 
 def test_an_interrupt_does_not_kill_the_new_launcher(tmp_path):
@@ -313,26 +234,9 @@ def test_an_interrupt_does_not_kill_the_new_launcher(tmp_path):
     handler = signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
         with pytest.raises(KeyboardInterrupt):
-            replacement._Program(str(python), psutil.Process(), ClusterPaths(tmp_path)).run("cluster", "up")
+            file = ProcessesFile(bind="", processes=[], python=str(python))
+            Installation(ClusterPaths(tmp_path), file, os.getpid()).run()
     finally:
         signal.signal(signal.SIGINT, handler)
         may_finish.touch()
     until(lambda: not may_finish.exists())
-
-
-def test_a_unit_must_keep_the_processes_and_restart_the_launcher(monkeypatch):
-    monkeypatch.setattr(os, "getsid", lambda pid: 3)
-
-    def unit_of(process, **changed):
-        properties = {"MainPID": "7", "SubState": "running", "KillMode": "process", "Restart": "always"} | changed
-        monkeypatch.setattr(replacement, "_unit_around", lambda pid: ("kv.service", properties))
-        return replacement._restarting_unit(process)
-
-    assert unit_of(launcher()) == unit_of(launcher(), MainPID="5") == "kv.service"
-    assert unit_of(launcher(), MainPID="3") == "kv.service", "a script that runs another script"
-    assert unit_of(launcher(), MainPID="2") == "", "cron or sshd, which start a new session"
-    assert unit_of(launcher(), MainPID="0", SubState="auto-restart") == "kv.service"
-    assert unit_of(launcher(words=["--detach"]), MainPID="5", KillMode="mixed") == ""
-    for changed in ({"KillMode": "control-group"}, {"Restart": "no"}):
-        with pytest.raises(LaunchError, match="systemctl edit kv"):
-            unit_of(launcher(), **changed)

@@ -16,6 +16,7 @@ from shardkv.launcher.state import (
     ClusterPaths,
     ProcessesFile,
     ProcessRecord,
+    StartOptions,
     read_state,
     write_state,
 )
@@ -29,7 +30,8 @@ def record(pid: int, birth: str) -> ProcessRecord:
 
 
 def test_what_is_written_is_read_back(tmp_path: Path) -> None:
-    processes = ProcessesFile(bind="127.0.0.1", processes=[record(5, "b/1")])
+    start = StartOptions(options={"cluster.port": 7400})
+    processes = ProcessesFile(bind="127.0.0.1", processes=[record(5, "b/1")], start=start, python="x")
     write_state(tmp_path / "a", CLUSTER)
     write_state(tmp_path / "b", processes)
     assert read_state(tmp_path / "a", ClusterFile) == CLUSTER
@@ -43,10 +45,8 @@ def test_the_file_of_0_9_0_names_its_launcher(tmp_path):
         '{"format": 1, "bind": "127.0.0.1", "processes": [], "removed": [], "web_port": null,'
         ' "launcher_version": "0.9.0", "hands_over": true, "launcher_pid": 25455}'
     )
-    expected = ProcessesFile(
-        bind="127.0.0.1", processes=[], launcher_version="0.9.0", hands_over=True, launcher_pid=25455
-    )
-    assert read_state(tmp_path / "a", ProcessesFile) == expected
+    file = read_state(tmp_path / "a", ProcessesFile)
+    assert (file.launcher_pid, file.is_supported, file.start.options) == (25455, False, {"cluster.bind": "127.0.0.1"})
 
 
 def test_a_newer_and_a_damaged_file_are_refused_with_a_sentence(tmp_path: Path) -> None:

@@ -88,7 +88,7 @@ env:
   # Kubernetes 1.35 copies this label from the machine to the pod. Without it, the variable is empty.
   - {name: SHARDKV_ZONE, valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}}
   {{- if ge (last .) 7402 }}
-  # Not an option, which an older image would refuse. Without a request it is 0, which means no limit.
+  # Without a request it is 0, which means no limit.
   - {name: SHARDKV_NODE_MEMORY_BYTES, valueFrom: {resourceFieldRef: {resource: requests.memory}}}
   # Most of terminationGracePeriodSeconds. A handover needs the metadata pods, which an upgrade restarts too.
   - {name: SHARDKV_NODE_HANDOVER_SECONDS, value: "45"}

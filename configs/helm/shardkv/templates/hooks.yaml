@@ -2,6 +2,7 @@
 {{- $hooks := dict "check" "pre-upgrade,pre-rollback" "finish" "post-upgrade,post-rollback" }}
 {{- $perPod := int (include "shardkv.nodesPerPod" .) }}
 {{- if gt $perPod 1 }}{{ $_ := set $hooks "install" "post-install" }}{{ end }}
+{{- if .Values.config }}{{ $_ := set $hooks "config" "pre-upgrade" }}{{ end }}
 {{- range $name, $step := dict "readLeases" "leases" "gatherPrimaries" "gather" }}
 {{- $value := lower (toString (index $.Values $name)) }}
 {{- if has $value (list "true" "false") }}
@@ -41,9 +42,13 @@ spec:
       containers:
         - name: {{ $step }}
           command: [python, -m, shardkv.host.helm_hooks, {{ $step }}, {{ $.Release.Name | quote }}]
-          {{- /* An older image refuses a fourth argument. */}}
-          args: ["{{ int $nodes.first }}", "{{ int $nodes.count }}", "{{ int $.Values.routers.count }}"{{ if gt $perPod 1 }}, "{{ $perPod }}"{{ end }}]
+          args: ["{{ int $nodes.first }}", "{{ int $nodes.count }}", "{{ int $.Values.routers.count }}", "{{ $perPod }}"]
           env:
             {{- include "shardkv.ownerVariables" $ | nindent 12 }}
+            {{- if eq $step "config" }}
+            {{- /* The mounted file is still that of the last revision. */}}
+            - name: SHARDKV_NEW_CONFIG
+              value: {{ index (include (print $.Template.BasePath "/config.yaml") $ | fromYaml) "data" "shardkv.toml" | quote }}
+            {{- end }}
           {{- include "shardkv.container" $ | nindent 10 }}
 {{- end }}

@@ -1,0 +1,74 @@
+"""Machines that the last release has set up on an older Python are upgraded under load, as the manual says."""
+
+import json
+import os
+import re
+import shutil
+import sys
+
+import pytest
+
+from tests.deployment.founding import provide
+from tests.releases.running_load import finish, running_load
+from tests.worlds.machines import machines_world
+from tests.worlds.older_python import SWITCH, build_wheels, installation_script, older_python
+from tests.worlds.releases import ELEVENTH, release
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(2400)]
+
+HOSTS = ["box-1", "box-2", "box-3"]
+SHARDKV = "/opt/shardkv/bin/shardkv"
+UPGRADE = f"PIP_NO_INDEX=1 {SHARDKV} host upgrade wheels/shardkv-*.whl"
+CONFIG = "/etc/shardkv/shardkv.toml"
+PIDS = "systemctl show --value -p MainPID shardkv-node shardkv-router shardkv-meta"
+
+
+def test_no_call_fails(tmp_path):
+    built = tmp_path / "built"
+    built.mkdir()
+    build_wheels(built)
+    old_client = release(ELEVENTH).python
+    with machines_world(tmp_path, HOSTS) as world:
+        world.more_shared += [built, older_python().parents[1]]
+        addresses = [world.net.addresses[host] for host in HOSTS]
+
+        def run(host, script, code=0):
+            return world.run(host, f"cd {built} && PATH={sys.base_prefix}/bin:$PATH && set -e\n{script}", code).stdout
+
+        for host, address in zip(HOSTS, addresses, strict=True):
+            is_first = host == HOSTS[0]
+            world.boot(host) if is_first else provide(world, host)
+            run(host, installation_script("/opt/shardkv"))
+            options = f"--peers {','.join(addresses)} --shards 4" if is_first else "--join cluster.join"
+            world.run(host, f"{SHARDKV} host up {address} {options} --timeout 300")
+            shutil.copy(world.path(host, "/root/cluster.join"), tmp_path)
+        owner = f". /etc/shardkv/admin.env && {SHARDKV}"
+        token = run("box-1", f"{owner} user add app 2>/dev/null && {owner} user grant app write >/dev/null 2>&1")
+        ca_file = shutil.copy(world.path("box-1", "/etc/shardkv/ca.pem"), tmp_path)
+        login = json.dumps({"user": "app", "password": token.strip(), "ca_file": str(ca_file)})
+
+        with running_load(old_client, ",".join(f"{address}:7400" for address in addresses), login, "0.1") as load:
+            for host in HOSTS:
+                before = run(host, PIDS)
+                if host == "box-1":
+                    assert "requires a different Python" in run(host, f"PIP_NO_DEPS=1 {UPGRADE}", code=3)
+                    run(host, f"printf '[router]\\nwire_v1 = true\\n' >>{CONFIG}")
+                run(host, SWITCH)
+                if host == "box-1":
+                    for command in f"{SHARDKV} host restart", UPGRADE:
+                        assert "no key 'wire_v1'" in run(host, command, code=2)
+                    run(host, f"sed -i /wire_v1/d {CONFIG}")
+                assert run(host, PIDS) == before
+                assert "has restarted" in run(host, UPGRADE if host == "box-3" else f"{SHARDKV} host restart")
+                programs = {run(host, f"readlink /proc/{pid}/exe").strip() for pid in run(host, PIDS).split()}
+                assert programs == {os.path.realpath(sys.executable)}
+            print(finish(load))
+
+        other = "/opt/other/shardkv"  # an override that starts another release
+        run("box-1", f"mkdir /opt/other && cp -r /opt/shardkv/lib/python3.15/site-packages/shardkv {other}")
+        run("box-1", f"""echo '__version__ = "0.10.99"' >{other}/version.py""")
+        override = world.path("box-1", "/etc/systemd/system/shardkv-router.service.d/override.conf")
+        override.parent.mkdir()
+        override.write_text("[Service]\nEnvironment=PYTHONPATH=/opt/other\n")
+        refusal = run("box-1", f"systemctl daemon-reload && {SHARDKV} host restart", code=3)
+        assert re.search(r"do not run shardkv .*: router-1 \(0.10.99\)", refusal)
