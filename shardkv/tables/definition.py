@@ -29,7 +29,8 @@ EACH = "[]"
 """A step of a path: to each item of a list."""
 
 IndexState = Literal["building", "ready", "hidden", "dropping"]
-"""Readers use an index only while it is ready. Writers maintain it until it is dropping."""
+"""Readers use an index only while it is ready. Writers maintain it until it is dropping. Format 1 may
+have stored "hidden", the first step of a drop."""
 
 EntryLayout = Literal["spread", "both", "moved", "local"]
 """Where the entries are: in any shard, as in format 1, or in that of their record. An upgrade passes all four in this
@@ -168,7 +169,7 @@ class TableDefinition(msgspec.Struct, frozen=True):
     revision: int = 0
     history: TypeHistory = TypeHistory()
     stamp: str | None = None
-    """The value of the fences; new with each change of an index. None: clients of 0.4.0 may be using the table."""
+    """The value of the fences; new with each change of an index. None: it has no fences, as in format 1."""
 
     def with_index(self, name: str, index: IndexDefinition | None) -> TableDefinition:
         """Return the next revision, in which the index `name` is `index`; None removes it."""

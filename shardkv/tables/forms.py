@@ -3,7 +3,7 @@
 Invariant: where it is unclear what a type reads, as with a validator, its forms allow everything.
 
 *Exact* forms also describe bytes, durations, the keys of mappings, and what pydantic converts a scalar to. The history
-keeps them apart from the others, which must equal those that 0.8.0 computes.
+keeps them apart from the others, which must equal those that are stored since 0.8.0.
 """
 
 import typing

@@ -1,7 +1,7 @@
 """What the definition of a table remembers about the record types that have written to it. Pure.
 
-Clients of 0.5.0 take the order of first writes for the order of versions, and erase every field that their type lacks,
-unless a later type has it. So each type must still enter the history before it writes (TABLES.md: unknown-fields).
+A put is refused before it loses a field of a type that first wrote after its own. So each type must enter the history
+before it writes (TABLES.md: unknown-fields).
 """
 
 from collections.abc import Collection, Mapping
@@ -85,7 +85,7 @@ class TypeHistory(msgspec.Struct, frozen=True, omit_defaults=True):
         return replace(self, readings=dict(kept[-READINGS_MAX:]))
 
     def known(self, path: str) -> KnownField:
-        """Return what is known about a field. Only a client of 0.4.0 may have written it."""
+        """Return what is known about a field. A table of format 1 may have fields that its history lacks."""
         return self.fields.get(path) or KnownField(type=0)
 
     def later_paths(self, mark: str) -> set[str]:

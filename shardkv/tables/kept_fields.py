@@ -20,7 +20,7 @@ SINGLE_TRIES_MAX = 32
 class KeptFields(NamedTuple):
     data: bytes
     newly_kept: set[Steps]
-    """The kept fields that 0.5.0 would erase."""
+    """The kept fields that neither a later type nor an index has."""
     lost: set[Steps]
 
 
@@ -61,7 +61,7 @@ def keep_fields(
     wanted = unknown - _removed_among(table, unknown)
     in_use = stored.history.later_paths(table.type_mark) | stored.indexed_fields().keys()
     required = {steps for steps in wanted if history_path(steps) in in_use and table.aliases.isdisjoint(steps[:-1])}
-    if required:  # these may refuse a put, so they must be the ones that could in 0.5.0
+    if required:  # these may refuse a put, which only the fields that the history sees may do
         required &= unknown_paths(table.history_shape, old_data)
     as_read = table.codec.as_read(data)
 

@@ -158,8 +158,8 @@ class RecordCodec[Record]:
         try:
             if hasattr(original, "model_copy"):
                 changed: Record = self._validated(original.model_copy(update=changes))
-            elif isinstance(original, msgspec.Struct):  # the `replace` of older versions skips `__post_init__`
-                changed = self._type(**msgspec.structs.asdict(original) | changes)
+            elif isinstance(original, msgspec.Struct):
+                changed = msgspec.structs.replace(original, **changes)
             elif all(field.init for field in dataclasses.fields(original)):
                 changed = dataclasses.replace(original, **changes)  # its `__init__` may validate
             else:  # `replace` would reset the other fields, so build it as the decoder does

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from shardkv.errors import InvalidArgument, InvalidRecord, TableMismatch
 from shardkv.tables.definition import (
     EACH,
-    FORMATS,
+    FORMAT,
     IndexDefinition,
     KeyField,
     TableDefinition,
@@ -31,7 +31,6 @@ from shardkv.tables.readings import choices_of, reading_of
 from shardkv.tables.records import RecordCodec
 from shardkv.tables.shapes import JsonShape, fields_by_path, shape_of
 from shardkv.tables.zones import TimeField, time_fields_of
-from shardkv.units import plain_number
 
 NAME = re.compile(r"[\w./-]{1,100}", re.ASCII)
 
@@ -51,14 +50,10 @@ class TableSchema[Record]:
         unique: Mapping[str, FieldNames] | None,
         tag: bool,
         tag_indexes: str | Sequence[str],
-        initial_format: int,
         removed: str | Sequence[str],
         drop_unknown: bool,
     ) -> None:
         self.name = check_name(name, "a table")
-        initial_format = plain_number(initial_format)
-        if initial_format not in FORMATS or type(initial_format) is not int:
-            raise InvalidArgument(f"`initial_format` must be 1 or 2, got {initial_format!r:.40}.")
         self.record_type = record_type
         self.codec = RecordCodec(record_type)
         self.removed = frozenset(map(self._removed_path, [removed] if isinstance(removed, str) else removed))
@@ -84,16 +79,16 @@ class TableSchema[Record]:
                     fields=tuple(map(self._key_field, names, paths, strict=False)),
                     unique=argument == "unique",
                     tag=index in tagged or (bool(tag) and names[0] == self.key_names[0]),
-                    layout="spread" if initial_format == 1 else "local",
+                    layout="local",
                 )
-                self._check_index(index, declared[index], initial_format)
+                self._check_index(index, declared[index])
         key_fields = [self._key_field(field, self._path(field, "The key")) for field in self.key_names]
         self.declared = TableDefinition(
-            format=initial_format,
+            format=FORMAT,
             key=tuple(replace(field, default=NONE) for field in key_fields),
             tag=bool(tag),
             indexes=declared,
-            stamp=None if initial_format == 1 else "unstored",
+            stamp="unstored",
         )
         self._plain_fields = {
             name: list(zip(index.fields, self.index_names[name], strict=True))
@@ -114,7 +109,7 @@ class TableSchema[Record]:
 
     @cached_property
     def history_shape(self) -> JsonShape:
-        """The part of `shape` that 0.5.0 sees."""
+        """The part of `shape` from which the stored mark of the type is computed."""
         return shape_of(self.record_type, is_for_history=True)
 
     @cached_property
@@ -131,7 +126,7 @@ class TableSchema[Record]:
 
     @cached_property
     def choices(self) -> dict[str, tuple[str | int, ...]]:
-        """The values of the record's own enums and literals. They are no part of the mark, which 0.5.0 shares."""
+        """The values of the record's own enums and literals. They are no part of the stored mark."""
         fields = {name: field for each in self.shape.objects for name, field in each.fields.items()}
         return {name: values for name, field in fields.items() if (values := choices_of(self.record_type, field))}
 
@@ -249,14 +244,9 @@ class TableSchema[Record]:
         field = KeyField(path.json_steps[0], kind, path=path.json_steps[1:], folded=path.is_folded)
         return replace(field, default=self.parts([name], [field], [path.leaf.default])[0])
 
-    def _check_index(self, name: str, index: IndexDefinition, initial_format: int) -> None:
+    def _check_index(self, name: str, index: IndexDefinition) -> None:
         if sum(EACH in field.path for field in index.fields) > 1:
             raise InvalidArgument(f"The index {name} of the table {self.name} may have [] in only one of its fields.")
-        if index.needs_format_2 and initial_format == 1:
-            raise InvalidArgument(
-                f"The index {name} of the table {self.name} has a path or casefold, which format 1 cannot store.",
-                hint="Omit `initial_format`.",
-            )
 
     def parts(self, names: Sequence[str], fields: Sequence[KeyField], values: Sequence[object]) -> list[str]:
         """Encode values of the first of these fields. Raises InvalidArgument with the name of a wrong one."""

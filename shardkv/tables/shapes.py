@@ -125,7 +125,7 @@ def fields_by_path(shape: JsonShape) -> dict[str, DeclaredField]:
 
 
 class _ShapeFinder:
-    """`is_for_history`: find only what 0.5.0 does, so that a type has the same mark in all releases."""
+    """`is_for_history`: find only the fields that stored type marks cover, so that no mark ever changes."""
 
     def __init__(self, *, is_for_history: bool) -> None:
         self._is_for_history = is_for_history

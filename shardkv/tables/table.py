@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from shardkv.errors import InvalidArgument
-from shardkv.tables.definition import FORMAT, TableDefinition
+from shardkv.tables.definition import TableDefinition
 from shardkv.tables.schema import FieldNames, TableSchema
 
 
@@ -20,7 +20,6 @@ class Table[Record]:
     `tag`: make the first field of the key the {tag}, so that records with the same value in it share a shard, with
     their entries in indexes that start with that field, and with the records of other tagged tables that have this
     value. `tag_indexes`: other indexes whose first field is the {tag}.
-    `initial_format`: the stored format, if this program creates the table. Pass 1 if clients of 0.4.0 must use it.
 
     Writes keep the stored fields that the type lacks. `removed`: the fields that they erase instead, by their names in
     the JSON, such as "fax" or "lines.note". `drop_unknown`: erase all, also those of newer programs.
@@ -54,7 +53,6 @@ class Table[Record]:
         unique: Mapping[str, FieldNames] | None = None,
         tag: bool = False,
         tag_indexes: str | Sequence[str] = (),
-        initial_format: int = FORMAT,
         removed: str | Sequence[str] = (),
         drop_unknown: bool = False,
     ) -> None:
@@ -68,7 +66,6 @@ class Table[Record]:
             unique=unique,
             tag=tag,
             tag_indexes=tag_indexes,
-            initial_format=initial_format,
             removed=removed,
             drop_unknown=drop_unknown,
         )
@@ -77,7 +74,7 @@ class Table[Record]:
         return f"<Table {self.name} of {self.record_type.__name__}>"
 
     def __getstate__(self) -> dict[str, Any]:
-        """Pickle only the declaration, under the names that it had in 0.4.0, so that the schema is free to change."""
+        """Pickle only the declaration, so that the schema is free to change. These names are a stored format."""
         state = vars(self).copy()
         schema = state.pop("_schema")
         return state | {
@@ -100,7 +97,6 @@ class Table[Record]:
             unique={name: fields[name] for name, index in declared.indexes.items() if index.unique},
             tag=declared.tag,
             tag_indexes=[name for name, index in declared.indexes.items() if index.tag],
-            initial_format=declared.format,
             removed=state.get("_removed", ()),
             drop_unknown=state.get("_drop_unknown", False),
         )

@@ -120,7 +120,7 @@ class FieldCarrier:
             return pairs
         if len(old) == len(new) and all(starmap(eq, pairs.items())):
             return {at: at for at in range(len(old))}  # items were changed in place
-        if may_be_in_place:  # 0.5.0 accepts this put, and gives the fields to the wrong items
+        if may_be_in_place:  # only the added defaults show a move, so the caller decides whether the loss matters
             self.lost |= at_stake
             return pairs
         raise self._refusal(

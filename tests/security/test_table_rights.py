@@ -16,7 +16,7 @@ def test_a_grant_on_the_prefix_covers_a_table(world):
     with Client(world.addresses, **logins[0]) as writer, Client(world.addresses, **logins[1]) as reader:
         assert reader.table(ORDERS).index("by_state").page().items == []
         writer.table(ORDERS).put(order := Order("ann", 1))
-        assert writer.table(ORDERS).drop_index("invoice", wait=0)
+        assert writer.table(ORDERS).drop_index("invoice")
         assert list(reader.table(ORDERS).scan()) == reader.table(ORDERS).index("by_state").page().items == [order]
         assert reader.table(ORDERS).verify().ok
         with pytest.raises(AuthError):

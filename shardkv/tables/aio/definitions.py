@@ -19,7 +19,7 @@ from shardkv.errors import AuthError, ConditionFailed, KeyspaceFull
 from shardkv.layers.aio import AsyncRawStore, AsyncRawTransaction
 from shardkv.layers.contexts import bookkeeping
 from shardkv.tables.definition import TableDefinition, encode_definition, parse_definition
-from shardkv.tables.fences import all_fences, fence_beside, fence_prefix
+from shardkv.tables.fences import all_fences, fence_beside
 from shardkv.tables.history import KnownReading, ReadingState
 from shardkv.tables.schema import TableSchema
 from shardkv.tables.write_plan import WritePlan, plan_writes
@@ -74,10 +74,6 @@ class _Empty(set[str]):
     """The tables without a definition in which a search has found no record. A reader does not repeat it."""
 
 
-class _Formats(dict[str, int]):
-    """By table: the format of the last stored definition that a client has read."""
-
-
 def copy_in(store: AsyncRawStore, table: TableSchema[Any]) -> DefinitionCopy | None:
     """Return the copy that a client or an engine has, however old."""
     return store._layers.state(_Copies).get(table.name)
@@ -127,7 +123,6 @@ async def read_copy(store: AsyncRawStore, table: TableSchema[Any]) -> Definition
     if copy is None or (copy.data, copy.version) != row:
         copy = _new_copy(parse_definition(row[0], key), *row)
     copy.guards[key] = copy.version, time.monotonic()
-    store._layers.state(_Formats)[table.name] = copy.definition.format
     store._layers.state(_Empty).discard(table.name)
     return keep_copy(store, table, copy)
 
@@ -166,9 +161,6 @@ async def stored_copy(store: AsyncRawStore, table: TableSchema[Any]) -> Definiti
             marks = [table.reading_mark(name, index) for name, index in table.declared.indexes.items()]
             history = history.with_readings({mark: new_reading("alone") for mark in marks if mark})
         definition = replace(copy.definition, history=history)
-        if not copy.version and await _had_format_1(store, table, copy):
-            indexes = {name: replace(index, layout="spread") for name, index in definition.indexes.items()}
-            definition = replace(definition, format=1, stamp=None, indexes=indexes)
         try:
             await replace_definition(store, table, copy, definition)
         except (AuthError, KeyspaceFull) as error:
@@ -177,17 +169,6 @@ async def stored_copy(store: AsyncRawStore, table: TableSchema[Any]) -> Definiti
                 raise
             store._layers.state(_Unlisted).add((table.name, table.type_mark))
     return copy
-
-
-async def _had_format_1(store: AsyncRawStore, table: TableSchema[Any], copy: DefinitionCopy) -> bool:
-    """Return whether a table without a definition may be an emptied one that clients of 0.4.0 still use."""
-    if store._layers.is_embedded or any(index.needs_format_2 for index in table.declared.indexes.values()):
-        return False
-    has_records = copy.definition is not table.declared
-    if not has_records and store._layers.state(_Formats).get(table.name) != 1:
-        return False
-    # Writers would continue to trust the fences that are left, and only format 2 replaces them.
-    return not await store.count(prefix=fence_prefix(table.keys.prefix))
 
 
 def _is_listed(store: AsyncRawStore, table: TableSchema[Any], copy: DefinitionCopy) -> bool:

@@ -24,12 +24,12 @@ class AsyncTableLease:
         """Of the key while this program holds it, else 0."""
         self._renewed_at = 0.0
 
-    async def acquire(self, extra_s: float, *, is_stored: bool) -> bool:
-        """Return whether this program should do the work. `extra_s`: how long it may pause before its first step."""
+    async def acquire(self, *, is_stored: bool) -> bool:
+        """Return whether this program should do the work."""
         try:
             if await self._store.get(self._key) is not None:
                 return False
-            await self._write(LEASE_S + extra_s)
+            await self._write()
         except ConditionFailed:
             return False
         except AuthError:  # it can still check an index that is ready
@@ -42,7 +42,7 @@ class AsyncTableLease:
     async def renew(self) -> None:
         if self._version and time.monotonic() - self._renewed_at >= RENEW_AFTER_S:
             try:
-                await self._write(LEASE_S)
+                await self._write()
             except ConditionFailed:
                 self._version = 0
 
@@ -51,6 +51,6 @@ class AsyncTableLease:
             with suppress(ShardKVError):  # it expires anyway
                 await self._store.delete(self._key, if_version=self._version)
 
-    async def _write(self, seconds: float) -> None:
+    async def _write(self) -> None:
         self._renewed_at = time.monotonic()
-        self._version = await self._store.put(self._key, b"", ttl=seconds, if_version=self._version)
+        self._version = await self._store.put(self._key, b"", ttl=LEASE_S, if_version=self._version)

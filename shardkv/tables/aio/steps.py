@@ -1,21 +1,16 @@
-"""What the long operations on a live table share: going through a range in steps, and waiting for clients of 0.4.0."""
+"""What the long operations on a live table share: going through a range in steps."""
 
-import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
-from math import ceil, inf
 from typing import Any, Literal
 
-from shardkv.errors import BatchTooLarge, InvalidArgument
+from shardkv.errors import BatchTooLarge
 from shardkv.layers.aio import AsyncRawStore, AsyncRawTransaction
 from shardkv.tables.reports import OnProgress, TableProgress
 from shardkv.tables.schema import TableSchema
-from shardkv.units import Ttl, to_seconds
 from shardkv.wire.checks import next_prefix
 
 STEP_KEYS = 200
 """Keys that one transaction checks. Writers of these keys wait for it after a conflict."""
-WAIT_S = 10.0
-"""A client of 0.4.0 trusts its copy of a definition for 7 seconds, and its request may then be in transit."""
 
 
 async def end_of(store: AsyncRawStore, start: bytes, stop: bytes) -> bytes:
@@ -80,21 +75,3 @@ async def transact_in_parts[Result](
             ) from None
     half = len(keys) // 2
     return await transact_in_parts(store, step, keys[:half]) + await transact_in_parts(store, step, keys[half:])
-
-
-def to_wait_s(store: AsyncRawStore, wait: Ttl | None) -> float:
-    """Check the argument `wait`. Raises InvalidArgument."""
-    if wait is None:
-        return 0 if store._layers.is_embedded else WAIT_S
-    seconds = to_seconds(wait)
-    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not 0 <= seconds < inf:
-        raise InvalidArgument(f"`wait` must be a number of seconds >= 0, got {wait!r}.")
-    return seconds
-
-
-async def wait_for_old_clients(seconds: float, progress: OnProgress | None) -> None:
-    """Wait until no client of 0.4.0 acts on an earlier definition (TABLES.md: wait)."""
-    for second in range(ceil(seconds)):
-        if progress is not None:
-            progress(TableProgress("waiting", second, ceil(seconds)))
-        await asyncio.sleep(min(1, seconds - second))

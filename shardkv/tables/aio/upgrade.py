@@ -13,27 +13,20 @@ from shardkv.errors import KeyTooLarge
 from shardkv.layers.aio import AsyncRawStore, AsyncRawTransaction
 from shardkv.tables.aio.audit import check_entries, check_records, definition_in
 from shardkv.tables.aio.definitions import change_definition, read_copy
-from shardkv.tables.aio.steps import entry_steps, record_steps, to_wait_s, transact_in_parts, wait_for_old_clients
+from shardkv.tables.aio.steps import entry_steps, record_steps, transact_in_parts
 from shardkv.tables.definition import FORMAT, EntryLayout, IndexDefinition, TableDefinition
 from shardkv.tables.fences import all_fences
 from shardkv.tables.reports import OnProgress
 from shardkv.tables.schema import TableSchema
 from shardkv.tables.table import schema_of
 from shardkv.tables.untyped import UntypedTable
-from shardkv.units import Ttl
 
 
-async def upgrade_table(
-    store: AsyncRawStore, table: TableSchema[Any], progress: OnProgress | None, wait: Ttl | None
-) -> bool:
+async def upgrade_table(store: AsyncRawStore, table: TableSchema[Any], progress: OnProgress | None) -> bool:
     """Return whether a step was left."""
-    wait_s = to_wait_s(store, wait)
     first = await read_copy(store, table)
     if not first.version:
         return False
-    if first.definition.stamp is None:
-        await store.transact(_refuse_old_clients, table)
-        await wait_for_old_clients(wait_s, progress)
     await store.transact(_raise_fences, table)
     if filling := await _indexes_with(store, table, "both"):
         async for keys in record_steps(store, table, progress):
@@ -54,22 +47,16 @@ async def _indexes_with(
     return {name: index for name, index in indexes.items() if index.layout == layout}
 
 
-async def _refuse_old_clients(tx: AsyncRawTransaction, table: TableSchema[Any]) -> None:
-    definition = await definition_in(tx, table)
-    if definition is not None and definition.format == 1:
-        change_definition(tx, table, replace(definition, format=FORMAT))
-
-
 async def _raise_fences(tx: AsyncRawTransaction, table: TableSchema[Any]) -> None:
     """Have writers check a fence, and write each entry in both places. This also replaces missing fences."""
     definition = await definition_in(tx, table)
-    if definition is None or definition.format == 1 or await _has_fences(tx, table, definition):
+    if definition is None or await _has_fences(tx, table, definition):
         return
     indexes = {
         name: replace(index, layout="local" if index.tag else "both") if index.layout == "spread" else index
         for name, index in definition.indexes.items()
     }
-    change_definition(tx, table, replace(definition, indexes=indexes, stamp="unstored"))
+    change_definition(tx, table, replace(definition, format=FORMAT, indexes=indexes, stamp="unstored"))
 
 
 async def _has_fences(tx: AsyncRawTransaction, table: TableSchema[Any], definition: TableDefinition) -> bool:

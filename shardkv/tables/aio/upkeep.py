@@ -1,4 +1,4 @@
-"""Adding and dropping the indexes of a live table, and dropping it (TABLES.md: fill, empty; wait, sweep, drop).
+"""Adding and dropping the indexes of a live table, and dropping it (TABLES.md: fence, sweep, empty).
 
 Each step is one transaction that also reads the definition. So any number of programs may run these at once, and an
 operation that was interrupted is resumed by calling it again.
@@ -26,13 +26,12 @@ from shardkv.tables.aio.definitions import (
 )
 from shardkv.tables.aio.leases import AsyncTableLease
 from shardkv.tables.aio.notes import delete_unused_notes
-from shardkv.tables.aio.steps import entry_steps, record_steps, to_wait_s, transact_in_parts, wait_for_old_clients
+from shardkv.tables.aio.steps import entry_steps, record_steps, transact_in_parts
 from shardkv.tables.checks import FIX_AND_RESUME, misread
-from shardkv.tables.definition import IndexDefinition, IndexState
+from shardkv.tables.definition import IndexDefinition
 from shardkv.tables.fences import all_fences
 from shardkv.tables.reports import OnProgress, TableProgress
 from shardkv.tables.schema import TableSchema, check_name
-from shardkv.units import Ttl
 
 ADDED_BYTES = 6
 POLL_INTERVAL_S = 0.25
@@ -50,16 +49,14 @@ class AsyncTableUpkeep:
 
     # Adding an index
 
-    async def add_index(self, name: str, wait: Ttl | None) -> None:
+    async def add_index(self, name: str) -> None:
         self._table.index(name)
-        wait_s = to_wait_s(self._store, wait)
         lease = AsyncTableLease(self._store, self._keys.builder(name))
         started_at = time.monotonic()
         while not self._is_added(name, copy := await stored_copy(self._store, self._table)):
-            extra_s = wait_s if copy.definition.stamp is None else 0
-            if await lease.acquire(extra_s, is_stored=name in copy.definition.indexes):
+            if await lease.acquire(is_stored=name in copy.definition.indexes):
                 try:
-                    return await self._build(name, wait_s, lease)
+                    return await self._build(name, lease)
                 finally:
                     await lease.release()
             if self._progress is not None:
@@ -82,7 +79,7 @@ class AsyncTableUpkeep:
         if index.needs_format_2 and not has_fences:
             raise TableMismatch(
                 f"The index {name} has a path or casefold, and the table {self._table.name} has format 1.",
-                hint="Call upgrade() on the table first. Clients of shardkv 0.4.0 cannot use it after that.",
+                hint="Call upgrade() on the table first.",
             )
         return replace(index, layout="local" if has_fences else "spread")
 
@@ -94,7 +91,7 @@ class AsyncTableUpkeep:
             )
         return index
 
-    async def _build(self, name: str, wait_s: float, lease: AsyncTableLease) -> None:
+    async def _build(self, name: str, lease: AsyncTableLease) -> None:
         store = self._store
         table = self._table
         declared = table.index(name)
@@ -103,17 +100,15 @@ class AsyncTableUpkeep:
             async for misreads, records in compare_records(store, table, name, declared, lease.renew):
                 for _, record_id, _ in misreads:
                     raise misread(table, name, record_id, records[record_id])
-        index, has_fences = await store.transact(self._start_adding, name)
+        index = await store.transact(self._start_adding, name)
         if index.state == "building":
             position = await store.get(self._keys.progress(name))
-            if position is None and not has_fences:
-                await wait_for_old_clients(wait_s, self._progress)
             resume_at = self._keys.prefix + (position or b"") + b"\0"
             async for keys in record_steps(store, table, self._progress, resume_at):
                 await transact_in_parts(store, partial(self._fill, name, index), keys)
                 await lease.renew()
-            if not has_fences or index.layout != "local" or not index.added:
-                # Clients of 0.4.0 may have left entries behind, and so may a definition that was lost.
+            if index.layout != "local" or not index.added:
+                # A table of format 1 may hold stale entries, and so may one that has lost its definition.
                 async for keys in entry_steps(store, table, self._progress, name):
                     await store.transact(check_entries, table, keys)
                     await lease.renew()
@@ -122,8 +117,8 @@ class AsyncTableUpkeep:
             if await require_agreement(store, table, name, copy, lease.renew):
                 break
 
-    async def _start_adding(self, tx: AsyncRawTransaction, name: str) -> tuple[IndexDefinition, bool]:
-        """Return the stored index, and whether the table has fences."""
+    async def _start_adding(self, tx: AsyncRawTransaction, name: str) -> IndexDefinition:
+        """Return the stored index."""
         definition = await definition_in(tx, self._table)
         if definition is None:
             raise TableMismatch(
@@ -139,7 +134,7 @@ class AsyncTableUpkeep:
             index = replace(declared, state="building", added=added)
             await self._store_index(tx, name, index)
         self._table.require_like(name, self._undropped(name, index))
-        return index, has_fences
+        return index
 
     async def _fill(self, name: str, index: IndexDefinition, tx: AsyncRawTransaction, keys: list[bytes]) -> None:
         stored = self._undropped(name, await self._same_index(tx, name, index))
@@ -165,19 +160,13 @@ class AsyncTableUpkeep:
 
     # Dropping an index
 
-    async def drop_index(self, name: str, wait: Ttl | None) -> bool:
+    async def drop_index(self, name: str) -> bool:
         check_name(name, "an index")
-        wait_s = to_wait_s(self._store, wait)
         copy = await read_copy(self._store, self._table)
         index = copy.definition.indexes.get(name)
         if index is None or not copy.version:
             return False
-        if copy.definition.stamp is None:
-            for state in ("hidden", "dropping"):  # first the readers of 0.4.0 stop, then its writers
-                if await self._store.transact(self._advance_dropping, name, index, state):
-                    await wait_for_old_clients(wait_s, self._progress)
-        else:
-            await self._store.transact(self._advance_dropping, name, index, "dropping")
+        await self._store.transact(self._start_dropping, name, index)
         async for keys in entry_steps(self._store, self._table, self._progress, name):
             if not await self._store.transact(self._delete_entries, name, index, keys):
                 break
@@ -185,15 +174,10 @@ class AsyncTableUpkeep:
         await read_copy(self._store, self._table)
         return True
 
-    async def _advance_dropping(
-        self, tx: AsyncRawTransaction, name: str, index: IndexDefinition, state: IndexState
-    ) -> bool:
-        """Move an index to `state`, unless it is further. Returns whether it is in that state now."""
+    async def _start_dropping(self, tx: AsyncRawTransaction, name: str, index: IndexDefinition) -> None:
         stored = await self._same_index(tx, name, index)
-        if stored is None or stored.state in (state, "dropping"):
-            return stored is not None and stored.state == state
-        await self._store_index(tx, name, replace(stored, state=state))
-        return True
+        if stored is not None and stored.state != "dropping":
+            await self._store_index(tx, name, replace(stored, state="dropping"))
 
     async def _is_dropping(self, tx: AsyncRawTransaction, name: str, index: IndexDefinition) -> bool:
         stored = await self._same_index(tx, name, index)

@@ -21,12 +21,12 @@ class TableLease:
         """Of the key while this program holds it, else 0."""
         self._renewed_at = 0.0
 
-    def acquire(self, extra_s: float, *, is_stored: bool) -> bool:
-        """Return whether this program should do the work. `extra_s`: how long it may pause before its first step."""
+    def acquire(self, *, is_stored: bool) -> bool:
+        """Return whether this program should do the work."""
         try:
             if self._store.get(self._key) is not None:
                 return False
-            self._write(LEASE_S + extra_s)
+            self._write()
         except ConditionFailed:
             return False
         except AuthError:  # it can still check an index that is ready
@@ -39,7 +39,7 @@ class TableLease:
     def renew(self) -> None:
         if self._version and time.monotonic() - self._renewed_at >= RENEW_AFTER_S:
             try:
-                self._write(LEASE_S)
+                self._write()
             except ConditionFailed:
                 self._version = 0
 
@@ -48,6 +48,6 @@ class TableLease:
             with suppress(ShardKVError):  # it expires anyway
                 self._store.delete(self._key, if_version=self._version)
 
-    def _write(self, seconds: float) -> None:
+    def _write(self) -> None:
         self._renewed_at = time.monotonic()
-        self._version = self._store.put(self._key, b"", ttl=seconds, if_version=self._version)
+        self._version = self._store.put(self._key, b"", ttl=LEASE_S, if_version=self._version)

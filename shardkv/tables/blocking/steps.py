@@ -1,21 +1,16 @@
 """Generated from tables/aio/steps.py by `python -m tests.make_client`: change that file."""
 
-import time
 from collections.abc import Callable, Iterator
-from math import ceil, inf
 from typing import Any, Literal
 
-from shardkv.errors import BatchTooLarge, InvalidArgument
+from shardkv.errors import BatchTooLarge
 from shardkv.layers.blocking import RawStore, RawTransaction
 from shardkv.tables.reports import OnProgress, TableProgress
 from shardkv.tables.schema import TableSchema
-from shardkv.units import Ttl, to_seconds
 from shardkv.wire.checks import next_prefix
 
 STEP_KEYS = 200
 """Keys that one transaction checks. Writers of these keys wait for it after a conflict."""
-WAIT_S = 10.0
-"""A client of 0.4.0 trusts its copy of a definition for 7 seconds, and its request may then be in transit."""
 
 
 def end_of(store: RawStore, start: bytes, stop: bytes) -> bytes:
@@ -80,21 +75,3 @@ def transact_in_parts[Result](
             ) from None
     half = len(keys) // 2
     return transact_in_parts(store, step, keys[:half]) + transact_in_parts(store, step, keys[half:])
-
-
-def to_wait_s(store: RawStore, wait: Ttl | None) -> float:
-    """Check the argument `wait`. Raises InvalidArgument."""
-    if wait is None:
-        return 0 if store._layers.is_embedded else WAIT_S
-    seconds = to_seconds(wait)
-    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not 0 <= seconds < inf:
-        raise InvalidArgument(f"`wait` must be a number of seconds >= 0, got {wait!r}.")
-    return seconds
-
-
-def wait_for_old_clients(seconds: float, progress: OnProgress | None) -> None:
-    """Wait until no client of 0.4.0 acts on an earlier definition (TABLES.md: wait)."""
-    for second in range(ceil(seconds)):
-        if progress is not None:
-            progress(TableProgress("waiting", second, ceil(seconds)))
-        time.sleep(min(1, seconds - second))

@@ -21,13 +21,12 @@ from shardkv.tables.blocking.definitions import (
 )
 from shardkv.tables.blocking.leases import TableLease
 from shardkv.tables.blocking.notes import delete_unused_notes
-from shardkv.tables.blocking.steps import entry_steps, record_steps, to_wait_s, transact_in_parts, wait_for_old_clients
+from shardkv.tables.blocking.steps import entry_steps, record_steps, transact_in_parts
 from shardkv.tables.checks import FIX_AND_RESUME, misread
-from shardkv.tables.definition import IndexDefinition, IndexState
+from shardkv.tables.definition import IndexDefinition
 from shardkv.tables.fences import all_fences
 from shardkv.tables.reports import OnProgress, TableProgress
 from shardkv.tables.schema import TableSchema, check_name
-from shardkv.units import Ttl
 
 ADDED_BYTES = 6
 POLL_INTERVAL_S = 0.25
@@ -45,16 +44,14 @@ class TableUpkeep:
 
     # Adding an index
 
-    def add_index(self, name: str, wait: Ttl | None) -> None:
+    def add_index(self, name: str) -> None:
         self._table.index(name)
-        wait_s = to_wait_s(self._store, wait)
         lease = TableLease(self._store, self._keys.builder(name))
         started_at = time.monotonic()
         while not self._is_added(name, copy := stored_copy(self._store, self._table)):
-            extra_s = wait_s if copy.definition.stamp is None else 0
-            if lease.acquire(extra_s, is_stored=name in copy.definition.indexes):
+            if lease.acquire(is_stored=name in copy.definition.indexes):
                 try:
-                    return self._build(name, wait_s, lease)
+                    return self._build(name, lease)
                 finally:
                     lease.release()
             if self._progress is not None:
@@ -77,7 +74,7 @@ class TableUpkeep:
         if index.needs_format_2 and not has_fences:
             raise TableMismatch(
                 f"The index {name} has a path or casefold, and the table {self._table.name} has format 1.",
-                hint="Call upgrade() on the table first. Clients of shardkv 0.4.0 cannot use it after that.",
+                hint="Call upgrade() on the table first.",
             )
         return replace(index, layout="local" if has_fences else "spread")
 
@@ -89,7 +86,7 @@ class TableUpkeep:
             )
         return index
 
-    def _build(self, name: str, wait_s: float, lease: TableLease) -> None:
+    def _build(self, name: str, lease: TableLease) -> None:
         store = self._store
         table = self._table
         declared = table.index(name)
@@ -98,17 +95,15 @@ class TableUpkeep:
             for misreads, records in compare_records(store, table, name, declared, lease.renew):
                 for _, record_id, _ in misreads:
                     raise misread(table, name, record_id, records[record_id])
-        index, has_fences = store.transact(self._start_adding, name)
+        index = store.transact(self._start_adding, name)
         if index.state == "building":
             position = store.get(self._keys.progress(name))
-            if position is None and not has_fences:
-                wait_for_old_clients(wait_s, self._progress)
             resume_at = self._keys.prefix + (position or b"") + b"\0"
             for keys in record_steps(store, table, self._progress, resume_at):
                 transact_in_parts(store, partial(self._fill, name, index), keys)
                 lease.renew()
-            if not has_fences or index.layout != "local" or not index.added:
-                # Clients of 0.4.0 may have left entries behind, and so may a definition that was lost.
+            if index.layout != "local" or not index.added:
+                # A table of format 1 may hold stale entries, and so may one that has lost its definition.
                 for keys in entry_steps(store, table, self._progress, name):
                     store.transact(check_entries, table, keys)
                     lease.renew()
@@ -117,8 +112,8 @@ class TableUpkeep:
             if require_agreement(store, table, name, copy, lease.renew):
                 break
 
-    def _start_adding(self, tx: RawTransaction, name: str) -> tuple[IndexDefinition, bool]:
-        """Return the stored index, and whether the table has fences."""
+    def _start_adding(self, tx: RawTransaction, name: str) -> IndexDefinition:
+        """Return the stored index."""
         definition = definition_in(tx, self._table)
         if definition is None:
             raise TableMismatch(
@@ -134,7 +129,7 @@ class TableUpkeep:
             index = replace(declared, state="building", added=added)
             self._store_index(tx, name, index)
         self._table.require_like(name, self._undropped(name, index))
-        return index, has_fences
+        return index
 
     def _fill(self, name: str, index: IndexDefinition, tx: RawTransaction, keys: list[bytes]) -> None:
         stored = self._undropped(name, self._same_index(tx, name, index))
@@ -160,19 +155,13 @@ class TableUpkeep:
 
     # Dropping an index
 
-    def drop_index(self, name: str, wait: Ttl | None) -> bool:
+    def drop_index(self, name: str) -> bool:
         check_name(name, "an index")
-        wait_s = to_wait_s(self._store, wait)
         copy = read_copy(self._store, self._table)
         index = copy.definition.indexes.get(name)
         if index is None or not copy.version:
             return False
-        if copy.definition.stamp is None:
-            for state in ("hidden", "dropping"):  # first the readers of 0.4.0 stop, then its writers
-                if self._store.transact(self._advance_dropping, name, index, state):
-                    wait_for_old_clients(wait_s, self._progress)
-        else:
-            self._store.transact(self._advance_dropping, name, index, "dropping")
+        self._store.transact(self._start_dropping, name, index)
         for keys in entry_steps(self._store, self._table, self._progress, name):
             if not self._store.transact(self._delete_entries, name, index, keys):
                 break
@@ -180,13 +169,10 @@ class TableUpkeep:
         read_copy(self._store, self._table)
         return True
 
-    def _advance_dropping(self, tx: RawTransaction, name: str, index: IndexDefinition, state: IndexState) -> bool:
-        """Move an index to `state`, unless it is further. Returns whether it is in that state now."""
+    def _start_dropping(self, tx: RawTransaction, name: str, index: IndexDefinition) -> None:
         stored = self._same_index(tx, name, index)
-        if stored is None or stored.state in (state, "dropping"):
-            return stored is not None and stored.state == state
-        self._store_index(tx, name, replace(stored, state=state))
-        return True
+        if stored is not None and stored.state != "dropping":
+            self._store_index(tx, name, replace(stored, state="dropping"))
 
     def _is_dropping(self, tx: RawTransaction, name: str, index: IndexDefinition) -> bool:
         stored = self._same_index(tx, name, index)

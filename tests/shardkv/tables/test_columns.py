@@ -12,6 +12,7 @@ from shardkv.tables.blocking import writes
 from shardkv.tables.definition import IndexDefinition
 from tests.shardkv.tables.shop import ORDERS, Order, day
 from tests.shardkv.tables.users import UNIQUE, User, Validated, open_table
+from tests.worlds.table_formats import empty_format_1
 
 MANY = [Order("ann", number, invoice=f"R-{number}") for number in range(10)]
 
@@ -30,18 +31,21 @@ class Mixed:
 
 
 @pytest.mark.parametrize("ttl", [None, 3600])
-@pytest.mark.parametrize("options", [{}, {"tag": True, "tag_indexes": ["due", "code"]}, {"initial_format": 1}])
+@pytest.mark.parametrize(
+    ("table_format", "options"), [(2, {}), (2, {"tag": True, "tag_indexes": ["due", "code"]}), (1, {})]
+)
 @pytest.mark.blocking_only
-def test_the_same_keys_are_stored(engine, monkeypatch, options, ttl):
+def test_the_same_keys_are_stored(engine, monkeypatch, table_format, options, ttl):
     def stored():
         rows = engine.scan(with_ttl=True)
         return [(key, value, round(min(left, 9999) / 120)) for key, value, left in rows if b"!definition" not in key]
 
     indexes = {name: name for name in Mixed.__annotations__ if name != "code"} | {"both": ("owner", "at")}
-    indexes |= {} if "initial_format" in options else {"folded": "casefold(code)"}
-    table = engine.table(
-        Table("t", Mixed, key=("owner", "number"), indexes=indexes, unique={"code": "code"}, **options)
-    )
+    indexes |= {} if table_format == 1 else {"folded": "casefold(code)"}
+    declared = Table("t", Mixed, key=("owner", "number"), indexes=indexes, unique={"code": "code"}, **options)
+    empty = empty_format_1(declared) if table_format == 1 else {}
+    engine.put_many(empty)
+    table = engine.table(declared)
     records = [
         Mixed(
             f"{{A {n % 3}}}",
@@ -60,6 +64,7 @@ def test_the_same_keys_are_stored(engine, monkeypatch, options, ttl):
         table.put(record, ttl=ttl)
     wanted = stored()
     table.drop()
+    engine.put_many(empty)
     monkeypatch.setattr(writes, "_plan_changes", None)
     monkeypatch.setattr(writes, "plan_put", None)
     table.load(records, ttl=ttl)

@@ -13,6 +13,7 @@ from pydantic import AliasChoices, Field, create_model
 
 from shardkv import Client, Table
 from shardkv.cli.data.tables import catalog
+from tests.worlds.table_formats import empty_format_1
 
 
 @dataclass
@@ -72,7 +73,8 @@ def test_list_and_show(db, command, monkeypatch):
     monkeypatch.setattr(catalog, "SCAN_KEYS", 2)
     db.put_many(dict.fromkeys(["a", "b", "c:1", "c:2", "c:3", "items0:!a", "x y:!definition", "z:!definition"], "1"))
     db.table(ITEMS).put_many(STORED)
-    db.table(Table("items0", Item, key="id", initial_format=1)).put(STORED[0])
+    db.put_many(empty_format_1(old := Table("items0", Item, key="id")))
+    db.table(old).put(STORED[0])
     listed = command("--json")
     assert json.loads(listed.out)["tables"] == [
         {"name": "items0", "format": 1, "key": ["id"], "indexes": []},

@@ -12,10 +12,10 @@ from shardkv.tables.blocking import definitions, leases, steps
 from shardkv.tables.fences import all_fences, fence_beside
 from shardkv.topology.tokens import hash_token
 from tests.shardkv.tables.shop import INDEXES, KEY, ORDERS, Order, numbers
+from tests.worlds.table_formats import empty_format_1
 from tests.worlds.waiting import until
 
 BARE = Table("orders", Order, key=KEY)
-FORMAT_1 = Table("orders", Order, key=KEY, initial_format=1)
 
 
 @pytest.fixture
@@ -50,17 +50,18 @@ def test_a_put_commits_in_the_shard_of_its_record(old, has_tag):
         assert len(old.transact(ranges_of_put, order)) == 1
 
 
-@pytest.mark.parametrize("first", [BARE, FORMAT_1])
-def test_a_write_follows_an_index_that_its_client_has_not_seen(old, new, first):
-    old.table(first).put(Order("ann", 1))
+@pytest.mark.parametrize("stored", [{}, empty_format_1(BARE)], ids=["format 2", "format 1"])
+def test_a_write_follows_an_index_that_its_client_has_not_seen(old, new, stored):
+    old.put_many(stored)
+    old.table(BARE).put(Order("ann", 1))
     reports = []
-    new.table(ORDERS).add_index("by_state", progress=reports.append, wait=0 if first is FORMAT_1 else 600)
+    new.table(ORDERS).add_index("by_state", progress=reports.append)
     assert "waiting" not in {each.phase for each in reports}
     for number in (1, 2):  # with a fence that it has read, and with another
-        old.table(first).put(Order("ann", number, "paid"))
+        old.table(BARE).put(Order("ann", number, "paid"))
     assert numbers(new.table(ORDERS).index("by_state").scan("paid")) == [1, 2]
-    assert new.table(ORDERS).drop_index("by_state", wait=0)
-    old.table(first).put(Order("ann", 1, "sent"))
+    assert new.table(ORDERS).drop_index("by_state")
+    old.table(BARE).put(Order("ann", 1, "sent"))
     assert new.count(prefix="orders:!by_state") == 0
 
 
@@ -92,13 +93,15 @@ def test_a_transaction_that_reads_the_new_fence_does_not_write_by_the_old_one(ol
     assert numbers(new.table(ORDERS).index("by_state").scan("paid")) == [1]
 
 
-@pytest.mark.parametrize("initial_format", [1, 2])
+@pytest.mark.parametrize("table_format", [1, 2])
 @pytest.mark.parametrize("read", ["page", "count", "get"])
-def test_a_reader_notices_that_its_index_was_dropped(old, new, initial_format, read):
-    table = Table("orders", Order, key=KEY, unique={"invoice": "invoice"}, initial_format=initial_format)
+def test_a_reader_notices_that_its_index_was_dropped(old, new, table_format, read):
+    table = Table("orders", Order, key=KEY, unique={"invoice": "invoice"})
+    if table_format == 1:
+        old.put_many(empty_format_1(table))
     old.table(table).put(Order("ann", 1, invoice="A"))
     assert getattr(old.table(table).index("invoice"), read)("A")
-    new.table(table).drop_index("invoice", wait=0)
+    new.table(table).drop_index("invoice")
     with pytest.raises(TableMismatch, match="not stored"):
         getattr(old.table(table).index("invoice"), read)("A")
 

@@ -13,6 +13,7 @@ import pytest
 
 from shardkv import Client, InvalidRecord, Table
 from tests.shardkv.tables.users import UNIQUE, Renamed, User, open_table
+from tests.worlds.table_formats import empty_format_1
 
 GOLDEN = Path(__file__).parent / "golden" / "format-1.json"
 WITH_HISTORY = GOLDEN.with_name("format-1-history.json")
@@ -36,7 +37,7 @@ DECLARED = {
     "unique": {"receipt": "receipt"},
 }
 TAGS = {"sales": {}, "tagged": {"tag": True, "tag_indexes": "receipt"}}
-TABLES = [Table(name, Sale, **DECLARED, **tags, initial_format=1) for name, tags in TAGS.items()]
+TABLES = [Table(name, Sale, **DECLARED, **tags) for name, tags in TAGS.items()]
 SALES = [
     Sale("Café {7}", UUID(int=1), Decimal("-1.25"), datetime(2027, 1, 31, 9, tzinfo=UTC)),
     Sale("north", UUID(int=2), Decimal("120.50"), datetime(2027, 2, 1, tzinfo=UTC), date(2027, 3, 1), True, 17),
@@ -58,9 +59,10 @@ def test_format_1_is_read(engine):
 
 def test_format_1_is_written(engine):
     for table in TABLES:
+        engine.put_many(empty_format_1(table))
         engine.table(table).put_many(SALES)
     stored = {key.decode(): value.decode() for key, value in engine.scan()}
-    for table in TABLES:  # 0.4.0 wrote no history, and ignores it
+    for table in TABLES:  # 0.4.0 wrote no history
         key = f"{table.name}:!definition"
         stored[key] = stored[key].partition(',"history":')[0] + "}"
     assert stored == json.loads(GOLDEN.read_text(encoding="utf-8"))
@@ -77,6 +79,7 @@ class LaterSale(Sale):
 
 
 def test_the_history_and_migrations_of_format_1_are_written(engine):
+    engine.put_many(empty_format_1(TABLES[0]))
     engine.table(TABLES[0]).put_many(SALES)
     engine.table(Table("sales", LaterSale, **DECLARED)).migrate(name="parts")
     golden = json.loads(WITH_HISTORY.read_text(encoding="utf-8"))

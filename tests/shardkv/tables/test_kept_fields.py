@@ -34,7 +34,7 @@ STORED = {"id": 1, "lines": [A, B], "returns": [{"id": 2, "lines": [A], "returns
 
 @pytest.fixture
 def db(engine):
-    """With a record whose further fields no later type has, so 0.5.0 would erase them."""
+    """With a record whose further fields no later type has."""
     engine.put("t:a1#", json.dumps(STORED))
     return engine
 
@@ -60,7 +60,7 @@ def test_a_hotfix_after_a_rollback_keeps_the_fields_of_the_release(engine, caplo
     open_table(engine, first).migrate()
     open_table(engine, second).put(second(1, "paid", "R-1"))
     open_table(engine, first).update(1, state="packed")
-    assert not caplog.messages  # 0.5.0 keeps it too
+    assert not caplog.messages  # a later type has it
     open_table(engine, hotfix).update(1, state="sent")
     assert open_table(engine, second).get(1) == second(1, "sent", "R-1")
 

@@ -10,18 +10,21 @@ from shardkv import Client, DiskFull, InvalidRecord, Table, UniqueViolation
 from shardkv.tables.blocking import agreement, notes
 from shardkv_node.engine import Engine
 from tests.shardkv.tables.users import UNIQUE, User, Validated, open_table
+from tests.worlds.table_formats import empty_format_1
 
 
 @pytest.fixture(params=["engine", pytest.param("format 1", marks=pytest.mark.long), "format 2"])
 def deploy(request):
     """A store, and the table of an old and of a new program. The new one has compared all records."""
-    declared = {"indexes": {"any": ("email", "id")}, **UNIQUE, "initial_format": 1 if "1" in request.param else 2}
+    declared = {"indexes": {"any": ("email", "id")}, **UNIQUE}
     if request.param == "engine":
         stores = [request.getfixturevalue("engine")] * 2
     else:
         stores = [Client(**request.getfixturevalue("options"), timeout=60) for _ in range(2)]
         for each in stores:
             request.addfinalizer(each.close)
+    if request.param == "format 1":
+        stores[0].put_many(empty_format_1(Table("t", User, key="id", **declared)))
     old, new = open_table(stores[0], User, **declared), open_table(stores[1], Validated, **declared)
     old.put(User(id=1, email="bob@x"))
     assert new.index("email").get("bob@x") and new.index("any").count() == 1
@@ -158,8 +161,9 @@ def test_a_unique_value_that_old_code_respells_during_a_call_is_not_free(deploy,
 
 def test_a_reader_of_format_1_notices_that_a_state_has_changed_and_returned(options, monkeypatch):
     with Client(**options, timeout=60) as first, Client(**options, timeout=60) as second:
-        idle, busy = (open_table(db, Validated, initial_format=1, **UNIQUE) for db in (first, second))
-        old = open_table(second, User, initial_format=1, **UNIQUE)
+        first.put_many(empty_format_1(Table("t", User, key="id", **UNIQUE)))
+        idle, busy = (open_table(db, Validated, **UNIQUE) for db in (first, second))
+        old = open_table(second, User, **UNIQUE)
         busy.add_index("email")
         old.migrate()  # so that its type is in the definition
         assert idle.index("email").count() == 0

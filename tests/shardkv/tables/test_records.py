@@ -161,7 +161,6 @@ def test_a_wrong_declaration_is_refused(changes, message):
         (lambda orders: orders.update("ann", 1, status="sent"), "'status', not a field of Order"),
         (lambda orders: orders.update("ann", 1, number=2), "part of the key"),
         (lambda orders: orders.scan(on_invalid="skip"), "must be a function"),
-        (lambda orders: orders.add_index("by_state", wait=-1), "`wait`"),
     ],
 )
 def test_a_wrong_call_is_refused(engine, call, message):

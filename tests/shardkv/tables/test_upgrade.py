@@ -5,14 +5,15 @@ from dataclasses import dataclass, replace
 
 import pytest
 
-from shardkv import Client, InvalidArgument, KeyTooLarge, Table, TableMismatch
+from shardkv import Client, KeyTooLarge, Table, TableMismatch
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.tables.blocking import steps
-from tests.shardkv.tables.shop import INDEXES, KEY, ORDERS, Order, numbers
+from tests.shardkv.tables.shop import INDEXES, KEY, Order, numbers
+from tests.worlds.table_formats import empty_format_1
 
 pytestmark = pytest.mark.blocking_only  # their `progress` functions use the table, and they shrink blocking steps
 
-FORMAT_1 = Table("orders", Order, key=KEY, indexes=INDEXES, unique={"invoice": "invoice"}, initial_format=1)
+DECLARED = Table("orders", Order, key=KEY, indexes=INDEXES, unique={"invoice": "invoice"})
 
 
 class Interrupted(Exception):
@@ -22,7 +23,8 @@ class Interrupted(Exception):
 @pytest.fixture
 def orders(engine, monkeypatch):
     monkeypatch.setattr(steps, "STEP_KEYS", 4)
-    table = engine.table(FORMAT_1)
+    engine.put_many(empty_format_1(DECLARED))
+    table = engine.table(DECLARED)
     table.put_many(Order("ann", number, invoice=str(number) if number % 2 else None) for number in range(10))
     return table
 
@@ -55,11 +57,11 @@ def test_each_step_of_an_upgrade_leaves_a_right_table_and_resumes(engine, orders
             if not step.done:
                 raise Interrupted
 
-    for _ in range(3):
+    for _ in range(2):
         with pytest.raises(Interrupted):
-            orders.upgrade(progress=check_and_interrupt, wait=0.001)
+            orders.upgrade(progress=check_and_interrupt)
     assert orders.upgrade(progress=check_and_interrupt) and not orders.upgrade(progress=pytest.fail)
-    assert {layout for layout, *_ in seen} == {"spread", "both", "moved"}
+    assert {layout for layout, *_ in seen} == {"both", "moved"}
     assert definition(engine)["format"] == 2 and orders.verify() == type(orders.verify())(records=10)
     assert [key.endswith(b"}") for key in engine.scan(prefix="orders:!by_state:", keys_only=True)] == [True] * 10
 
@@ -81,10 +83,8 @@ def test_an_upgrade_names_a_record_whose_entry_would_be_too_long(orders):
     assert orders.upgrade() and orders.verify().found == 0
 
 
-def test_format_1_refuses_an_index_that_0_4_0_would_maintain_wrongly(engine, orders):
+def test_format_1_refuses_an_index_that_it_cannot_store(engine, orders):
     folded = {"by_name": "casefold(customer)"}
-    with pytest.raises(InvalidArgument, match="format 1 cannot store"):
-        Table("orders", Order, key=KEY, indexes=folded, initial_format=1)
     newer = engine.table(Table("orders", Order, key=KEY, indexes=folded))
     with pytest.raises(TableMismatch, match=r"Call upgrade\(\)"):
         newer.add_index("by_name")
@@ -103,23 +103,27 @@ def test_an_upgrade_keeps_the_entries_of_a_record_whose_key_is_misread(engine, o
     assert orders.index("by_state").count() == 10
 
 
-@pytest.mark.parametrize("empty", [lambda db: db.delete_range(prefix="orders:"), lambda db: db.table(ORDERS).drop()])
-def test_an_emptied_table_of_format_1_stays_usable_for_clients_of_0_4_0(options, empty):
+def test_an_upgrade_resumes_from_a_stored_format_2_without_fences(engine, orders):
+    engine.put("orders:!definition", json.dumps(definition(engine) | {"format": 2, "stamp": None}))
+    assert orders.upgrade() and definition(engine)["stamp"] and orders.verify().ok
+    assert orders.index("by_state").count() == 10
+
+
+def test_a_drop_resumes_from_a_stored_hidden_index(engine, orders):
+    stored = definition(engine)
+    stored["indexes"]["by_state"]["state"] = "hidden"
+    engine.put("orders:!definition", json.dumps(stored))
+    assert orders.drop_index("by_state") and not engine.count(prefix="orders:!by_state:")
+
+
+@pytest.mark.parametrize("lost", ["orders:", "orders:!definition"])
+def test_a_new_definition_has_format_2(options, lost):
     with Client(**options, timeout=60) as db:
-        db.table(FORMAT_1).migrate()
-        empty(db)
-        db.table(ORDERS).put(Order("ann", 1))
-        assert definition(db)["format"] == 1 and db.exists("orders:!invoice:!#ann#a1#")
-        db.table(ORDERS).upgrade(wait=0)
-        empty(db)
-        db.table(ORDERS).put(Order("ann", 1))
-        assert definition(db)["format"] == 2
-
-
-@pytest.mark.parametrize(("table", "number"), [(FORMAT_1, 1), (ORDERS, 2)])
-def test_records_that_have_lost_their_definition_keep_their_format(options, table, number):
-    with Client(**options, timeout=60) as db, Client(**options, timeout=60) as later:
-        db.table(table).put(Order("ann", 1))
-        db.delete("orders:!definition")
-        later.table(ORDERS).put(Order("ann", 2))
-        assert definition(db)["format"] == number
+        db.put_many(empty_format_1(DECLARED))
+        orders = db.table(DECLARED)
+        orders.put(Order("ann", 1))
+        db.delete_range(prefix=lost)
+        orders.put(Order("ann", 2))
+        orders.add_indexes()
+        assert definition(db)["format"] == 2 and orders.verify().found == 0
+        assert db.count(prefix="orders:!by_state:") == orders.count()

@@ -60,16 +60,16 @@ def test_older_code_maintains_an_index_on_a_field_that_it_lacks(engine):
     assert numbers(new.index("by_priority").scan(1)) == [0]
     assert steps[:4] == [("records", done, 10) for done in (0, 4, 8, 10)]
     assert old.verify().ok
-    new.add_index("by_priority", progress=pytest.fail, wait=600)
+    new.add_index("by_priority", progress=pytest.fail)
 
 
-def test_an_interrupted_index_resumes_without_waiting_again(engine):
+def test_an_interrupted_index_resumes(engine):
     engine.table(BARE).put_many(Order("ann", number) for number in range(10))
     orders, steps = engine.table(ORDERS), []
     with pytest.raises(Interrupted):
         orders.add_index("by_state", progress=stop_in("records", 8))
     assert orders.verify().unchecked == ["by_state"]
-    orders.add_index("by_state", progress=steps.append, wait=600)
+    orders.add_index("by_state", progress=steps.append)
     assert steps[0] == ("records", 8, 10)
     assert numbers(orders.index("by_state").scan("open")) == list(range(10))
     assert not engine.exists("orders:!progress.by_state")

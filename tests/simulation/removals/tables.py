@@ -6,13 +6,12 @@ from shardkv.tables.aio.upkeep import AsyncTableUpkeep as Upkeep
 from shardkv_node.reads.target_reads import TargetReader
 
 ADDED, UPGRADED = "index_is_added_while_older_code_writes", "table_is_upgraded_while_older_code_writes"
-OLD_ADDED, OLD_DROPPED = "index_is_added_beside_a_client_of_0_4_0", "index_is_dropped_beside_a_client_of_0_4_0"
+OLD_ADDED = "index_of_format_1_is_added_over_a_stale_entry"
 SLOW, FROZEN = "transaction_outlasts_the_adding_of_an_index", "everything_freezes_during_add_index_and_migrate"
 MIGRATED, VALIDATED = "records_are_migrated_while_older_code_writes", "index_is_read_with_a_new_validator"
 DEPLOYED = "validator_is_deployed_while_older_code_writes"
 UNREADY = "unique_index_is_declared_before_it_is_added"
 _NO_GUARD = definitions.definition_for_writes, "tx._layers.required_versions[guard] = version", "pass"
-_WAIT = "await wait_for_old_clients(wait_s, self._progress)"
 
 TABLE_REMOVALS = {
     "table/fence": (SLOW, "by_rank", _NO_GUARD),
@@ -43,10 +42,7 @@ TABLE_REMOVALS = {
         (Upkeep._delete_definition, "if not await self._records_among(tx, keys):", "if True:"),
     ),
     "table/upgrade": (UPGRADED, "index", (upgrade.upgrade_table, "await transact_in_parts(store, ", "(")),
-    "table/wait": (OLD_ADDED, "by_rank lacks", (Upkeep._build, _WAIT, "pass")),
-    "table/wait-upgrade": (UPGRADED, "The index", (upgrade.upgrade_table, "old_clients(wait_s", "old_clients(0")),
     "table/sweep": (OLD_ADDED, "by_rank has stale", (Upkeep._build, "await store.transact(check_entries, ", "(")),
-    "table/drop": (OLD_DROPPED, "dropped index", (Upkeep.drop_index, _WAIT, "pass")),
     "table/unknown-fields": (MIGRATED, "wrong records", (writes._with_unknown_fields, "if not unknown:", "if True:")),
     "table/misread": (DEPLOYED, "hides a record", (notes.compare_noted, "known.add(found)", "pass")),
     "table/migrate": (MIGRATED, "wrong records", (bulk.AsyncTableMigration._step, "if stored != state:", "if False:")),

@@ -28,6 +28,7 @@ def _play(script, *, size, has_writers=True, initial_format=2):
 
     async def play():
         users = TableUsers(story, timeout_s=5, has_ttls=True, size=size, initial_format=initial_format)
+        await users.create()
         await users.programs[0].db.table(users.older).put(Item("ann", 0, "new", None))
         users.is_over = not has_writers
         working = asyncio.ensure_future(users.work(pause_s=0.15))
@@ -41,17 +42,6 @@ def _play(script, *, size, has_writers=True, initial_format=2):
     story.wait(task.done, 400)
     task.result()
     return story
-
-
-async def _write_as_0_4_0(users, write, delay_s):
-    """Write by the definition of now, and commit later without a check, as a client of 0.4.0 does for 7 seconds."""
-
-    async def unchecked(tx):
-        await write(tx.table(users.older))
-        tx._layers.required_versions.clear()
-        await asyncio.sleep(delay_s)
-
-    await Program(is_blocking=False).db.transact(unchecked)
 
 
 def index_is_added_while_older_code_writes():
@@ -105,30 +95,15 @@ def a_hundred_programs_add_an_index_at_their_start():
     return _play(script, size=1, has_writers=False)
 
 
-def index_is_added_beside_a_client_of_0_4_0():
+def index_of_format_1_is_added_over_a_stale_entry():
     async def script(users, table):
-        async def leave_an_entry():
-            """New code writes a record, and a delete by the earlier definition follows."""
-            await asyncio.sleep(1)
-            await table.put(RankedItem("dan", 3, "new", None))
-            db = users.programs[0].db
-            async for key in db.scan(prefix="items:", keys_only=True):
-                if key.endswith(b"a3#") and b"by_rank" not in key:
-                    await db.delete(key)
+        await users.programs[0].db.put("items:!by_rank:a7#dan#a3#", "dan#a3#")
+        await asyncio.sleep(1)
+        await table.add_index("by_rank")
+        await users.check()
+        await table.drop_index("by_rank")
 
-        late_put = _write_as_0_4_0(users, lambda items: items.put(Item("dan", 0, "new", None)), 3)
-        await asyncio.gather(_later(0.5, table.add_index("by_rank")), late_put, leave_an_entry())
-
-    return _play(script, size=1, has_writers=False, initial_format=1)
-
-
-def index_is_dropped_beside_a_client_of_0_4_0():
-    async def script(users, table):
-        await table.add_index("by_rank", wait=0)
-        late_put = _write_as_0_4_0(users, lambda items: items.put(Item("dan", 0, "new", None)), 3)
-        await asyncio.gather(late_put, _later(0.5, table.drop_index("by_rank")))
-
-    return _play(script, size=1, has_writers=False, initial_format=1)
+    return _play(script, size=8, initial_format=1)
 
 
 def table_is_upgraded_while_older_code_writes():
@@ -138,14 +113,12 @@ def table_is_upgraded_while_older_code_writes():
             while not upgrading.done():
                 count = len([item async for item in by_state.scan("kept")])
                 users.expect(count == 5, f"An index has {count} of 5 records during an upgrade.")
-                await asyncio.sleep(0.02 if scheduler.peek() > started_at + 10 else 0.5)
+                await asyncio.sleep(0.02)
 
         by_state = users.programs[0].db.table(users.older).index("by_state")
         await table.load([RankedItem("eve", number, "kept", None) for number in range(5)])
-        started_at = scheduler.peek()
         upgrading = asyncio.ensure_future(_later(0.5, table.upgrade()))
-        late_put = _write_as_0_4_0(users, lambda items: items.put(Item("dan", 0, "new", None)), 4)
-        await asyncio.gather(upgrading, late_put, read())
+        await asyncio.gather(upgrading, read())
 
     return _play(script, size=8, initial_format=1)
 

@@ -106,6 +106,7 @@ class Load:
     async def _use_a_table(self, pause_s, *, has_ttls):
         drawn = {"is_blocking": rng.random() < 0.5, "initial_format": rng.choice([1, 2])}
         users = TableUsers(self._story, timeout_s=TIMEOUT_S, has_ttls=has_ttls, **drawn)
+        await users.attempt(users.create)
         self._table_users = users
         self._readers.append(lambda: users.attempt(users.check))
         await asyncio.gather(users.work(pause_s), users.migrate())

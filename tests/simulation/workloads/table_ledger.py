@@ -14,6 +14,7 @@ from tests.simulation.workloads.rows import PRECISION_S, require
 from tests.simulation.workloads.solo import Solo, equal, refused
 from tests.simulation.world import scheduler
 from tests.simulation.world.scheduler import rng
+from tests.worlds.table_formats import empty_format_1
 
 CUSTOMERS = ["", "ann", "ann b", "anna", "b#{x}", "é"]
 NUMBERS = [-300, -10, -9, 0, 9, 10, 10**30]
@@ -143,13 +144,14 @@ class TableLedger(Solo):
         self._indexes = [*names, "code"]
         shared = {"key": FIELDS[""], "unique": {"code": "code"}, "tag": rng.random() < 0.4}
         shared["tag_indexes"] = ["by_state"] * ("by_state" in names and rng.random() < 0.3)
-        shared["initial_format"] = self._format
         later = [name for name in names if name in ("by_tag", "by_city")]
         earlier = {name: FIELDS[name] for name in names if name not in later}
         self._older = Table(self._name, OlderOrder, indexes=earlier, **shared)
         self._declared = Table(self._name, Order, indexes={name: FIELDS[name] for name in names}, **shared)
         self._table = self.db.table(self._declared)
         self._orders, self._expiries = {}, {}
+        if self._format == 1:
+            await self.db.put_many(empty_format_1(self._older))
         await self._store_as_older_code(replace(self._new_order(), tags=[], address=None))
         await self._load(14)
         for name in later:
@@ -382,13 +384,13 @@ class TableLedger(Solo):
 
     async def _rebuild_an_index(self):
         if self._format == 1 and rng.random() < 0.5:
-            await self._table.upgrade(wait=0)
+            await self._table.upgrade()
         else:
             name = rng.choice(self._indexes)
-            equal(await self._table.drop_index(name, wait=0), True, f"Whether {name} has existed")
+            equal(await self._table.drop_index(name), True, f"Whether {name} has existed")
             left = [key for key, _, _ in (await self._rows())[1] if f"!{name}:".encode() in key]
             equal(left, [], f"What is left of {name}")
-            await self._table.add_index(name, wait=0)
+            await self._table.add_index(name)
         await self.check_everything()
 
     async def _drop(self):

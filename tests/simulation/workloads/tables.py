@@ -10,6 +10,7 @@ from shardkv import Table, encode_key, errors
 from tests.simulation.workloads.programs import Program
 from tests.simulation.world import scheduler
 from tests.simulation.world.scheduler import note, rng
+from tests.worlds.table_formats import empty_format_1
 
 PREFIX = "items:"
 STATES = ["new", "open", "done"]
@@ -43,22 +44,29 @@ class LoweredItem(Item):
 class TableUsers:
     """Create and use it in a task. `timeout_s`: of the clients. `size`: the number of keys of each owner.
 
-    `initial_format`: of a table that the older code creates.
+    `initial_format`: of the table that `create` stores.
     """
 
     def __init__(self, story, *, timeout_s, has_ttls, size=5, is_blocking=False, initial_format=2):
         shared = {"key": ("owner", "number"), "unique": {"code": "code"}, "tag": rng.random() < 0.5}
         self.declared = shared
-        self.older = Table("items", Item, indexes={"by_state": "state"}, initial_format=initial_format, **shared)
+        self.older = Table("items", Item, indexes={"by_state": "state"}, **shared)
         indexes = {"by_state": "state", "by_rank": "rank", "by_mark": "casefold(marks[])"}
         self.newer = Table("items", RankedItem, indexes=indexes, **shared)
         self.lowered = Table("items", LoweredItem, indexes={"by_state": "state"}, **shared)
         self._deploys = 0
+        self._initial_format = initial_format
         self.programs = [Program(is_blocking=each, timeout=timeout_s) for each in (is_blocking, False, False)]
         self.is_over = self._was_dropped = False
         self._story, self._history = story, story.cluster.history
         self._has_ttls, self._size = has_ttls, size
         self._started_at = scheduler.peek()
+
+    async def create(self):
+        if self._initial_format == 1:
+            [(key, value)] = empty_format_1(self.older).items()
+            with suppress(errors.ConditionFailed):
+                await self.programs[2].db.put(key, value, if_absent=True)
 
     async def attempt(self, call, *arguments):
         async def checked():
@@ -95,16 +103,10 @@ class TableUsers:
 
         async def add_index(name):
             if name == "by_mark":
-                await table.upgrade(wait=0)  # no client of 0.4.0 takes part
-            if await table.drop_index(name, wait=0):
+                await table.upgrade()
+            if await table.drop_index(name):
                 await self.check()
-            try:
-                await table.add_index(name, wait=0)
-            except errors.TableMismatch as error:
-                # There may have been no table to upgrade, and the older code has created it since.
-                if "Call upgrade()" not in str(error) or not await table.upgrade(wait=0):
-                    raise
-                await table.add_index(name, wait=0)
+            await table.add_index(name)
 
         async def drop():
             self._was_dropped = True
