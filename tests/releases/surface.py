@@ -72,7 +72,7 @@ KEY_COMMANDS = (
     "range a z; ping; watch a --initial --limit 1; "
     "export {work}/rows.jsonl; import {work}/rows.jsonl; pop b; delete a; delete-range --prefix c --yes; "
     "bench --workload read --keys 5 --operations 5 --clients 1; shard list; "
-    "queue list; queue show mail; queue retry mail --all; queue purge mail --all --yes; "
+    "queue list; queue show mail; queue retry mail --all; queue purge-dead mail --all --yes; "
     "queue put news 1 --unique one; queue jobs news; queue find news {job}; queue cancel news {job}; "
     "queue purge-dead news --all --yes; queue purge-waiting news --yes; "
     "table list; table show users; table get users 1; table query users --count; table verify users; "

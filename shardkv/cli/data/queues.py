@@ -23,7 +23,6 @@ from shardkv.cli.options import (
     VALUE,
     ClientOptions,
     ListingGroup,
-    WordsCommand,
     announce,
     as_json,
     confirm,
@@ -347,22 +346,6 @@ def purge_dead(target: ClientOptions, name: str, ids: tuple[str, ...], *, takes_
         count = _with_progress("Purging", jobs.purge_dead, ids)
     show({"purged": count}, f"Purged {counted(count, 'dead letter')}.")
     return _exit_code(ids, count)
-
-
-queue.add_command(
-    WordsCommand(
-        "purge",
-        callback=purge_dead.callback,
-        params=purge_dead.params,
-        short_help="The same as purge-dead.",
-        help="""Delete dead letters, like `purge-dead`. The method `purge` in Python is `purge-waiting` instead.
-
-        \b
-        Example:
-          shardkv queue purge mail --all --yes
-        """,
-    )
-)
 
 
 @queue.command("purge-waiting", short_help="Delete the ready and delayed jobs.")

@@ -23,7 +23,7 @@ LAYER_CALLS = (
     *("get", "get_many", "page", "count", "put", "put_many", "update", "delete", "load"),
     *("add_index", "add_indexes", "drop_index", "upgrade", "verify", "migrate", "drop", "_batch"),
     *("put_periodic", "finish_many", "counts", "find", "id_of", "cancel", "jobs"),
-    *("purge", "purge_waiting", "dead_letters", "retry_dead", "purge_dead"),
+    *("purge_waiting", "dead_letters", "retry_dead", "purge_dead"),
     *("publish", "publish_many", "subscribe"),
     *("append", "read", "trim"),
 )

@@ -26,7 +26,7 @@ IN_A_KEYSPACE = """
     table export t out.csv; table get t 1; table import t rows.jsonl; table list; table query t; table show t;
     table verify t;
     queue cancel q 066517289880003f9a01c2d7; queue find q 066517289880003f9a01c2d7;
-    queue jobs q; queue list; queue purge q --all --yes;
+    queue jobs q; queue list;
     queue purge-dead q --all --yes; queue purge-waiting q --yes; queue put q x; queue retry q --all; queue show q;
     backup restore b; cluster free-history --all; cluster hot; user grant u read; user revoke u read
 """

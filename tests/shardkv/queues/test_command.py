@@ -66,13 +66,18 @@ def test_dead_letters_are_shown_as_text(queue_command, ids):
 
 
 def test_dead_letters_are_retried_and_purged(queue_command, ids, connect):
-    for refused in ["retry", NAME], ["retry", NAME, "7"], ["purge", NAME, "--all"], ["purge", NAME, ids[0], "--all"]:
+    for refused in (
+        ["retry", NAME],
+        ["retry", NAME, "7"],
+        ["purge-dead", NAME, "--all"],
+        ["purge-dead", NAME, ids[0], "--all"],
+    ):
         assert queue_command(*refused).code == 2
     assert queue_command("retry", NAME, ids[0]).text == "Retried 1 dead letter.\n"
     again = queue_command("retry", NAME, ids[0], ids[1], "--json")
     assert (again.code, json.loads(again.out)) == (1, {"retried": 1})
     assert queue_command("show", NAME, ids[0]).code == 1
-    assert queue_command("purge", NAME, "--all", "--yes").text == "Purged 1 dead letter.\n"
+    assert queue_command("purge-dead", NAME, "--all", "--yes").text == "Purged 1 dead letter.\n"
     assert connect().queue(NAME).counts()[1:5] == (4, 4, 1, 0)
 
 

@@ -273,9 +273,9 @@ def test_purge_and_the_pages_of_dead_letters(db):
     for job in queue.take_many(5):
         job.fail("no")
     running = queue.take()
-    assert (queue.purge(on_progress=steps.append), steps) == (1005, [1000, 1005])
+    assert (queue.purge_waiting(on_progress=steps.append), steps) == (1005, [1000, 1005])
     assert [dead.id for dead in queue.dead_letters(limit=2, after=ids[1])] == ids[2:4]
-    assert (queue.purge_dead(ids[4:6]), queue.retry_dead(), queue.purge()) == (1, 4, 4)
+    assert (queue.purge_dead(ids[4:6]), queue.retry_dead(), queue.purge_waiting()) == (1, 4, 4)
     running.finish()
     assert db.count() == 0
 

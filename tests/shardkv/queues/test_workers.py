@@ -336,7 +336,7 @@ def test_a_purge_ends_although_a_producer_continues(connect):
         assert purged < 20, "it follows the producer"
         queue.put("later")
 
-    assert queue.purge(on_progress=produce) == 3
+    assert queue.purge_waiting(on_progress=produce) == 3
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
