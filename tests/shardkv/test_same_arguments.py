@@ -107,7 +107,7 @@ def test_numbers_of_numpy_are_stored_as_plain_ones(np):
 def test_options_take_numbers_of_numpy(np, shared_cluster, tmp_path):
     minute, keyspace = np.int8(60), shared_cluster.new_keyspace(shards=1)
     with Engine.open(tmp_path, workers=np.int8(0)) as engine:
-        engine.put("a", "v", ttl_ms=np.int32(600_000))
+        engine.put("a", "v", ttl=np.int32(600))
         assert engine.ttl("a") > 300
     with (
         Client(shared_cluster.address, keyspace=keyspace, timeout=minute, connections_max=np.int8(4)) as db,

@@ -17,7 +17,7 @@ from shardkv.transactions.blocking import drive
 from shardkv.transactions.buffered_write import BufferedWrite
 from shardkv.transactions.inner_writes import RUNNING, check_inner_writes
 from shardkv.transactions.retries import Retries
-from shardkv.units import DEFAULT_TIMEOUT_S, Ttl, Ttls, from_ttl_ms, seconds_to_ms, to_timeout_s, to_ttl_ms
+from shardkv.units import DEFAULT_TIMEOUT_S, Ttl, Ttls, seconds_to_ms, to_timeout_s, to_ttl_ms
 from shardkv.wire.checks import check_bounded, check_keys, check_limit, check_values, to_amount, to_expected
 from shardkv.write_batch import Text, WriteBatch, pack_text
 from shardkv_node.engine.embedded.fast_path import StoreGate
@@ -55,7 +55,6 @@ class EngineWriter[Value = bytes, In = Text](EngineReader[Value]):
         value: In,
         *,
         ttl: Ttl | None = None,
-        ttl_ms: int | None = None,
         if_absent: bool = False,
         if_version: int | None = None,
         keep_ttl: bool = False,
@@ -63,14 +62,11 @@ class EngineWriter[Value = bytes, In = Text](EngineReader[Value]):
         """Store `value` under `key` and return its new version (see `get_versioned`).
 
         `ttl`: expire the key after this many seconds; by default it never expires, even if it had a TTL before.
-        `ttl_ms`: the same in milliseconds; `incr` and `put_many` accept it too.
         `keep_ttl`: keep the expiry of the key, if it has one.
         `if_absent`: write only if the key does not exist. `if_version`: write only if it has this version.
 
         Raises `ConditionFailed` if the condition does not hold.
         """
-        if ttl_ms is not None:
-            ttl = from_ttl_ms(ttl_ms, ttl)
         data: Any = value if self._codec is None else self._codec.encode(value)
         if (
             type(key) is type(data) is bytes
@@ -141,7 +137,6 @@ class EngineWriter[Value = bytes, In = Text](EngineReader[Value]):
         *,
         ttl: Ttl | None = None,
         ttl_if_new: Ttl | None = None,
-        ttl_ms: int | None = None,
     ) -> int:
         """Add `by`, which may be negative, to the number stored under `key`, in one step; return the sum.
 
@@ -152,8 +147,6 @@ class EngineWriter[Value = bytes, In = Text](EngineReader[Value]):
         Raises `InvalidNumber` if the value is not a 64-bit integer or the sum would overflow.
         """
         by = to_amount(by)
-        if ttl_ms is not None:
-            ttl = from_ttl_ms(ttl_ms, ttl)
         if ttl is not None and ttl_if_new is not None:
             raise InvalidArgument("Pass ttl or ttl_if_new, not both.")
         write = WriteRequest(
@@ -221,12 +214,8 @@ class EngineWriter[Value = bytes, In = Text](EngineReader[Value]):
         yield batch
         self.write(batch, if_versions=if_versions)
 
-    def put_many(
-        self, items: Iterable[tuple[Text, In]] | Mapping[Any, Any], *, ttl: Ttl | None = None, ttl_ms: int | None = None
-    ) -> int:
+    def put_many(self, items: Iterable[tuple[Text, In]] | Mapping[Any, Any], *, ttl: Ttl | None = None) -> int:
         """Store a mapping, or pairs, atomically; return their version. `ttl`: as in `put`, for all of them."""
-        if ttl_ms is not None:
-            ttl = from_ttl_ms(ttl_ms, ttl)
         if isinstance(items, Mapping):
             return self.batch_put(items.keys(), items.values(), ttl=ttl)
         return self.batch_put(*pair_columns(items), ttl=ttl)

@@ -66,11 +66,6 @@ class RecoveryReport:
     tables_written: int = 0
     """Number of tables that took the replayed rows, if these did not fit into the memtables."""
 
-    @property
-    def writes_replayed(self) -> int:
-        """The name of `rows_replayed` in the first release."""
-        return self.rows_replayed
-
 
 @dataclass(slots=True)
 class RecoveredStore:

@@ -5,7 +5,7 @@ Nothing is read ahead, so the caller can stop at any time.
 """
 
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import closing
 from typing import Any
 
@@ -18,7 +18,7 @@ from shardkv_node.engine.log.entries import Entry, as_rows, split_by_tablet, spl
 from shardkv_node.engine.log.reader import ENTRY_DECODER, FileHeader, TornTail
 from shardkv_node.engine.log.row_runs import clip
 from shardkv_node.engine.manifest.identity import read_identity
-from shardkv_node.engine.manifest.manifest import FlushedEdit, TablesEdit, TabletState, read_current, read_manifest
+from shardkv_node.engine.manifest.manifest import TablesEdit, TabletState, read_current, read_manifest
 from shardkv_node.engine.manifest.recovery import segment_numbers
 from shardkv_node.engine.rows.columns import (
     DELETE,
@@ -103,7 +103,6 @@ def _entry_item(entry: Entry) -> Item:
     versions = expand_u64(rows.versions, len(rows.keys))
     return {
         "what": "rows",
-        **_first_write(rows.tablets, versions),
         "tablets": sorted(tablets_of(rows)),
         "versions": [_version_item(version) for version in sorted({versions[0], versions[-1]})] if versions else [],
         "operations": len(rows.keys),
@@ -113,17 +112,7 @@ def _entry_item(entry: Entry) -> Item:
     }
 
 
-def _first_write(tablets: int | list[int], versions: Sequence[int]) -> Item:
-    return (
-        {"tablet": tablets if isinstance(tablets, int) else tablets[0], **_version_item(versions[0])}
-        if versions
-        else {}
-    )
-
-
 def _edit_item(edit: Any) -> Item:
-    if isinstance(edit, FlushedEdit):
-        return {**_struct_item(edit, "Edit"), "seqno": edit.version & SEQNO_MAX}
     if not isinstance(edit, TablesEdit):
         return _struct_item(edit, "Edit")
     added = [{"level": level, **_plain_struct(meta)} for level, meta in edit.added]
