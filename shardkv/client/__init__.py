@@ -27,9 +27,5 @@ A new operation, such as `scan_many`, also needs:
   7. In transactions: aio.py, attempt.py and the backends of shardkv/transactions/, and core/transaction_calls.py.
   8. The same method in the embedded engine, and a workload in tests/simulation/.
 
-The loggers have the names of the first releases, such as `shardkv.client.watch`, because programs configure them.
+The loggers have fixed names, such as `shardkv.client.watch`, because programs configure them.
 """
-
-from shardkv.moved_classes import keep_old_modules
-
-keep_old_modules(__name__, "missing", "partial", "watch")

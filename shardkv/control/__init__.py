@@ -20,7 +20,3 @@ any process may be killed, or run twice, at any time.
 
 The tests in tests/shardkv/control/ need no cluster. tests/simulation/ runs the same code under faults.
 """
-
-from shardkv.moved_classes import keep_old_modules
-
-keep_old_modules(__name__, "comparison", "node_report", "planner", "replica_status", "reports", "told", "users")

@@ -11,7 +11,3 @@ given up every copy that could have more.
 
 The rules are under "A rebuild of the metadata" in ../SHARD_CHANGES.md, which says how to change one.
 """
-
-from shardkv.moved_classes import forwarder
-
-__getattr__ = forwarder(__name__)

@@ -30,7 +30,3 @@ To add a field to the status:
   3. `Admin` and --json now have it. If people need it, show it in shardkv/cli/admin/cluster_status.py or `shardkv.web`.
   4. Test it in tests/shardkv/control/, and run `python -m tests.make_reference`, which updates docs/admin-results.md.
 """
-
-from shardkv.moved_classes import forwarder
-
-__getattr__ = forwarder(__name__)
