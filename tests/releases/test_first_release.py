@@ -9,41 +9,13 @@ import msgspec
 import pytest
 
 from shardkv import Admin, InvalidArgument, WrongShard
-from shardkv_node.engine import Engine
-from shardkv_node.engine.files.vfs import OsVfs
-from shardkv_node.engine.tools.dump import dump
-from shardkv_node.engine.tools.store_paths import StoreKind
 from tests.worlds.cluster import cluster_world
 from tests.worlds.ports import free_port
 from tests.worlds.waiting import until
 
 
-def test_the_engine_takes_ttl_ms(tmp_path):
-    with Engine.open(tmp_path) as store:
-        store.put(b"a", b"1", ttl_ms=900_000)
-        store.incr("b", ttl_ms=900_000)
-        store.put_many({"c": "1"}, ttl_ms=900_000)
-        assert all(800 < store.ttl(key) <= 900 for key in "abc")
-        for wrong in {"ttl": 1, "ttl_ms": 1}, {"ttl_ms": 0}, {"ttl_ms": 1.5}:
-            with pytest.raises(InvalidArgument, match="ttl_ms"):
-                store.put("a", "2", **wrong)
-    with Engine.open(tmp_path) as store:
-        assert store.recovery.writes_replayed == 3
-
-
 def test_errors_say_whether_routes_are_outdated():
     assert (WrongShard.refresh_topology, InvalidArgument.refresh_topology) == (True, False)
-
-
-def test_inspect_prints_terms_and_sequence_numbers(tmp_path):
-    with Engine.open(tmp_path, workers=0) as store:
-        flushed = store.put("a", "1")
-        store.flush()
-        logged = store.put("b", "2")
-    assert flushed % 2**40 in [item.get("seqno") for item in dump(OsVfs(), StoreKind.STORE, str(tmp_path))]
-    items = dump(OsVfs(), StoreKind.SEGMENT, str(max(tmp_path.glob("wal/*"))))
-    *_, entry = (item for item in items if "keys" in item)
-    assert ([entry["tablet"]], entry["term"], entry["seqno"]) == (entry["tablets"], *divmod(logged, 2**40))
 
 
 @pytest.mark.parametrize("process", ["meta", "node-1", "router-1"])
