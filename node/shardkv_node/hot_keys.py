@@ -66,7 +66,6 @@ class HotKeyService:
             monotonic() - started,
             window.sample.threshold,
             conflicts=window.conflicts.estimates(),
-            has_all_conflicts=True,
         )
 
     def close(self) -> None:

@@ -51,8 +51,6 @@ class NodeFile(msgspec.Struct, frozen=True, kw_only=True):
     belongs to this directory, it has one of them."""
     repairs: int = 0
     """How often `store repair` has changed the store. Each time, the node's replicas count as lost."""
-    features: int = 0
-    """The bits of `shardkv.wire.features` that the node has enabled."""
     replication_log: bool = False
     """Whether the node has a replication log."""
     grants_leases: bool = False
@@ -119,10 +117,6 @@ class NodeIdentity:
     def note_replication_log(self) -> None:
         """Record that the node has a replication log, and must not start without it."""
         self._store(msgspec.structs.replace(self.file, replication_log=True))
-
-    def note_features(self, features: int) -> None:
-        """Record that these features are enabled."""
-        self._store(msgspec.structs.replace(self.file, features=features))
 
     def note_leases(self, *, grants: bool) -> None:
         self._store(msgspec.structs.replace(self.file, grants_leases=grants))

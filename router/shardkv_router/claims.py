@@ -204,7 +204,6 @@ def _to_node(
         ranges=[*dict.fromkeys(chain.from_iterable(part.ranges for part in parts))],
         lease_ms=lease_ms,
         shards=with_epochs(shards),
-        writes=bool(request.exclusive),
         age_ms=request.age_ms,
         value_bytes=request.value_bytes,
         first_id=request.first_id,

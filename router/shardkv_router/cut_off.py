@@ -7,7 +7,7 @@ Then it closes the connections of the clients that know other routers, and answe
 They try their routers in overlapping attempts (`shardkv.transport.overlap`), so they return only if no other answers.
 A client whose timeout is too short for that says so after its first attempt, and is answered at once.
 
-Other clients may have an alternative without saying so: Redis clients, those of earlier releases, and all behind a load
+Other clients may have an alternative without saying so: Redis clients, and all that are behind a load
 balancer. For them it fails its readiness probe, and closes those connections that wait for what it cannot serve. Their
 clients try their next address. One that has no other returns, and is served as before: a request that is near its
 deadline stays, and gets its error.

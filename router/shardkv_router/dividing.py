@@ -6,14 +6,11 @@ Invariant: the parts of an answer and its `rest` have each key of the request on
 from collections.abc import Callable
 from contextlib import suppress
 
-from shardkv.errors import InvalidArgument
 from shardkv.limits import Limits
 from shardkv.topology.bounds import clip
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.tokens import has_one_tag
-from shardkv.topology.view import Topology
 from shardkv.wire.checks import check_range
-from shardkv.wire.features import PARTITIONS
 from shardkv.wire.messages import Op
 from shardkv.wire.partitions import Divide, RangeDivision, RangePart, SplitKeys
 from shardkv_router.node_calls import NodeCalls, ShardReplaced
@@ -23,13 +20,9 @@ SHARDS_MAX = 8
 """In one answer. So neither its size nor its time grows with the cluster."""
 
 
-def check_divide(request: Divide, topology: Topology, limits: Limits) -> Divide:
+def check_divide(request: Divide, limits: Limits) -> Divide:
     """Check a client's request. Raises RequestError."""
     check_range(request.start, request.stop, limits)
-    if names := sorted(name for name, node in topology.members.items() if not node.features & PARTITIONS):
-        raise InvalidArgument(
-            f"These nodes run a version without partitions: {', '.join(names)}.", hint="Upgrade them."
-        )
     return request
 
 

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from shardkv.errors import ShardKVError, ShardUnavailable, UnknownOperation
+from shardkv.errors import ShardKVError, ShardUnavailable
 from shardkv.topology.view import Topology
 from shardkv.transport.loop import Tasks
 from shardkv.transport.open_request import OpenRequest
@@ -42,19 +42,15 @@ class KeySampler:
 
     async def _sample(self, request: SampleRequest, nodes: list[str]) -> SampleReply:
         joined = SampleReply([], seconds=0.0, threshold=0.0, is_restricted=b"" not in (request.prefixes or ()))
-        joined.has_all_conflicts = True
 
         async def add(node: str) -> None:
             try:
                 reply = await self._call(node, request)
-            except UnknownOperation:
-                joined.silent[node] = "Its version cannot sample keys. Upgrade it."
             except ShardKVError as error:
                 joined.silent[node] = error.message
             else:
                 joined.loads += reply.loads
                 joined.conflicts += reply.conflicts
-                joined.has_all_conflicts &= reply.has_all_conflicts
                 joined.seconds = max(joined.seconds, reply.seconds)
                 joined.threshold = max(joined.threshold, reply.threshold)
 

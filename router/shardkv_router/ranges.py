@@ -229,10 +229,6 @@ class _Deletion:
             if frontier is not None:
                 self.place = DeletePlace(token, shard.id, frontier)
                 return start
-        if self._request.again:
-            # A router of an earlier release would send the lost request to these shards too. Make them refuse it.
-            for shard in shards[:finished]:
-                await self._delete_from(shard, (start, start))
         return None
 
     async def _delete_from(self, shard: ShardDocument, span: tuple[bytes, bytes | None] | None = None) -> bytes | None:

@@ -14,7 +14,6 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from shardkv.control.state.features import FeatureGate
 from shardkv.errors import InvalidArgument, OutcomeUnknown, ShardKVError
 from shardkv.limits import Limits
 from shardkv.topology.documents import HASH_TOKENS, ShardDocument
@@ -23,7 +22,6 @@ from shardkv.topology.view import KeyspaceView, Topology
 from shardkv.transport.channel import Channel
 from shardkv.transport.server_connection import ServerConnection
 from shardkv.transport.waiting_calls import WaitingCalls
-from shardkv.wire.features import WATCH
 from shardkv.wire.frames import Call, Reply, payload_of
 from shardkv.wire.messages import Op
 from shardkv.wire.spans import Span, is_one_key, overlap
@@ -79,10 +77,10 @@ class _Forwarded:
 class Watching:
     """The watches of one router. `check_rights` raises an error if a peer may not make a call."""
 
-    def __init__(self, links: NodeLinks, features: FeatureGate, limits: Limits) -> None:
+    def __init__(self, links: NodeLinks, limits: Limits) -> None:
         self.check_rights: Callable[[ServerConnection, Call], None] = lambda connection, call: None
         self.calls = WaitingCalls[_Forwarded](limits)
-        self._links, self._features, self._limits = links, features, limits
+        self._links, self._limits = links, limits
         self._topology = Topology()
 
     def update(self, topology: Topology) -> None:
@@ -106,7 +104,6 @@ class Watching:
     def handle(self, connection: ServerConnection, call: Call, view: KeyspaceView) -> None:
         request, cluster = WatchRequest.decode(call.payload), self._topology.cluster
         check_watch(request, self._limits)
-        self._features.require(WATCH)
         connection.has_watched = True
         cluster_id = None if cluster is None else cluster.cluster_id
         if request.cluster_id not in (None, cluster_id):

@@ -47,8 +47,7 @@ class HotKeyCalls:
         move. Raises UnknownKeyspace, and AuthError if the caller may read none of the keyspace.
 
         A conflict counts for the key that has caused it. With `shard`, the commits that other shards refuse are
-        missing. A conflict before the commit counts when the next attempt reserves its keys, and not at all for
-        clients up to 0.6.0.
+        missing. A conflict before the commit counts when the next attempt reserves its keys.
         """
         seconds = plain_number(seconds)
         if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not 0 < seconds <= SECONDS_MAX:
@@ -59,7 +58,6 @@ class HotKeyCalls:
         request = self._sample_request(keyspace, shard)
         sample = KeySample(ROWS_MAX, KEY_BYTES_MAX, random.random)
         conflicts = KeySample(ROWS_MAX, KEY_BYTES_MAX, random.random)
-        has_all_conflicts = True
         silent: dict[str, str] = {}
         sampled_s = threshold = 0.0
         started = time.monotonic()
@@ -71,7 +69,6 @@ class HotKeyCalls:
             reply = self._sample_once(request)
             sample.offer((load.weight for load in reply.loads), reply.loads.__getitem__)
             conflicts.offer((load.weight for load in reply.conflicts), reply.conflicts.__getitem__)
-            has_all_conflicts &= reply.has_all_conflicts
             sampled_s += reply.seconds
             threshold = max(threshold, reply.threshold, sample.threshold)
             silent |= reply.silent
@@ -79,7 +76,7 @@ class HotKeyCalls:
                 break
         hottest = rank_loads(request.keyspace, sample.estimates(), sampled_s, threshold, limit)
         hottest = with_conflicts(hottest, conflicts.estimates(), limit)
-        return replace(hottest, silent=silent, is_restricted=reply.is_restricted, has_all_conflicts=has_all_conflicts)
+        return replace(hottest, silent=silent, is_restricted=reply.is_restricted)
 
     def _sample_request(self, keyspace: str | None, number: int | None) -> SampleRequest:
         if number is None:
@@ -95,5 +92,5 @@ class HotKeyCalls:
             return self._connection.call(Op.SAMPLE_KEYS, request, SampleReply, takes_s=request.window_ms / 1000)
         except UnknownOperation:
             raise UnknownOperation(
-                "The process at this address cannot sample keys.", hint="Connect to a router, and upgrade it if needed."
+                "The process at this address cannot sample keys.", hint="Connect to a router."
             ) from None

@@ -12,8 +12,7 @@ from shardkv.admin.admin_connection import AdminConnection
 from shardkv.control.planning.planner import Plan
 from shardkv.control.recovery.recovery import Recovered
 from shardkv.control.status.comparison import Comparison
-from shardkv.control.status.machine_status import copies_in_listing, with_machines
-from shardkv.control.status.status import Job, Settings, Shard, Status
+from shardkv.control.status.status import Job, Shard, Status
 from shardkv.errors import DeadlineExceeded, InvalidArgument, UnavailableError
 from shardkv.rates import progress_text
 from shardkv.topology.remedies import refusal
@@ -71,9 +70,7 @@ class ReplicaCalls:
 
         Raises InvalidArgument while a keyspace is being created or restored.
         """
-        args = {"replicas": replicas, "accept_clocks": accept_clocks}
-        if keep_higher:  # 0.6.0 does not know it
-            args["keep_higher"] = True
+        args = {"replicas": replicas, "accept_clocks": accept_clocks, "keep_higher": keep_higher}
         work = self._connection.change("set_default_replicas", args, None, _ReplicaWork)
         running = [self._connection.query("jobs", list[Job], id=job)[0] for job in work.jobs]
         return [*running, *(self.set_replicas(name, replicas, accept_clocks=accept_clocks) for name in work.keyspaces)]
@@ -96,8 +93,7 @@ class ReplicaCalls:
         """Wait as `wait_ready` does, and until the cluster survives the loss of any one machine.
 
         Keyspaces with one copy do not count; `machine_survival.one_copy` of the result names them. Raises
-        InvalidArgument, with the reasons, once the cluster is ready and only an operator can make it safe. This also
-        works with servers of 0.6.0.
+        InvalidArgument, with the reasons, once the cluster is ready and only an operator can make it safe.
         """
         return self._wait_until("safe", timeout, on_wait)
 
@@ -118,7 +114,6 @@ class ReplicaCalls:
                 status = self._connection.query("status", Status, timeout_s=status_s, fresh=True)
                 reason = next(_unready(_without_restores(status) if ignores_restores else status), "")
                 if goal == "safe" and not reason:
-                    status = self._with_verdict(status, status_s)
                     reason = _unsafe(status)
             except (UnavailableError, DeadlineExceeded) as error:
                 reason = error.message
@@ -134,14 +129,6 @@ class ReplicaCalls:
                 on_wait(reason)
             pause_s = min((time.monotonic() - started) / 20, READY_POLL_S_MAX, end - time.monotonic())
             time.sleep(max(READY_POLL_S, pause_s))
-
-    def _with_verdict(self, status: Status, timeout_s: float) -> Status:
-        """Add the verdict about machines to the status of a ready cluster, if its metadata process is too old."""
-        if status.machine_survival is not None:
-            return status
-        shards = self._connection.query("shards", list[Shard], timeout_s=timeout_s)
-        settings = self._connection.query("settings", Settings, timeout_s=timeout_s)
-        return with_machines(status, copies_in_listing(shards), auto_balance=settings.auto_balance)
 
     def verify(
         self,

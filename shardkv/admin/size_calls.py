@@ -1,12 +1,10 @@
 """The method of `Admin` for the maximum size of a keyspace."""
 
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Any
 
 from shardkv.admin.admin_connection import AdminConnection
 from shardkv.control.status.status import Keyspace
-from shardkv.errors import InvalidArgument, UnknownKeyspace, UnknownOperation
+from shardkv.errors import InvalidArgument, UnknownKeyspace
 from shardkv.topology.documents import WhenFull
 from shardkv.units import parse_size
 
@@ -36,16 +34,15 @@ class SizeCalls:
         args = size_arguments(max_bytes, when_full, cache)
         if not args:
             raise InvalidArgument("Pass at least one of max_bytes, when_full and cache.")
-        with needing_sizes():
-            self._connection.change("set_size", {"keyspace": keyspace, **args}, token, dict)
-            self._connection.change("confirm_size", {"keyspace": keyspace}, None, dict)
+        self._connection.change("set_size", {"keyspace": keyspace, **args}, token, dict)
+        self._connection.change("confirm_size", {"keyspace": keyspace}, None, dict)
         for found in self._connection.query("keyspaces", list[Keyspace], keyspace=keyspace):
             return found
         raise UnknownKeyspace(f"Keyspace {keyspace!r} was dropped.")
 
 
 def size_arguments(max_bytes: int | str | None, when_full: WhenFull | None, cache: bool | None) -> dict[str, Any]:  # noqa: FBT001
-    """Return those that were given. An earlier version refuses a request that has any."""
+    """Return those that were given."""
     if isinstance(max_bytes, str):
         try:
             max_bytes = parse_size(max_bytes)
@@ -55,18 +52,3 @@ def size_arguments(max_bytes: int | str | None, when_full: WhenFull | None, cach
         raise InvalidArgument(f'when_full must be "refuse" or "evict", got {when_full!r}.')
     args = {"max_bytes": max_bytes, "when_full": when_full, "cache": cache}
     return {name: value for name, value in args.items() if value is not None}
-
-
-@contextmanager
-def needing_sizes() -> Iterator[None]:
-    """Explain the refusal of a metadata process that does not know sizes."""
-    try:
-        yield
-    except (InvalidArgument, UnknownOperation) as error:
-        unknown_fields = (f"unknown field `{name}`" for name in ("max_bytes", "when_full", "cache"))
-        if isinstance(error, InvalidArgument) and not any(text in error.message for text in unknown_fields):
-            raise
-        raise InvalidArgument(
-            "The metadata process runs a version without a maximum size for keyspaces.",
-            hint="Upgrade and restart all metadata processes, routers and nodes.",
-        ) from None

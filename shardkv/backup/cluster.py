@@ -25,7 +25,6 @@ from shardkv.errors import (
     ShardKVError,
     ShardUnavailable,
     UnavailableError,
-    UnknownOperation,
     will_pass,
 )
 from shardkv.limits import DEFAULT_LIMITS, Limits
@@ -43,7 +42,6 @@ USUAL_TIMEOUT_S = 30.0
 """The default timeout, for which the limits of single steps are chosen."""
 KEEP_ALIVE_S = 20.0
 PAUSE_MIN_S, PAUSE_MAX_S = 0.02, 1.0
-UPGRADE_HINT = "Upgrade all processes of the cluster."
 
 
 def is_worth_retrying(error: ShardKVError) -> bool:
@@ -83,10 +81,7 @@ class NodeLink:
         [outcome] = self._connection.receive(time.monotonic() + self._allowed_s)
         if isinstance(outcome, ConnectionLost):
             raise ShardUnavailable(outcome.reason)
-        try:
-            answer = payload_of(outcome).copy()
-        except UnknownOperation:
-            raise UnknownOperation(f"Node {self.name} runs a version without backups.", hint=UPGRADE_HINT) from None
+        answer = payload_of(outcome).copy()
         self._idle_since = time.monotonic()
         return answer
 
@@ -128,10 +123,7 @@ class Cluster:
 
     def view(self) -> tuple[Topology, dict[str, bytes]]:
         """Return the current topology, and the documents of users and settings."""
-        try:
-            revision, entries = self.connection.query("backup_view", tuple[int, list[tuple[str, bytes, int]]])
-        except UnknownOperation:
-            raise UnknownOperation("The cluster runs a version without backups.", hint=UPGRADE_HINT) from None
+        revision, entries = self.connection.query("backup_view", tuple[int, list[tuple[str, bytes, int]]])
         documents = {key: value for key, value, _ in entries if key.startswith((USERS, CONTROLLER_SETTINGS))}
         return Topology().with_entries(revision, entries), documents
 
@@ -145,10 +137,7 @@ class Cluster:
 
     def limits(self) -> Limits:
         """Return the limits on the sizes of keys, values and frames: the cluster's, if they are above the defaults."""
-        try:
-            known = self.connection.query("backup_view", Limits, field="limits")
-        except KeyError:  # 0.3.0 does not report them
-            return DEFAULT_LIMITS
+        known = self.connection.query("backup_view", Limits, field="limits")
         return Limits(
             key_bytes_max=max(known.key_bytes_max, DEFAULT_LIMITS.key_bytes_max),
             value_bytes_max=max(known.value_bytes_max, DEFAULT_LIMITS.value_bytes_max),

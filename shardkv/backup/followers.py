@@ -51,7 +51,7 @@ class Followers:
         links: dict[str, NodeLink] = {}
         tables: dict[tuple[str, int], dict[str, int]] = {}
         for node, numbers in asked.items():
-            with suppress(ShardKVError):  # it is unreachable, or runs 0.5.0
+            with suppress(ShardKVError):  # it is unreachable
                 links[node] = stack.enter_context(closing(self._cluster.link(topology, node)))
                 tables |= self._list(links[node], numbers)
 

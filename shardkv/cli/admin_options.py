@@ -205,15 +205,10 @@ def _plan_text(plan: Plan) -> str:
     return ", ".join(f"{verb} {counted(count, noun)}" for verb, count, noun in counts if count)
 
 
-def shards_of(job: Job) -> int:
-    """Return the number of shards that a job works on. Version 0.1.0 sends only its moves."""
-    return job.shards_total or len(job.moves)
-
-
 def job_line(job: Job) -> str:
     """Describe the state of a job in one line."""
     finished = len(job.done) + len(job.skipped)
-    shards = f", {finished} of {counted(shards_of(job), 'shard')}" if shards_of(job) else ""
+    shards = f", {finished} of {counted(job.shards_total, 'shard')}" if job.shards_total else ""
     return f"Job {job.id} ({job.title}) is {job.state}{shards}. {for_sudo(job.problem)}".rstrip()
 
 
@@ -245,7 +240,7 @@ class JobProgress(ProgressBar):
         self._last_message = message or self._last_message
         total, done = job.bytes_total, job.bytes_done
         if not total:
-            total, done = shards_of(job), len(job.done) + len(job.skipped)
+            total, done = job.shards_total, len(job.done) + len(job.skipped)
         remaining = f", {time_text(job.eta_s)} left" if job.eta_s is not None else ""
         rate = f"{size_text(job.bytes_s)}/s{remaining}" if job.changes or job.bytes_s else ""
         self.update(done, rate, description=_progress_label(job), total=total or None)
@@ -253,7 +248,7 @@ class JobProgress(ProgressBar):
 
 def _progress_label(job: Job) -> str:
     finished = len(job.done) + len(job.skipped)
-    shards = f" {finished}/{shards_of(job)} shards" if shards_of(job) else ""
+    shards = f" {finished}/{job.shards_total} shards" if job.shards_total else ""
     phases = sorted({change.phase for change in job.changes})
     return f"job {job.id} {job.title}{shards} {job.state}{': ' if phases else ''}{', '.join(phases)}"
 

@@ -81,7 +81,7 @@ class ShardKVCache(BaseCache):
     `incr`, `decr`, `aincr` and `adecr` are exact with any number of threads and processes. They keep the key's expiry,
     and raise `ValueError` if the key is missing. A 64-bit integer is incremented in one step on its node, so callers
     never conflict. Other numbers need a transaction, in which the callers of one key take turns and can time out. So do
-    all counters if the serializer does not store decimal text, or a server is older than 0.5.0.
+    all counters if the serializer does not store decimal text.
 
     The async calls, such as `aget`, work in any number of event loops. As with Django's own backends, they run in the
     request's thread, so they do not block the loop. A call with many keys makes one call of the client.
@@ -213,7 +213,7 @@ class ShardKVCache(BaseCache):
     def _incr(self, stored_key: str, delta: Any, wait: float | None) -> Any:
         """Raises ConditionFailed if the key does not exist. Recreated, it would never expire."""
         if type(delta) is int and in_range(delta) and self._stores_decimals:
-            with suppress(InvalidNumber, InvalidArgument):  # the value is of another type; the servers are of 0.4.0
+            with suppress(InvalidNumber):  # the value is of another type
                 return self._db._incr_existing(stored_key, delta, timeout=wait)
 
         def add_delta(tx: Transaction[bytes]) -> Any:

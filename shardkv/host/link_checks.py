@@ -12,7 +12,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from shardkv.admin import Status
-from shardkv.errors import ShardKVError, UnknownOperation
+from shardkv.errors import ShardKVError
 from shardkv.host.checks import bind_address, outgoing_ip
 from shardkv.host.file_checks import machine_config, tls_name
 from shardkv.host.findings import HostFinding
@@ -93,8 +93,6 @@ async def _check_link(
     try:
         address, request = format_address(other, port), Dial(host.address, [*own])
         reply = await call_once(Identity(role, ""), address, Op.DIAL, request, me=lambda: me, timeout_s=DIAL_TIMEOUT_S)
-    except UnknownOperation:
-        return [*findings, HostFinding("ports", f"{unchecked} Upgrade shardkv there to check that.", stops=False)]
     except ShardKVError as error:
         return [*findings, HostFinding("ports", f"{unchecked} {error}", stops=host.is_prepared)]
     seen = dict(zip(own, DialReply.decode(reply).states, strict=True))

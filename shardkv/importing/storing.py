@@ -8,7 +8,6 @@ from typing import Any
 from shardkv.client.core.requests import put_columns
 from shardkv.errors import (
     ClusterMismatch,
-    InvalidArgument,
     OutcomeUnknown,
     ReadOnly,
     RouterUnavailable,
@@ -61,10 +60,6 @@ def store_columns(
             db._run(calls, None)
             return is_live
         except ShardKVError as error:
-            if exact and isinstance(error, InvalidArgument) and "TTL" in error.message:  # servers up to 0.6.0
-                warn("Warning: until all servers are upgraded, keys expire later by the time that their writes take.")
-                exact = False
-                continue
             patience.pause_or_raise(error)
 
 

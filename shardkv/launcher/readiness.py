@@ -15,7 +15,7 @@ lazy from http.client import HTTPConnection, HTTPException
 import msgspec
 
 from shardkv.client.blocking.connection import BlockingConnection, reason_of
-from shardkv.errors import ShardKVError, UnavailableError
+from shardkv.errors import ShardKVError, UnavailableError, VersionMismatch
 from shardkv.launcher.in_place import stop_signals_blocked
 from shardkv.launcher.plan import META, WEB, WEB_HOST
 from shardkv.limits import DEFAULT_LIMITS
@@ -47,6 +47,8 @@ class HealthReport(msgspec.Struct):
     """Registrations in the metadata store, by process name."""
     keyspaces: dict[str, Any] = {}
     cluster_id: str | None = None
+    mismatch: VersionMismatch | None = None
+    """Why this release cannot talk to the metadata process."""
 
 
 def check_health(
@@ -66,6 +68,7 @@ def check_health(
         status = decode_any(ask(meta_address, Op.STATUS, NOTHING, timeout_s=PING_TIMEOUT_S))
     except ShardKVError as error:
         health.problems[META] = error.message
+        health.mismatch = error if isinstance(error, VersionMismatch) else None
     else:
         health.cluster_id, health.keyspaces = status["cluster_id"], status["keyspaces"]
         health.addresses[META] = meta_address

@@ -48,7 +48,7 @@ def cluster_status(layout: ClusterPaths, *, memory: bool = True) -> dict[str, An
     """Return the status of the cluster in `layout` as plain data. `state` is "serving", "degraded" or "stopped".
 
     `memory`: include the memory use of each process, which takes a while to measure. Raises LaunchError if there is no
-    cluster in `layout`.
+    cluster in `layout`, and VersionMismatch if it runs a release that is too old.
     """
     cluster, file = cluster_files(layout)
     launcher = launcher_pid(layout)
@@ -59,6 +59,8 @@ def cluster_status(layout: ClusterPaths, *, memory: bool = True) -> dict[str, An
     health = HealthReport()
     if any(running.values()):
         health = check_health(address_of(cluster, META), running, remembered=remembered, web_port=file.web_port)
+    if health.mismatch is not None:
+        raise health.mismatch
     processes = []
     for record in file.processes:
         pid = running[record.name]

@@ -1,11 +1,11 @@
 """`LockWaiter`: one call of `acquire`, for `Lock` and `AsyncLock` alike.
 
 A waiter asks for its position in the lock's queue (queues.py), and tries to create the key only when it is first,
-or its time is over. It never writes to a key that is held. Without an answer from the queue, as from servers of 0.3.0,
+or its time is over. It never writes to a key that is held. Without an answer from the queue,
 it counts as first.
 
 It pauses twice, and then watches the key: it sleeps until it is first, or the TTL is over. A watch takes no
-connection from the pool. Without a watch, as during an upgrade, it keeps polling. An engine wakes it directly.
+connection from the pool. Without a watch, it keeps polling. An engine wakes it directly.
 
 Of the threads or tasks of one client, only the first few wait like that. The others stand in a line behind them and
 send nothing, so the cost of a handover does not grow with their number.

@@ -462,8 +462,6 @@ async def _compact_node(node: NodeDocument, args: CompactRequest, me: Callable[[
         reply = CompactReply.decode(await _call(Identity("node", node.name), node.address, Op.COMPACT, request, me))
     except ShardKVError as error:
         return Compaction(node.name, "not answering", problem=error.message)
-    if args.rewrite_filters and not reply.rewrites_filters:
-        return Compaction(node.name, "running", problem="Its release cannot rewrite filters. Upgrade it first.")
     return Compaction(
         node.name,
         "done" if reply.done else "running",

@@ -58,7 +58,7 @@ class MetaRegistration:
 
 
 def registered_version(view: StoreView, key: str) -> str:
-    """Return the version of shardkv of a metadata process or router. 0.1.0 does not register it."""
+    """Return the version of shardkv of a metadata process or router. The documents of 0.1.0 have none."""
     entry = view.get(key)
     return str(msgspec.msgpack.decode(entry.value).get("version", "0.1.0")) if entry and entry.value else ""
 

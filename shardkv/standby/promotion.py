@@ -159,7 +159,7 @@ def _opening_term(role: RoleDocument, upstream: Upstream, gap: int) -> int:
 
 
 def _telling_warnings(telling: TellingResult, *, is_owed: bool) -> Iterator[str]:
-    """`is_owed`: whether the role has the promotion. Servers of 0.8.0 do not store that."""
+    """`is_owed`: whether the role has the promotion. A role that 0.8.0 has stored does not."""
     retry = " `standby run` keeps trying." if telling.untold and is_owed else ""
     for problem in telling.problems:
         yield f"{problem} {UNTOLD}{retry}"

@@ -274,7 +274,7 @@ class _Switch:
         fields = self._back.cluster_id, self._back.where, new_keyspace_name()
         try:
             return SoleWriter(self._source, lambda role: role_changes.offer_switch(role, seen, *fields))
-        except (InvalidArgument, AuthError) as error:  # it is too old, or a right is missing
+        except (InvalidArgument, AuthError) as error:
             error.message = f"The source refuses the switch. {error.message}"
             raise
 

@@ -19,7 +19,6 @@ from shardkv.backup.location.format import MissingObject, number_of
 from shardkv.backup.location.promotions import PromotionRecord, PromotionRecords, is_withdrawn
 from shardkv.backup.location.repository import Location
 from shardkv.control.recovery.terms import FOREIGN_TERM_GAP, highest_term, term_above
-from shardkv.errors import UnknownOperation
 from shardkv.standby.source import StandbySource
 from shardkv.standby.telling import note_siblings, siblings_in, tell_untold
 from shardkv.standby.writer import SiteAccess
@@ -191,8 +190,7 @@ class OtherSiteWatch:
             is_told = own_id in (theirs.follows, theirs.successor)
             if claim.with_stopped(cluster_id, is_told=is_told) != claim:
                 change = self._site.cluster.change
-                with suppress(UnknownOperation):  # during an upgrade
-                    change("note_stopped_source", source=cluster_id, promotion=claim.id, is_told=is_told)
+                change("note_stopped_source", source=cluster_id, promotion=claim.id, is_told=is_told)
 
     def _note_third_site(self, role: RoleDocument, own_id: str, cluster_id: str, other: _OtherSite) -> None:
         """A source that this cluster has replaced may have handed its writes to a third site before it was told."""

@@ -10,7 +10,6 @@ import time
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 from math import inf
 from operator import itemgetter
 from typing import Any, NamedTuple
@@ -19,7 +18,7 @@ import msgspec
 from msgspec.structs import replace
 
 from shardkv.backup.background import BackgroundCall
-from shardkv.backup.cluster import UPGRADE_HINT, Cluster, Connection
+from shardkv.backup.cluster import Cluster, Connection
 from shardkv.backup.location.changes_format import Change
 from shardkv.backup.restoring.put_back import wait_usable
 from shardkv.backup.results import Progress
@@ -31,7 +30,7 @@ from shardkv.control.commands.restore import stagings
 from shardkv.control.commands.roles import DATA_COMMANDS
 from shardkv.control.state.drops import unfinished_drops
 from shardkv.control.status.status import Job, Status
-from shardkv.errors import ConditionFailed, InvalidArgument, ShardKVError, ShardUnavailable, UnknownOperation
+from shardkv.errors import ConditionFailed, ShardKVError, ShardUnavailable
 from shardkv.standby.positions import POSITIONS_ROW, Positions
 from shardkv.topology import role_changes
 from shardkv.topology.role import AGE_ROW, WRITER_BYTES, WRITER_MARK, RoleDocument, StandbyAge
@@ -91,10 +90,7 @@ class SiteAccess:
 
     def set_role(self, role: RoleDocument) -> RoleDocument:
         """Make one attempt of `change_role`. Raises ConditionFailed if the role is a copy of an outdated one."""
-        try:
-            return msgspec.convert(self.cluster.change("set_role", role=role)["role"], RoleDocument)
-        except UnknownOperation:
-            raise InvalidArgument("The cluster runs a version without standbys.", hint=UPGRADE_HINT) from None
+        return msgspec.convert(self.cluster.change("set_role", role=role)["role"], RoleDocument)
 
     def confirm_role(self) -> None:
         """Wait until all nodes that can take a write know the role."""
@@ -254,13 +250,7 @@ class SoleWriter:
 
     def set_replicas(self, keyspace: str, replicas: int) -> None:
         """An operator may do that on a standby too, so the metadata checks the writer only if one is named."""
-        change = partial(self.cluster.change, "set_replicas", keyspace=keyspace, replicas=replicas, accept_clocks=True)
-        try:
-            change(writer=self.id)
-        except InvalidArgument as error:
-            if "unknown field `writer`" not in error.message:
-                raise
-            change()  # the metadata process is of 0.9.0 or older
+        self.cluster.change("set_replicas", keyspace=keyspace, replicas=replicas, accept_clocks=True, writer=self.id)
 
     def drop_stagings(self) -> None:
         """Free the unfinished copies."""

@@ -6,7 +6,7 @@ Routers and direct clients both use them, so a scan is never silently incomplete
 from collections.abc import Sequence
 from operator import attrgetter
 
-from shardkv.errors import InvalidArgument, RemoteProtocolError
+from shardkv.errors import RemoteProtocolError
 from shardkv.topology.documents import ShardDocument
 from shardkv.wire.messages import Page, ScanRequest
 
@@ -20,13 +20,13 @@ def with_epochs(shards: Sequence[ShardDocument]) -> list[tuple[int, int]]:
 
 
 def check_page(page: Page, scan: ScanRequest, shards: Sequence[ShardDocument]) -> None:
-    """Check the page that the node of `shards` returned. Raises RemoteProtocolError, InvalidArgument."""
+    """Check the page that the node of `shards` returned. Raises RemoteProtocolError."""
     node = shards[0].node
     if page.shards != [*map(_id_of, shards)]:
         requested = with_epochs(shards)
         raise RemoteProtocolError(f"Node {node} was queried for shards {requested} but answered for {page.shards}.")
     if scan.with_versions and len(page.versions or ()) < len(page.keys):
-        raise InvalidArgument(f"Node {node} cannot return versions in a scan.", hint="Upgrade it to 0.3.0 or later.")
+        raise RemoteProtocolError(f"Node {node} returned keys without their versions.")
 
 
 def check_progress(start: bytes, frontier: bytes, shard_id: int) -> None:

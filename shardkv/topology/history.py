@@ -135,5 +135,5 @@ def _shard_follows(known: Topology, offered: Topology, number: int) -> bool:
     now = msgspec.structs.replace(
         now, parents=was.parents, parent_bounds=was.parent_bounds, parent_drops=was.parent_drops
     )
-    # A node of 0.3.0 saves documents without the fields that it does not know.
+    # The documents that a node of 0.3.0 has saved lack these fields.
     return msgspec.structs.replace(now, losses=was.losses, pinned_until=was.pinned_until) == was

@@ -62,7 +62,7 @@ def all_starts(topology: Topology) -> KnownStarts:
 
 
 def starts_to_store(topology: Topology) -> KnownStarts | None:
-    """Return the last starts of the nodes that can prove them later. None: all nodes run 0.9.0 or earlier."""
+    """Return the last starts of the nodes that can prove them later. None: none has registered any."""
     names = [name for name, node in topology.nodes.items() if node.earlier_starts is not None]
     if not names:
         return None

@@ -4,8 +4,7 @@ A frame without room stays in the socket for a moment. Any longer, it would hold
 its sender would take this process for dead. So it is then skipped, but keeps its place among those that wait. When its
 turn comes, it is refused with a request to send it again, for which room is kept.
 
-The frame of a slow sender is skipped into a file, and so is that of a router that would not send it again. Once it
-is complete, it waits for its turn, and is then read back.
+The frame of a slow sender is skipped into a file. Once it is complete, it waits for its turn, and is then read back.
 
 Invariant: a skipped frame has had no effect. It is read back, or gets exactly one refusal.
 """
@@ -81,12 +80,6 @@ class FrameGate:
             self._register(frame)
             memory.arriving, self._arriving = allotment, frame
             return True
-        if self._is_old_router:
-            if self._pool.spill_space is not None and self._start_spill(frame, self._pool.spill_space):
-                return False
-            self._pool.resize(allotment, length)
-            self._register(frame)
-            return True
         if not allotment.on_turn:
             self._pool.wait(allotment, length, self._connection, partial(self._on_turn, frame))
         is_soon = allotment.has_turn or (not self.skipped and len(self._pool.waiting) <= PAUSED_MAX)
@@ -105,11 +98,6 @@ class FrameGate:
         frames[frame.id] = frame.allotment
 
     @property
-    def _is_old_router(self) -> bool:
-        peer = self._connection.peer
-        return peer is not None and peer.role == "router" and not peer.resends and not peer.ordered
-
-    @property
     def _is_client(self) -> bool:
         return self._connection.peer is not None and self._connection.peer.role == "client"
 
@@ -119,7 +107,7 @@ class FrameGate:
         fields, rest = head_fields(head, 5)
         if len(fields) < 5 or connection.has_priority or connection.peer is None:
             return None
-        if not connection.peer.may_be_put_off and not self._is_old_router:
+        if not connection.peer.may_be_put_off:
             return None
         tag, request_id, _, _, deadline_ms = fields
         if tag == _READ_TAG and length <= FREE_READ_BYTES:

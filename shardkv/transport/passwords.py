@@ -17,14 +17,13 @@ from shardkv.security.credentials import find_credential, is_token
 from shardkv.topology.users import Credential
 from shardkv.transport.refusal_log import RefusalLog
 from shardkv.wire.frames import encode
+from shardkv.wire.hello import WRONG_LOGIN
 from shardkv.wire.messages import Login
 
 WAITING_MAX = 16
 REMEMBERED_MAX = 4096
 FAILURE_DELAY_S = 0.1
 WRONG_HASH_INTERVAL_S = 0.5
-WRONG_LOGIN = "The user name or the password is wrong."
-"""As in `wire.hello`. A server of 0.2.0, which may load this file after an installation, does not have it there."""
 
 
 @dataclass

@@ -13,7 +13,7 @@ from time import monotonic, time_ns
 import msgspec
 
 from shardkv.control.status.status import Shard, Status
-from shardkv.errors import AuthError, DeadlineExceeded, ShardKVError, UnknownOperation
+from shardkv.errors import AuthError, DeadlineExceeded, ShardKVError
 from shardkv.metrics import HISTORY_S, ProcessMetrics, Sample, SlowRequest
 from shardkv.transport.channel import Channel
 from shardkv.wire.hello import Identity, TlsError
@@ -142,8 +142,6 @@ class Collector:
                 state = replace(state, history=before.history, slow=before.slow)
         try:
             payload = await channel.call(Op.METRICS, NOTHING, timeout_s=PROCESS_TIMEOUT_S)
-        except UnknownOperation:
-            return replace(state, up=True, problem="Its version of shardkv has no metrics; upgrade it.")
         except DeadlineExceeded:
             return replace(state, problem="It is frozen, overloaded or cut off from the network.")
         except TlsError as error:

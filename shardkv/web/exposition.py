@@ -193,7 +193,7 @@ def _add_details(out: _Families, labels: Labels, details: Mapping[str, Any]) -> 
 
 
 def _add_repair(out: _Families, labels: Labels, status: Status, details: Mapping[str, Any]) -> None:
-    if "refills" not in (details.get("replication") or {}):  # a node of 0.5.0: zeros would deny its repair
+    if "refills" not in (details.get("replication") or {}):  # zeros would deny the repair of a node that is silent
         return
     repair = next((each for each in status.repairs if each.node == labels["process"]), NO_REPAIR)
     remaining = repair.bytes_total - repair.bytes_done

@@ -7,7 +7,7 @@
     amounts, appends the bounds of an addition, and the keys of a log, in a commit
     operations       the right, the label and the kind of work of each operation
     reach            the keys and shards that a call names
-    hello, features  the handshake, and the features that all processes must know
+    hello            the handshake
     checks           validates keys, values and ranges
     cut_hold         how long a cut may hold writes
     held_up          the refusals that ask for a retry in a frame of its own

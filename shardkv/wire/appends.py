@@ -16,7 +16,7 @@ _NUMBER_BYTES = 4
 _HIGHEST_VERSION = b"f" * 16
 _SUFFIX_BYTES = len(_HIGHEST_VERSION) + _NUMBER_BYTES
 _BLOCKED_ENDS = ("sorts after the next entry of the log", "is split after its last entry")
-"""Parts of the two refusals of T52. Clients recognize them, also from servers of 0.9.0, so never reword them."""
+"""Parts of the two refusals of T52. Clients recognize them, so never reword them."""
 
 
 def stand_in(prefix: bytes, number: int) -> bytes:

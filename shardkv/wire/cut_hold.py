@@ -6,7 +6,7 @@ allows.
 """
 
 HOLD_S = 0.5
-"""The first hold, and the only one that nodes of version 0.4.0 know."""
+"""The first hold."""
 HOLD_S_MAX = 30.0
 HOLD_SHARE = 0.1
 """The share of the time for which cuts may hold writes. So a hold is also at most this share of the timeout."""

@@ -4,8 +4,7 @@ Their shard is served, so the sender needs no new topology. It sends each row ag
 
     detail = {"transaction": true, "reason": "lock", "slow_replica" or "slow_disk"}
 
-`transaction` marks such a refusal whatever its reason, because that is the field which all releases look for. Nodes up
-to version 0.4.0 send no `reason`.
+`transaction` marks such a refusal whatever its reason.
 
 The home of a transaction sets the same mark if another shard does not prepare. Its reason is "slow_node" if that node
 is connected, and has merely not answered yet.

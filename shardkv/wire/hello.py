@@ -3,8 +3,8 @@
 A client runs `greet`. If the answer names a Unix socket, it tries to continue there, with `greet` again. Then it runs
 `authenticate` on the connection that it keeps.
 
-Invariant: if two processes belong to different clusters or use incompatible protocol versions, they exchange only the
-error that says so.
+Invariant: if two processes belong to different clusters or run incompatible releases, they exchange only the error that
+says so.
 
 Between machines, both sides prove that they know the cluster's secret, without sending it. After the first hello:
 
@@ -31,8 +31,7 @@ import msgspec
 
 from shardkv.errors import AuthError, ClusterMismatch, RemoteProtocolError, UnavailableError, VersionMismatch
 from shardkv.version import __version__
-from shardkv.wire.features import DROPS, FEATURES, SIZES, STANDBY
-from shardkv.wire.messages import MAGIC, PROTOCOL_VERSION, Hello, Lineage, Login, Op
+from shardkv.wire.messages import FEATURES, MAGIC, PROTOCOL_VERSION, Hello, Lineage, Login, Op
 lazy from shardkv.platform.secret_file import SecretFile
 
 CHALLENGE_BYTES = 16
@@ -40,7 +39,7 @@ ROLES = ("client", "router", "node", "meta", "launcher")
 WEB_PROCESS = "web"
 """The name of the web process, whose role is that of a client."""
 WAITS_FOR_CLOCK = ", which waits for its clock"
-"""Follows the name of a node that has not started for that reason. Not a field, which older peers would ignore."""
+"""Follows the name of a node that has not started for that reason."""
 
 OnHello = Callable[[Hello], None]
 Exchange = Generator[tuple[Op, Hello | Login], msgspec.Raw, Hello]
@@ -79,8 +78,6 @@ class Identity:
     tls: Any = field(default=None, repr=False, compare=False)
     """Its `shardkv.transport.tls.Tls`, for the transports; None: plain text."""
     login: Login | None = field(default=None, repr=False, compare=False)
-    required_features: int = field(default=0, compare=False)
-    """The features that the cluster uses. Nodes and routers without them are refused."""
     has_other_routers: bool = field(default=False, compare=False)
     is_hurried: bool = field(default=False, compare=False)
     """Both as in `Hello`."""
@@ -184,25 +181,12 @@ def check_hello(me: Identity, peer: Hello, *, expected: Identity | None = None) 
             f"to cluster {me.cluster_id}.",
             hint="Check the addresses and the data directories.",
         )
-    if lacks_features(peer, me.required_features):
-        names = {SIZES: "a maximum size for keyspaces", DROPS: "drops of ranges", SIZES | DROPS: "drops of ranges"}
-        lacked = names.get(me.required_features & ~peer.features, "transactions or watches")
-        lacked = "standbys" if me.required_features & ~peer.features & STANDBY else lacked
-        raise VersionMismatch(
-            f"The {peer.role} {peer.name!r} runs a version without {lacked}, which this cluster has enabled.",
-            hint=f"Install the version of the {me.role} {me.name!r} on it.",
-        )
     if expected is not None and peer.name == expected.name + WAITS_FOR_CLOCK:
         raise UnavailableError(f"Node {expected.name} waits, because its clock is ahead.", detail={"clock_ahead": True})
     if expected is not None and (expected.role != peer.role or (expected.name and expected.name != peer.name)):
         raise RemoteProtocolError(
             f"Expected the {expected.role} {expected.name!r} at this address and met the {peer.role} {peer.name!r}."
         )
-
-
-def lacks_features(peer: Hello, required: int) -> bool:
-    """Return whether a peer is a node or router without one of these features."""
-    return peer.role in ("node", "router") and bool(required & ~peer.features)
 
 
 def answer_challenge(

@@ -33,7 +33,7 @@ Confirmation = tuple[Natural, Reader, Position]
 class ConfirmHistory(Message):
     confirmations: Annotated[list[Confirmation], Bounded]
     ended: Annotated[list[tuple[Natural, Reader]], Bounded] = []
-    """Routes and readers whose holds to end. The answer is then true; releases up to 0.5.0 ignore them."""
+    """Routes and readers whose holds to end. The answer is then true."""
 
 
 class LimitHistory(Message):

@@ -68,8 +68,8 @@ class SampleReply(Message):
     """From a router: whether its client may read only some keys of the keyspace."""
     conflicts: list[KeyLoad] = []
     """A separate sample, since conflicts are rare among the calls. Each counts as a write without bytes."""
-    has_all_conflicts: bool = False
-    """False if a server does not count them, as up to 0.6.0."""
+    has_all_conflicts: bool = True
+    """Always true. Only 0.10.0 asks."""
 
 
 class KeySample:

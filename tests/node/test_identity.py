@@ -41,21 +41,19 @@ def test_a_directory_knows_its_latest_starts(tmp_path: Path, monkeypatch) -> Non
 
 
 @pytest.mark.parametrize(
-    ("number", "fields", "features", "has_log"),
+    ("number", "fields", "has_log"),
     [
-        (1, "", 0, False),
-        (2, "", 0, True),
-        (3, ',"features":6,"replication_log":false', 6, False),
-        (4, ',"features":38,"replication_log":true', 38, True),
-        (5, ',"start_ids":["00ff"],"repairs":0,"features":134,"replication_log":true', 134, True),
+        (1, "", False),
+        (2, "", True),
+        (3, ',"features":6,"replication_log":false', False),
+        (4, ',"features":38,"replication_log":true', True),
+        (5, ',"start_ids":["00ff"],"repairs":0,"features":134,"replication_log":true', True),
     ],
 )
-def test_each_format_opens_and_is_stored_as_the_newest(
-    tmp_path: Path, number: int, fields: str, features: int, has_log: bool
-) -> None:
+def test_each_format_opens_and_is_stored_as_the_newest(tmp_path: Path, number: int, fields: str, has_log: bool) -> None:
     path = tmp_path / "node.json"
     path.write_text(f'{{"format":{number},"name":"node-1","cluster_id":"a","incarnation":2{fields}}}')
     assert NodeIdentity(str(tmp_path), "node-1").begin() == 2
     assert path.read_text().startswith('{"format":6,')
     identity = NodeIdentity(str(tmp_path), "node-1")
-    assert (identity.file.cluster_id, identity.file.features, identity.has_replication_log) == ("a", features, has_log)
+    assert (identity.file.cluster_id, identity.has_replication_log) == ("a", has_log)

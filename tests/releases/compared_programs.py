@@ -1,9 +1,9 @@
-"""Concurrent programs whose results do not depend on the order of their calls. Any release from 0.7.0 on runs them:
+"""Concurrent programs whose results do not depend on the order of their calls. The last release also runs them:
 
     echo '["NAME", "URL", VALUE_BYTES]' | PYTHON -I compared_programs.py
 
 For each line, it prints what the program and a watch of the keyspace have seen, or the first error, as JSON.
-Add a program for each new shortcut or limit, with only the calls that 0.7.0 has.
+Add a program for each new shortcut or limit, with only the calls that the last release has.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Light callers with short timeouts, and the heavy ones that run beside them. Any release from 0.7.0 on runs them:
+"""Light callers with short timeouts, and the heavy ones that run beside them. The last release also runs them:
 
     PYTHON -I hurried_callers.py URL light             each light call for a few seconds, directly and through a router
     PYTHON -I hurried_callers.py URL after BURST       gets, puts and scans of clients that have just sent a burst

@@ -3,17 +3,23 @@
 import os
 import subprocess
 
+from shardkv.wire.messages import Hello
 from tests.worlds.changes import SMALL, Meta
-from tests.worlds.releases import SECOND, release
+from tests.worlds.releases import ELEVENTH, release
 from tests.worlds.wired_cluster import WiredCluster
 
 CONFIG = SMALL + "[router]\npark_ms = 30000\n"
 
 
+def accept_older_servers(monkeypatch):
+    """Let this process fill a cluster older than 0.10.0, in order to check what that has stored."""
+    monkeypatch.setattr(Hello, "is_unsupported", False)
+
+
 class MixedCluster(WiredCluster):
     """Each process runs the last release until it is upgraded."""
 
-    commit, upgraded = SECOND, frozenset()
+    commit, upgraded = ELEVENTH, frozenset()
 
     def restart(self, name, **environment):
         if name in self.upgraded:

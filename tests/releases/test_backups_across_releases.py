@@ -1,15 +1,15 @@
-"""The backups of earlier releases, and backups while some nodes still run 0.5.0, which cannot be read as followers."""
+"""The backups of earlier releases, and backups while some nodes still run 0.10.0."""
 
 from contextlib import closing
 
 import pytest
 
-from shardkv import Admin, Client, UnknownOperation
+from shardkv import Admin, Client
 from tests.releases.launched_cluster import old_cluster
-from tests.releases.mixed_cluster import MixedCluster
+from tests.releases.mixed_cluster import MixedCluster, accept_older_servers
 from tests.shardkv.backup.world import cluster, contents, fill
 from tests.worlds.following import following
-from tests.worlds.releases import EIGHTH, FIFTH, FOURTH, NINTH, SIXTH, THIRD, release
+from tests.worlds.releases import EIGHTH, ELEVENTH, FIFTH, FOURTH, NINTH, SIXTH, THIRD, release
 from tests.worlds.replicated import finish
 from tests.worlds.waiting import until
 
@@ -24,7 +24,8 @@ with Admin(sys.argv[1], timeout=60) as admin:
 
 
 @pytest.mark.parametrize("commit", [THIRD, FOURTH, FIFTH, SIXTH, EIGHTH, NINTH])
-def test_a_backup_that_a_release_has_made_restores_exactly(tmp_path, commit):
+def test_a_backup_that_a_release_has_made_restores_exactly(tmp_path, monkeypatch, commit):
+    accept_older_servers(monkeypatch)
     keys = [b"key-%05d" % number for number in range(300)]
     with old_cluster(commit, tmp_path) as old, Client(old.address, timeout=60) as db:
         db.put_many({key: key * 20 for key in keys})
@@ -55,7 +56,6 @@ def test_backups_work_beside_old_nodes_and_the_old_release_restores_them(tmp_pat
 
     location = tmp_path / "backups"
     with closing(MixedCluster(tmp_path, partition="hash", nodes=3, routers=1, config="")) as world:
-        world.commit = SIXTH
         world.start()
         world.upgrade("node-1", "node-2")
         with Admin(world.addresses, timeout=60) as world.admin:
@@ -63,19 +63,13 @@ def test_backups_work_beside_old_nodes_and_the_old_release_restores_them(tmp_pat
             fill(world, "data", size=1000)
             until(lambda: all(node.disk_data_bytes > 250_000 for node in compacted().nodes))
             full = back_up_with_primary("node-1")
-            assert back_up_with_primary("node-3") > full / 2  # it cannot name its position to a follower
+            assert back_up_with_primary("node-3") < full / 10
             assert back_up_with_primary("node-2") < full / 10
             with following(world, location, keyspaces=["data"]) as moment, world.client(keyspace="data") as db:
                 db.put("later", "x")
                 moment()
 
             world.admin.restore_backup(location, at="latest", keyspace="data", as_name="by-new")
-            release(SIXTH).run(OLD_RESTORE, world.addresses[0], str(location))
+            release(ELEVENTH).run(OLD_RESTORE, world.addresses[0], str(location))
             rows = contents(world, "data")
-            assert contents(world, "by-new") == rows
-            del rows[b"later"]  # the old release reads the backups, but not the changes
-            assert contents(world, "by-old") == rows
-
-            back_up_with_primary("node-3")
-            with pytest.raises(UnknownOperation, match="single location: node-3"):
-                world.admin.unfollow_backup(location)
+            assert contents(world, "by-new") == contents(world, "by-old") == rows

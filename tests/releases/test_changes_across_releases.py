@@ -1,7 +1,6 @@
-"""Format 3 of the stored changes, beside the servers and tools of 0.7.0."""
+"""The `backup follow` of 0.10.0 and that of today continue each other's changes."""
 
 import json
-import shutil
 import subprocess
 import time
 from contextlib import closing
@@ -12,22 +11,22 @@ from shardkv import Admin
 from shardkv.backup import list_backups, verify_backups
 from shardkv.backup.times import format_time
 from tests.releases.mixed_cluster import MixedCluster
-from tests.shardkv.backup.world import GOLDEN_CHANGES, contents, files
+from tests.shardkv.backup.world import contents
 from tests.worlds.following import following, restored
-from tests.worlds.releases import EIGHTH, release
+from tests.worlds.releases import ELEVENTH, release
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 
 
 def old_tool(location, command, *options):
-    arguments = [release(EIGHTH).shardkv, "backup", command, location, *options]
+    arguments = [release(ELEVENTH).shardkv, "backup", command, location, *options]
     return subprocess.run(arguments, cwd=location.parent, capture_output=True, text=True, timeout=120, check=False)
 
 
 def old_moment(world, location):
     """Run the old `follow` up to its first moment, and return that."""
     command = [
-        release(EIGHTH).shardkv,
+        release(ELEVENTH).shardkv,
         "backup",
         "follow",
         location,
@@ -46,16 +45,6 @@ def old_moment(world, location):
             old.terminate()
 
 
-def test_old_tools_neither_mark_nor_delete_new_series(tmp_path):
-    location = shutil.copytree(GOLDEN_CHANGES.with_name("changes-3"), tmp_path / "golden")
-    before, verified = files(location / "changes"), old_tool(location, "verify")
-    assert verified.returncode
-    assert "has format 3" in verified.stdout + verified.stderr
-    assert not old_tool(location, "prune", "--keep", "1").returncode
-    assert files(location / "changes") == before
-    assert verify_backups(location).ok
-
-
 def test_both_releases_take_turns_in_one_location(tmp_path):
     def write_and_drop():
         db.put_many({"gone": "x", "kept": str(time.time())})
@@ -67,33 +56,23 @@ def test_both_releases_take_turns_in_one_location(tmp_path):
 
     location, expected = tmp_path / "backups", {}
     with closing(MixedCluster(tmp_path, partition="hash", nodes=1, routers=1, config="")) as world:
-        world.commit = EIGHTH
         world.start()
         with Admin(world.addresses, timeout=60) as world.admin, world.client(timeout=60) as db:
             remember(old_moment(world, location))
             with following(world, location) as moment:
                 db.put("kept", "1")
                 remember(moment())
-                assert len(list_backups(location)) == 1
-                write_and_drop()  # old servers cannot report it
+                write_and_drop()
                 remember(moment())
-                assert len(list_backups(location)) == 2
             remember(old_moment(world, location))
             world.upgrade("meta", "router-1", "node-1")
-            write_and_drop()  # the old `follow` must not pass it
+            write_and_drop()
             remember(old_moment(world, location))
             with following(world, location) as moment:
                 write_and_drop()
-                at = remember(moment())
-            assert len(list_backups(location)) == 4
-
-            options = "--router", world.addresses[0], "--keyspace", "default", "--as", "old"
-            refused = old_tool(location, "restore", "--at", at, *options)
-            assert refused.returncode
-            assert "has format 3" in refused.stderr
-            latest = old_tool(location, "restore", "--at", "latest", *options)
-            assert "A later state may have been stored" in latest.stdout + latest.stderr
-            assert old_tool(location, "verify").returncode
+                remember(moment())
+            assert len(list_backups(location)) == 1
+            assert not old_tool(location, "verify").returncode
             assert not old_tool(location, "prune").returncode
             for at, rows in expected.items():
                 assert restored(world, location, at) == rows

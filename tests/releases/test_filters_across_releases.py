@@ -1,4 +1,4 @@
-"""Moves and backups carry tables between releases, whose filters have different formats."""
+"""The filters of tables: those that 0.6.0 has stored, and today's in the hands of 0.10.0."""
 
 import subprocess
 from contextlib import closing, suppress
@@ -6,16 +6,15 @@ from contextlib import closing, suppress
 import msgspec
 import pytest
 
-from shardkv import Admin, InvalidArgument
+from shardkv import Admin
 from shardkv.errors import StorageError
 from shardkv_node.engine import Engine
 from shardkv_node.engine.files.vfs import OsVfs
 from shardkv_node.engine.tables.walk import TableWalk
 from shardkv_node.engine.tools.repair import repair_store
 from shardkv_node.engine.tools.verify import verify_store
-from tests.releases.mixed_cluster import MixedCluster
-from tests.worlds.releases import EIGHTH, FIFTH, FOURTH, SECOND, SEVENTH, SIXTH, THIRD, release
-from tests.worlds.replicated import finish
+from tests.releases.mixed_cluster import MixedCluster, accept_older_servers
+from tests.worlds.releases import ELEVENTH, SEVENTH, release
 from tests.worlds.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
@@ -56,11 +55,9 @@ def index_of(path):
         return walk.index
 
 
-@pytest.mark.parametrize("commit", [SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH])
-def test_a_release_finds_every_row_of_a_new_table(commit, tmp_path):
-    table, old = new_table(tmp_path), release(commit)
-    if (old.source / "node/shardkv_node/backup/size_checks.py").exists():
-        old.run(CHECK_AS_A_RESTORE_DOES, table.path, msgspec.json.encode(table.meta).decode())
+def test_the_last_release_finds_every_row_of_a_new_table(tmp_path):
+    table, old = new_table(tmp_path), release(ELEVENTH)
+    old.run(CHECK_AS_A_RESTORE_DOES, table.path, msgspec.json.encode(table.meta).decode())
     subprocess.run([old.shardkv, "store", "verify", "."], cwd=tmp_path, check=True)
     old.run(READ_AND_MERGE, str(tmp_path))
     with Engine.open(tmp_path, workers=0) as engine:
@@ -75,34 +72,29 @@ def test_a_repair_loses_no_row_to_a_filter_block(part, tmp_path):
         file.write(b"damage")
     assert verify_store(OsVfs(), store).problems
     repair_store(OsVfs(), store, str(tmp_path / "by-new"))
-    subprocess.run([release(SEVENTH).shardkv, "store", "repair", store, "--to", "by-old"], cwd=tmp_path, check=False)
-    for name in ("by-new", "by-old"):
-        with Engine.open(tmp_path / name, workers=0) as engine:
-            assert engine.get_many(ROWS) == ROWS
+    with Engine.open(tmp_path / "by-new", workers=0) as engine:
+        assert engine.get_many(ROWS) == ROWS
 
 
-def test_a_cluster_rewrites_old_filters_on_request(tmp_path):
+def test_a_cluster_rewrites_old_filters_on_request(tmp_path, monkeypatch):
     def old_tables():
         with suppress(StorageError):  # a replaced table is being deleted
-            return [path for path in tmp_path.glob(f"{new}/**/*.sst") if not index_of(path).filter_sizes]
+            return [path for path in tmp_path.glob("node-1/**/*.sst") if not index_of(path).filter_sizes]
 
-    with closing(MixedCluster(tmp_path, partition="hash", nodes=2, routers=1, config="")) as world:
+    accept_older_servers(monkeypatch)
+    with closing(MixedCluster(tmp_path, partition="hash", nodes=1, routers=1, config="")) as world:
         world.commit = SEVENTH
         world.start()
         with Admin(world.addresses, timeout=60) as admin, world.client(timeout=60) as db:
             db.put_many(ROWS)
-            admin.compact()
-            with pytest.raises(InvalidArgument, match="rewrite_filters"):
-                admin.compact(rewrite_filters=True)
-
-            shard = admin.shards("default")[0]
-            new, [old] = shard.node, {"node-1", "node-2"} - {shard.node}
-            world.upgrade("meta", "router-1", new)
+            subprocess.run(
+                [release(SEVENTH).shardkv, "cluster", "compact", "--router", world.addresses[0]],
+                cwd=tmp_path,
+                check=True,
+            )
+            world.upgrade("meta", "router-1", "node-1")
             admin.compact()
             until(old_tables)
-            results = {each.node: each for each in admin.compact(rewrite_filters=True)}
-            assert results[new].state == "done" != results[old].state and "Upgrade" in results[old].problem
+            assert [each.state for each in admin.compact(rewrite_filters=True)] == ["done"]
             until(lambda: old_tables() == [])
-
-            finish(admin, admin.move_shard(shard.id, old))
             assert db.get_many(ROWS) == ROWS

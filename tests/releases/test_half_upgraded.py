@@ -1,8 +1,7 @@
-"""A secured, replicated cluster in which some processes still run 0.6.0."""
+"""A secured, replicated cluster in which some processes still run 0.10.0."""
 
 import os
 import signal
-import subprocess
 from urllib.parse import quote
 
 import pytest
@@ -10,20 +9,13 @@ import pytest
 from shardkv import Admin, Client, __version__
 from tests.releases.compared_programs import evict_tables
 from tests.releases.launched_cluster import old_cluster
-from tests.worlds.releases import SEVENTH
+from tests.worlds.releases import ELEVENTH
 from tests.worlds.replicated import finish
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 ROWS = {b"%05d" % number: b"%05d" % number * 40 for number in range(6000)}
 OLD_NODE = "node-4"
-NEED_NEW_NODES = (
-    "drop-range --prefix 0 --yes",
-    "export --format parquet folder",
-    "export --format parquet --snapshot folder",
-    "cluster compact --rewrite-filters",
-)
-NEED_NEW_METADATA = ("cluster remove-node --host elsewhere --yes", "cluster settings replace_on_same_host=false")
 
 
 def check_rows(url, keyspace):
@@ -34,12 +26,8 @@ def check_rows(url, keyspace):
             assert db.transact(lambda tx: tx.get_many([*ROWS][::7])) == dict([*ROWS.items()][::7])
 
 
-def check_commands(cluster, url, refused):
-    """Those that need new servers say so, and the others work."""
-    for line in refused:
-        command = [cluster.installation.shardkv, "--router", url, *line.split()]
-        done = subprocess.run(command, cwd=cluster.directory, capture_output=True, text=True)
-        assert done.returncode and "Upgrade " in done.stderr, line
+def check_commands(cluster, url):
+    cluster.run(f"--router {url} drop-range --prefix none --yes")
     cluster.run(f"--router {url} export --snapshot rows.jsonl")
     cluster.run(f"--router {url} import rows.jsonl --bulk --replace --yes --keyspace loaded")
     check_rows(url, "loaded")
@@ -54,16 +42,16 @@ def restart(cluster, *names):
 def test_old_processes_serve_what_new_ones_have_written(tmp_path):
     pytest.importorskip("pyarrow")
     config = '[engine]\nblock_cache_bytes = "64K"\n'
-    with old_cluster(SEVENTH, tmp_path, "--nodes 4 --replicas 3 --secure", config=config) as cluster:
+    with old_cluster(ELEVENTH, tmp_path, "--nodes 4 --replicas 3 --secure", config=config) as cluster:
         login = cluster.add_user("admin")
         url = f"shardkvs://app:{quote(login['password'], safe='')}@{cluster.address}/default?ca_file={login['ca_file']}"
         with Admin(url, timeout=120) as admin, Client(url, timeout=60) as db:
             admin.change_settings(auto_balance=False, auto_spread=False)
             db.put_many(ROWS)
             cluster.installation.upgrade()
-            check_commands(cluster, url, NEED_NEW_NODES + NEED_NEW_METADATA)
+            check_commands(cluster, url)
             restart(cluster, "meta", "router-1", "router-2", "node-1", "node-2", "node-3")
-            check_commands(cluster, url, NEED_NEW_NODES)  # the new nodes rewrite their tables
+            check_commands(cluster, url)
 
             assert any(OLD_NODE not in [each.node for each in shard.replicas] for shard in admin.shards("default"))
             for shard in admin.shards("default"):
@@ -83,10 +71,10 @@ def test_old_processes_serve_what_new_ones_have_written(tmp_path):
                 admin.wait_ready()
             cluster.run("cluster verify")
             cluster.run("backup create backups")
-            assert cluster.versions() == {"0.6.0", __version__}
+            assert cluster.versions() == {"0.10.0", __version__}
 
     (tmp_path / "other").mkdir()
-    with old_cluster(SEVENTH, tmp_path / "other") as other:
+    with old_cluster(ELEVENTH, tmp_path / "other") as other:
         other.run("backup verify ../backups")
         for keyspace in ("default", "loaded"):
             other.run(f"backup restore ../backups --keyspace {keyspace} --as {keyspace}-copy --replicas 1")

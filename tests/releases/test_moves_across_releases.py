@@ -1,4 +1,4 @@
-"""Moves and replicas in a cluster that the last release has created."""
+"""Moves and replicas in a cluster that 0.1.0 has created, and that was stopped for its upgrade."""
 
 import shutil
 from contextlib import closing
@@ -8,8 +8,9 @@ import pytest
 
 from shardkv import Admin
 from shardkv_node.runtime.failpoints import VARIABLE
-from tests.releases.mixed_cluster import CONFIG, MixedCluster
+from tests.releases.mixed_cluster import CONFIG, MixedCluster, accept_older_servers
 from tests.worlds.leftovers import left_over
+from tests.worlds.releases import SECOND
 from tests.worlds.replicated import ROWS, finish, in_sync, working
 from tests.worlds.waiting import until
 
@@ -21,8 +22,10 @@ BALLAST = {b"ballast:%d" % number: b"%05d" % number * 200 for number in range(15
 
 
 @pytest.fixture
-def world(tmp_path):
+def world(tmp_path, monkeypatch):
+    accept_older_servers(monkeypatch)
     with closing(MixedCluster(tmp_path, partition="hash", nodes=3, routers=1, config=CONFIG)) as world:
+        world.commit = SECOND
         world.start()
         with world.client(timeout=30) as db:
             db.put_many(BALLAST)
@@ -51,21 +54,6 @@ def test_an_interrupted_move_is_completed_after_the_upgrade(world, admin, step):
     finish(admin, job)
     was_adopted = not world.shard().replicas[0].disk
     assert (world.shard().node, was_adopted) == ("node-2", step == "target.committed")
-
-
-@pytest.mark.parametrize("first", ["node-1", "node-2"])
-def test_a_move_waits_for_the_end_of_a_rolling_upgrade(world, admin, first):
-    with working(world):
-        world.upgrade(first)
-        job = admin.move_shard(1, "node-2")
-        until(lambda: world.shard().problem, what="either node aborts the old controller's move")
-        world.upgrade("meta")
-        until(lambda: "once they are upgraded" in admin.job(job.id).problem, what="the new controller waits")
-        assert world.shard().holders == ["node-1"]
-        for name in sorted({*EVERYTHING} - world.upgraded):
-            world.upgrade(name)
-        finish(admin, job)
-    assert world.shard().node == "node-2"
 
 
 def test_one_copy_becomes_three_survives_a_wiped_node_and_goes_back(world, admin):

@@ -1,4 +1,4 @@
-"""The same programs and commands see the same on the last two releases and on this one, and cost no more.
+"""The same programs and commands see the same on the last release and on this one, and cost no more.
 
 `pytest -s` prints the costs. Those include CPU times, which vary too much on a busy machine to fail a test.
 """
@@ -23,7 +23,6 @@ from tests.worlds.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]
 
-LAST_TWO = [*COMPARED][-2:]
 FACTOR = 1.5
 MARGINS = {"commits": 40, "groups": 300, "copies": 0, "read_kb": 30_000, "written_kb": 10_000}
 """A cost may grow by FACTOR and its margin, since it depends on which calls happen to meet, and on the step in which
@@ -166,7 +165,7 @@ def compare_ordinary_programs(directory, version):
     return found
 
 
-@pytest.mark.parametrize("version", LAST_TWO)
+@pytest.mark.parametrize("version", COMPARED)
 def test_programs_see_the_same_and_cost_no_more(tmp_path, version):
     """A cost must have grown in three comparisons, since timing can triple it in either release.
 
@@ -204,7 +203,7 @@ def compare_under_pressure(old, directory, python=None, at_any_cost=()):
     return found
 
 
-@pytest.mark.parametrize("version", LAST_TWO)
+@pytest.mark.parametrize("version", COMPARED)
 def test_old_and_new_clients_get_through_the_same_pressure(tmp_path, monkeypatch, version):
     monkeypatch.setenv("SHARDKV_NODE_MEMORY_BYTES", str(768 << 20))  # as the manual recommends
     with compared_cluster(tmp_path / "old", version, nodes=3, config=PATIENT) as old:
@@ -236,7 +235,7 @@ def run_on_terminal(cluster, line):
     return questions, cpu_s() - before_s
 
 
-@pytest.mark.parametrize("version", LAST_TWO)
+@pytest.mark.parametrize("version", COMPARED)
 def test_commands_on_a_terminal_ask_no_new_question(tmp_path, version):
     def observe(name, version=None):
         with compared_cluster(tmp_path / name, version, nodes=3, config="") as cluster:

@@ -1,4 +1,4 @@
-"""Calls with short timeouts fail no more often than on 0.7.0 and later releases, and take at most 1.5 times as long.
+"""Calls with short timeouts fail no more often than on the last release, and take at most 1.5 times as long.
 
 They run alone, beside heavy callers, and just after a burst. `pytest -s` prints the figures.
 """

@@ -1,14 +1,13 @@
-"""Transactions of old and new clients on the same keys, while 0.3.0 or 0.6.0 is upgraded one process at a time."""
+"""Transactions of old and new clients on the same keys, while 0.10.0 is upgraded one process at a time."""
 
 import subprocess
 import sys
-from contextlib import closing, suppress
+from contextlib import closing
 
 import pytest
 
-from shardkv import InvalidArgument
 from tests.releases.mixed_cluster import MixedCluster
-from tests.worlds.releases import EIGHTH, FOURTH, NINTH, SEVENTH, release
+from tests.worlds.releases import ELEVENTH, release
 from tests.worlds.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
@@ -35,7 +34,7 @@ def draw(tx):  # writes one shard after reading others, so write skew would repe
 
 def ship(tx):
     tx.put(f"parcel:{random.random()}", 1)
-    tx.add("shipped", **({"home": True} if name == "new" else {}))
+    tx.add("shipped", home=name == "new")
 
 def audit(tx):
     assert sum(tx.get(f"row:{number}") for number in range(150)) == 150
@@ -61,13 +60,9 @@ NODE_FIRST = ["node-1", "router-1", "meta", "node-2"]
 ROUTER_FIRST = ["router-1", "node-2", "meta", "node-1"]
 
 
-@pytest.mark.parametrize(
-    ("commit", "order"),
-    [(FOURTH, NODE_FIRST), (FOURTH, ROUTER_FIRST), (SEVENTH, ROUTER_FIRST), (EIGHTH, NODE_FIRST), (NINTH, NODE_FIRST)],
-)
-def test_old_and_new_clients_transfer_during_an_upgrade(tmp_path, commit, order):
+@pytest.mark.parametrize("order", [NODE_FIRST, ROUTER_FIRST])
+def test_old_and_new_clients_transfer_during_an_upgrade(tmp_path, order):
     with closing(MixedCluster(tmp_path, partition="hash", nodes=2, routers=1, config="")) as world:
-        world.commit = commit
         world.start()
         with world.client(timeout=90, codec="json") as db:
             db.put_many(dict.fromkeys(ACCOUNTS, 100) | {f"row:{number}": 1 for number in range(150)})
@@ -79,7 +74,7 @@ def test_old_and_new_clients_transfer_during_an_upgrade(tmp_path, commit, order)
                     stdout=subprocess.PIPE,
                     text=True,
                 )
-                for name, python in {"old": release(commit).python, "new": sys.executable}.items()
+                for name, python in {"old": release(ELEVENTH).python, "new": sys.executable}.items()
             }
 
             def have_advanced(before):
@@ -97,44 +92,3 @@ def test_old_and_new_clients_transfer_during_an_upgrade(tmp_path, commit, order)
             assert sum(db.get_many(ACCOUNTS).values()) == 400
             drawn = max(number for _, number in db.scan(prefix="drawn:"))
             assert drawn == db.get("shipped") == db.count(prefix="parcel:") == sum(map(int, counts.values()))
-
-
-READ_LOG = """
-import sys
-from shardkv import Client
-
-with Client(sys.argv[1], timeout=90) as db:
-    print(db.count(prefix="log:{a}:"), db.get("stock").decode())
-"""
-
-
-@pytest.mark.parametrize("order", [NODE_FIRST, ["node-2", "router-1", "node-1", "meta"]])
-def test_appends_and_bounds_wait_for_the_last_upgrade(tmp_path, order):
-    def sell(tx, is_home):
-        tx.put_many({f"order:{number}": "paid" for number in range(9)})
-        tx.add("stock", 1, at_most=9, home=is_home)
-
-    def calls_of(db):
-        return [lambda: db.append("log:{a}:", ""), lambda: db.transact(sell, False), lambda: db.transact(sell, True)]
-
-    with closing(MixedCluster(tmp_path, partition="hash", nodes=2, routers=1, config="")) as world:
-        world.commit = NINTH
-        world.start()
-        with world.client(timeout=90) as direct, world.client(timeout=90, direct=False) as routed:
-            for name in order:
-                for call in calls_of(direct) + calls_of(routed):
-                    with pytest.raises(InvalidArgument, match=r"without appends and bounded.* Upgrade and restart"):
-                        call()
-                world.upgrade(name)
-                # A read reconnects. A write on a broken connection, whose retry is refused, has an unknown outcome.
-                assert not direct.count() and not routed.count()
-            for call in calls_of(direct) + calls_of(routed):
-                until(lambda call=call: succeeds(call))  # the nodes learn of the last upgrade a moment later
-        assert release(NINTH).run(READ_LOG, world.addresses[0]) == "2 4\n"
-
-
-def succeeds(call):
-    with suppress(InvalidArgument):
-        call()
-        return True
-    return False

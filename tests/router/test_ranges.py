@@ -191,7 +191,7 @@ async def test_a_delete_continues_at_its_place(is_replaced: bool, left: list[byt
         reply = await world.ranges.delete(world.view, DeleteRange(b"a", None, 2, again=again, place=place), None)
         assert reply.frontier is None
         assert shards.keys == {1: [b"a", b"b"], 2: left}
-        assert [each.again for each in shards.asked] == ([True, True] if again else [False])
+        assert [each.again for each in shards.asked] == [again]
 
 
 async def test_a_place_cannot_widen_the_range() -> None:

@@ -54,7 +54,7 @@ class CompareProgress(Message):
     digest: str = ""
     """Empty until all rows are hashed."""
     bytes_done: int = 0
-    """Size of the keys and values that are hashed. 0.5.0 does not send it."""
+    """Size of the keys and values that are hashed."""
 
 
 class _Hashing:
@@ -175,8 +175,7 @@ class Comparer:
         try:
             while not progress.digest:
                 progress = await self._ask(node, step)
-                if progress.bytes_done:  # a node of 0.5.0 must not hold the figure at 0
-                    bytes_done[node] = progress.bytes_done
+                bytes_done[node] = progress.bytes_done
         except ShardKVError as error:
             bytes_done.pop(node, None)
             return ReplicaDigest(node, problem=error.message)

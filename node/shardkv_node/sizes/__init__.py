@@ -44,8 +44,6 @@ Z6  Between two exchanges of sizes, each primary adds at most its part of a twen
 Z7  A write is refused only if it adds bytes, and only after its write id was looked up. A transaction is judged as a
     whole, by its home, before the commit point. Otherwise a full keyspace cannot be emptied, a retry denies a write
     that was applied, or a transaction is torn.
-Z8  While a keyspace has a limit, no node or router of an earlier version may join, or start in the directory of a
-    node. It would ignore the limit.
 Z9  A write is refused only after an exchange that began after its arrival, and that has waited briefly for the
     transactions in progress. Otherwise it is refused although its sender has just made room in another shard.
 Z10 The refusal of a retry is recorded with its write id, and says so. Otherwise the caller cannot rule out that an

@@ -4,7 +4,7 @@
     NAME:!definition              the definition of a table, up to DEFINITION_BYTES_MAX
 
 Each belongs to a row that did need room, so they cannot grow a keyspace without bound. The node knows them by their
-keys, which are stored formats, so that the rule also holds for the clients of earlier releases.
+keys, which are stored formats, so that the rule needs nothing from the clients.
 """
 
 import re

@@ -59,7 +59,7 @@ class HeldCut:
         if context.views.newest.role.is_standby and not checks_moment:  # Y4
             raise ShardUnavailable(
                 "This cluster is a standby, but the router or command that takes this cut does not know that.",
-                hint="If that lasts, upgrade the command.",
+                hint="Retry.",
             )
         self._context = context
         self._periods = [context.ownership.period_at(route) for route in routes]

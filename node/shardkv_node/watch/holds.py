@@ -4,8 +4,6 @@ Invariant: a reader needs all rows until it has confirmed a position to this kee
 stored: to forget one only keeps more.
 """
 
-from collections.abc import Callable
-
 from shardkv.wire.watch import Position, WatchRequest
 from shardkv_node.engine.writes.history import History
 from shardkv_node.engine.writes.history_rows import CHANGES, HELD_RANGE, change_key
@@ -15,17 +13,14 @@ HOLDS_MAX = 16
 
 
 class Holds:
-    """`are_known`: returns whether all processes know holds. An earlier primary would trim what they keep."""
-
-    def __init__(self, history: History, are_known: Callable[[], bool]) -> None:
+    def __init__(self, history: History) -> None:
         self._history = history
-        self._are_known = are_known
         self._first_needed: dict[bytes, bytes] = {}
         """By reader: the key of the change row after its last confirmed position."""
 
     def are_for(self, request: WatchRequest) -> bool:
-        """Return whether this watch gets a hold instead of a range of its own (W31)."""
-        if not request.reader or not self._are_known():
+        """Return whether this watch gets a hold instead of a range of its own."""
+        if not request.reader:
             return False
         return len(self._history.holds()) < HOLDS_MAX or self._until_ms(request) > 0
 

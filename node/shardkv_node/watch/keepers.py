@@ -8,10 +8,8 @@ import asyncio
 from functools import partial
 from math import inf
 
-from shardkv.control.planning.placement import outdated_processes
 from shardkv.errors import DiskFull, ShardKVError, ShardUnavailable
 from shardkv.transport.loop import tick_of
-from shardkv.wire.features import HOLDS
 from shardkv.wire.history import LimitHistory
 from shardkv.wire.messages import Op
 from shardkv_node.engine.writes.history import History, HistoryNews
@@ -74,15 +72,12 @@ class Keepers:
     def _keep(self, history: History) -> Keeper:
         self._recorder.recorded[history.tablet.number] = history
         hands = Hands(self._store, self._committer, self._pace, history, self._disk)
-        keeper = self.by_tablet[history.tablet.number] = Keeper(hands, Holds(history, self._knows_holds), self._retire)
+        keeper = self.by_tablet[history.tablet.number] = Keeper(hands, Holds(history), self._retire)
         keeper.ageless_until_ms = max(self._started_ms + FIRST_MINUTE_MS, self._store.time_ms() + RETURN_MS)
         if self._check_at > self._loop.time() + CHECK_INTERVAL_S:
             self._timer.cancel()
             self._timer = self._check_later(CHECK_INTERVAL_S)
         return keeper
-
-    def _knows_holds(self) -> bool:
-        return not outdated_processes(self._views.newest, HOLDS)
 
     def _on_begin(self, period: ServingPeriod) -> None:
         # A range may also be in a write that was accepted in the previous period, and is not applied yet.

@@ -10,7 +10,6 @@ from shardkv.transport.open_request import OpenRequest
 from shardkv.transport.server import reply_with
 from shardkv.transport.server_connection import ServerConnection
 from shardkv.transport.waiting_calls import WaitingCalls
-from shardkv.wire.features import WATCH
 from shardkv.wire.frames import Call
 from shardkv.wire.history import ConfirmHistory, EndHistory, LimitHistory, ListedHistory, ListHistory
 from shardkv.wire.messages import Op
@@ -43,7 +42,6 @@ class WatchService:
         check_watch(request, self._context.limits)
         if request.shards is None or len(request.shards) != len(request.parts) or (rights and rights.user):
             raise InvalidArgument("Only a router can send a watch to a node.", hint="Send it to a router.")
-        self._context.features.require(WATCH)
         if not self._history_bytes:
             raise InvalidArgument(
                 f"Node {self._context.me().name} keeps no history for watches.",

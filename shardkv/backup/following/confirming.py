@@ -20,10 +20,9 @@ from shardkv.client.core.watch_cursor import WatchCursor
 from shardkv.errors import ShardKVError
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.view import Topology
-from shardkv.wire.features import HOLDS
 from shardkv.wire.frames import route_of
 from shardkv.wire.history import Confirmation, ConfirmHistory
-from shardkv.wire.messages import Op, decode_any
+from shardkv.wire.messages import Op
 from shardkv.wire.watch import Position, has_tokens_like
 
 READER_BYTES = 12
@@ -100,25 +99,22 @@ def reader_of(location: str, predecessor: Predecessor | None = None) -> bytes:
     return own if predecessor is None or predecessor.reader[:READER_BYTES] in (own, b"") else named(predecessor.series)
 
 
-def end_holds(cluster: Cluster, readers: Mapping[str, bytes]) -> list[str]:
-    """End the holds of a reader in each keyspace. Return the nodes that run a version without this call."""
-    topology, outdated = cluster.topology(), []
+def end_holds(cluster: Cluster, readers: Mapping[str, bytes]) -> None:
+    """End the holds of a reader in each keyspace."""
+    topology = cluster.topology()
     with ExitStack() as stack:
         names = [name for name, reader in readers.items() if reader and name in topology.keyspaces]
         for link, shards in connect(cluster, topology, names, stack).items():
             ended = [(route_of(shard.id, shard.epoch), readers[shard.keyspace]) for shard in shards]
-            knows_holds = topology.nodes[link.name].features & HOLDS
-            if not (knows_holds and decode_any(link.call(Op.CONFIRM_HISTORY, ConfirmHistory([], ended)))):
-                outdated.append(link.name)
-    return outdated
+            link.call(Op.CONFIRM_HISTORY, ConfirmHistory([], ended))
 
 
-def end_own_holds(cluster: Cluster, stored: Mapping[str, bytes], tag: bytes) -> list[str]:
-    """End the holds of the location with this tag, given its stored readers. Returns as `end_holds` does."""
+def end_own_holds(cluster: Cluster, stored: Mapping[str, bytes], tag: bytes) -> None:
+    """End the holds of the location with this tag, given its stored readers."""
     untagged = {name: reader for name, reader in stored.items() if len(reader) == READER_BYTES}
     if untagged:
         end_holds(cluster, untagged)
-    return end_holds(cluster, {name: tagged(reader, tag) for name, reader in stored.items() if reader})
+    end_holds(cluster, {name: tagged(reader, tag) for name, reader in stored.items() if reader})
 
 
 def confirm(cluster: Cluster, topology: Topology, stored: Mapping[str, WatchCursor]) -> None:
@@ -131,7 +127,7 @@ def confirm(cluster: Cluster, topology: Topology, stored: Mapping[str, WatchCurs
         for shard, position in _oldest_positions(shards, cursor):
             by_node[shard.node].append((route_of(shard.id, shard.epoch), cursor.reader, position))
     for name, confirmations in sorted(by_node.items()):
-        if name in topology.nodes and topology.nodes[name].features & HOLDS:
+        if name in topology.nodes:
             with suppress(ShardKVError), closing(cluster.link(topology, name)) as link:
                 link.call(Op.CONFIRM_HISTORY, ConfirmHistory(sorted(confirmations)), timeout_s=STEP_TIMEOUT_S)
 

@@ -2,14 +2,14 @@
 
 import hashlib
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from collections.abc import Iterable, Mapping
+from contextlib import ExitStack
 from functools import partial
 
 import msgspec
 from msgspec.structs import replace
 
-from shardkv.backup.cluster import UPGRADE_HINT, Cluster, NodeLink
+from shardkv.backup.cluster import Cluster
 from shardkv.backup.cut import caches_of, connect, saved_keyspaces
 from shardkv.backup.following.confirming import end_own_holds, is_foreign, tag_of
 from shardkv.backup.following.series_upkeep import newest_series
@@ -18,7 +18,7 @@ from shardkv.backup.location.changes_format import FOLLOW_LOCK
 from shardkv.backup.location.repository import Location, open_objects
 from shardkv.backup.location.series_parts import last_changes
 from shardkv.control.status.recorded_range import RecordedRange
-from shardkv.errors import InvalidArgument, UnknownOperation
+from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import FollowedDocument
 from shardkv.wire.frames import route_of
 from shardkv.wire.history import EndHistory, ListedHistory, ListHistory, RangeName
@@ -44,8 +44,7 @@ def _list_ranges(cluster: Cluster, keyspace: str | None) -> list[RecordedRange]:
         names = sorted(topology.keyspaces) if keyspace is None else [keyspace]
         for link, shards in connect(cluster, topology, names, stack).items():
             for shard in shards:
-                with _needing_upgrade(link):
-                    answer = link.call(Op.LIST_HISTORY, ListHistory(route_of(shard.id, shard.epoch)))
+                answer = link.call(Op.LIST_HISTORY, ListHistory(route_of(shard.id, shard.epoch)))
                 for start, stop, keep_ms, until_ms, size in ListedHistory.decode(answer).ranges:
                     found[shard.keyspace, (start, stop, keep_ms)].append((until_ms, size))
     ranges = [_summed_up(*name, of_shards) for name, of_shards in found.items()]
@@ -109,9 +108,7 @@ def unfollow_location(cluster: Cluster, location: Location) -> bool:
                 hint="Leave out the location, or wait: the nodes free them after twice the `--keep` of that `follow`.",
             )
         tag = tag_of(objects.location)
-        if outdated := cluster.retrying(partial(end_own_holds, cluster, readers, tag), lambda error: None):
-            problem = f"These nodes cannot free the history of a single location: {', '.join(outdated)}."
-            raise UnknownOperation(problem, hint=UPGRADE_HINT)
+        cluster.retrying(partial(end_own_holds, cluster, readers, tag), lambda error: None)
         return not all(is_foreign(reader, tag) for reader in readers.values())
 
 
@@ -129,16 +126,6 @@ def _end_ranges(cluster: Cluster, by_keyspace: Mapping[str, list[RangeName]]) ->
                 for name in names:
                     routes = [route_of(shard.id, shard.epoch) for shard in shards if shard.keyspace == name]
                     for at in range(0, len(by_keyspace[name]) if routes else 0, RANGES_IN_A_CALL):
-                        with _needing_upgrade(link):
-                            link.call(Op.END_HISTORY, EndHistory(routes, by_keyspace[name][at : at + RANGES_IN_A_CALL]))
+                        link.call(Op.END_HISTORY, EndHistory(routes, by_keyspace[name][at : at + RANGES_IN_A_CALL]))
 
     cluster.retrying(attempt, lambda error: None)
-
-
-@contextmanager
-def _needing_upgrade(link: NodeLink) -> Iterator[None]:
-    try:
-        yield
-    except UnknownOperation:
-        problem = f"Node {link.name} runs a version that cannot list or free its history."
-        raise UnknownOperation(problem, hint=UPGRADE_HINT) from None

@@ -33,7 +33,6 @@ from shardkv.backup.location.objects import Objects
 from shardkv.client.core.scan import encode_cursor
 from shardkv.client.core.watch_cursor import WatchCursor, decode_watch_cursor
 from shardkv.control.commands.losses import losses_of
-from shardkv.control.planning.placement import outdated_processes
 from shardkv.control.state.drops import dropped_keys, unfinished_drops
 from shardkv.errors import ShardKVError, ShardUnavailable, StorageError
 from shardkv.limits import MIB
@@ -42,7 +41,6 @@ from shardkv.topology.succession import Origin, Upstream
 from shardkv.topology.tokens import TOKEN_OF
 from shardkv.topology.view import Topology
 from shardkv.wire import watch as wire
-from shardkv.wire.features import STANDBY
 lazy from shardkv.client.blocking.client import Client
 lazy from shardkv.client.blocking.watch import Watch
 
@@ -82,7 +80,7 @@ class WriterContext:
         return round(1000 * self.keep_s)
 
     def role_in(self, cut: Cut) -> MarkedRole:
-        topology, role = cut.topology, cut.topology.role
+        role = cut.topology.role
         upstream = None
         if cut.summary is not None:
             upstream = cut.summary.upstream or Upstream([Origin(role.peer, role.location)])
@@ -90,7 +88,7 @@ class WriterContext:
             role.changes,
             role.ancestors,
             follows=role.peer if role.is_standby else "",
-            tag=b"" if outdated_processes(topology, STANDBY) else self.tag,
+            tag=self.tag,
             chosen=None if self.chosen is None else sorted(self.chosen),
             state=role.state,
             is_rehearsal=role.is_rehearsal,

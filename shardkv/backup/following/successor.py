@@ -15,7 +15,7 @@ from shardkv.backup.following.series_writer import cluster_id_of
 from shardkv.backup.location.objects import Objects
 from shardkv.backup.location.promotions import WITHDRAWN, PromotionRecord, PromotionRecords
 from shardkv.backup.results import Progress
-from shardkv.errors import ShardKVError, UnknownOperation
+from shardkv.errors import ShardKVError
 from shardkv.topology.role import RIVALS_KEPT, RoleDocument
 from shardkv.topology.succession import IGNORED, SUCCESSOR, Rival, is_taken_over
 from shardkv.topology.view import Topology
@@ -41,8 +41,7 @@ def judge(role: RoleDocument, record: PromotionRecord, tag: bytes) -> Literal["s
 
 
 def note_rival(cluster: Cluster, rival: Rival, *, has_ended: bool = False) -> None:
-    with suppress(UnknownOperation):  # 0.8.0 has no place for it
-        cluster.change("note_rival", rival=rival, has_ended=has_ended)
+    cluster.change("note_rival", rival=rival, has_ended=has_ended)
 
 
 def forget_withdrawn(cluster: Cluster, role: RoleDocument, records: Iterable[PromotionRecord]) -> None:

@@ -224,7 +224,7 @@ class MarkedRole(msgspec.Struct, frozen=True, omit_defaults=True):
     follows: str = ""
     """If it is a standby itself: the id of its source."""
     tag: bytes = b""
-    """Tells the location from its copies. Empty: some nodes are too old to become read-only."""
+    """Tells the location from its copies. Empty: it was stored beside nodes older than 0.8.0."""
     chosen: list[str] | None = None
     """The keyspaces that are followed. None: all."""
     state: str = ""

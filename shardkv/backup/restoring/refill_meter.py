@@ -20,7 +20,7 @@ class RefillMeter:
         self._cluster = cluster
         self._poll_at = time.monotonic() + POLL_INTERVAL_S
         self._fetched: dict[tuple[str, int], int] = {}
-        """By node and shard: the bytes of an unfinished copy. 0.5.0 does not report them."""
+        """By node and shard: the bytes of an unfinished copy."""
 
     def measure(self, topology: Topology, shards: Sequence[tuple[ShardDocument, int, int]]) -> Progress:
         """`shards`: each with its number of replicas, and its size."""

@@ -49,8 +49,6 @@ def hot(admin: Admin, *, keyspace: str | None, shard: int | None, seconds: float
         )
     for node, reason in sorted(found.silent.items()):
         echo(f"Warning: calls on {node} are missing. {reason}", err=True)
-    if not found.has_all_conflicts:
-        echo("Warning: conflicts may be missing, because servers up to 0.6.0 do not count them.", err=True)
     lists = {name: [*map(_fields, getattr(found, name))] for name in (*LISTS, "keys_by_conflicts")}
     show(plain(found) | lists, _text(found, shard))
     return UNAVAILABLE if found.silent else 0

@@ -253,8 +253,6 @@ def _availability(cluster: dict[str, Any]) -> str:
         return " No router serves, so new clients cannot connect."
     if any(node.get("disk_problem") for node in cluster["nodes"]):
         return " A disk is full or slow."
-    if any(each.get("unavailable") is None for each in _in_use(cluster)):  # a metadata process of 0.2.0
-        return ""
     short = sum(each["shards"] - each["fully_replicated"] for each in _replicated(cluster))
     lacking = f", but {short:,} {'lacks' if short == 1 else 'lack'} a spare copy" if short else ""
     return f" All shards are available{lacking}."
@@ -436,9 +434,7 @@ def _jobs(cluster: dict[str, Any]) -> list[str]:
             str(job["id"]),
             "drop" if "drop" in job["asked"] else job["kind"],
             job["state"],
-            f"{len(job['done']) + len(job['skipped'])}/{total}"
-            if (total := job["shards_total"] or len(job["moves"]))
-            else "-",
+            f"{len(job['done']) + len(job['skipped'])}/{total}" if (total := job["shards_total"]) else "-",
             *_progress(job),
         )
         for job in cluster["jobs"]

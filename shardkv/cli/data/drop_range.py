@@ -35,7 +35,6 @@ PAGE_KEYS = 500
 CONSEQUENCES = (
     "Watches of these keys expire, and report no deletes.",
     "If the drop is cancelled halfway, `backup follow` starts over with a new backup.",
-    "Afterward, nodes and routers of 0.6.0 or earlier cannot join the cluster.",
 )
 
 

@@ -160,7 +160,7 @@ class AsyncClientRanges[Out: (bytes, str) = bytes, Value = Out, In = Text](Async
 
         Each node gets one request for up to 1,024 ranges and about 1 MiB of rows. More take further requests, as does
         a range with over 1,000 rows, or one that continues in the next shard of a range keyspace. `timeout` applies to
-        each request. With servers of 0.6.0, each range takes a request of its own.
+        each request.
         """
         self._check_open()
         plan = ManyScansPlan(to_ranges(ranges, limit, self._limits), reverse=reverse, keys_only=keys_only)

@@ -1,6 +1,6 @@
 """`PositionCalls`: a client's requests to the queues of locks. Without I/O.
 
-A queue only makes a lock fair. So after a failure, as with servers of 0.3.0 or without a router, the client takes its
+A queue only makes a lock fair. So after a failure, as without a router, the client takes its
 locks without asking for a while, and they depend on nothing but their keys.
 """
 

@@ -16,7 +16,7 @@ from shardkv.client.core.calls import ClientCall, NodeRequest, PageCall, call_fr
 from shardkv.client.core.locator import Locator
 from shardkv.client.core.scan import PAGE_BYTES_MAX, PAGE_ROWS
 from shardkv.client.core.snapshot_calls import SnapshotPage, _envelope
-from shardkv.errors import InvalidArgument, ShardKVError, SnapshotLost, TryAgain, UnknownOperation
+from shardkv.errors import InvalidArgument, ShardKVError, SnapshotLost, TryAgain
 from shardkv.topology.documents import HASH_TOKENS
 from shardkv.topology.tokens import are_within, hash_tokens
 from shardkv.topology.view import KeyspaceView
@@ -108,11 +108,6 @@ class DivideCall(ClientCall):
             super().on_result(self._found)
         else:
             self._message = result.rest
-
-    def explained(self, error: ShardKVError) -> ShardKVError:
-        if isinstance(error, UnknownOperation) or "does not read a snapshot" in error.message:
-            return InvalidArgument("The router runs a version without partitions.", hint="Upgrade the cluster.")
-        return error
 
 
 def _to_bytes(size: int | str) -> int:

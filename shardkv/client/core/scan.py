@@ -140,7 +140,7 @@ class ScanPlan:
         if self.with_ttl and len(page.ttls or ()) < len(page.keys):
             raise RemoteProtocolError("A page of a scan has keys without their TTLs.")
         if self._request.with_versions and len(page.versions or ()) < len(page.keys):
-            raise InvalidArgument("The router cannot return versions in a scan.", hint="Upgrade it to 0.3.0 or later.")
+            raise RemoteProtocolError("A page of a scan has keys without their versions.")
         self._unread_before_page, self._unread_after_page = self._unread_after_page, self._uncovered(page)
         if self._remaining_rows is not None:
             if len(page.keys) > self._remaining_rows:

@@ -1,6 +1,6 @@
 """The calls of `scan_many`, without I/O.
 
-Servers up to 0.6.0 refuse SCAN_MANY. The ranges are then read with an ordinary page each, which gives the same rows.
+If a SCAN_MANY exceeds a limit, the ranges are read with an ordinary page each, which gives the same rows.
 
 Invariant: every answer shrinks or finishes the first unread range, so the call always ends.
 """
@@ -15,7 +15,7 @@ import msgspec
 from shardkv.client.core.arguments import as_given
 from shardkv.client.core.calls import ClientCall, NodeRequest, PageCall, call_frame
 from shardkv.client.core.scan import PAGE_BYTES_MAX, PAGE_ROWS
-from shardkv.errors import BatchTooLarge, InvalidArgument, RemoteProtocolError, ShardKVError, UnknownOperation
+from shardkv.errors import BatchTooLarge, RemoteProtocolError, ShardKVError
 from shardkv.topology.many_pages import DividedScans
 from shardkv.topology.view import KeyspaceView
 from shardkv.wire.frames import Request
@@ -66,9 +66,7 @@ class ManyPagesCall(ClientCall):
         super().on_result(result)
 
     def on_refusal(self, error: ShardKVError) -> None:
-        # In a snapshot, an earlier release takes the request for a malformed one. If the error has another cause, the
-        # single pages raise it again.
-        if isinstance(error, UnknownOperation | InvalidArgument | BatchTooLarge):
+        if isinstance(error, BatchTooLarge):
             super().on_result(None)
         else:
             super().on_refusal(error)

@@ -84,8 +84,7 @@ def is_upgrading(cluster: ClusterState) -> bool:
     versions = {report.version for report in reports}
     versions |= {router.version for router in topology.routers.values()}
     versions |= {meta.version for meta in topology.metas.values()}
-    # A build between two releases has the number of the earlier one, but reports more.
-    return len(versions) > 1 or any(report.busy is None for report in reports)
+    return len(versions) > 1
 
 
 def _is_short_of_room(report: NodeReport) -> bool:

@@ -8,23 +8,21 @@ from typing import Any
 from msgspec.structs import replace
 
 from shardkv.control.commands.restore import SCRATCH, stagings
-from shardkv.control.planning.placement import outdated_processes, upgrade_hint
 from shardkv.control.recovery.terms import grant_term, safe_term, term_above
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.control.state import keyspaces
 from shardkv.control.state.cluster_state import ClusterState
-from shardkv.errors import InvalidArgument, ShardUnavailable
+from shardkv.errors import ShardUnavailable
 from shardkv.names import check_name
 from shardkv.topology import role_changes
-from shardkv.topology.documents import KEYSPACES, READ_ONLY_KEY, ROLE_KEY, USERS
+from shardkv.topology.documents import KEYSPACES, ROLE_KEY, USERS
 from shardkv.topology.remedies import Step, refusal
 from shardkv.topology.role import RIVALS_KEPT, SETTLED_KEPT, RoleDocument
 from shardkv.topology.role_changes import role_changed
 from shardkv.topology.succession import Rival
 from shardkv.topology.users import UserDocument
 from shardkv.topology.view import Topology
-from shardkv.wire.features import STANDBY
-from shardkv.wire.messages import MetaCompare, MetaPut, MetaTxn
+from shardkv.wire.messages import MetaCompare, MetaTxn
 
 DATA_COMMANDS = frozenset(
     ("create_keyspace", "drop_keyspace", "drop_range", "set_size", "restore_begin", "restore_swap", "copy_user")
@@ -98,12 +96,8 @@ def _positions_keyspace(cluster: ClusterState, name: str) -> MetaTxn:
 
 
 def _storing(builder: MetaTxnBuilder, role: RoleDocument) -> MetaTxn:
-    if names := outdated_processes(builder.topology, STANDBY):
-        problem = f"These processes run a version without standbys: {', '.join(names)}."
-        raise refusal(InvalidArgument, problem, upgrade_hint(builder.topology, STANDBY), detail={"processes": names})
     builder.put(ROLE_KEY, role)
-    txn = builder.txn()
-    return MetaTxn(txn.compares, [*txn.puts, MetaPut(READ_ONLY_KEY, None if role.is_writable else b"\x80")])
+    return builder.txn()
 
 
 def confirm_role(cluster: ClusterState) -> tuple[MetaTxn, dict[str, Any]]:

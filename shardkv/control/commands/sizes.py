@@ -1,18 +1,16 @@
-"""The commands for the maximum size of a keyspace. The node's `sizes` package has the rules (Z2 and Z8).
+"""The commands for the maximum size of a keyspace. The node's `sizes` package has the rule (Z2).
 
 Invariant: a keyspace evicts only if a command has named eviction or a cache, and none has taken that back since.
 """
 
 from msgspec.structs import replace
 
-from shardkv.control.planning.placement import outdated_processes, upgrade_hint
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.errors import InvalidArgument, ShardUnavailable
 from shardkv.topology.documents import KEYSPACES, SizeLimit, WhenFull
 from shardkv.topology.remedies import Step, refusal
 from shardkv.topology.view import Topology
-from shardkv.wire.features import SIZES
 from shardkv.wire.messages import MetaTxn
 
 MAX_BYTES_MIN = 10_000
@@ -21,7 +19,6 @@ MAX_BYTES_MAX = 1 << 60
 
 
 def changed_limit(
-    topology: Topology,
     limit: SizeLimit | None,
     *,
     max_bytes: int | None,
@@ -48,9 +45,6 @@ def changed_limit(
             "A cache cannot refuse writes: it always evicts.",
             hint="Leave out --cache." if cache else "Also pass --no-cache, or cache=False in Python.",
         )
-    if names := outdated_processes(topology, SIZES):
-        problem = f"These processes run a version without a maximum size for keyspaces: {', '.join(names)}."
-        raise refusal(InvalidArgument, problem, upgrade_hint(topology, SIZES), detail={"processes": names})
     evicts = limit.evicts and not limit.is_cache if when_full is None else when_full == "evict"
     return SizeLimit(max_bytes, evicts=evicts or is_cache, is_cache=is_cache)
 
@@ -66,7 +60,7 @@ def set_size(
     if keyspace in topology.unfinished_keyspaces:
         raise InvalidArgument(f"Keyspace {keyspace!r} is being created, restored or dropped.", hint="Retry after that.")
     document = topology.keyspace_documents[topology.keyspace(keyspace).name]
-    limit = changed_limit(topology, document.limit, max_bytes=max_bytes, when_full=when_full, cache=cache)
+    limit = changed_limit(document.limit, max_bytes=max_bytes, when_full=when_full, cache=cache)
     builder = MetaTxnBuilder(topology)
     builder.require_unchanged(f"{KEYSPACES}{keyspace}")
     if limit != document.limit:

@@ -17,11 +17,11 @@ Progress follows from the shards; memory holds only caches.
 
 A new kind of job, such as the drop of a range, needs:
 
-  1. Its document, created in ../state/. Older clients reject a new `JobKind`, so use an existing one, and mark the job
+  1. Its document, created in ../state/. Clients reject an unknown `JobKind`, so use an existing one, and mark the job
      in its `args`, as ../state/drops.py does.
   2. Its step here, chosen in job_steps.py, and its description in ../status/.
   3. An admin command, with its right and its operation in the simulation: see shardkv/admin/__init__.py. Add it to
      shardkv/cli/ too.
-  4. If nodes do something new: a bit in shardkv/wire/features.py, the change in ../shards/ and in the node's
-     shard_changes/, its rebuild in ../recovery/, and its rules in ../SHARD_CHANGES.md.
+  4. If nodes do something new: the change in ../shards/ and in the node's shard_changes/, its rebuild in ../recovery/,
+     and its rules in ../SHARD_CHANGES.md. It must not start while a node runs the previous release.
 """

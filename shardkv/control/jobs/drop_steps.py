@@ -5,14 +5,12 @@ Invariant: the job ends only when it has no change in progress, so it deletes no
 
 from shardkv.control.jobs.job_txn import JobTxn
 from shardkv.control.jobs.job_waits import waiting_behind
-from shardkv.control.planning.placement import outdated_processes, upgrade_hint
 from shardkv.control.shards.shard_changes import begin_drop, next_shard_id
 from shardkv.control.state.drops import affected_shards, current_drop, dropped_keys
 from shardkv.control.state.job_documents import ENDED
 from shardkv.control.state.replica_status import waiting_for
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.remedies import advice
-from shardkv.wire.features import DROPS
 
 
 class DropSteps(JobTxn):
@@ -33,8 +31,6 @@ class DropSteps(JobTxn):
         due = [shard for shard in shards if shard.last_drop != job.id]
         if not due:
             self._end("done", done=[shard.id for shard in shards])
-        elif names := outdated_processes(topology, DROPS):
-            self._explain(f"{', '.join(names)} cannot drop ranges. ", upgrade_hint(topology, DROPS))
         elif not self._cluster.ids_reserved:
             self._start_drops(due)
 

@@ -13,7 +13,6 @@ import logging
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.control.shards.node_report import NodeReport
 from shardkv.control.state.cluster_state import ClusterState
-from shardkv.control.state.gathering import may_gather
 from shardkv.topology.documents import CONTROLLER_SETTINGS, GATHERING_KEY, GatheringDocument
 from shardkv.topology.view import Topology
 from shardkv.wire.messages import MetaTxn
@@ -36,7 +35,7 @@ class Gathering:
     def txn(self, cluster: ClusterState) -> MetaTxn | None:
         """Return the transaction that stores a new decision, if one is due."""
         topology = cluster.topology
-        if not may_gather(topology):
+        if not topology.settings.gather_primaries:
             self._calm_since_ms = self._gathered_since_ms = None
             return _store(topology, None) if topology.revision_of(GATHERING_KEY) else None
         decision = self._spread_if_busy(cluster) if cluster.is_gathered else self._gather_if_calm(cluster)

@@ -6,7 +6,6 @@ from typing import Any
 import msgspec
 
 from shardkv.control.jobs.job_waits import why_waiting
-from shardkv.control.planning.placement import upgrade_hint, upgrade_problem
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.control.shards.replicas import appointed
 from shardkv.control.shards.shard_changes import begin_move
@@ -158,8 +157,6 @@ class JobTxn:
             cluster.reserve([shard])
         elif not cluster.may_change(shard.node, target) or self._waits_its_turn(shard.node, target):
             self._wait_for(shard, shard.node, target)
-        elif problem := upgrade_problem(self._topology):
-            self._explain(f"{problem} Shards move once they are upgraded. ", upgrade_hint(self._topology))
         else:
             begin_move(
                 self._builder, shard, target, leaving=source, change=self._new_change_id(), **self._change_fields()

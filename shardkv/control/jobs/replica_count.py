@@ -9,7 +9,7 @@ from collections import Counter
 from msgspec.structs import replace
 
 from shardkv.control.planning.layout import Layout
-from shardkv.control.planning.placement import check_replicas, upgrade_hint, upgrade_problem
+from shardkv.control.planning.placement import check_replicas
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.control.shards.replicas import appointed, copies_of, majority, with_learners, without_followers
 from shardkv.control.state.cluster_state import ClusterState
@@ -103,8 +103,6 @@ def adjust_replicas(
 
     `since_ms`: remove copies only if those that stay have reported since this time.
     """
-    if replicas > 1 and (outdated := upgrade_problem(cluster.topology)):
-        return advice(f"{outdated} ", upgrade_hint(cluster.topology))
     layout, problem, unchecked = layout or layout_of(cluster, shards[0].keyspace, replicas), None, None
     filling = Counter(shard.node for shard in shards if any(map(cluster.is_up, {*shard.holders} - {*shard.isr})))
     for shard in shards:
@@ -210,7 +208,5 @@ def is_checked(cluster: ClusterState, shard: ShardDocument, node: str, since_ms:
     last = cluster.last_reports[node]
     if last.report is None or last.at_ms < since_ms or shard.id in last.damaged:
         return False
-    if last.report.replication.checked is None:  # it cannot check, but at least the shard is served
-        return cluster.is_up(shard.node) and cluster.report_of(shard) is not None
     is_current = node != shard.node or last.report.revision >= cluster.topology.revision_of(f"{SHARDS}{shard.id}")
     return is_current and last.report.replication.checked.get(shard.id, False)

@@ -12,38 +12,15 @@ from shardkv.control.planning.sites import NodeSite, site_of
 from shardkv.control.shards.replicas import majority, placed
 from shardkv.errors import InvalidArgument, ShardUnavailable
 from shardkv.topology.documents import REPLICA_COUNTS, KeyspaceDocument, PendingPlacement, ShardDocument
-from shardkv.topology.remedies import Advice, Step, advice, node_addition, refusal
+from shardkv.topology.remedies import Step, node_addition, refusal
 from shardkv.topology.tokens import place_keyspace
 from shardkv.topology.view import Topology
 from shardkv.units import counted
-from shardkv.wire.features import REPLICATION
 
 ROUNDS = 8
 """Rounds of a cycle of owners, and so the steps in which it tells the shares of nodes apart."""
 SAMPLED_SHARDS = 32
 """Shards per node from which its peers are learned, so that placing a shard costs the same in any cluster."""
-
-
-def upgrade_problem(topology: Topology) -> str:
-    """Return why shards cannot have replicas or move yet; empty if they can.
-
-    An older program drops the fields that it does not know, and an older node would serve a replicated shard alone.
-    """
-    outdated = outdated_processes(topology, REPLICATION)
-    return f"These processes run a version without replication: {', '.join(outdated)}." if outdated else ""
-
-
-def upgrade_hint(topology: Topology, feature: int = REPLICATION) -> Advice:
-    """Return what to do about an `upgrade_problem`, or about processes without another feature."""
-    names = outdated_processes(topology, feature)
-    gone = Step("remove_node" if names[0] in topology.members else "forget", names[:1])
-    return advice(Step("upgrade", names), f". If {names[0]} is gone permanently, ", gone, ".")
-
-
-def outdated_processes(topology: Topology, feature: int) -> list[str]:
-    """Return the names of the registered processes without a feature."""
-    tables = (topology.members, topology.routers, topology.metas)
-    return sorted(name for table in tables for name, each in table.items() if not each.features & feature)
 
 
 def check_replicas(topology: Topology, copies: int, nodes: int) -> None:
@@ -57,8 +34,6 @@ def check_replicas(topology: Topology, copies: int, nodes: int) -> None:
             node_addition(topology),
             ", or choose fewer replicas.",
         )
-    if copies > 1 and (problem := upgrade_problem(topology)):
-        raise refusal(InvalidArgument, problem, upgrade_hint(topology))
 
 
 def running_first(active: list[str], running: Collection[str], copies: int) -> list[str]:

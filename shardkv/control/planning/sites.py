@@ -1,4 +1,4 @@
-"""`NodeSite`: what placement knows about a node. Everything in it is optional, since 0.3.0 reports little of it."""
+"""`NodeSite`: what placement knows about a node. Everything in it is optional, since it may not report."""
 
 import msgspec
 

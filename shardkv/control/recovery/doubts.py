@@ -37,7 +37,7 @@ def _tablets_of(cluster: ClusterState, report: NodeReport) -> Iterator[TabletRep
     yield from report.tablets
     for shard, (since, epoch, version) in report.replication.positions.items():
         yield TabletReport(shard, since, end=(epoch, version))
-    if report.history is None:  # 0.2.0 does not report the tablets of a repaired store
+    if report.history is None:  # add the tablets of a repaired store, which the report may lack
         node = cluster.topology.nodes[report.name]
         for document in cluster.topology.shards.held_by(report.name):
             entry = document.replica_on(report.name)

@@ -4,6 +4,7 @@ import msgspec
 
 from shardkv.metrics import Latency, Pressure
 from shardkv.topology.documents import TopologyBound
+from shardkv.version import __version__
 
 
 class ShardReport(msgspec.Struct, frozen=True, array_like=True):
@@ -17,13 +18,13 @@ class ShardReport(msgspec.Struct, frozen=True, array_like=True):
     middle: TopologyBound | None = None
     """A token that splits it in the middle by size; None: unknown."""
     mean_ops_s: float | None = None
-    """`ops_s` over about the last 15 seconds. 0.3.0 sends neither this nor the next fields."""
+    """`ops_s` over about the last 15 seconds."""
     load_middle: TopologyBound | None = None
     """A token that divides its requests. Only known for the busiest shards of a busy node."""
     split_obstacle: str = ""
     """Why no token divides them: see `shardkv.control.balance.load_split`."""
     stored_bytes: int | None = None
-    """What a copy of it takes on disk: after compression, and with its hidden rows. 0.4.0 does not send it."""
+    """What a copy of it takes on disk: after compression, and with its hidden rows."""
     live_bytes: int | None = None
     """Size of its live keys and values. None unless its keyspace has a maximum size, and it was counted."""
     has_rows: bool = False
@@ -92,8 +93,8 @@ class ReplicationReport(msgspec.Struct, frozen=True):
     """Peers whose expiry clock is beyond the drift limit, and by how many milliseconds it is ahead."""
     positions: dict[int, tuple[int, int, int]] = {}
     """By shard, for its replicas outside the ISR: `since`, and the epoch and version at the end of the log."""
-    checked: dict[int, bool] | None = None
-    """By shard that is to lose replicas: whether its replica was read and is intact. None: 0.2.0 does not check."""
+    checked: dict[int, bool] = {}
+    """By shard that is to lose replicas: whether its replica was read and is intact."""
     sick: str = ""
     """Why it gives way to other replicas: what is wrong with its disk, or was a moment ago."""
     sick_by_link: bool = False
@@ -109,22 +110,22 @@ class ReplicationReport(msgspec.Struct, frozen=True):
     forked: dict[str, list[int]] = {}
     """By node: the shards that it leads, and that have continued without writes that this node has."""
     unreachable: dict[str, float] = {}
-    """The nodes that it needs and cannot reach, and for how many seconds. 0.4.0 sends neither this nor `reached`."""
+    """The nodes that it needs and cannot reach, and for how many seconds."""
     reached: dict[str, float] = {}
     """The peers that accept its heartbeats, and for how many seconds they have done so without a break."""
     log_bytes: int = 0
     """Size of its replication log."""
-    copying: list[int] | None = None
-    """The shards of which another node is fetching a full copy from it. None: 0.5.0 does not send it."""
+    copying: list[int] = []
+    """The shards of which another node is fetching a full copy from it."""
     refills: dict[int, tuple[int, int]] = {}
     """By shard, for the snapshots that it fetches outside of moves: the bytes done, and in total or 0 if that is not
-    known yet. Finished ones stay until the last is in sync. 0.5.0 sends neither this nor `refill_bytes_s`."""
+    known yet. Finished ones stay until the last is in sync."""
     refill_bytes_s: float = 0.0
     """The recent rate of these snapshots together."""
     damaged: list[int] = []
-    """The shards whose replica here is damaged. A node of 0.5.0 does not report them."""
+    """The shards whose replica here is damaged."""
     read_lease_ms: int | None = None
-    """The length of its read leases; 0: it has none. None: 0.7.0 does not send it."""
+    """The length of its read leases; 0: it has none."""
     has_own_lease: bool = False
     """Whether that comes from its configuration."""
 
@@ -161,17 +162,17 @@ class NodeReport(msgspec.Struct, frozen=True):
     only: list[int] | None = None
     """If set, `shards` has only those of these shards that it serves, and says nothing about others."""
     last_version: int | None = None
-    """With `only`: the highest version in `shards`, including deletes. 0.2.0 does not send it."""
+    """With `only`: the highest version in `shards`, including deletes."""
     replication: ReplicationReport = ReplicationReport()
     """Filled in by the receiver, from the rest of the status."""
     outdated: str = ""
     """What the metadata store lacks, if the node ignores it as outdated."""
-    version: str = "0.1.0"
-    """Its version of shardkv. 0.1.0 does not send it."""
+    version: str = __version__
+    """Its version of shardkv."""
     latency: Latency | None = None
     pressure: Pressure | None = None
     history: int | None = None
-    """The rebuild counter in the topology that it has carried out. None: there is none yet, or it runs 0.2.0."""
+    """The rebuild counter in the topology that it has carried out. None: there is none yet."""
     tablets: list[TabletReport] = []
     """Its tablets of shards that are in doubt, `kept` or lost."""
     disk_full: str = ""
@@ -183,7 +184,7 @@ class NodeReport(msgspec.Struct, frozen=True):
     in_doubt_s: float = 0.0
     """Its locks of transactions whose commit is overdue, and the age of the oldest one."""
     disk_bytes: int | None = None
-    """Size of its file system: what is used, and `free_bytes`. 0.3.0 sends neither this nor the next fields."""
+    """Size of its file system: what is used, and `free_bytes`."""
     reserve_bytes: int = 0
     """It refuses writes while `free_bytes` is below this."""
     file_system: str = ""
@@ -193,22 +194,21 @@ class NodeReport(msgspec.Struct, frozen=True):
     disk_data_bytes: int | None = None
     disk_log_bytes: int | None = None
     disk_history_bytes: int | None = None
-    """Size of its files, as in `Node`. 0.4.0 does not send these three."""
+    """Size of its files, as in `Node`."""
     busy: float | None = None
     """Share of about the last 15 seconds in which its event loop used a core, from 0 to 1."""
     evicted_keys: dict[str, int] = {}
     """By keyspace: the keys that it has evicted since its start."""
     damaged: list[int] = []
-    """The shards that it serves, and in whose tables it has found damage. 0.6.0 reports only damaged replicas."""
+    """The shards that it serves, and in whose tables it has found damage."""
     slowdowns: list[str] = []
-    """What its installation or its file system lacks for full speed, as sentences. 0.6.0 does not send it."""
+    """What its installation or its file system lacks for full speed, as sentences."""
     disk_snapshot_bytes: int | None = None
     open_snapshots: list[SnapshotReport] = []
-    """0.6.0 sends neither of these two."""
     load: float | None = None
     """The share of its core or CPU quota that its event loop used in the last second, or its disk reads as such a
     share, whichever is higher. Only measured with the setting `gather_primaries`."""
     mean_load: float | None = None
     """`load` over about the last 15 seconds."""
     hash_scans: dict[str, float] = {}
-    """By hash keyspace: the part of `busy` that went to scans of all its shards. 0.9.0 does not send it."""
+    """By hash keyspace: the part of `busy` that went to scans of all its shards."""

@@ -385,7 +385,7 @@ class _StepBuilder:
         if began_before_restart(shard, self._node, self._incarnation):
             return f"Node {self._node} restarted during the change."
         if change.kind == "move" and not change.leaving:
-            return "An earlier version of shardkv started the move. Shards move once all processes are upgraded."
+            return "An earlier version of shardkv started the move."
         return ""
 
     def _serves(self, have: set[bytes], aborted: set[str]) -> list[Step]:

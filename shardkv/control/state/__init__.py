@@ -4,15 +4,13 @@
     keyspaces, job_documents       the transactions that create and end keyspaces and jobs
     drops                          the jobs that drop a range of keys
     standby                        whether a standby is at a whole moment
-    features                       keeps a feature off until every process knows it
     replica_status, spread_advice  which replicas are behind or badly spread, and the remedy
     shard_sizes                    the sizes at which shards are split and merged
     gathering                      whether the primaries belong on few nodes now
     links                          which running nodes cannot reach each other
     busy_shards, balance_holds     what automatic balance should move, and what it must leave alone
 
-Invariants: a keyspace is listed only while all its shards exist. A finished job never changes again. A feature that is
-enabled stays so.
+Invariants: a keyspace is listed only while all its shards exist. A finished job never changes again.
 
 The stored fields themselves are in shardkv/topology/documents.py. The tests are in tests/shardkv/control/.
 """

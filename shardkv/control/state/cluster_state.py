@@ -54,7 +54,7 @@ class LastReport:
         """The shards whose copy on the node is damaged."""
         if self.report is None:
             return set()
-        checked = self.report.replication.checked or {}
+        checked = self.report.replication.checked
         failed = [shard for shard, is_intact in checked.items() if not is_intact]
         return {*self.report.damaged, *self.report.replication.damaged, *failed}
 
@@ -255,7 +255,7 @@ class ClusterState:
 
     def plan_rebalance(self, *, only_to: str | None = None, moves_max: int | None = None) -> list[PlannedMove]:
         """Plan the moves that balance the available nodes. `only_to`: move shards only to this node."""
-        moves = plan_rebalance(
+        return plan_rebalance(
             self.loads(planned=only_to is not None),
             self.available_nodes(),
             slack=self.settings.balance_slack,
@@ -265,13 +265,6 @@ class ClusterState:
             sites=self.sites,
             pending=self.pending_moves() if only_to is not None else (),
         )
-        if len({meta.version for meta in self.topology.metas.values()}) <= 1:
-            return moves
-        # A controller of 0.3.0 may take over, and would never end a job with several moves of one shard.
-        first: dict[int, PlannedMove] = {}
-        for move in moves:
-            first.setdefault(move.shard, move)
-        return [*first.values()]
 
     def plan_move(self, shard: ShardDocument, target: str, source: str | None = None) -> PlannedMove:
         """Plan the move of a copy, by default the primary. A follower as the target needs no data."""

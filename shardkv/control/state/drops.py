@@ -1,17 +1,13 @@
 """The jobs that drop a range of keys: their request, and how far they are. Pure.
 
-SHARD_CHANGES.md has the rules D1 to D12. Such a job has the kind `split`, since older clients reject new kinds.
+SHARD_CHANGES.md has the rules D1 to D12. Such a job has the kind `split`, since clients reject unknown kinds.
 """
 
-from shardkv.control.planning.placement import outdated_processes, upgrade_hint
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
-from shardkv.control.state.job_documents import ENDED, new_job, next_job_id
-from shardkv.errors import InvalidArgument
-from shardkv.topology.documents import DROP_COUNTER, CounterDocument, JobDocument, KeyRange, ShardDocument
-from shardkv.topology.remedies import refusal
+from shardkv.control.state.job_documents import ENDED, new_job
+from shardkv.topology.documents import JobDocument, KeyRange, ShardDocument
 from shardkv.topology.view import Topology
 from shardkv.wire.checks import check_droppable
-from shardkv.wire.features import DROPS
 from shardkv.wire.messages import MetaTxn
 
 
@@ -21,11 +17,7 @@ def submit_drop(
     """Drop the keys in [start, stop). `force`: do not wait for absent replicas."""
     first_id = topology.keyspace(keyspace).first_id
     check_droppable(start, stop)
-    if names := outdated_processes(topology, DROPS):
-        problem = f"These processes run a version that cannot drop ranges: {', '.join(names)}."
-        raise refusal(InvalidArgument, problem, upgrade_hint(topology, DROPS), detail={"processes": names})
     builder = MetaTxnBuilder(topology)
-    builder.put(DROP_COUNTER, CounterDocument(next_job_id(topology) + 1))
     args = {"drop": keyspace, "first_id": first_id, "start": start, "stop": stop, "force": force or None}
     new_job(builder, "split", args, now_ms)
     return builder.txn()

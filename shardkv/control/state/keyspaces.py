@@ -10,7 +10,7 @@ from typing import Literal
 
 import msgspec
 
-from shardkv.control.planning.placement import check_replicas, missing_shards, running_first, upgrade_problem
+from shardkv.control.planning.placement import check_replicas, missing_shards, running_first
 from shardkv.control.planning.sites import NodeSite
 from shardkv.control.shards.deletion import retire
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
@@ -176,7 +176,7 @@ def place_default(topology: Topology, sites: Mapping[str, NodeSite] | None = Non
         return None
     if SHARD_ID_COUNTER in topology.counters:  # it was placed once, and dropped since
         return None
-    if len(active_nodes(topology)) < cluster.replicas or (cluster.replicas > 1 and upgrade_problem(topology)):
+    if len(active_nodes(topology)) < cluster.replicas:
         return None
     split_keys = cluster.split_at if cluster.partition == "range" else []
     return _first_piece(

@@ -16,9 +16,6 @@ from shardkv.topology.documents import ShardDocument
 from shardkv.topology.remedies import Advice, Part, Step, advice, node_addition
 from shardkv.units import counted
 
-DISK_RESERVE_BYTES = 256 << 20
-"""The default of `disk_reserve_bytes`, which a snapshot must leave free. Nodes of 0.3.0 do not report their own."""
-
 
 class ReplicaStatus(msgspec.Struct, frozen=True, omit_defaults=True):
     """One copy of a shard."""
@@ -127,8 +124,7 @@ def room_problem(cluster: ClusterState, shards: Iterable[ShardDocument]) -> Advi
             report = cluster.last_reports[node].report
             if report is None or report.free_bytes is None:
                 continue
-            reserve_bytes = DISK_RESERVE_BYTES if report.disk_bytes is None else report.reserve_bytes
-            if report.free_bytes < cluster.disk_bytes_of(shard) + reserve_bytes:
+            if report.free_bytes < cluster.disk_bytes_of(shard) + report.reserve_bytes:
                 problem = f"Node {node} may have no room for its replica of shard {shard.id}. "
                 return advice(problem, Step("free_disk", [node]), ", or replace the node.")
     return None

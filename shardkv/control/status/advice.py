@@ -3,7 +3,6 @@
 from collections.abc import Iterator, Sequence
 
 from shardkv.control.commands.restore import stagings
-from shardkv.control.planning.placement import upgrade_hint, upgrade_problem
 from shardkv.control.recovery.doubts import doubt_advice
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.state.job_documents import check_removable, removals
@@ -131,8 +130,6 @@ def _placement_advice(cluster: ClusterState) -> list[Advice]:
     if joined < document.nodes_wanted:
         problem = f"Shards are placed once {document.nodes_wanted} nodes have joined; {joined} have so far. "
         return [advice(problem, Step("start"), " the others.")]
-    if document.replicas > 1 and (problem := upgrade_problem(cluster.topology)):
-        return [advice(f"{problem} Shards are placed once they are upgraded. ", upgrade_hint(cluster.topology))]
     return []
 
 

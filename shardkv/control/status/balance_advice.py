@@ -8,7 +8,6 @@ from shardkv.control.balance.load_split import ONE_KEY
 from shardkv.control.state.balance_holds import pinned_nodes, pinned_shards
 from shardkv.control.state.busy_shards import BusyShard, busy_shards
 from shardkv.control.state.cluster_state import ClusterState
-from shardkv.control.state.gathering import unable_to_gather
 from shardkv.control.state.replica_status import listed
 from shardkv.control.status.shard_count_advice import shard_count_advice, shard_count_notes
 from shardkv.topology.remedies import Advice, Step, advice
@@ -44,11 +43,8 @@ def balance_notes(cluster: ClusterState) -> list[str]:
 
 def gathering_notes(topology: Topology) -> Iterator[str]:
     """Say why the primaries are spread in spite of the setting."""
-    if not topology.settings.gather_primaries:
-        return
-    if names := unable_to_gather(topology):
-        yield f"The setting gather_primaries has no effect until you upgrade {', '.join(names)}."
-    elif not topology.gathering.is_gathered and (calm_ms := topology.gathering.calm_ms):
+    gathering = topology.gathering
+    if topology.settings.gather_primaries and not gathering.is_gathered and (calm_ms := gathering.calm_ms):
         yield f"A node was busy. The primaries gather again once all nodes were calm for {time_text(calm_ms / 1000)}."
 
 

@@ -44,7 +44,7 @@ class Comparison(msgspec.Struct, frozen=True):
     problem: str = ""
     """Why some replicas could not be compared; empty if all were."""
     bytes_done: int = 0
-    """Size of the keys and values that every replica has read. Nodes of 0.5.0 do not count."""
+    """Size of the keys and values that every replica has read."""
 
 
 def compared(shard: int, replicas: list[ReplicaDigest]) -> Comparison:

@@ -49,6 +49,5 @@ def _warning(cluster: ClusterState, reports: list[NodeReport]) -> Advice | None:
 
 
 def _used_bytes(report: NodeReport) -> int:
-    """0.4.0 reports only its tables."""
     parts = report.disk_data_bytes, report.disk_log_bytes, report.disk_history_bytes, report.disk_snapshot_bytes
     return sum(filter(None, parts)) or report.stored_bytes or 0

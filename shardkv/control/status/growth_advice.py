@@ -2,7 +2,6 @@
 
 from collections.abc import Iterator
 
-from shardkv.control.balance.balance_rest import is_upgrading
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.state.shard_sizes import grown_split_bytes
 from shardkv.sizing import SPLIT_NODE_PARTS
@@ -14,8 +13,7 @@ def growth_advice(cluster: ClusterState) -> Iterator[Advice]:
     settings = cluster.settings
     if settings.split_node_parts is not None or not settings.auto_split:
         return
-    # An older metadata process would refuse the setting, or drop it with the next change of another one.
-    if grown_split_bytes(cluster, SPLIT_NODE_PARTS) > settings.split_bytes and not is_upgrading(cluster):
+    if grown_split_bytes(cluster, SPLIT_NODE_PARTS) > settings.split_bytes:
         yield advice(
             f"Shards are split at {size_text(settings.split_bytes)} however large their node is, since this cluster is "
             "older than the setting split_node_parts. Many shards make writes slower. To let them grow, ",

@@ -69,8 +69,8 @@ class HotKeys(msgspec.Struct, frozen=True):
     """Conflicts per second, on all keys that the caller may read."""
     keys_by_conflicts: list[KeyConflicts] = []
     """The keys with the most conflicts."""
-    has_all_conflicts: bool = False
-    """False if a server of 0.6.0 or earlier has taken part, which counts none."""
+    has_all_conflicts: bool = True
+    """Always true: every server counts conflicts."""
 
 
 def rank_loads(keyspace: str, loads: list[KeyLoad], seconds: float, threshold: float, limit: int) -> HotKeys:

@@ -41,7 +41,7 @@ def upgrade_advice(nodes: Sequence[Node], processes: Sequence[Process]) -> Itera
     newest = max(versions.values(), key=_numbers_of, default="")
     if older := [name for name, version in versions.items() if version and version != newest]:
         yield advice(
-            f"An upgrade to version {newest} is not finished, so automatic balance rests and new features may be off. ",
+            f"An upgrade to version {newest} is not finished, so automatic balance rests. ",
             (Step("upgrade", older), ", one at a time; see docs/upgrading.md."),
         )
 

@@ -1,7 +1,6 @@
 """The machines in the status of a cluster, and whether it survives the loss of any one of them. Pure.
 
-A loss is survived under the same conditions as that of a zone; see zone_status.py. The verdict needs only what `Admin`
-can ask a cluster of 0.6.0, so that `cluster wait --safe` protects the upgrade from it too.
+A loss is survived under the same conditions as that of a zone; see zone_status.py.
 
 Invariants: "survived" rests only on copies and processes that work now. On a cluster that is ready, an advice starts
 with the step `wait` only if the cluster will remove its cause without an operator.
@@ -32,7 +31,7 @@ from shardkv.control.status.zone_status import (
     worst_outlook,
 )
 from shardkv.topology.remedies import Advice, Part, Step, advice
-lazy from shardkv.control.status.status import Node, Shard, Status
+lazy from shardkv.control.status.status import Node, Status
 
 _HOW_TO_SPREAD = {
     "etcd": "Run the members of etcd on three machines, with fewer than half of them on each.",
@@ -86,14 +85,6 @@ def copies_in_state(cluster: ClusterState) -> Iterator[ShardCopies]:
     for shard in filter(has_user_data, cluster.topology.shards.values()):
         working = working_copies(cluster, shard)
         yield ShardCopies(shard.id, shard.keyspace, shard.holders, working, shard.min_isr, shard.change is not None)
-
-
-def copies_in_listing(shards: Iterable[Shard]) -> Iterator[ShardCopies]:
-    """Convert the result of `Admin.shards`. Requires a cluster that is ready: all its nodes answer."""
-    for shard in shards:
-        holders = [each.node for each in shard.replicas]
-        working = [each.node for each in shard.replicas if each.in_sync]
-        yield ShardCopies(shard.id, shard.keyspace, holders, working, shard.min_isr, shard.change is not None)
 
 
 def with_machines(status: Status, shards: Iterable[ShardCopies], *, auto_balance: bool | None) -> Status:

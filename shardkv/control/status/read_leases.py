@@ -15,7 +15,7 @@ def depends_on_clocks(nodes: Sequence[Node], *, is_on: bool) -> bool | None:
 
 
 def lease_notes(nodes: Sequence[Node], *, is_on: bool) -> Iterator[str]:
-    """Yield notes on the nodes that use leases although the setting is off, or that ignore it although it is on."""
+    """Yield notes on the nodes that use leases although the setting is off, or that have their own while it is on."""
     members = _members(nodes)
     own = [node for node in members if node.has_own_lease and (is_on or node.read_lease_ms)]
     if own:
@@ -24,13 +24,10 @@ def lease_notes(nodes: Sequence[Node], *, is_on: bool) -> Iterator[str]:
             f"These nodes have their own read_lease_ms, and ignore the setting read_leases: {lengths}. "
             "To change that, remove the key from their configuration, and restart them one by one."
         )
-    old = [node.name for node in members if node.state == "serving" and node.read_lease_ms is None]
-    if old and is_on:
-        yield f"These nodes ignore the setting read_leases until you upgrade them: {', '.join(old)}."
 
 
 def unknown_nodes(nodes: Sequence[Node]) -> list[str]:
-    """Return the nodes that do not answer, or are too old to say whether they have their own `read_lease_ms`."""
+    """Return the nodes that do not answer, and so do not say whether they have their own `read_lease_ms`."""
     return [node.name for node in _members(nodes) if node.read_lease_ms is None]
 
 

@@ -1,6 +1,6 @@
 """How far the nodes are with the copies that they fetch outside of a move: after a lost disk, damage or a long absence.
 
-Invariant: only what a node reports is shown. One that runs 0.5.0 reports nothing, and is only listed as behind.
+Invariant: only what a node reports is shown.
 """
 
 from collections.abc import Collection, Iterator

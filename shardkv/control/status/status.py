@@ -256,7 +256,7 @@ class Node(msgspec.Struct, frozen=True, omit_defaults=True):
     disk_snapshot_bytes: int | None = None
     """Size of the files that it keeps only for open snapshots."""
     read_lease_ms: int | None = None
-    """The length of its read leases; 0: it uses none. None if it does not report, or runs 0.7.0 or earlier."""
+    """The length of its read leases; 0: it uses none. None if it does not report."""
     has_own_lease: bool = False
     """Whether its configuration sets `read_lease_ms`, so that it ignores the setting `read_leases`."""
 
@@ -376,7 +376,7 @@ class Status(msgspec.Struct, frozen=True, omit_defaults=True):
     followed: FollowedDocument | None = None
     """The progress of `backup follow`; None if it has never run, or after `backup unfollow`."""
     default_replicas: int | None = None
-    """The number of replicas of new keyspaces. None if the cluster runs 0.3.0 or earlier."""
+    """The number of replicas of new keyspaces."""
     notes: list[str] = []
     """Facts that may be intended, and so are not problems, such as a keyspace with one copy beside replicated ones."""
     zone_survival: ZoneSurvival | None = None
@@ -388,8 +388,7 @@ class Status(msgspec.Struct, frozen=True, omit_defaults=True):
     repairs: list[Repair] = []
     """The nodes that fetch whole copies of their shards again, and how far they are."""
     machine_survival: MachineSurvival | None = None
-    """The machines, and whether the loss of any one is survived. None if all nodes are on one machine, or the metadata
-    process runs 0.6.0 or earlier."""
+    """The machines, and whether the loss of any one is survived. None if all nodes are on one machine."""
     snapshots: list[SnapshotStatus] = []
     """The open snapshots, the oldest first."""
     pressure: dict[str, Pressure] = {}
@@ -398,9 +397,9 @@ class Status(msgspec.Struct, frozen=True, omit_defaults=True):
     """Whether it is a standby, and how far behind. None if it has never been read-only."""
     secret_ids: dict[str, list[str]] = {}
     """With TLS or during a change of the secret, for each process: short hashes of the secrets that it accepts, the
-    newest last. The list is empty if it does not answer, or runs 0.7.0 or earlier."""
+    newest last. The list is empty if it does not answer."""
     by_host_up: bool = False
-    """Whether `host up` has set up the cluster. Releases before 0.8.0 do not report it."""
+    """Whether `host up` has set up the cluster."""
     old_access_uses: list[OldAccessUse] = []
     """After an adoption: the clients that have used the old access, the latest first."""
     old_access_since_ms: int | None = None

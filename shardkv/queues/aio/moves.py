@@ -1,7 +1,7 @@
 """`AsyncQueueMover`: sends the MOVEs of one queue, or imitates them with a scan and a conditional write.
 
-The imitation serves an engine, a cluster with servers of 0.4.0, and a queue that a range keyspace has split. Its
-results are the same, but clients that use it collide with each other.
+The imitation serves an engine, and a queue that a range keyspace has split. Its results are the same, but clients that
+use it collide with each other.
 """
 
 import asyncio
@@ -21,7 +21,7 @@ from shardkv.queues.job_changes import JobChange
 from shardkv.wire.moves import Moved, RowMove
 
 ASK_AGAIN_S = 10.0
-"""After a refusal. By then the cluster may have been upgraded, or the shards merged."""
+"""After a refusal. By then the shards may have been merged."""
 COLLISION_PAUSE_S, COLLISION_PAUSE_MAX_S = 0.001, 0.05
 
 Deletes = Mapping[bytes, int | None]

@@ -16,7 +16,7 @@ from shardkv.queues.job_changes import JobChange
 from shardkv.wire.moves import Moved, RowMove
 
 ASK_AGAIN_S = 10.0
-"""After a refusal. By then the cluster may have been upgraded, or the shards merged."""
+"""After a refusal. By then the shards may have been merged."""
 COLLISION_PAUSE_S, COLLISION_PAUSE_MAX_S = 0.001, 0.05
 
 Deletes = Mapping[bytes, int | None]

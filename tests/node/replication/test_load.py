@@ -4,7 +4,6 @@ import asyncio
 from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
-from msgspec.structs import replace
 
 from shardkv.errors import DiskFull, OutcomeUnknown
 from shardkv.limits import DEFAULT_LIMITS, MIB
@@ -48,17 +47,6 @@ def test_heartbeats_give_no_positions_of_idle_shards_until_a_follower_restarts()
     assert appends_sent(world, 1) and world.b.state.replicas[1].proven
     world.wait(3)
     assert not appends_sent(world, 1)
-
-
-def test_a_follower_that_ignores_the_list_of_idle_shards_gets_their_positions():
-    world = Scenario()
-    world.wait(1)
-
-    def receive_as_in_0_2_0(sender, request, reply, receive=world.b.core.receive):
-        receive(sender, replace(request, quiet=[]), lambda answer: reply(replace(answer, unquiet=None)))
-
-    world.b.core.receive = receive_as_in_0_2_0
-    assert appends_sent(world, 5) >= 19 and (world.shard.epoch, world.shard.isr) == (1, ["A", "B", "C"])
 
 
 def test_a_node_with_many_replicas_searches_them_less_often_only_while_all_nodes_are_well(monkeypatch):

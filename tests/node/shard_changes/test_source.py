@@ -158,7 +158,7 @@ async def test_a_move_that_an_earlier_version_starts_is_aborted(tmp_path):
     async with running(tmp_path) as source:
         await source.world.put_document(replace(source.shard, change=CHANGE))
         await async_until(lambda: source.context.ownership.epoch_of(SHARD) == 2)
-        assert "upgraded" in source.shard.problem and source.shard.holders == [source.shard.node]
+        assert "earlier version" in source.shard.problem and source.shard.holders == [source.shard.node]
         assert await source.has(b"before")
 
 

@@ -8,7 +8,6 @@ import msgspec
 import pytest
 
 from shardkv.wire.checks import DELETE, PUT
-from shardkv.wire.features import TRANSACTIONS, WATCH
 from shardkv.wire.frames import KEEP_TTL
 from shardkv.wire.transactions import CommitTime
 from shardkv_node.engine.options import Options
@@ -28,7 +27,7 @@ def node(tmp_path):
 
 def test_the_part_the_record_and_the_identity_are_read(node):
     file = NodeIdentity(str(node), "node-1").file
-    assert (file.features, file.replication_log) == (TRANSACTIONS | WATCH, False)
+    assert not file.replication_log
     with closing(Store.open(str(node / "store"), Options(workers=0), post=lambda call: None)) as store:
         slots = [Slots(store.tablets.find(number)) for number in store.tablets.labels]
     [part] = [part for each in slots for part in each.parts.values()]

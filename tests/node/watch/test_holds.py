@@ -50,7 +50,7 @@ def test_overdue_holds_end_and_the_last_one_ends_the_recording(shard):
 
 def test_a_full_shard_gives_no_hold_to_a_new_reader(shard):
     history, keep_up = shard
-    holds = Holds(history, lambda: True)
+    holds = Holds(history)
     assert holds.are_for(request_of(b"new"))
     keep_up(hold=[(b"%d" % number, KEEP_MS, 100) for number in range(HOLDS_MAX)])
     assert holds.are_for(request_of(b"0")) and not holds.are_for(request_of(b"new"))

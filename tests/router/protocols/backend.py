@@ -4,7 +4,6 @@ from collections import Counter
 from types import SimpleNamespace
 from weakref import WeakValueDictionary
 
-from shardkv.control.state.features import FeatureGate
 from shardkv.server.config import RouterSection
 from shardkv.topology.view import Topology
 from shardkv.transactions.marks import Marks
@@ -13,9 +12,7 @@ from shardkv.wire.redis import RedisTotals
 
 def redis_server():
     return SimpleNamespace(
-        backend=SimpleNamespace(
-            features=FeatureGate(), options=RouterSection(), renewals=0, records_each_value=True, topology=Topology()
-        ),
+        backend=SimpleNamespace(options=RouterSection(), renewals=0, topology=Topology()),
         connection_ids=iter([1]),
         totals=RedisTotals(),
         keys_in_use=Counter(),

@@ -1,14 +1,7 @@
 """Pipelines of many Redis connections at once, which the router combines."""
 
 from contextlib import ExitStack
-from types import SimpleNamespace
-from unittest.mock import Mock
 
-import pytest
-
-from shardkv.server.config import RouterSection
-from shardkv.wire.features import EACH_VALUE, FEATURES
-from shardkv_router.protocols.backend import ProtocolBackend
 from shardkv_router.protocols.redis.runs import run_of
 from tests.router.protocols.peers import RedisPeer, pack
 
@@ -28,10 +21,6 @@ def test_each_connection_gets_its_own_replies(world, redis):
             assert replies == ["+OK", *(sets + gets) * 10]
 
 
-@pytest.mark.parametrize(("features", "count"), [(FEATURES, 3), (FEATURES & ~EACH_VALUE, 2)])
-async def test_a_run_repeats_a_key_only_if_every_node_gives_a_watch_each_value(features, count):
-    backend = ProtocolBackend(RouterSection(), None, None)
-    backend.features = Mock()
-    backend.update(Mock(members={"a": SimpleNamespace(features=FEATURES), "b": SimpleNamespace(features=features)}))
+def test_a_run_may_repeat_a_key():
     commands = [[b"SET", b"mark", b"1"], [b"SET", b"row", b""], [b"SET", b"mark", b"2"]]
-    assert run_of(commands[0], commands, may_repeat=backend.records_each_value).count == count
+    assert run_of(commands[0], commands).count == 3

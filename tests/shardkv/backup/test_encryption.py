@@ -19,12 +19,9 @@ from shardkv.platform import extras
 from tests.shardkv.backup.make_golden import as_json
 from tests.shardkv.backup.world import GOLDEN, GOLDEN_KEY, contents, files, fill, flip, killed_at, states, write_key
 from tests.worlds.following import following, restored
-from tests.worlds.releases import release
 from tests.worlds.s3_mock import LOCATION
 
 GOLDEN_ENCRYPTED = GOLDEN.with_name("encrypted-1")
-LAST_WITHOUT_ENCRYPTION = "075c68f0"
-"""Version 0.4.0."""
 KINDS = ["backups/000002-*/manifest.enc", "backups/000002-*/*.dump.enc", "tables/*/*", "changes/*/*", "ends/all.enc"]
 
 
@@ -265,22 +262,3 @@ def test_a_first_backup_that_is_killed_is_continued(world, key, tmp_path):
         world.admin.create_backup(location, key_file=key)
         prune_backups(location, key_file=key)
         assert [each.state for each in verify_backups(location, key_file=key).backups] == ["complete"]
-
-
-@pytest.mark.long
-def test_the_last_release_without_encryption_writes_nothing(world, place, key, tmp_path):
-    location, stored = place
-    old = release(LAST_WITHOUT_ENCRYPTION).shardkv
-    fill(world, "default")
-    with following(world, location, key_file=key):
-        pass
-    before = stored()
-    variables = os.environ | {KEY_VARIABLE: str(key), "SHARDKV_ROUTER": world.addresses[0]}
-    for command in ("create", "follow", "prune", "verify", "restore"):
-        done = subprocess.run(
-            [old, "backup", command, location], cwd=tmp_path, env=variables, capture_output=True, text=True, timeout=120
-        )
-        assert done.returncode and "Traceback" not in done.stderr, done.stderr
-        if command in ("create", "follow"):
-            assert ("location is encrypted" if location == LOCATION else "Is a directory") in done.stderr
-        assert stored() == before

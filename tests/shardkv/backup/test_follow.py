@@ -518,23 +518,6 @@ def test_a_location_that_cannot_be_written_ends_it_only_at_the_start(world, tmp_
 
 @pytest.mark.long
 @pytest.mark.timeout(300)
-def test_version_0_2_0_backs_up_whole_transactions_and_restores_beside_the_changes(world, tmp_path):
-    def old(*arguments):
-        command = [release("a31cc32d").shardkv, "backup", *arguments, str(tmp_path), "--router", world.addresses[0]]
-        subprocess.run(command, cwd=tmp_path, check=True, capture_output=True, timeout=60)
-
-    with world.client(timeout=60) as db, transfers(db), following(world, tmp_path) as moment:
-        for _ in range(3):
-            old("create")
-        at = moment()
-    for id in "1234":
-        old("restore", "--id", id, "--as", "copy", "--replace")
-        assert sum(int(value) for value, _ in contents(world, "copy").values()) == 0
-    assert sum(int(value) for value, _ in restored(world, tmp_path, at).values()) == 0
-
-
-@pytest.mark.long
-@pytest.mark.timeout(300)
 def test_it_takes_over_the_location_of_version_0_3_0(world, tmp_path):
     command = [release("5da0e0c8").shardkv, "backup", "follow", str(tmp_path), "--every", "0.2", "--json"]
     world.admin.create_keyspace("other", shards=1)

@@ -8,7 +8,7 @@ from shardkv.client.core.outcome import ConnectionLost
 from shardkv.client.core.scan import ScanPlan
 from shardkv.client.core.snapshot_calls import SnapshotCount, SnapshotPage
 from shardkv.client.core.transaction_calls import call_for
-from shardkv.errors import BatchTooLarge, InvalidArgument, RemoteProtocolError, StaleEpoch, TransactionConflict
+from shardkv.errors import BatchTooLarge, RemoteProtocolError, StaleEpoch, TransactionConflict
 from shardkv.wire.frames import RawAnswer
 from shardkv.wire.messages import CountReply, CountSoFar, Page, ScanRequest, raw
 from shardkv.wire.snapshot import SnapshotName
@@ -58,7 +58,7 @@ def test_other_calls_need_a_router(call):
     [
         (Page([], None, None, [3]), RemoteProtocolError),
         (Page([], None, None, None), RemoteProtocolError),
-        (Page([b"i"], None, None, [2]), InvalidArgument),
+        (Page([b"i"], None, None, [2]), RemoteProtocolError),
     ],
 )
 def test_a_page_of_other_shards_or_without_its_versions_fails(page, error):

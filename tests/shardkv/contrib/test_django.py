@@ -134,10 +134,7 @@ def test_an_integer_is_counted_without_a_transaction(url, db, prefix, serializer
     assert 900 < db.ttl(f"{prefix}:1:hits") <= 1000
 
 
-def test_incr_falls_back_on_old_servers_and_with_other_serializers(url, cache, prefix):
-    cache.set("hits", 1)
-    with patch.object(cache._db, "_incr_existing", side_effect=InvalidArgument("A TTL must be from 1.")):
-        assert cache.incr("hits") == 2
+def test_incr_works_with_other_serializers(url, prefix):
     one_byte = Mock(spec=["dumps", "loads"], dumps=lambda number: bytes([number]), loads=lambda data: data[0])
     other = ShardKVCache(url, {"OPTIONS": {"prefix": prefix, "timeout": 60, "serializer": lambda: one_byte}})
     other.set("hits", ord("9"))

@@ -10,9 +10,10 @@ from msgspec.structs import replace
 from shardkv.control.commands import commands
 from shardkv.control.controller import Controller
 from shardkv.control.shards import replicas, shard_changes
-from shardkv.control.shards.node_report import NodeReport, ShardReport
+from shardkv.control.shards.node_report import NodeReport, ReplicationReport, ShardReport
 from shardkv.control.state.cluster_state import ClusterState, LastReport
 from shardkv.control.state.job_documents import ENDED
+from shardkv.topology.documents import CONTROLLER_SETTINGS
 from tests.shardkv.control.world import replicated_book
 
 ETCD_OPERATIONS_MAX = 128
@@ -25,6 +26,7 @@ SHARD_BYTES = 10_000_000
 class ReplicaWorld:
     def __init__(self, hosts, **shape):
         self.book = replicated_book(hosts, **shape)
+        self.book.put(**{CONTROLLER_SETTINGS: msgspec.structs.replace(self.book.topology.settings, auto_balance=False)})
         numbers = count(1)
         self.controller = Controller(lambda: f"{next(numbers):016x}")
         self.now_ms = 0
@@ -59,8 +61,10 @@ class ReplicaWorld:
         for shard in self.shards:
             if not shard.dropped:
                 served[shard.node].append(ShardReport(shard.id, SHARD_BYTES, stored_bytes=self.stored_bytes))
+        checked = {shard.id: True for shard in self.shards if shard.node not in self.down}
+        intact = {"replication": ReplicationReport(checked=checked)}
         return [
-            NodeReport(name, node.incarnation, topology.revision, served[name], **self.reported.get(name, {}))
+            NodeReport(name, node.incarnation, topology.revision, served[name], **intact | self.reported.get(name, {}))
             for name, node in topology.members.items()
             if name not in self.down | self.unheard
         ]

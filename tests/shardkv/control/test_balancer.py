@@ -138,23 +138,20 @@ def test_a_move_is_not_undone_soon_after_even_by_a_new_controller():
     assert arrived - {shard.id for shard in world.shards if shard.node == "n4"}
 
 
-@pytest.mark.parametrize("trouble", ["down", "version", "old report", "sick"])
+@pytest.mark.parametrize("trouble", ["down", "version", "sick"])
 def test_it_rests_while_the_cluster_is_degraded_or_upgrading(trouble):
     world = BalancedWorld()
-    reports = world.reports
     match trouble:
         case "down":
             world.fail("n1")
         case "version":
             world.reported["n1"] = {"version": "9.0.0"}
-        case "old report":
-            world.reports = lambda: [replace(each, busy=None) if each.name == "n1" else each for each in reports()]
         case "sick":
             world.reported["n1"] = {"replication": ReplicationReport(sick="Its disk is slow.")}
     world.grow("n4")
     world.tick(60)
     assert not world.jobs and balance_notes(world.state())[0].startswith("Automatic balance rests while")
-    world.down, world.reported, world.reports = set(), {}, reports
+    world.down, world.reported = set(), {}
     world.tick(30)
     assert world.automatic and not balance_notes(world.state())
 

@@ -12,8 +12,7 @@ from shardkv.control.planning.sites import NodeSite
 from shardkv.control.status.describe import describe_status
 from shardkv.errors import InvalidArgument
 from shardkv.metrics import Latency, Pressure
-from shardkv.topology.documents import GatheringDocument, MetaDocument, decode_document
-from shardkv.wire.features import FEATURES, GATHERING
+from shardkv.topology.documents import GatheringDocument, decode_document
 from tests.shardkv.control.replica_world import ReplicaWorld
 
 MINUTE_MS = 60_000
@@ -344,22 +343,6 @@ def test_the_setting_needs_auto_spread():
     for gathers, changed in ((True, {}), (False, {"gather_primaries": True})):
         with pytest.raises(InvalidArgument, match="needs auto_spread"):
             GatheringWorld(gathers=gathers).change(auto_spread=False, **changed)
-
-
-@pytest.mark.parametrize("old", ["n2", "meta-2"])
-def test_an_older_process_refuses_the_setting_or_suspends_it(old):
-    world = GatheringWorld()
-    if old == "n2":
-        world.update_node(old, features=FEATURES & ~GATHERING)
-    else:
-        world.book.put(**{f"metas/{old}": MetaDocument("m:1", FEATURES & ~GATHERING)})
-    world.tick(5)
-    assert world.led() == EVEN and world.status().primaries_gathered is False
-    assert f"The setting gather_primaries has no effect until you upgrade {old}." in world.status().notes
-    world.change(auto_merge=False)
-    world.change(gather_primaries=False)
-    with pytest.raises(InvalidArgument, match=f"without gather_primaries: {old}"):
-        world.change(gather_primaries=True)
 
 
 def test_the_status_says_whether_they_are_gathered_and_finds_no_fault_in_that():

@@ -12,7 +12,7 @@ from shardkv.admin.replica_calls import ReplicaCalls
 from shardkv.cli.admin.cluster_status import cluster_text
 from shardkv.cli.admin_options import confirm_exposure, plain, show_plan
 from shardkv.control.commands import commands
-from shardkv.control.status.describe import describe_shards, describe_status
+from shardkv.control.status.describe import describe_status
 from shardkv.control.status.status import Process
 from shardkv.errors import DeadlineExceeded, InvalidArgument
 from shardkv.topology.documents import FEATURES, ClusterDocument, MetaDocument
@@ -65,16 +65,14 @@ def after_a_long_absence(**settings):
 
 
 class WorldAdmin(ReplicaCalls):
-    """Asks the world instead of a server. `is_old`: its status has no verdict, like that of 0.6.0."""
+    """Asks the world instead of a server."""
 
-    def __init__(self, world, *, is_old, **processes):
+    def __init__(self, world, **processes):
         self._connection, self._timeout_s = self, 0.001
-        self._world, self._is_old, self._processes = world, is_old, processes
+        self._world, self._processes = world, processes
 
     def query(self, verb, kind, **options):
-        status, state = status_of(self._world, **self._processes), self._world.state()
-        status = replace(status, machine_survival=None) if self._is_old else status
-        return {"status": status, "shards": describe_shards(state), "settings": state.settings}[verb]
+        return status_of(self._world, **self._processes)
 
 
 # The verdict
@@ -200,10 +198,9 @@ def test_splits_are_advised_until_each_node_can_lead_a_shard_of_a_large_keyspace
 # Waiting for it
 
 
-@pytest.mark.parametrize("is_old", [False, True])
-def test_a_returning_machine_gets_its_copies_back_and_is_waited_for(is_old):
+def test_a_returning_machine_gets_its_copies_back_and_is_waited_for():
     world = after_a_long_absence()
-    admin = WorldAdmin(world, is_old=is_old)
+    admin = WorldAdmin(world)
     admin.wait_ready()
     with pytest.raises(DeadlineExceeded, match=r"not safe.*too many of the copies"):
         admin.wait_safe()
@@ -212,9 +209,8 @@ def test_a_returning_machine_gets_its_copies_back_and_is_waited_for(is_old):
     assert sum(len(job.moves) for job in world.jobs if "by" in job.args) == len(world.shards)
 
 
-@pytest.mark.parametrize("is_old", [False, True])
 @pytest.mark.parametrize("obstacle", ["is off", "upgrade", "by hand"])
-def test_no_wait_for_moves_that_will_not_come(obstacle, is_old):
+def test_no_wait_for_moves_that_will_not_come(obstacle):
     world = after_a_long_absence(auto_balance=obstacle != "is off")
     if obstacle == "upgrade":
         for name, fields in world.reported.items():
@@ -223,11 +219,11 @@ def test_no_wait_for_moves_that_will_not_come(obstacle, is_old):
         world.ask("move_shard", shard=1, node=next(n for n in world.shards[0].isr if n != world.shards[0].node))
     world.tick(60)
     with pytest.raises(InvalidArgument, match=obstacle) as refusal:
-        WorldAdmin(world, is_old=is_old).wait_safe()
+        WorldAdmin(world).wait_safe()
     assert advice_of(refusal.value).steps[0] == Step("rebalance")
     world.ask("rebalance")
     world.finish()
-    assert WorldAdmin(world, is_old=is_old).wait_safe().machine_survival.safe
+    assert WorldAdmin(world).wait_safe().machine_survival.safe
 
 
 def test_no_wait_for_a_machine_without_room():
@@ -240,14 +236,13 @@ def test_no_wait_for_a_machine_without_room():
 @pytest.mark.parametrize(("hosts", "reason"), [("aaa", "on one machine"), ("aabb", "Three machines")])
 def test_no_wait_for_more_machines(hosts, reason):
     with pytest.raises(InvalidArgument, match=reason):
-        WorldAdmin(world_of(hosts), is_old=False).wait_safe()
+        WorldAdmin(world_of(hosts)).wait_safe()
 
 
-@pytest.mark.parametrize("is_old", [False, True])
-def test_a_keyspace_with_one_copy_is_named_and_not_waited_for(is_old):
+def test_a_keyspace_with_one_copy_is_named_and_not_waited_for():
     world = world_of("abc")
     world.ask("create_keyspace", name="pages", shards=1, replicas=1)
-    status = WorldAdmin(world, is_old=is_old).wait_safe()
+    status = WorldAdmin(world).wait_safe()
     assert (status.machine_survival.loss, status.machine_survival.one_copy) == ("not survived", ["pages"])
     assert "Keyspace pages has one copy, whose shards" in cluster_text({"cluster": plain(status)})
 
@@ -268,26 +263,6 @@ def test_other_repairs_continue_with_that_setting(hosts, away):
     world = world_of(hosts, settings={"replace_on_same_host": False})
     stay_away(world, *away)
     assert world.held().keys().isdisjoint(away)
-
-
-def test_the_setting_is_refused_beside_an_older_metadata_process():
-    world = world_of("abc")
-    world.book.put(**{f"metas/{each}": MetaDocument("m:1", FEATURES, version=each) for each in ("0.6.0", "0.7.0")})
-    with pytest.raises(InvalidArgument, match="Finish the upgrade"):
-        world.ask("change_settings", changed={"replace_on_same_host": False})
-
-
-def test_read_leases_can_only_be_turned_off_beside_an_older_metadata_process():
-    world = world_of("abc", settings={"read_leases": True})
-    world.book.put(**{f"metas/{each}": MetaDocument("m:1", FEATURES, version=each) for each in ("0.7.0", "0.8.0")})
-    world.ask("change_settings", changed={"read_leases": False})
-    with pytest.raises(InvalidArgument, match=r"ignore read_leases.*Finish the upgrade"):
-        world.ask("change_settings", changed={"read_leases": True})
-    assert not world.book.topology.settings.read_leases
-
-    world.book.put(**{"metas/0.7.0": MetaDocument("m:1", FEATURES, version="0.8.0")})
-    world.ask("change_settings", changed={"read_leases": True})
-    assert world.book.topology.settings.read_leases
 
 
 # Removal

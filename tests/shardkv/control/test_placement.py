@@ -6,7 +6,6 @@ import pytest
 
 from shardkv.control.state.keyspaces import create_keyspace
 from shardkv.errors import InvalidArgument
-from shardkv.topology.documents import MetaDocument, NodeDocument, RouterDocument
 from tests.shardkv.control.world import replicated_book
 
 
@@ -26,19 +25,3 @@ def test_replicas_are_even_and_on_different_hosts(hosts, copies):
 def test_impossible_numbers_are_refused(copies, message):
     with pytest.raises(InvalidArgument, match=message):
         create_keyspace(replicated_book("abc").topology, "k", replicas=copies)
-
-
-@pytest.mark.parametrize(
-    "old",
-    [
-        {"nodes/old": NodeDocument("old", "s", 1, "a:1", 1)},
-        {"routers/old": RouterDocument("old", "a:1", 1)},
-        {"metas/old": MetaDocument("a:1")},
-    ],
-)
-def test_replicas_need_every_process_upgraded(old):
-    book = replicated_book("abc")
-    book.put(**old)
-    with pytest.raises(InvalidArgument, match="without replication: old"):
-        create_keyspace(book.topology, "k", replicas=3)
-    assert book.apply(create_keyspace(book.topology, "k"))

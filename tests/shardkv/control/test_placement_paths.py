@@ -11,7 +11,7 @@ from shardkv.control.commands.commands import plan
 from shardkv.control.planning.layout import Layout
 from shardkv.control.shards.node_report import ShardReport
 from shardkv.control.status.describe import describe_status
-from shardkv.topology.documents import FEATURES, HASH_TOKENS, KeyspaceDocument, MetaDocument, Restoring
+from shardkv.topology.documents import HASH_TOKENS, KeyspaceDocument, Restoring
 from tests.shardkv.control.replica_world import SHARD_BYTES, ReplicaWorld
 
 GB = 1 << 30
@@ -123,17 +123,6 @@ def test_one_rebalance_moves_several_copies_of_a_shard_and_later_jobs_keep_the_z
     world.tick(2, step_ms=600_000)
     world.finish()
     assert zones_per_shard(world) == {3} and not {"n1", "n4"} & world.held().keys()
-
-
-def test_a_plan_has_one_move_per_shard_while_an_older_controller_may_have_to_run_it():
-    world = world_in("aaabbbccc", shards=18)
-    for name, version in (("meta-1", "0.3.0"), ("meta-2", "0.4.0")):
-        world.book.put(**{f"metas/{name}": MetaDocument(f"{name}:7401", FEATURES, version=version)})
-    moves = plan(world.state(), {"kind": "rebalance"}).moves
-    assert len(moves) == len({move.shard for move in moves}) == 18
-    world.ask("rebalance")
-    world.finish()
-    assert world.jobs[0].moves == moves and zones_per_shard(world) == {2}
 
 
 def test_no_rebalance_is_advised_that_would_move_nothing():

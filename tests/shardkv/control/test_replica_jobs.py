@@ -12,7 +12,6 @@ from shardkv.control.planning.planner import ShardLoad, plan_rebalance
 from shardkv.control.shards.node_report import ReplicationReport
 from shardkv.control.status.describe import describe_job, describe_status
 from shardkv.errors import InvalidArgument
-from shardkv.topology.documents import RouterDocument
 from tests.cases import seeds
 from tests.shardkv.control.replica_world import SHARD_BYTES, ReplicaWorld
 
@@ -134,15 +133,11 @@ def test_a_move_to_a_follower_is_a_handover_that_lasts():
     assert (world.book.shard(1).node, world.book.shard(1).replicas) == ("n2", before.replicas)
 
 
-def test_a_follower_moves_once_every_process_is_upgraded():
+def test_a_follower_moves():
     world = ReplicaWorld("abcd")
     primary, follower, other = world.book.shard(1).holders
     (free,) = world.held().keys() - {primary, follower, other}
-    world.book.put(**{"routers/old": RouterDocument("old", "a:1", 1)})
     world.ask("move_shard", shard=1, node=free, source=follower)
-    world.tick(3)
-    assert "without replication: old" in world.jobs[0].problem
-    world.book.put(**{"routers/old": None})
     world.finish()
     assert world.book.shard(1).isr == [primary, other, free]
 

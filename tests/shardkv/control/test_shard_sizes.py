@@ -67,15 +67,6 @@ def test_an_older_cluster_gets_advice_once_it_would_help():
     assert not [*growth_advice(changed(book, split_node_parts=64))]
 
 
-def test_there_is_no_advice_while_an_older_process_runs():
-    _, cluster = cluster_of(2 * GIB, "n1", "n2")
-    assert [*growth_advice(cluster)]
-    cluster.last_reports["n2"] = LastReport(
-        msgspec.structs.replace(cluster.last_reports["n2"].report, version="0.2"), 0
-    )
-    assert not [*growth_advice(cluster)]
-
-
 def test_a_new_controller_splits_nothing_before_it_has_heard_the_largest_node():
     book, cluster = cluster_of(8 * GIB, "n1", "n2", shards=100, split_node_parts=64)
     assert AutoSplitMerge().txn(cluster, 0) is not None

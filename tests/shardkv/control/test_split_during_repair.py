@@ -15,7 +15,6 @@ from tests.shardkv.control.world import replicated_book
     [
         ("wiped", [], False),
         ("wiped", [1], True),
-        ("wiped", None, True),  # a primary of 0.5.0 does not say
         ("returned", [], True),
         ("down", [], True),
     ],

@@ -72,8 +72,9 @@ def test_a_job_says_why_its_last_attempt_failed():
 def test_a_node_without_room_for_a_new_replica_is_named(monkeypatch):
     world = ReplicaWorld("abc", shards=1, replicas=1)
     monkeypatch.setattr(world, "_run_nodes", lambda: None)  # no replica catches up
-    world.reported = {"n2": {"free_bytes": 100 * SHARD_BYTES}, "n3": {"free_bytes": SHARD_BYTES}}
     world.ask("set_replicas", keyspace="default", replicas=3)
+    world.tick(2)
+    world.reported = {"n2": {"free_bytes": 100 * SHARD_BYTES}, "n3": {"free_bytes": SHARD_BYTES, "reserve_bytes": 1}}
     world.tick(2)
     assert "n3 may have no room" in world.jobs[0].problem
     assert world.jobs[0].problem in describe_status(world.state()).advice

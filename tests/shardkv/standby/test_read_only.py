@@ -1,21 +1,17 @@
 """A read-only cluster refuses every kind of write, at every door."""
 
-import subprocess
-
 import pytest
 import redis
 from msgspec.structs import replace
 
-from shardkv import ConditionFailed, InvalidArgument, ReadOnly, ShardKVError
-from shardkv.control.commands.roles import supersede
+from shardkv import ConditionFailed, ReadOnly, ShardKVError
 from shardkv.control.recovery import rebuilding
-from shardkv.topology.documents import ROLE_KEY, ROUTERS, RouterDocument, encode_document
+from shardkv.topology.documents import ROLE_KEY, encode_document
 from shardkv.topology.history import lost_change
 from shardkv.topology.role import RoleDocument
 from shardkv.topology.view import Topology
 from shardkv_node.bulk import bulk_load
 from tests.shardkv.backup.world import GOLDEN, cluster
-from tests.worlds.releases import EIGHTH, release
 
 
 def set_role(world, **fields):
@@ -101,27 +97,3 @@ def test_old_metadata_cannot_make_a_cluster_writable():
     assert "who may write" in lost_change(known, Topology())
     assert {ROLE_KEY: role} in rebuilding.news(Topology(), known)
     assert known.changed_since(Topology()) == {ROLE_KEY: role}
-
-
-def test_an_older_process_is_named():
-    topology = Topology().with_entries(1, [(f"{ROUTERS}old", encode_document(RouterDocument("old", "", 1)))])
-    with pytest.raises(InvalidArgument, match="without standbys: old"):
-        supersede(topology, successor="west", changes=0)
-
-
-@pytest.mark.long
-def test_no_older_server_joins(tmp_path):
-    def refusal(*arguments):
-        done = subprocess.run([old.python, "-m", *arguments], capture_output=True, text=True, timeout=90, cwd=tmp_path)
-        assert done.returncode
-        return done.stderr
-
-    old = release(EIGHTH)
-    with cluster(tmp_path, 1) as world:
-        set_role(world, state="superseded", peer="west")
-        new = ["run", "--name", "old", "--meta", world.proxies["meta"].address, "--port", "0"]
-        assert "without standbys" in refusal("shardkv_router", *new)
-        assert "without standbys" in refusal("shardkv_node", *new, "--data-dir", "old")
-        for name, reason in (("node-1", "format 6"), ("meta", "needs a later version")):
-            world.kill(name)
-            assert reason in refusal(*world._commands[name])

@@ -8,7 +8,6 @@ from functools import partial
 from unittest.mock import Mock
 
 import pytest
-from msgspec.structs import astuple
 
 from shardkv.hybrid_clock import COUNTER_BITS
 from shardkv.limits import MIB, Limits
@@ -20,7 +19,6 @@ from shardkv.transport.server import Server
 from shardkv.transport.stages import Stage
 from shardkv.wire.checks import PUT
 from shardkv.wire.frames import LARGE_BYTES, FrameDecoder, Read, Values, Write, Written, encode, head_fields
-from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Op
 from tests.worlds.echo_server import HELLO, SERVER, Raw, call, frame, read
 from tests.worlds.spills import spill_space
@@ -213,16 +211,6 @@ async def test_a_read_of_many_keys_does_not_wait_behind_writes():
         assert isinstance(await reader.reply(), Values)
 
 
-async def test_no_frame_of_a_router_that_does_not_resend_is_skipped():
-    async with serving(1) as (server, router):
-        router.writer.close()
-        hello_of_0_7 = astuple(Identity("router", "old").hello())[:18]
-        await router.connect(call(Op.HELLO, hello_of_0_7, request_id=0))
-        router.send(put(b"a"), put(b"b", request_id=2))
-        await async_until(lambda: len(server.service.writes) == 2 or server.memory.waiting)
-        assert not server.memory.waiting
-
-
 async def test_without_a_disk_steady_slow_senders_stay_connected(monkeypatch):
     monkeypatch.setattr(frame_gate, "PAUSE_S", 60)
     async with serving(3) as (server, *peers):
@@ -308,25 +296,6 @@ async def test_slow_readers_leave_their_room_to_others_and_finish(tmp_path, is_c
         assert all(each.writable for each in server.connections)
 
 
-async def test_the_frames_of_an_old_router_wait_in_files_and_keep_their_deadlines(tmp_path):
-    async with serving(1) as (server, router):
-        server.memory.requests.spill_space = spill_space(tmp_path)
-        router.writer.close()
-        await router.connect(call(Op.HELLO, astuple(Identity("router", "old").hello())[:18], request_id=0))
-        second = put(b"b", request_id=2, ms=60_000)
-        router.send(put(b"a"), second, call(Op.PING, request_id=3))
-        assert (await router.answer()).id == 3
-        latest = server.loop.time() + 60
-        router.send(put(b"late", 50_000, request_id=4, ms=50))
-        assert (await router.refusal()).id == 4
-        await async_until(lambda: len(server.service.writes) == 1)
-        server.service.writes.pop()()
-        await async_until(lambda: server.service.writes)
-        request, deadline = server.service.requests[1]
-        assert (request.keys, request.values) == (second.keys, second.values)
-        assert deadline <= latest
-
-
 @pytest.mark.parametrize(
     ("role", "memory_mib", "is_ample"), [("node", 4096, True), ("router", 2112, True), ("node", 768, False)]
 )
@@ -344,18 +313,22 @@ async def test_with_ample_memory_nobody_is_disconnected_or_refused(role, memory_
     assert all(map(pool.may_stall, allotments)) == is_ample
 
 
-async def test_a_frame_from_a_file_is_not_started_if_it_has_expired_in_the_socket(tmp_path):
-    async with serving(1) as (server, router):
+async def test_a_frame_from_a_file_is_not_started_if_it_has_expired_in_the_socket(tmp_path, monkeypatch):
+    monkeypatch.setattr(frame_gate, "PAUSE_S", 60)
+    async with serving(2) as (server, other, slow):
         server.memory.requests.spill_space = spill_space(tmp_path)
-        router.writer.close()
-        await router.connect(call(Op.HELLO, astuple(Identity("router", "old").hello())[:18], request_id=0))
         expired = put(b"b", request_id=2, ms=60_000)
         expired.clock = sender_clock() - (100_000 << COUNTER_BITS)
         for connection in server.connections:  # as if the server had been frozen for 100 s
             connection._freshness.lag_ms = 0
             connection._freshness.on_time_at -= 100
-        router.send(put(b"a"), expired)
-        await async_until(lambda: server.memory.waiting and server.service.writes)
+        data = frame(expired)
+        slow.writer.write(data[:1000])
+        await async_until(lambda: server.memory.requests.used_bytes)
+        other.send(put(b"a"))
+        await async_until(lambda: server.service.writes)
+        slow.writer.write(data[1000:])
+        await async_until(lambda: server.memory.waiting)
         server.service.writes.pop()()
-        assert isinstance(await router.reply(), Written)
-        assert (await router.refusal()).code == "deadline_exceeded"
+        assert isinstance(await other.reply(), Written)
+        assert (await slow.refusal()).code == "deadline_exceeded"

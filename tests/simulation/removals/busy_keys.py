@@ -10,7 +10,6 @@ from shardkv_node.shard_changes.request_sample import RequestSample
 from shardkv_node.transactions import appends, home
 from shardkv_node.transactions.additions import AddingWrite
 from shardkv_node.transactions.locking import Locker
-from shardkv_node.transactions.service import TransactionService
 from shardkv_router.snapshots import Snapshots
 from tests.simulation.removals.commits import _returns
 
@@ -58,11 +57,6 @@ BUSY_KEY_REMOVALS = {
     "T45/put": (*DROPPED, (buffered_write.combined, "earlier.is_bounded", "False")),
     "T46/used": ("stock_is_sold_out", "makes another shard write", _returns(home._have_reads, True)),
     "T46/reads": ("stock_is_sold_out", "hides a conflict", _returns(home._have_reads, False)),
-    "T47": (
-        "node_lacks_appends_and_bounds",
-        "gets no advice",
-        (TransactionService.commit, "needs_busy_keys(whole)", "False"),
-    ),
     "T48": ("callers_append_to_one_log", "take turns", (Locker.lock, "locked.stand_ins.union(", "frozenset(")),
     "T49/record": ("append_is_sent_again", "appends twice", (dedupe.record_of, "write.sent_keys or ", "")),
     "T49/version": (

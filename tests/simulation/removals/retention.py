@@ -10,7 +10,11 @@ PAUSED = "paused_move_lets_go_of_the_log"
 USEFUL = log_holds.LogHolds._is_useful
 
 RETENTION_REMOVALS = {
-    "F9/free": ("follow_frees_what_it_has_stored", "stay on the nodes", (confirming.confirm, "& HOLDS", "& 0")),
+    "F9/free": (
+        "follow_frees_what_it_has_stored",
+        "stay on the nodes",
+        (confirming.confirm, "name in topology.nodes", "False"),
+    ),
     "F11": ("original_of_a_copied_location_is_given_up", "started over", (confirming._as_tag, "repr(identity)", "''")),
     "F9/stored": (
         "follow_is_killed_with_changes_that_it_has_not_stored",

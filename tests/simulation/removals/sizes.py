@@ -1,4 +1,4 @@
-"""The rules of the node's `sizes` package, each as the arguments of a `Removal`. tests/releases/ has the test of Z8."""
+"""The rules of the node's `sizes` package, each as the arguments of a `Removal`."""
 
 from shardkv.control.commands import restore, sizes
 from shardkv.topology import history

@@ -73,7 +73,7 @@ STANDBY_REMOVALS = {
     "Y2/replicas": (
         "frozen_applier_wakes_before_it_adds_replicas",
         "An old applier",
-        (SoleWriter.set_replicas, "change(writer=self.id)", "change()"),
+        (SoleWriter.set_replicas, ", writer=self.id", ""),
     ),
     "Y2/confirm": ("node_of_the_source_misses_the_freeze", BOTH, (roles.confirm_role, "unreported & in_sync", "()")),
     "Y3": (_HALF, SUM, (Applier._apply, "self._save()", "")),

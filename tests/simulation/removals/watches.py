@@ -9,7 +9,6 @@ from shardkv.client.core import watch as client
 from shardkv.client.core.watch import WatchPlan
 from shardkv.client.core.watch_groups import WatchGroup
 from shardkv.client.core.watch_state import WatchState
-from shardkv.control.state.features import FeatureGate
 from shardkv.transport.server_connection import ServerConnection
 from shardkv_node.engine.writes import history, history_rows
 from shardkv_node.engine.writes.history import History, Recorder
@@ -131,7 +130,6 @@ WATCH_REMOVALS = {
         (_Update._review, "{change[1] for change in self._changes}", "set()"),
     ),
     "W12/index-first": (EXPIRY, "wrong or missing", _returns(Keeper.index, None)),
-    "W13": ("node_of_an_earlier_release_is_registered", "is not refused", _returns(FeatureGate.require, None)),
     "W14": (
         "idle_watchers_outnumber_the_limits_on_requests",
         "stop other requests",
@@ -216,10 +214,5 @@ WATCH_REMOVALS = {
         SECOND,
         STARTED_OVER,
         (Holds.keep_ms, "self._first_needed.get(reader, CHANGES)", "max([CHANGES, *self._first_needed.values()])"),
-    ),
-    "W31": (
-        "follow_runs_beside_an_older_node",
-        "An older primary",
-        (Holds.are_for, " or not self._are_known()", ""),
     ),
 }

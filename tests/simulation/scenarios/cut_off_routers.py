@@ -23,7 +23,7 @@ def _unready(stage, name="router-1"):
 
 
 def _old_client(**options):
-    """Its hello is that of release 0.5.0, which connects in the same way otherwise."""
+    """Its hello does not say that it has other routers, like that of a client behind a load balancer."""
     with patch.object(dialer, "replace", lambda me, **_: me):
         return Client(ROUTERS, timeout=20, direct=False, **options)
 

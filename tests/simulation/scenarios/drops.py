@@ -4,7 +4,6 @@ from shardkv import Client, errors
 from shardkv.backup import list_backups
 from shardkv.backup.background import BackgroundCall
 from shardkv.backup.following.follow import DROP_STUCK_S
-from shardkv.wire.features import DROPS
 from tests.simulation.stage import Stage, put
 from tests.simulation.story import FOREVER_S, Story, expect
 from tests.simulation.workloads.following import FOLLOWED
@@ -114,7 +113,6 @@ def first_drop_of_a_cluster():
     node = s.cluster.machines[s.node_of(s.b)].process
     everything = {"keyspace": "default", "start": b"", "stop": None}
     expect(attempt(s.admin._change_job, "drop_range", everything, None), "A drop without a bound is accepted.")
-    expect(not node.me().required_features & DROPS, "A cluster without a drop refuses earlier releases.")
     with Client(ROUTERS, timeout=20) as db:
         db.put_many({s.b + b"gone%d" % number: rng.randbytes(200) for number in range(100)})
         s.admin.compact()
@@ -122,7 +120,6 @@ def first_drop_of_a_cluster():
         db.put_many({s.b + b"gone": b"1", s.b + b"kept": b"1"})
     _drop(s, s.b + b"gone")
     s.expect_values({s.b + b"gone": None, s.b + b"gone1": None, s.b + b"kept": b"1"}, "The drop has left other rows")
-    expect(node.me().required_features & DROPS, "A node admits earlier releases after a drop.")
     tablet = node._store.tablets.find(node._ownership.period_at(s.route_of(s.b)).tablet)
     is_freed = run(1.5, lambda: not any(table.meta.clipped for table in tablet.tables()))
     expect(is_freed, "A drop within a file frees no space.")

@@ -34,7 +34,7 @@ def _let_requests_take_time():
 
 
 def _send_batches_at_once():
-    """Let clients have no windows for batches, like threads, many small clients, and those of earlier releases."""
+    """Let clients have no windows for batches, like threads and many small clients."""
     Windows.of_call = lambda *_: None
 
 

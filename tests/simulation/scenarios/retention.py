@@ -1,4 +1,4 @@
-"""History and logs leave the disk once nobody needs them, and no sooner (W30, W31, F9, S11, S13, S14, S16)."""
+"""History and logs leave the disk once nobody needs them, and no sooner (W30, F9, S11, S13, S14, S16)."""
 
 import asyncio
 from types import SimpleNamespace
@@ -9,8 +9,6 @@ from shardkv.backup.background import BackgroundCall
 from shardkv.backup.location.objects import Directory
 from shardkv.backup.times import format_time
 from shardkv.control.status import log_notes
-from shardkv.wire.features import FEATURES, HOLDS
-from shardkv_node import process
 from shardkv_node.replication import log_holds, retention
 from shardkv_node.replication.core import shipping
 from shardkv_node.replication.log.segments import SEGMENT_BYTES
@@ -144,21 +142,6 @@ def follow_is_killed_with_changes_that_it_has_not_stored():
     Directory.write = write
     _follow(story, 0.1)
     _expect_latest_is_restored(story, db)
-    return story
-
-
-def follow_runs_beside_an_older_node():
-    """That node would trim what only a hold keeps, as soon as it is the primary."""
-    story, db = _story(shards=1)
-    process.FEATURES = FEATURES & ~HOLDS
-    story.faults.kill(story.replicas_of_first_shard()[1], 0.1), run(2)
-    story.admin.wait_ready(timeout=20)
-    _write(db)
-    _follow(story, 1.5)
-    for node in _nodes(story):
-        for keeper in node._watches.keepers.by_tablet.values():
-            keep_ms = keeper.history.ranges().keep_ms_max
-            expect(keep_ms == 1000 * DAY_S, f"An older primary would keep changes for only {keep_ms} ms.")
     return story
 
 

@@ -136,7 +136,7 @@ def primary_is_stalled_too():
 
 
 def old_primary_ignores_a_stall():
-    """As release 0.5.0 does. The follower then protects itself, at the cost of its other shards."""
+    """The follower then protects itself, at the cost of its other shards."""
     s = Stage(3)
     shipping = s.cluster.machines[s.node_of(s.a)].process._replication.core.primary.shipping
     shipping._note_stalled = lambda peer, shards: None

@@ -149,20 +149,3 @@ def standby_has_no_room_for_a_new_keyspace():
         expect(age_s > 5, "The status hides the lag.")
     s.expect_equal(s.west)
     return s
-
-
-def source_is_too_old_for_a_switch():
-    def outdated(topology, feature):
-        return ["node-1"] if topology.role.is_writable else []
-
-    s = Sites()
-    s.prepare_switch()
-    refusal = ""
-    with patch.multiple("shardkv.control.commands.roles", outdated_processes=outdated, upgrade_hint=lambda *_: ""):
-        try:
-            s.west.admin.switch_standby(s.east.admin)
-        except InvalidArgument as error:
-            refusal = str(error)
-    expect("The source refuses" in refusal, f"The error does not name the site: {refusal}")
-    expect(not s.west.cluster.topology.role.is_switching, "A refused switch keeps `follow` in a hurry.")
-    return s

@@ -1,14 +1,9 @@
-"""Additions with bounds (T44 to T47)."""
+"""Additions with bounds (T44 to T46)."""
 
 from contextlib import suppress
 
-from msgspec.structs import replace
-
-from shardkv import Client, InvalidArgument, OutOfBounds, ShardKVError
-from shardkv.control.shards.meta_txn import MetaTxnBuilder
+from shardkv import Client, InvalidArgument, OutOfBounds
 from shardkv.errors import ConditionFailed
-from shardkv.topology.documents import NODES
-from shardkv.wire import features
 from shardkv.wire.amounts import Amount
 from shardkv.wire.checks import INCR
 from shardkv.wire.frames import KEEP_TTL
@@ -80,25 +75,4 @@ def stock_is_sold_out():
     expect(_groups_at(s, s.b) == before, "A refused sale makes another shard write.")
     outcome = s.db.commit({s.a: SELL}, {s.b: version - 1}).wait()
     expect(isinstance(outcome, ConditionFailed), "A refused sale hides a conflict.")
-    return s.end()
-
-
-def _register_with(s, node, bits):
-    builder = MetaTxnBuilder(s.cluster.topology)
-    builder.put(NODES + node, replace(s.cluster.topology.members[node], features=bits))
-    txn = builder.txn()
-    s.cluster.machines[s.cluster.store_host].loop.create_task(s.cluster.store.txn(txn.compares, txn.puts))
-    run(0.2)
-
-
-def node_lacks_appends_and_bounds():
-    s = Stage()
-    old = s.node_of(s.b)
-    _register_with(s, old, features.FEATURES & ~features.BUSY_KEYS)
-    s.db.put(s.a, b"1")
-    outcome = s.db.commit({s.a: SELL, s.b: put(b"paid")}).wait()
-    is_advised = isinstance(outcome, ShardKVError) and f"upgrade and restart {old}" in outcome.hint.lower()
-    expect(is_advised, f"A commit beside an old node gets no advice: {outcome!r}")
-    _register_with(s, old, features.FEATURES)
-    expect(s.db.commit({s.a: SELL, s.b: put(b"paid")}).succeeds, "The upgrade does not help.")
     return s.end()

@@ -9,8 +9,6 @@ from shardkv import AsyncClient, Client, WriteBatch, errors
 from shardkv.limits import Limits
 from shardkv.server.config import NodeSection
 from shardkv.transport import open_requests
-from shardkv.wire.features import WATCH
-from shardkv_node import process
 from shardkv_node.engine.writes import history_rows
 from shardkv_node.replication.core import primary
 from shardkv_node.watch import expiries, hands, keepers
@@ -703,24 +701,6 @@ def new_watches_of_a_saved_cursor_poll_without_waiting():
     started_at = scheduler.peek()
     watched.read(0)
     expect(scheduler.peek() < started_at + 2.1, "A frozen node keeps a cursor from continuing.")
-    return story
-
-
-def node_of_an_earlier_release_is_registered():
-    document = process.NodeDocument
-
-    def without_watch(**fields):
-        return document(
-            **fields | {"features": fields["features"] & ~WATCH if fields["name"] == "node-2" else fields["features"]}
-        )
-
-    process.NodeDocument = without_watch
-    story, db = _story(nodes=2, replicas=1)
-    expect("node-2" in str(attempt(db.watch)), "The watch is not refused.")
-    _expect_lock_is_handed_on(db, within_s=0.5)
-    process.NodeDocument = document
-    _restart(story, "node-2")
-    Watched(story)
     return story
 
 

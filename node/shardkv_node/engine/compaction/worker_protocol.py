@@ -6,7 +6,7 @@
              | [2, code, message, detail, hint]     failed: an error of shardkv.errors
 
 The next request follows the reply. The worker exits when the store closes its end. There is no version number. But
-after an installation, a store of the earlier release starts workers of the new one, so jobs and results only gain
+after an installation, a store of the previous release starts workers of the new one, so jobs and results only gain
 fields at their end, with a default.
 """
 

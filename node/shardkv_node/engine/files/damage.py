@@ -3,6 +3,7 @@
 import msgspec
 
 from shardkv.errors import Corruption, StorageError
+from shardkv.units import printable
 from shardkv_node.engine.files.vfs import Vfs
 
 
@@ -33,8 +34,7 @@ def damage_of(error: StorageError, path: str, *, size: int = 0, lost: str = "") 
 def text_of(data: bytes, bytes_max: int = 60) -> str:
     """Format bytes for display on one line: printable text unchanged, the rest as \\xNN. Long data is shortened, with
     its length."""
-    text = data[:bytes_max].decode("utf-8", "backslashreplace")
-    shown = "".join(c if c.isprintable() and c != "\\" else c.encode("unicode_escape").decode() for c in text)
+    shown = printable(data[:bytes_max])
     return shown if len(data) <= bytes_max else f"{shown}... ({len(data)} bytes)"
 
 

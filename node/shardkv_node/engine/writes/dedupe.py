@@ -35,7 +35,7 @@ from typing import Any
 import msgspec
 from xxhash import xxh3_64_digest
 
-from shardkv.errors import InvalidArgument, OutcomeUnknown, ShardKVError, from_wire
+from shardkv.errors import InvalidArgument, KeyspaceFull, OutcomeUnknown, ReadOnly, ShardKVError, from_wire
 from shardkv.topology.tokens import hash_token
 from shardkv.units import format_number
 from shardkv_node.engine.log.entries import RowsEntry, WriteId
@@ -48,8 +48,6 @@ lazy from shardkv_node.engine.tablets.tablet import Tablet
 RETENTION_MS = 25 * 3600 * 1000
 """How long a record is kept. This exceeds the maximum timeout of a request (server.DEADLINE_MS_MAX)."""
 _HASH_BYTES = 8
-_KEYSPACE_FULL = "keyspace_full"
-"""The code of `KeyspaceFull`. A worker of 0.3.0 keeps its old errors loaded, which lack that class."""
 
 _Bound = bytes | int | None
 
@@ -315,7 +313,7 @@ def _merge_records(one: DedupeRecord, other: DedupeRecord) -> DedupeRecord:
     if one.covers is not None or other.covers is not None:
         return _unknown_outcome(one)
     refusal = one.refusal or other.refusal
-    if refusal and refusal[0] in (_KEYSPACE_FULL, "read_only") and (one.version or other.version):
+    if refusal and refusal[0] in (KeyspaceFull.code, ReadOnly.code) and (one.version or other.version):
         # Each part of a plain batch has its own result, but a record holds only one.
         message = "A part of the write was applied, and the keyspace was full or read-only for another part."
         refusal = (OutcomeUnknown.code, message, {}, "Read the keys before writing them again.")

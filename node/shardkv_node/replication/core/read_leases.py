@@ -51,7 +51,7 @@ class Leases:
         """
         self.length_ms = length_ms
         self._renew_s = min(RENEW_S, length_ms / 2000)
-        if length_ms:  # versions up to 0.7.0 record no grants, and a directory that was rolled back may lack the record
+        if length_ms:  # a directory that was rolled back, or is from 0.7.0 or earlier, lacks the record of grants
             self.honor_previous_start()
 
     # As a primary

@@ -52,13 +52,10 @@ class CommandRun(msgspec.Struct):
         return b"".join(replies)
 
 
-def run_of(first: Words, commands: Iterable[Words], *, may_repeat: bool = False) -> CommandRun | None:
-    """Return the run at the start of these commands, the first of which is `first`; None: there is none.
-
-    `may_repeat`: the nodes know WANT_EACH_VALUE. Otherwise it ends before a SET that gives a key another value.
-    """
+def run_of(first: Words, commands: Iterable[Words]) -> CommandRun | None:
+    """Return the run at the start of these commands, the first of which is `first`; None: there is none."""
     if first[0] not in GET:
-        return _run_of_sets(commands, may_repeat=may_repeat)
+        return _run_of_sets(commands)
     keys = []
     for words in commands:
         if len(words) != 2 or words[0] not in GET:
@@ -67,12 +64,11 @@ def run_of(first: Words, commands: Iterable[Words], *, may_repeat: bool = False)
     return CommandRun(Read(0, 0, 0, None, keys, apart=len(keys) > 1), len(keys)) if keys else None
 
 
-def _run_of_sets(commands: Iterable[Words], *, may_repeat: bool) -> CommandRun | None:
+def _run_of_sets(commands: Iterable[Words]) -> CommandRun | None:
     keys: list[bytes] = []
     values: list[bytes] = []
     ttls: dict[int, int] = {}
     gets: list[tuple[int, int, bytes]] = []
-    value_of: dict[bytes, bytes] = {}
     for words in commands:
         if len(words) == 3 and words[0] in SET:
             values.append(words[2])
@@ -84,14 +80,11 @@ def _run_of_sets(commands: Iterable[Words], *, may_repeat: bool) -> CommandRun |
             continue
         else:
             break
-        if not may_repeat and value_of.setdefault(words[1], values[-1]) != values[-1]:
-            del values[-1]
-            break
         keys.append(words[1])
     if not keys:
         return None
     write = Write(0, 0, 0, None, None, 0, PUT, keys, values)
-    if may_repeat and len(keys) > 1:
+    if len(keys) > 1:
         write.want = WANT_EACH_VALUE
     if ttls:
         write.ttl_ms = [ttls.get(row, 0) for row in range(len(keys))]
