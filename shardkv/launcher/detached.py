@@ -7,6 +7,7 @@ import logging
 import os
 import pickle
 import sys
+from collections.abc import Callable
 from contextlib import suppress
 from typing import NoReturn
 
@@ -27,10 +28,11 @@ StartResult = tuple[str, bool] | ShardKVError
 """What the background process sends: the summary and whether all processes serve, or why the start failed."""
 
 
-def run_detached(config: Config, *, config_file: str | None) -> tuple[str, bool]:
+def run_detached(config: Config, *, config_file: str | None, after_fork: Callable[[], object]) -> tuple[str, bool]:
     """Start a launcher in the background. Return the summary of the cluster, and whether all processes serve.
 
     This returns only once the cluster serves or has failed. Raises the error with which the launcher failed.
+    The caller may start threads in `after_fork`, but not earlier: the launcher could inherit their locks.
     """
     ClusterPaths(config.cluster.data_dir).create_directories()
     reader, writer = os.pipe()
@@ -40,6 +42,7 @@ def run_detached(config: Config, *, config_file: str | None) -> tuple[str, bool]
         os.close(reader)
         _become_launcher(config, config_file, writer)
     os.close(writer)
+    after_fork()
     with open(reader, "rb") as pipe:
         data = pipe.read()
     if not data:

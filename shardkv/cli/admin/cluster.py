@@ -8,7 +8,7 @@ import re
 import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from importlib import import_module
 from pathlib import Path
 from time import sleep as pause
@@ -233,8 +233,11 @@ def up(
     if detach:
         if is_replacing():
             stay_detached(config, config_file=config_file)
-        with message_when_slow(f"Starting the cluster in {Path(config.cluster.data_dir).resolve()} ..."):
-            text, serving = run_detached(config, config_file=config_file)
+        message = message_when_slow(f"Starting the cluster in {Path(config.cluster.data_dir).resolve()} ...")
+        with ExitStack() as stack:
+            text, serving = run_detached(
+                config, config_file=config_file, after_fork=lambda: stack.enter_context(message)
+            )
             for name, is_on in switches.items():
                 serving &= _set_switch(config, name, is_on=is_on)
         if wants_json():
