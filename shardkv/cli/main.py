@@ -4,6 +4,8 @@ Invariant: `shardkv --help` and command lookup import no client, no asyncio and 
 1 not found or condition not met, 2 invalid usage or rejected request, 3 unavailable or another error of the cluster.
 """
 
+import atexit
+import gc
 import io
 import os
 import sys
@@ -170,6 +172,8 @@ def cli(ctx: click.Context, router: str | None, keyspace: str | None) -> None:
 
 def main(arguments: list[str] | None = None, *, obj: dict[str, Any] | None = None) -> int:
     """Run a command line and return the exit code. `obj`: the session, for a line of `shardkv shell`."""
+    if arguments is None:
+        atexit.register(gc.freeze)  # the collections at the exit would take a fifth of a short command's time
     closed_stdout = replace_closed_streams()
     if instruction := os.environ.get("_SHARDKV_COMPLETE"):
         return answer(cli, instruction)
