@@ -34,6 +34,16 @@ sys.dont_write_bytecode = False
 os.environ["PATH"] += f":{sys.prefix}/servers/conda/bin"
 os.environ.setdefault("NODE_PATH", f"{sys.prefix}/servers/npm/node_modules")
 
+# For the servers, commands and scripts that tests start; pyproject.toml has the filters of this process.
+os.environ["PYTHONWARNINGS"] = ",".join(
+    (
+        "error::DeprecationWarning",
+        "error::PendingDeprecationWarning",
+        "ignore:This process:DeprecationWarning:__main__",  # some scripts fork beside their threads on purpose
+    )
+)
+FORKS.adopt_environment()
+
 # By default an example that takes over 200 ms is a failure, and on a busy machine any may.
 settings.register_profile("any machine", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("any machine")

@@ -68,11 +68,20 @@ class Installation:
         paths = [source, source / "node", source / "router", sysconfig.get_path("purelib")]
         packages = next(self.directory.glob("lib/*/site-packages"))
         (packages / "shardkv.pth").write_text("".join(f"{path}\n" for path in paths))
+        self.allow_deprecations()
         project = self.write_metadata(source)
         module, function = project["scripts"]["shardkv"].split(":")
         script = f"#!{self.python}\nfrom {module} import {function}\n\nraise SystemExit({function}())\n"
         Path(self.shardkv).write_text(script)
         os.chmod(self.shardkv, 0o755)
+
+    def allow_deprecations(self) -> None:
+        """Override the PYTHONWARNINGS of the tests, since a release cannot be corrected."""
+        packages = next(self.directory.glob("lib/*/site-packages"))
+        if not (packages / "sitecustomize.py").exists():
+            (packages / "sitecustomize.py").write_text(
+                "import warnings\n\nwarnings.simplefilter('ignore', DeprecationWarning)\n"
+            )
 
     def write_metadata(self, source: Path) -> dict:
         """Hide today's entry points, whose modules a release may lack. Returns the `project` of pyproject.toml.
@@ -118,4 +127,5 @@ def release(commit: str) -> Installation:
             installation.install(installation.source)
         elif not any(installation.directory.glob("lib/*/site-packages/shardkv.dist-info")):
             installation.write_metadata(installation.source)
+        installation.allow_deprecations()
     return installation
