@@ -130,7 +130,8 @@ def frozen(pid):
 def test_a_peer_that_sends_and_closes_changes_nothing_and_is_logged(tmp_path):
     def linux_reports_root():
         with open("/proc/net/tcp") as table:
-            return any(row[1].endswith(f":{port:04X}") and row[7] == "0" for row in map(str.split, table))
+            ends = f"{port:04X}", f"{ports['router']:04X}"  # an earlier connection may have used the same port
+            return any((row[1][-4:], row[2][-4:]) == ends and row[7] == "0" for row in map(str.split, table))
 
     with by_hand(tmp_path) as ports, Client(f"127.0.0.1:{ports['router']}", timeout=60) as db:
         db.put("key", "private")
