@@ -34,6 +34,13 @@ if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_restore_in_child)
 
 
+class HandlerNotRun(BaseException):
+    """The worker cannot run its handler. It releases the job, and stops with `reason`."""
+
+    def __init__(self, reason: Exception) -> None:
+        self.reason = reason
+
+
 def exit_child(error: BaseException | None) -> NoReturn:
     """End a forked child that has left the handler of a job, with the status that this exception would cause."""
     code = error.code if isinstance(error, SystemExit) else error

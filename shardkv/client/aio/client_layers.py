@@ -126,8 +126,7 @@ class AsyncClientLayers[Out: (bytes, str) = bytes, Value = Out, In = Text](Async
     async def _follow(self, start: bytes, stop: bytes, follow: Follow, *, limit: int, reverse: bool) -> Page:
         plan = plan_follow(start, stop, follow, limit=limit, reverse=reverse, keyspace=self.keyspace)
         call = plan.call()
-        # Client: self._run_one(call, None)
-        await self._run([call], None)  # asyncio only
+        await self._run([call], None)
         page: Page = call.result
         plan.take(page)
         return page

@@ -4,14 +4,13 @@ import asyncio
 import logging
 import time
 from collections.abc import AsyncGenerator, AsyncIterator
-
-# Client: from itertools import chain
 from contextlib import suppress
 from dataclasses import dataclass, field
 from math import inf
 from typing import cast
 
 from shardkv.client.aio.client_base import AsyncClientBase
+from shardkv.client.aio.pages import rows_in
 from shardkv.client.core import requests, snapshot_calls
 from shardkv.client.core.calls import PageCall
 from shardkv.client.core.partitions import (
@@ -78,7 +77,7 @@ class AsyncClientPartitions[Out: (bytes, str) = bytes, Value = Out, In = Text](A
         await self._run_one(call, timeout)
         return list(call.result)
 
-    async def scan_partition(
+    def scan_partition(
         self, partition: KeyPartition, *, timeout: float | None = None
     ) -> AsyncIterator[tuple[Out, Value]]:
         """Iterate over (key, value) of a partition, in key order, with the login and the codec of this client.
@@ -86,12 +85,8 @@ class AsyncClientPartitions[Out: (bytes, str) = bytes, Value = Out, In = Text](A
         The rows come directly from the nodes, where possible. `timeout`: how long each page waits for an unavailable
         shard. Default: two minutes, and for as long as the cluster is overloaded.
         """
-        rows_of = pairs_of(self._decode, self._decode_value)
         pages = self._partition_pages(partition, scan_of(partition), timeout)
-        # Client: return chain.from_iterable(rows_of(page, iter(page.keys)) for page in pages)
-        async for page in pages:  # asyncio only
-            for row in rows_of(page, iter(page.keys)):  # asyncio only
-                yield row  # asyncio only
+        return rows_in(pages, pairs_of(self._decode, self._decode_value))
 
     async def _partition_pages(
         self, partition: KeyPartition, scan: ScanRequest, timeout: float | None = None

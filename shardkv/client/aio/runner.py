@@ -147,8 +147,7 @@ class AsyncRunner:
             while not plan.finished:
                 call = prefetched or plan.call()
                 if prefetched is None:
-                    # Client: self._run_one(call, timeout)
-                    await self._run([call], timeout)  # asyncio only
+                    await self._run([call], timeout)
                 else:
                     await self._run([call], timeout, first=ahead.complete)
                 page: Page = call.result

@@ -279,7 +279,7 @@ class AsyncSnapshot[Out: (bytes, str) = bytes, Value = Out]:
         assert self._sharing is not None, "Only a snapshot that a client has taken has partitions."
         locator, shared = self._sharing
         call = DivideCall(locator, low, high, size, shared)
-        await self._run([call], timeout)
+        await self._run((call,), timeout)
         return list(call.result)
 
     def table[Record](self, table: Table[Record]) -> AsyncTableRecords[Record]:

@@ -4,6 +4,7 @@
                                     generated from their twins in `aio`: change those, and run
                                     `python -m tests.make_client`
     transport                       sends calls to routers and nodes
+    pages                           turns the pages of a partition into rows
     locating                        the clients of a process that runs tasks
     lone_calls                      the short way of a plain get or put
     connection_pool, connection     connections that one thread uses at a time

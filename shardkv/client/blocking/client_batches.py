@@ -147,7 +147,7 @@ class ClientBatches[Out: (bytes, str) = bytes, Value = Out, In = Text](ClientBas
         if not starts_as_transaction(calls[0].rows, self._transport.view(), self._limits):
             call = OneShardBatchCall(calls[0].rows)
             try:
-                self._run([call], timeout)
+                self._run_one(call, timeout)
                 return requests.common_version([call])
             except ShardKVError:
                 if not call.needs_transaction:

@@ -5,11 +5,11 @@ import time
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
-from itertools import chain
 from math import inf
 from typing import cast
 
 from shardkv.client.blocking.client_base import ClientBase
+from shardkv.client.blocking.pages import rows_in
 from shardkv.client.core import requests, snapshot_calls
 from shardkv.client.core.calls import PageCall
 from shardkv.client.core.partitions import (
@@ -82,9 +82,8 @@ class ClientPartitions[Out: (bytes, str) = bytes, Value = Out, In = Text](Client
         The rows come directly from the nodes, where possible. `timeout`: how long each page waits for an unavailable
         shard. Default: two minutes, and for as long as the cluster is overloaded.
         """
-        rows_of = pairs_of(self._decode, self._decode_value)
         pages = self._partition_pages(partition, scan_of(partition), timeout)
-        return chain.from_iterable(rows_of(page, iter(page.keys)) for page in pages)
+        return rows_in(pages, pairs_of(self._decode, self._decode_value))
 
     def _partition_pages(
         self, partition: KeyPartition, scan: ScanRequest, timeout: float | None = None

@@ -268,5 +268,5 @@ class ClientRanges[Out: (bytes, str) = bytes, Value = Out, In = Text](ClientBase
             while not call.is_complete:
                 before = call.deleted
                 call.run_one_step(step_keys)
-                self._run([call], None)
+                self._run_one(call, None)
                 yield call.deleted - before

@@ -24,12 +24,13 @@ from typing import Any
 from shardkv.errors import InvalidArgument, LeaseLost, ShardKVError
 from shardkv.layers.outages import is_outage
 from shardkv.queues.aio.background import AsyncWakeup, in_new_context, is_cancellation, spawn
+from shardkv.queues.aio.handlers import AsyncHandlerResults
 from shardkv.queues.aio.job import AsyncQueueJob
 from shardkv.queues.aio.sources import take_first
 from shardkv.queues.arguments import StopFlag, WantedJobs, WorkOptions
 from shardkv.queues.periodic import Periodic
 from shardkv.queues.solitude import solitude_of_process
-from shardkv.queues.termination import exit_child, termination
+from shardkv.queues.termination import HandlerNotRun, exit_child, termination
 lazy from shardkv.queues.aio.queue import AsyncQueue
 
 CHECK_INTERVAL_S = 0.1
@@ -67,8 +68,7 @@ class AsyncQueueWorker:
             raise InvalidArgument(f"The handler of jobs must be a function, not {type(handler).__name__}.")
         if inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
             raise InvalidArgument("The handler of jobs is a generator, so a call would not run it.")
-        # Client: if inspect.iscoroutinefunction(handler):
-        # Client:     raise _needs_asyncio()
+        self._results = AsyncHandlerResults(handler)
         self._queues = queues
         self._handler = handler
         self._options = options
@@ -85,7 +85,6 @@ class AsyncQueueWorker:
         self._scheduler = AsyncWakeup()
         self._is_stopping = False
         self._gives_up_at = math.inf
-        self._has_warned = False  # asyncio only
         self._error: BaseException | None = None
 
     # The supervisor
@@ -173,8 +172,8 @@ class AsyncQueueWorker:
             await self._supervisor.wait(CHECK_INTERVAL_S)
 
     def _has_work(self) -> bool:
-        runners = self._runners[:]
-        # Client: runners = [runner for runner in runners if not runner.is_abandoned]
+        runners = [runner for runner in self._runners[:] if not runner.is_abandoned]
+        runners = runners or self._runners  # an abandoned task has been cancelled, so it ends  # asyncio only
         return bool(runners or self._other_work)
 
     def _start(self, work: Callable[[], Awaitable[None]]) -> None:
@@ -274,8 +273,8 @@ class AsyncQueueWorker:
                 return None
         if error is None:
             return job.finish
-        # Client: if isinstance(error, _NotAwaited):
-        # Client:     return job.release
+        if isinstance(error, HandlerNotRun):
+            return job.release
         if isinstance(error, Exception) or (is_cancellation(error) and not is_stop):
             if job._state != "lost":
                 log.error("job_failed queue=%r job=%s attempt=%d", job.queue, job.id, job.attempt, exc_info=error)
@@ -287,19 +286,14 @@ class AsyncQueueWorker:
         raised: BaseException | None = None
         try:
             with self._queues[0]._job_span(job):
-                result = self._handler(job)
-                if inspect.isawaitable(result):
-                    await result  # asyncio only
-                    # Client: self._stop_for(_needs_asyncio())
-                    # Client: raised = _NotAwaited()
-            if not self._has_warned and not inspect.isawaitable(result):  # asyncio only
-                self._has_warned = True  # asyncio only
-                log.warning("handler_blocks_the_event_loop queue=%r hint='Use async def.'", job.queue)  # asyncio only
+                await self._results.complete(self._handler(job), job.queue)
         except GeneratorExit:
             raise
         except BaseException as error:  # noqa: BLE001 - also a cancellation, or `sys.exit` in the handler
             if isinstance(error, KeyboardInterrupt | SystemExit):
                 self._stop_for(error)
+            elif isinstance(error, HandlerNotRun):
+                self._stop_for(error.reason)
             raised = error
         if os.getpid() != self._pid:  # a child that the handler has forked must neither end the job nor take others
             exit_child(raised)
@@ -344,9 +338,3 @@ class AsyncQueueWorker:
                     wait_s = await self._through_outages(put, "schedule", lambda: self._is_stopping)
                     due_at[queue, schedule] = time.monotonic() + min(wait_s or 0, CLOCK_CHECK_S)
             await self._scheduler.wait(min(due_at.values()) - time.monotonic())
-
-
-# Client: class _NotAwaited(BaseException):
-# Client:     """The handler has returned a coroutine, so the job has not run."""
-# Client: def _needs_asyncio() -> InvalidArgument:
-# Client:     return InvalidArgument("The handler of jobs must be awaited.", hint="Use the asyncio client for it.")

@@ -15,11 +15,12 @@ from shardkv.errors import InvalidArgument, LeaseLost, ShardKVError
 from shardkv.layers.outages import is_outage
 from shardkv.queues.arguments import StopFlag, WantedJobs, WorkOptions
 from shardkv.queues.blocking.background import Wakeup, in_new_context, is_cancellation, spawn
+from shardkv.queues.blocking.handlers import HandlerResults
 from shardkv.queues.blocking.job import QueueJob
 from shardkv.queues.blocking.sources import take_first
 from shardkv.queues.periodic import Periodic
 from shardkv.queues.solitude import solitude_of_process
-from shardkv.queues.termination import exit_child, termination
+from shardkv.queues.termination import HandlerNotRun, exit_child, termination
 lazy from shardkv.queues.blocking.queue import Queue
 
 CHECK_INTERVAL_S = 0.1
@@ -56,8 +57,7 @@ class QueueWorker:
             raise InvalidArgument(f"The handler of jobs must be a function, not {type(handler).__name__}.")
         if inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
             raise InvalidArgument("The handler of jobs is a generator, so a call would not run it.")
-        if inspect.iscoroutinefunction(handler):
-            raise _needs_asyncio()
+        self._results = HandlerResults(handler)
         self._queues = queues
         self._handler = handler
         self._options = options
@@ -159,8 +159,7 @@ class QueueWorker:
             self._supervisor.wait(CHECK_INTERVAL_S)
 
     def _has_work(self) -> bool:
-        runners = self._runners[:]
-        runners = [runner for runner in runners if not runner.is_abandoned]
+        runners = [runner for runner in self._runners[:] if not runner.is_abandoned]
         return bool(runners or self._other_work)
 
     def _start(self, work: Callable[[], None]) -> None:
@@ -256,7 +255,7 @@ class QueueWorker:
                 return None
         if error is None:
             return job.finish
-        if isinstance(error, _NotAwaited):
+        if isinstance(error, HandlerNotRun):
             return job.release
         if isinstance(error, Exception) or (is_cancellation(error) and not is_stop):
             if job._state != "lost":
@@ -269,15 +268,14 @@ class QueueWorker:
         raised: BaseException | None = None
         try:
             with self._queues[0]._job_span(job):
-                result = self._handler(job)
-                if inspect.isawaitable(result):
-                    self._stop_for(_needs_asyncio())
-                    raised = _NotAwaited()
+                self._results.complete(self._handler(job), job.queue)
         except GeneratorExit:
             raise
         except BaseException as error:  # noqa: BLE001 - also a cancellation, or `sys.exit` in the handler
             if isinstance(error, KeyboardInterrupt | SystemExit):
                 self._stop_for(error)
+            elif isinstance(error, HandlerNotRun):
+                self._stop_for(error.reason)
             raised = error
         if os.getpid() != self._pid:  # a child that the handler has forked must neither end the job nor take others
             exit_child(raised)
@@ -322,11 +320,3 @@ class QueueWorker:
                     wait_s = self._through_outages(put, "schedule", lambda: self._is_stopping)
                     due_at[queue, schedule] = time.monotonic() + min(wait_s or 0, CLOCK_CHECK_S)
             self._scheduler.wait(min(due_at.values()) - time.monotonic())
-
-
-class _NotAwaited(BaseException):
-    """The handler has returned a coroutine, so the job has not run."""
-
-
-def _needs_asyncio() -> InvalidArgument:
-    return InvalidArgument("The handler of jobs must be awaited.", hint="Use the asyncio client for it.")

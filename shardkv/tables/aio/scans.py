@@ -52,10 +52,7 @@ class AsyncTableScan[Record](AsyncIterator[Record], LazyScan):
 
     async def __anext__(self) -> Record:
         while True:
-            outcome: Record | InvalidRecord
-            # Only a thread can be interrupted while it takes a record.  # asyncio only
-            outcome = self._take() if self._found else await self._take_in_turn()  # asyncio only
-            # Client: outcome = self._take_in_turn()
+            outcome = await self._take_in_turn()
             if not isinstance(outcome, InvalidRecord):
                 return outcome
             if self._on_invalid is None:
@@ -63,6 +60,8 @@ class AsyncTableScan[Record](AsyncIterator[Record], LazyScan):
             self._on_invalid(outcome)
 
     async def _take_in_turn(self) -> Record | InvalidRecord:
+        if self._found:  # only a thread can be interrupted while it takes a record  # asyncio only
+            return self._take()  # asyncio only
         async with self._turn:
             if self._left != 0 and not self._found:
                 await self._has_more()

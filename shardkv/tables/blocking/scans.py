@@ -52,7 +52,6 @@ class TableScan[Record](Iterator[Record], LazyScan):
 
     def __next__(self) -> Record:
         while True:
-            outcome: Record | InvalidRecord
             outcome = self._take_in_turn()
             if not isinstance(outcome, InvalidRecord):
                 return outcome

@@ -1,0 +1,19 @@
+"""What a transport offers if it has a short way for a plain get or put. Only the blocking one does."""
+
+from typing import Any, Protocol
+
+from shardkv.limits import Limits
+from shardkv.units import Ttl
+
+ORDINARY: Any = sentinel("ORDINARY")
+"""The result of a call that must take the usual way. Nothing was sent."""
+
+
+class LoneCalls(Protocol):
+    """`runner`: the client that makes the call."""
+
+    def get(self, runner: Any, key: object, limits: Limits) -> Any:
+        """Return the value, None, or ORDINARY."""
+
+    def put(self, runner: Any, key: object, value: object, ttl: Ttl | None, limits: Limits) -> Any:
+        """Return the new version, or ORDINARY."""
