@@ -14,6 +14,7 @@ from shardkv.errors import InvalidArgument
 from shardkv.host.layout import ROUTER_PORT, Origin, Sections, migrate_settings, parse_host
 from shardkv.limits import MIB, SHARDS_MAX
 from shardkv.platform.data_directory import SECRET_BYTES
+from shardkv.platform.text_files import unicode_encoding
 from shardkv.security.certificates import KeyPair, create_authority
 
 FORMAT = 2
@@ -80,7 +81,8 @@ def read_join_file(path: Path) -> JoinFile:
     """Raises InvalidArgument."""
     try:
         with path.open("rb") as file:
-            data = file.read(BYTES_MAX).decode("utf-8-sig")
+            saved = file.read(BYTES_MAX)
+        data = saved.decode(unicode_encoding(saved))
         if (found := msgspec.json.decode(data, type=_Versioned).format) > FORMAT:
             raise InvalidArgument(
                 f"{path} has format {found}; this version of shardkv supports up to {FORMAT}.",

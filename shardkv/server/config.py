@@ -17,7 +17,6 @@ also takes a size with a unit ("64M"), or `ms`. A key that ends in `_dir` or `_f
 Invariant: a Config is always valid. All problems of a file are reported together, each with its location.
 """
 
-import codecs
 import os
 import sys
 import typing
@@ -33,6 +32,7 @@ import msgspec
 from shardkv.errors import ConfigError
 from shardkv.limits import KIB, MIB, SHARDS_MAX, Count, Limits
 from shardkv.platform.paths import expand_home
+from shardkv.platform.text_files import unicode_encoding
 from shardkv.server.config_rules import broken_rules
 from shardkv.units import parse_size
 
@@ -318,9 +318,8 @@ def _read_text(path: str | Path) -> bytes:
 def _parse_tables(text: bytes, where: str, problems: list[str]) -> dict[str, dict[str, Any]]:
     if len(text) > FILE_BYTES_MAX:
         raise ConfigError([f"The file is larger than {FILE_BYTES_MAX // MIB} MiB. Pass a TOML file."], where=where)
-    encoding = "utf-16" if text.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
     try:
-        document = tomllib.loads(text.decode(encoding))
+        document = tomllib.loads(text.decode(unicode_encoding(text)))
     except UnicodeDecodeError as error:
         line = error.object[: error.start].count(b"\n") + 1
         raise ConfigError([f"The file is not UTF-8 text in line {line}. Save it as UTF-8."], where=where) from error

@@ -194,6 +194,8 @@ def test_a_damaged_join_file_is_refused_without_showing_its_secret(tmp_path):
     data = msgspec.json.encode(join)
     path.write_bytes(data)
     assert read_join_file(path) == join
+    path.write_text(data.decode(), "utf-16")
+    assert read_join_file(path) == join
     assert join.secret not in repr(join)
     for _ in range(200):
         at = rng.randrange(len(data))

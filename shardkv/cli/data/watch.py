@@ -34,6 +34,7 @@ from shardkv.cli.options import (
 from shardkv.cli.progress import cancel_slow_message
 from shardkv.cli.terminal import echo, escaped_bytes
 from shardkv.errors import CursorExpired, InvalidArgument
+from shardkv.platform.text_files import unicode_encoding
 from shardkv.units import printable_value
 lazy from shardkv.client.blocking.client import Client
 lazy from shardkv.client.blocking.watch import Watch
@@ -231,7 +232,8 @@ class _CursorFile:
             raise self.unusable("It is not a regular file.")
         try:
             with self.path.open("rb") as file:
-                self._saved = file.read(CURSOR_BYTES_MAX).decode("utf-8-sig", errors="replace").strip()
+                data = file.read(CURSOR_BYTES_MAX)
+            self._saved = data.decode(unicode_encoding(data), errors="replace").strip()
         except OSError as error:
             raise self.unusable(f"{error.strerror}.") from None
         if not self._saved:

@@ -55,6 +55,9 @@ def test_a_cursor_file_may_be_saved_again_by_an_editor_and_an_empty_one_is_repor
     file.write_text(f"\ufeff{file.read_text().strip()} \r\n\r\n")
     db.put("k", "v")
     assert run("--cursor-file", file, "--limit", 1) == "put\tk\tv\n"
+    file.write_text(file.read_text(), "utf-16")
+    db.put("k", "w")
+    assert run("--cursor-file", file, "--limit", 1) == "put\tk\tw\n"
 
 
 def test_exec_gets_an_event_again_until_it_succeeds(db, run, tmp_path):
