@@ -21,6 +21,8 @@ EXTRAS = {
     "tls": ("cryptography",),
     "encryption": ("cryptography",),
     "etcd": ("aiohttp",),
+    "aws": ("obstore", "boto3"),
+    "redis": ("redis",),
     "s3": ("obstore",),
     "tracing": ("opentelemetry",),
     "celery": ("celery",),

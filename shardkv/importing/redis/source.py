@@ -6,21 +6,21 @@ so the clock of the server does not matter.
 
 import os
 import re
-import socket
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any, Self
+
+lazy import redis
 
 from shardkv.errors import AuthError, InvalidArgument, ShardKVError, UnavailableError
 from shardkv.importing.reader import ImportBatch
 from shardkv.importing.redis.progress import RedisTally
-from shardkv.importing.redis.replies import ErrorReply, Skipped, read_reply
 from shardkv.importing.redis.server import RedisServerInfo, parse_hello, parse_info
 from shardkv.importing.redis.url import RedisUrl
 from shardkv.importing.rows import ImportRow, check_sizes
-lazy from shardkv.importing.redis.tls import tls_context
+from shardkv.limits import DEFAULT_LIMITS
 
 PASSWORD_VARIABLE = "REDISCLI_AUTH"
 SCAN_COUNT = 2_000
@@ -36,24 +36,30 @@ class RedisSource:
     def __init__(self, url: RedisUrl, prefix: bytes) -> None:
         self.url = url
         self._prefix = prefix
-        self._password = url.password or os.fsencode(os.environ.get(PASSWORD_VARIABLE, ""))
-        self._resources = ExitStack()
+        options = {"password": os.fsencode(os.environ.get(PASSWORD_VARIABLE, "")), **url.options}
+        # Without HELLO and CLIENT SETINFO, which old servers and proxies lack. The pool's connections never retry.
+        pool = redis.ConnectionPool(
+            **options, protocol=2, driver_info=None, socket_timeout=TIMEOUT_S, socket_connect_timeout=TIMEOUT_S
+        )
+        self._connection: Any = pool.make_connection()
         self.tally = RedisTally()
 
     def __enter__(self) -> Self:
-        with ExitStack() as resources:
-            with self._errors():
-                self._socket = resources.enter_context(self._connect())
-                self._stream = resources.enter_context(self._socket.makefile("rb"))
-            if self._password or self.url.user:
-                self._log_in()
-            if self.url.database:
-                self._call(str, b"SELECT", b"%d" % self.url.database)
-            self._resources = resources.pop_all()
+        with self._errors():
+            try:
+                self._connection.connect()
+            except redis.AuthenticationError, redis.ResponseError:  # the text of a refusal may repeat the password
+                hint = f"Check {PASSWORD_VARIABLE}, or USER:PASSWORD@ or :PASSWORD@ in the URL. There, write % as %25."
+                raise AuthError(f"{self.url} refused the login.", hint=hint) from None
+            except ValueError, OverflowError:
+                hint = "Check its host and port, ssl_min_version and ssl_ca_data."
+                raise InvalidArgument(f"Cannot connect to {self.url} with this URL.", hint=hint) from None
+        if self.url.database:
+            self._call(bytes, b"SELECT", b"%d" % self.url.database)
         return self
 
     def __exit__(self, *error: object) -> None:
-        self._resources.close()
+        self._connection.disconnect()
 
     def size(self) -> int | None:
         """Return the number of keys of all types, if the server reports it."""
@@ -63,8 +69,6 @@ class RedisSource:
     def server(self) -> RedisServerInfo:
         """Ask the server about itself. In a Redis Cluster, this also lets a replica answer reads."""
         info, hello = self._pipeline([[b"INFO"], [b"HELLO", b"2"]])
-        if isinstance(info, ErrorReply) and info.text.startswith("NOAUTH"):
-            self._checked(bytes, b"INFO", info)
         server = RedisServerInfo(info=parse_info(info), hello=parse_hello(hello))
         if not server.is_cluster:
             return server
@@ -78,7 +82,7 @@ class RedisSource:
         """
         while True:
             match self._call(list, b"SCAN", self.tally.cursor, b"COUNT", b"%d" % SCAN_COUNT):
-                case [bytes(cursor), list(keys)] if all(isinstance(key, bytes | Skipped) for key in keys):
+                case [bytes(cursor), list(keys)] if all(isinstance(key, bytes) for key in keys):
                     self.tally.seen += len(keys)
                     self.tally.cursor = cursor
                 case _:
@@ -87,25 +91,26 @@ class RedisSource:
             if cursor == b"0":
                 return
 
-    def _groups(self, listed: list[bytes | Skipped]) -> Iterator[list[bytes]]:
+    def _groups(self, keys: list[bytes]) -> Iterator[list[bytes]]:
         """Yield the keys of the strings that fit, in groups of about BATCH_BYTES."""
-        keys = [key for key in listed if isinstance(key, bytes)]
-        for key in listed:
-            if isinstance(key, Skipped):
-                self._fits(b"...", key.size, 0)
-        replies = zip(keys, self._pipeline([[b"STRLEN", key] for key in keys]), strict=True)
-        sizes = {key: size for key, size in replies if not self._is_withheld(size)}
-        others = [key for key, size in sizes.items() if _is_wrong_type(size)]
-        for reply in self._pipeline([[b"TYPE", key] for key in others]):
+        sizes, others = dict[bytes, int](), []
+        for key, reply in zip(keys, self._for_each(keys, b"STRLEN"), strict=True):
+            if isinstance(reply, int):
+                sizes[key] = reply
+            elif _is_wrong_type(reply):
+                others.append(key)
+            elif not self._is_withheld(reply):
+                raise self._unexpected(b"STRLEN", reply)
+        for reply in self._for_each(others, b"TYPE"):
             if self._is_withheld(reply):
                 continue
-            if (kind := self._checked(str, b"TYPE", reply)) in ("none", "string"):
+            if (kind := self._checked(bytes, b"TYPE", reply).decode(errors="replace")) in ("none", "string"):
                 self.tally.expired += 1
             else:
                 self.tally.other_types[kind] = self.tally.other_types.get(kind, 0) + 1
         group, group_bytes = list[bytes](), 0
         for key, size in sizes.items():
-            if not _is_wrong_type(size) and self._fits(key, len(key), self._checked(int, b"STRLEN", size)):
+            if self._fits(key, len(key), size):
                 group.append(key)
                 if (group_bytes := group_bytes + len(key) + size) >= BATCH_BYTES:
                     yield group
@@ -115,26 +120,27 @@ class RedisSource:
     def _read(self, keys: list[bytes]) -> ImportBatch:
         now_ms = time.time_ns() // 1_000_000
         rows = ImportBatch(done=self.tally.seen)
-        replies = self._pipeline([[command, key] for key in keys for command in (b"PTTL", b"GET")])
+        replies = self._for_each(keys, b"PTTL", b"GET")
         for key, ttl_ms, value in zip(keys, replies[::2], replies[1::2], strict=True):
-            if self._is_withheld(ttl_ms) or self._is_withheld(value):
+            if isinstance(ttl_ms, int) and ttl_ms >= -1 and isinstance(value, bytes):
+                # The value may have grown since its STRLEN.
+                if len(value) <= DEFAULT_LIMITS.value_bytes_max or self._fits(key, len(key), len(value)):
+                    expires_at_ms = 0 if ttl_ms == -1 else now_ms + ttl_ms
+                    rows.append(ImportRow(self._prefix + key, value, expires_at_ms), self.tally.seen)
+            elif self._is_withheld(ttl_ms) or self._is_withheld(value):
                 continue
-            if self._checked(int, b"PTTL", ttl_ms) < -1 or value is None or _is_wrong_type(value):
+            elif self._checked(int, b"PTTL", ttl_ms) < -1 or value is None or _is_wrong_type(value):
                 self.tally.expired += 1
-            elif isinstance(value, Skipped):
-                self._fits(key, len(key), value.size)
             else:
-                expires_at_ms = 0 if ttl_ms == -1 else now_ms + ttl_ms
-                row = ImportRow(self._prefix + key, self._checked(bytes, b"GET", value), expires_at_ms)
-                rows.append(row, self.tally.seen)
+                raise self._unexpected(b"GET", value)
         return rows
 
     def _is_withheld(self, reply: Any) -> bool:
         """Return whether the server refuses just this key, and count it if so."""
-        code, _, reason = reply.text.partition(" ") if isinstance(reply, ErrorReply) else ("", "", "")
+        code = reply.status_code if isinstance(reply, redis.ResponseError) else ""
         if code in ("MOVED", "ASK"):
             self.tally.moved += 1
-        elif code == "NOPERM" and not _COMMAND_DENIED.match(reason):
+        elif code == "NOPERM" and not _COMMAND_DENIED.match(str(reply)):
             self.tally.denied += 1
         else:
             return False
@@ -153,57 +159,41 @@ class RedisSource:
 
     # The connection
 
-    def _connect(self) -> socket.socket:
-        url = self.url
-        if url.socket_path:
-            with socket.socket(socket.AF_UNIX) as local:
-                local.settimeout(TIMEOUT_S)
-                local.connect(url.socket_path)
-                return local.dup()
-        if url.tls is None:
-            return socket.create_connection((url.host, url.port), TIMEOUT_S)
-        context = tls_context(url.tls)
-        with socket.create_connection((url.host, url.port), TIMEOUT_S) as plain:
-            return context.wrap_socket(plain, server_hostname=url.host)
-
-    def _log_in(self) -> None:
-        url = self.url
-        logins = [[url.user]] if url.is_one_word else []
-        logins.append([url.user, self._password] if url.user else [self._password])
-        if url.user == b"default":  # before Redis 6, there are no users
-            logins.append([self._password])
-        # The text of a refusal may repeat the password.
-        if all(isinstance(self._pipeline([[b"AUTH", *login]])[0], ErrorReply) for login in logins):
-            hint = f"Check the user, and the password in the URL or in {PASSWORD_VARIABLE}. In a URL, write % as %25."
-            raise AuthError(f"{self.url} refused the login.", hint=hint)
-
     def _call(self, kind: type, *words: bytes) -> Any:
         return self._checked(kind, words[0], self._pipeline([words])[0])
 
     def _pipeline(self, commands: Sequence[Sequence[bytes]]) -> list[Any]:
-        parts = []
-        for words in commands:
-            parts.append(b"*%d\r\n" % len(words))
-            parts += [b"$%d\r\n%b\r\n" % (len(word), word) for word in words]
+        return self._exchange(self._connection.pack_commands(commands), len(commands))
+
+    def _for_each(self, keys: list[bytes], *commands: bytes) -> list[Any]:
+        """Send the commands for each key. `pack_commands` would add a quarter to the CPU time of an import."""
+        starts = [b"*2\r\n$%d\r\n%b\r\n" % (len(command), command) for command in commands]
+        packed = [b"%b$%d\r\n%b\r\n" % (start, len(key), key) for key in keys for start in starts]
+        return self._exchange([b"".join(packed)], len(packed))
+
+    def _exchange(self, packed: list[bytes], count: int) -> list[Any]:
+        """Return `count` replies. A refusal is a ResponseError among them."""
+        replies = []
         with self._errors():
-            self._socket.sendall(b"".join(parts))
-            return [read_reply(self._stream) for _ in commands]
+            self._connection.send_packed_command(packed)
+            for _ in range(count):
+                try:
+                    replies.append(self._connection.read_response())
+                except redis.ResponseError as error:
+                    replies.append(error.with_traceback(None))
+        return replies
 
     def _checked(self, kind: type, command: bytes, reply: Any) -> Any:
         """Return a reply of the expected type."""
         if isinstance(reply, kind):
             return reply
-        if not isinstance(reply, ErrorReply):
-            raise self._not_redis()
-        if reply.text.startswith("NOAUTH"):
-            hint = f"Set {PASSWORD_VARIABLE}, or write redis://USER:PASSWORD@HOST:PORT/DB."
-            raise AuthError(f"{self.url} needs a password.", hint=hint)
-        hint = (
-            "The user needs the rights +scan +strlen +type +pttl +get +select."
-            if reply.text.startswith("NOPERM")
-            else ""
-        )
-        raise ShardKVError(f"{self.url} refused {command.decode()}: {reply.text[:300]!r}.", hint=hint)
+        raise self._unexpected(command, reply)
+
+    def _unexpected(self, command: bytes, reply: Any) -> ShardKVError:
+        if not isinstance(reply, redis.ResponseError):
+            return self._not_redis()
+        hint = "The user needs the rights +scan +strlen +type +pttl +get +select." * (reply.status_code == "NOPERM")
+        return ShardKVError(f"{self.url} refused {command.decode()}: {str(reply)[:300]!r}.", hint=hint)
 
     def _not_redis(self) -> ShardKVError:
         return InvalidArgument(f"{self.url} does not answer as a Redis server.", hint="Check the port.")
@@ -212,18 +202,20 @@ class RedisSource:
     def _errors(self) -> Iterator[None]:
         try:
             yield
-        except (OSError, EOFError, UnicodeError) as error:
-            reason = getattr(error, "strerror", None) or str(error) or "the server closed the connection"
+        except redis.AuthenticationError:
+            hint = f"Set {PASSWORD_VARIABLE}, or write redis://USER:PASSWORD@HOST:PORT/DB."
+            raise AuthError(f"{self.url} needs a password.", hint=hint) from None
+        except (redis.ConnectionError, redis.TimeoutError) as error:
             hint = "Check that it runs there. If it uses TLS, write rediss://."
-            if self.url.tls is not None:
+            if self.url.uses_tls:
                 hint = (
                     "Check that it runs there, with TLS. For a private CA, add ?ssl_ca_certs=FILE to the URL, and for "
                     "a client certificate &ssl_certfile=FILE&ssl_keyfile=FILE. ?ssl_cert_reqs=none trusts any server."
                 )
-            raise UnavailableError(f"Cannot read from {self.url}: {reason}.", hint=hint) from None
-        except ValueError:
+            raise UnavailableError(f"Cannot read from {self.url}: {str(error).rstrip('.')}.", hint=hint) from None
+        except redis.InvalidResponse, ValueError, RecursionError:
             raise self._not_redis() from None
 
 
 def _is_wrong_type(reply: Any) -> bool:
-    return isinstance(reply, ErrorReply) and reply.text.startswith("WRONGTYPE")
+    return isinstance(reply, redis.ResponseError) and reply.status_code == "WRONGTYPE"

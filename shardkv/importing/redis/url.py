@@ -1,64 +1,43 @@
-"""The URL of a Redis server to import from. Pure.
-
-    ("redis" | "rediss") "://" [login "@"] [host] [":" port] ["/" database] ["?" options]
-    "unix://" [login "@"] path ["?" options]
-    login = [user] ":" password | word          options = name "=" value ("&" name "=" value)*
-
-A URL means what it means to redis-py. Beyond that, a password may contain any character but `%` unescaped.
+"""The URL of a Redis server to import from. redis-py reads it, so it means what it means to an application.
 
 Invariant: no error repeats a part of the URL, because in a mistyped one any part may be the password.
 """
 
 import re
 from dataclasses import dataclass, field
-from urllib.parse import parse_qsl, unquote, unquote_to_bytes
+from typing import Any
+from urllib.parse import urlsplit
+lazy from inspect import signature
+
+lazy import redis
 
 from shardkv.errors import InvalidArgument
+from shardkv.platform.extras import require_extras
 from shardkv.transport.address import format_address
 
 DEFAULT_PORT = 6379
-DATABASE_MAX = 10**9 - 1
 SERVER_OPTIONS = ("db", "username", "password", "host", "port", "path")
-TLS_OPTIONS = (
-    *("ssl_ca_certs", "ssl_ca_path", "ssl_ca_data", "ssl_certfile", "ssl_keyfile", "ssl_password"),
-    *("ssl_cert_reqs", "ssl_check_hostname", "ssl_min_version", "ssl_ciphers"),
-    *("ssl_include_verify_flags", "ssl_exclude_verify_flags"),
-    *("ssl_validate_ocsp", "ssl_validate_ocsp_stapled", "ssl_ocsp_expected_cert"),
-)
-CLIENT_OPTIONS = (
-    *("socket_timeout", "socket_connect_timeout", "socket_keepalive", "socket_read_size", "socket_type", "timeout"),
-    *("retry_on_timeout", "retry_on_error", "max_connections", "health_check_interval", "protocol"),
-    *("encoding", "encoding_errors", "decode_responses", "legacy_responses", "client_name", "lib_name", "lib_version"),
-)
-"""Options that tune an application's client. They do not change which keys there are, so an import ignores them."""
-_OPTIONS = frozenset((*SERVER_OPTIONS, *TLS_OPTIONS, *CLIENT_OPTIONS))
-
-_PLACE = r"(?P<path>/[^?#]*)?(?:\?(?P<query>[^#]*))?(?:#.*)?"
-_SERVER = r"(?:(?P<host>[\w.%-]*)|\[(?P<ipv6>[\w:.%]+)\])(?::(?P<port>[0-9]{0,5}))?"
-_STANDARD = re.compile(rf"(?:(?P<login>[^/?#]*)@)?{_SERVER}{_PLACE}", re.DOTALL)
-_UNESCAPED = re.compile(rf"(?P<login>.*)@{_SERVER}{_PLACE}", re.DOTALL)
+_LOGIN_CUT_SHORT = re.compile(r"(?i)rediss?://[^/?#]*(?=[/?#])(?:[^?]*|[^#]*#.*|.*[?&][^=]*)@", re.DOTALL)
+"""An `@` after the host, and outside the value of an option. redis-py would take a part of the login for the host."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class RedisUrl:
     """A parsed URL. As text, it has no login."""
 
-    host: str
-    port: int
-    socket_path: str
-    """Empty for TCP."""
     database: int
-    tls: dict[str, str] | None = field(repr=False)
-    """The options for TLS, by name. None: plain text."""
-    user: bytes = field(repr=False)
-    password: bytes = field(repr=False)
-    is_one_word: bool = field(repr=False)
-    """Whether `user` is the whole login. It is a user to redis-py, but a password to redis-cli."""
+    options: dict[str, Any] = field(repr=False)
+    """The arguments of a connection of redis-py: its class, the address, the login and TLS."""
+
+    @property
+    def uses_tls(self) -> bool:
+        return self.options.get("connection_class") is redis.SSLConnection
 
     def __str__(self) -> str:
-        if self.socket_path:
-            return f"unix://{self.socket_path}?db={self.database}"
-        return f"{'redis' if self.tls is None else 'rediss'}://{format_address(self.host, self.port)}/{self.database}"
+        if "path" in self.options:
+            return f"unix://{self.options['path']}?db={self.database}"
+        address = format_address(self.options.get("host", "localhost"), int(self.options.get("port", DEFAULT_PORT)))
+        return f"{'rediss' if self.uses_tls else 'redis'}://{address}/{self.database}"
 
 
 def is_url(text: str) -> bool:
@@ -68,73 +47,33 @@ def is_url(text: str) -> bool:
 
 def parse_url(text: str) -> RedisUrl:
     """Parse a URL. Raises InvalidArgument."""
-    scheme, _, rest = text.strip().partition("://")
-    scheme = scheme.lower()
-    found = _split(rest, is_socket=scheme == "unix")
-    if found is None or scheme not in ("redis", "rediss", "unix"):
-        raise _not_a_url()
-    options = _options(found["query"] or "", is_tls=scheme == "rediss")
-    path = unquote(found["path"] or "")
-    socket_path = (path or options.get("path", "")) if scheme == "unix" else ""
-    port = _number(found["port"] or options.get("port", str(DEFAULT_PORT)))
-    if "db" in options:
-        database = _number(options["db"])
-    else:
-        database = 0 if socket_path else _number(path.replace("/", "")) or 0
-    if not port or not 0 < port < 65536 or (scheme == "unix" and (not socket_path or found["port"] is not None)):
-        raise _not_a_url()
-    if database is None or not 0 <= database <= DATABASE_MAX:
-        raise InvalidArgument("The database in the URL is not valid.", hint="Write its number, such as /1 or ?db=1.")
-    user, colon, password = _as_bytes(found["login"] or "").partition(b":")
-    return RedisUrl(
-        host=unquote(found["host"] or found["ipv6"] or "") or options.get("host", "localhost"),
-        port=port,
-        socket_path=socket_path,
-        database=database,
-        tls={name: options[name] for name in TLS_OPTIONS if name in options} if scheme == "rediss" else None,
-        user=unquote_to_bytes(user) or _as_bytes(options.get("username", "")),
-        password=unquote_to_bytes(password) or _as_bytes(options.get("password", "")),
-        is_one_word=bool(user) and not colon and "password" not in options,
-    )
-
-
-def _split(rest: str, *, is_socket: bool) -> re.Match[str] | None:
-    """Split what follows the scheme. An `@` ends the login, unless it is in an option's value or a socket's path."""
-    found = _STANDARD.fullmatch(rest)
-    if is_socket:
-        return found
-    if found is not None:
-        pairs = (pair.partition("=") for pair in (found["query"] or "").split("&"))
-        in_values = sum(value.count("@") for name, _, value in pairs if name in _OPTIONS)
-        if (found["login"] is not None) + (found["login"] or "").count("@") + in_values == rest.count("@"):
-            return found
-    return _UNESCAPED.fullmatch(rest)
-
-
-def _options(query: str, *, is_tls: bool) -> dict[str, str]:
-    """Return the first value of each option. Empty ones do not count."""
-    options = dict(reversed(parse_qsl(query, errors="surrogateescape")))
-    if options.keys() - _OPTIONS:
-        hint = "Use the options of redis-py, such as db, password, ssl_ca_certs and ssl_cert_reqs."
-        raise InvalidArgument("The URL has an unknown option.", hint=hint)
-    if options.keys() & TLS_OPTIONS and not is_tls:
-        raise InvalidArgument("The URL has an option for TLS, but does not use TLS.", hint="Write rediss://.")
-    return options
-
-
-def _number(text: str) -> int | None:
+    text = text.strip()
+    if not text.lower().startswith(("redis://", "rediss://", "unix://")):
+        raise InvalidArgument(
+            "The source is neither a file nor the URL of a Redis server.",
+            hint="Write redis://HOST:PORT/DB or redis://USER:PASSWORD@HOST:PORT/DB, rediss:// for TLS, or unix:///PATH.",
+        )
+    require_extras(["redis"])
     try:
-        return int(text)
-    except ValueError:
-        return None
+        url = _parse(text)
+        redis.ConnectionPool(**url.options).make_connection()  # checks the options, and does not connect
+    except ValueError, TypeError, redis.RedisError:
+        raise InvalidArgument(
+            "The URL of the Redis server is not valid.",
+            hint="In a password, write / as %2F, ? as %3F, # as %23, [ as %5B and ] as %5D. Check the port, and "
+            "options such as db and ssl_cert_reqs. The ssl_ options need rediss://.",
+        ) from None
+    if url.options.get("ssl_validate_ocsp") or url.options.get("ssl_validate_ocsp_stapled"):
+        raise InvalidArgument("The URL asks for OCSP, which shardkv cannot check.", hint="Omit ssl_validate_ocsp.")
+    return url
 
 
-def _as_bytes(text: str) -> bytes:
-    return text.encode(errors="surrogateescape")
-
-
-def _not_a_url() -> InvalidArgument:
-    return InvalidArgument(
-        "The source is neither a file nor the URL of a Redis server.",
-        hint="Write redis://HOST:PORT/DB or redis://USER:PASSWORD@HOST:PORT/DB, rediss:// for TLS, or unix:///PATH.",
-    )
+def _parse(text: str) -> RedisUrl:
+    """Drop the options that only tune an application's client. Raises ValueError."""
+    given = redis.connection.parse_url(text)  # type: ignore[no-untyped-call]
+    is_socket = text.lower().startswith("unix:")
+    if _LOGIN_CUT_SHORT.match(text) or (is_socket and (urlsplit(text).port is not None or "path" not in given)):
+        raise ValueError("unclear address")
+    tuning = {*signature(redis.Redis).parameters, "timeout", "socket_type"} - {*SERVER_OPTIONS, "unix_socket_path"}
+    options = {name: value for name, value in given.items() if name not in tuning or name.startswith("ssl")}
+    return RedisUrl(options.pop("db", 0), options)

@@ -6,7 +6,7 @@ from tests.bench.cluster_servers import _running
 from tests.worlds.commands import forked_command
 from tests.worlds.ports import free_port
 
-PASSWORD = "s3cr/et@#?"
+PASSWORD = "s3cr:et@&="
 
 
 @contextlib.contextmanager

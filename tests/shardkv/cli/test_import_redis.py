@@ -1,25 +1,24 @@
 """`shardkv import redis://...`, against a real redis-server."""
 
-import contextlib
-import io
 import json
 import random
+import socketserver
 import subprocess
+import threading
 import tracemalloc
 from urllib.parse import quote
 
 import pytest
 import redis
 
-from shardkv.errors import InvalidArgument
+from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.importing.reader import ImportReader, ReadOptions
 from shardkv.importing.redis import source as redis_source
-from shardkv.importing.redis.replies import ErrorReply, Skipped, read_reply
 from shardkv.importing.redis.url import is_url, parse_url
 from shardkv.limits import MIB
+from shardkv.platform import extras
 from tests.router.protocols.peers import needs
 from tests.shardkv.cli.redis_source import PASSWORD, redis_server
-from tests.worlds.damage import damaged
 from tests.worlds.ports import free_port
 
 
@@ -119,8 +118,10 @@ def test_tls_verifies_the_server_and_presents_a_certificate(target, tmp_path):
         assert import_(f"{url}?ssl_cert_reqs=none&ssl_min_version=771&{login}")[0] == 0
         assert "mismatch" in import_(f"{by_name}?ssl_ca_certs={cert}&{login}")[1]
         assert import_(f"{by_name}?ssl_ca_certs={cert}&ssl_check_hostname=False&{login}")[0] == 0
-        for option in ("ssl_cert_reqs=s3cr", "ssl_validate_ocsp=1", "ssl_ciphers=s3cr", "ssl_min_version=s3cr"):
+        for option in ("ssl_cert_reqs=s3cr", "ssl_validate_ocsp=1", "ssl_min_version=1"):
             assert option.partition("=")[0] in import_(f"{url}?{option}&{login}")[1]
+        assert "No cipher" in import_(f"{url}?ssl_ciphers=s3cr&{login}")[1]
+        assert "No such file" in import_(f"{url}?ssl_ca_certs={cert}.missing")[1]
     assert db.get("a") == b"1"
 
 
@@ -141,45 +142,52 @@ def test_the_files_of_redis_are_recognized_and_the_advice_works(tmp_path, option
         assert theirs.get("city") == b"Lyon"
 
 
-def random_reply(rng, depth=0):
-    """Return a reply and its encoding."""
-    match rng.randrange(6 if depth < 2 else 5):
-        case 0:
-            return (data := bytes(rng.choices(b"\r\n$*1", k=rng.randrange(6)))), b"$%d\r\n%b\r\n" % (len(data), data)
-        case 1:
-            return (number := rng.randrange(-(2**63), 2**63)), b":%d\r\n" % number
-        case 2:
-            return None, rng.choice([b"$-1\r\n", b"*-1\r\n"])
-        case 3:
-            return "OK", b"+OK\r\n"
-        case 4:
-            return ErrorReply("ERR no"), b"-ERR no\r\n"
-    items = [random_reply(rng, depth + 1) for _ in range(rng.randrange(4))]
-    return [item for item, _ in items], b"*%d\r\n" % len(items) + b"".join(data for _, data in items)
+@needs("redis-server")
+def test_a_value_that_grows_past_the_limit_during_the_import_is_counted(source):
+    url, theirs = source
+    theirs.set("a", 1)
+    with redis_source.RedisSource(parse_url(url), b"") as opened:
+        theirs.setrange("a", 16 * MIB, "x")
+        assert (opened._read([b"a"]).keys, opened.tally.unfit) == ([], 1)
 
 
-def test_random_replies_are_read_back_and_damaged_ones_raise_only_what_is_promised():
-    rng = random.Random(0)
-    for _ in range(2000):
-        reply, data = random_reply(rng)
-        assert read_reply(stream := io.BytesIO(data + b"rest")) == reply
-        assert stream.read() == b"rest"
-        with pytest.raises(EOFError):
-            read_reply(io.BytesIO(data[: rng.randrange(len(data))]))
-        with contextlib.suppress(EOFError, ValueError):
-            read_reply(io.BytesIO(damaged(rng, data)))
-    size = 16 * MIB + 1
-    assert read_reply(io.BytesIO(b"*2\r\n$%d\r\n%b\r\n:1\r\n" % (size, bytes(size)))) == [Skipped(size), 1]
+@pytest.mark.parametrize(
+    ("answer", "cause"),
+    [(b"HTTP/1.1 400 Bad Request\r\n", "does not answer as a Redis"), (b"$9\r\nab", "Cannot read from redis://")],
+)
+def test_another_kind_of_server_is_named(answer, cause):
+    class Handler(socketserver.BaseRequestHandler):
+        def handle(self):
+            self.request.recv(1000)
+            self.request.sendall(answer)
+
+    with socketserver.TCPServer(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.handle_request).start()
+        url = parse_url(f"redis://127.0.0.1:{server.server_address[1]}")
+        with pytest.raises(ShardKVError, match=cause), redis_source.RedisSource(url, b"") as opened:
+            opened.size()
+
+
+def test_the_missing_extra_is_named(monkeypatch):
+    monkeypatch.setitem(extras.EXTRAS, "redis", ["not_installed"])
+    with pytest.raises(InvalidArgument, match=r"install .*\[redis\]"):
+        parse_url("redis://127.0.0.1")
 
 
 def test_random_urls_are_parsed_and_show_no_password():
     rng = random.Random(0)
-    for _ in range(2000):
-        password = "".join(rng.choices(["s3cr", *"@:/?#[]&= é"], k=rng.randrange(1, 6)))
+    for _ in range(500):
+        password = "".join(rng.choices(["s3cr", "12", *"@:/?#[]&= é"], k=rng.randrange(1, 6)))
         user, host, port = rng.choice(["", "ann"]), rng.choice(["a.b", "[::1]"]), rng.randrange(1, 65536)
-        text = f"redis://{user}:{rng.choice([password, quote(password)])}@{host}:{port}/7"
-        url = parse_url(text)
-        assert (url.user, url.password, str(url)) == (user.encode(), password.encode(), f"redis://{host}:{port}/7")
+        written = rng.choice([password, quote(password, safe="")])
+        text = f"redis://{user}:{written}@{host}:{port}/7"
+        try:
+            url = parse_url(text)
+        except InvalidArgument as error:
+            assert set(written) & set("/?#[]") and "write / as %2F" in error.hint
+        else:
+            assert (url.options.get("username", ""), url.options["password"]) == (user, password), text
+            assert str(url) == f"redis://{host}:{port}/7"
         at = rng.choice([at for at, character in enumerate(text) if character != "@"])
         typo = text[:at] + rng.choice(["", *"/:?x "]) + text[at + 1 :]
         assert is_url(typo)

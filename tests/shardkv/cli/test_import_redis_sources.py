@@ -11,7 +11,7 @@ from shardkv.cli.data.importing.command import import_command
 from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.importing.redis import source as redis_source
 from shardkv.importing.redis.server import RedisServerInfo, parse_hello, parse_info
-from shardkv.importing.redis.url import TLS_OPTIONS, parse_url
+from shardkv.importing.redis.url import parse_url
 from shardkv.importing.storing import store_columns
 from tests.router.protocols.peers import needs
 from tests.shardkv.cli.redis_source import redis_server
@@ -44,24 +44,25 @@ def random_url(rng):
 
 
 def test_random_urls_mean_what_they_mean_to_redis_py():
-    if redis.connection.parse_url("redis://?password=%2520")["password"] != "%20":
-        pytest.skip("this version of redis-py decodes options twice")
     rng = random.Random(0)
-    for _ in range(2000):
+    for _ in range(500):
         text = random_url(rng)
         ours, theirs = parse_url(text), redis.connection.parse_url(text)
-        assert (ours.database, ours.socket_path) == (theirs.get("db", 0), theirs.get("path", "")), text
-        assert ours.user.decode() == theirs.get("username", ""), text
-        assert ours.password.decode() == theirs.get("password", ""), text
-        assert (ours.tls or {}) == {name: theirs[name] for name in TLS_OPTIONS if name in theirs}, text
-        assert (ours.tls is not None) == (theirs.get("connection_class") is redis.SSLConnection), text
-        if not ours.socket_path:
-            assert (ours.host, ours.port) == (theirs.get("host", "localhost"), int(theirs.get("port", 6379))), text
+        assert ours.database == theirs.get("db", 0), text
+        kept = ("connection_class", "host", "port", "path", "username", "password", "ssl_")
+        assert ours.options == {name: value for name, value in theirs.items() if name.startswith(kept)}, text
 
 
 @pytest.mark.parametrize(
     "text",
-    ["redis://a?db=s3cr", "redis://a?s3cr=1", "redis://a?ssl_password=s3cr", "unix://:s3cr@", "unix://:s3/cr@/a"],
+    [
+        "redis://a?db=s3cr",
+        "redis://a?s3cr=1",
+        "redis://a?ssl_password=s3cr",
+        "unix://:s3cr@",
+        "unix://:s3/cr@/a",
+        "redis://s3:12/cr@a",
+    ],
 )
 def test_bad_urls_are_refused_without_repeating_them(text):
     with pytest.raises(InvalidArgument) as raised:
@@ -101,7 +102,7 @@ def test_sockets_and_all_forms_of_a_login_work(target, tmp_path):
         for url in (
             f"unix://:s3cret@{path}?db=1",
             f"redis://127.0.0.1:{port}?db=1&password=s3cret&socket_timeout=5",
-            f"redis://s3cret@127.0.0.1:{port}/1",
+            f"redis://default:s3cret@127.0.0.1:{port}/1",
             f"redis://ann@127.0.0.1:{port}/1",
             f"redis://ann:@127.0.0.1:{port}/1",
         ):

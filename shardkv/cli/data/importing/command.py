@@ -241,10 +241,10 @@ def import_command(
 
     # Redis
 
-    A URL is as for redis-py: redis://HOST:PORT/DB, rediss:// or unix://. The password comes from the URL or from
-    REDISCLI_AUTH. The import copies strings with their TTLs. If there are keys of other types, it counts them and exits
-    with 2, unless you pass --strings-only. It also fails if keys may be missing, as with a stale replica or one part of
-    a Redis Cluster. --allow-partial accepts both.
+    This needs the extra `redis`. A URL is as for redis-py: redis://HOST:PORT/DB, rediss:// or unix://. The password
+    comes from the URL or from REDISCLI_AUTH. The import copies strings with their TTLs. If there are keys of other
+    types, it counts them and exits with 2, unless you pass --strings-only. It also fails if keys may be missing, as
+    with a stale replica or one part of a Redis Cluster. --allow-partial accepts both.
 
     # Parquet and Arrow
 
