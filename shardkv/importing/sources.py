@@ -32,7 +32,6 @@ from shardkv.limits import MIB
 from shardkv.units import counted
 lazy from shardkv.importing.arrow.inputs import arrow_parts, exported_names, frame_parts, parquet_parts
 lazy from shardkv.importing.arrow.objects import list_objects
-lazy from shardkv.importing.arrow.s3 import setting_warnings
 
 BUILD_SUFFIX = ".shardkv-load"
 PROGRESS_SUFFIX = ".shardkv-progress"
@@ -231,7 +230,7 @@ def _parts_unless_document(rules: RowRules, file: InputFile) -> list[InputPart] 
         return None
     if rules.options.format in BINARY_FORMATS and file.modified_ns is not None:
         with file.open() as stream:
-            start = Lines(stream, file.name).ahead  # it names the binary formats
+            start = Lines(stream, file.name, "utf-8").ahead  # it names the binary formats
         found = "damaged, or of another format" if b"\0" in start else "text"
         hint = "Omit --format. To skip files in a folder, pass --include or --exclude."
         raise InvalidArgument(f"{file.name} is {found}, but --format is {rules.options.format}.", hint=hint)
@@ -292,8 +291,6 @@ def _files_of(place: str, options: ReadOptions, meter: ImportMeter, marks: _Fold
         return [InputFile("standard input", place)]
     try:
         if "://" in place and not os.path.exists(place):
-            for warning in setting_warnings():
-                meter.note(warning)
             root = place.rstrip("/")
             entries = list_objects(place)
         else:

@@ -62,12 +62,11 @@ class Requests:
     def open_store(self, timeouts: dict[str, timedelta], *, retries: bool = False, **config: bool) -> S3Store:
         """The user's variables override `timeouts`. Raises InvalidArgument."""
         options = timeouts | self._settings.client_options
-        keys: Any = self._settings.own_keys  # in `config`, they would be combined with the general session token
         try:
             return S3Store(
                 self._address.bucket,
                 prefix=self._address.prefix or None,
-                credential_provider=None if keys is None else lambda: keys,
+                credential_provider=self._settings.credential_provider,
                 config=cast(Any, self._settings.config | config),
                 client_options=cast(Any, options),
                 retry_config={
@@ -143,9 +142,7 @@ class Requests:
             message = (
                 f"Cannot {action} {where}: there are no keys, and the instance metadata service gave none: {reason}."
             )
-            return (Transient if status >= 500 else Outage)(
-                message, hint=f"{SET_KEYS} The files in ~/.aws are not read."
-            )
+            return (Transient if status >= 500 else Outage)(message, hint=f"{SET_KEYS} Backups do not read ~/.aws.")
         if isinstance(error, FileNotFoundError) and "NoSuchBucket" not in text and action in ("read", "replace"):
             return MissingObject(f"{where} is missing.")
         if isinstance(error, AlreadyExistsError | PreconditionError):

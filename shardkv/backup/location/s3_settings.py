@@ -4,7 +4,7 @@ A variable that obstore would ignore, or panic at, is passed on or refused by na
 """
 
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -51,8 +51,8 @@ class S3Settings:
     config: dict[str, Any]
     client_options: dict[str, Any]
     has_keys: bool
-    own_keys: dict[str, Any] | None = field(default=None, repr=False)
-    """The keys of a single location, as a credential of obstore."""
+    credential_provider: Callable[[], Any] | None = field(default=None, repr=False)
+    """Returns keys that replace those of the general variables, as a credential of obstore."""
     own_variables: tuple[str, ...] = ()
     """The full names of the variables that apply only to this location."""
 
@@ -62,7 +62,7 @@ def settings_of(address: S3Address, variables: Mapping[str, str]) -> S3Settings:
     settings = _settings_of(address, variables)
     endpoint = urlsplit(settings.config.get("endpoint", ""))
     host, is_in_path = endpoint.hostname, endpoint.path.rstrip("/").endswith(f"/{address.bucket}")
-    is_virtual = _is_true({**variables, **address.own_variables(variables)}, VIRTUAL_HOSTS)
+    is_virtual = is_true({**variables, **address.own_variables(variables)}, VIRTUAL_HOSTS)
     if host and is_virtual and not (is_in_path or f"{host}.".startswith(f"{address.bucket.lower()}.")):
         raise InvalidArgument(
             f"With {VIRTUAL_HOSTS}, the endpoint selects the bucket, but {host} does not name {address.bucket}.",
@@ -94,12 +94,12 @@ def _settings_of(address: S3Address, variables: Mapping[str, str]) -> S3Settings
         config[ENDPOINTS[0].lower()] = config["endpoint"]
     if region := next(filter(None, map(own.get, REGIONS)), ""):
         config["region"] = region
-    keys = None
     if has_own_keys:
         config["skip_signature"] = False
         token = next(filter(None, map(own.get, TOKENS)), None)
         keys = {"access_key_id": own[KEYS[0]], "secret_access_key": own[KEYS[1]], "token": token, "expires_at": None}
-    return replace(settings, config=config, own_keys=keys, own_variables=tuple(start + name for name in sorted(own)))
+        settings = replace(settings, credential_provider=lambda: keys)  # `config` would add the general session token
+    return replace(settings, config=config, own_variables=tuple(start + name for name in sorted(own)))
 
 
 def read_settings(variables: Mapping[str, str]) -> S3Settings:
@@ -117,7 +117,7 @@ def read_settings(variables: Mapping[str, str]) -> S3Settings:
             )
     endpoint = _url(variables, ENDPOINTS)
     for name in ("AWS_USE_FIPS_ENDPOINT", "AWS_USE_DUALSTACK_ENDPOINT"):
-        if _is_true(variables, name) and not endpoint:
+        if is_true(variables, name) and not endpoint:
             raise InvalidArgument(f"{name} is not supported.", hint="Set AWS_ENDPOINT_URL to that endpoint.")
     has_keys = any(name in variables for name in KEYS)
     _check_credentials(variables, has_keys=has_keys)
@@ -133,12 +133,11 @@ def read_settings(variables: Mapping[str, str]) -> S3Settings:
 
 
 def hint_for(error: str, default: str) -> str:
-    """Return the advice for the text of an error. Arrow writes NO_SUCH_BUCKET for NoSuchBucket."""
-    text = error.replace("_", "").lower()
-    return next((hint for sign, hint in HINTS.items() if sign in error or f"aws error {sign.lower()}" in text), default)
+    """Return the advice for the text of an error."""
+    return next((hint for sign, hint in HINTS.items() if sign in error), default)
 
 
-def _is_true(variables: Mapping[str, str], name: str) -> bool:
+def is_true(variables: Mapping[str, str], name: str) -> bool:
     return variables.get(name, "").lower() in ("true", "1", "yes", "on", "y")
 
 
@@ -164,7 +163,7 @@ def _check_credentials(variables: Mapping[str, str], *, has_keys: bool) -> None:
         for name in [name for name in KEYS if not variables.get(name)]:
             raise InvalidArgument(f"{name} is empty or not set.", hint=SET_KEYS)
         return
-    if _is_true(variables, "AWS_SKIP_SIGNATURE"):
+    if is_true(variables, "AWS_SKIP_SIGNATURE"):
         return
     for name in filter(variables.get, PROFILES):
         raise InvalidArgument(
@@ -176,7 +175,7 @@ def _check_credentials(variables: Mapping[str, str], *, has_keys: bool) -> None:
     for names in ROLES:
         for name in filter(variables.get, names):
             raise InvalidArgument(f"{name} is set, but works only with {min({*names} - {name})}.", hint="Set both.")
-    if _is_true(variables, "AWS_EC2_METADATA_DISABLED"):
+    if is_true(variables, "AWS_EC2_METADATA_DISABLED"):
         raise InvalidArgument("There are no keys for S3, and AWS_EC2_METADATA_DISABLED is set.", hint=SET_KEYS)
 
 

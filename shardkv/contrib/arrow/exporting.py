@@ -21,7 +21,7 @@ import pyarrow.parquet as pq
 
 from shardkv.client.core.locator import Locator
 from shardkv.client.core.partitions import KeyPartition, SharedSnapshot
-from shardkv.contrib.arrow.doubts import warn, warn_of_columns
+from shardkv.contrib.arrow.doubts import warn_of_columns
 from shardkv.contrib.arrow.field_names import WholeSchema
 from shardkv.contrib.arrow.reading import PageConverter
 from shardkv.contrib.arrow.table_columns import TableRows
@@ -41,7 +41,6 @@ from shardkv.importing.arrow.manifest import (
     check_format,
     read_manifest,
 )
-from shardkv.importing.arrow.s3 import require_encryption, setting_warnings
 from shardkv.limits import MIB
 from shardkv.units import counted
 from shardkv.wire.partitions import RangePart
@@ -125,10 +124,6 @@ class ParquetExport:
 
         `before_discard`: gets the reason why finished files must be deleted, and raises to keep them.
         """
-        if not self._folder.is_local:
-            require_encryption()
-            for warning in setting_warnings():
-                warn(warning.removeprefix("Warning: "))
         stored = (read_plan(self._folder) or read_manifest(self._folder)) if resume else None
         if stored is None:
             require_empty(self._folder)

@@ -8,7 +8,7 @@
     manifest       the format of an export's folder
     folders        a folder on a disk or in S3
     objects        the inputs in S3, which remote_file reads in few requests
-    s3             chooses between Arrow's own client and obstore_system
+    s3             a bucket, through the requests of backups; s3_profiles adds the keys in ~/.aws
 
 Exports (contrib/arrow) share the folders and the manifest.
 """

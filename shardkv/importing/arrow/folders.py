@@ -10,10 +10,11 @@ from typing import Any
 from pyarrow import fs
 
 from shardkv.errors import InvalidArgument
-from shardkv.importing.arrow.s3 import s3_error, system_for
 from shardkv.importing.parts import S3
 from shardkv.platform.data_directory import close_to_others, make_directory, open_private, sync_directory
+from shardkv.platform.extras import require_extras
 from shardkv.platform.system import sync_file
+lazy from shardkv.importing.arrow.s3 import system_for
 
 STAGED = re.compile(r"\..+\.[0-9a-f]{16}\.tmp")
 """The name of a file while it is written. Readers of Parquet skip names that start with a dot."""
@@ -22,7 +23,7 @@ STAGED = re.compile(r"\..+\.[0-9a-f]{16}\.tmp")
 def locate(place: str | os.PathLike[str]) -> tuple[fs.FileSystem, str]:
     """Return the file system of a file or folder, and its path there. Raises InvalidArgument.
 
-    Send other processes `place`, never the file system: its pickle has the keys for S3.
+    Send other processes `place`, never the file system: that of S3 holds connections and keys.
     """
     text = os.fspath(place)
     if not text.startswith(S3):
@@ -32,6 +33,7 @@ def locate(place: str | os.PathLike[str]) -> tuple[fs.FileSystem, str]:
     path = text.removeprefix(S3).rstrip("/")
     if not re.fullmatch(r"[\w.-]+(/[^/]+)*", path):
         raise InvalidArgument("A place in S3 has the form s3://BUCKET/PREFIX, without keys or empty parts.")
+    require_extras(["s3"])
     return system_for(path.partition("/")[0]), path
 
 
@@ -57,8 +59,6 @@ class Folder:
         try:
             yield
         except OSError as error:
-            if not self.is_local:
-                raise s3_error(error, f"{action} {self}") from error
             reason = os.strerror(error.errno) if error.errno else str(error).rstrip(".")
             raise InvalidArgument(f"Cannot {action} {self}: {reason}.") from error
 
@@ -86,24 +86,19 @@ class Folder:
 
     @contextmanager
     def writing(self, name: str) -> Iterator[Any]:
-        """Open a file that gets this name only when the block has succeeded, and the file is durable.
-
-        S3 needs the other name too: Arrow completes an upload whenever its stream is closed, also after an error.
-        """
-        if not isinstance(self.system, fs.FileSystem):  # obstore completes only the upload of a block that succeeds
+        """Open a file that gets this name only when the block has succeeded, and the file is durable."""
+        if not self.is_local:  # an upload is completed only after a block that succeeds
             with self.system.uploading(self.path_of(name)) as file:
                 yield file
             return
         staged = self.path_of(f".{name}.{os.urandom(8).hex()}.tmp")
         with self.attempt_to(f"write {name} in"):
             try:
-                if self.is_local:  # Arrow would create it for all to read
-                    os.close(open_private(staged, os.O_WRONLY | os.O_EXCL))
+                os.close(open_private(staged, os.O_WRONLY | os.O_EXCL))  # Arrow would create it for all to read
                 with self.system.open_output_stream(staged, compression=None) as file:
                     yield file
-                if self.is_local:
-                    with open(staged, "r+b") as written:
-                        sync_file(written.fileno())
+                with open(staged, "r+b") as written:
+                    sync_file(written.fileno())
                 self.system.move(staged, self.path_of(name))
             except BaseException:
                 with suppress(OSError):

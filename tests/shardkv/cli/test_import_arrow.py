@@ -230,9 +230,8 @@ def test_objects_and_prefixes_in_s3(importer, tmp_path, monkeypatch):
             "in/_SUCCESS": "x",
             "inner": "x",
         }.items():
-            with lake.writing("new") as file:
+            with lake.writing(name) as file:
                 file.write(Path(write("local", data)).read_bytes())
-            lake.system.move(lake.path_of("new"), lake.path_of(name))
         importer(f"{lake}/in/", "--key", "id", "--jobs", 2)
         importer(f"{lake}/in/day=2/b", "--key", "one{id}")
         expected = {"1": {"id": 1, "day": "1"}, "2": {"id": "2", "day": "2"}, "one2": {"id": "2"}}

@@ -3,6 +3,7 @@
 import gzip
 import json
 import os
+import re
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, time, timedelta
 from decimal import Decimal
@@ -16,6 +17,7 @@ from xxhash import xxh3_64_hexdigest, xxh3_128_hexdigest
 from shardkv import Client, InvalidArgument, Overloaded, Table
 from shardkv.client.core.calls import PageCall
 from shardkv.importing import import_files, parts, patience, storing
+from shardkv.importing.arrow.s3_profiles import settings_with_profile
 from tests.shardkv.cli.importing_world import write
 from tests.worlds.s3_mock import LOCATION, mock_s3
 
@@ -283,9 +285,7 @@ def test_chosen_columns(importer):
         assert list(importer.rows().values()) == [1] * 3
 
 
-@pytest.mark.parametrize("variables", [{}, {"AWS_REQUEST_PAYER": "true"}])
-def test_s3_is_read_in_few_requests_and_its_errors_are_no_damage(importer, s3, variables):
-    os.environ.update(variables)
+def test_s3_is_read_in_few_requests_and_its_errors_are_no_damage(importer, s3):
     requests = []
     s3.fault = lambda method, key: requests.append(method)
     for size, gets in [(1, 2), (2000, 8)]:
@@ -295,7 +295,6 @@ def test_s3_is_read_in_few_requests_and_its_errors_are_no_damage(importer, s3, v
         requests.clear()
         assert importer(LOCATION, "--key", "id")["imported"] == 60
         assert requests.count("GET") <= gets
-    assert ("x-amz-request-payer" in s3.last_headers) == bool(variables)
     s3.code = "ExpiredToken"
     for allowed in (1, requests.count("GET") - 1):
         answers = iter([None] * allowed)
@@ -304,10 +303,8 @@ def test_s3_is_read_in_few_requests_and_its_errors_are_no_damage(importer, s3, v
         assert "Renew AWS_SESSION_TOKEN" in message and "damaged" not in message
 
 
-def test_an_export_to_s3_sends_the_key_for_encryption_or_is_refused(importer, s3, tmp_path):
-    from shardkv.importing.arrow.s3 import setting_warnings
-
-    os.environ.update(AWS_SERVER_SIDE_ENCRYPTION="aws:kms", AWS_SSE_KMS_KEY_ID="payroll", HOME=str(tmp_path))
+def test_an_export_to_s3_sends_the_key_for_encryption(importer, s3):
+    os.environ.update(AWS_SERVER_SIDE_ENCRYPTION="aws:kms", AWS_SSE_KMS_KEY_ID="payroll")
     keys = {}
     header = "x-amz-server-side-encryption-aws-kms-key-id"
     s3.fault = lambda method, key: keys.update({key: s3.last_headers[header]} if method == "PUT" else {})
@@ -315,22 +312,39 @@ def test_an_export_to_s3_sends_the_key_for_encryption_or_is_refused(importer, s3
     importer.command = ["export", "--format", "parquet"]
     importer(LOCATION)
     assert {keys[name] for name in s3.objects} == {"payroll"}
-    with mock.patch("shardkv.importing.arrow.s3.find_spec", return_value=None):
-        assert "would ignore AWS_SERVER_SIDE_ENCRYPTION" in importer.refused(f"{LOCATION}-2")
-        importer.command = ["import"]
-        assert importer(LOCATION)["imported"] == 1
-    assert "AWS_SSE_KMS_KEY_ID" in importer.messages and "[s3]" in importer.messages
-    write(".aws/credentials", "[default]\naws_access_key_id = dummy\n")
-    assert not setting_warnings()
-    del os.environ["AWS_ACCESS_KEY_ID"]
-    assert "~/.aws/credentials" in setting_warnings()[0]
+    importer.command = ["import"]
+    assert importer(LOCATION)["imported"] == 1
 
 
-@pytest.mark.parametrize("timeout", ["30s", "30"])
-def test_variables_of_s3_stop_no_import_that_has_worked(importer, s3, timeout):
-    os.environ["AWS_TIMEOUT"] = timeout
+def test_s3_takes_keys_from_the_variables_or_else_from_a_profile(importer, s3, tmp_path):
+    def signature():
+        importer(LOCATION, "--key", "id")
+        return s3.last_headers["Authorization"]
+
+    write("in/a.csv", "id\n1\n")
+    s3.load(Path("in"))
+    os.environ.update(HOME=str(tmp_path), AWS_REQUEST_PAYER="true")
+    write(".aws/credentials", "[default]\naws_access_key_id = first\naws_secret_access_key = dummy\n")
+    assert "Credential=dummy/" in signature()
+    del os.environ["AWS_ACCESS_KEY_ID"], os.environ["AWS_SECRET_ACCESS_KEY"]
+    assert "Credential=first/" in signature() and "x-amz-request-payer" in s3.last_headers
+    other = f"region = eu-west-1\nendpoint_url = {os.environ['AWS_ENDPOINT_URL']}\n"
+    write(".aws/config", f"[profile bare]\n[profile b]\n{other}aws_access_key_id = b\naws_secret_access_key = dummy\n")
+    os.environ["AWS_PROFILE"] = "b"
+    assert re.search(r"Credential=b/\d+/us-east-1/", signature())
+    del os.environ["AWS_REGION"]
+    assert re.search(r"Credential=b/\d+/eu-west-1/", signature())
+    without_endpoint = {name: value for name, value in os.environ.items() if name != "AWS_ENDPOINT_URL"}
+    assert settings_with_profile(without_endpoint).config["endpoint"] == os.environ["AWS_ENDPOINT_URL"]
+    for os.environ["AWS_PROFILE"], cause in [("bare", "bare has no keys"), ("missing", "could not be found")]:
+        assert cause in importer.refused(LOCATION, "--key", "id")
+
+
+def test_s3_reads_odd_names_and_refuses_a_bad_variable(importer, s3):
+    os.environ["AWS_TIMEOUT"] = "30s"
     write("in/at=09%3A30 é/a[1].csv", "id\n1\n")
     s3.load(Path("in"))
     importer(LOCATION, "--key", "id")
     assert importer.rows() == {"1": {"id": "1", "at": "09:30 é"}}
-    assert ("ignore AWS_TIMEOUT" in importer.messages) == (timeout == "30")
+    os.environ["AWS_TIMEOUT"] = "30"
+    assert "Check AWS_TIMEOUT" in importer.refused(LOCATION, "--key", "id")

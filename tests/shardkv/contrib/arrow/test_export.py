@@ -44,7 +44,11 @@ def export(run, url, db, folder):
 
 
 def table_in(folder):
-    table = pq.read_table(folder.path, filesystem=folder.system)
+    if folder.is_local:
+        table = pq.read_table(folder.path)
+    else:
+        names = sorted(name for name in folder.sizes() if name.endswith(".parquet"))
+        table = pa.concat_tables(pq.read_table(pa.BufferReader(folder.read(name))) for name in names)
     assert read_manifest(folder).rows == len(table)
     return table
 
