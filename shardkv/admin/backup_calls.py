@@ -94,8 +94,7 @@ class BackupCalls:
         available. Raises StoreLocked if another one is using the location. `wait_for_lock`: instead, wait until that
         one has ended, and take over. `location_id`: raise StorageError instead of writing, unless the location has the
         id that `shardkv host service` has printed. `rotate_ends`: for a bucket with versions; rewrite the record of the
-        last moment only 100 times under one name, and the lock once an hour. Releases up to 0.9.0 cannot read such a
-        location.
+        last moment only 100 times under one name, and the lock once an hour.
 
         With glibc, it needs less memory if the program starts with `MALLOC_ARENA_MAX=1`.
         """

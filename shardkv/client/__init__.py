@@ -21,8 +21,8 @@ A new operation, such as `scan_many`, also needs:
 
   4. Its payloads, its description and its handlers on node and router: see shardkv/wire/__init__.py. List it in
      tests/security/test_every_right.py.
-  5. A `ClientCall` in core/, with `request_to_node` if it can bypass the routers. Older servers answer with
-     UnknownOperation: advise an upgrade instead of imitating it for them.
+  5. A `ClientCall` in core/, with `request_to_node` if it can bypass the routers. The previous release answers
+     it with UnknownOperation: advise an upgrade instead of imitating it.
   6. In snapshots: aio/snapshot.py, core/snapshot_calls.py, the router's snapshots.py and the node's snapshots/reads.py.
   7. In transactions: aio.py, attempt.py and the backends of shardkv/transactions/, and core/transaction_calls.py.
   8. The same method in the embedded engine, and a workload in tests/simulation/.

@@ -133,8 +133,8 @@ def test_an_open_cluster_of_an_earlier_release_is_adopted_across_a_power_cut(tmp
         a, b, _, _ = world.net.addresses.values()
         developer.boot(world)
         adopt = f"box-1 --peers {','.join(BOXES)} --adopt {DATA}"
-        developer.run(world, f"{earlier[0]} cluster up --detach --shards 4 --replicas 3 && shardkv put key kept")
-        assert "must run this release" in up(world, "box-1", adopt, code=2)
+        developer.run(world, f"{earlier[0]} cluster up --detach --shards 4 --replicas 3 && {earlier[0]} put key kept")
+        assert "too old" in up(world, "box-1", adopt, code=3)
         developer.run(world, "shardkv cluster down")
         assert "No cluster runs" in up(world, "box-1", adopt, code=2)
 

@@ -14,8 +14,8 @@ from shardkv.topology.view import Topology
 
 VERSIONS_WARNING = (
     "The bucket of {} keeps versions, and `follow` adds one to ends/all at each moment, and to its lock every ten "
-    "seconds. Some servers, such as MinIO, get slower with each. Pass --rotate-ends once all commands that read this "
-    "location are later than 0.9.0, and let a lifecycle rule expire noncurrent versions."
+    "seconds. Some servers, such as MinIO, get slower with each. Pass --rotate-ends, and let "
+    "a lifecycle rule expire noncurrent versions."
 )
 
 
@@ -58,7 +58,7 @@ class EndsRecord:
 
     def check_keyspaces(self, topology: Topology) -> None:
         """Record the series of keyspaces that the cluster has never had (F18). A drop frees no id."""
-        counter = topology.counters.get(SHARD_ID_COUNTER)  # 0.9.0 does not show it
+        counter = topology.counters.get(SHARD_ID_COUNTER)
         own = [name for name, end in self.ends.items() if end.cluster_id == cluster_id_of(topology)]
         unknown = [name for name in own if counter is not None and first_id_of(name) >= counter.next]
         if new := [name for name in unknown if not self.ends[name].is_undone]:

@@ -7,8 +7,7 @@
 `follow` rewrites the first at each moment. That is all it stores for a keyspace without writes.
 
 A bucket with versions keeps each rewrite, and MinIO then rewrites all of them. So a numbered record is retired after
-REWRITES_MAX. A record of format 3 has an empty list, and means: look for the highest number. Releases up to 0.9.0
-refuse it.
+REWRITES_MAX. A record of format 3 has an empty list, and means: look for the highest number.
 
 Invariant: a record is written after the objects that it names, and `prune` keeps each of them or a later one for as
 long as it keeps the backup of its mark.

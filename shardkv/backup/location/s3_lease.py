@@ -6,7 +6,7 @@ that needs it, and no request is retried for as long as a checked lease lasts.
 
 A bucket with versions keeps each rewrite. So a lease that *rotates* is rewritten only after SIDE_RENEWALS_MAX
 renewals of a *side object*, whose name follows from its contents. Those exclude no other process, so they count only
-while the lease is far from expiring. Releases up to 0.9.0 see a lease that lasts for a day.
+while the lease is far from expiring.
 """
 
 import hashlib

@@ -333,8 +333,7 @@ def _summary(request: HostUpRequest, result: Result) -> list[str]:
         lines.append(f"Your programs still work at {result.old_access}. Once they use the addresses above, run:")
         lines.append("  shardkv host close-old-access")
     if result.founders_changed:
-        lines.append("Give clients this address. The other machines learn it, unless they run 0.6.0 or older:")
-        lines.append("repeat their `host up` command on each of those in turn.")
+        lines.append("Give clients this address. The other machines learn it.")
     if file.is_file():
         lines.append(f"{file} gives full access to the cluster. Keep one copy in a safe place, and delete the others.")
     return lines

@@ -84,7 +84,7 @@ def rebuild(directory: str, accepted: tuple[str, ...], store: str, config_file: 
     return 1 if report.missing or report.kept_is_unreadable else 0
 
 
-# A running launcher of an earlier release starts this command with its keys as they are, and a refusal is an outage.
+# A running launcher of 0.10.0 starts this command with its keys as they are, and a refusal is an outage.
 @meta.command(context_settings={"default_map": {"escaped": False}})
 @click.option(
     "--store",

@@ -209,4 +209,4 @@ def is_checked(cluster: ClusterState, shard: ShardDocument, node: str, since_ms:
     if last.report is None or last.at_ms < since_ms or shard.id in last.damaged:
         return False
     is_current = node != shard.node or last.report.revision >= cluster.topology.revision_of(f"{SHARDS}{shard.id}")
-    return is_current and last.report.replication.checked.get(shard.id, False)
+    return is_current and (last.report.replication.checked or {}).get(shard.id, False)
