@@ -7,7 +7,6 @@ search visits only the groups of the key's own prefixes.
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterator
 from operator import itemgetter
-from os.path import commonprefix
 
 from shardkv.transactions.footprint import contains
 from shardkv.wire.transactions import Range
@@ -22,7 +21,11 @@ def _by_stop(span: Range) -> tuple[bool, bytes, bytes]:
 
 
 def _prefix_of(span: Range) -> bytes:
-    return commonprefix([span[0], span[1] or b""]) or b""  # noqa: RUF071 - keys, not paths
+    start, stop = span[0], span[1] or b""
+    for index, (left, right) in enumerate(zip(start, stop, strict=False)):
+        if left != right:
+            return start[:index]
+    return start[: len(stop)]
 
 
 class RangeIndex:
