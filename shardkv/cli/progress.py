@@ -35,14 +35,19 @@ def message_when_slow(text: str) -> Iterator[None]:
     try:
         yield
     finally:
-        timer.cancel()
+        _stop(timer)
 
 
 def cancel_slow_message() -> None:
     """Cancel the message of `message_when_slow`, because the command shows its own progress."""
     context = click.get_current_context(silent=True)
     if context is not None and _SLOW in context.meta:
-        context.meta[_SLOW].cancel()
+        _stop(context.meta[_SLOW])
+
+
+def _stop(timer: threading.Timer) -> None:
+    timer.cancel()
+    timer.join()  # the command may fork next
 
 
 class ProgressBar:
