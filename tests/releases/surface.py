@@ -348,7 +348,7 @@ def _attributes(kind):
     yield from inspect.get_annotations(kind)
     if inspect.isfunction(initializer := vars(kind).get("__init__")):
         for load, store in pairwise(dis.get_instructions(initializer)):
-            owner = load.argval[-1] if isinstance(load.argval, tuple) and load.argval else load.argval  # Python 3.13
+            owner = load.argval[-1] if isinstance(load.argval, tuple) and load.argval else load.argval
             if store.opname == "STORE_ATTR" and owner == "self":
                 yield store.argval
 

@@ -6,7 +6,6 @@ span for each request.
 """
 
 import inspect
-from annotationlib import Format
 from collections.abc import Callable
 from functools import cache, wraps
 from typing import Any
@@ -62,7 +61,7 @@ def _traced_class(base: type, role: str) -> type:
 
 
 def _call(name: str, method: Method) -> Method:
-    parameters = [*inspect.signature(method, annotation_format=Format.FORWARDREF).parameters][1:]
+    parameters = [*inspect.signature(method).parameters][1:]
 
     async def traced(self: Any, /, *args: Any, **kwargs: Any) -> Any:
         if is_covered():

@@ -1,7 +1,6 @@
 """Generated from client/aio/traced.py by `python -m tests.make_client`: change that file."""
 
 import inspect
-from annotationlib import Format
 from collections.abc import Callable
 from functools import cache, wraps
 from typing import Any
@@ -56,7 +55,7 @@ def _traced_class(base: type, role: str) -> type:
 
 
 def _call(name: str, method: Method) -> Method:
-    parameters = [*inspect.signature(method, annotation_format=Format.FORWARDREF).parameters][1:]
+    parameters = [*inspect.signature(method).parameters][1:]
 
     def traced(self: Any, /, *args: Any, **kwargs: Any) -> Any:
         if is_covered():
