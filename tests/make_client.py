@@ -2,8 +2,9 @@
 
     python -m tests.make_client
 
-A twin has the same path, with `blocking` for `aio`. A test fails while they do not agree. Lines that only the blocking
-client has are comments that begin with `Client:`. Lines that it lacks end with the comment `asyncio only`.
+A twin has the same path, with `blocking` for `aio`. A test fails while they do not agree. `CHANGES` translates the
+names, and a line that the blocking client lacks ends with the comment `asyncio only`. Code that differs otherwise lives
+in twins that are written by hand, such as transport.py.
 """
 
 import ast
@@ -69,14 +70,18 @@ TWINS = (
 HEAD = '"""Generated from {} by `python -m tests.make_client`: change that file."""\n'
 
 CHANGES = [
-    (r"# Client: ", ""),
+    (r"(?m)^(?=from )", "import threading\n"),  # ruff removes it where it is unused
+    (r"\bqueue_timeout: [^=\n]*= (\.\.\.|None),", r"connections_max: int | None = \1,"),
+    (r'option\("connections_max"\)', 'option("connections_max", connections_max)'),
+    (r"\b_awaits\.turn\b", "_step_lock"),
+    (r"\btx\._awaits\.semaphore\(1\)", "threading.Lock()"),
     (r" *@(opening|awaited\(writes=\w+\))\n", ""),
     (r"(?m)^[^\n]*  # asyncio only\n", ""),
     (r"\bAsync(?=Handler|Snapshot)", ""),
     (r"\basyncio\.get_running_loop\(\)\.time\(\)", "time.monotonic()"),
     (r"\basyncio\.Lock\(\)", "threading.Lock()"),
     (r"\basyncio\.sleep\b", "time.sleep"),
-    (r"(?m)^import asyncio\b", "import threading\nimport time"),
+    (r"(?m)^import asyncio\b", "import time"),
     (r"\bawait ", ""),
     (r"\b_run\(\[call\], (\w+)\)", r"_run_one(call, \1)"),  # no window to wait for
     (r"\bQueuedTransaction\([\w.]+, (self\._send)[^\n]*\)", r"\1"),

@@ -8,9 +8,9 @@ Invariant: ORDINARY is returned only if nothing was sent. All checks and errors 
 from time import monotonic
 from typing import Any
 
-from shardkv.client.blocking.runner import BlockingRunner
 from shardkv.client.core import requests
 from shardkv.client.core.calls import CallState, ReadCall, RowsCall, WriteCall, complete
+from shardkv.client.core.lone_calls import ORDINARY
 from shardkv.client.core.outcome import Outcome
 from shardkv.client.core.retries import TIMEOUT_S_MAX
 from shardkv.limits import Limits
@@ -19,18 +19,19 @@ from shardkv.transactions.inner_writes import RUNNING
 from shardkv.units import Ttl, seconds_to_ms
 from shardkv.wire.checks import PUT
 from shardkv.wire.frames import WANT_VERSIONS, Read, Values, Write, Written
+lazy from shardkv.client.blocking.runner import BlockingRunner
 
-ORDINARY: Any = object()
-"""The result of a call that must take the usual way."""
 VALUE_BYTES_MAX = 32 * 1024
 """The usual way copies a longer value less often."""
 
 
-def lone_get(runner: BlockingRunner, key: object, limits: Limits) -> Any:
+def get(runner: BlockingRunner, key: object, limits: Limits) -> Any:
     """Return the value, None, or ORDINARY."""
     nodes = runner._transport._nodes
-    if type(key) is str and key.isascii():
-        key = key.encode()
+    try:
+        key = key.encode() if type(key) is str else key
+    except UnicodeEncodeError:
+        return ORDINARY
     if type(key) is not bytes or not 0 < len(key) <= limits.key_bytes_max:
         return ORDINARY
     if nodes is None or runner._closed or not SAME_PROCESS[0] or RUNNING.get():
@@ -46,13 +47,14 @@ def lone_get(runner: BlockingRunner, key: object, limits: Limits) -> Any:
     return call.values[0]
 
 
-def lone_put(runner: BlockingRunner, key: object, value: object, ttl: Ttl | None, limits: Limits) -> Any:
+def put(runner: BlockingRunner, key: object, value: object, ttl: Ttl | None, limits: Limits) -> Any:
     """Return the new version, or ORDINARY."""
     nodes, sessions = runner._transport._nodes, runner._sessions
-    if type(key) is str and key.isascii():
-        key = key.encode()
-    if type(value) is str and value.isascii():
-        value = value.encode()
+    try:
+        key = key.encode() if type(key) is str else key
+        value = value.encode() if type(value) is str else value
+    except UnicodeEncodeError:
+        return ORDINARY
     if type(key) is not bytes or not 0 < len(key) <= limits.key_bytes_max:
         return ORDINARY
     if type(value) is not bytes or not limits.value_bytes_max >= len(value) <= VALUE_BYTES_MAX:

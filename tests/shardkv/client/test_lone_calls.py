@@ -59,6 +59,18 @@ def test_plain_calls_take_it_and_all_others_the_usual_way(db):
         db.get("k")
 
 
+def test_any_valid_text_takes_it(db):
+    def is_short():
+        db.usual.clear()
+        db.put("clé", "café")
+        return (db.get("clé"), db.usual) == ("café".encode(), [])
+
+    until(is_short, timeout_s=10)  # the key may be on another node
+    for call in (lambda: db.get("\ud800"), lambda: db.put("\ud800", ""), lambda: db.put("k", "\ud800")):
+        with pytest.raises(InvalidArgument, match="not valid text"):
+            call()
+
+
 def test_a_put_whose_answer_is_lost_is_applied_once(db, monkeypatch):
     applied = []
 

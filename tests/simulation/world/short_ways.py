@@ -1,12 +1,12 @@
 """Turns off the shorter ways beside the general one. Everything must hold with and without each."""
 
-from shardkv.client.blocking import client
+from shardkv.client.blocking import lone_calls
 from shardkv.transport import frame_connection
 from shardkv_router.protocols.redis import convoys, crowds
 
 
 def _take_no_lone_calls():
-    client.lone_get = client.lone_put = lambda *_: client.ORDINARY
+    lone_calls.get = lone_calls.put = lambda *_: lone_calls.ORDINARY
 
 
 TURN_OFF = {
