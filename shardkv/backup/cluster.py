@@ -9,25 +9,23 @@ from typing import Any, Protocol
 
 import msgspec
 
-from shardkv.backoff import backoff_s
 from shardkv.backup.results import OnProgress
 from shardkv.client.blocking.connection import BlockingConnection, reason_of
 from shardkv.client.core.outcome import ConnectionLost
-from shardkv.client.core.retries import overload_pause_s
 from shardkv.errors import (
     DeadlineExceeded,
     DiskFull,
     InvalidArgument,
     OutcomeUnknown,
-    Overloaded,
     RouterUnavailable,
     RoutingError,
     ShardKVError,
     ShardUnavailable,
     UnavailableError,
-    will_pass,
 )
 from shardkv.limits import DEFAULT_LIMITS, Limits
+from shardkv.outages import OutagePolicy
+from shardkv.platform.retrying import retry
 from shardkv.topology.documents import CONTROLLER_SETTINGS, USERS
 from shardkv.topology.view import Topology
 from shardkv.wire.frames import Call, payload_of
@@ -44,9 +42,9 @@ KEEP_ALIVE_S = 20.0
 PAUSE_MIN_S, PAUSE_MAX_S = 0.02, 1.0
 
 
-def is_worth_retrying(error: ShardKVError) -> bool:
-    """A full disk is not, since a restore fills the disk itself, and a backup keeps its files."""
-    return will_pass(error) and not isinstance(error, DiskFull)
+def outage_policy(limit_s: float, *, outlasts_overload: bool = True) -> OutagePolicy:
+    """A full disk is not waited for, since a restore fills the disk itself, and a backup keeps its files."""
+    return OutagePolicy(limit_s, outlasts_overload=outlasts_overload, fatal=(DiskFull,))
 
 
 class Connection(Protocol):
@@ -171,22 +169,4 @@ class Cluster:
 
         An overload may last for any time.
         """
-        failures = 0
-        end = 0.0
-        while True:
-            try:
-                return attempt()
-            except Overloaded as error:
-                end = 0.0
-                pause_s = overload_pause_s(error)
-                on_failure(error)
-            except ShardKVError as error:
-                if not is_worth_retrying(error):
-                    raise
-                end = end or time.monotonic() + self.timeout_s
-                pause_s = min(backoff_s(failures, initial_s=PAUSE_MIN_S, max_s=PAUSE_MAX_S), end - time.monotonic())
-                if pause_s <= 0:
-                    raise
-                on_failure(error)
-            time.sleep(pause_s)
-            failures += 1
+        return retry(attempt, outage_policy(self.timeout_s), on_failure)

@@ -11,7 +11,7 @@ from weakref import WeakKeyDictionary
 
 from shardkv.client.blocking.client import Client
 from shardkv.errors import KeyspaceFull, ShardKVError
-from shardkv.layers.outages import is_outage
+from shardkv.outages import is_outage
 
 log = logging.getLogger("shardkv.contrib.django")
 

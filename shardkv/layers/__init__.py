@@ -5,7 +5,6 @@
     views           access to stored bytes, whatever codec the program uses
     coroutines      detects a missing `await` in a transaction
     traced_call     the span that covers the current code, or that keeps background work silent
-    outages         the errors that a worker waits out
 
 A layer uses nothing else of a store, and never guesses its kind from its methods. To give layers a new capability, add
 it to a context, with a default that means "absent", and set it where the clients and the engine create theirs.

@@ -6,6 +6,7 @@
                         directories, their locks and small files, and full disks
     secret_file         follows the file with the cluster's secret
     text_files          the encoding of a file that a user has saved
+    retrying            waits for an outage, by the policy in shardkv/outages.py
     no_wait             reads that do not wait for the disk
     control_groups      finds those of a process, and its CPU quota
     memory              a node's share of the memory of its machine and control groups

@@ -62,7 +62,7 @@ def overload(monkeypatch):
 
 
 def test_a_worker(db, monkeypatch):
-    monkeypatch.setattr("shardkv.queues.blocking.worker.OUTAGE_PAUSE_S", 0)
+    monkeypatch.setattr("shardkv.outages.PAUSE_MAX_S", 0)
     db.queue("q").put("job")
     attempts = overload(monkeypatch)
     stop = threading.Event()
@@ -104,7 +104,8 @@ def test_the_reader_of_a_partition_unless_it_has_a_timeout(db, monkeypatch):
     [partition] = db.partitions(prefix="{a}")
     overload(monkeypatch)
     monkeypatch.setattr(client_partitions, "PATIENCE_S", 400)
-    monkeypatch.setattr(client_partitions, "time", racing_clock())
+    monkeypatch.setattr(client_partitions, "time", clock := racing_clock())
+    monkeypatch.setattr("shardkv.platform.retrying.time", clock)
     with pytest.raises(Overloaded):
         list(db.scan_partition(partition, timeout=1))
     assert list(db.scan_partition(partition)) == [(b"{a}k", b"v")]
@@ -117,7 +118,7 @@ def test_the_steps_of_a_backup_or_restore_outlast_their_timeout(monkeypatch):
         return "done"
 
     attempts = count(1)
-    monkeypatch.setattr(cluster, "time", racing_clock())
+    monkeypatch.setattr("shardkv.platform.retrying.time", racing_clock())
     monkeypatch.setattr(cut, "time", racing_clock())
     monkeypatch.setattr(cut, "take_cut", attempt)
     busy = cluster.Cluster(None, 30, 0, print)

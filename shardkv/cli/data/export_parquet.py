@@ -23,10 +23,11 @@ from shardkv.contrib.arrow.dataset import Dataset
 from shardkv.contrib.arrow.exporting import ExportPlan, ExportProgress, read_plan, require_empty
 from shardkv.contrib.arrow.inference import INFER
 from shardkv.contrib.arrow.schemas import DECIMAL, type_named
-from shardkv.errors import InvalidArgument, SnapshotLost, TryAgain, will_pass
+from shardkv.errors import InvalidArgument, SnapshotLost, TryAgain
 from shardkv.importing.arrow.folders import Folder, locate
 from shardkv.importing.arrow.manifest import ExportManifest, read_manifest
 from shardkv.limits import MIB
+from shardkv.outages import will_pass
 from shardkv.units import counted
 from shardkv.wire.checks import to_bounds
 

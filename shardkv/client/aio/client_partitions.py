@@ -21,10 +21,11 @@ from shardkv.client.core.partitions import (
     waiting_text,
     within,
 )
-from shardkv.client.core.retries import retry_after_s
 from shardkv.client.core.scan import ScanPlan, pairs_of
 from shardkv.client.core.tracing import note_retry
-from shardkv.errors import InvalidArgument, Overloaded, ShardKVError, SnapshotLost, TryAgain, will_pass
+from shardkv.errors import InvalidArgument, ShardKVError, SnapshotLost, TryAgain
+from shardkv.outages import OutagePolicy
+from shardkv.platform.retrying import next_pause_s
 from shardkv.units import to_timeout_s
 from shardkv.wire.checks import to_bounds
 from shardkv.wire.messages import Page, ScanRequest
@@ -32,7 +33,6 @@ from shardkv.write_batch import Text
 
 PATIENCE_S = 120.0
 """How long a page waits by default. A large node restarts well within this time."""
-RETRY_PAUSE_S = 0.2
 CONNECT_WAIT_S = 1.5
 CONNECT_POLL_S = 0.002
 UNREACHED_S = 60.0
@@ -106,7 +106,7 @@ class AsyncClientPartitions[Out: (bytes, str) = bytes, Value = Out, In = Text](A
         """Return one page, through outages. With tracing, all its attempts are one span."""
         partition, patience_s = reading.partition, reading.patience_s
         timeout_s = min(self._timeout_s, patience_s)
-        give_up_at = None
+        policy = OutagePolicy(patience_s, outlasts_overload=reading.outlasts_overload)
         while True:
             started_at = time.monotonic()
             if started_at >= reading.renew_at:
@@ -116,15 +116,11 @@ class AsyncClientPartitions[Out: (bytes, str) = bytes, Value = Out, In = Text](A
                 await self._run_one(call, timeout_s)
                 return cast(Page, call.result)
             except ShardKVError as error:
-                if isinstance(error, Overloaded) and reading.outlasts_overload and give_up_at is not None:
-                    give_up_at = time.monotonic() + patience_s
-                if not will_pass(error) or time.monotonic() >= (give_up_at or started_at + patience_s):
-                    raise
-                if give_up_at is None:
-                    give_up_at = started_at + patience_s
+                pause_s = next_pause_s(policy, error, started_at=started_at)
+                if policy.failures == 1:
                     log.warning("%s", waiting_text(error, patience_s))
                 note_retry(error)
-                await asyncio.sleep(max(RETRY_PAUSE_S, retry_after_s([error])))
+                await asyncio.sleep(pause_s)
 
     async def _renew(self, partition: KeyPartition, timeout_s: float) -> float:
         """Call a router, and return when to do so again.

@@ -28,6 +28,7 @@ from shardkv.contrib.celery.queue_order import QueueOrder
 from shardkv.contrib.celery.routes import MessageBox
 from shardkv.contrib.lease_renewer import LeaseRenewer
 from shardkv.errors import ClientClosed, CursorExpired, InvalidArgument, LeaseLost, ShardKVError
+from shardkv.outages import OutagePolicy
 from shardkv.queues.arguments import to_wanted
 from shardkv.queues.blocking.sources import take_first
 from shardkv.server.logs import event
@@ -216,6 +217,7 @@ class JobTaker:
         return 1 - self._undelivered  # without a limit, one consumer would take the whole queue
 
     def _run(self, order: QueueOrder) -> None:
+        policy = OutagePolicy()
         while True:
             if self._renewer is not None:
                 self._renewer.ensure_running()
@@ -231,7 +233,7 @@ class JobTaker:
                     self._take(order, count)
                 self._sweep_if_due(order)
             except OUTAGES as error:
-                pause_after(error, "take")
+                pause_after(policy, error, "take")
             except Exception as error:  # noqa: BLE001
                 self._inbox.post_error(error)
                 return
@@ -408,6 +410,7 @@ class MailboxReader:
         self._thread.join(timeout_s)
 
     def _run(self) -> None:
+        policy = OutagePolicy()
         while not self._is_stopped:
             try:
                 with storage_as_outage():
@@ -415,7 +418,7 @@ class MailboxReader:
             except CursorExpired, ClientClosed:
                 continue  # the next watch starts with the stored messages
             except OUTAGES as error:
-                pause_after(error, "listen")
+                pause_after(policy, error, "listen")
             except Exception as error:  # noqa: BLE001
                 self._inbox.post_error(error)
                 return

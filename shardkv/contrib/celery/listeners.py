@@ -26,10 +26,12 @@ from msgspec.structs import replace
 
 from shardkv.client.blocking.client import Client
 from shardkv.contrib.celery.envelopes import reference_in
-from shardkv.contrib.celery.outages import OUTAGES, RETRY_PAUSE_S, retried, storage_as_outage
+from shardkv.contrib.celery.outages import OUTAGES, retried, storage_as_outage
 from shardkv.contrib.celery.parts import MessageParts
 from shardkv.contrib.celery.routes import BindingTable, MailboxTerms, MessageBox, StoredBinding
-from shardkv.errors import CursorExpired, UnsupportedFormat
+from shardkv.errors import CursorExpired, ShardKVError, UnsupportedFormat
+from shardkv.outages import OutagePolicy
+from shardkv.platform.retrying import next_pause_s
 from shardkv.server.logs import event
 from shardkv.topics.format import TTL_MS, decode_value, encode_value, key_of
 from shardkv.wire.spans import next_prefix
@@ -181,16 +183,16 @@ class TopicListener:
 
     def _run(self, watches: Any) -> None:
         renew_at = time.monotonic() + self._renewal_interval_s
+        policy = OutagePolicy()
         try:
             while watches is self._watches:
                 self._receive(watches, until=renew_at)
                 if time.monotonic() >= renew_at and watches is self._watches:
                     try:
                         renew_at = time.monotonic() + self._renewal_interval_s
-                        with storage_as_outage():
-                            self._renew_or_expire()
-                    except OUTAGES:
-                        renew_at = time.monotonic() + RETRY_PAUSE_S
+                        self._renew_or_expire()
+                    except ShardKVError as error:
+                        renew_at = time.monotonic() + next_pause_s(policy, error)
         except Exception as error:  # noqa: BLE001
             if watches is self._watches:
                 self._stop()

@@ -5,17 +5,18 @@ import math
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 
 from shardkv.client.blocking.client import Client
 from shardkv.errors import OutcomeUnknown, ShardKVError, StorageError, TryAgain
-from shardkv.layers.outages import is_outage
+from shardkv.outages import OutagePolicy, is_outage
+from shardkv.platform.retrying import retry, wait_or_raise
 from shardkv.server.logs import event
 
 log = logging.getLogger("shardkv.contrib.celery.consumers")
 
 OUTAGES = (TryAgain, OutcomeUnknown)
-"""Catch them around `storage_as_outage`."""
-RETRY_PAUSE_S = 0.5
+"""`is_outage` as classes, for kombu. Catch them around `storage_as_outage`."""
 PROBE_TIMEOUT_S = 0.5
 OPEN_S = 10.0
 """How long a breaker stays open after a failure. Celery's three retries take about four seconds."""
@@ -38,19 +39,17 @@ def storage_as_outage() -> Iterator[None]:
         raise _StorageOutage(error.message, detail=error.detail, hint=error.hint) from error
 
 
-def pause_after(error: ShardKVError, action: str) -> None:
+def _report(action: str, error: ShardKVError) -> None:
     log.warning(event("broker_unavailable", action=action, error=error))
-    time.sleep(RETRY_PAUSE_S)
+
+
+def pause_after(policy: OutagePolicy, error: ShardKVError, action: str) -> None:
+    wait_or_raise(policy, error, partial(_report, action))
 
 
 def retried[Result](call: Callable[[], Result], action: str) -> Result:
     """Repeat a call until no outage interrupts it."""
-    while True:
-        try:
-            with storage_as_outage():
-                return call()
-        except OUTAGES as error:
-            pause_after(error, action)
+    return retry(call, OutagePolicy(), partial(_report, action))
 
 
 class OutageBreaker:

@@ -27,8 +27,8 @@ from shardkv.contrib.celery.result_options import read_options
 from shardkv.contrib.celery.result_values import ResultValues
 from shardkv.contrib.celery.urls import masked
 from shardkv.contrib.clients import shared_client
-from shardkv.errors import TryAgain
-from shardkv.layers.outages import is_outage
+from shardkv.errors import ShardKVError
+from shardkv.outages import is_outage
 from shardkv.server.logs import event
 from shardkv.units import counted
 
@@ -171,8 +171,8 @@ class ShardKVResultBackend(KeyValueStoreBackend):
             outage = None
             try:
                 changes = self._read_changes(waiting, None if max_iterations else read_s)
-            except TryAgain as error:
-                if max_iterations:
+            except ShardKVError as error:
+                if max_iterations or not is_outage(error):
                     raise
                 changes = []
                 outage = error

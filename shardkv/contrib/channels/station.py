@@ -31,14 +31,14 @@ from shardkv.errors import (
     ShardKVError,
     UnsupportedFormat,
 )
-from shardkv.layers.outages import is_outage
+from shardkv.outages import PAUSE_MAX_S, OutagePolicy
+from shardkv.platform.retrying import next_pause_s
 from shardkv.topics.aio.subscription import AsyncTopicSubscription
 from shardkv.wire.watch import KEEP_MS_MAX, KEEP_MS_MIN
 
 log = logging.getLogger("shardkv.contrib.channels")
 
 
-RETRY_PAUSE_S = 0.5
 START_POLL_S = 0.001
 WARNING_INTERVAL_S = 10.0
 CANDIDATES = 16
@@ -238,15 +238,15 @@ class ChannelStation:
         async with self._fetching.setdefault(channel, asyncio.Lock()):
             if channel in self._pops:
                 await asyncio.wait([self._pops[channel]])
+            policy = OutagePolicy()
             while channel not in self.mailboxes:
                 try:
                     await self._fetch(channel)
                     return
                 except ShardKVError as error:
-                    if not (is_outage(error) or isinstance(error, CursorExpired)):
-                        raise
+                    pause_s = PAUSE_MAX_S if isinstance(error, CursorExpired) else next_pause_s(policy, error)
                     log.warning("channel_not_read channel=%r reason=%r", channel, error.message)
-                    await asyncio.sleep(RETRY_PAUSE_S)
+                    await asyncio.sleep(pause_s)
 
     async def _fetch(self, channel: str) -> None:
         prefix = self._keys.messages_of(channel)

@@ -8,7 +8,6 @@ import logging
 import os
 import secrets
 import socket
-import time
 import traceback
 from collections.abc import Callable
 from contextlib import suppress
@@ -24,14 +23,14 @@ from django.utils.json import normalize_json
 from shardkv import QueueJob
 from shardkv.contrib.tasks.backend import ShardKVTaskBackend
 from shardkv.contrib.tasks.format import RecordedError, TaskRecord, decode_record, encode_record, result_key
-from shardkv.errors import BatchTooLarge, ConditionFailed, LeaseLost, ShardKVError, ValueTooLarge
-from shardkv.layers.outages import is_outage
+from shardkv.errors import BatchTooLarge, ConditionFailed, LeaseLost, ValueTooLarge
+from shardkv.outages import OutagePolicy
+from shardkv.platform.retrying import retry
 from shardkv.server.logs import event
 from shardkv.transactions.blocking import Transaction
 
 log = logging.getLogger("shardkv.contrib.tasks")
 
-OUTAGE_PAUSE_S = 0.5
 TRACEBACK_CHARACTERS_MAX = 100_000
 """The message of an exception can have any size, and a failure must always fit into a value."""
 
@@ -123,11 +122,4 @@ class TaskRunner:
 
 
 def _through_outages[Result](call: Callable[[], Result]) -> Result:
-    while True:
-        try:
-            return call()
-        except ShardKVError as error:
-            if not is_outage(error):
-                raise
-            log.warning(event("tasks_unavailable", error=error))
-            time.sleep(OUTAGE_PAUSE_S)
+    return retry(call, OutagePolicy(), lambda error: log.warning(event("tasks_unavailable", error=error)))

@@ -12,7 +12,8 @@ from functools import partial
 from typing import Any
 
 from shardkv.errors import InvalidArgument, LeaseLost, ShardKVError
-from shardkv.layers.outages import is_outage
+from shardkv.outages import OutagePolicy, is_outage
+from shardkv.platform.retrying import next_pause_s
 from shardkv.queues.arguments import StopFlag, WantedJobs, WorkOptions
 from shardkv.queues.blocking.background import Wakeup, in_new_context, is_cancellation, spawn
 from shardkv.queues.blocking.handlers import HandlerResults
@@ -25,7 +26,6 @@ lazy from shardkv.queues.blocking.queue import Queue
 
 CHECK_INTERVAL_S = 0.1
 """Between two checks of the stop flag and of the time limits."""
-OUTAGE_PAUSE_S = 0.5
 LAST_WRITES_S = 3.0
 """How long `work` waits, after the grace period, until its last jobs are back in their queues."""
 CLOCK_CHECK_S = 60.0
@@ -296,16 +296,16 @@ class QueueWorker:
     def _through_outages[Result](
         self, call: Callable[[], Result], action: str, gives_up: Callable[[], bool]
     ) -> Result | None:
+        policy = OutagePolicy()
         while True:
             try:
                 return call()
             except ShardKVError as problem:
-                if not is_outage(problem):
-                    raise
+                pause_s = next_pause_s(policy, problem)
                 log.warning("queue_unavailable queue=%r action=%s reason=%s", self._queues[0].name, action, problem)
             if gives_up():
                 return None
-            time.sleep(OUTAGE_PAUSE_S)
+            time.sleep(pause_s)
             if gives_up():
                 return None
 

@@ -16,7 +16,7 @@ from xxhash import xxh3_64_hexdigest, xxh3_128_hexdigest
 
 from shardkv import Client, InvalidArgument, Overloaded, Table
 from shardkv.client.core.calls import PageCall
-from shardkv.importing import import_files, parts, patience, storing
+from shardkv.importing import import_files, parts, storing
 from shardkv.importing.arrow.s3_profiles import settings_with_profile
 from tests.shardkv.cli.importing_world import write
 from tests.worlds.s3_mock import LOCATION, mock_s3
@@ -171,7 +171,7 @@ def test_an_overload_outlasts_the_patience_for_outages(importer, monkeypatch, co
 
     monkeypatch.setattr(Client, method, refuse)
     monkeypatch.setattr(Client, "_direct_call", lambda client, calls, timeout: calls[0])
-    monkeypatch.setattr(patience, "time", clock)
+    monkeypatch.setattr("shardkv.platform.retrying.time", clock)
     monkeypatch.setattr("shardkv.client.blocking.client_partitions.time", clock)
     importer.command = command.split()
     assert max(importer().values()) >= 1

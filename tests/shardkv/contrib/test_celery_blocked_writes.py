@@ -4,7 +4,7 @@ import pytest
 from kombu import Exchange, Queue
 
 from shardkv import Client, StorageError, UnsupportedFormat
-from shardkv.contrib.celery import consumers, listeners, outages
+from shardkv.contrib.celery import consumers, listeners
 from shardkv.contrib.celery.routes import BindingTable
 from shardkv.queues.blocking.queue import Queue as StoredQueue
 from tests.shardkv.contrib.blocked_writes import fail_once
@@ -16,7 +16,7 @@ MAIL = Queue("mail", Exchange("news", "fanout"), auto_delete=True, durable=False
 
 @pytest.fixture(autouse=True)
 def _short_pauses(monkeypatch):
-    monkeypatch.setattr(outages, "RETRY_PAUSE_S", 0)
+    monkeypatch.setattr("shardkv.outages.PAUSE_MAX_S", 0)
 
 
 def test_a_consumer_takes_and_acknowledges_once_writes_resume(connect, db, monkeypatch):

@@ -13,7 +13,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils.safestring import mark_safe
 
 from shardkv import AsyncClient, Client, ClientClosed, Limits, Overloaded
-from shardkv.contrib.channels import ShardKVChannelLayer, mailboxes, station
+from shardkv.contrib.channels import ShardKVChannelLayer, mailboxes
 from shardkv.contrib.channels.mailboxes import ChannelMailboxes
 from tests.shardkv.contrib.blocked_writes import fail_once
 from tests.worlds.cluster import cluster_world
@@ -271,7 +271,7 @@ def test_wrong_settings_are_named(config, message):
 async def test_a_receiver_waits_until_writes_resume(new_layer, monkeypatch):
     layer = new_layer()
     await layer.send("work", {"type": "job"})
-    monkeypatch.setattr(station, "RETRY_PAUSE_S", 0)
+    monkeypatch.setattr("shardkv.outages.PAUSE_MAX_S", 0)
     failure = fail_once(monkeypatch, AsyncClient, "pop")
     assert await layer.receive("work") == {"type": "job"}
     assert failure

@@ -37,8 +37,7 @@ Blocks are small, about 3 KB: a point read decompresses one, and finds its row w
 rows of 400 bytes or more they are up to twice as large, so that scans do not open a block for every few rows.
 The checksum is in the partition block, so that this takes one read, one checksum and one search.
 
-Releases up to 0.6.0 wrote neither filter blocks nor `filter_sizes`. They skip both, and read a table that has them as
-one without filters. The blocks follow the last partition because their restore accepts a gap only there.
+Releases up to 0.6.0 wrote neither filter blocks nor `filter_sizes`. The blocks follow the last partition.
 
 Format 1 can still be read. Its data blocks hold `Columns`, are about 6 KB, and are listed as [last_keys, offsets,
 sizes, filter]. Compactions replace tables of format 1 with tables of format 2.
