@@ -82,6 +82,8 @@ class WatchAnswer(Message):
     """The clock with which the expiries in the pages compare."""
     cluster_id: str | None = None
     """With `groups`."""
+    renews: bool = False
+    """Whether all nodes keep the range of a waiting call recorded, so that it may wait for more than half of `keep`."""
 
 
 def check_watch(request: WatchRequest, limits: Limits) -> None:

@@ -4,7 +4,11 @@ import pytest
 
 from tests.simulation.scenarios import SCENARIOS
 
-DEFAULT = {"flood_of_reads_that_need_every_node", "burst_that_fits_into_its_timeouts_finishes"}
+DEFAULT = {
+    "flood_of_reads_that_need_every_node",
+    "burst_that_fits_into_its_timeouts_finishes",
+    "waiters_of_every_kind_cause_no_writes_and_few_calls",
+}
 
 
 @pytest.mark.parametrize(

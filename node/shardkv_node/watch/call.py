@@ -7,6 +7,7 @@ import asyncio
 import random
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from math import inf
@@ -91,7 +92,7 @@ class WatchCall:
     """A call. `wake` starts it, and it ends by calling `send` once, unless its connection is lost."""
 
     __slots__ = (
-        "_around", "_draft", "_is_due", "_is_running", "_lock_wait", "_misses", "_opened", "_pages",
+        "_around", "_draft", "_due_at", "_is_due", "_is_running", "_lock_wait", "_misses", "_opened", "_pages",
         "_places", "_request", "_timer", "keys",
     )  # fmt: skip
 
@@ -112,6 +113,7 @@ class WatchCall:
         self._draft = ReplyDraft(send, WatchAnswer(self._pages))
         self._lock_wait = around.context.committer.claims.new_wait()
         self._timer: asyncio.TimerHandle | None = None
+        self._due_at = 0.0
         self._is_running = False
         """Whether it is in `LongCalls`, or has ended."""
         self._is_due = request.wait_ms == 0
@@ -310,11 +312,8 @@ class WatchCall:
         if self._timer is None or found.problems:
             if self._timer is not None:
                 self._timer.cancel()
-            loop = asyncio.get_running_loop()
-            due_at = loop.time() + wait_ms / 1000
-            if wait_ms >= 5000 * BURST_INTERVAL_S:
-                due_at -= due_at % BURST_INTERVAL_S
-            self._timer = loop.call_at(due_at, self.release)
+            self._due_at = asyncio.get_running_loop().time() + wait_ms / 1000
+            self._set_timer()
         for place, keeper in found.idle:
             assert place.part.position is not None
             keeper.waiting.add(place, place.part.position)
@@ -324,10 +323,32 @@ class WatchCall:
             future.add_done_callback(self.wake)
         self._is_running = False
 
+    def _set_timer(self) -> None:
+        loop, renew_s = asyncio.get_running_loop(), self._request.keep_ms / 2000
+        left_s = self._due_at - loop.time()
+        wait_s, callback = (left_s, self.release) if left_s <= renew_s else (renew_s, self._renew)
+        at = loop.time() + wait_s
+        self._timer = loop.call_at(at - at % BURST_INTERVAL_S if wait_s >= 5 * BURST_INTERVAL_S else at, callback)
+
+    def _renew(self) -> None:
+        """Do what the client's next call would, every half of `keep`. Answer only if its cursor can advance (W35)."""
+        now_ms = self._around.context.store.time_ms()
+        with suppress(ShardKVError):  # the answer names the problem
+            keepers = [
+                each.keeper for each in self._places if each.keeper and each.keeper.history.position() == each.since
+            ]
+            if len(keepers) == len(self._places) and not self._request.reader:
+                for keeper in keepers:
+                    keeper.record(self._request, now_ms)
+                self._set_timer()
+                return
+        self.release()
+
     def _answer(self, found: _WatchRound) -> None:
         self._pages += [WatchPage(each.part, [each.part]) for each in self._places if each.part.position != each.since]
         draft = self._draft
-        draft.content = WatchAnswer(self._pages, [], found.problems, self._around.context.store.time_ms())
+        now_ms, renews = self._around.context.store.time_ms(), self._around.keepers.knows_open_ranges()
+        draft.content = WatchAnswer(self._pages, [], found.problems, now_ms, renews=renews)
         draft.needs_sync = draft.needs_sync and bool(self._pages)
         self.end()
         self._around.replies.submit(draft)

@@ -23,6 +23,7 @@ from shardkv_node.watch.expiries import ALL_KEYS, Expiries, timer_rows
 from shardkv_node.watch.hands import Hands
 from shardkv_node.watch.holds import Holds
 from shardkv_node.watch.listing import named_ranges
+from shardkv_node.watch.open_ranges import OpenRanges
 from shardkv_node.watch.reader import HistoryReader
 from shardkv_node.watch.span_set import SpanSet
 from shardkv_node.watch.thinning import Pass, Passes
@@ -35,7 +36,7 @@ INDEXED_MAX = 1024
 class Keeper:
     """The keeper of one shard. `on_idle`: called once nothing is left to record or to keep."""
 
-    def __init__(self, hands: Hands, holds: Holds, on_idle: Callable[[Keeper], None]) -> None:
+    def __init__(self, hands: Hands, holds: Holds, open_ranges: OpenRanges, on_idle: Callable[[Keeper], None]) -> None:
         self.hands, self.history = hands, hands.history
         self.reader = HistoryReader(hands.store, hands.history)
         self.waiting = Waiting(hands.history, self.reader)
@@ -48,6 +49,7 @@ class Keeper:
         self._changed = asyncio.Event()
         self._wanted: dict[RangeName, None] = {}
         """The ranges for the next write, each with its `keep_ms`."""
+        self.open_ranges = open_ranges
         self._holds = holds
         self._wanted_holds: dict[tuple[bytes, int], None] = {}
         """Likewise, the readers with their `keep_ms`."""
@@ -89,16 +91,16 @@ class Keeper:
     # For calls. A method that returns a future wants to be called again when that is done.
 
     def record(self, request: WatchRequest, now_ms: int) -> asyncio.Future[None] | None:
-        """Record the keys of a watch for twice its `keep`, if less than 1.5 times is left or the shard has no head."""
-        history, span, keep_ms = self.history, (request.start, request.stop), request.keep_ms
-        is_held, until_ms = self._holds.are_for(request), now_ms + keep_ms * 3 // 2
-        lasts = self._holds.lasts(request, until_ms) if is_held else history.ranges().keeps(span, keep_ms, until_ms)
-        if lasts and history.position() is not None:
+        """Record the keys of a watch, unless they stay so for 1.5 times its `keep`, and the shard has a head."""
+        keep_ms, is_held = request.keep_ms, self._holds.are_for(request)
+        name = request.start, request.stop, keep_ms
+        lasts = self._holds.lasts(request, now_ms + keep_ms * 3 // 2) if is_held else self.open_ranges.use(name, now_ms)
+        if lasts and self.history.position() is not None:
             return None
         if is_held:
             self._wanted_holds[request.reader, keep_ms] = None
         else:
-            self._wanted[request.start, request.stop, keep_ms] = None
+            self._wanted[name] = None
         if self._adding is None:
             self._adding = self._start(self._add)
         return self._adding
@@ -130,9 +132,10 @@ class Keeper:
     async def _add(self) -> None:
         now_ms, ranges, holds = self._store.time_ms(), list(self._wanted), list(self._wanted_holds)
         await self.hands.write(
-            record=[(start, stop, keep_ms, now_ms + 2 * keep_ms) for start, stop, keep_ms in ranges],
+            record=[(*name, self.open_ranges.next_end_ms(name, now_ms)) for name in ranges],
             hold=[(reader, keep_ms, now_ms + 2 * keep_ms) for reader, keep_ms in holds],
         )
+        self.open_ranges.on_added(ranges, now_ms)
         for name in ranges:
             del self._wanted[name]
         for hold in holds:
@@ -181,15 +184,16 @@ class Keeper:
     async def _keep_up(self) -> None:
         """Do what is due, or wait until something is."""
         ranges, now_ms = self.history.ranges(), self._store.time_ms()
-        ends = [entry[3] for entry in ranges.entries] + [hold[2] for hold in self.history.holds()]
-        ends_ms = max(min(ends, default=inf) + 1, self.ageless_until_ms)
+        ends = [self.open_ranges.due_ms(now_ms), *(hold[2] for hold in self.history.holds())]
+        ends_ms = max(min(ends) + 1, self.ageless_until_ms)
         trims_ms = self._oldest_ms + self._keep_ms(self._oldest_key) + TRIM_EVERY_MS
         trims_ms = max(trims_ms, self._ages_from_ms()) if ranges.entries else 0
         thins_ms, next_pass = (inf, None) if self._is_disk_full else self._passes.next(self.ageless_until_ms)
         thins_ms += TRIM_EVERY_MS
         if ends_ms <= now_ms:
             await self.hands.pace.beat()
-            await self.hands.write(end_before_ms=now_ms)
+            with self.open_ranges.closing(now_ms) as closed:
+                await self.hands.write(close=closed, end_before_ms=now_ms)
         elif not ranges.entries and not self.size:
             await (self._changed.wait() if self.expiries.strays else self._retire())
         elif self.size > self._bytes_max or (self._is_disk_full and trims_ms <= now_ms):
@@ -218,7 +222,7 @@ class Keeper:
 
     async def end_ranges(self, ranges: Collection[RangeName]) -> None:
         """End ranges before their time, and free their changes. The watchers that need them expire (W3)."""
-        if any(name in ranges for name in named_ranges(self.history)):
+        if any(name in ranges for name in named_ranges(self.history, self.open_ranges, self._store.time_ms())):
             await self.hands.write(end=ranges)
             self._passes.restart()
             self._changed.set()

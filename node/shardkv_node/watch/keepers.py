@@ -11,7 +11,7 @@ from math import inf
 from shardkv.errors import DiskFull, ShardKVError, ShardUnavailable
 from shardkv.transport.loop import tick_of
 from shardkv.wire.history import LimitHistory
-from shardkv.wire.messages import Op
+from shardkv.wire.messages import OPEN_RANGES, Op
 from shardkv_node.engine.writes.history import History, HistoryNews
 from shardkv_node.ownership import ServingPeriod
 from shardkv_node.runtime.node_context import NodeContext
@@ -20,6 +20,7 @@ from shardkv_node.watch.copies import HistorySizes, too_large_elsewhere
 from shardkv_node.watch.hands import Hands
 from shardkv_node.watch.holds import Holds
 from shardkv_node.watch.keeper import Keeper
+from shardkv_node.watch.open_ranges import OpenRanges
 from shardkv_node.watch.pace import Pace
 
 CHECK_INTERVAL_S = 1.0
@@ -44,6 +45,8 @@ class Keepers:
         self._disk = context.disk
         self.sizes = HistorySizes(store, context.disk)
         self._pace = Pace()
+        self._open_ranges_known = (-1, False)
+        """The revision of a view, and whether all its processes know open ranges."""
         self._started_ms = store.time_ms()
         self._timer = self._check_later(IDLE_CHECK_INTERVAL_S)
         self._asked: dict[int, int] = {}
@@ -72,12 +75,19 @@ class Keepers:
     def _keep(self, history: History) -> Keeper:
         self._recorder.recorded[history.tablet.number] = history
         hands = Hands(self._store, self._committer, self._pace, history, self._disk)
-        keeper = self.by_tablet[history.tablet.number] = Keeper(hands, Holds(history), self._retire)
+        holds, open_ranges = Holds(history), OpenRanges(history, self.knows_open_ranges)
+        keeper = self.by_tablet[history.tablet.number] = Keeper(hands, holds, open_ranges, self._retire)
         keeper.ageless_until_ms = max(self._started_ms + FIRST_MINUTE_MS, self._store.time_ms() + RETURN_MS)
         if self._check_at > self._loop.time() + CHECK_INTERVAL_S:
             self._timer.cancel()
             self._timer = self._check_later(CHECK_INTERVAL_S)
         return keeper
+
+    def knows_open_ranges(self) -> bool:
+        topology = self._views.newest
+        if topology.revision != self._open_ranges_known[0]:  # each answer asks
+            self._open_ranges_known = topology.revision, not topology.lacking(OPEN_RANGES)
+        return self._open_ranges_known[1]
 
     def _on_begin(self, period: ServingPeriod) -> None:
         # A range may also be in a write that was accepted in the previous period, and is not applied yet.

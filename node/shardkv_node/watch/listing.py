@@ -18,22 +18,25 @@ from shardkv_node.engine.writes.history_rows import (
 )
 from shardkv_node.reads.long_calls import STEP_BYTES
 from shardkv_node.watch.hands import Hands
+from shardkv_node.watch.open_ranges import OpenRanges
 
 SAMPLES = 8
 """A listing reads at most this many steps of a history, and estimates the rest."""
 
 
-def named_ranges(history: History) -> dict[RangeName, int]:
+def named_ranges(history: History, open_ranges: OpenRanges, now_ms: int) -> dict[RangeName, int]:
     """Return the ranges as operators see them, with the time at which each ends. A hold is a range of all keys."""
-    ends = {entry[:3]: entry[3] for entry in history.ranges().entries if entry[:3] != HELD_RANGE}
+    entries = history.ranges().entries
+    ends = {entry[:3]: open_ranges.end_ms(entry, now_ms) for entry in entries if entry[:3] != HELD_RANGE}
     for _, keep_ms, until_ms in history.holds():
         ends[b"", None, keep_ms] = max(until_ms, ends.get((b"", None, keep_ms), 0))
     return ends
 
 
-async def list_ranges(hands: Hands) -> ListedHistory:
+async def list_ranges(hands: Hands, open_ranges: OpenRanges) -> ListedHistory:
     """Each change counts for all ranges that have its key, with its share of its change row."""
-    entries = [(*name, until_ms) for name, until_ms in named_ranges(hands.history).items()]
+    ends = named_ranges(hands.history, open_ranges, hands.store.time_ms())
+    entries = [(*name, until_ms) for name, until_ms in ends.items()]
     head = hands.history.head()
     total, read = head.own_bytes + head.inherited_bytes, 0
     sizes = [0.0] * len(entries)

@@ -193,7 +193,8 @@ class WatchPlan:
             return 0
         if group.has_started and group.missing:
             return MISSING_WAIT_MS
-        return min(max(WAIT_MS_MIN, int(1000 * (now - self._opened_at))), WAIT_MS_MAX, self._cursor.keep_ms // 2)
+        wait_ms = min(max(WAIT_MS_MIN, int(1000 * (now - self._opened_at))), WAIT_MS_MAX)
+        return wait_ms if group.renews else min(wait_ms, self._cursor.keep_ms // 2)
 
     def take(self, group: WatchGroup, outcome: Reply | ShardKVError, now: float) -> None:
         """Handle the outcome of a call. That of a call which was dropped is ignored."""
@@ -272,6 +273,7 @@ class WatchPlan:
             clock_s = group.compare_clocks(answer.time_ms / 1000, now)
         else:  # a router has answered, so the next call may reach another node
             group.clock_s = None
+        group.renews = answer.renews
         group.move_past(answer.pages)
         for page in answer.pages:
             if page.changes or page.listed:

@@ -18,6 +18,7 @@ from shardkv_node.watch.call import WatchCall
 from shardkv_node.watch.expiries import Expiries, NearTimers
 from shardkv_node.watch.holds import Holds
 from shardkv_node.watch.keeper import Keeper
+from shardkv_node.watch.open_ranges import OpenRanges
 from shardkv_node.watch.pace import Pace
 from shardkv_node.watch.reader import HistoryReader
 from shardkv_node.watch.thinning import Passes
@@ -33,6 +34,8 @@ LISTED, EXPIRY = "rows_change_while_they_are_listed", "keys_expire_unless_they_a
 DEPOSED, LOCKED = "deposed_primary_is_asked_to_continue_a_watch", "key_is_locked_while_it_is_listed_and_expires"
 AGAIN, CUT_OFF = "watch_catches_up_again_and_again", "watch_loses_and_regains_all_routers"
 MANY, OWN_KEEP = "many_keys_expire_one_after_the_other", "long_keep_holds_only_its_own_range"
+IDLE, NOT_FREE = "waiters_of_every_kind_cause_no_writes_and_few_calls", "Waiting is not free"
+OPEN, UNWATCHED = "open_range_outlives_its_primary_and_ends_after_its_last_use", "recorded without a watch"
 FOLLOWER = "follower_of_two_primaries_has_too_much_history"
 SECOND, STARTED_OVER = "second_follow_is_stopped", "started over"
 
@@ -202,8 +205,18 @@ WATCH_REMOVALS = {
     "W29": (
         "watch_starts_inside_a_wider_range_and_outlives_it",
         GAP,
-        (history_rows.RecordedRanges.keeps, " and self._has_too_many_keeps", ""),
+        (history_rows.RecordedRanges.keeping, " and self._has_too_many_keeps", ""),
     ),
+    "W34/open": (IDLE, NOT_FREE, (OpenRanges.next_end_ms, "if is_extension", "if False")),
+    "W34/close": (OPEN, UNWATCHED, (Keeper._keep_up, "close=closed", "close=()")),
+    "W34/narrow": (OPEN, UNWATCHED, (history_rows.RecordedRanges.keeping, "(may_share_open or", "(True or")),
+    "W34/older": (
+        "ranges_stay_closed_beside_an_older_process",
+        "An older primary",
+        (OpenRanges.next_end_ms, " and self._are_known()", ""),
+    ),
+    "W35/calls": (IDLE, NOT_FREE, (WatchPlan._wait_ms, "if group.renews", "if False")),
+    "W35/renew": (OPEN, EXPIRED, (WatchCall._renew, "keeper.record(self._request, now_ms)", "pass")),
     "W30/trim": (
         "follow_is_killed_with_changes_that_it_has_not_stored",
         STARTED_OVER,
