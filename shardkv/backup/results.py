@@ -110,7 +110,7 @@ class RestoredKeyspace(msgspec.Struct, frozen=True):
     name: str
     """Its name in the cluster, which is `as_name` if that was passed."""
     shards: int
-    """Number of its shards in the backup."""
+    """Number of its shards in the backup. With `lost`, this and `bytes` count only those that were needed."""
     replicas: int
     """Number of copies of each shard after the restore."""
     bytes: int
@@ -118,7 +118,7 @@ class RestoredKeyspace(msgspec.Struct, frozen=True):
     saved_replicas: int
     """Number of copies of each shard when the backup was taken."""
     differences: Differences | None = None
-    """How its keys changed. None, except with `prefix`, for lost keys, and in a dry run."""
+    """How its keys changed. None, except in a dry run, and with `prefix` but without `lost`."""
     taken_ms: int = 0
     """The moment that it was restored to, in milliseconds since 1970. Keyspaces can have different ones."""
 

@@ -133,7 +133,11 @@ def _shard_follows(known: Topology, offered: Topology, number: int) -> bool:
     if offered.revision_of(key) > known.revision_of(key):
         return now.node == was.node
     now = msgspec.structs.replace(
-        now, parents=was.parents, parent_bounds=was.parent_bounds, parent_drops=was.parent_drops
+        now,
+        parents=was.parents,
+        parent_bounds=was.parent_bounds,
+        parent_drops=was.parent_drops,
+        loss_drops=was.loss_drops,
     )
     # The documents that a node of 0.3.0 has saved lack these fields.
     return msgspec.structs.replace(now, losses=was.losses, pinned_until=was.pinned_until) == was

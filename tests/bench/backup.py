@@ -8,12 +8,15 @@ import subprocess
 import time
 from collections.abc import Iterator, Sequence
 
+import psutil
+
 from shardkv import Client
 from tests.bench.figures import Effort, rounded, spread, table
 from tests.bench.replica_changes import calling, copy_s
 from tests.bench.replica_worlds import TIMEOUT_S
 from tests.bench.stores import BenchStore, launched, networked
 from tests.worlds.cluster import shardkv
+from tests.worlds.waiting import until
 
 MEGABYTES = 1000
 SHARD_MEGABYTES = 600
@@ -65,6 +68,30 @@ def and_restore(effort: Effort) -> Iterator[str]:
         seconds, _ = run(cluster, "restore")
         rows.append(["the same into an empty cluster, MB/s", rounded(megabytes / seconds)])
     yield table(["measurement", "result"], rows)
+
+
+def lost_node(effort: Effort) -> Iterator[str]:
+    megabytes = effort.scaled(MEGABYTES)
+    yield f"""Three nodes with one copy have {megabytes:,} MB in values of 1,000 bytes, and one loses its disk. The CPU
+        time is that of the command and all servers. These are single runs."""
+    with launched("--nodes=3") as cluster, Client(cluster.address, timeout=TIMEOUT_S) as db:
+        put(db, range(megabytes * 1000))
+        cluster.settle()
+        run(cluster, "create")
+        node = next(each for each in psutil.Process(cluster.pids[0]).children() if "node-2" in each.cmdline())
+        node.suspend()
+        shutil.rmtree(next(cluster.directory.rglob("node-2/store")).parent)
+        node.kill()
+        until(lambda: cluster.admin.recover(["node-2"]), timeout_s=TIMEOUT_S)
+        cluster.admin.wait_ready(timeout=TIMEOUT_S)
+        db.put_many({f"later-{number}": os.urandom(1000) for number in range(1000)})
+        rows = []
+        for title, options in (("the lost shards", ("--lost", "--yes")), ("everything", ("--as", "copy"))):
+            before_s = cluster.cpu_s() + sum(os.times()[2:4])
+            seconds, restored = run(cluster, "restore", *options)
+            cpu_s, size = cluster.cpu_s() + sum(os.times()[2:4]) - before_s, restored["keyspaces"][0]["bytes"]
+            rows.append([title, rounded(size / 1e6), rounded(size / 1e6 / seconds), rounded(cpu_s / size * 1e9)])
+    yield table(["restore of", "MB", "MB/s", "CPU time, s/GB"], rows)
 
 
 def incremental(effort: Effort) -> Iterator[str]:

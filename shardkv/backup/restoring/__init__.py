@@ -13,7 +13,8 @@
     switch             asks the nodes what they serve, before and after the swap
     put_back, scratch  put back only some keys, by ordinary writes (F4)
     layer_keys         looks after the tables and queues among those keys
-    lost_keys          puts back only what an accepted loss took (F8)
+    lost_keys          chooses the states before accepted losses, and counts what they took
+    lost_shards        puts that back, as files under the current ones (F8)
 
 Invariants: no keyspace is replaced before all are uploaded and replicated. Each step follows from the topology, so a
 second run continues an interrupted one.

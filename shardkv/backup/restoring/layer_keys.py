@@ -12,7 +12,11 @@ from shardkv.tables.definition import TableKeys, parse_definition
 from shardkv.tables.schema import NAME
 from shardkv.topology.remedies import Advice
 from shardkv.units import key_option
+from shardkv.wire.spans import next_prefix
 lazy from shardkv.client.blocking.client import Client
+
+SEARCH_PAGES, PAGE_KEYS = 40, 500
+"""Limits of the search for tables. Nothing lists them, and only keys with a common start can be skipped."""
 
 
 class RestoredLayers:
@@ -27,6 +31,19 @@ class RestoredLayers:
     def on_written(self, keys: list[bytes]) -> None:
         self._find_tables(keys)
         self._wake_workers(keys)
+
+    def find_tables(self) -> None:
+        """Look for tables among keys that came back as files."""
+        start = self._prefix
+        for _ in range(SEARCH_PAGES):
+            keys = [*self._db.scan(start, next_prefix(self._prefix), limit=PAGE_KEYS, keys_only=True)]
+            self._find_tables(keys)
+            if len(keys) < PAGE_KEYS:
+                return
+            name, colon, _ = keys[-1].partition(b":")
+            start = name + b";" if colon else keys[-1] + b"\0"
+            if not start.startswith(self._prefix):
+                return
 
     def _find_tables(self, keys: Iterable[bytes]) -> None:
         starts = {key[: key.find(b":")].decode(errors="replace") for key in keys if b":" in key}
@@ -51,7 +68,7 @@ class RestoredLayers:
         keyspace = f"--keyspace {self._db.keyspace}"
         for name in sorted(self._tables):
             yield Advice(
-                f"The restore has put back keys of table {name} one by one, so its indexes may not match its records. "
+                f"The restore has put back only some keys of table {name}, so its indexes may not match its records. "
                 f"Run `shardkv table verify {name} --repair {keyspace}`."
             )
         queue, bracket, rest = self._prefix.partition(b"}:")

@@ -1,35 +1,26 @@
-"""`restore --lost`: chooses the last state before each accepted loss, and puts back only what the loss took (F8).
+"""`restore --lost`: chooses the last state before each accepted loss, and counts what it would put back (F8).
 
 A shard continues after a loss from an older copy, or empty, and gets new writes. So neither side is simply the newer
-one, and versions decide for each key. A delete leaves no version: a key that was deleted after the state comes back.
-
-Invariant: no key gets an older value than it has. Each write requires the version that was compared.
+one, and versions decide for each key. lost_shards.py does the work; only a dry run compares the keys here.
 """
 
 import dataclasses
 import itertools
-import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import closing
 from typing import Any
-
-import msgspec
 
 from shardkv.backup.location.changes_format import Versions
 from shardkv.backup.restoring.choice import Choice, doubts_of, own_id
-from shardkv.backup.restoring.put_back import BATCH_BYTES, BATCH_KEYS, Listeners, join_rows, rows_with_ttl, size_of
-from shardkv.backup.restoring.replay import Spool
+from shardkv.backup.restoring.put_back import BATCH_KEYS, Listeners, join_rows, size_of
 from shardkv.backup.restoring.states import KeyspaceState, SavedStates
 from shardkv.backup.restoring.switch import SEQNO_BITS
-from shardkv.backup.results import Differences, Progress
+from shardkv.backup.results import Differences
 from shardkv.control.commands.losses import all_losses
-from shardkv.errors import ConditionFailed, InvalidArgument
+from shardkv.errors import InvalidArgument
 from shardkv.topology.documents import Loss
 from shardkv.topology.tokens import TOKEN_OF
 from shardkv.topology.view import Topology
-from shardkv.wire.frames import encode
-from shardkv.write_batch import WriteBatch
 lazy from shardkv.client.blocking.client import Client
 
 Losses = Mapping[str, list[Loss]]
@@ -177,29 +168,6 @@ def narrow_to_losses(choice: Choice, topology: Topology, losses: Losses, *, whol
 # Which keys
 
 
-class _SpooledWrite(msgspec.Struct, array_like=True):
-    key: bytes
-    if_version: int
-    """0: the key is absent."""
-    value: bytes | None = None
-    """None: a delete."""
-    expires_at: float = 0.0
-    """On the monotonic clock."""
-    growth: int = 0
-    """The bytes that it adds to the keyspace."""
-
-    @property
-    def size(self) -> int:
-        return len(self.key) + len(self.value or b"")
-
-    @property
-    def effect(self) -> str:
-        return "deleted" if self.value is None else "changed" if self.if_version else "added"
-
-
-_decode_writes = msgspec.msgpack.Decoder(list[_SpooledWrite]).decode
-
-
 @dataclasses.dataclass(frozen=True)
 class LostKeys:
     """The keys that a keyspace has lost, and the state from which they come back."""
@@ -211,65 +179,33 @@ class LostKeys:
     earlier: Sequence[LostKeys] = ()
     """Those of earlier losses, which are put back next. This state may have stale values of them."""
 
-    def put_back(
-        self,
-        saved: Client[bytes],
-        prove: Callable[[], None],
-        current: Client[bytes],
-        listeners: Listeners,
-        *,
-        dry_run: bool,
+    def count(
+        self, saved: Client[bytes], prove: Callable[[], None], current: Client[bytes], listeners: Listeners
     ) -> Differences:
-        """`prove` raises an error if the rows that were read from `saved` are in doubt."""
-        with closing(Spool()) as spool:
-            counts, pieces = Counter[str](), []
-            total_bytes = growth = 0
-            for writes in _in_batches(self._writes(saved, current, counts, listeners)):
-                counts.update(write.effect for write in writes)
-                total_bytes += sum(write.size for write in writes)
-                growth += sum(write.growth for write in writes)
-                pieces += [] if dry_run else [spool.add(encode(writes))]
-            prove()
-            listeners.on_compared(growth)
-            done = done_bytes = 0
-            for piece in pieces:
-                writes = _decode_writes(spool.read(*piece))
-                for overtaken in _send(current, writes):
-                    counts[overtaken.effect] -= 1
-                    counts["newer"] += 1
-                listeners.on_written([write.key for write in writes])
-                done += len(writes)
-                done_bytes += sum(write.size for write in writes)
-                listeners.on_progress(Progress("writing", done, bytes_done=done_bytes, bytes_total=total_bytes))
-        return Differences(**counts)
+        """`prove` raises an error if the rows that were read from `saved` are in doubt.
 
-    def _writes(
-        self, saved: Client[bytes], current: Client[bytes], counts: Counter[str], listeners: Listeners
-    ) -> Iterator[_SpooledWrite]:
-        """Yield the writes that are due, and count the keys that need none."""
-        token_of = TOKEN_OF[self.versions.partition]
-        # A scan returns either TTLs or versions. A key that only one of them has seen has just expired.
-        halves = join_rows(rows_with_ttl(saved, self.prefix), self._rows_with_version(saved))
-        saved_rows = ((*timed, versioned[2]) for timed, versioned in halves if timed and versioned)
-        compared_bytes = 0
-        for number, (old, new) in enumerate(join_rows(saved_rows, self._rows_with_version(current))):
+        A scan shows no deletes, so a key that was deleted since the loss counts as added.
+        """
+        token_of, counts = TOKEN_OF[self.versions.partition], Counter[str]()
+        compared_bytes = growth = 0
+        for number, (old, new) in enumerate(join_rows(*map(self._rows_with_version, (saved, current)))):
             compared_bytes += size_of(old)
             if number % BATCH_KEYS == 0:
                 listeners.on_comparing(number, compared_bytes)
-            key = (old or new or (b"",))[0]
-            token: Any = token_of(key)
+            token: Any = token_of((old or new or (b"",))[0])
             version = new[2] if new else 0
-            if not self._terms(token):
+            if not self._terms(token) or (old and any(each._replaces(token, old[2]) for each in self.earlier)):
                 continue
-            if old is not None and any(each._replaces(token, old[3]) for each in self.earlier):
-                continue  # with a new version, a stale value would count as newer
-            if old is not None and old[3] == version:
+            if old is not None and old[2] == version:
                 counts["unchanged"] += 1
             elif not self._replaces(token, version):
                 counts["newer"] += 1
             else:
-                value, expires_at = (None, 0.0) if old is None else old[1:3]
-                yield _SpooledWrite(key, version, value, expires_at, size_of(old) - size_of(new))
+                counts["deleted" if old is None else "changed" if version else "added"] += 1
+                growth += size_of(old) - size_of(new)
+        prove()
+        listeners.on_compared(growth)
+        return Differences(**counts)
 
     def _terms(self, token: Any) -> list[int]:
         """Return the terms of the losses that have hit a token."""
@@ -281,31 +217,3 @@ class LostKeys:
 
     def _rows_with_version(self, db: Client[bytes]) -> Iterator[tuple[bytes, bytes, int]]:
         return iter(db.scan(prefix=self.prefix, with_version=True))
-
-
-def _in_batches(writes: Iterator[_SpooledWrite]) -> Iterator[list[_SpooledWrite]]:
-    batch, size = list[_SpooledWrite](), 0
-    for write in writes:
-        batch.append(write)
-        size += 2 * len(write.key) + len(write.value or b"")  # the key is also in the condition
-        if size >= BATCH_BYTES or len(batch) >= BATCH_KEYS:
-            yield batch
-            batch, size = [], 0
-    if batch:
-        yield batch
-
-
-def _send(db: Client[bytes], writes: list[_SpooledWrite]) -> list[_SpooledWrite]:
-    """Apply the writes, except those whose keys were written since the comparison. Return these."""
-    batch, now = WriteBatch[bytes](), time.monotonic()
-    for write in writes:
-        if write.value is None:
-            batch.delete(write.key)
-        else:
-            batch.put(write.key, write.value, ttl=max(0.001, write.expires_at - now))
-    try:
-        db.write(batch, if_versions={write.key: write.if_version for write in writes}, atomic=True)
-    except ConditionFailed:
-        half = len(writes) // 2
-        return _send(db, writes[:half]) + _send(db, writes[half:]) if half else writes
-    return []

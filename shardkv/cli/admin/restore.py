@@ -58,7 +58,7 @@ def run_restore(
             err=True,
         )
     for each in result.keyspaces:
-        if each.replicas < each.saved_replicas and options["replicas"] is None and each.differences is None:
+        if each.replicas < each.saved_replicas and options["replicas"] is None and not (each.differences or only_lost):
             click.echo(
                 f"Warning: keyspace {each.name} had {each.saved_replicas} replicas, and now has {each.replicas}. With "
                 f"enough nodes, run `shardkv keyspace set {each.name} --replicas {each.saved_replicas}`.",
@@ -90,7 +90,7 @@ def _restored(result: Restored, prefix: bytes | None, *, only_lost: bool, dry_ru
     keys += "" if prefix is None else f" with the prefix {printable(prefix)}"
     verb = "Would restore" if dry_run else "Restored"
     lines = [f"{verb} {keys and f'{keys} of '}{source} into the cluster at {selected_address()}."]
-    if keys or dry_run:
+    if dry_run or (keys and not only_lost):
         counts = ("added", "changed", "deleted", "unchanged", *(["newer"] if only_lost else []))
         rows = [(each.name, *(f"{getattr(each.differences, name):,}" for name in counts)) for each in result.keyspaces]
         lines.append(table(("keyspace", *counts), rows))
@@ -98,7 +98,7 @@ def _restored(result: Restored, prefix: bytes | None, *, only_lost: bool, dry_ru
         lines.append(table(("keyspace", "shards", "replicas", "size"), [*map(_row, result.keyspaces)]))
     earlier = [each for each in result.keyspaces if each.taken_ms < result.taken_ms]
     lines += [f"The last stored state of keyspace {each.name} is of {format_time(each.taken_ms)}." for each in earlier]
-    if only_lost and not dry_run and any(each.differences and each.differences.added for each in result.keyspaces):
+    if only_lost and not dry_run:
         lines.append("If a reader of logs has run since the loss, set it back to its position from before the loss.")
     return [*lines, *([f"Added users: {', '.join(result.users)}."] if result.users else [])]
 

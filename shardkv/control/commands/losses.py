@@ -9,12 +9,16 @@ from typing import Any
 from msgspec.structs import replace
 
 from shardkv.control.commands.restore import is_scratch, shards_of
+from shardkv.control.recovery.terms import grant_term
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
+from shardkv.control.shards.shard_changes import begin_underlay
+from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.state.replica_status import has_user_data
-from shardkv.topology.documents import Loss
-from shardkv.topology.remedies import Advice, Step, advice
+from shardkv.errors import InvalidArgument
+from shardkv.topology.documents import Loss, Underlay
+from shardkv.topology.remedies import Advice, Step, advice, refusal
 from shardkv.topology.view import Topology
-from shardkv.wire.messages import MetaTxn
+from shardkv.wire.messages import UNDERLAYS, MetaTxn
 
 
 def losses_of(topology: Topology, keyspace: str) -> list[Loss]:
@@ -46,8 +50,40 @@ def forget_loss(
         if remaining != shard.losses:
             if builder.is_full:
                 return builder.txn(), {"more": True}
-            builder.put_shard(replace(shard, losses=remaining))
+            builder.put_shard(replace(shard, losses=remaining, loss_drops=shard.loss_drops if remaining else []))
     return builder.txn(), {"more": False}
+
+
+def require_underlays(topology: Topology) -> None:
+    """Raise InvalidArgument unless all processes can put back lost keys."""
+    if names := topology.lacking(UNDERLAYS):
+        problem = f"These processes run a version that cannot put back lost keys as files: {', '.join(names)}."
+        raise refusal(InvalidArgument, problem, Step("upgrade", names), ", or remove those that are lost.")
+
+
+def underlay(cluster: ClusterState, *, shard: int, change: str, underlay: Underlay) -> tuple[MetaTxn, dict[str, Any]]:
+    """Start to put saved rows under a shard. The reply has the id of its `child`; 0: the shard is not ready for it."""
+    cluster.require_current()
+    topology = cluster.topology
+    require_underlays(topology)
+    builder, found = MetaTxnBuilder(topology), topology.shards.get(shard)
+    if not (change.isascii() and change.isalnum() and underlay.terms and underlay.versions):
+        raise InvalidArgument("An underlay needs an id of letters and digits, terms and versions.")
+    if found is None or found.dropped or found.successor or found.change is not None:
+        is_repeat = found is not None and found.change is not None and found.change.id == change
+        return builder.txn(), {"child": found.change.children[0] if found and found.change and is_repeat else 0}
+    bounds = [*underlay.tokens, *(start for start, _ in underlay.versions)]
+    bounds += [at for loss in underlay.earlier for at in loss.tokens]
+    if not all(at is None or isinstance(at, type(found.start)) for at in bounds):
+        raise InvalidArgument(f"These are not the tokens of shard {shard}.")
+    in_sync = cluster.in_sync(found)
+    is_ready = found.node in in_sync and len(in_sync) >= found.min_isr and underlay.sources.keys() >= {*found.isr}
+    if not is_ready or not found.awaits_keys(underlay.tokens, min(underlay.terms)):
+        return builder.txn(), {"child": 0}
+    if underlay.term_min > found.term_min:
+        grant_term(builder, underlay.term_min)
+    child = begin_underlay(builder, found, underlay, change=change)
+    return builder.txn(), {"child": child}
 
 
 def loss_advice(topology: Topology) -> list[Advice]:

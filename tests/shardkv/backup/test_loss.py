@@ -4,21 +4,14 @@ import shutil
 
 import pytest
 
-from shardkv.backup import Differences, prune_backups
+from shardkv.backup import list_backups, prune_backups
 from shardkv.backup.location.changes_format import Stored
 from shardkv.backup.times import read_time
 from shardkv.cli.main import main
 from shardkv.errors import InvalidArgument
 from shardkv.topology.tokens import TOKEN_OF
-from tests.shardkv.backup.world import cluster, contents
+from tests.shardkv.backup.world import cluster, contents, lose
 from tests.worlds.following import following
-from tests.worlds.waiting import until
-
-
-def lose(world, directory, node):
-    world.kill(node)
-    shutil.rmtree(directory / node)
-    until(lambda: world.admin.recover([node]), timeout_s=60)
 
 
 def keys_on(world, node, keys):
@@ -55,13 +48,12 @@ def test_only_the_lost_keys_are_put_back_and_later_writes_stay(tmp_path, capsys)
         admin.restore_backup(location, lost=True, as_name="before")
         assert {value for value, _ in contents(world, "before").values()} == {b"stored"}
 
-        def write_after_the_comparison(progress):
-            if progress.phase == "comparing" and not written:
+        def write_during_the_upload(progress):
+            if progress.phase == "copying" and not written:
                 written.append(db.put(lost[2], "later"))
 
         written = []
-        (restored,) = admin.restore_backup(location, lost=True, on_progress=write_after_the_comparison).keyspaces
-        assert restored.differences == Differences(added=len(lost) - 2, newer=2)
+        admin.restore_backup(location, lost=True, on_progress=write_during_the_upload)
         assert dict(db.scan()) == dict.fromkeys(keys, b"stored") | dict.fromkeys([lost[1], lost[2], other], b"later")
         assert 9000 < db.ttl(lost[0]) < 10_000
         assert not any("--lost" in text for text in admin.status().advice)
@@ -133,6 +125,8 @@ def test_a_state_that_lacks_the_keys_of_an_earlier_loss_is_not_a_plain_success(t
         for name in sorted(location.glob("changes/*/*")):
             if Stored.parse(str(name.relative_to(location))).taken_ms > read_time(lacking, 0)[0]:
                 name.unlink()
+        for backup in list_backups(location)[1:]:  # `follow` has started over when the keys came back
+            shutil.rmtree(next(location.glob(f"backups/{backup.id}-*")))
         assert "has no state from before that loss" in warnings()[-1]
         assert main(["backup", "restore", str(location), "--lost", "--yes", "--router", world.addresses[0]]) == 1
 

@@ -3,6 +3,7 @@
 import contextlib
 import itertools
 import random
+import shutil
 import signal
 import subprocess
 import sys
@@ -50,6 +51,13 @@ def contents(world, keyspace):
     """Return every key with its value and version."""
     with world.client(keyspace=keyspace, timeout=60) as db:
         return db.get_many(list(db.scan(keys_only=True)), with_version=True)
+
+
+def lose(world, directory, node):
+    """Lose the disk of a node, and accept that."""
+    world.kill(node)
+    shutil.rmtree(directory / node)
+    until(lambda: world.admin.recover([node]), timeout_s=60)
 
 
 def states(location):

@@ -1,8 +1,20 @@
 """Checks each split and merge when it is committed: the new shards keep what was known, and their copies exist."""
 
+from shardkv.wire.spans import outside, overlap
 from tests.simulation.world import scheduler
 
 NEVER_LOWER = ["min_isr", "pinned_until", "term_min"]
+
+
+def _forgets(parent, heir, loss):
+    """Return whether tokens of the parent have neither kept this loss, nor got all their keys back."""
+    underlay, own = parent.change.underlay, overlap((parent.start, parent.stop), (heir.start, heir.stop))
+    covered = [each.tokens for each in heir.losses if each.term == loss.term]
+    covered += [underlay.tokens] if underlay and underlay.keys == (b"", None) and loss.term in underlay.terms else []
+    left = [*filter(None, [overlap(loss.tokens, own)])]
+    for tokens in covered:
+        left = [piece for span in left for piece in outside(span, tokens)]
+    return bool(left)
 
 
 class HeirChecks:
@@ -21,7 +33,7 @@ class HeirChecks:
     def _problems(self, heir, parents):
         for parent in parents:
             for loss in parent.losses:
-                if loss.overlaps(heir.start, heir.stop) and loss not in heir.losses:
+                if _forgets(parent, heir, loss):
                     yield f"has forgotten {loss}"
             for name in NEVER_LOWER:
                 if getattr(heir, name) < getattr(parent, name):

@@ -1,10 +1,13 @@
 """The rules of `restore --lost` (F8), and of old copies: (scenario, finding, edits), as in __init__.py."""
 
 from shardkv.backup.following.series_writer import SeriesWriter
-from shardkv.backup.restoring.lost_keys import LostKeys, _states_before
+from shardkv.backup.restoring.lost_keys import _states_before
+from shardkv.backup.restoring.lost_shards import LostShards
 from shardkv.backup.restoring.states import KeyspaceState
 from shardkv.control.recovery import rebuilding
 from shardkv.control.shards import shard_changes
+from shardkv_node.engine.catalog import Catalog
+from shardkv_node.engine.split_merge.underlay import TabletUnderlay
 
 RESHAPED = "only_copies_are_lost_and_their_shards_reshaped"
 MISSING = "did not bring back"
@@ -16,12 +19,18 @@ LOSS_REMOVALS = {
         (rebuilding.reused_id, "if each.id in bounds and", "if False and"),
     ),
     "F8/before": (RESHAPED, MISSING, (KeyspaceState.is_before, "< loss.term", ">= 0")),
-    "F8/passed-on": (RESHAPED, MISSING, (shard_changes.outcome, "for loss in each.losses", "for loss in ()")),
-    "F8/newer": (RESHAPED, "back from", (LostKeys._writes, "elif not self._replaces(token, version)", "elif False")),
+    "F8/passed-on": (RESHAPED, MISSING, (shard_changes._inherited_losses, "for loss in each.losses", "for loss in ()")),
+    "F8/newer": (
+        RESHAPED,
+        "back from",
+        (TabletUnderlay._finish, "*runs_of(below), *runs_of(above)", "*runs_of(above), *runs_of(below)"),
+    ),
+    "F8/deletes": (RESHAPED, "deleted since", (Catalog.keeps_deletes, "return self", "return False and self")),
+    "F8/ranges": (RESHAPED, "deleted since", (TabletUnderlay._finish, ", *self._deleted_ranges()", "")),
     "F8/older": (
         "shard_continues_from_a_replica_that_was_behind",
         MISSING,
-        (LostKeys._writes, "elif not self", "elif version or not self"),
+        (LostShards._begin, "min(self.versions.at(start), last_before_loss)", "0"),
     ),
     "F8/earlier": (
         "second_loss_takes_the_keys_that_were_put_back",
@@ -33,9 +42,9 @@ LOSS_REMOVALS = {
         MISSING,
         (SeriesWriter.store_moment, "losses_of(cut.topology, self.keyspace)", "[]"),
     ),
-    "F8/stale": (
-        "second_loss_takes_a_replica_that_was_behind",
+    "F8/lacking": (
+        "second_loss_takes_the_keys_that_were_put_back",
         MISSING,
-        (LostKeys._writes, "in self.earlier", "in ()"),
+        (shard_changes.losses_after, "in underlay.earlier", "in ()"),
     ),
 }

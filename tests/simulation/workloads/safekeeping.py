@@ -9,6 +9,7 @@ from contextlib import contextmanager, suppress
 from shardkv import Client, errors
 from shardkv.control.commands.losses import losses_of
 from shardkv.control.recovery.terms import granted_term
+from shardkv.topology.documents import BACKUP_COUNTER
 from tests.simulation.checks.extents import Extent
 from tests.simulation.checks.history import Action
 from tests.simulation.workloads.operations import attempt
@@ -18,6 +19,8 @@ from tests.simulation.world.scheduler import note, rng
 
 LOCATION = SPARE / "safe"
 KEYS = [f"{letter}-ledger-{number}".encode() for letter in "05afkmtx" for number in range(2)]
+DOOMED = [f"{letter}-doomed-{way}".encode() for letter in "0fmx" for way in ("key", "range", "ttl")]
+"""They are in every backup, and are deleted in these ways just before the lost keys are put back."""
 LOSING = {"lose_disk", "lose_machine", "revert_disk"}
 """The faults against which it helps."""
 UNDOING = {"restore_backup", "follow_backup", "forget_loss"}
@@ -41,7 +44,7 @@ class Safekeeping:
             return {key: value and int(value) for key, value in db.get_many(KEYS).items()}
 
     def write(self, keys=None):
-        """A key that is deleted after a loss would come back, as the manual says."""
+        """A key that is deleted before a loss is accepted may come back. `restore_lost` deletes keys after that."""
         with Client(ROUTERS, timeout=2) as db:
             for key in keys or rng.sample(KEYS, 6):
                 self._count += 1
@@ -53,6 +56,8 @@ class Safekeeping:
         """Take a backup, or let `follow` store a moment. Both also run after a loss."""
         term, read_at = granted_term(self._cluster.topology), scheduler.peek()
         values, is_whole = self._read(), not self._cluster.copies.lost_nodes
+        with Client(ROUTERS, timeout=2) as db:
+            db.put_many(dict.fromkeys(DOOMED, "stored"))
         if self._follows and rng.random() < 0.8:
             moments = []
             self._admin.follow_backup(
@@ -88,6 +93,7 @@ class Safekeeping:
         """Run `backup restore --lost`. Programs have written since the loss, and that must stay."""
         self.work()
         read_at, before = scheduler.peek(), self._read()
+        has_stayed = self._delete_doomed()
         try:
             with self._putting_back():
                 restored = self._admin.restore_backup(LOCATION, lost=True, keyspace="default")
@@ -98,6 +104,10 @@ class Safekeeping:
             return
         note(f"PUT BACK {restored}")
         self.put_back.append(restored)
+        with Client(ROUTERS, timeout=2) as db:
+            back = [key for key, value in db.get_many(DOOMED).items() if value is not None]
+        if back and has_stayed() and not self._has_lost_power(since=read_at) and not self._cluster.history.is_void:
+            scheduler.found(f"The restore of the lost keys brought back {back[0]}, which was deleted since the loss.")
         for key, value in self._read().items():
             if not self._is_at_least(key, value, before[key] or 0):
                 finding = f"The restore of the lost keys took {key} back from {before[key]} to {value}."
@@ -105,6 +115,26 @@ class Safekeeping:
                     self._cluster.history.suspect(finding, since=read_at, keys=[key], waivers={"power_loss"})
                 else:  # at once, since later findings follow from it
                     scheduler.found(finding)
+
+    def _delete_doomed(self):
+        """Delete keys, and let compactions see that. Return a function that says whether nothing was lost since."""
+        topology = self._cluster.topology
+        losses, lost_nodes = {loss.term for loss in losses_of(topology, "default")}, {*self._cluster.copies.lost_nodes}
+        with Client(ROUTERS, timeout=2) as db:
+            db.delete_many(DOOMED[::3])
+            for key in DOOMED[1::3]:
+                db.delete_range(key, key + b"\0")
+            db.put_many(dict.fromkeys(DOOMED[2::3], "expires"), ttl=0.001)
+        scheduler.run(0.01)
+        attempt(self._admin.compact)
+
+        def has_stayed():
+            now = self._cluster.topology
+            has_new_loss = not losses >= {loss.term for loss in losses_of(now, "default")}
+            has_backups = BACKUP_COUNTER in topology.counters and BACKUP_COUNTER in now.counters
+            return has_backups and not has_new_loss and lost_nodes >= {*self._cluster.copies.lost_nodes}
+
+        return has_stayed
 
     def interrupt_restore_lost(self):
         """Stop `backup restore --lost` when it turns to a second backup or moment."""

@@ -5,7 +5,8 @@
     transactions   00*8 "p" slot(2)            a prepared part                      transactions/stored.py of the node
                    00*8 "c" slot(2)            a commit record
                    00*8 "n" 0000               a number above all slots in use
-    watches        ff*16 letter rest           letter: any but "v"                                 history.py
+    watches        ff*16 letter rest           letter: any but "v" and "x"                         history.py
+    deleted ranges ff*16 "x" msgpack           [term of the loss before it, start, stop]   split_merge/underlay.py
 
 Length and letter tell the kinds apart, whatever bytes a session has. Slots are big-endian. These keys are on disk:
 never change them.
@@ -22,6 +23,8 @@ PART_TIME_POSITION = 7
 """Of `prepared_ms` among the fields of a part."""
 
 WATCH_PREFIX = b"\xff" * 16
+DELETED_RANGES, DELETED_RANGES_END = WATCH_PREFIX + b"x", WATCH_PREFIX + b"y"
+"""Every release carries these rows along, as it does those of watches."""
 
 
 def slot_key(letter: bytes, slot: int) -> bytes:
@@ -41,6 +44,14 @@ def shifted_part(key: bytes, value: bytes, by_ms: int) -> bytes:
     if len(fields) > PART_TIME_POSITION:
         fields[PART_TIME_POSITION] += by_ms
     return msgspec.msgpack.encode(fields)
+
+
+def deleted_range_row(loss_term: int, start: bytes, stop: bytes | None) -> dict[bytes, bytes | None]:
+    return {DELETED_RANGES + msgspec.msgpack.encode((loss_term, start, stop)): b"\1"}
+
+
+def parse_deleted_range(key: bytes) -> tuple[int, bytes, bytes | None]:
+    return msgspec.msgpack.decode(key[len(DELETED_RANGES) :], type=tuple[int, bytes, bytes | None])
 
 
 def is_of_watch(key: bytes) -> bool:

@@ -1,0 +1,55 @@
+"""A node's part in `backup restore --lost` (F8): it remembers what is deleted after a loss, and lays saved rows under.
+
+Invariant: from an accepted loss until its keys are back or forgotten, a shard drops no delete and no expired row, since
+these must hide the saved rows. A cluster that never had a backup keeps none, since nothing would end that.
+"""
+
+from shardkv.control.shards.node_steps import parse_label
+from shardkv.control.shards.shard_changes import losses_after
+from shardkv.errors import ShardUnavailable
+from shardkv.topology.documents import BACKUP_COUNTER, ShardDocument, Underlay
+from shardkv.topology.view import Topology
+from shardkv.wire.spans import overlap
+from shardkv_node.engine.compaction.job import Superseded
+from shardkv_node.engine.split_merge.underlay import SavedRows
+from shardkv_node.runtime.node_context import NodeContext
+
+
+def keeps_deletes(topology: Topology, label: bytes) -> bool:
+    """Return whether the tablet with this label must keep its deletes. Before the first view, all must."""
+    if BACKUP_COUNTER not in topology.counters:
+        return not topology.revision
+    if (tablet := parse_label(label)) is None:
+        return False
+    if (shard := topology.shards.get(tablet.shard)) is not None:
+        return bool(topology.pending_loss_term(shard))
+    parents = (each for each in topology.shards.changing.values() if each.change and each.change.id == tablet.change)
+    return any(map(topology.pending_loss_term, parents))
+
+
+def saved_rows(context: NodeContext, shard: ShardDocument, underlay: Underlay) -> SavedRows:
+    """Return what the engine needs for the underlay of a shard. Raises ShardUnavailable."""
+    source = context.views.newest.shards.get(underlay.sources.get(context.me().name, 0))
+    if source is None or source.dropped:
+        raise ShardUnavailable("The saved files were not sent to it, or were dropped.")
+    (start, stop), keys, hash_tokens = underlay.tokens, underlay.keys, None
+    if isinstance(start, bytes):
+        keys = overlap(keys, underlay.tokens) or (start, start)
+    elif underlay.tokens != (source.start, source.stop):
+        assert not isinstance(stop, bytes)
+        hash_tokens = start, stop
+    starts, versions = [at for at, _ in underlay.versions], [version for _, version in underlay.versions]
+    is_whole = underlay.tokens == (shard.start, shard.stop) and underlay.is_complete
+    floor = min(versions) if is_whole else 0
+    if stop is not None:
+        starts, versions = [*starts, stop], [*versions, 0]
+    term = min(underlay.terms)
+    return SavedRows(
+        tablet=context.tablet_of_shard(source.id),
+        keys=keys,
+        hash_tokens=hash_tokens,
+        superseded=Superseded(starts, versions, keys, floor),
+        loss_term=term,
+        dropped=[drop.keys for drop in shard.loss_drops if drop.term >= term],
+        is_last=not losses_after(shard, underlay),
+    )
