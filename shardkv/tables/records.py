@@ -14,7 +14,7 @@ from datetime import datetime
 from decimal import Decimal
 from functools import cached_property
 from operator import attrgetter
-from typing import Annotated, Any, Literal, NamedTuple, Union
+from typing import Annotated, Any, Literal, NamedTuple, Union, cast
 
 import msgspec
 
@@ -159,7 +159,7 @@ class RecordCodec[Record]:
             if hasattr(original, "model_copy"):
                 changed: Record = self._validated(original.model_copy(update=changes))
             elif isinstance(original, msgspec.Struct):
-                changed = msgspec.structs.replace(original, **changes)
+                changed = cast("Record", msgspec.structs.replace(original, **changes))
             elif all(field.init for field in dataclasses.fields(original)):
                 changed = dataclasses.replace(original, **changes)  # its `__init__` may validate
             else:  # `replace` would reset the other fields, so build it as the decoder does
