@@ -1,0 +1,106 @@
+"""Programs import only what they use, servers import nothing late, and annotations can be evaluated."""
+
+import ast
+import inspect
+import json
+import pkgutil
+import subprocess
+import sys
+import typing
+from importlib import import_module
+from pathlib import Path
+
+import pytest
+
+from tests.releases.surface import CLASSES, PACKAGES
+
+LAYERS = ("locks.lock", "logs.entries", "queues.format", "tables.table", "topics.payloads", "admin", "client.aio")
+SERVERS = {
+    "node": "shardkv_node.__main__, shardkv_node.process",
+    "router": "shardkv_router.__main__, shardkv_router.process",
+    "metadata process": "shardkv.metadata.service",
+    "launcher": "shardkv.launcher.up, shardkv.launcher.readiness",
+    "storage worker": "shardkv_node.engine.compaction.worker",
+}
+NEVER_LATE = {
+    # They run before a server serves.
+    "shardkv_node.__main__": {"shardkv.host.layout"},
+    "shardkv_router.__main__": {"shardkv.host.layout", "shardkv.platform.memory"},
+    "shardkv.server.server_command": {"shardkv.server.logs"},
+    "shardkv.metadata.store": {"shardkv.metadata.etcd", "shardkv.metadata.sqlite_store"},
+    "shardkv.launcher.secure": {"shardkv.security.certificates"},
+    "shardkv.client.blocking.sockets": {"shardkv.client.blocking.tls_socket"},
+    # Only a node calls it, and has loaded it.
+    "shardkv_node.engine.files.vfs": {"shardkv.platform.disk_room"},
+}
+"""By importer: the modules that are missing after the imports of a server, and cannot be needed while it serves."""
+
+
+def modules_after(program: str) -> dict[str, str]:
+    """Run a program, and return the files of the product's modules that it has loaded, by name."""
+    report = "{name: vars(module).get('__file__', '') for name, module in sys.modules.items() if 'shardkv' in name}"
+    code = f"{program}\nimport json, sys; print(json.dumps({report}))"
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
+    return json.loads(done.stdout.splitlines()[-1])
+
+
+def used_lazily(path: str) -> set[str]:
+    """Return the modules that a file imports lazily, and uses outside annotations and type aliases."""
+    source = Path(path).read_text() if path.endswith(".py") else ""
+    if "\nlazy from shardkv" not in source:
+        return set()
+    tree = ast.parse(source)
+    imports = [node for node in tree.body if isinstance(node, ast.ImportFrom) and node.is_lazy]
+    origins = {name.asname or name.name: node.module for node in imports for name in node.names}
+    tree.body = [node for node in tree.body if not isinstance(node, ast.TypeAlias)]
+    for node in list(ast.walk(tree)):
+        node.annotation = node.returns = None
+    used = {origins.get(node.id, "") for node in ast.walk(tree) if isinstance(node, ast.Name)}
+    return {module for module in used if module.startswith("shardkv")}
+
+
+@pytest.mark.parametrize("server", SERVERS)
+def test_a_server_has_all_its_code_before_an_upgrade_replaces_the_files(server):
+    loaded = modules_after(f"import {SERVERS[server]}")
+    late = {name: used_lazily(path) - loaded.keys() - NEVER_LATE.get(name, set()) for name, path in loaded.items()}
+    assert not {name: modules for name, modules in late.items() if modules}
+
+
+@pytest.mark.parametrize(
+    "program",
+    [
+        "from shardkv import Client; db = Client({address!r}, keyspace={keyspace!r}); db.put('a', '1'); db.get('a')",
+        "from shardkv.cli.main import main; main(['--router', {address!r}, '--keyspace', {keyspace!r}, 'get', 'a'])",
+    ],
+    ids=["script", "command"],
+)
+def test_a_get_loads_no_layer(shared_cluster, program):
+    loaded = modules_after(program.format(address=shared_cluster.address, keyspace=shared_cluster.new_keyspace()))
+    assert "shardkv.client.blocking.client" in loaded
+    assert not [name for name in LAYERS if f"shardkv.{name}" in loaded]
+
+
+def public_callables():
+    exported = [getattr(package, name) for package in map(import_module, PACKAGES) for name in package.__all__]
+    for thing in *exported, *map(pkgutil.resolve_name, CLASSES):
+        if inspect.isfunction(thing):
+            yield thing
+        elif inspect.isclass(thing):
+            yield thing
+            for name in dir(thing):
+                member = inspect.getattr_static(thing, name)
+                member = getattr(member, "fget", None) or getattr(member, "__func__", member)
+                if inspect.isfunction(member) and (name.startswith("__") or not name.startswith("_")):
+                    yield member
+
+
+def test_the_annotations_of_all_that_is_public_can_be_evaluated():
+    failures = []
+    for thing in dict.fromkeys(public_callables()):
+        try:
+            typing.get_type_hints(thing)
+            if inspect.isfunction(thing):
+                inspect.signature(thing)
+        except (NameError, ImportError, TypeError, AttributeError) as error:
+            failures.append(f"{thing.__module__}.{thing.__qualname__}: {error!r}")
+    assert not failures, "\n".join(failures)
