@@ -42,8 +42,8 @@ from shardkv_node.engine.log.entries import RowsEntry, WriteId
 from shardkv_node.engine.memtable.cells import EXPIRING_HEADER_BYTES
 from shardkv_node.engine.rows.columns import PUT_EXPIRING, pack_u64
 from shardkv_node.engine.writes.hidden_keys import POPPED_SUFFIX
-from shardkv_node.engine.writes.write_request import PlainWrites, WriteRequest
 lazy from shardkv_node.engine.tablets.tablet import Tablet
+lazy from shardkv_node.engine.writes.write_request import PlainWrites, WriteRequest
 
 RETENTION_MS = 25 * 3600 * 1000
 """How long a record is kept. This exceeds the maximum timeout of a request (server.DEADLINE_MS_MAX)."""
