@@ -6,7 +6,7 @@ import time
 from asyncio.selector_events import _SelectorSocketTransport as SocketTransport
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, nullcontext
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -43,7 +43,7 @@ class Ended(NamedTuple):
 class Plan(NamedTuple):
     """What one program does. `seconds`: for how long it starts calls, unless they are a burst.
 
-    `delay_s`: what its link adds to each round trip.
+    `delay_s`: what its link adds to each round trip. `cancel_s`: after this time, it cancels a call.
     """
 
     kind: str
@@ -51,6 +51,7 @@ class Plan(NamedTuple):
     number: int
     seconds: float
     delay_s: float = 0
+    cancel_s: float | None = None
 
 
 async def increase(tx, keys):
@@ -95,12 +96,13 @@ POSTGRES_KINDS = ("one", "two", "distinct")
 
 
 async def drive(call: Callable[[], Awaitable[Any]], plan: Plan, ready: Any) -> list[Ended]:
-    ended, tasks = [], []
+    ended, started = [], 0
 
     async def one():
         began, outcome = time.monotonic(), "done"
         try:
-            await call()
+            async with asyncio.timeout(plan.cancel_s) if plan.cancel_s else nullcontext():
+                await call()
         except (ShardKVError, TimeoutError) as error:
             outcome = type(error).__name__
         ended.append(Ended(outcome, time.monotonic() - start, time.monotonic() - began))
@@ -111,12 +113,14 @@ async def drive(call: Callable[[], Awaitable[Any]], plan: Plan, ready: Any) -> l
 
     ready()
     start = time.monotonic()
-    while plan.mode == "rate" and (passed_s := time.monotonic() - start) < plan.seconds:
-        tasks += [asyncio.ensure_future(one()) for _ in range(int(passed_s * plan.number) - len(tasks))]
-        await asyncio.sleep(0.002)
     if plan.mode != "rate":
-        tasks = [one() if plan.mode == "burst" else repeat() for _ in range(plan.number)]
-    await asyncio.gather(*tasks)
+        await asyncio.gather(*(one() if plan.mode == "burst" else repeat() for _ in range(plan.number)))
+        return ended
+    async with asyncio.TaskGroup() as tasks:  # it forgets those that have ended
+        while (passed_s := time.monotonic() - start) < plan.seconds:
+            for _ in range(started, started := int(passed_s * plan.number)):
+                tasks.create_task(one())
+            await asyncio.sleep(0.002)
     return ended
 
 

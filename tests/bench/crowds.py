@@ -24,6 +24,7 @@ from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from itertools import accumulate
 from statistics import median
 from typing import Any
 
@@ -40,22 +41,16 @@ WARM_UP_S = DEFAULT_TIMEOUT_S + 1
 """Until the queues have filled. It is the same without overload, since a store is faster in its first seconds."""
 MEASURED_S = 4
 LIGHT_TIMEOUT_S = 0.25
-QUEUE_TIMEOUT_S = 120
 ROWS = {
     "transfers between two accounts, per second, 8 callers": ("two:loop:8", "rate"),
     "the same, of that rate, while four programs offer three times as much": ("two:rate:3x:4", "of peak"),
-    "the same, with 25 seconds of work at once: commits, of what fits into one timeout": (
-        "two:burst:25x",
-        "of fitting",
-    ),
+    "the same, with 25 seconds of work at once: successes": ("two:burst:25x", "successes"),
     "updates of one record, per second, 8 callers": ("table:loop:8", "rate"),
     "3,000 of them at once that succeed": ("table:burst:3000", "done"),
     "transactions on distinct keys, per second, 64 callers": ("distinct:loop:64", "rate"),
     "10,000 of them at once that succeed": ("distinct:burst:10000", "done"),
-    "the same with `queue_timeout`": ("distinct:burst:10000", "patient"),
     "`put_many` of 100 keys, per second, 64 callers": ("put_many:loop:64", "rate"),
-    "12 seconds of them at once: unknown outcomes": ("put_many:burst:12x", "unknown"),
-    "the same with `queue_timeout`: successes": ("put_many:burst:12x", "patient"),
+    "12 seconds of them at once: successes": ("put_many:burst:12x", "successes"),
     f"another program's gets that succeed within {LIGHT_TIMEOUT_S} s beside 300 counts": ("count:loop:300", "light"),
 }
 """The run and the figure of each row."""
@@ -70,6 +65,8 @@ class Result:
     server_ms: float
     client_ms: float
     """Both are CPU time for each successful call."""
+    backlogs: list[int]
+    """The most calls in progress, in each quarter of the run."""
     light: list[bool]
     """Whether each get of another program was in time."""
 
@@ -79,9 +76,7 @@ class Result:
             "rate": self.per_s,
             "done": done,
             "of peak": self.per_s / self.peak_per_s,
-            "of fitting": done / min(calls, DEFAULT_TIMEOUT_S * self.peak_per_s),
-            "patient": done / calls,
-            "unknown": self.outcomes["OutcomeUnknown"] / calls,
+            "successes": done / calls,
             "light": sum(self.light) / max(1, len(self.light)),
         }[name]
 
@@ -94,6 +89,9 @@ class Contender:
     db: Client | None
     scale: float = 1
     delay_s: float = 0
+    cancel_s: float | None = None
+    overload_s: float = WARM_UP_S + MEASURED_S
+    """The length of a run in the mode `rate`."""
     peaks: dict[str, float] = field(default_factory=dict)
 
     def measure(self, run: str, **options: Any) -> Result:
@@ -102,7 +100,8 @@ class Contender:
         calls = float(number[:-1]) * self.peaks[kind] if number.endswith("x") else int(number)
         calls *= self.scale if mode == "burst" else 1
         since, until = self.scale * WARM_UP_S, self.scale * (WARM_UP_S + MEASURED_S)
-        plan = Plan(kind, mode, max(1, int(calls) // int(programs)), until, self.delay_s)
+        until = self.scale * self.overload_s if mode == "rate" else until
+        plan = Plan(kind, mode, max(1, int(calls) // int(programs)), until, self.delay_s, self.cancel_s)
         counters = HOT.get(kind, []) if self.db else []
         if self.db:
             self.db.put_many(dict.fromkeys(counters, "0"))
@@ -111,13 +110,16 @@ class Contender:
         ended, client_s, server_s, light = self._run_programs(plan, int(programs), options)
         outcomes = Counter(call.outcome for call in ended)
         for key in counters:
-            assert 0 <= int(self.db.get(key)) - outcomes["done"] <= outcomes["OutcomeUnknown"], f"{key} is wrong"
+            unknown = outcomes["OutcomeUnknown"] + outcomes["TimeoutError"]
+            assert 0 <= int(self.db.get(key)) - outcomes["done"] <= unknown, f"{key} is wrong"
         if mode == "burst":
             since, until = 0, max(call.at_s for call in ended)
         per_s = sum(call.outcome == "done" and since <= call.at_s <= until for call in ended) / (until - since)
         times_ms = (1000 * each / max(outcomes["done"], 1) for each in (server_s, client_s))
         peak_per_s = self.peaks.setdefault(kind, max(per_s, 1))
-        return Result(outcomes, per_s, peak_per_s, max(call.took_s for call in ended), *times_ms, light)
+        return Result(
+            outcomes, per_s, peak_per_s, max(call.took_s for call in ended), *times_ms, _backlogs(ended), light
+        )
 
     def _run_programs(self, plan: Plan, count: int, options: dict[str, Any]) -> tuple[list[Ended], float, float, list]:
         """Return the calls, the CPU time of the programs and of the servers, and the outcomes of the light gets."""
@@ -135,6 +137,15 @@ class Contender:
                 time.sleep(0.05)
             parts, client_s = zip(*(program.result() for program in programs), strict=True)
         return [call for part in parts for call in part], sum(client_s), self.store.cpu_s() - before_s, light
+
+
+def _backlogs(ended: list[Ended]) -> list[int]:
+    changes = sorted(change for call in ended for change in ((call.at_s - call.took_s, 1), (call.at_s, -1)))
+    most, length_s = [0] * 4, changes[-1][0]
+    for (at_s, _), calls in zip(changes, accumulate(step for _, step in changes), strict=True):
+        quarter = min(3, int(4 * at_s / length_s))
+        most[quarter] = max(most[quarter], calls)
+    return most
 
 
 _barrier: list[Any] = []
@@ -193,9 +204,8 @@ def figures_of(name: str, replicas: int, scale: float) -> dict[str, float]:
     figures = {}
     with _without_warnings(), contender(name, replicas, scale) as running:
         for title, (run, figure) in ROWS.items():
-            if running.db or (run.startswith(callers.POSTGRES_KINDS) and figure != "patient"):
-                options = {"queue_timeout": QUEUE_TIMEOUT_S} if figure == "patient" else {}
-                figures[title] = running.measure(run, **options).figure(figure)
+            if running.db or run.startswith(callers.POSTGRES_KINDS):
+                figures[title] = running.measure(run).figure(figure)
     return figures
 
 
@@ -211,7 +221,7 @@ def useful_calls(effort: Effort) -> Iterator[str]:
     yield f"""Three nodes, default settings, and one asyncio client in each program. A rate is measured for
         {effort.scale * MEASURED_S:g} s, after {effort.scale * WARM_UP_S:g} s in which the queues fill. PostgreSQL locks
         its rows with `FOR UPDATE`, and a call waits up to {DEFAULT_TIMEOUT_S:g} s for one of its program's
-        {callers.POOL} connections. Its replicas are synchronous standbys. `queue_timeout` is {QUEUE_TIMEOUT_S} s."""
+        {callers.POOL} connections. Its replicas are synchronous standbys."""
     columns = [name if replicas == 1 else f"{name}, three replicas" for name, replicas in sides]
     yield table(["", *columns], ([title, *(cell(title, rounds) for rounds in results)] for title in ROWS))
 
@@ -225,6 +235,8 @@ def main(arguments: list[str] | None = None) -> None:
     parser.add_argument("--postgres", action="store_true", help=f"only {', '.join(callers.POSTGRES_KINDS)}")
     parser.add_argument("--timeout", type=float, help="of the clients")
     parser.add_argument("--queue-timeout", type=float, help="of the clients")
+    parser.add_argument("--cancel-after", type=float, help="put `asyncio.timeout` with these seconds around each call")
+    parser.add_argument("--seconds", type=float, default=Contender.overload_s, help="of a run in the mode `rate`")
     parser.add_argument("--routed", action="store_true", help="send all calls through the router")
     options = parser.parse_args(arguments)
     given = {
@@ -243,11 +255,13 @@ def main(arguments: list[str] | None = None) -> None:
     name = "PostgreSQL" if options.postgres else "shardkv"
     with _without_warnings(), contender(name, options.replicas, nodes=options.nodes) as running:
         running.delay_s = options.delay_ms / 1000
+        running.cancel_s, running.overload_s = options.cancel_after, options.seconds
         for run in options.runs:
             result = running.measure(run, **given)
             print(
                 f"{run}: {dict(result.outcomes)}, {result.per_s:.0f} per second, the slowest {result.slowest_s:.1f} s; "
                 f"CPU for each: servers {result.server_ms:.2f} ms, clients {result.client_ms:.2f} ms; "
+                f"most calls in progress by quarter: {result.backlogs}; "
                 f"light gets in time: {sum(result.light)} of {len(result.light)}",
                 flush=True,
             )

@@ -10,8 +10,8 @@ import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from typing import Any, NoReturn, Self, cast
 
+from shardkv.client.aio.queued_call import QueuedRequests, free_cost  # asyncio only
 from shardkv.client.aio.transport import AsyncTransport
-from shardkv.client.aio.windows import QueuedRequests  # asyncio only
 from shardkv.client.core import requests
 from shardkv.client.core.calls import CallState, ClientCall, WriteCall, raise_failure
 from shardkv.client.core.connecting import closed_error
@@ -78,15 +78,19 @@ class AsyncRunner:
     # Running calls
 
     async def _run_one(self, call: ClientCall, timeout: float | None) -> None:
-        """Like `_run`, for one call that needs no window. Fast path: nearly all complete with their first exchange."""
+        """Like `_run`, for a call with a single request. Fast path: nearly all complete with their first exchange."""
         if self._closed:
             raise closed_error()
         if RUNNING.get():
             check_inner_calls(self._scope, [call])
         timeout_s = self._timeout_s if timeout is None else to_timeout_s(timeout, self._timeout_s)
         deadline = asyncio.get_running_loop().time() + timeout_s
-        sessions = self._sessions if isinstance(call, WriteCall) else None
         calls = (call,)
+        windows, cost = self._transport.windows, free_cost(call)  # asyncio only
+        if cost > windows.free_bytes:  # asyncio only
+            return await self._drive(calls, timeout_s, deadline, self._transport.exchange)  # asyncio only
+        windows.free_bytes -= cost  # asyncio only
+        sessions = self._sessions if isinstance(call, WriteCall) else None
         if sessions is not None:
             sessions.lend(calls, timeout_s)
         try:
@@ -94,6 +98,7 @@ class AsyncRunner:
             if call.state is not CallState.DONE:
                 await self._drive(calls, timeout_s, deadline, None)
         finally:
+            windows.free_bytes += cost  # asyncio only
             if sessions is not None:
                 sessions.take_back(calls)
 
@@ -114,10 +119,12 @@ class AsyncRunner:
     ) -> None:
         """Implement `_run`, one window of calls at a time. `exchange`: for the first one; None: it was already sent."""
         attempts = Attempts(calls, self._sessions, timeout_s, deadline, self._endurance)
-        queued = QueuedRequests(self._transport.windows, timeout_s)  # asyncio only
+        queued = QueuedRequests(self._transport.running_windows, timeout_s)  # asyncio only
         try:
             if exchange == self._transport.exchange:  # asyncio only
                 await queued.wait(attempts)  # asyncio only
+            else:  # asyncio only
+                queued.note_begun()  # asyncio only
             while now := attempts.window():
                 if exchange is not None:
                     await exchange(now, timeout_s, attempts.deadline)
@@ -128,8 +135,11 @@ class AsyncRunner:
                     await asyncio.sleep(pause_s)
                     attempts.on_paused(asyncio.get_running_loop().time())
                 await queued.wait(attempts)  # asyncio only
+        except asyncio.CancelledError:  # asyncio only
+            queued.leave(calls, is_cancelled=True)  # asyncio only
+            raise  # asyncio only
         finally:
-            queued.leave()  # asyncio only
+            queued.leave(calls)  # asyncio only
             if self._sessions is not None:
                 self._sessions.take_back(calls)
         try:
@@ -146,7 +156,7 @@ class AsyncRunner:
         try:
             while not plan.finished:
                 call = prefetched or plan.call()
-                if prefetched is None:
+                if first:
                     await self._run([call], timeout)
                 else:
                     await self._run([call], timeout, first=ahead.complete)

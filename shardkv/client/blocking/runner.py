@@ -71,15 +71,15 @@ class BlockingRunner:
     # Running calls
 
     def _run_one(self, call: ClientCall, timeout: float | None) -> None:
-        """Like `_run`, for one call that needs no window. Fast path: nearly all complete with their first exchange."""
+        """Like `_run`, for a call with a single request. Fast path: nearly all complete with their first exchange."""
         if self._closed:
             raise closed_error()
         if RUNNING.get():
             check_inner_calls(self._scope, [call])
         timeout_s = self._timeout_s if timeout is None else to_timeout_s(timeout, self._timeout_s)
         deadline = time.monotonic() + timeout_s
-        sessions = self._sessions if isinstance(call, WriteCall) else None
         calls = (call,)
+        sessions = self._sessions if isinstance(call, WriteCall) else None
         if sessions is not None:
             sessions.lend(calls, timeout_s)
         try:
@@ -131,7 +131,7 @@ class BlockingRunner:
         try:
             while not plan.finished:
                 call = prefetched or plan.call()
-                if prefetched is None:
+                if first:
                     self._run_one(call, timeout)
                 else:
                     self._run([call], timeout, first=ahead.complete)

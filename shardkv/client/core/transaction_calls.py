@@ -85,6 +85,10 @@ class ClaimCall(_EndsWithConflict):
         return shards[0].node, call_frame(Op.CLAIM, replace(claim, shards=with_epochs(shards)))
 
 
+class AttemptReadCall(ReadCall):
+    """A read of a transaction. It has had its turn in the asyncio client, unlike a plain read of one key."""
+
+
 class CommitCall(_EndsWithConflict, WriteCall):
     """The commit of a transaction. All its rows have one outcome."""
 
@@ -100,7 +104,7 @@ class CommitCall(_EndsWithConflict, WriteCall):
 def call_for(request: Message) -> ClientCall:
     """Return the call that sends a request. Its `result` is the answer."""
     if isinstance(request, Read):
-        return ReadCall(request)
+        return AttemptReadCall(request)
     if isinstance(request, Write):
         return CommitCall(request)
     if isinstance(request, ScanRequest):

@@ -3,12 +3,15 @@
 import asyncio
 from dataclasses import dataclass
 from functools import partial, wraps
+from itertools import combinations
+from math import inf
+from types import SimpleNamespace
 
 import pytest
 
 from shardkv import AsyncClient, Client, ClientClosed, InvalidArgument, Overloaded, Table, WriteBatch
 from shardkv.client.aio import window, windows
-from shardkv.client.aio.window import KeyLine, Window
+from shardkv.client.aio.window import Tick, Window
 from shardkv.errors import DeadlineExceeded, TransactionConflict
 from shardkv.limits import Limits
 from shardkv.transactions.cluster import ClusterBackend
@@ -23,90 +26,70 @@ class Item:
     name: str
 
 
-def wait_in(line, rank):
-    deadline = asyncio.get_running_loop().time() + NEVER_S
-    return asyncio.ensure_future(line.enter(rank, deadline, NEVER_S, has_started=False))
+def new_window(size=1, patience_s=NEVER_S):
+    return Window(size, NEVER_S, patience_s, adapts=True)
 
 
-async def test_the_waiters_for_a_key_go_oldest_first(monkeypatch):
-    monkeypatch.setattr(window, "KEY_SILENCE_S", NEVER_S)
-    line, order = KeyLine(), []
-    places = [line.try_enter(0) for _ in range(window.KEY_PLACES)]
-    waiters = {wait_in(line, rank): rank for rank in (3, 1, 4, 2)}
+async def wait_in(line, *, waited_s=0):
+    waiter = asyncio.ensure_future(line.enter(1, Tick(window.now() - waited_s)))
     await asyncio.sleep(0)
-    while waiters:
-        line.leave(places.pop())
-        [done], _ = await asyncio.wait(waiters, return_when=asyncio.FIRST_COMPLETED)
-        order.append(waiters.pop(done))
-        places.append(done.result())
-    assert order == [1, 2, 3, 4]
+    return waiter
 
 
-async def test_a_reservation_that_waits_for_its_turn_keeps_its_place():
-    line = KeyLine()
-    waits_for_another_key, _younger, granted, _ = (line.try_enter(rank) for rank in (1, 3, 2, 4))
-    line.note_reserved(granted)
-    line.leave(granted)
-    assert [bool(line.try_enter(5)) for _ in range(3)] == [True, True, False]
-    line.leave(waits_for_another_key)
-    assert not line.try_enter(5)
+async def test_waiters_go_oldest_first_and_no_request_passes_them():
+    line = new_window()
+    assert line.try_enter(1)
+    waiters = [await wait_in(line) for _ in range(3)]
+    for number, waiter in enumerate(waiters):
+        line.leave(1)
+        assert not line.try_enter(1) and await waiter
+        assert not any(later.done() for later in waiters[number + 1 :])
 
 
-async def test_calls_have_an_order_on_a_loop_with_a_coarse_clock(monkeypatch):
-    now, of_client = asyncio.get_running_loop().time(), windows.Windows()
-    monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: now)
-    assert now == of_client.time_of_call() < of_client.time_of_call() < of_client.time_of_call() < now + 0.001
+@pytest.mark.parametrize(("took_s", "places"), [(0.01, 16), (0.2, 10)])
+async def test_the_size_follows_the_time_of_the_answers(took_s, places):
+    line = new_window(8 * 100)
+    while line.try_enter(100):
+        pass
+    for _ in range(4):
+        line.note_answer(100, 0.01)
+    for _ in range(4):
+        line.note_answer(100, took_s)
+    assert line._size // 100 == places
 
 
-@pytest.mark.parametrize(("silent_s", "error"), [(0.2, Overloaded), (3, DeadlineExceeded)])
-async def test_a_short_stall_does_not_turn_a_full_window_into_an_outage(silent_s, error):
-    stalled = Window(1, NEVER_S)
-    stalled._silences, stalled._answered_at = 5, asyncio.get_running_loop().time() - silent_s
-    assert type(windows.QueuedCall(windows.Windows(), timeout_s=5)._refusal(stalled)) is error
+async def test_a_line_refuses_only_new_tasks_and_only_while_it_moves_with_an_overdue_waiter():
+    line, before = new_window(patience_s=5), window.now() - 1
+    line.try_enter(1)
+    overdue = await wait_in(line, waited_s=6)
+    assert not line.refuses(inf)
+    line.note_answer(0, 0)
+    assert line.refuses(inf) and not line.refuses(before)
+    line.leave(1)
+    assert await overdue and not line.refuses(inf)
 
 
-@pytest.mark.parametrize(
-    ("kind", "left_s", "grows"), [("writes", 4.5, True), ("writes", 0.5, False), ("counts", 4.5, False)]
-)
-async def test_answers_may_be_slow_while_their_calls_have_time_left(kind, left_s, grows):
-    """With many nodes, the throughput depends on how many requests share a frame."""
-    size_min, _, delay_share = windows.SHAPES[kind]
-    full = Window(size_min, NEVER_S, delay_share)
-    usual, *_ = (full.try_enter(0) for _ in range(size_min))
-    waiter = wait_in(full, 1)
-    await asyncio.sleep(0)
-    full.note_answer(usual, bytes, 0.01, 5, 5)
-    slow, size = full.try_enter(0), full._size
-    full.note_answer(slow, bytes, 0.5, 5, left_s)
-    assert full._size > size if grows else full._size < size
-    waiter.cancel()
-
-
-@pytest.mark.parametrize("refusals", [0, 1, 50])
-async def test_after_a_servers_refusal_no_request_is_sent_at_its_last_moment(refusals):
-    """A server refuses such requests quickly, so the next waiters would follow them, and none would expire."""
-    busy = Window(1, NEVER_S)
-    place = busy.try_enter(0)
-    busy.note_answer(place, bytes, 100, NEVER_S, NEVER_S)
-    for _ in range(refusals):
-        busy.note_overload(0.01)
-    busy.leave(place)
-    turn = await busy.enter(0, asyncio.get_running_loop().time() + 150, NEVER_S, has_started=False)
-    assert (turn is None) == bool(refusals)
-
-
-@pytest.mark.parametrize("ticks", range(3))
+@pytest.mark.parametrize("ticks", range(2))
 async def test_a_cancelled_waiter_passes_its_place_on(ticks):
-    line = Window(1, NEVER_S)
-    place, first, second = line.try_enter(0), wait_in(line, 1), wait_in(line, 2)
-    await asyncio.sleep(0)
-    line.leave(place)
+    line = new_window()
+    line.try_enter(1)
+    first, second = await wait_in(line), await wait_in(line)
+    line.leave(1)
     for _ in range(ticks):
         await asyncio.sleep(0)
     if not first.cancel():
-        line.leave(first.result())
-    line.leave(await second)
-    assert line.is_empty
+        line.leave(1)
+    assert await second and line.load == 1 and not line.line
+
+
+async def test_requests_for_many_nodes_avoid_the_line_of_those_for_a_frozen_one():
+    nodes = [f"node-{number}" for number in range(8)]
+    of_client = windows.Windows(lambda: None, SimpleNamespace(view=SimpleNamespace(nodes=nodes)), 0)
+    stuck = [frozenset([*others, "node-7"]) for others in combinations(nodes[:7], 3)]
+    for needed in stuck:
+        of_client.unanswered.update(needed)
+    healthy = {of_client.name_of_nodes(frozenset(needed)) for needed in combinations(nodes[:7], 4)}
+    assert healthy == {"node-7"} and healthy.isdisjoint(map(of_client.name_of_nodes, stuck))
 
 
 @pytest.fixture
@@ -150,18 +133,42 @@ CALLS = {
 @pytest.fixture
 def full(monkeypatch):
     """No window has a place."""
-    monkeypatch.setattr(windows, "SHAPES", dict.fromkeys(windows.SHAPES, (0, NEVER_S)))
+    monkeypatch.setattr(Window, "try_enter", lambda *_: False)
 
 
+@pytest.mark.parametrize("error", [Overloaded, DeadlineExceeded])
 @pytest.mark.parametrize("name", CALLS)
-async def test_a_full_window_refuses_a_call_without_an_effect(db, full, name):
-    db._timeout_s = 0.05
-    db._run_one = lambda call, timeout, run=db._run_one: run(call, 60)  # single keys, which never wait
+async def test_a_waiter_fails_without_an_effect(db, full, name, error):
+    """After `queue_timeout`, or when its line has stood still for a timeout."""
+    if error is Overloaded:
+        db._transport.windows.queue_timeout_s = 0.02
+    else:
+        db._timeout_s = 0.02
+    db._run_one = lambda call, timeout, run=db._run_one: run(call, 60)  # single keys, which wait only in a crowd
     async with db:
-        with pytest.raises(Overloaded, match="queue_timeout"):
+        with pytest.raises(error, match="had no effect"):
             await CALLS[name](db)
         assert await db.get("key") is None
     assert db._transport.windows.are_empty
+
+
+async def test_calls_on_one_key_wait_only_in_a_large_crowd(db):
+    async with db:
+        await asyncio.gather(*(db.put(f"key:{number}", "") for number in range(1000)))
+        assert not db._transport.windows.by_name
+        await asyncio.gather(*(db.put(f"key:{number}", bytes(100_000)) for number in range(20)))
+        assert db._transport.windows.by_name and db._transport.windows.free_bytes == windows.FREE_BYTES
+
+
+async def test_a_scan_that_has_begun_is_not_refused(db, monkeypatch):
+    async with db:
+        await db.put_many({f"{number:05}": "" for number in range(5000)})
+        rows = aiter(db.scan())
+        await anext(rows)
+        monkeypatch.setattr(Window, "refuses", lambda *_: True)
+        assert len([row async for row in rows]) == 4999
+        with pytest.raises(Overloaded, match="still waiting"):
+            await scan(db)
 
 
 async def test_functions_may_wait_for_each_other_and_nest(db):
@@ -200,15 +207,12 @@ async def test_a_call_that_gets_its_turn_after_the_close_opens_no_connection(db)
     assert nodes.has_routes
 
 
-async def test_a_call_from_another_loop_leaves_no_window_behind():
-    async def intrude():
-        of_client.running_loop()
-        of_client.of("reads", "")
-
-    of_client = windows.Windows()
-    of_client.running_loop()
-    await asyncio.to_thread(asyncio.run, intrude())
-    assert of_client.of("reads", "")._loop is asyncio.get_running_loop()
+async def test_a_call_from_another_loop_is_refused_and_leaves_no_window_behind(db):
+    async with db:
+        await db.ping()
+        with pytest.raises(InvalidArgument, match="another event loop"):
+            await asyncio.to_thread(asyncio.run, db.count())
+        assert not db._transport.windows.by_name
 
 
 def test_functions_with_one_decorator_have_different_origins():
@@ -232,7 +236,7 @@ def test_a_block_has_its_origin_also_behind_a_wrapper(db):
 
 
 def test_a_call_that_gets_no_turn_for_a_key_is_not_repeated():
-    """Its turn is refused a little before its timeout. It would ask again in each tick until then."""
+    """Its wait was no part of its timeout, so it would have time to ask again."""
     retries = Retries(ClusterBackend(bytes(24), Limits(), 1), Limits(), 1, lambda: 0)
     retries.restart_timeout()
     with pytest.raises(TransactionConflict, match="last on the key b'key'"):

@@ -1,9 +1,10 @@
 """The rules of OVERLOAD.md, removed by edits of the real code. waiting.py has O10."""
 
-from shardkv.client.aio.queued_transaction import _QueuedRequest
-from shardkv.client.aio.send_pace import SendPace
-from shardkv.client.aio.window import KeyLine, Window
-from shardkv.client.aio.windows import QueuedCall, QueuedRequests
+from shardkv.client.aio.queued_call import QueuedCall
+from shardkv.client.aio.queued_transaction import QueuedTransaction
+from shardkv.client.aio.request_batcher import RequestBatcher
+from shardkv.client.aio.window import Window
+from shardkv.client.aio.windows import Windows, measure
 from shardkv.transport.frame_connection import FrameConnection
 from shardkv.transport.open_requests import OpenRequests
 from shardkv.transport.restraint import Restraint
@@ -70,84 +71,89 @@ OVERLOAD_REMOVALS = {
         (OpenRequests.at_limit, "or reply_bytes * scale", "or False and reply_bytes * scale"),
     ),
     "O14": (
-        "client_has_more_batches_than_it_can_send",
-        "outlasts its timeout",
-        (Window.try_enter, "if not self._has_room or", "if False and"),
+        "crowd_of_batches_on_a_slow_link",
+        "A slow link ends calls",
+        (Window.try_enter, "if self.line or", "if False and"),
     ),
-    "O14/start": (
-        "crowd_with_a_queue_timeout_takes_longer_to_start_than_a_timeout",
-        "first calls of a crowd fail",
-        (QueuedCall._try_enter, "if self.patience_s and", "if False and"),
-    ),
-    "O15": ("many_callers_behind_a_slow_link", "too small", (Window.note_answer, "elif self.waiting", "elif False")),
-    "O15/pace": (
-        "program_stays_responsive_while_it_sends_a_crowd",
-        "stands still",
-        (SendPace.note_sent, "if took_s > 0", "if False"),
-    ),
-    "O15/busy": (
-        "program_that_is_busy_in_each_tick_sends_a_crowd",
-        "holds back",
-        (Window._end_tick, "self._advance()", "self._advance_soon()"),
-    ),
-    "O16/fresh": (
-        "client_is_offered_three_times_what_it_can_send",
-        "last moment",
-        (Window._is_late, "return is_shedding", "return False"),
-    ),
-    "O16/requests": (
-        "crowd_of_transactions_needs_a_timeout_for_each_request",
-        "fit into their timeouts",
-        (QueuedCall._rank, "HEAD_START_SHARE", "1000"),
-    ),
-    "O16/counts": (
-        "crowd_of_long_counts_takes_turns",
-        "keep others from their turn",
-        (QueuedRequests.wait, "elif isinstance(call, CountCall):", "elif False:"),
-    ),
-    "O16/lease": (
-        "job_keeps_its_lease_beside_a_crowd",
-        "until its lease has ended",
-        (QueuedCall._rank, "LEASE_ENDS_AT.get()", "inf"),
-    ),
-    "O17/started": (
-        "crowd_on_two_keys_takes_seconds_to_start",
-        "Losers crowd out",
-        (_QueuedRequest._wait_for_window, "self._has_started or ", ""),
-    ),
-    "O17": (
+    "O14/nodes": (
         "crowd_waits_for_a_frozen_node_through_a_router",
         "A frozen node delays",
-        (Window._check_silence, "self._silences += 1", "return"),
+        (Windows.name_of_nodes, "return nodes", "return nodes and frozenset()"),
     ),
-    "O17/key": (
-        "patient_crowd_of_blind_commits_on_one_key_delays_no_other",
+    "O14/many": (
+        "calls_for_many_nodes_share_a_line_with_those_for_a_frozen_one",
+        "A frozen node ends calls",
+        (QueuedCall._after_stall, "if node not in nodes", "if False"),
+    ),
+    "O14/size": (
+        "small_calls_pass_a_crowd_of_large_ones",
+        "waits for a bulk job",
+        (measure, "size, (rows", "size, 0 and (rows"),
+    ),
+    "O14/key": (
+        "large_crowd_of_blind_commits_on_one_key_delays_no_other",
         "A busy key delays",
-        (_QueuedRequest._wait_for_window, "if keys := _first_keys_of(request):", "if False:"),
+        (QueuedCall._narrow, "if key in sent:", "if False:"),
     ),
-    "O18/nested": (
-        "holder_of_a_busy_key_reads_it_in_a_nested_transaction",
-        "waits behind those",
-        (_QueuedRequest._busy_key_of, "self._is_nested or ", ""),
+    "O14/keys": (
+        "commits_wait_for_many_different_keys",
+        "Busy keys delay",
+        (Window.is_crowded, "return self.load", "return False and self.load"),
     ),
-    "O18/awaited": (
-        "holder_of_a_busy_key_waits_for_a_task_that_reads_it",
-        "waits behind those",
-        (_QueuedRequest._wait_for_busy_key, "may_pass=type(request) is Read", "may_pass=False"),
+    "O14/lease": (
+        "job_keeps_its_lease_beside_a_crowd",
+        "until its lease has ended",
+        (QueuedCall.__init__, "LEASE_ENDS_AT.get()", "inf"),
     ),
-    "O18/held": (
-        "holder_of_a_busy_key_waits_for_a_task_that_reads_it",
-        "waits behind those",
-        (KeyLine._watch_holder, "self._start_newest(now)", "pass"),
+    "O15": ("many_callers_behind_a_slow_link", "too small", (Window.note_answer, "self._size += cost", "pass")),
+    "O15/delay": (
+        "program_stays_responsive_while_it_sends_a_crowd",
+        "stands still",
+        (Window.note_answer, "+ DELAY_TARGET_S", "+ inf"),
     ),
-    "O18/readers": (
-        "hurried_readers_of_a_busy_key_share_a_function_with_its_writers",
-        "only read a busy key",
-        (KeyLine.holds_back, "(1 - LAST_SHARE)", "0.01"),
+    "O16": (
+        "crowd_waits_for_a_frozen_node",
+        "sent to a frozen node",
+        (Window._end_waits_since, "while self.moved_at", "while False and self.moved_at"),
+    ),
+    "O16/start": (
+        "crowd_takes_longer_to_start_than_a_timeout",
+        "first calls of a crowd fail",
+        (RequestBatcher._flush, "pending.deadline += late_s", "pass"),
+    ),
+    "O16/pause": (
+        "program_blocks_its_loop_while_a_crowd_waits",
+        "A pause of the program",
+        (Window._end_stalled, "self._checks > 1", "True"),
+    ),
+    "O17": (
+        "client_is_offered_three_times_what_it_can_send",
+        "long backlog",
+        (Window.refuses, "return is_overdue", "return False"),
+    ),
+    "O17/cancelled": (
+        "overload_of_batches_that_the_program_cancels",
+        "more than the excess",
+        (QueuedCall._note_given_up, "in self._lines", "in ()"),
+    ),
+    "O17/later": (
+        "overload_of_commits_whose_reads_are_quick",
+        "long backlog",
+        (QueuedTransaction._wait, "later[start] = window", "pass"),
+    ),
+    "O17/begun": (
+        "crowd_of_jobs_with_several_calls_finishes",
+        "refused halfway",
+        (Window.refuses, "began_at >= self._closed_at", "True"),
     ),
     "O18": (
         "crowd_on_two_keys_comes_at_once",
         "Losers crowd out",
-        (_QueuedRequest._wait_to_reserve, "if conflict_key is None", "if True"),
+        (QueuedTransaction._reserve, "if self._may_hold:", "if True:"),
+    ),
+    "O18/node": (
+        "crowd_of_slow_functions_on_one_key",
+        "Calls of a crowd fail",
+        (QueuedTransaction._wait_at_node, "if line.moved_at > self._reserved_at:", "if False:"),
     ),
 }

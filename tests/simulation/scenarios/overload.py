@@ -4,7 +4,7 @@ import asyncio
 from collections import Counter
 
 from shardkv import AsyncClient, Overloaded, ShardKVError
-from shardkv.client.aio.windows import Windows
+from shardkv.client.aio.window import Window
 from shardkv.transport import waiting_room
 from shardkv.wire.operations import work_of
 from shardkv_node.service import NodeService
@@ -35,7 +35,12 @@ def _let_requests_take_time():
 
 def _send_batches_at_once():
     """Let clients have no windows for batches, like threads and many small clients."""
-    Windows.of_call = lambda *_: None
+
+    def enter_at_once(window, cost):
+        window.load += cost
+        return True
+
+    Window.try_enter = enter_at_once
 
 
 def _offer(call, rate, seconds, **options):
@@ -93,6 +98,7 @@ def flood_of_reads_that_need_every_node():
 
 
 def flood_of_reads_through_a_router():
+    _send_batches_at_once()
     return _flood_of_reads(direct=False)
 
 

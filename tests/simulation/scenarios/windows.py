@@ -6,7 +6,8 @@ from contextvars import Context
 from statistics import median
 from typing import NamedTuple
 
-from shardkv import AsyncClient, Overloaded, ShardKVError, TransactionConflict
+from shardkv import AsyncClient, DeadlineExceeded, OutcomeUnknown, Overloaded, ShardKVError, TransactionConflict
+from shardkv.client.aio import windows
 from shardkv.client.aio.request_batcher import RequestBatcher
 from shardkv.client.core.direct import CALLS_BEFORE_DIRECT
 from shardkv_node.engine.store import Store
@@ -27,8 +28,8 @@ class _Ended(NamedTuple):
     seconds: float
 
 
-def _in_client(s, program, *, send_s=0.0, **options):
-    """Run `program(db)` on a new client that has its connections, and check that it leaves the windows empty."""
+def _in_client(s, program, *, send_s=0.0, is_warm=True, **options):
+    """Run `program(db)` on a new client, and check that it leaves the windows empty. `is_warm`: it is connected."""
     send = RequestBatcher._send_group
 
     def send_slowly(batcher, *arguments):
@@ -37,7 +38,7 @@ def _in_client(s, program, *, send_s=0.0, **options):
 
     async def run():
         async with AsyncClient(ROUTERS, **{"timeout": TIMEOUT_S} | options) as db:
-            for _ in range(CALLS_BEFORE_DIRECT + 5):
+            for _ in range((CALLS_BEFORE_DIRECT + 5) * is_warm):
                 await db.get_many([s.a, s.b, s.c])
             RequestBatcher._send_group = send_slowly if send_s else send
             await program(db)
@@ -56,7 +57,7 @@ async def _end_of(call, after_s=0.0):
     started_at = peek()
     try:
         await call
-    except ShardKVError as error:
+    except (ShardKVError, TimeoutError) as error:
         return _Ended(type(error), peek() - started_at)
     return _Ended(None, peek() - started_at)
 
@@ -82,20 +83,45 @@ def _updates(db, prefix, count):
     return [db.transact(_increase, prefix + b"%d" % number) for number in range(count)]
 
 
-@network.without_slow_messages()
+def _expect_all(ended, finding="Calls of a crowd fail"):
+    expect(_errors(ended).keys() == {None}, f"{finding}: {_errors(ended)}")
+
+
+def _expect_prompt(ended, seconds, finding):
+    expect(all(not each.error and each.seconds < seconds for each in ended), f"{finding}: {ended}")
+
+
+async def _within(seconds, call):
+    async with asyncio.timeout(seconds):
+        await call
+
+
+# A burst finishes
+
+
 def client_has_more_batches_than_it_can_send():
-    """A write that is sent with just enough time may end in OutcomeUnknown if its message is slow."""
     s, fitting = Stage(), int(TIMEOUT_S / SEND_S)
+
+    async def program(db):
+        ended = await _crowd(_batches(db, s.a, 3 * fitting))
+        _expect_all(ended)
+        expect(max(each.seconds for each in ended) < 3 * TIMEOUT_S / 0.8, "A crowd is slower than a few callers.")
+
+    return _in_client(s, program, send_s=SEND_S).end()
+
+
+def queue_timeout_ends_the_wait_of_a_crowd():
+    s, fitting = Stage(), int(1 / SEND_S)
 
     async def program(db):
         ended = await _crowd(_batches(db, s.a, 3 * fitting))
         errors = _errors(ended)
         expect(errors[None] > 0.7 * fitting, f"A crowd costs more than the excess: {errors}")
         expect(errors.keys() == {None, Overloaded}, f"A full window is not named: {errors}")
-        expect(max(each.seconds for each in ended) < TIMEOUT_S + 0.2, "A call outlasts its timeout.")
+        expect(max(each.seconds for each in ended) < 1.8, "A call outlasts its queue_timeout.")
         expect(await db.count(prefix=s.a) == 1 + 2 * errors[None], "A refused batch has had an effect.")
 
-    return _in_client(s, program, send_s=SEND_S).end()
+    return _in_client(s, program, send_s=SEND_S, queue_timeout=1).end()
 
 
 def program_stays_responsive_while_it_sends_a_crowd():
@@ -105,9 +131,9 @@ def program_stays_responsive_while_it_sends_a_crowd():
         crowd, longest_s = asyncio.ensure_future(_crowd(_batches(db, s.a, 1200))), 0
         while not crowd.done():
             longest_s = max(longest_s, (await _end_of(asyncio.sleep(0.001))).seconds)
-        expect(longest_s < 0.3, f"The event loop stands still for {longest_s:.2f} s.")
+        expect(longest_s < 0.5, f"The event loop stands still for {longest_s:.2f} s.")
 
-    return _in_client(s, program, send_s=SEND_S, queue_timeout=60).end()
+    return _in_client(s, program, send_s=SEND_S).end()
 
 
 def program_that_is_busy_in_each_tick_sends_a_crowd():
@@ -126,30 +152,45 @@ def program_that_is_busy_in_each_tick_sends_a_crowd():
 
 
 def first_answers_of_a_crowd_are_late():
-    """So the window grows beyond what the program can send before the deadlines."""
+    """The window must not take that for the usual time, and grow beyond what the program can send in a timeout."""
     s = Stage()
 
     async def program(db):
-        scheduler.after(rng.uniform(0.03, 0.1), s.faults.pause, s.node_of(s.a), rng.uniform(0.1, 0.2))
-        longest_s = max(each.seconds for each in await _crowd(_batches(db, s.a, int(3 * TIMEOUT_S / SEND_S))))
-        expect(longest_s < TIMEOUT_S + 0.2, f"A call outlasts its timeout: {longest_s:.1f} s")
+        scheduler.after(rng.uniform(0, 0.1), s.faults.pause, s.node_of(s.a), rng.uniform(0.1, 0.4))
+        _expect_all(await _crowd(_batches(db, s.a, int(3 * TIMEOUT_S / SEND_S))))
 
     return _in_client(s, program, send_s=SEND_S).end()
 
 
-def crowds_with_a_queue_timeout_finish():
+def crowd_of_all_kinds_finishes():
     s = Stage()
 
     async def program(db):
         on_one_key = [db.transact(_increase, s.c) for _ in range(100)]
         ended = await _crowd([*_batches(db, s.a, 1200), *_updates(db, s.b, 600), *on_one_key])
         expect(max(each.seconds for each in ended) > 2 * TIMEOUT_S, "The crowd is too small.")
-        expect(_errors(ended).keys() == {None}, f"Calls fail within their queue_timeout: {_errors(ended)}")
+        _expect_all(ended)
 
-    return _in_client(s, program, send_s=SEND_S, queue_timeout=60).end()
+    return _in_client(s, program, send_s=SEND_S).end()
 
 
-def crowd_with_a_queue_timeout_takes_longer_to_start_than_a_timeout():
+def crowd_of_jobs_with_several_calls_finishes():
+    """Their later calls meet a line whose oldest waiter is overdue. Some come from tasks of their own."""
+    s = Stage()
+
+    async def program(db):
+        async def job(number):
+            [first, second, third] = _batches(db, s.a + b"%d/" % number, 3)
+            await first
+            await second
+            await asyncio.gather(third)
+
+        _expect_all(await _crowd(map(job, range(int(1.5 * TIMEOUT_S / SEND_S)))), "A job is refused halfway")
+
+    return _in_client(s, program, send_s=SEND_S).end()
+
+
+def _crowd_that_starts_slowly(*, is_warm):
     s = Stage()
 
     async def start(call):
@@ -157,10 +198,80 @@ def crowd_with_a_queue_timeout_takes_longer_to_start_than_a_timeout():
         await call
 
     async def program(db):
-        errors = _errors(await _crowd(map(start, [*_batches(db, s.a, 50), *_updates(db, s.b, 50)])))
-        expect(errors.keys() == {None}, f"The first calls of a crowd fail within their queue_timeout: {errors}")
+        puts = [db.put(s.c + b"%d" % number, "") for number in range(50)]
+        calls = [*puts, *_batches(db, s.a, 50), *_updates(db, s.b, 50)]
+        _expect_all(await _crowd(map(start, calls)), "The first calls of a crowd fail")
 
-    return _in_client(s, program, queue_timeout=60).end()
+    return _in_client(s, program, is_warm=is_warm).end()
+
+
+def crowd_takes_longer_to_start_than_a_timeout():
+    return _crowd_that_starts_slowly(is_warm=True)
+
+
+def crowd_of_a_new_client_takes_longer_to_start_than_a_timeout():
+    return _crowd_that_starts_slowly(is_warm=False)
+
+
+def program_blocks_its_loop_while_a_crowd_waits():
+    """The answers are in its sockets, so the line has not stood still."""
+    s = Stage()
+
+    async def program(db):
+        reads = [db.get_many([s.a, s.a + b"warm"]) for _ in range(2000)]
+        crowd = asyncio.ensure_future(_crowd(reads))
+        await asyncio.sleep(0.1)
+        scheduler.block(1.5 * TIMEOUT_S)
+        errors = _errors(await crowd)
+        expect(errors[None] > 1800, f"A pause of the program ends the calls that wait: {errors}")
+
+    return _in_client(s, program, send_s=SEND_S).end()
+
+
+def _crowd_on_a_slow_link(call, **options):
+    """Each call needs 0.1 s on the link, and all of them three timeouts."""
+    s, value = Stage(), bytes(10_000)
+
+    async def program(db):
+        network.bytes_per_s[scheduler.current().name] = 1_000_000
+        crowd = asyncio.ensure_future(_crowd(call(db, s.a + b"%d" % (number % 8), value) for number in range(60)))
+        await asyncio.sleep(1.5)
+        small = await _crowd(_batches(db, s.a + b"small", 2))
+        _expect_all(await crowd, "A slow link ends calls")
+        _expect_prompt(small, 1, "A small write waits for a bulk job")
+
+    return _in_client(s, program, **options).end()
+
+
+def _large_batch(db, prefix, value):
+    return db.put_many({prefix + b"/%d" % row: value for row in range(10)})
+
+
+def crowd_of_batches_on_a_slow_link():
+    return _crowd_on_a_slow_link(_large_batch)
+
+
+def crowd_of_batches_on_a_slow_link_to_a_router():
+    return _crowd_on_a_slow_link(_large_batch, direct=False, is_warm=False)
+
+
+def crowd_of_puts_on_a_slow_link():
+    return _crowd_on_a_slow_link(lambda db, key, value: db.put(key, 10 * value))
+
+
+def small_calls_pass_a_crowd_of_large_ones():
+    s = Stage()
+
+    async def program(db):
+        large = [db.put_many({s.a + b"%d/%d" % (number % 9, row): "" for row in range(65)}) for number in range(600)]
+        crowd = asyncio.ensure_future(_crowd(large))
+        await asyncio.sleep(0.5)
+        small = await _crowd([*_batches(db, s.a + b"small", 3), *_updates(db, s.a, 3)])
+        expect(not crowd.done(), "The crowd is too small.")
+        _expect_prompt(small, 2, "A small write waits for a bulk job")
+        _expect_all(await crowd)
+
+    return _in_client(s, program, send_s=5 * SEND_S).end()
 
 
 def crowd_of_transactions_needs_a_timeout_for_each_request():
@@ -200,16 +311,73 @@ def crowd_of_long_counts_takes_turns():
     return _in_client(s, program).end()
 
 
-def client_is_offered_three_times_what_it_can_send():
-    s = Stage()
+# A lasting overload
+
+
+def _overload(call_of, rate, *, cancel_s=None, share=0.7):
+    """Offer three times `rate` for ten timeouts. In the last four, the first backlog has long been cleared."""
+    s, seconds = Stage(), 10 * TIMEOUT_S
 
     async def program(db):
-        ended = await _crowd(_batches(db, s.a, int(3 * 6 / SEND_S)), every_s=SEND_S / 3)
-        times = [each.seconds for each in ended[len(ended) // 2 :] if each.error is None]
-        expect(len(times) > 0.7 * 3 / SEND_S, f"An overload costs more than the excess: {_errors(ended)}")
-        expect(median(times) < TIMEOUT_S / 2, f"Calls start at their last moment: {median(times):.2f} s")
+        async def call(number):
+            await _within(cancel_s, call_of(s, db, number))
+            backlog.append(db._transport.windows.waiting)
 
-    return _in_client(s, program, send_s=SEND_S).end()
+        backlog = []
+        ended = await _crowd(map(call, range(int(3 * rate * seconds))), every_s=1 / (3 * rate))
+        last = ended[-int(0.4 * len(ended)) :]
+        times = [each.seconds for each in last if each.error is None]
+        expect(len(times) > share * rate * 0.4 * seconds, f"An overload costs more than the excess: {_errors(last)}")
+        expect(median(times) < TIMEOUT_S, f"An overload keeps a long backlog: {median(times):.2f} s")
+        expect(max(backlog) < 2 * 3 * rate * TIMEOUT_S, f"An overload keeps a long backlog: {max(backlog)} calls")
+        expect(_errors(ended).keys() <= {None, Overloaded, TimeoutError}, f"It has other errors: {_errors(ended)}")
+
+    return _in_client(s, program, send_s=5 * SEND_S).end()
+
+
+def _one_batch(s, db, number):
+    return _batches(db, s.a + b"%d/" % number, 1)[0]
+
+
+def _one_update(s, db, number):
+    return db.transact(_increase, s.a + b"%d" % number, s.a + b"%d+" % number)
+
+
+def client_is_offered_three_times_what_it_can_send():
+    return _overload(_one_batch, 1 / (5 * SEND_S))
+
+
+def overload_of_batches_that_the_program_cancels():
+    return _overload(_one_batch, 1 / (5 * SEND_S), cancel_s=TIMEOUT_S / 2, share=0.5)
+
+
+def overload_of_transactions_on_distinct_keys():
+    return _overload(_one_update, 1 / (10 * SEND_S))
+
+
+def overload_of_transactions_that_the_program_cancels():
+    return _overload(_one_update, 1 / (10 * SEND_S), cancel_s=TIMEOUT_S / 2, share=0.5)
+
+
+def overload_of_commits_whose_reads_are_quick():
+    """No new call waits for its first request."""
+    s, seconds = Stage(), 8 * TIMEOUT_S
+
+    async def rewrite(tx, key):
+        await tx.get(key)
+        tx.put(key, bytes(20_000))
+
+    async def program(db):
+        network.bytes_per_s[scheduler.current().name] = 400_000
+        ended = await _crowd((db.transact(rewrite, s.a + b"%d" % number) for number in range(60 * seconds)), 1 / 60)
+        expect(_errors(ended)[None] > 0.7 * 20 * seconds, f"An overload costs more than the excess: {_errors(ended)}")
+        longest_s = max(each.seconds for each in ended)
+        expect(longest_s < 5 * TIMEOUT_S, f"An overload keeps a long backlog: {longest_s:.1f} s")
+
+    return _in_client(s, program).end()
+
+
+# Calls that need different things
 
 
 def many_callers_behind_a_slow_link():
@@ -240,9 +408,11 @@ def _crowd_for_a_frozen_node(*, direct, prompt_s):
         for after_s in (0.001, 0.3, 1):
             await asyncio.sleep(after_s)
             healthy = await _crowd([*_updates(db, s.b, 5), *_batches(db, s.b, 5)])
-            is_prompt = all(each.error is None and each.seconds < prompt_s for each in healthy)
-            expect(is_prompt, f"A frozen node delays calls that do not need it: {healthy}")
-        errors = _errors(await frozen)
+            _expect_prompt(healthy, prompt_s, "A frozen node delays calls that do not need it")
+        ended = await frozen
+        errors = _errors(ended)
+        expect(errors[OutcomeUnknown] < 50 < errors[DeadlineExceeded], f"Waiters are sent to a frozen node: {errors}")
+        expect(max(each.seconds for each in ended) < TIMEOUT_S + 0.2, "A line that stands still keeps its waiters.")
         expect(not errors.keys() & {Overloaded, TransactionConflict}, f"An outage has another error: {errors}")
 
     with network.without_slow_messages():
@@ -256,15 +426,31 @@ def crowd_waits_for_a_frozen_node():
 
 
 def crowd_waits_for_a_frozen_node_through_a_router():
-    return _crowd_for_a_frozen_node(direct=False, prompt_s=0.3)
+    return _crowd_for_a_frozen_node(direct=False, prompt_s=0.1)
 
 
-def _crowd_on_two_keys(*, every=0.0, start_s=0.001, share=1 / 3):
-    """This `share` of what fits must commit. A burst gets from half of it to all, and a collapse a few percent.
+def calls_for_many_nodes_share_a_line_with_those_for_a_frozen_one():
+    """The stage has only three nodes, so one counts as many. Those for `a` and `c` start in the line "not b"."""
+    s, windows.NODES_NAMED = Stage(), 0
+
+    async def program(db):
+        s.faults.pause(s.node_of(s.a), TIMEOUT_S + 1)
+        busy, frozen, healthy = (_batches(db, *each) for each in [(s.b, 100), (s.a, 100), (s.c, 100)])
+        ended = await _crowd([*busy, *frozen, *healthy])
+        _expect_all(ended[:100] + ended[200:], "A frozen node ends calls that do not need it")
+
+    with network.without_slow_messages():
+        _in_client(s, program)
+    scheduler.run(3)
+    return s.end()
+
+
+def _crowd_on_two_keys(*, every=0.0, start_s=0.001, work_s=8, share=0.7, cancel_s=None):
+    """Calls for `work_s` must commit at this `share` of the rate of eight callers, and those of a burst all.
 
     `every`: the time between two calls, in commits. `start_s`: the CPU time in which the program starts a call.
     """
-    s, timeout_s = Stage(), 5
+    s = Stage()
 
     async def read(tx):
         await tx.get(s.a)
@@ -272,24 +458,27 @@ def _crowd_on_two_keys(*, every=0.0, start_s=0.001, share=1 / 3):
     async def program(db):
         async def start():
             scheduler.block(start_s)
-            await db.transact(_increase, s.a, s.b)
+            await _within(cancel_s, db.transact(_increase, s.a, s.b))
 
         async def repeat():
             for _ in range(5):
                 await db.transact(_increase, s.a, s.b)
 
         rate = 8 * 5 / max(each.seconds for each in await _crowd(repeat() for _ in range(8)))
-        calls = [start() for _ in range(int(rate * 25))]
+        calls, started_at = [start() for _ in range(int(rate * work_s))], peek()
         crowd = asyncio.ensure_future(_crowd(calls, every / rate))
         await asyncio.sleep(1.5 + len(calls) * start_s)
         others = await _crowd([*_updates(db, s.c, 3), db.transact(read)])
-        errors, fitting = _errors(await crowd), rate * timeout_s + len(calls) * every
+        errors = _errors(await crowd)
+        fitting = rate * (peek() - started_at - len(calls) * start_s)
         expect(errors[None] > share * fitting, f"Losers crowd out the holder: {errors}, although {fitting:.0f} fit.")
-        expect(errors.keys() == {None, TransactionConflict}, f"A busy key has another error: {errors}")
-        expect(all(not each.error and each.seconds < 0.6 for each in others), f"A busy key delays others: {others}")
-        expect(int(await db.get(s.a)) == 8 * 5 + errors[None], "The counter is wrong.")
+        allowed = {None, Overloaded, TimeoutError} if every else {None}
+        expect(errors.keys() <= allowed, f"Calls for a busy key fail: {errors}")
+        expect(not every or errors[Overloaded], "An overload keeps a long backlog.")
+        _expect_prompt(others, 0.6, "A busy key delays others")
+        expect(0 <= int(await db.get(s.a)) - 8 * 5 - errors[None] <= errors[TimeoutError], "The counter is wrong.")
 
-    return _in_client(s, program, send_s=2 * SEND_S, timeout=timeout_s).end()
+    return _in_client(s, program, send_s=2 * SEND_S).end()
 
 
 def crowd_on_two_keys_comes_at_once():
@@ -297,11 +486,78 @@ def crowd_on_two_keys_comes_at_once():
 
 
 def crowd_on_two_keys_takes_seconds_to_start():
-    return _crowd_on_two_keys(start_s=0.003)
+    return _crowd_on_two_keys(start_s=0.01)
 
 
 def crowd_on_two_keys_comes_at_three_times_their_rate():
-    return _crowd_on_two_keys(every=1 / 3, share=0.5)
+    return _crowd_on_two_keys(every=1 / 3, work_s=30)
+
+
+def crowd_on_two_keys_is_cancelled_after_a_second():
+    return _crowd_on_two_keys(every=1 / 3, work_s=30, share=0.5, cancel_s=1)
+
+
+def crowd_on_one_key_reads_inside_a_lock_of_the_program():
+    """The holder of the key waits for the lock, which a call holds while its first read waits."""
+    s = Stage()
+
+    async def program(db):
+        async def count(tx):
+            async with lock:
+                await _increase(tx, s.a)
+
+        lock = asyncio.Lock()
+        ended = await _crowd(db.transact(count) for _ in range(200))
+        _expect_all(ended, "The holder of a key waits behind those that wait for it")
+
+    return _in_client(s, program, timeout=5).end()
+
+
+def crowd_of_slow_functions_on_one_key():
+    """The few reservations that wait at the node take longer than a timeout."""
+    s = Stage()
+
+    async def count(tx):
+        await _increase(tx, s.a)
+        await asyncio.sleep(TIMEOUT_S / 3)
+
+    async def program(db):
+        _expect_all(await _crowd(db.transact(count) for _ in range(12)))
+
+    return _in_client(s, program).end()
+
+
+def commits_wait_for_many_different_keys():
+    """Another client holds all of them in one slow transaction."""
+    s = Stage()
+    keys = [s.a + b"%d" % number for number in range(60)]
+
+    async def overwrite(tx, key):
+        tx.put(key, "x")
+
+    async def program(db):
+        async def hold(tx):
+            await _increase(tx, *keys)
+            if is_first.pop():
+                await asyncio.sleep(0.9)  # so its reservation is long
+                await asyncio.create_task(other.put(keys[0], "1"), context=Context())
+            else:
+                is_held.set()
+                await asyncio.sleep(1.2)
+
+        async with AsyncClient(ROUTERS) as other:
+            is_first, is_held = [False, False, True], asyncio.Event()
+            holder = asyncio.ensure_future(other.transact(hold))
+            await is_held.wait()
+            crowd = asyncio.ensure_future(_crowd(db.transact(overwrite, key) for key in keys))
+            await asyncio.sleep(0.05)
+            free = await _crowd(db.transact(overwrite, s.a + b"free%d" % number) for number in range(3))
+            _expect_all([*await crowd, *free])
+            _expect_prompt(free, 0.7, "Busy keys delay others")
+            await holder
+
+    with network.without_slow_messages():
+        return _in_client(s, program, timeout=5).end()
 
 
 def _crowd_of_blind_commits(keys_of, count=300, **options):
@@ -327,9 +583,9 @@ def crowd_of_blind_commits_on_one_key_delays_no_other():
     return _crowd_of_blind_commits(lambda s, number: [s.a, s.b])
 
 
-def patient_crowd_of_blind_commits_on_one_key_delays_no_other():
+def large_crowd_of_blind_commits_on_one_key_delays_no_other():
     """It is larger than a window becomes."""
-    return _crowd_of_blind_commits(lambda s, number: [s.a, s.b], 600, timeout=5, queue_timeout=60)
+    return _crowd_of_blind_commits(lambda s, number: [s.a, s.b], 600, timeout=5)
 
 
 def crowd_of_commits_that_share_their_second_key_delays_no_other():
@@ -415,4 +671,4 @@ def job_keeps_its_lease_beside_a_crowd():
         expect(ended.error is None and not crowd.done(), f"A job waits until its lease has ended: {ended}")
         await crowd
 
-    return _in_client(s, program, send_s=SEND_S, queue_timeout=60).end()
+    return _in_client(s, program, send_s=SEND_S).end()

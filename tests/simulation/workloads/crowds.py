@@ -403,6 +403,52 @@ class Crowds:
             self._expect(done <= written, f"The writes {done - written} of {prefix} are missing.")
             self._expect(not written & refused, f"The refused writes {written & refused} of {prefix} were applied.")
 
+    @crowd
+    async def overfill_inside_a_lock_of_the_program(self):
+        """The holder of the key waits for the lock, which other calls hold while they read."""
+        key, lock, taken = self._new_name(b"guarded"), asyncio.Lock(), []
+
+        async def take(tx):
+            async with lock:
+                return await tx.incr(key, ttl=3600)
+
+        async def call(db, _):
+            taken.append(await db.transact(take))
+
+        await self._overfill(call, self.size)
+        self._expect(len({*taken}) == len(taken), f"Two transactions got the same number from {key}: {taken}.")
+
+    @crowd
+    async def overfill_with_mixed_sizes_on_a_slow_link(self):
+        prefix, name = b"{%b}/" % self._new_name(b"mixed"), scheduler.current().name
+        rows = [{prefix + b"%d/%d" % (n, row): bytes(rng.choice([1, 2000])) for row in range(2)} for n in range(40)]
+
+        async def call(db, number):
+            await db.put_many(rows[number], ttl=3600)
+
+        network.bytes_per_s[name] = 200_000
+        try:
+            done = await self._overfill(call, 2 * self.size)
+        finally:
+            network.bytes_per_s.pop(name, None)
+        wanted = {key: value for number in done for key, value in rows[number].items()}
+        for found in await self._one(lambda db, _: db.get_many(wanted)):
+            self._expect(found == wanted, f"Writes of {prefix} are missing.")
+
+    @crowd
+    async def overfill_on_many_busy_keys(self):
+        """Each key has a few transactions, so their commits wait for many different keys."""
+        prefix, keys, taken = b"{%b}/" % self._new_name(b"busy"), max(1, self.size // 2), []
+
+        async def take(tx, key):
+            return key, await tx.incr(key, ttl=3600)
+
+        async def call(db, number):
+            taken.append(await db.transact(take, prefix + b"%d" % (number % keys)))
+
+        await self._overfill(call, 4 * keys)
+        self._expect(len({*taken}) == len(taken), f"Two transactions got the same number: {taken}.")
+
     # Locks
 
     async def _hold(self, lock, holds, seconds):

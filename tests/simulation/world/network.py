@@ -16,6 +16,9 @@ latency_s = 0.002
 SLOW_SHARE = 0.002
 delays_s = {}
 """By source and target: the additional delay of a slow link."""
+bytes_per_s = {}
+"""By source: the bandwidth that all its connections share."""
+_sending_until = {}
 
 lost_replies = {}
 """By machine: the chance that a connection breaks in place of a reply to a client or a router."""
@@ -224,6 +227,11 @@ class _Pipe(asyncio.Transport):
     def _send(self, data):
         if not self.closing and not self.loop.dead:
             delay_s = latency() + delays_s.get((self.loop.name, self.peer.loop.name), 0)
+            if data and (name := self.loop.name) in bytes_per_s:
+                _sending_until[name] = (
+                    max(_sending_until.get(name, 0), scheduler.peek()) + len(data) / bytes_per_s[name]
+                )
+                delay_s += _sending_until[name] - scheduler.peek()
             self._last_at = max(self._last_at, scheduler.peek() + delay_s)
             self.in_flight.append((self._last_at, data))
             self.peer.loop.call_at(self._last_at, self.deliver)

@@ -86,13 +86,18 @@ class ClaimTable:
         self.queues[tablet].has_had_waiters = True
         self._groups.hurry()
 
-    async def acquire(self, period: ServingPeriod, claim: Claim, timeout_s: float = WAIT_S) -> None:
-        """Wait until a claim is granted. Raises TransactionConflict, and ShardFenced if the period ends."""
+    async def acquire(
+        self, period: ServingPeriod, claim: Claim, timeout_s: float = WAIT_S, *, is_brief: bool = False
+    ) -> None:
+        """Wait until a claim is granted. Raises TransactionConflict, and ShardFenced if the period ends.
+
+        `is_brief`: wait only for BRIEF_WAIT_S, and say so in the conflict.
+        """
         self.add(period, claim)
         if not claim.is_granted and claim in self.queues.get(period.tablet, ()):
             started, decided = monotonic(), asyncio.Event()
             claim.decided = lambda _: decided.set()
-            end_wait = self._limit_wait(claim, timeout_s)
+            end_wait = self._limit_wait(claim, min(timeout_s, BRIEF_WAIT_S) if is_brief else timeout_s)
             try:
                 await decided.wait()
             finally:
@@ -100,7 +105,9 @@ class ClaimTable:
             self.note_wait(period.tablet, started)
         period.require_open()
         if not claim.is_granted:
-            raise conflict_of(claim)
+            conflict = conflict_of(claim)
+            conflict.detail |= {"is_brief": True} if is_brief else {}
+            raise conflict
 
     def _limit_wait(self, claim: Claim, timeout_s: float) -> Callable[[], None]:
         """Refuse a claim after a time, or within WAIT_S if a lock in doubt is in its way. Returns what cancels that."""
