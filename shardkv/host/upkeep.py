@@ -11,11 +11,12 @@ import time
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 from msgspec.structs import replace
 
 from shardkv.admin import Admin, Job
-from shardkv.errors import DeadlineExceeded, InvalidArgument, LaunchError
+from shardkv.errors import DeadlineExceeded, InvalidArgument, LaunchError, ShardKVError, VersionMismatch
 from shardkv.host import files, layout, services
 from shardkv.host.checks import bind_address, etcd_version, machine_findings
 from shardkv.host.credentials import PRIVATE, PUBLIC
@@ -34,6 +35,7 @@ from shardkv.version import __version__
 
 INSTALL_BYTES = 32 * MIB
 """The least room in which pip can put a release beside the installed one."""
+PROBE_TIMEOUT_S = 3.0
 REPORT_TIMEOUT_S = 15.0
 """How long the status may take to show the release of a process that has restarted."""
 
@@ -54,9 +56,9 @@ def own_record(*, may_be_closing: bool = False, may_be_rebuilding: bool = False)
     return host
 
 
-def admin_of(host: HostRecord) -> Admin:
+def admin_of(host: HostRecord, **options: Any) -> Admin:
     addresses = with_port(founder_addresses(host), layout.META_PORT)
-    return Admin(addresses, secret_file=f"{ETC}/secret", ca_file=f"{ETC}/ca.pem")
+    return Admin(addresses, secret_file=f"{ETC}/secret", ca_file=f"{ETC}/ca.pem", **options)
 
 
 def check_restart(machine: Machine, host: HostRecord, skipped: Collection[str], *, installs: bool = False) -> None:
@@ -107,7 +109,9 @@ def wait_until_spare(machine: Machine, host: HostRecord, timeout_s: float) -> No
 
 def restart(machine: Machine, host: HostRecord, timeout_s: float, *, force: bool) -> None:
     """Restart all services, with the units of the installed release and today's founders. Raises ShardKVError."""
-    if not force:
+    if force:
+        _check_supported(host)
+    else:
         wait_until_spare(machine, host, timeout_s)
     survey = FounderSurvey()
     with suppress(InvalidArgument):  # `check_restart` has reported it
@@ -137,6 +141,17 @@ def restart(machine: Machine, host: HostRecord, timeout_s: float, *, force: bool
         wait = admin.wait_ready if force else admin.wait_safe
         wait(timeout=timeout_s, on_wait=services.progress(machine.report, host.ports))
         _check_releases(admin, host, timeout_s)
+
+
+def _check_supported(host: HostRecord) -> None:
+    """Raise VersionMismatch if the cluster runs a release that the restarted processes could not join."""
+    try:
+        with admin_of(host, timeout=PROBE_TIMEOUT_S) as admin:
+            admin.settings()
+    except VersionMismatch:
+        raise
+    except ShardKVError:  # a forced restart may be the repair
+        pass
 
 
 def _check_releases(admin: Admin, host: HostRecord, timeout_s: float) -> None:

@@ -1,18 +1,18 @@
-"""Machines that the last release has set up on an older Python are upgraded under load, as the manual says."""
+"""Upgrades of machines: from the last release on an older Python under load, and from an older one."""
 
 import json
-import os
 import re
 import shutil
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.deployment.founding import provide
+from tests.deployment.founding import owner, provide
 from tests.releases.running_load import finish, running_load
 from tests.worlds.machines import machines_world
 from tests.worlds.older_python import SWITCH, build_wheels, installation_script, older_python
-from tests.worlds.releases import ELEVENTH, release
+from tests.worlds.releases import ELEVENTH, TENTH, release
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(2400)]
 
@@ -21,6 +21,30 @@ SHARDKV = "/opt/shardkv/bin/shardkv"
 UPGRADE = f"PIP_NO_INDEX=1 {SHARDKV} host upgrade wheels/shardkv-*.whl"
 CONFIG = "/etc/shardkv/shardkv.toml"
 PIDS = "systemctl show --value -p MainPID shardkv-node shardkv-router shardkv-meta"
+
+
+def set_up(world, program):
+    addresses = [world.net.addresses[host] for host in HOSTS]
+    world.boot(HOSTS[0])
+    world.run(HOSTS[0], f"{program} host up {addresses[0]} --peers {','.join(addresses)} --shards 4 --timeout 300")
+    shutil.copy(world.path(HOSTS[0], "/root/cluster.join"), world.directory)
+    for host, address in zip(HOSTS[1:], addresses[1:], strict=True):
+        provide(world, host)
+        world.run(host, f"{program} host up {address} --join cluster.join --timeout 300")
+
+
+def test_older_machines_need_a_full_stop_and_are_told_so(tmp_path):
+    old = release(TENTH).shardkv
+    with machines_world(tmp_path, HOSTS) as world, ThreadPoolExecutor() as pool:
+        set_up(world, old)
+        world.run("box-1", f". /etc/shardkv/admin.env && {old} put key kept")
+        before = world.run("box-1", PIDS).stdout
+        for command in "restart", "restart --force":
+            assert "Stop its cluster" in world.run("box-1", f"shardkv host {command}", code=3).stdout
+        assert world.run("box-1", PIDS).stdout == before
+        for script in "systemctl stop 'shardkv-*'", "shardkv host restart --force":
+            list(pool.map(world.run, HOSTS, [script] * len(HOSTS)))
+        assert owner(world, "box-2", "get key").strip() == "kept"
 
 
 def test_no_call_fails(tmp_path):
@@ -35,15 +59,9 @@ def test_no_call_fails(tmp_path):
         def run(host, script, code=0):
             return world.run(host, f"cd {built} && PATH={sys.base_prefix}/bin:$PATH && set -e\n{script}", code).stdout
 
-        for host, address in zip(HOSTS, addresses, strict=True):
-            is_first = host == HOSTS[0]
-            world.boot(host) if is_first else provide(world, host)
-            run(host, installation_script("/opt/shardkv"))
-            options = f"--peers {','.join(addresses)} --shards 4" if is_first else "--join cluster.join"
-            world.run(host, f"{SHARDKV} host up {address} {options} --timeout 300")
-            shutil.copy(world.path(host, "/root/cluster.join"), tmp_path)
-        owner = f". /etc/shardkv/admin.env && {SHARDKV}"
-        token = run("box-1", f"{owner} user add app 2>/dev/null && {owner} user grant app write >/dev/null 2>&1")
+        set_up(world, f"(cd {built} && {installation_script('/opt/shardkv')}) && {SHARDKV}")
+        user = f". /etc/shardkv/admin.env && {SHARDKV} user"
+        token = run("box-1", f"{user} add app 2>/dev/null && {user} grant app write >/dev/null 2>&1")
         ca_file = shutil.copy(world.path("box-1", "/etc/shardkv/ca.pem"), tmp_path)
         login = json.dumps({"user": "app", "password": token.strip(), "ca_file": str(ca_file)})
 
@@ -60,8 +78,8 @@ def test_no_call_fails(tmp_path):
                     run(host, f"sed -i /wire_v1/d {CONFIG}")
                 assert run(host, PIDS) == before
                 assert "has restarted" in run(host, UPGRADE if host == "box-3" else f"{SHARDKV} host restart")
-                programs = {run(host, f"readlink /proc/{pid}/exe").strip() for pid in run(host, PIDS).split()}
-                assert programs == {os.path.realpath(sys.executable)}
+                for pid in run(host, PIDS).split():
+                    assert run(host, f"readlink /proc/{pid}/exe").endswith("/python3.15\n")
             print(finish(load))
 
         other = "/opt/other/shardkv"  # an override that starts another release
