@@ -77,7 +77,8 @@ def test_no_call_fails(tmp_path):
                         assert "no key 'wire_v1'" in run(host, command, code=2)
                     run(host, f"sed -i /wire_v1/d {CONFIG}")
                 assert run(host, PIDS) == before
-                assert "has restarted" in run(host, UPGRADE if host == "box-3" else f"{SHARDKV} host restart")
+                command = UPGRADE if host == "box-3" else f"{SHARDKV} host restart"
+                assert "has restarted" in run(host, f"{command} --timeout 60")
                 for pid in run(host, PIDS).split():
                     assert run(host, f"readlink /proc/{pid}/exe").endswith("/python3.15\n")
             print(finish(load))

@@ -24,7 +24,7 @@ def test_no_call_fails(tmp_path):
     run_script("builder/bin/pip install --no-index wheels/*.whl", tmp_path)
     second, config = Installation(tmp_path / "builder"), tmp_path / "small.toml"
     cluster = LaunchedCluster(ELEVENTH, tmp_path, Installation(tmp_path / "venv"))
-    settings = "[engine]\nmemtable_bytes_max = 16384\n"  # so that nodes start workers during the switch
+    settings = "[engine]\nmemtable_bytes_max = 16384\n"  # so that nodes flush during the switch
     cluster.up(f"--replicas 3 --secure --web-port {free_port()}", config=f"{settings}[router]\nwire_v1 = true\n")
     try:
         login, before = cluster.add_user("admin"), cluster.pids()

@@ -36,6 +36,7 @@ def older_python() -> Path:
 def run_script(script: str, directory: Path, code: int = 0) -> str:
     """Run a script that finds `python3.15`, and return all its output. It compiles no kernels, to save time."""
     environment = os.environ | {"PATH": f"{sys.base_prefix}/bin:{os.environ['PATH']}", "SHARDKV_PURE_PYTHON": "1"}
+    environment.pop("PYTHONWARNINGS", None)  # an older pip has deprecation warnings of its own
     done = subprocess.run(["sh", "-ec", script], cwd=directory, env=environment, capture_output=True, text=True)
     assert done.returncode == code, done.stdout + done.stderr
     return done.stdout + done.stderr
