@@ -19,8 +19,10 @@ from shardkv.platform.text_files import MARKED, unicode_encoding
 
 CHUNK_BYTES = 256 * 1024
 HEAD_BYTES = 256
-PZSTD = b"\x50\x2a\x4d\x18"
-"""pzstd starts its files with a skippable frame, which xopen does not recognize."""
+SKIPPABLE_FRAME = rb"[\x50-\x5f]\x2a\x4d\x18"
+"""zstd may start with one, as the files of pzstd do. xopen does not recognize it."""
+COMPRESSED = rb"\x1f\x8b|\x28\xb5\x2f\xfd|\xfd7zXZ\0|BZh[1-9](?:1AY&SY|\x17rE8P\x90)|" + SKIPPABLE_FRAME
+"""gzip, zstd, xz and bzip2. xopen alone would take any text that starts with BZh for bzip2."""
 _FROM_REDIS = (
     "Import from a running Redis: `shardkv import redis://HOST:PORT/DB`. If none has this data, start one on a copy "
     "of its folder: `redis-server --port 6380 --dir FOLDER {}`."
@@ -39,6 +41,7 @@ NOT_TEXT = {
     rb"(?s)ORC.{0,16}[\0\x02-\x08]": ("ORC", _CONVERT),  # 1 is Hive's delimiter
     rb"Obj\x01(?!\w)": ("Avro", _CONVERT),
     rb"SQLite format 3\0": ("a database of SQLite", _CONVERT),
+    COMPRESSED: ("compressed twice", "Unpack it once, and import the result."),
     rb"\x04\x22\x4d\x18": ("compressed with LZ4", "Run `lz4cat FILE | shardkv import -`."),
     rb"(?:#TS:\d+\r\n)?\*\d+\r\n\$\d+\r\n|file \S+ seq \d+ type [bhi]\b|(?s:REDIS.*aof-\w+\xc0\x01)": (
         "an AOF file of Redis",
@@ -118,7 +121,7 @@ class _Source(io.RawIOBase):
         return True
 
     def peek(self, size: int) -> bytes:
-        return self.head
+        return self.head if re.match(COMPRESSED, self.head) else b""
 
     def readinto(self, buffer: Any) -> int:
         self._rest = self._rest or memoryview(next(self._chunks, b""))
@@ -132,7 +135,8 @@ class _Source(io.RawIOBase):
 
 def _decompress(file: BinaryIO, detected: list[str]) -> Iterator[bytes]:
     source = _Source(file)
-    opened: Any = xopen(cast(BinaryIO, source), "rb", threads=0, format="zst" if source.head[:4] == PZSTD else None)
+    is_zstd = re.match(SKIPPABLE_FRAME, source.head)
+    opened: Any = xopen(cast(BinaryIO, source), "rb", threads=0, format="zst" if is_zstd else None)
     if opened is not source:
         detected.append("compression")
     try:

@@ -94,3 +94,14 @@ def test_a_bad_character_is_named_by_its_line(encoding, chunk_bytes, monkeypatch
     data = ("\ufeff" + "a\n" * 300 + "\udc00\n").encode(encoding, "surrogatepass")
     with pytest.raises(BadRow, match="a, line 301: it is not UTF-16 text"):
         list(Lines(io.BytesIO(data), "a"))
+
+
+@pytest.mark.parametrize("data", [b"BZh,id\n", b"\x5e\x2a\x4d\x18\0\0\0\0" + zstd.compress(b"BZh,id\n")])
+def test_the_first_bytes_are_not_mistaken(data):
+    assert list(Lines(io.BytesIO(data), "a")) == ["BZh,id\n"]
+
+
+@each_format
+def test_a_file_that_is_compressed_twice_is_named(suffix):
+    with pytest.raises(BadRow, match="compressed twice"):
+        Lines(io.BytesIO(gzip.compress(COMPRESSORS[suffix](TEXTS[0].encode()))), "a")
