@@ -27,8 +27,8 @@ LENGTH_MAX = 100
 _ISO_WITHOUT_CLOCK = re.compile(r"\d{4}-?\d\d-?\d\d(T\d\dZ?|T\d{4}(\d\d([.,]\d+)?)?(Z|[+-]\d\d(:?\d\d)?)?)?")
 _UNIX_TIME = re.compile(r"@(\d+(?:\.\d+)?)", re.ASCII)
 _CLOCK = re.compile(r"(?<![\d:+-])\d\d?(?::\d\d(?::\d\d(?:[.,]\d+)?)?(?: ?[AP]M\b)?| ?[AP]M\b)", re.ASCII)
-_CLEAR_DAY = re.compile(r"^\d{4}[-/.]|[A-Z]{3}")
-"""With the year first, or the name of the month: 01/02/2027 is in January or in February."""
+_YEAR_FIRST = re.compile(r"\d{4}[-/.]")
+"""Any other day needs the name of its month: 01/02/2027 is in January or in February."""
 _DEFAULTS = datetime(2000, 1, 1, 1, 1, 1), datetime(2004, 3, 3, 3, 3, 3)
 """They differ in each field, so two readings show which fields dateutil has filled in."""
 _OFFSET = re.compile(r"[+-]\d\d(?::?\d\d)?", re.ASCII)
@@ -157,7 +157,8 @@ def _read_day(words: list[str], today: date) -> date:
 def _read_date(text: str, today: date) -> date:
     first, second = readings = [parser.parse(text, default=default, ignoretz=True) for default in _DEFAULTS]
     in_year = (first.month, first.day)
-    if in_year != (second.month, second.day) or not _CLEAR_DAY.search(text):
+    is_ordered = _YEAR_FIRST.match(text) or any(map(parser.parserinfo().month, re.findall("[A-Z]+", text)))
+    if in_year != (second.month, second.day) or not is_ordered:
         raise ValueError("no clear day")
     if [each.time() for each in readings] != [each.time() for each in _DEFAULTS]:
         raise ValueError("a second time of day")

@@ -140,3 +140,9 @@ def test_any_text_is_read_or_refused():
             assert read_time(format_time(at_ms), 0)[0] == at_ms
             read += 1
     assert read > 30
+
+
+@pytest.mark.parametrize("text", ["01/02/2027Sat 14:01", "1/2/2027and 14:01"])
+def test_only_the_name_of_a_month_makes_the_order_of_a_date_clear(text):
+    with pytest.raises(InvalidArgument, match="as a time"):
+        read_time(text, NOW_MS)
