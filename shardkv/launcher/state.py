@@ -226,7 +226,8 @@ def read_state[State: ("ClusterFile", "ProcessesFile")](path: Path, kind: type[S
             "cluster, choose another --data-dir.",
         )
     hint = "Restore it from a backup, or move it away; it will be recreated."
-    state = decode_state(data, path, kind, format_max=FORMAT, hint=hint)
+    # `cluster down` of 0.10.0 stores a null as the `start` of an older launcher.
+    state = decode_state(data, path, kind, format_max=FORMAT, hint=hint, absent_if_null=("start",))
     if isinstance(state, ProcessesFile):
         _migrate_processes(state)
     return state

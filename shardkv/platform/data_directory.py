@@ -282,9 +282,17 @@ def is_locked(path: Path) -> bool:
 
 
 def decode_state[T](
-    data: bytes, path: str | Path, kind: type[T], *, format_max: int, hint: str = "Restore it from a backup."
+    data: bytes,
+    path: str | Path,
+    kind: type[T],
+    *,
+    format_max: int,
+    hint: str = "Restore it from a backup.",
+    absent_if_null: tuple[str, ...] = (),
 ) -> T:
     """Decode a JSON file of a data directory, which has its version in `format`.
+
+    `absent_if_null`: the fields that get their default if the file has null.
 
     Raises UnsupportedFormat if it is newer than `format_max`, and StorageError, with `hint`, if it is damaged.
     """
@@ -296,6 +304,8 @@ def decode_state[T](
                 f"{path} has format {version}; this version of shardkv supports up to {format_max}.",
                 hint="Use the shardkv version that wrote it, or a newer one.",
             )
+        if isinstance(contents, dict):
+            contents = {key: value for key, value in contents.items() if value is not None or key not in absent_if_null}
         return msgspec.convert(contents, kind)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise StorageError(f"{path} is damaged: {error}.", hint=hint) from error

@@ -33,7 +33,7 @@ from tests.worlds.waiting import until
 OPTIONS = {"cluster.routers": 2, "cluster.port": 7555, "engine.durability": "os", "engine.memtable_bytes_max": "1M"}
 
 
-@pytest.fixture(params=["stored", "of 0.10.0", "of 0.9.0"])
+@pytest.fixture(params=["stored", "of 0.10.0", "of 0.9.0", "of 0.9.0, stopped by 0.10.0"])
 def plan(request, tmp_path):
     """The plan of a start whose files are there."""
     layout, file = ClusterPaths(tmp_path), tmp_path / "mine.toml"
@@ -44,7 +44,7 @@ def plan(request, tmp_path):
     Supervisor(plan, report=print).save()
     stored = read_state(layout.processes_file, ProcessesFile)
     starts = {"stored": stored.start, "of 0.10.0": replace(stored.start, passed=None), "of 0.9.0": StartOptions()}
-    write_state(layout.processes_file, replace(stored, start=starts[request.param]))
+    write_state(layout.processes_file, replace(stored, start=starts.get(request.param)))  # else null
     return plan
 
 
