@@ -54,7 +54,7 @@ class SeriesEnd(msgspec.Struct, frozen=True, omit_defaults=True):
     role_changes: int = 0
     """Both as in the object, so that a reader who needs only the role can tell when to fetch it."""
     is_undone: bool = False
-    """The cluster has lost changes of this series without an accepted loss (F18). 0.9.0 ignores it."""
+    """The cluster has lost changes of this series without an accepted loss (F18)."""
 
     def __post_init__(self) -> None:
         if Stored.parse(self.name) is None:

@@ -6,7 +6,7 @@
     backups/<id>/<shard>.dump           the rows of a shard that were only in memory, if any
     backups/<id>/manifest               written last: only then does the backup exist
 
-and these, of which a restore needs none. Version 0.2.0 neither writes nor reads them.
+and these, of which a restore needs none. The backups of 0.2.0 lack them.
 
     records/<id>.open                   empty; `create` may have left files that no manifest lists
     records/<id>.complete               empty; the manifest was written, so it must be there
