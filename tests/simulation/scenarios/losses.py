@@ -2,8 +2,10 @@
 
 from shardkv import Client
 from tests.simulation.story import FOREVER_S, Story, expect
+from tests.simulation.workloads.operations import attempt
 from tests.simulation.workloads.operator import Operator, lose_original
 from tests.simulation.workloads.safekeeping import KEYS, Safekeeping
+from tests.simulation.world import scheduler
 from tests.simulation.world.cluster import ROUTERS, Shape
 from tests.simulation.world.scheduler import rng, run
 
@@ -41,6 +43,26 @@ def only_copies_are_lost_and_their_shards_reshaped():
         run(2)
     _take_advice(story)
     expect(kept.put_back, "The advice does not lead to a restore.")
+    return story
+
+
+def node_fails_while_lost_shards_return_as_files():
+    """The shards have moved or split since the loss, and programs keep working in them."""
+    replicas = rng.choice([1, 3])
+    story, kept = _with_backups(Shape(nodes=3, replicas=replicas, shards=2), follows=rng.random() < 0.5)
+    for name in story.replicas_of_first_shard():
+        story.faults.lose_disk(name, 1)
+    run(8)
+    story.operate("recover")
+    run(5)
+    story.operate(rng.choice(["move_shard", "split_shard"]))
+    run(3)
+    steps = ["restore.fetched", "restore.installed", "owner.last_rows", "owner.staged", "owner.commit", "owner.adopt"]
+    fault = rng.choice(["kill", "power_loss", "pause"])
+    story.faults.ambush([rng.choice(steps)], lambda name: scheduler.after(0, story.faults.strike, fault, name, 1))
+    attempt(kept.restore_lost)
+    _take_advice(story)
+    expect(kept.put_back, "The lost keys were not put back.")
     return story
 
 
