@@ -13,8 +13,8 @@ from tests.bench.stores import BenchStore, launched
 
 WAITERS = 10_000
 CLIENTS = 50
-ARRIVAL_S = 10
 SETTLE_S, MEASURED_S = 20, 20
+PAUSE_S = 0.05
 TIMEOUT_S = 60
 
 
@@ -58,8 +58,10 @@ async def measure(cluster: BenchStore, wait: Callable[[AsyncClient, str], Awaita
         tasks = []
         for number in range(count):
             tasks.append(asyncio.ensure_future(wait(clients[number % CLIENTS], f"room-{number}")))
-            if number % CLIENTS == 0:
-                await asyncio.sleep(ARRIVAL_S / WAITERS * CLIENTS)
+            if number % CLIENTS == 0:  # they arrive as fast as the cluster starts their watches
+                await asyncio.sleep(PAUSE_S)
+                async with await clients[0].watch(f"pace-{number}"):
+                    await clients[0].count(prefix="pace-")
         await asyncio.sleep(SETTLE_S)
         before = stored_bytes(cluster), cluster.cpu_s(), time.process_time()
         await asyncio.sleep(MEASURED_S)

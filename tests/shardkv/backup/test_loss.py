@@ -126,7 +126,7 @@ def test_a_state_that_lacks_the_keys_of_an_earlier_loss_is_not_a_plain_success(t
             if Stored.parse(str(name.relative_to(location))).taken_ms > read_time(lacking, 0)[0]:
                 name.unlink()
         for backup in list_backups(location)[1:]:  # `follow` has started over when the keys came back
-            shutil.rmtree(next(location.glob(f"backups/{backup.id}-*")))
+            shutil.rmtree(location / "backups" / backup.id)
         assert "has no state from before that loss" in warnings()[-1]
         assert main(["backup", "restore", str(location), "--lost", "--yes", "--router", world.addresses[0]]) == 1
 

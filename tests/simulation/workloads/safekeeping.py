@@ -20,7 +20,7 @@ from tests.simulation.world.scheduler import note, rng
 LOCATION = SPARE / "safe"
 KEYS = [f"{letter}-ledger-{number}".encode() for letter in "05afkmtx" for number in range(2)]
 DOOMED = [f"{letter}-doomed-{way}".encode() for letter in "0fmx" for way in ("key", "range", "ttl")]
-"""They are in every backup, and are deleted in these ways just before the lost keys are put back."""
+"""They are in the backups, and are deleted in these ways just before the lost keys are put back."""
 LOSING = {"lose_disk", "lose_machine", "revert_disk"}
 """The faults against which it helps."""
 UNDOING = {"restore_backup", "follow_backup", "forget_loss"}
@@ -56,8 +56,9 @@ class Safekeeping:
         """Take a backup, or let `follow` store a moment. Both also run after a loss."""
         term, read_at = granted_term(self._cluster.topology), scheduler.peek()
         values, is_whole = self._read(), not self._cluster.copies.lost_nodes
-        with Client(ROUTERS, timeout=2) as db:
-            db.put_many(dict.fromkeys(DOOMED, "stored"))
+        if not losses_of(self._cluster.topology, "default"):  # a delete of a range must not find them after a loss
+            with Client(ROUTERS, timeout=2) as db:
+                db.put_many(dict.fromkeys(DOOMED, "stored"))
         if self._follows and rng.random() < 0.8:
             moments = []
             self._admin.follow_backup(
