@@ -21,6 +21,7 @@ from tests.worlds.waiting import until
 MEGABYTES = 1000
 SHARD_MEGABYTES = 600
 """Shards are split at 1 GiB, so those of a large cluster have at least half of that."""
+LOSS_MEGABYTES = 1500
 NIGHTS = 6
 
 
@@ -71,7 +72,7 @@ def and_restore(effort: Effort) -> Iterator[str]:
 
 
 def lost_node(effort: Effort) -> Iterator[str]:
-    megabytes = effort.scaled(MEGABYTES)
+    megabytes = effort.scaled(LOSS_MEGABYTES)
     yield f"""Three nodes with one copy have {megabytes:,} MB in values of 1,000 bytes, and one loses its disk. The CPU
         time is that of the command and all servers. These are single runs."""
     with launched("--nodes=3") as cluster, Client(cluster.address, timeout=TIMEOUT_S) as db:
