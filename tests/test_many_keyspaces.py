@@ -3,10 +3,10 @@
 What is counted are executed bytecode instructions, so the test does not depend on the speed of the machine.
 """
 
-import sys
 from collections import Counter
 from collections.abc import Callable
-from types import FrameType
+from sys import monitoring
+from types import CodeType
 from typing import Any
 
 import pytest
@@ -28,6 +28,8 @@ from tests.shardkv.control.world import Book
 
 FEW, MANY = 20, 400
 NODES = ("n1", "n2", "n3")
+TOOL = 4
+"""An id of `sys.monitoring` that debuggers, coverage and profilers leave free."""
 
 
 class Cluster:
@@ -84,21 +86,23 @@ class Cluster:
         self.carried_out, self.labels = topology, self.labels.with_changes(changes)
 
     def count[T](self, process: str, call: Callable[..., T], *arguments: Any) -> T:
-        def trace(frame: FrameType, event: str, argument: Any) -> Any:
-            frame.f_trace_opcodes, frame.f_trace_lines = True, False
-            self.work[process] += event == "opcode"
-            return trace
+        def on_instruction(code: CodeType, offset: int) -> None:
+            self.work[process] += 1
 
-        before = sys.gettrace()
-        sys.settrace(trace)
+        monitoring.use_tool_id(TOOL, "instructions")
+        monitoring.register_callback(TOOL, monitoring.events.INSTRUCTION, on_instruction)
+        monitoring.set_events(TOOL, monitoring.events.INSTRUCTION)
         try:
             return call(*arguments)
         finally:
-            sys.settrace(before)
+            monitoring.free_tool_id(TOOL)
 
 
 @pytest.mark.long
 async def test_a_keyspace_costs_the_same_beside_few_and_many_others() -> None:
+    warm_up = Cluster(1)  # first calls fill caches and resolve lazy imports
+    warm_up.create("new")
+    warm_up.drop("new")
     few, many = Cluster(FEW), Cluster(MANY)
     for step in ("create", "drop"):
         for cluster in (few, many):

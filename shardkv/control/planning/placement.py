@@ -92,8 +92,9 @@ def _layout_for(
 ) -> Layout:
     """An empty layout with each node's share of a new keyspace, and with the peers that the nodes have."""
     sites = sites or {name: site_of(node, None) for name, node in topology.nodes.items()}
-    shards, others = placing.shards, topology.keyspace_documents.values()
-    if any(each.replicas > 1 and each.name != keyspace.name for each in others):
+    shards, newest = placing.shards, islice(reversed(topology.shards.copies), SAMPLED_SHARDS)
+    others = (topology.keyspace_documents.get(name) for name in newest if name != keyspace.name)
+    if keyspace.replicas > 1 and any(each is not None and each.replicas > 1 for each in others):
         # An incomplete last round stays on the existing copysets. The next keyspace starts with the other nodes.
         shards += -shards % len(placing.nodes)
     layout = empty_layout(placing.nodes, sites, shards=shards, replicas=keyspace.replicas)
