@@ -150,8 +150,11 @@ def show_plan(plan: Plan) -> None:
         return
     if plan.moves:
         _show_moves(plan)
-    elif not plan.unplaced:
+    elif not (plan.unplaced or plan.splits):
         click.echo("Plan: nothing to move.")
+    if plan.splits:
+        count = counted(len(plan.splits), "shard")
+        click.echo(f"Plan: first split {count} too large to share, and then plan the moves from the parts.")
     if plan.unplaced:
         click.echo(
             f"No other running node can take {listed(plan.unplaced)}: each has a copy already, or no room. "

@@ -50,7 +50,7 @@ from shardkv.platform.system import wakeup_pipe
 from shardkv.server.config import Config
 from shardkv.server.startup import check_bind, open_files_max
 from shardkv.transport.address import SOCKET
-from shardkv.units import table
+from shardkv.units import counted, table
 lazy from shardkv.launcher.readiness import DesiredNodesWatcher, HealthReport, check_health, forget, routing_problem
 
 DEFAULT_PORT = 7400
@@ -82,13 +82,14 @@ def summary(started: Started) -> str:
     adopted = f" Already running: {', '.join(started.adopted)}." if started.adopted else ""
     page = f"http://{WEB_HOST}:{plan.web_port}" if plan.web_port else "off; --web turns it on, with Prometheus metrics"
     shape = started.keyspaces.get("default", {"partition": file.partition, "shards": file.shards})
+    shards = counted(shape["shards"], "shard")
     problems = [f"  {name}: {problem}" for name, problem in started.problems.items()]
     if problems:
         intro = "Some processes do not serve yet. The launcher keeps trying; check with `shardkv cluster status`:"
         problems = [intro, *problems, ""]
     return "\n".join(
         [
-            f"shardkv is ready after {started.seconds:.1f} s: {shape['partition']}, {shape['shards']} shards.{adopted}",
+            f"shardkv is ready after {started.seconds:.1f} s: {shape['partition']}, {shards}.{adopted}",
             f"  address         {plan.address}{' (same port as last time)' if plan.port_kept else ''}",
             f"  data directory  {layout.directory}",
             f"  status page     {page}",

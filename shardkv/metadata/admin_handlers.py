@@ -294,7 +294,7 @@ class AdminHandlers:
     async def _plan(self, arguments: dict[str, Any]) -> dict[str, Any]:
         cluster = await self._cluster_state()
         # With many shards this takes seconds, in which failovers and the lease of the leader need the event loop.
-        return {"plan": await asyncio.to_thread(plan, cluster, arguments)}
+        return {"plan": await asyncio.to_thread(plan, cluster, arguments, wall_ms())}
 
     async def _plan_recovery(self, arguments: dict[str, Any]) -> dict[str, Any]:
         lost = parse_arguments(RecoveryRequest, arguments).lost

@@ -20,11 +20,13 @@ from dataclasses import dataclass
 from shardkv.control.controller import Controller
 from shardkv.control.jobs.gathering import ends_gathering
 from shardkv.control.shards.node_report import NodeReport
+from shardkv.control.state.balance_holds import fresh_splits
 from shardkv.control.state.job_documents import ENDED
 from shardkv.control.state.keyspaces import awaited_report
 from shardkv.errors import DiskFull, InvalidArgument, OutcomeUnknown, ShardKVError, UnavailableError
 from shardkv.metadata.report_poller import REPORT_WAIT_MS, ReportPoller
 from shardkv.metadata.store import MetaStore, StoreView, steady_ms, wall_ms
+from shardkv.sizing import RANGE_SPLIT_BYTES_MIN
 from shardkv.topology.view import Topology
 from shardkv.transport.loop import Backoff, until_first
 from shardkv.wire.hello import Identity
@@ -166,7 +168,8 @@ def round_s(topology: Topology) -> float:
     Nodes are also polled while nothing is in progress. Otherwise all of them would seem unreachable when a job is
     created.
     """
-    return BUSY_ROUND_S if _is_moving_shards(topology) or topology.unfinished_keyspaces else IDLE_ROUND_S
+    is_busy = _is_moving_shards(topology) or topology.unfinished_keyspaces or fresh_splits(topology, wall_ms())
+    return BUSY_ROUND_S if is_busy else IDLE_ROUND_S
 
 
 def _is_moving_shards(topology: Topology) -> bool:
@@ -206,9 +209,19 @@ class ControlLoop:
         """By node, the revision of the topology that it last reported as carried out."""
         missing_peers: set[str] = set()
         """The nodes that cannot reach another. If that is a broken link, calls fail until the controller acts."""
+        large_shards: dict[str, set[int]] = {}
+        """By node: the range shards that may be large enough to split."""
+        newly_large: set[int] = set()
+        """Those that no round has seen. They get one at once, and another in case sizes were checked just before."""
 
         def on_report(report: NodeReport) -> None:
             controller.on_report(report, steady_ms())
+            if report.only is None:
+                large = {each.shard for each in report.shards if each.middle and each.bytes >= RANGE_SPLIT_BYTES_MIN}
+                newly_large.update(large - large_shards.get(report.name, set()))
+                large_shards[report.name] = large
+                if newly_large:
+                    self._changed.set()
             if not report.replication.unreachable:
                 missing_peers.discard(report.name)
             elif report.name not in missing_peers:
@@ -229,8 +242,9 @@ class ControlLoop:
                     poll_s = max(poll_s, IDLE_ROUND_S)  # they need no sizes, only the awaited reports
                 if poll_s is not None and topology.gathering.is_gathered:
                     poll_s = min(poll_s, GATHERED_POLL_S)
-                if interval_s is not None and not missing_peers.isdisjoint(topology.members):
+                if interval_s is not None and (newly_large or not missing_peers.isdisjoint(topology.members)):
                     interval_s = min(interval_s, BUSY_ROUND_S)
+                newly_large.clear()
                 revision, dropped = awaited_report(topology)
                 poller.poll(topology, poll_s, ReportRequest(revision, REPORT_WAIT_MS, dropped))
                 self._changed.clear()

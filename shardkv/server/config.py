@@ -34,6 +34,7 @@ from shardkv.limits import KIB, MIB, SHARDS_MAX, Count, Limits
 from shardkv.platform.paths import expand_home
 from shardkv.platform.text_files import unicode_encoding
 from shardkv.server.config_rules import broken_rules
+from shardkv.sizing import FIRST_SHARDS
 from shardkv.units import parse_size
 
 STANDARD_INPUT = "-"
@@ -60,7 +61,7 @@ class ClusterSection(msgspec.Struct, frozen=True, kw_only=True):
     replicas: Literal[1, 3, 5] = 1
     routers: Annotated[int, msgspec.Meta(ge=1, le=64)] = 1
     partition: Literal["hash", "range"] = "hash"
-    shards: Annotated[int, msgspec.Meta(ge=1, le=SHARDS_MAX)] = 16
+    shards: Annotated[int, msgspec.Meta(ge=1, le=SHARDS_MAX)] = FIRST_SHARDS["hash"]
     split_at: list[str] = []
     data_dir: Annotated[str, msgspec.Meta(min_length=1)] = "shardkv-data"
     bind: Annotated[str, msgspec.Meta(min_length=1)] = "127.0.0.1"
@@ -299,7 +300,10 @@ def load_config(
         config = msgspec.structs.replace(config, cluster=cluster)
     if split_count := len(set(config.cluster.split_at) - {""}):
         return msgspec.structs.replace(config, cluster=msgspec.structs.replace(config.cluster, shards=split_count + 1))
-    return config
+    if "cluster.shards" in given:
+        return config
+    cluster = msgspec.structs.replace(config.cluster, shards=FIRST_SHARDS[config.cluster.partition])
+    return msgspec.structs.replace(config, cluster=cluster)
 
 
 # Reading

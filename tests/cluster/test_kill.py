@@ -35,7 +35,7 @@ KEYS = [b"fixed-%04d" % number for number in range(1500)]
 @pytest.fixture(scope="module", params=["hash", pytest.param("range", marks=pytest.mark.long)])
 def world(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterWorld]:
     directory: Path = tmp_path_factory.mktemp(f"kill-{request.param}")
-    options = ("--partition", request.param, "--nodes", "3", "--routers", "2")
+    options = ("--partition", request.param, "--shards", "16", "--nodes", "3", "--routers", "2")
     with cluster_world(directory, *options, config=CONFIG) as found:
         with found.client(timeout=20) as db:
             db.put_many(dict.fromkeys(KEYS, b"x" * 100))

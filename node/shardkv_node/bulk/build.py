@@ -52,7 +52,7 @@ from shardkv.topology.documents import HASH_TOKENS, Partition
 from shardkv.units import counted, printable
 from shardkv.version import __version__
 from shardkv_node.bulk import spills
-from shardkv_node.bulk.shape import quantiles
+from shardkv_node.bulk.shape import between_tags, quantiles
 from shardkv_node.bulk.sorting import ROW_BYTES, chunks, find_repeated, size_of, sort_rows
 from shardkv_node.bulk.spills import Extent, Spill, SpilledPiece
 from shardkv_node.engine.compaction.picker import LEVELS_MAX
@@ -190,7 +190,9 @@ class Build(msgspec.Struct, frozen=True, kw_only=True):
 
     # Shards
 
-    def lay_out(self, parts: list[str], shards: int, split_at: Sequence[bytes] = ()) -> BuildLayout:
+    def lay_out(
+        self, parts: list[str], shards: int, split_at: Sequence[bytes] = (), *, cuts_tags: bool = True
+    ) -> BuildLayout:
         """Fix the parts with their order, and the shards. A range keyspace with few keys may get fewer."""
         receipts = [self._required(f"part-{name}", PartReceipt) for name in parts]
         spilled = [spill for receipt in receipts for spill in receipt.spills]
@@ -199,6 +201,7 @@ class Build(msgspec.Struct, frozen=True, kw_only=True):
         if self.partition == "range" and not split_at:
             weighted = [(key, spill.size / len(spill.sample)) for spill in spilled for key in spill.sample]
             split_at = quantiles(weighted, [number / shards for number in range(1, shards)])
+            split_at = split_at if cuts_tags else between_tags(split_at)
         starts = tokens.initial_starts(self.partition, shards, list(split_at))
         rows = sum(receipt.rows for receipt in receipts)
         layout = self._commit("layout", BuildLayout(parts, rows, starts, _grouped(spilled, self.memory_bytes)))

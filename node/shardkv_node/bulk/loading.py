@@ -27,6 +27,7 @@ from shardkv.importing.sources import BUILD_SUFFIX, ImportInput, open_source
 from shardkv.importing.tasks import ImportMeter, ImportProgress, Note, TaskMap, run_tasks
 from shardkv.limits import SHARDS_MAX, Limits
 from shardkv.names import check_name
+from shardkv.sizing import FIRST_SHARDS
 from shardkv.topology.documents import Partition
 from shardkv.topology.view import Topology
 from shardkv.units import TTL_MS_MAX, size_text
@@ -35,9 +36,6 @@ from shardkv_node.bulk.build import MEMORY_BYTES, Build, ShardReceipt, describe_
 from shardkv_node.bulk.failures import naming_the_disk, way_out
 from shardkv_node.bulk.shape import shard_count
 lazy from shardkv.admin import Admin
-
-SHARDS_MIN = 16
-"""As for any new keyspace."""
 
 
 class BulkLoaded(msgspec.Struct, frozen=True, kw_only=True):
@@ -75,8 +73,10 @@ class _Destination:
 
     def shards_for(self, size: int) -> int:
         nodes = len(active_nodes(self.topology))
-        needed = shard_count(size, self.topology.settings, nodes=nodes, replicas=self.replicas)
-        return self.shards_min if self.is_fixed else max(self.shards_min, nodes, needed)
+        needed = shard_count(
+            size, self.topology.settings, nodes=nodes, replicas=self.replicas, partition=self.partition
+        )
+        return self.shards_min if self.is_fixed else max(self.shards_min, needed)
 
 
 def bulk_load(
@@ -231,12 +231,14 @@ def _destination(
     if replicas is None and old is not None:
         replicas = old.replicas
     check_replicas(topology, 1 if replicas is None else replicas, len(active_nodes(topology)))
+    partition = partition or (old.partition if old else "hash")
+    old_shards = old.shards if old is not None and old.partition == partition else 0
     return _Destination(
         topology,
         name,
-        partition=partition or (old.partition if old else "hash"),
+        partition=partition,
         replicas=replicas or (topology.cluster.replicas if topology.cluster else 1),
-        shards_min=shards or (old and old.shards) or SHARDS_MIN,
+        shards_min=shards or old_shards or FIRST_SHARDS[partition],
         is_fixed=shards is not None,
         split_at=split_at,
     )
@@ -277,7 +279,8 @@ def _run(
     for _, (part_expired, part_size) in run_parts(found.parts, rules, destination, found.map, meter):
         size += part_size
         expired += part_expired
-    layout = build.lay_out([part.id for part in found.parts], wanted.shards_for(size), wanted.split_at)
+    parts = [part.id for part in found.parts]
+    layout = build.lay_out(parts, wanted.shards_for(size), wanted.split_at, cuts_tags=wanted.is_fixed)
 
     meter.start("dividing", size)
     for number, _ in run_tasks(found.map, build.divide, range(len(layout.groups))):

@@ -5,15 +5,33 @@ from bisect import bisect_left
 from collections.abc import Sequence
 from itertools import accumulate
 
+from shardkv.control.state.shard_sizes import splits_early
 from shardkv.limits import SHARDS_MAX
-from shardkv.sizing import split_size
-from shardkv.topology.documents import ControllerSettings
+from shardkv.sizing import RANGE_SPLIT_BYTES_MIN, range_split_size, split_size
+from shardkv.topology.documents import ControllerSettings, Partition
+from shardkv.topology.tokens import tag_range
 
 
-def shard_count(size: int, settings: ControllerSettings, *, nodes: int, replicas: int) -> int:
-    """Return how many shards of half the split size hold `size` bytes. They can double before they are split."""
-    split_bytes = split_size(settings.split_bytes, size * replicas // nodes, settings.split_node_parts or 0)
-    return min(math.ceil(2 * size / max(1, split_bytes)), SHARDS_MAX)
+def shard_count(
+    size: int, settings: ControllerSettings, *, nodes: int, replicas: int, partition: Partition = "hash"
+) -> int:
+    """Return how many shards of half the split size hold `size` bytes. They can double before they are split.
+
+    Each node gets at least one, unless this is a range keyspace that is too small to be split.
+    """
+    node_bytes = size * replicas // nodes
+    split_bytes = split_size(settings.split_bytes, node_bytes, settings.split_node_parts or 0)
+    if partition == "hash" or not splits_early(settings):
+        return min(max(nodes, math.ceil(2 * size / max(1, split_bytes))), SHARDS_MAX)
+    if size < min(split_bytes, RANGE_SPLIT_BYTES_MIN):
+        return 1
+    split_bytes = range_split_size(split_bytes, node_bytes, size, has_grown=split_bytes > settings.split_bytes)
+    return min(nodes * math.ceil(2 * size / max(1, split_bytes) / nodes), SHARDS_MAX)
+
+
+def between_tags(keys: Sequence[bytes]) -> list[bytes]:
+    """Return split keys that divide no `{tag}`. A tag that is too large for one shard is split once it is loaded."""
+    return [tag[0] if (tag := tag_range(key)) else key for key in keys]
 
 
 def quantiles(weighted: Sequence[tuple[bytes, float]], shares: Sequence[float]) -> list[bytes]:

@@ -1,7 +1,7 @@
 """`ShardReporter`: reports a node's shards and changes, as part of its status (`shardkv.control.shards.node_report`).
 
 Sizes are measured for a few shards at a time, so with thousands of shards they may be some seconds old. Invariant: a
-report only assembles earlier measurements, unless the set of shards has changed.
+report measures no size, unless the set of shards has changed.
 """
 
 import asyncio
@@ -19,6 +19,7 @@ from shardkv.control.shards.node_report import NodeReport, ShardReport
 from shardkv.errors import ShardKVError, StorageError
 from shardkv.metrics import Latency
 from shardkv.platform.control_groups import cpu_quota
+from shardkv.sizing import SHARED_BYTES_MIN
 from shardkv.topology.documents import TopologyBound
 from shardkv.topology.view import KeyspaceView
 from shardkv.transport.loop import Tasks
@@ -27,7 +28,7 @@ from shardkv.transport.open_request import OpenRequest
 from shardkv.transport.server import reply_with
 from shardkv.wire.frames import Call, route_of, shard_of
 from shardkv.wire.messages import ReportRequest
-from shardkv_node.engine.tablets.size import size_of
+from shardkv_node.engine.tablets.size import has_expiry, is_appended_to, newest_keys, size_of
 from shardkv_node.runtime.node_context import NodeContext
 from shardkv_node.shard_changes.reconciler import Reconciler
 from shardkv_node.shard_changes.request_sample import RequestSample
@@ -37,7 +38,11 @@ log = logging.getLogger(__name__)
 
 MEASURE_SLICE_S = 0.002
 """Time on the event loop that one call of `measure` spends on sizes."""
-MIDDLE_KEY_SHARD_BYTES_MIN = 16 * 1024 * 1024
+MEASURED_SHARDS_MIN = 4
+"""Shards that it measures in any case: the halves of the splits since the last call must not be reported as empty."""
+TAIL_ROWS = 64
+"""The newest keys, after the highest of which a shard of ascending keys is split."""
+MIDDLE_KEY_SHARD_BYTES_MIN = SHARED_BYTES_MIN
 """Size from which the middle key of a shard is determined (range keyspaces only), since that may read from disk."""
 MIDDLE_KEY_AGE_MAX_S = 30.0
 MIDDLE_KEY_CHANGE_MAX = 1 / 16
@@ -74,7 +79,8 @@ class _ShardStats:
     """The latest measurements of one shard."""
 
     bytes: int = 0
-    stored_bytes: int = 0
+    stored_bytes: int | None = None
+    """None until its size is measured."""
     ops_s: float = 0.0
     requests: int = 0
     measured_at: float = 0.0
@@ -82,6 +88,7 @@ class _ShardStats:
     middle_at: float = 0.0
     middle_of_bytes: int = 0
     """When `middle` was determined, and the size at that time."""
+    is_appended_to: bool = False
     has_rows: bool = False
     mean_ops: _Mean = field(default_factory=_Mean)
 
@@ -196,7 +203,8 @@ class ShardReporter:
     def _measure_sizes(self, served: dict[int, tuple[int, int]], until: float) -> None:
         if not self._unmeasured:
             self._unmeasured = list(served)
-        while self._unmeasured and monotonic() < until:
+        left_max = len(self._unmeasured) - MEASURED_SHARDS_MIN
+        while self._unmeasured and (len(self._unmeasured) > left_max or monotonic() < until):
             shard = self._unmeasured.pop()
             if shard in served and shard in self._stats:
                 self._measure_size(shard, served[shard][0], self._stats[shard])
@@ -224,7 +232,8 @@ class ShardReporter:
         has_changed = abs(stats.bytes - stats.middle_of_bytes) > MIDDLE_KEY_CHANGE_MAX * stats.middle_of_bytes
         if has_changed or now - stats.middle_at > MIDDLE_KEY_AGE_MAX_S:
             stats.middle_at, stats.middle_of_bytes = now, stats.bytes
-            stats.middle = self._store.tablets.middle_key(tablet)
+            stats.middle = middle = self._store.tablets.middle_key(tablet)
+            stats.is_appended_to = middle is not None and is_appended_to(self._store.tablets.find(tablet), middle)
 
     def _keyspace_of(self, shard: int) -> KeyspaceView | None:
         topology = self._context.views.newest
@@ -312,6 +321,7 @@ class ShardReporter:
         stats = self._stats.get(shard) or _ShardStats()
         split = self._load_splits.get(shard, LoadSplit())
         period = self._ownership.period_of(shard)
+        tail, expires = self._tail(period.tablet) if period is not None and stats.is_appended_to else (None, False)
         return ShardReport(
             shard=shard,
             bytes=stats.bytes,
@@ -323,7 +333,15 @@ class ShardReporter:
             stored_bytes=stats.stored_bytes,
             live_bytes=None if period is None else self.live_bytes(period.tablet),
             has_rows=stats.has_rows,
+            tail=tail,
+            expires=expires,
         )
+
+    def _tail(self, number: int) -> tuple[bytes | None, bool]:
+        """Return these two fields of `ShardReport`. They are read now: what follows an older key would have to move."""
+        tablet = self._store.tablets.find(number)
+        last = max(newest_keys(tablet, TAIL_ROWS), default=None)
+        return (None, False) if last is None else (last + b"\0", has_expiry(tablet, last))
 
     def _last_version(self, shards: Iterable[int]) -> int:
         tablets = (self._ownership.tablets[route_of(each, self._ownership.epoch_of(each) or 0)] for each in shards)

@@ -29,7 +29,7 @@ from shardkv.cli.options import nodes as node_names
 from shardkv.cli.progress import ProgressBar, cancel_slow_message
 from shardkv.errors import DeadlineExceeded, LaunchError
 from shardkv.units import counted, parse_size, table
-lazy from shardkv.admin import Admin, Compaction, Node
+lazy from shardkv.admin import Admin, Compaction, Node, Plan
 lazy from shardkv.admin.read_leases import lease_warnings
 lazy from shardkv.control.jobs.job_steps import first_stage
 lazy from shardkv.platform.data_directory import SECRET_VARIABLE
@@ -98,7 +98,14 @@ def add_node(
     moved = counted(sum(len(job.done) for job in jobs), "shard")
     outcome = "; check `shardkv cluster status` for progress." if no_wait else f": moved {moved} there."
     show(plain(result), f"Added {', '.join(each.node for each in added)}{outcome}")
+    if plan is not None:
+        _say_why_uneven(plan if no_wait else admin.rebalance(dry_run=True))
     return max((exit_code_of(job) for job in jobs), default=0)
+
+
+def _say_why_uneven(plan: Plan) -> None:
+    if plan.uneven:
+        click.echo(plan.uneven, err=True)
 
 
 def _check_kind_of_cluster(admin: Admin, *, waits_for_launcher: bool) -> None:
@@ -277,7 +284,8 @@ def forget(admin: Admin, name: str) -> None:
 def rebalance(admin: Admin, *, dry_run: bool, max_moves: int | None, rate_bytes_s: int, no_wait: bool) -> int:
     """Spread replicas over zones, give each node data in proportion to its disk (within 10%), and even out load.
 
-    A rebalance makes only the moves that it has printed. Other jobs plan again when they start.
+    A rebalance makes only the moves that it has printed, unless it first has to split range shards that are too large
+    to share. Other jobs plan again when they start. If the nodes stay uneven, the command says why.
 
     \b
     Example:
@@ -286,14 +294,19 @@ def rebalance(admin: Admin, *, dry_run: bool, max_moves: int | None, rate_bytes_
     """
     plan = admin.rebalance(dry_run=True, moves_max=max_moves, rate_bytes_s=rate_bytes_s)
     show_plan(plan)
-    if dry_run or not (plan.moves or _has_pins(admin)):
+    if dry_run or not (plan.moves or plan.splits or _has_pins(admin)):
         show(plain({"plan": plan, "job": None}))
+        _say_why_uneven(plan)
         return 0
-    if first_stage(plan.moves) == plan.moves:
+    if plan.splits:
+        job = admin.rebalance(moves_max=max_moves, rate_bytes_s=rate_bytes_s)
+    elif first_stage(plan.moves) == plan.moves:
         job = admin.rebalance(plan=plan, rate_bytes_s=rate_bytes_s)
     else:  # too large to store: the job plans its stages itself
         job = admin.rebalance(moves_max=len(plan.moves), rate_bytes_s=rate_bytes_s)
-    return follow_job(admin, job, no_wait=no_wait, plan=plan)
+    code = follow_job(admin, job, no_wait=no_wait, plan=plan)
+    _say_why_uneven(admin.rebalance(dry_run=True) if plan.splits and not no_wait else plan)
+    return code
 
 
 def _has_pins(admin: Admin) -> bool:

@@ -3,7 +3,7 @@
     balance_rest             pauses automatic balance while the cluster is degraded or being upgraded
     balancer                 decides when shards move; `shardkv.control.planning` decides which ones, and where to
     live_layout              keeps the planner's layout between steps, so that a step stays short
-    split_merge, load_split  decide which shards are split or merged
+    split_merge, load_split  start splits and merges; `shardkv.control.state.large_shards` has those for size
 
 Invariants: at most one job of automatic moves exists, and it gives way to those of an operator. What is remembered here
 can only delay a decision, so a new controller decides the same.

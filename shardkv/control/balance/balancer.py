@@ -5,7 +5,7 @@ gives way to the jobs of an operator. The balancer only remembers since when a c
 decides the same, a little later.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 
 from msgspec.structs import replace
 
@@ -14,8 +14,10 @@ from shardkv.control.balance.live_layout import LiveLayout
 from shardkv.control.planning.disks import has_plenty
 from shardkv.control.planning.draft import REASONS, Move
 from shardkv.control.planning.layout import Layout
+from shardkv.control.planning.size_moves import EMPTY_BYTES
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.control.state.balance_holds import (
+    fresh_splits,
     is_automatic,
     is_balancing,
     is_recent,
@@ -23,10 +25,12 @@ from shardkv.control.state.balance_holds import (
     pinned_shards,
     recent_moves,
     shards_of,
+    size_splits,
 )
 from shardkv.control.state.busy_shards import has_busy_node
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.state.job_documents import ENDED, submit_job
+from shardkv.control.state.shard_sizes import SizeLimits
 from shardkv.topology.documents import JOBS, JobDocument, PlannedMove
 from shardkv.units import counted, size_text
 from shardkv.wire.messages import MetaTxn
@@ -39,8 +43,13 @@ LOAD_WAIT_FACTOR = 3
 """Uneven load must last this many times `balance_after_ms`: unlike uneven size, it often ends by itself."""
 DISTURBANCE_GRACE_MS = 10_000
 """Time for which transfers continue in a degraded cluster. After a split, replicas can be behind for a moment."""
+LOPSIDED_GAP = 0.5
+"""After a split, shards move at once between nodes that differ by this part of their shares: waiting would only leave
+more bytes to move. With less, moves would chase every split of a growing keyspace."""
+LEEWAY_SHARDS = 1.5
+"""Where ascending keys expire, a node may miss its share by this many full shards. The next tails make up for that."""
 ROOM = "room"
-GOALS_OF_LARGE_CLUSTERS = frozenset(("size", "peers"))
+GOALS_OF_LARGE_CLUSTERS = frozenset(("keyspace", "size", "peers"))
 """Goals that are not worth a move until a node has `balance_min_bytes`."""
 
 
@@ -54,6 +63,8 @@ class Balancer:
         self._uneven_since: dict[str, int] = {}
         """By reason: since when the planner has had moves for it."""
         self._disturbed_since_ms: int | None = None
+        self._placed_tails: set[int] = set()
+        """The fresh splits whose tail has had its chance to move."""
         self.waiting: set[int] = set()
         """The jobs that must take no step in this tick."""
 
@@ -69,6 +80,8 @@ class Balancer:
         if not cluster.settings.auto_balance:
             self._uneven_since = {}
             return None
+        if not others and (moves := self._tail_moves(cluster, wall_ms)):
+            return _submit(cluster, self._layout.layout, moves, wall_ms)
         if not self._check(cluster):
             return None
         moves = self._room_moves(cluster, wall_ms)
@@ -88,7 +101,12 @@ class Balancer:
     # Choosing moves
 
     def _next_moves(
-        self, cluster: ClusterState, goals: Collection[str], leave_out: set[int], unfit: Collection[str] = ()
+        self,
+        cluster: ClusterState,
+        goals: Collection[str],
+        leave_out: set[int],
+        unfit: Collection[str] = (),
+        leeway_bytes: Mapping[str, int] = frozendict(),
     ) -> list[Move]:
         topology = cluster.topology
         return self._layout.next_moves(
@@ -98,7 +116,30 @@ class Balancer:
             leave_out=leave_out | pinned_shards(topology) | _shards_in_use(cluster),
             resting=pinned_nodes(topology).union(unfit),
             is_busy=has_busy_node(cluster),
+            leeway_bytes=leeway_bytes,
         )
+
+    def _tail_moves(self, cluster: ClusterState, wall_ms: int) -> list[Move]:
+        """The moves of a tail that was just split off. They wait for no check, since it grows by the moment."""
+        topology = cluster.topology
+        jobs = {job.id: job for job in fresh_splits(topology, wall_ms) if "tail" in job.args and job.done}
+        self._placed_tails &= jobs.keys()
+        due = [jobs[number] for number in sorted(jobs.keys() - self._placed_tails)]
+        if not due or self._rest_check.reason(cluster) or _was_cancelled(cluster, wall_ms):
+            return []
+        if not self._layout.update(cluster):
+            return []
+        held = _shards_in_use(cluster) | pinned_shards(topology) | cluster.damaged_shards()
+        held |= {move.shard for move in recent_moves(topology, wall_ms)}
+        limits = SizeLimits(cluster)
+        for job in due:
+            number, half_bytes = max(job.done), limits.of(job.args["tail"]).split_bytes // 2
+            tail = self._layout.layout.shards.get(number)
+            is_movable = tail is not None and number not in held and tail.bytes < half_bytes
+            if is_movable and (moves := self._layout.tail_moves(cluster, number, half_bytes, pinned_nodes(topology))):
+                return moves
+            self._placed_tails.add(job.id)
+        return []
 
     def _room_moves(self, cluster: ClusterState, wall_ms: int) -> list[Move]:
         """The moves that relieve a nearly full disk. They wait for nothing, but take back no recent move to it."""
@@ -128,12 +169,14 @@ class Balancer:
             goals -= GOALS_OF_LARGE_CLUSTERS
         recent = [*recent_moves(topology, wall_ms)]
         moves = self._separating_moves(cluster, recent)
-        moves = moves or self._next_moves(cluster, goals, {move.shard for move in recent})
+        moves = moves or self._next_moves(cluster, goals, {move.shard for move in recent}, (), _leeway(cluster))
         reasons: set[str] = {move.reason for move in moves}
         if not self._layout.has_searched_all:
             reasons |= self._uneven_since.keys()
         self._uneven_since = {reason: self._uneven_since.get(reason, cluster.now_ms) for reason in reasons}
         due = {reason for reason in reasons if self._has_lasted(cluster, reason)}
+        if moves and fresh_splits(topology, wall_ms) and _is_lopsided(cluster, self._layout.layout, moves):
+            due.add(moves[0].reason)
         self._layout.begin_only(due)
         if not moves or moves[0].reason not in due:
             return []
@@ -209,6 +252,27 @@ class Balancer:
         return ""
 
 
+def _leeway(cluster: ClusterState) -> dict[str, int]:
+    """Return `PlanDraft.leeway_bytes`, for the keyspaces whose ascending keys expire."""
+    expiring = {job.args["tail"] for job in size_splits(cluster.topology) if job.args.get("expires")}
+    names = [name for name in expiring if name in cluster.topology.keyspaces]
+    if not names:
+        return {}
+    limits = SizeLimits(cluster)
+    return {name: int(LEEWAY_SHARDS * limits.of(name).split_bytes) for name in names}
+
+
+def _is_lopsided(cluster: ClusterState, layout: Layout, moves: list[Move]) -> bool:
+    """Whether these moves narrow a wide gap in size. Ascending keys close it without them, by their tails."""
+    first = moves[0]
+    keyspace = layout.shards[first.shard].keyspace
+    if first.bytes <= EMPTY_BYTES or any(job.args.get("tail") == keyspace for job in size_splits(cluster.topology)):
+        return False
+    return (
+        first.reason in ("keyspace", "size") and layout.fill(first.source) - layout.fill(first.target) >= LOPSIDED_GAP
+    )
+
+
 def _failed_shards(cluster: ClusterState, recent: list[PlannedMove]) -> set[int]:
     return {move.shard for move in recent if move.target not in cluster.topology.shards[move.shard].holders}
 
@@ -262,6 +326,10 @@ def _explain(cluster: ClusterState, layout: Layout, moves: list[Move]) -> str:
             widest = max(moves, key=lambda move: layout.fill(move.source) - layout.fill(move.target))
             source, target = (_holdings(cluster, layout, name) for name in (widest.source, widest.target))
             return f"Size is uneven: {source}, and {target}."
+        case "keyspace":
+            name = layout.shards[first.shard].keyspace
+            source, target = (size_text(layout.keyspace_bytes[name][node]) for node in (first.source, first.target))
+            return f"Keyspace {name} is uneven: {first.source} has {source} of it, and {first.target} {target}."
         case "load":
             widest = max(moves, key=lambda move: layout.ops[move.source] - layout.ops[move.target])
             return (

@@ -3,11 +3,13 @@
 Invariant: it is only a cache. Where a shard is, is current; its size and load can be a few steps old.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from itertools import islice
 
 from shardkv.control.planning.draft import REASONS, Move, PlanDraft, PlanProgress
+from shardkv.control.planning.keyspace_moves import move_tail
 from shardkv.control.planning.layout import Layout
+from shardkv.control.planning.peer_moves import find_backbone
 from shardkv.control.planning.planner import pursue_goals
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.topology.documents import PlannedMove
@@ -74,6 +76,7 @@ class LiveLayout:
         resting: Collection[str] = (),
         goals: Collection[str] = tuple(REASONS),
         is_busy: bool = False,
+        leeway_bytes: Mapping[str, int] = frozendict(),
     ) -> list[Move]:
         """Return the next few moves, the most urgent first. Call `update` first; the layout stays as it is.
 
@@ -95,6 +98,7 @@ class LiveLayout:
             goals=goals,
             is_busy=is_busy,
             is_urgent={*goals} == {"room"},
+            leeway_bytes=leeway_bytes,
             progress=self._progress,
         )
         try:
@@ -104,4 +108,17 @@ class LiveLayout:
         self.has_searched_all = draft.searches_max > 0
         if not draft.is_over:
             self._progress.given_up = {each for each in self._progress.given_up if each[0] not in goals}
+        return draft.moves
+
+    def tail_moves(self, cluster: ClusterState, tail: int, gap_bytes: int, resting: Collection[str]) -> list[Move]:
+        """Return the moves of a shard that is about to grow; see `move_tail`. Call `update` first."""
+        nodes = [name for name in cluster.available_nodes() if name not in resting]
+        if self.layout.survey(nodes, cluster.sites, self._pending):
+            self._progress = PlanProgress(begun=self._progress.begun, tidying=self._progress.tidying)
+        draft = PlanDraft(self.layout, cluster.settings.balance_slack, progress=self._progress)
+        try:
+            find_backbone(draft)
+            move_tail(draft, self.layout.shards[tail], gap_bytes)
+        finally:
+            draft.undo()
         return draft.moves

@@ -6,7 +6,7 @@ more crowded, or goes to a node without room.
 
 from bisect import bisect_right
 from collections import Counter
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import chain, product
 from typing import Literal
@@ -17,14 +17,16 @@ from shardkv.control.planning.copysets import Copyset
 from shardkv.control.planning.layout import Layout, ShardLoad
 from shardkv.topology.documents import PlannedMove
 
-Reason = Literal["zone", "host", "room", "size", "load", "peers"]
+Reason = Literal["zone", "host", "room", "keyspace", "size", "load", "peers", "growth"]
 REASONS: dict[Reason, str] = {
     "zone": "replicas share a zone",
     "host": "replicas share a host",
     "room": "a disk is nearly full",
+    "keyspace": "its keyspace is unevenly spread",
     "size": "sizes are uneven",
     "load": "load is uneven",
     "peers": "a node shares shards with too many others",
+    "growth": "the next keys of its keyspace belong on a node with fewer of them",
 }
 NODE_OPS_MIN = 2_000
 """Keys per second. Load is only balanced if a node has at least this much."""
@@ -57,6 +59,8 @@ class PlanProgress:
     backbone: set[Copyset] | None = None
     given_up: set[tuple[Reason, object]] = field(default_factory=set)
     """The nodes and copysets for which a search found no move."""
+    keyspaces: list[str] = field(default_factory=list)
+    """The keyspaces whose spread is still to be checked in this round, the next one last."""
 
 
 @dataclass(slots=True)
@@ -75,6 +79,8 @@ class PlanDraft:
     """Whether load matters even with few keys per second, as for scans or large values."""
     is_urgent: bool = False
     """Whether a copy may move although another copy of its shard is on an unavailable node."""
+    leeway_bytes: Mapping[str, int] = field(default_factory=dict)
+    """By keyspace: how far its size on a node rises and falls by itself. Such a difference starts no moves."""
     progress: PlanProgress = field(default_factory=PlanProgress)
     moves: list[Move] = field(default_factory=list)
     before: dict[int, ShardLoad] = field(default_factory=dict)

@@ -39,6 +39,7 @@ class ShardLoad(msgspec.Struct, frozen=True):
     ops_s: float = 0.0
     followers: tuple[str, ...] = ()
     stored_bytes: int | None = None
+    keyspace: str = ""
 
     @property
     def disk_bytes(self) -> int:
@@ -64,7 +65,7 @@ class ShardLoad(msgspec.Struct, frozen=True):
     def placed(self, holders: Iterable[str]) -> ShardLoad:
         """Return the shard on these nodes, of which the first is the primary."""
         node, *followers = holders
-        return ShardLoad(self.shard, node, self.bytes, self.ops_s, tuple(followers), self.stored_bytes)
+        return ShardLoad(self.shard, node, self.bytes, self.ops_s, tuple(followers), self.stored_bytes, self.keyspace)
 
 
 class Layout:
@@ -82,6 +83,9 @@ class Layout:
         """By node: the size of its copies before compression, and after it."""
         self.held: defaultdict[str, int] = defaultdict(int)
         """By node: the number of its copies."""
+        self.keyspace_shards: defaultdict[str, dict[int, ShardLoad]] = defaultdict(dict)
+        self.keyspace_bytes: defaultdict[str, Counter[str]] = defaultdict(Counter)
+        """By keyspace: its shards, and the size of their copies on each node."""
         self.spread = Spread({}, ())
         self.disks = Disks({}, (), {}, {})
         self.shares: dict[str, float] = {}
@@ -133,15 +137,21 @@ class Layout:
     def _count(self, shard: ShardLoad, sign: int) -> None:
         size, holders = sign * shard.bytes, shard.holders
         disk_bytes = sign * shard.disk_bytes
+        keyspace_bytes, keyspace_shards = self.keyspace_bytes[shard.keyspace], self.keyspace_shards[shard.keyspace]
         for node in holders:
+            keyspace_bytes[node] += size
             self.stored[node] += size
             self.on_disk[node] += disk_bytes
             self.held[node] += sign
         self.ops[shard.node] += sign * shard.ops_s
         self._bytes_by_copies[len(holders)] += size
         self._shards_by_copies[len(holders)] += sign
-        if sign < 0:
-            del self.led[shard.node][shard.shard]
+        if sign > 0:
+            keyspace_shards[shard.shard] = shard
+            return
+        del self.led[shard.node][shard.shard], keyspace_shards[shard.shard]
+        if not keyspace_shards:
+            del self.keyspace_bytes[shard.keyspace], self.keyspace_shards[shard.keyspace]
 
     def _is_crowded(self, copyset: Copyset) -> bool:
         return len(copyset) > 1 and bool(self.spread.nodes) and self.spread.is_crowded(copyset)

@@ -14,6 +14,7 @@ import msgspec
 from shardkv.control.planning.draft import REASONS as REASONS
 from shardkv.control.planning.draft import Move as Move
 from shardkv.control.planning.draft import PlanDraft, PlanProgress
+from shardkv.control.planning.keyspace_moves import spread_keyspaces
 from shardkv.control.planning.layout import Layout
 from shardkv.control.planning.layout import ShardLoad as ShardLoad
 from shardkv.control.planning.load_moves import even_load
@@ -25,7 +26,7 @@ from shardkv.topology.documents import PlannedMove
 
 ASSUMED_BYTES_S = 100_000_000
 """Transfer rate assumed for an ETA if no rate is set."""
-BALANCING = {"size": even_sizes, "load": even_load, "peers": tidy_peers}
+BALANCING = {"keyspace": spread_keyspaces, "size": even_sizes, "load": even_load, "peers": tidy_peers}
 ROUNDS_MAX = 10
 """A rebalance plans again on its own result until nothing is left to do, at most this often."""
 ROUND_SHARDS_MAX = 2_000
@@ -56,6 +57,10 @@ class Plan(msgspec.Struct, frozen=True, omit_defaults=True):
     survives_machine: bool | None = None
     """Whether all replicated shards survive the loss of any one machine after the moves, once their copies are in sync.
     None if there are no such shards, all nodes are on one machine, or the machine of a new node is not known."""
+    splits: list[int] = []
+    """Shards that are too large to share. The job has them split first, and then plans its moves again."""
+    uneven: str = ""
+    """Why the nodes stay uneven after the job, and what helps; empty if nothing is in the way."""
 
 
 def preview(
@@ -173,6 +178,7 @@ def pursue_goals(draft: PlanDraft) -> None:
     if "room" in draft.goals:
         make_room(draft)
     if draft.only_to is not None:
+        spread_keyspaces(draft)
         even_sizes(draft)
     elif not draft.is_over:
         steps = [step for goal, step in BALANCING.items() if goal in draft.goals]

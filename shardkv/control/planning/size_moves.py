@@ -40,7 +40,9 @@ def even_sizes(draft: PlanDraft) -> None:
     """Start if a node misses its share by more than the slack, and then aim for half of that."""
     layout, begun = draft.layout, draft.progress.begun
     fills = {name: layout.fill(name) for name in layout.shares}
-    if draft.only_to is None and "size" not in begun and all(abs(fill - 1) <= draft.slack for fill in fills.values()):
+    leeway = max(draft.leeway_bytes.values(), default=0)
+    is_even = all(abs(fill - 1) <= max(draft.slack, leeway / layout.shares[name]) for name, fill in fills.items())
+    if draft.only_to is None and "size" not in begun and is_even:
         return
     begun.add("size")
     while not draft.is_over:
@@ -131,11 +133,12 @@ def _origins(draft: PlanDraft, source: str, target: str, fills: dict[str, float]
     most = (fills[source] - fills[target]) * layout.shares[target] * ROUNDING
     for each in layout.copysets.of[source]:
         is_small = layout.copysets.shards[each][0][0] + layout.unit <= most
-        if is_small and _may_leave(draft, each, source, target) and any(draft.shards_in(each, most=most)):
+        if is_small and may_leave(draft, each, source, target) and any(draft.shards_in(each, most=most)):
             yield each
 
 
-def _may_leave(draft: PlanDraft, origin: Copyset, source: str, target: str) -> bool:
+def may_leave(draft: PlanDraft, origin: Copyset, source: str, target: str) -> bool:
+    """Whether the copy on `source` can go to `target` without sharing more zones or hosts."""
     spread, beside = draft.layout.spread, [name for name in origin if name != source]
     return target not in origin and spread.sharing(target, beside) <= spread.sharing(source, beside)
 
@@ -157,7 +160,7 @@ def _destinations(
     if not layout.held[target]:  # nodes that were added together can form a copyset of their own
         fresh, empty = plain, [name for name in fills if not layout.held[name]]
         for old in (name for name in origin if name != source):
-            new = next((name for name in empty if _may_leave(draft, fresh, old, name)), old)
+            new = next((name for name in empty if may_leave(draft, fresh, old, name)), old)
             fresh = replaced(fresh, old, new)
         yield fresh
 

@@ -29,6 +29,10 @@ class ShardReport(msgspec.Struct, frozen=True, array_like=True):
     """Size of its live keys and values. None unless its keyspace has a maximum size, and it was counted."""
     has_rows: bool = False
     """Whether a row was seen in it. Only checked while its document `awaits_data`."""
+    tail: TopologyBound | None = None
+    """The key after its newest ones, if these are at its end, as ascending keys are. Only sent with a `middle`."""
+    expires: bool = False
+    """Whether the row before `tail` has a TTL."""
 
     @property
     def steady_ops_s(self) -> float:

@@ -58,6 +58,17 @@ def is_recent(topology: Topology, job: JobDocument, wall_ms: int) -> bool:
     return not job.ended_ms or abs(wall_ms - job.ended_ms) < topology.settings.balance_hold_ms
 
 
+def size_splits(topology: Topology) -> Iterator[JobDocument]:
+    """Yield the jobs that split a shard for its size, including finished ones."""
+    return (job for job in topology.jobs.values() if job.kind == "split" and job.args.get("by") == "size")
+
+
+def fresh_splits(topology: Topology, wall_ms: int) -> list[JobDocument]:
+    """Return the splits for size within the last `balance_after_ms`. Their halves may have to move, or split again."""
+    window_ms = topology.settings.balance_after_ms
+    return [job for job in size_splits(topology) if job.state == "done" and abs(wall_ms - job.ended_ms) < window_ms]
+
+
 def recent_moves(topology: Topology, wall_ms: int) -> Iterator[PlannedMove]:
     """Yield the moves that recent jobs have made, or have failed to make."""
     for job in topology.jobs.values():

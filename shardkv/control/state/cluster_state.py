@@ -191,6 +191,17 @@ class ClusterState:
         last = self.last_reports.get(shard.node)
         return last.shards.get(shard.id) if last is not None else None
 
+    def measurement_of(self, shard: ShardDocument) -> ShardReport:
+        """Return the last report of a shard by any node. Until there is one, estimate its size from its parent's."""
+        if report := self.report_of(shard) or self.last_measured.get(shard.id):
+            return report
+        parent = self.last_measured.get(shard.parents[0]) if shard.parents else None
+        if parent is None:
+            return ShardReport(shard.id, 0)
+        if parent.tail is None or not isinstance(parent.middle, bytes) or not isinstance(shard.start, bytes):
+            return ShardReport(shard.id, parent.bytes // 2)
+        return ShardReport(shard.id, 0 if shard.start > parent.middle else parent.bytes)
+
     def bytes_of(self, shard: int) -> int:
         document = self.topology.shards.get(shard)
         report = self.report_of(document) if document is not None else None
@@ -228,12 +239,12 @@ class ClusterState:
 
         Gathered primaries are uneven on purpose. Their load counts as 0, so that no plan evens it out.
         """
-        report = self.report_of(shard) or self.last_measured.get(shard.id) or ShardReport(shard.id, 0)
+        report = self.measurement_of(shard)
         change = shard.change
         target = change.target if change is not None else ""
         followers = tuple([each.node for each in shard.replicas if each.node not in (shard.node, target)])
         ops_s = 0.0 if self.is_gathered and shard.replicated else report.steady_ops_s
-        load = ShardLoad(shard.id, shard.node, report.bytes, ops_s, followers, report.stored_bytes)
+        load = ShardLoad(shard.id, shard.node, report.bytes, ops_s, followers, report.stored_bytes, shard.keyspace)
         return load.moved(change.leaving or shard.node, target) if change is not None and target else load
 
     def loads(self, *, planned: bool = False) -> list[ShardLoad]:

@@ -18,6 +18,7 @@ from shardkv.control.shards.shard_changes import carriers, next_shard_id
 from shardkv.errors import InvalidArgument
 from shardkv.limits import SHARDS_MAX
 from shardkv.names import check_name
+from shardkv.sizing import FIRST_SHARDS
 from shardkv.topology.documents import (
     CLUSTER_KEY,
     KEYSPACES,
@@ -44,7 +45,7 @@ def create_keyspace(
     name: str,
     partition: Partition = "hash",
     *,
-    shards: int = 16,
+    shards: int | None = None,
     split_at: Sequence[bytes] = (),
     replicas: int | None = None,
     running: Collection[str] | None = None,
@@ -62,6 +63,7 @@ def create_keyspace(
         raise InvalidArgument(f"Keyspace {name!r} {'is still being dropped' if dropping else 'already exists'}.")
     check_name(name, "keyspace")
     split_keys = set(split_at) - {b""}
+    shards = FIRST_SHARDS[partition] if shards is None else shards
     if shards < 1 or (split_keys and partition == "hash"):
         raise InvalidArgument("A keyspace needs at least one shard, and only a range keyspace can be split at keys.")
     if (len(split_keys) + 1 if split_keys else shards) > SHARDS_MAX:

@@ -9,6 +9,7 @@ from shardkv.control.state.balance_holds import pinned_nodes, pinned_shards
 from shardkv.control.state.busy_shards import BusyShard, busy_shards
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.state.replica_status import listed
+from shardkv.control.state.uneven_nodes import why_uneven
 from shardkv.control.status.shard_count_advice import shard_count_advice, shard_count_notes
 from shardkv.topology.remedies import Advice, Step, advice
 from shardkv.topology.view import Topology
@@ -29,6 +30,9 @@ def balance_notes(cluster: ClusterState) -> list[str]:
     topology, notes = cluster.topology, [*shard_count_notes(cluster)]
     if _is_undecided(cluster) and not _has_much_data(cluster):
         notes.append(_setting_advice().text)
+    nodes = [name for name in cluster.available_nodes() if name not in pinned_nodes(topology)]
+    if uneven := why_uneven(cluster, cluster.loads(planned=True), nodes, cluster.sites):
+        notes.append(uneven)
     if not cluster.settings.auto_balance:
         return notes
     if (reason := RestCheck().reason(cluster)) and _has_much_data(cluster):

@@ -8,13 +8,12 @@ from collections.abc import Iterator
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.state.keyspaces import active_nodes
 from shardkv.control.status.zone_status import shown_names
+from shardkv.sizing import FIRST_SHARDS
 from shardkv.topology.remedies import Advice, Step
 from shardkv.units import counted
 
 SHARDS_PER_NODE = 2
 """With fewer, some nodes are the primary of twice as many shards as others, or of none."""
-DEFAULT_SHARDS = 16
-"""Of a new keyspace. Where that is enough, a lower number was a choice."""
 
 
 def shard_count_advice(cluster: ClusterState) -> Iterator[Advice]:
@@ -42,7 +41,7 @@ def shard_count_notes(cluster: ClusterState) -> Iterator[str]:
 def _short_of_shards(cluster: ClusterState, nodes: int) -> list[str]:
     """The load of a range keyspace depends on its keys, not on the number of its shards."""
     wanted = SHARDS_PER_NODE * nodes
-    if wanted <= DEFAULT_SHARDS:
+    if wanted <= FIRST_SHARDS["hash"]:  # where the default is enough, a lower number was a choice
         return []
     views = cluster.topology.keyspaces
     return sorted(name for name, view in views.items() if view.partition == "hash" and len(view.shards) < wanted)

@@ -61,6 +61,7 @@ def test_the_load_shows_one_second_of_cpu_time_or_disk_reads(
 
 def test_the_middle_key_follows_the_size_at_once(monkeypatch):
     monkeypatch.setattr(shard_reporter, "monotonic", lambda: 100.0)
+    monkeypatch.setattr(shard_reporter, "is_appended_to", lambda tablet, middle: False)
     context = MagicMock()
     context.ownership.request_counts.return_value = {1: (7, 0)}
     context.views.newest.shards = {1: ShardDocument(1, "events", b"", None, 1, "n1")}
@@ -68,7 +69,7 @@ def test_the_middle_key_follows_the_size_at_once(monkeypatch):
     tablets.find.return_value.records = None
     reporter = shard_reporter.ShardReporter(context, Mock(), dict)
     middles = []
-    for megabytes in (10, 100, 101, 110, 50):
+    for megabytes in (7, 100, 101, 110, 50):
         tablets.size.return_value = TabletSize(1, megabytes << 20, 1000, 0)  # it compresses very well
         tablets.middle_key.return_value = b"%d" % megabytes
         reporter._measure_shards()

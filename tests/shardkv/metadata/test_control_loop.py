@@ -331,7 +331,7 @@ async def ask(client: MetaClient, **asked: Any) -> Any:
 def test_transactions_are_served_while_a_preview_is_planned(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     planning, committed = threading.Event(), threading.Event()
 
-    def long_plan(cluster: object, arguments: object) -> bool:
+    def long_plan(cluster: object, arguments: object, wall_ms: int) -> bool:
         planning.set()
         return committed.wait(4)
 

@@ -97,6 +97,10 @@ class Memtable(RangeSource):
         stop = None if len(self.dicts) <= 2 else max(1, count // len(self.dicts))
         return [(key, len(key) + len(part[key])) for part in self.dicts for key in islice(part, 0, stop, step)]
 
+    def newest_keys(self, count: int) -> list[bytes]:
+        """Return up to `count` of the keys that were added last, the newest first."""
+        return [*islice(chain(*map(reversed, (self._cells, *self._full_parts[-1:]))), count)]
+
     def apply(
         self,
         keys: Sequence[bytes],

@@ -18,10 +18,12 @@ from shardkv_node.engine.tables.reader import SSTable
 class ClippedTable(RangeSource):
     """A row source with the read methods of `SSTable`. `meta` has the clip. Several views may share the table."""
 
-    __slots__ = ("_start", "_stop", "blocks", "index", "meta", "table")
+    __slots__ = ("_start", "_stop", "blocks", "index", "meta", "share", "table")
 
     def __init__(self, table: SSTable, meta: TableMeta) -> None:
         self.table = table
+        self.share: float | None = None
+        """The part of the table's stored bytes inside the clip, once it was measured. That reads index blocks."""
         self.index = table.index
         self.meta = meta
         self._start = meta.start

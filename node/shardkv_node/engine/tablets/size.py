@@ -16,12 +16,17 @@ import msgspec
 
 from shardkv_node.engine.memtable.cells import CELL_HEADER_BYTES
 from shardkv_node.engine.memtable.memtable import KEY_OVERHEAD_BYTES
+from shardkv_node.engine.rows.columns import PUT_EXPIRING
 from shardkv_node.engine.tables.clipped import ClippedTable
 from shardkv_node.engine.tables.reader import SSTable
 from shardkv_node.engine.tablets.tablet import Tablet
 
 SAMPLED_ROWS = 128
 """Rows of a memtable that stand for all of it in the search for the middle."""
+END_SHARE = 1 / 8
+"""Share of the bytes that counts as the end of a tablet."""
+NEWEST_ROWS = 2048
+"""The most rows that are checked for being there."""
 CUT_OFF_SHARE = 1 / 8
 """Share of the bytes in the files of a tablet that must be cut off for a merge to be worth its cost."""
 
@@ -76,10 +81,26 @@ def has_much_cut_off(tablet: Tablet) -> bool:
     return file_bytes - size_of(tablet).stored_bytes > file_bytes * CUT_OFF_SHARE
 
 
-def middle_of(tablet: Tablet) -> bytes | None:
-    """Return a key with about half of the bytes below it, or None if no key divides them."""
-    parts = _parts_around_middle(tablet.tables(), _unflushed_parts(tablet))
-    half = sum(part.size for part in parts) / 2
+def newest_keys(tablet: Tablet, count: int) -> list[bytes]:
+    """Return up to `count` of the keys in memory that were added last, the newest first."""
+    return [key for memtable in reversed(tablet.memtables()) for key in memtable.newest_keys(count)][:count]
+
+
+def is_appended_to(tablet: Tablet, middle: bytes) -> bool:
+    """Return whether the newest keys are all near the end of the tablet, as ascending keys are."""
+    keys = newest_keys(tablet, min(NEWEST_ROWS, 1 + int(size_of(tablet).rows * END_SHARE / 4)))
+    return bool(keys) and min(keys) >= middle and min(keys) >= (middle_of(tablet, 1 - END_SHARE) or middle)
+
+
+def has_expiry(tablet: Tablet, key: bytes) -> bool:
+    """Return whether a key has a row in memory that expires."""
+    return any((cell := memtable.get(key)) and cell[0] == PUT_EXPIRING for memtable in tablet.memtables())
+
+
+def middle_of(tablet: Tablet, share: float = 1 / 2) -> bytes | None:
+    """Return a key with about half of the bytes below it, or another share. None if no key divides them."""
+    parts = _parts_around_middle(tablet.tables(), _unflushed_parts(tablet), share)
+    half = sum(part.size for part in parts) * share
     low, high = _bracket(parts, half)
     taken = sum(part.size for part in parts if part.last_key < low)
     # Only partitions around the middle are counted by block.
@@ -143,7 +164,7 @@ def _unflushed_parts(tablet: Tablet) -> list[_Part]:
     return parts
 
 
-def _parts_around_middle(tables: Iterable[SSTable | ClippedTable], unflushed: list[_Part]) -> list[_Part]:
+def _parts_around_middle(tables: Iterable[SSTable | ClippedTable], unflushed: list[_Part], share: float) -> list[_Part]:
     """Return the partitions of the tables that may contain the middle, the other tables whole, and `unflushed`."""
     parts = list(unflushed)
     for table in tables:
@@ -152,7 +173,7 @@ def _parts_around_middle(tables: Iterable[SSTable | ClippedTable], unflushed: li
         else:
             meta, size = table.meta, table.partitions_bytes
             parts.append(_Part(table, None, _key_before(meta.first_key), meta.last_key, size, size, b"", None))
-    low, high = _bracket(parts, sum(part.size for part in parts) / 2)
+    low, high = _bracket(parts, sum(part.size for part in parts) * share)
     divided = []
     for part in parts:
         if part.table is not None and part.number is None and part.is_near(low, high):
@@ -187,8 +208,9 @@ def _share(table: SSTable | ClippedTable) -> float:
     """Return the share of the table's stored bytes that is inside the clip."""
     if not isinstance(table, ClippedTable):
         return 1.0
-    whole = sum(size for _, size in table.table.points())
-    return sum(part.size for part in _parts(table)) / whole
+    if table.share is None:
+        table.share = sum(part.size for part in _parts(table)) / sum(size for _, size in table.table.points())
+    return table.share
 
 
 def _bracket(parts: Sequence[_Part], half: float) -> tuple[bytes, bytes]:

@@ -8,6 +8,7 @@ import pytest
 
 from shardkv_node.engine.options import Options
 from shardkv_node.engine.store import Store
+from shardkv_node.engine.tablets.size import is_appended_to
 from tests.node.engine.crash_vfs import CrashVfs
 from tests.node.engine.store_driver import TINY, commit, open_store, scan
 
@@ -67,6 +68,18 @@ def test_halves_of_a_split_at_the_middle_key_are_about_as_large_whatever_the_sha
         assert abs(before.stored_bytes - after.stored_bytes) < 0.1 * whole.stored_bytes + largest / 10
     assert sum(size.rows for size in taken) == len(scan(store, halves[0])) + len(scan(store, halves[1])) == 3000
     assert abs(sum(size.stored_bytes for size in told) - whole.stored_bytes) < 0.1 * whole.stored_bytes
+
+
+@pytest.mark.parametrize(
+    ("numbers", "expected"),
+    [(range(3000, 3300), True), (range(0, 3000, 100), False), (range(1800, 2000), False), (range(0), False)],
+    ids=["ascending", "one sorted batch", "inside", "nothing in memory"],
+)
+def test_only_new_keys_at_the_end_count_as_appended(numbers: range, expected: bool) -> None:
+    store, number = filled(SHAPES["even"])
+    for each in numbers:
+        commit(store, number, [(key_at(each) + b"+", bytes(200))])
+    assert is_appended_to(store.tablets.find(number), store.tablets.middle_key(number) or b"") == expected
 
 
 def test_sizes_of_unclipped_tables_and_memtables_are_exact() -> None:

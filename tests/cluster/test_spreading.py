@@ -1,0 +1,59 @@
+"""A range keyspace spreads over real nodes, with the default settings."""
+
+import os
+import subprocess
+
+import pytest
+
+from shardkv import Admin, ConditionFailed
+from tests.worlds.cluster import cluster_world, shardkv
+from tests.worlds.waiting import until
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(240)]
+VALUE = os.urandom(10_000)
+
+
+def shares(admin):
+    sizes = {node.name: node.bytes or 0 for node in admin.nodes()}
+    return {name: size * len(sizes) / (sum(sizes.values()) or 1) for name, size in sizes.items()}
+
+
+def load(admin, db, keys):
+    for first in range(0, len(keys), 500):
+        db.put_many(dict.fromkeys(keys[first : first + 500], VALUE))
+    until(lambda: sum(node.bytes or 0 for node in admin.nodes()) >= len(keys) * len(VALUE), timeout_s=30)
+
+
+def test_a_new_node_gets_its_share_and_calls_span_the_new_bounds(tmp_path):
+    options = "--nodes", "1", "--partition", "range"
+    with cluster_world(tmp_path, *options) as world, Admin(world.address) as admin, world.client(timeout=30) as db:
+        assert len(admin.shards()) == 1 and "range, 1 shard." in world.output
+        keys = [b"event:%05d" % (number * 7919 % 10_000) for number in range(10_000)]
+        load(admin, db, keys)
+        world.run("cluster", "add-node", "--count", "2")
+        until(lambda: min(shares(admin).values()) >= 0.8, what="even shares")
+
+        first, last = min(keys), max(keys)
+        versions = {key: db.put(key, "old") for key in (first, last)}
+        with pytest.raises(ConditionFailed), db.batch() as batch:
+            batch.put(first, "torn", if_version=versions[first])
+            batch.put(last, "torn", if_absent=True)
+        assert db.get_many([first, last]) == {first: b"old", last: b"old"}
+        with db.batch() as batch:
+            for key, version in versions.items():
+                batch.put(key, "new", if_version=version)
+        assert db.get_many([first, last]) == {first: b"new", last: b"new"}
+        db.put_many(dict.fromkeys(keys, "again"))
+        assert dict(db.scan()) == dict.fromkeys(keys, b"again")
+
+
+def test_the_commands_and_the_status_name_a_tag_that_cannot_be_shared(tmp_path):
+    with cluster_world(tmp_path, "--nodes", "1") as world, Admin(world.address) as admin:
+        assert "range, 1 shard." in world.run("keyspace", "create", "events", "--partition", "range")
+        with world.client(keyspace="events", timeout=30) as db:
+            load(admin, db, [b"job:{mail}:%05d" % number for number in range(4000)])
+        for command in "add-node", "rebalance", "status":
+            words = shardkv("cluster", command, "--router", world.address)
+            done = subprocess.run(words, capture_output=True, text=True, cwd=tmp_path, timeout=60, check=True)
+            assert "'job:{mail}' stay together" in " ".join((done.stdout + done.stderr).split()), command
+        assert not any(shard.start.startswith(b"job:{mail}:") for shard in admin.shards("events"))

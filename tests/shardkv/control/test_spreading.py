@@ -1,0 +1,178 @@
+"""A range keyspace starts as one shard, and spreads over the nodes as it grows."""
+
+import random
+
+import pytest
+
+from shardkv.control.planning.layout import ShardLoad
+from shardkv.control.planning.planner import after_moves, plan_rebalance
+from shardkv.control.state.balance_holds import is_automatic
+from shardkv.limits import MIB
+from tests.shardkv.control.spread_world import SpreadWorld
+
+GIB = 1 << 30
+ROWS_PER_MIB = 4
+
+
+def scattered(count, prefix=b"event:", seed=1):
+    rng = random.Random(seed)
+    return [prefix + rng.randbytes(6).hex().encode() for _ in range(count)]
+
+
+def ascending(first, count):
+    return [b"event:%09d" % number for number in range(first, first + count)]
+
+
+def loaded(mib, *, nodes=3, prefix=b"event:", shape=None, **options):
+    world = SpreadWorld(nodes, **options)
+    world.create(**shape or {})
+    world.write(scattered(mib * ROWS_PER_MIB, prefix))
+    return world
+
+
+def test_a_small_keyspace_stays_one_shard():
+    world = loaded(30)
+    world.tick(30)
+    world.add_nodes(1)
+    world.rebalance()
+    assert len(world.shards_of()) == 1 and not any(map(is_automatic, world.jobs))
+
+
+@pytest.mark.parametrize(("nodes", "replicas"), [(3, 1), (4, 3)])
+@pytest.mark.parametrize("is_ascending", [False, True])
+def test_a_keyspace_moves_while_it_is_loaded_and_new_nodes_get_their_share(nodes, replicas, is_ascending):
+    world = SpreadWorld(nodes, replicas=replicas)
+    world.create()
+    for step in range(200):
+        world.write(ascending(12 * step, 12) if is_ascending else scattered(12, seed=step))
+        world.tick(step_ms=250)
+    assert min(world.fills().values()) > 0.5
+    world.tick(60)
+    assert max(world.fills().values()) <= 1.1
+    added = world.add_nodes(2)
+    assert min(world.fills()[name] for name in added) >= 0.9
+
+
+@pytest.mark.parametrize("shape", [{}, {"shards": 16}], ids=["new", "of an earlier release"])
+@pytest.mark.parametrize("command", ["add", "rebalance"])
+def test_commands_split_what_is_too_large_to_share(command, shape):
+    world = loaded(150, shape=shape, auto_balance=False)
+    assert world.preview(command).splits and not world.preview(command).uneven
+    world.add_nodes(2) if command == "add" else world.rebalance()
+    fills = world.fills()
+    assert min(fills.values() if command == "rebalance" else (fills["n4"], fills["n5"])) >= 0.8
+    shards = len(world.shards_of())
+    world.rebalance()
+    world.tick(20, step_ms=60_000)
+    assert max(world.fills().values()) <= 1.15 and len(world.shards_of()) <= shards + 4
+    assert not world.preview().splits and "uneven" not in world.notes()
+
+
+def test_a_cluster_from_before_growing_shards_splits_early_too():
+    world = loaded(100, split_node_parts=None)
+    world.tick(20)
+    assert len(world.shards_of()) == 4
+
+
+@pytest.mark.parametrize(
+    ("settings", "cause"),
+    [
+        ({"split_bytes": GIB, "split_node_parts": 0}, "split_bytes fixes the size"),
+        ({"split_bytes": 2 * GIB, "split_node_parts": None}, "split_bytes fixes the size"),
+        ({"auto_split": False}, "auto_split is off"),
+    ],
+)
+def test_settings_keep_their_meaning_and_are_named_as_the_cause(settings, cause):
+    world = loaded(200, **settings)
+    world.tick(30)
+    world.add_nodes(1)
+    (shard,) = world.shards_of()
+    for text in world.preview().uneven, world.preview("add").uneven, world.notes():
+        assert cause in text and f"`shardkv shard split {shard.id}`" in text
+
+
+def test_an_early_split_cuts_no_tag_and_a_huge_one_is_named():
+    world = loaded(300, prefix=b"queue:{mail}:")
+    world.write([key for tag in range(20) for key in scattered(20, b"topic:{%02d}:" % tag)])
+    world.tick(60)
+    world.add_nodes(1)
+    starts = [shard.start for shard in world.shards_of()][1:]
+    assert len(starts) > 3 and all(start.endswith((b"}", b"~")) for start in starts)
+    for text in world.preview().uneven, world.notes():
+        assert "'queue:{mail}' stay together" in text and "Divide the data" in text
+    jobs = len(world.jobs)
+    world.tick(30, step_ms=60_000)
+    assert len(world.jobs) <= jobs + 4
+
+
+def test_a_tag_is_cut_at_the_size_of_any_shard():
+    world = loaded(1100, prefix=b"queue:{mail}:")
+    world.tick(10)
+    assert any(shard.start.startswith(b"queue:{mail}:") for shard in world.shards_of())
+
+
+@pytest.mark.parametrize(("nodes", "replicas"), [(3, 1), (5, 1), (4, 3), (6, 3)])
+@pytest.mark.parametrize("kept_mib", [200, pytest.param(2000, marks=pytest.mark.long)])
+def test_expiring_ascending_keys_rotate_over_the_nodes_and_rarely_move(nodes, replicas, kept_mib):
+    world, steps, rows = SpreadWorld(nodes, replicas=replicas), 4 * kept_mib, ROWS_PER_MIB
+    world.create()
+    for step in range(steps):
+        world.write(ascending(rows * step, rows), expires=True)
+        del world.keys["events"][: -kept_mib * ROWS_PER_MIB]
+        world.tick(step_ms=500)
+    assert world.moved_bytes <= steps * MIB * replicas / 4
+    assert len(world.shards_of()) <= kept_mib // 16 + 6
+    assert sum(map(bool, world.fills().values())) >= nodes - 1 and max(world.fills().values()) < 1.8
+
+
+@pytest.mark.parametrize(("nodes", "replicas"), [(4, 1), (6, 3)])
+def test_each_keyspace_is_spread_and_not_only_their_sum(nodes, replicas):
+    world = SpreadWorld(nodes, replicas=replicas)
+    names = [f"k{number}" for number in range(nodes // replicas)]
+    for name in names:
+        world.create(name)
+        world.write(scattered(400 * ROWS_PER_MIB), name)
+    world.tick(250)
+    assert max(world.fills().values()) <= 1.1
+    assert all(0.6 <= fill <= 1.4 for name in names for fill in world.fills(name).values())
+    world.tick(10, step_ms=100_000)
+    moved_bytes = world.moved_bytes
+    world.tick(20, step_ms=100_000)
+    assert world.moved_bytes == moved_bytes
+    (added,) = world.add_nodes(1)
+    assert min(shares := [world.fills(name)[added] for name in names]) >= 0.6, shares
+
+
+def test_a_small_keyspace_beside_a_large_one_uses_all_nodes():
+    world = SpreadWorld(4, row_bytes=4 * MIB)
+    for name, rows in ("archive", 10_000), ("events", 100):
+        world.create(name)
+        world.write(scattered(rows), name)
+    world.tick(300)
+    assert min(world.fills("events").values()) >= 0.7
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("keyspaces", [1, 20])
+def test_a_node_of_a_terabyte_has_no_more_shards_than_without_early_splits(keyspaces):
+    world, rows = SpreadWorld(3, row_bytes=GIB // 8), 3 * 1024 * 8 // keyspaces
+    for number in range(keyspaces):
+        world.create(f"k{number}")
+    for step in range(30):
+        for number in range(keyspaces):
+            world.write(scattered(rows // 30, seed=step), f"k{number}")
+        world.tick(20, step_ms=30_000)
+    assert len(world.shards) - 16 <= max(3 * 128, 16 * keyspaces)
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_the_goals_for_keyspaces_and_for_nodes_do_not_undo_each_other(seed):
+    rng = random.Random(seed)
+    nodes, loads = [f"n{number}" for number in range(rng.randint(3, 7))], []
+    for keyspace in "abcd"[: rng.randint(2, 4)]:
+        copies, size = rng.choice([1, 3]), rng.choice([10, 30, 300]) * MIB
+        homes = rng.sample(nodes, rng.randint(copies, len(nodes)))
+        for _ in range(rng.choice([1, 8, 30])):
+            node, *followers = rng.sample(homes, copies)
+            loads.append(ShardLoad(len(loads), node, rng.randint(size // 2, size), 0, (*followers,), None, keyspace))
+    assert plan_rebalance(after_moves(loads, plan_rebalance(loads, nodes)), nodes) == []
