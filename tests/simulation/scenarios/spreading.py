@@ -1,0 +1,108 @@
+"""Range keyspaces that spread by themselves, through faults. The feature `spreading` adds that to random stories."""
+
+from contextlib import suppress
+
+from shardkv import Client, KeyspaceFull
+from tests.simulation.sites import Sites, new_keyspace
+from tests.simulation.story import Story, expect
+from tests.simulation.workloads import spreading
+from tests.simulation.workloads.spreading import SPLIT_BYTES
+from tests.simulation.world.cluster import ROUTERS, Shape
+from tests.simulation.world.scheduler import rng, run
+
+VALUE_BYTES = 400
+
+
+def _story(**shape):
+    spreading.split_early()
+    story = Story(Shape(nodes=3, replicas=1, shards=1), **spreading.SETTINGS)
+    story.slow_down(0.2)
+    story.admin.create_keyspace("events", partition="range", **shape)
+    return story
+
+
+def _rows(step, *, is_ascending):
+    keys = (b"event:%06d" % (10 * step + number if is_ascending else rng.randrange(10**6)) for number in range(10))
+    return {key: rng.randbytes(VALUE_BYTES) for key in keys}
+
+
+def _strike(faults, cluster):
+    faults.strike(
+        rng.choice(["kill", "pause", "power_loss", "kill_meta"]), rng.choice(cluster.nodes), rng.uniform(0.2, 2)
+    )
+
+
+def _expect_spread(cluster, name="events"):
+    def is_spread():
+        return len({shard.node for shard in cluster.topology.keyspaces[name].shards}) > 1
+
+    expect(run(30, is_spread), f"Keyspace {name} stays on one node.")
+
+
+def keyspace_spreads_through_faults_and_keeps_its_tags_whole():
+    story, rows, is_ascending = _story(), {}, rng.random() < 0.5
+    with Client(ROUTERS, keyspace="events", timeout=30) as db:
+        for step in range(24):
+            batch = _rows(step, is_ascending=is_ascending) | {b"a:{tag}:%d" % step: bytes(2 * VALUE_BYTES)}
+            db.put_many(batch)
+            rows |= batch
+            if step % 8 == 4:
+                _strike(story.faults, story.cluster)
+            run(0.4)
+        _expect_spread(story.cluster)
+        expect(dict(db.scan()) == rows, "The rows have changed.")
+    starts = [shard.start for shard in story.cluster.topology.keyspaces["events"].shards]
+    expect(not any(start.startswith(b"a:{tag}:") for start in starts), f"A tag was cut: {starts}")
+    return story
+
+
+def ascending_keys_continue_on_another_node():
+    story = _story()
+    with Client(ROUTERS, keyspace="events", timeout=30) as db:
+        for step in range(30):
+            db.put_many(_rows(step, is_ascending=True), ttl=600)
+            run(1)
+    jobs = story.cluster.topology.jobs.values()
+    expect(any(job.args.get("expires") for job in jobs), "No shard was split after its last key.")
+    expect(any(job.args.get("by") == "growth" and job.done for job in jobs), "No tail has moved.")
+    return story
+
+
+def maximum_size_holds_while_a_keyspace_spreads():
+    max_bytes = 8 * SPLIT_BYTES
+    story, rows = _story(max_bytes=max_bytes, when_full="refuse"), {}
+    with Client(ROUTERS, keyspace="events", timeout=30) as db:
+        for step in range(45):
+            for key, value in _rows(step, is_ascending=False).items():
+                with suppress(KeyspaceFull):
+                    db.put(key, value)
+                    rows[key] = value
+            if step == 12:
+                _strike(story.faults, story.cluster)
+            run(0.3)
+        _expect_spread(story.cluster)
+        expect(dict(db.scan()) == rows, "The rows have changed.")
+    size = sum(len(key) + len(value) for key, value in rows.items())
+    expect(0.8 * max_bytes <= size <= 1.2 * max_bytes, f"The keyspace has {size} bytes, at a maximum of {max_bytes}.")
+    story.admin.drop_keyspace("events")  # the last checks write to every keyspace
+    return story
+
+
+def keyspace_spreads_at_both_sites():
+    spreading.split_early()
+    s, is_ascending = Sites(), rng.random() < 0.5
+    for site in s.east, s.west:
+        site.admin.change_settings(**spreading.SETTINGS)
+    s.keep_transferring(0.5)
+    with new_keyspace(s.east, "events", partition="range") as db:
+        for step in range(24):
+            db.put_many(_rows(step, is_ascending=is_ascending))
+            if step % 8 == 4:
+                site = rng.choice([s.east, s.west])
+                _strike(site.faults, site.cluster)
+            run(0.5)
+    s.stop_programs()
+    s.expect_equal(s.west)
+    for site in s.east, s.west:
+        _expect_spread(site.cluster)
+    return s
