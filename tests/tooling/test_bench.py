@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 
 from tests.bench import __main__ as bench
-from tests.bench import capacity, crowds, many_nodes, overload
+from tests.bench import capacity, crowds, many_nodes, overload, spread
 from tests.bench.figures import Effort, comparison, cost_comparison, lease_comparison
 from tests.worlds.documents import ROOT
 
@@ -78,6 +78,13 @@ def test_a_section_is_measured_on_a_cluster_with_replicas_tls_and_a_login(tmp_pa
     assert bench.main(["replica_changes.pauses", "--scale=0.01", f"--output={tmp_path}/page.md"]) == 0
     text = sections(tmp_path / "page.md")["replica_changes.pauses"]
     assert "--scale 0.01" in text and "| split or merge | " in text
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("mode", "last"), [("random", "; add-node "), ("--trial", "0 calls failed")])
+def test_the_runs_of_spreading_reach_their_last_step(mode, last, capsys):
+    assert spread.main([mode, "--mb=4", "--wait=0"]) == 0
+    assert last in capsys.readouterr().out
 
 
 @pytest.mark.long
