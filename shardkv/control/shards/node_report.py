@@ -97,8 +97,8 @@ class ReplicationReport(msgspec.Struct, frozen=True):
     """Peers whose expiry clock is beyond the drift limit, and by how many milliseconds it is ahead."""
     positions: dict[int, tuple[int, int, int]] = {}
     """By shard, for its replicas outside the ISR: `since`, and the epoch and version at the end of the log."""
-    checked: dict[int, bool] = {}
-    """By shard that is to lose replicas: whether its replica was read and is intact."""
+    checked: dict[int, bool] | None = None
+    """By shard that is to lose replicas: whether its replica was read and is intact. None until it is filled in."""
     sick: str = ""
     """Why it gives way to other replicas: what is wrong with its disk, or was a moment ago."""
     sick_by_link: bool = False
@@ -119,8 +119,8 @@ class ReplicationReport(msgspec.Struct, frozen=True):
     """The peers that accept its heartbeats, and for how many seconds they have done so without a break."""
     log_bytes: int = 0
     """Size of its replication log."""
-    copying: list[int] = []
-    """The shards of which another node is fetching a full copy from it."""
+    copying: list[int] | None = None
+    """The shards of which another node is fetching a full copy from it. None until it is filled in."""
     refills: dict[int, tuple[int, int]] = {}
     """By shard, for the snapshots that it fetches outside of moves: the bytes done, and in total or 0 if that is not
     known yet. Finished ones stay until the last is in sync."""

@@ -54,7 +54,7 @@ class LastReport:
         """The shards whose copy on the node is damaged."""
         if self.report is None:
             return set()
-        checked = self.report.replication.checked
+        checked = self.report.replication.checked or {}
         failed = [shard for shard, is_intact in checked.items() if not is_intact]
         return {*self.report.damaged, *self.report.replication.damaged, *failed}
 
