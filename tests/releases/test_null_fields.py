@@ -1,0 +1,45 @@
+"""Where the last release sends or stores a null, this one reads it."""
+
+import json
+from importlib import import_module
+
+import msgspec
+import pytest
+
+from tests.worlds.releases import ELEVENTH, release
+
+pytestmark = pytest.mark.long
+
+OPTIONAL_FIELDS = """
+import json, sys, msgspec
+import shardkv.backup.following.follow, shardkv.launcher.up, shardkv.metadata.service, shardkv.standby.running
+import shardkv_node.process, shardkv_router.process
+
+print(json.dumps([
+    (module, kind.__name__, name)
+    for module in list(sys.modules) if module.startswith("shardkv")
+    for kind in vars(sys.modules[module]).values()
+    if isinstance(kind, type) and issubclass(kind, msgspec.Struct) and kind.__module__ == module
+    for name, default in zip(reversed(kind.__struct_fields__), reversed(kind.__struct_defaults__)) if default is None
+]))
+"""
+HANDLED = {
+    ("Replicated", "unquiet"),  # a follower always sets it
+    ("ProcessesFile", "start"),  # `read_state` drops the null
+}
+
+
+def test_a_field_that_may_be_null_stays_so():
+    fields = json.loads(release(ELEVENTH).run(OPTIONAL_FIELDS))
+    assert len(fields) > 100
+    refusing = set()
+    for module, name, field in fields:
+        if module.endswith("wire_v1") or not (kind := getattr(import_module(module), name, None)):
+            continue
+        for each in msgspec.structs.fields(kind):
+            if each.name == field:
+                try:
+                    msgspec.convert(None, each.type)
+                except msgspec.ValidationError:
+                    refusing.add((name, field))
+    assert refusing == HANDLED
