@@ -255,7 +255,7 @@ def start_options(plan: ClusterPlan) -> StartOptions:
         "cluster.insecure": config.cluster.insecure or None,
         "cluster.web": plan.web_port is not None,
         "cluster.web_port": plan.web_port,
-        "router.lua": None if config.router.lua == "owner" else config.router.lua,
+        "router.lua": config.router.lua is True or config.options.get("router.lua"),  # as in `_router`
     }
     for name in ("memtable_bytes_max", "durability"):
         if f"engine.{name}" in config.given:

@@ -165,6 +165,14 @@ def test_the_new_launcher_keeps_all_processes_and_restarts_them_as_the_old_one_w
 
 
 @pytest.mark.long
+@pytest.mark.parametrize(("options", "config"), [([], "[router]\nlua = false\n"), (["--no-lua"], "[router]\n")])
+def test_a_launcher_without_scripts_is_replaced(tmp_path, options, config):
+    with cluster_world(tmp_path, "--detach", "--nodes", "1", *options, config=config) as world:
+        before, done = pids(world), replace(world)
+        assert (done.returncode, pids(world)) == (0, before), done.stderr
+
+
+@pytest.mark.long
 def test_the_old_launcher_stays_unless_the_new_one_would_adopt_everything(tmp_path):
     with cluster_world(tmp_path, "--detach", "--nodes", "1", config="[node]\n") as world:
         old, before = launcher_pid(ClusterPaths(world.data_dir)), pids(world)
