@@ -85,7 +85,8 @@ def utf8_chunks(file: BinaryIO, encoding: str | None, detected: list[str]) -> It
         yield from map(str.encode, codecs.iterdecode(chunks, name))
     except UnicodeDecodeError as error:
         lines = error.object[: error.start].decode(error.encoding, "replace").count("\n")
-        raise Undecodable(f"it is not {shown} text ({error.reason})", ENCODING_HINT, lines) from None
+        hint = _COPY_AGAIN if found in MARKED else ENCODING_HINT  # --encoding does not override a mark
+        raise Undecodable(f"it is not {shown} text ({error.reason})", hint, lines) from None
     except UnicodeError as error:
         raise Undecodable(f"it is not {shown} text ({error})", ENCODING_HINT) from None
 

@@ -144,7 +144,7 @@ def _parse(text: str, lines: Lines, *, whole: bool) -> Columns:
         raise lines.bad("it is nested too deeply") from None
     except json.JSONDecodeError as error:
         raise lines.bad(
-            f"it is not JSON ({error.msg} at character {error.colno})",
+            f"it is not JSON ({error.msg.removesuffix(' at')} at character {error.colno})",
             "The file must have one object per line, or one array of objects.",
             line=lines.number + error.lineno - 1,
         ) from None

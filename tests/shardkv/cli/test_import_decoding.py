@@ -92,8 +92,9 @@ def test_a_bad_character_is_named_by_its_line(encoding, chunk_bytes, monkeypatch
     for module in (decoding, lines):
         monkeypatch.setattr(module, "CHUNK_BYTES", chunk_bytes)
     data = ("\ufeff" + "a\n" * 300 + "\udc00\n").encode(encoding, "surrogatepass")
-    with pytest.raises(BadRow, match="a, line 301: it is not UTF-16 text"):
+    with pytest.raises(BadRow, match="a, line 301: it is not UTF-16 text") as raised:
         list(Lines(io.BytesIO(data), "a"))
+    assert "--encoding" not in str(raised.value), "it would not override the mark"
 
 
 @pytest.mark.parametrize("data", [b"BZh,id\n", b"\x5e\x2a\x4d\x18\0\0\0\0" + zstd.compress(b"BZh,id\n")])
