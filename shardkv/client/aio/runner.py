@@ -156,7 +156,9 @@ class AsyncRunner:
         try:
             while not plan.finished:
                 call = prefetched or plan.call()
-                if first:
+                is_separate = prefetched is None
+                is_separate = first  # an overload must not refuse a scan that has begun  # asyncio only
+                if is_separate:
                     await self._run([call], timeout)
                 else:
                     await self._run([call], timeout, first=ahead.complete)

@@ -131,7 +131,8 @@ class BlockingRunner:
         try:
             while not plan.finished:
                 call = prefetched or plan.call()
-                if first:
+                is_separate = prefetched is None
+                if is_separate:
                     self._run_one(call, timeout)
                 else:
                     self._run([call], timeout, first=ahead.complete)
