@@ -18,7 +18,6 @@ from typing import Any, BinaryIO, cast
 # msgspec uses `typing` if this module is missing. Importing it would also load `inspect`, together 2 MB.
 sys.modules.setdefault("typing_extensions", cast(Any, None))
 
-from shardkv_node.engine.compaction import dedupe_merge_job  # noqa: E402, F401 - before an upgrade replaces its file
 from shardkv_node.engine.compaction.compaction import run  # noqa: E402
 from shardkv_node.engine.compaction.job import CompactionJob, FlushJob, Job  # noqa: E402
 from shardkv_node.engine.compaction.worker_protocol import decode_job, encode_reply, read_message, write_message  # noqa: E402
