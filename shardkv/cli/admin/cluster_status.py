@@ -253,6 +253,8 @@ def _availability(cluster: dict[str, Any]) -> str:
         return " No router serves, so new clients cannot connect."
     if any(node.get("disk_problem") for node in cluster["nodes"]):
         return " A disk is full or slow."
+    if any(each.get("unavailable") is None for each in _in_use(cluster)):
+        return ""
     short = sum(each["shards"] - each["fully_replicated"] for each in _replicated(cluster))
     lacking = f", but {short:,} {'lacks' if short == 1 else 'lack'} a spare copy" if short else ""
     return f" All shards are available{lacking}."
