@@ -9,7 +9,7 @@ COPY configs/systemd/shardkv-cluster.service configs/systemd/
 COPY shardkv shardkv
 COPY router router
 COPY node node
-RUN python -m venv /opt/shardkv && /opt/shardkv/bin/pip install --no-cache-dir '.[arrow,celery,channels,cron,dask,django,encryption,etcd,redis,s3,tls,tracing,web]'
+RUN python -m venv /opt/shardkv && /opt/shardkv/bin/pip install --no-cache-dir '.[arrow,aws,celery,channels,cron,dask,django,encryption,etcd,redis,s3,tls,tracing,web]'
 
 # The Debian release fixes the minor version of etcd, which must be upgraded one step at a time.
 FROM python:3.15-slim-bookworm

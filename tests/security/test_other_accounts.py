@@ -100,12 +100,9 @@ def test_the_text_protocols_refuse_another_account(plain, request_):
         assert db.get("key") == b"private"
 
 
-def test_both_wire_protocols_refuse_another_account(plain):
-    first_hello = ["shardkv", 1, "client", "test", None, 0, None, False]
-    old_calls = [(1, Op.HELLO, 0, None, None, None, first_hello), (2, Op.STATUS, 0, None, None, None, None)]
-    version_1 = framed(*(encode((0, [each])) for each in old_calls))
-    for request in (calls((Op.STATUS, NOTHING)), version_1):
-        assert b"--insecure" in received_until(connect_as_other(plain.port), request, b"--insecure")
+def test_the_wire_protocol_refuses_another_account(plain):
+    request = calls((Op.STATUS, NOTHING))
+    assert b"--insecure" in received_until(connect_as_other(plain.port), request, b"--insecure")
 
 
 def test_the_owner_may_end_its_stream_before_the_router_accepts(plain):

@@ -9,6 +9,7 @@ DOCUMENTS = [
     *sorted(ROOT.glob("*.md")),
     *sorted((ROOT / "docs").glob("*.md")),
     *sorted((ROOT / "examples").glob("*/README.md")),
+    ROOT / "shardkv/transport/OVERLOAD.md",
     ROOT / "shardkv/wire/PROTOCOL.md",
     ROOT / "tests/README.md",
     ROOT / "tests/bench/RESULTS.md",

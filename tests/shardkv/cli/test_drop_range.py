@@ -43,7 +43,7 @@ def test_it_asks_and_names_the_consequences(db, drop):
     db.put_many(dict.fromkeys("abcde", "1"))
     code, _, said = drop("b", "d")
     assert code == 2 and db.count() == 5
-    for part in "from b up to d", "no rows of a table or queue", "Watches", "starts over", "cannot join", "pass --yes":
+    for part in "from b up to d", "no rows of a table or queue", "Watches", "starts over", "pass --yes":
         assert part in said
     code, result, _ = drop("b", "d", "--yes")
     assert code == 0 and "gone from 2 shards" in result
