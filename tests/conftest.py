@@ -19,6 +19,7 @@ from tests.worlds.lazy_imports import bind_loaded_names
 from tests.worlds.timeouts import pytest_runtest_teardown, pytest_timeout_set_timer  # noqa: F401
 from tests.worlds.whole_runs import (  # noqa: F401
     choose_default_tests,
+    put_shared_cluster_last,
     pytest_addoption,
     pytest_runtest_makereport,
     pytest_xdist_make_scheduler,
@@ -115,6 +116,7 @@ def pytest_runtest_protocol() -> Generator[None, object, object]:
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """The search runs only the tests that its seed changes."""
+    put_shared_cluster_last(items)
     if SEARCH_SEED is not None:
         items[:] = [item for item in items if item.get_closest_marker("search") or is_hypothesis_test(item.obj)]
 

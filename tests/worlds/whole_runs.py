@@ -27,7 +27,14 @@ class Groups(LoadFileScheduling):
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> Groups:
+    config.option.loadscopereorder = False  # that would mix the folders, and restart their clusters for each file
     return Groups(config, log)
+
+
+def put_shared_cluster_last(items: list[pytest.Item]) -> None:
+    """Each worker has such a cluster, which costs CPU time from its start on, even idle. Files stay whole."""
+    files = {item.path for item in items if "shared_cluster" in item.fixturenames}
+    items.sort(key=lambda item: item.path in files)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
