@@ -176,10 +176,9 @@ class QueuedCall:
 
     def _after_stall(self, name: WindowName, nodes: frozenset[str] | None) -> WindowName:
         """Return another line for a request that does not need the node which blocks its own. Else raise its error."""
-        if isinstance(name.nodes, str) and nodes and (most := self._windows.unanswered.most_common(1)):
-            node = most[0][0]
-            if node not in nodes and node != name.nodes:
-                return name._replace(nodes=node)
+        node = self._windows.blocking_node(self._timeout_s / 2) if isinstance(name.nodes, str) else None
+        if node and nodes and node not in nodes and node != name.nodes:
+            return name._replace(nodes=node)
         raise DeadlineExceeded(
             f"No answer came within {self._timeout_s:g} s. The request waited behind others, and had no effect.",
             hint="`shardkv cluster status` shows whether a node is unavailable.",
@@ -195,7 +194,7 @@ class QueuedCall:
             sent[key] = sent.get(key, 0) + 1
         if nodes and isinstance(name.nodes, str):
             place.many_nodes = nodes
-            self._windows.unanswered.update(nodes)
+            self._windows.note_sent(nodes)
         return place
 
     def _end(self, place: Place, error: BaseException | None) -> None:
@@ -210,8 +209,7 @@ class QueuedCall:
             window.note_failure()
         elif error is None or isinstance(error, ShardKVError):
             window.note_answer(place.cost, now() - place.sent_at)
-            for node in place.many_nodes:
-                self._windows.unanswered[node] = 0
+            self._windows.note_answered(place.many_nodes)
         elif self._lines and isinstance(error, asyncio.CancelledError):
             self._note_given_up()
         window.leave(place.cost)

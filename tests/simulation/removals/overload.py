@@ -83,7 +83,7 @@ OVERLOAD_REMOVALS = {
     "O14/many": (
         "calls_for_many_nodes_share_a_line_with_those_for_a_frozen_one",
         "A frozen node ends calls",
-        (QueuedCall._after_stall, "if node not in nodes", "if False"),
+        (QueuedCall._after_stall, "if node and nodes", "if False and nodes"),
     ),
     "O14/size": (
         "small_calls_pass_a_crowd_of_large_ones",
@@ -91,8 +91,8 @@ OVERLOAD_REMOVALS = {
         (measure, "size, (rows", "size, 0 and (rows"),
     ),
     "O14/key": (
-        "large_crowd_of_blind_commits_on_one_key_delays_no_other",
-        "A busy key delays",
+        "batches_wait_for_one_key",
+        "Busy keys delay",
         (QueuedCall._narrow, "if key in sent:", "if False:"),
     ),
     "O14/keys": (
@@ -113,8 +113,8 @@ OVERLOAD_REMOVALS = {
     ),
     "O16": (
         "crowd_waits_for_a_frozen_node",
-        "sent to a frozen node",
-        (Window._end_waits_since, "while self.moved_at", "while False and self.moved_at"),
+        "keeps its waiters",
+        (Window.note_failure, "- self._timeout_s / 2", "- 1000 * self._timeout_s"),
     ),
     "O16/start": (
         "crowd_takes_longer_to_start_than_a_timeout",

@@ -445,7 +445,7 @@ def calls_for_many_nodes_share_a_line_with_those_for_a_frozen_one():
     return s.end()
 
 
-def _crowd_on_two_keys(*, every=0.0, start_s=0.001, work_s=8, share=0.7, cancel_s=None):
+def _crowd_on_two_keys(*, every=0.0, start_s=0.001, work_s=8, share=0.5, cancel_s=None):
     """Calls for `work_s` must commit at this `share` of the rate of eight callers, and those of a burst all.
 
     `every`: the time between two calls, in commits. `start_s`: the CPU time in which the program starts a call.
@@ -490,11 +490,11 @@ def crowd_on_two_keys_takes_seconds_to_start():
 
 
 def crowd_on_two_keys_comes_at_three_times_their_rate():
-    return _crowd_on_two_keys(every=1 / 3, work_s=30)
+    return _crowd_on_two_keys(every=1 / 3, work_s=30, share=0.7)
 
 
 def crowd_on_two_keys_is_cancelled_after_a_second():
-    return _crowd_on_two_keys(every=1 / 3, work_s=30, share=0.5, cancel_s=1)
+    return _crowd_on_two_keys(every=1 / 3, work_s=30, cancel_s=1)
 
 
 def crowd_on_one_key_reads_inside_a_lock_of_the_program():
@@ -527,13 +527,10 @@ def crowd_of_slow_functions_on_one_key():
     return _in_client(s, program).end()
 
 
-def commits_wait_for_many_different_keys():
-    """Another client holds all of them in one slow transaction."""
+def _crowd_waits_for_held_keys(write):
+    """Another client holds 60 keys in one slow transaction. `write` gets two, of which the last is always the same."""
     s = Stage()
     keys = [s.a + b"%d" % number for number in range(60)]
-
-    async def overwrite(tx, key):
-        tx.put(key, "x")
 
     async def program(db):
         async def hold(tx):
@@ -549,15 +546,26 @@ def commits_wait_for_many_different_keys():
             is_first, is_held = [False, False, True], asyncio.Event()
             holder = asyncio.ensure_future(other.transact(hold))
             await is_held.wait()
-            crowd = asyncio.ensure_future(_crowd(db.transact(overwrite, key) for key in keys))
+            crowd = asyncio.ensure_future(_crowd(write(db, key, keys[0]) for key in keys))
             await asyncio.sleep(0.05)
-            free = await _crowd(db.transact(overwrite, s.a + b"free%d" % number) for number in range(3))
+            free = await _crowd(write(db, s.a + b"free%d" % number, s.a + b"first%d" % number) for number in range(3))
             _expect_all([*await crowd, *free])
             _expect_prompt(free, 0.7, "Busy keys delay others")
             await holder
 
     with network.without_slow_messages():
         return _in_client(s, program, timeout=5).end()
+
+
+def commits_wait_for_many_different_keys():
+    async def overwrite(tx, key):
+        tx.put(key, "x")
+
+    return _crowd_waits_for_held_keys(lambda db, key, _: db.transact(overwrite, key))
+
+
+def batches_wait_for_one_key():
+    return _crowd_waits_for_held_keys(lambda db, key, same: db.put_many({same: "1", key + b"+": ""}))
 
 
 def _crowd_of_blind_commits(keys_of, count=300, **options):
@@ -665,8 +673,8 @@ def job_keeps_its_lease_beside_a_crowd():
         await queue.put_many([bytes(100_000)] * 2)
         key = queue._store.keys.payloads
         prefix = next(each for each in (s.a, s.b, s.c) if s.node_of(each) == s.node_of(key))
-        reads = [db.get_many([prefix, prefix + b"warm"]) for _ in range(1500)]
-        crowd = asyncio.ensure_future(_crowd([*reads, *_batches(db, prefix, 6000)]))
+        reads = [db.get_many([prefix + b"%d" % number, prefix]) for number in range(3000)]
+        crowd = asyncio.ensure_future(_crowd([*reads, *_batches(db, prefix, 3000)]))
         ended = await _end_of(work(), after_s=0.1)
         expect(ended.error is None and not crowd.done(), f"A job waits until its lease has ended: {ended}")
         await crowd
