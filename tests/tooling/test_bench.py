@@ -70,7 +70,7 @@ def test_the_overload_reports_all_runs_together(capsys, monkeypatch):
 @pytest.mark.long
 def test_each_row_of_the_crowds_is_measured():
     figures = crowds.figures_of("shardkv", 1, scale=0.02)
-    assert figures.keys() == crowds.ROWS.keys() and figures["the same with `queue_timeout`"] == 1
+    assert figures.keys() == crowds.ROWS.keys() and figures["12 seconds of them at once: successes"] == 1
 
 
 @pytest.mark.long
