@@ -139,7 +139,7 @@ OVERLOAD_REMOVALS = {
     "O17/later": (
         "overload_of_commits_whose_reads_are_quick",
         "long backlog",
-        (QueuedTransaction._wait, "later[start] = window", "pass"),
+        (QueuedTransaction._lines_ahead, "if not (later", "if True or not (later"),
     ),
     "O17/begun": (
         "crowd_of_jobs_with_several_calls_finishes",

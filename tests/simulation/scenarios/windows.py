@@ -326,7 +326,7 @@ def _overload(call_of, rate, *, cancel_s=None, share=0.7):
         backlog = []
         ended = await _crowd(map(call, range(int(3 * rate * seconds))), every_s=1 / (3 * rate))
         last = ended[-int(0.4 * len(ended)) :]
-        times = [each.seconds for each in last if each.error is None]
+        times = [each.seconds for each in last if each.error is None] or [0]
         expect(len(times) > share * rate * 0.4 * seconds, f"An overload costs more than the excess: {_errors(last)}")
         expect(median(times) < TIMEOUT_S, f"An overload keeps a long backlog: {median(times):.2f} s")
         expect(max(backlog) < 2 * 3 * rate * TIMEOUT_S, f"An overload keeps a long backlog: {max(backlog)} calls")
