@@ -35,13 +35,11 @@ def test_a_new_node_gets_its_share_and_calls_span_the_new_bounds(tmp_path):
 
         first, last = min(keys), max(keys)
         versions = {key: db.put(key, "old") for key in (first, last)}
-        with pytest.raises(ConditionFailed), db.batch() as batch:
-            batch.put(first, "torn", if_version=versions[first])
-            batch.put(last, "torn", if_absent=True)
+        with pytest.raises(ConditionFailed), db.batch(if_versions=versions | {last: versions[last] - 1}) as batch:
+            batch.put_many([first, last], ["torn", "torn"])
         assert db.get_many([first, last]) == {first: b"old", last: b"old"}
-        with db.batch() as batch:
-            for key, version in versions.items():
-                batch.put(key, "new", if_version=version)
+        with db.batch(if_versions=versions) as batch:
+            batch.put_many([first, last], ["new", "new"])
         assert db.get_many([first, last]) == {first: b"new", last: b"new"}
         db.put_many(dict.fromkeys(keys, "again"))
         assert dict(db.scan()) == dict.fromkeys(keys, b"again")

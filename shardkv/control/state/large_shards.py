@@ -104,7 +104,9 @@ def splits_before_moves(cluster: ClusterState, nodes: Sequence[str], wall_ms: in
     numbers = [args["shard"] for args in due_splits(cluster, limits, wall_ms, nodes)]
     for job in size_splits(topology):
         if job.state in ("planned", "running"):
-            numbers += [] if job.problem else [job.args["shard"]]
+            # The job ends a moment after its halves have replaced the shard.
+            parts = [each.id for each in topology.shards.with_parents.values() if job.args["shard"] in each.parents[:1]]
+            numbers += [] if job.problem else [job.args["shard"], *parts]
         elif abs(wall_ms - job.ended_ms) < cluster.settings.away_ms:
             halves = filter(None, map(topology.shards.get, job.done))
             numbers += [half.id for half in halves if cluster.report_of(half) is None]

@@ -67,7 +67,7 @@ def loads_replace_each_other():
         term = db.put(key, b"written") >> SEQNO_BITS
 
         _write("b.csv", KEYS, b"last")
-        options = {"partition": "range", "shards": 16, "last_wins": True, "ttl": 1000}
+        options = {"partition": "range", "last_wins": True, "ttl": 1000}
         _stop_in(story, "reading", **options)
         run(10)
         _load(story, resume=True, **options)
