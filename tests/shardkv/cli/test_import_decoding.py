@@ -86,6 +86,12 @@ def test_offsets_count_a_mark_as_progress_files_expect(encoding):
     assert (list(text), text.offset) == (["имя\n", "я\n"], len("\ufeffимя\nя\n".encode()))
 
 
+@pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be"])
+def test_a_first_character_with_a_zero_byte_does_not_decide_the_byte_order(encoding):
+    with pytest.raises(BadRow, match="zero byte"):
+        list(Lines(io.BytesIO("一,id\n二,2\n".encode(encoding)), "a"))
+
+
 @pytest.mark.parametrize("chunk_bytes", [64, MIB])
 @pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be"])
 def test_a_bad_character_is_named_by_its_line(encoding, chunk_bytes, monkeypatch):
