@@ -9,8 +9,9 @@ from shardkv.control.shards.shard_changes import losses_after
 from shardkv.errors import ShardUnavailable
 from shardkv.topology.documents import BACKUP_COUNTER, ShardDocument, Underlay
 from shardkv.topology.view import Topology
-from shardkv.wire.spans import overlap
+from shardkv.wire.spans import Span
 from shardkv_node.engine.compaction.job import Superseded
+from shardkv_node.engine.split_merge.deleted_ranges import keys_and_hash_tokens
 from shardkv_node.engine.split_merge.underlay import SavedRows
 from shardkv_node.runtime.node_context import NodeContext
 
@@ -32,12 +33,9 @@ def saved_rows(context: NodeContext, shard: ShardDocument, underlay: Underlay) -
     source = context.views.newest.shards.get(underlay.sources.get(context.me().name, 0))
     if source is None or source.dropped:
         raise ShardUnavailable("The saved files were not sent to it, or were dropped.")
-    (start, stop), keys, hash_tokens = underlay.tokens, underlay.keys, None
-    if isinstance(start, bytes):
-        keys = overlap(keys, underlay.tokens) or (start, start)
-    elif underlay.tokens != (source.start, source.stop):
-        assert not isinstance(stop, bytes)
-        hash_tokens = start, stop
+    start, stop = underlay.tokens
+    own, hash_tokens = keys_and_hash_tokens(underlay.keys, underlay.tokens)
+    keys: Span = own or (start, start)
     starts, versions = [at for at, _ in underlay.versions], [version for _, version in underlay.versions]
     is_whole = underlay.tokens == (shard.start, shard.stop) and underlay.is_complete
     floor = min(versions) if is_whole else 0
@@ -48,6 +46,7 @@ def saved_rows(context: NodeContext, shard: ShardDocument, underlay: Underlay) -
         tablet=context.tablet_of_shard(source.id),
         keys=keys,
         hash_tokens=hash_tokens,
+        has_other_tokens=isinstance(start, int) and underlay.tokens != (source.start, source.stop),
         superseded=Superseded(starts, versions, keys, floor),
         loss_term=term,
         dropped=[drop.keys for drop in shard.loss_drops if drop.term >= term],

@@ -87,3 +87,23 @@ def test_a_prefix_leaves_the_loss_and_an_interrupted_run_is_continued(tmp_path):
         assert contents(world, "shop") == saved
         admin.wait_job(admin.remove_node("node-2", force=True).id)
         wait_only(world, "default", "shop")
+
+
+@pytest.mark.parametrize("partition", ["range", pytest.param("hash", marks=pytest.mark.long)])
+def test_a_delete_that_stops_at_its_limit_hides_no_key_of_a_shard_that_is_merged_later(tmp_path, partition):
+    with cluster(tmp_path, 2) as world:
+        admin, (_, lost) = world.admin, fill_and_lose(world, tmp_path, partition)
+        _, left, right, _ = admin.shards("shop")
+
+        def in_right(keys):
+            return [key for key in keys if right.start <= TOKEN_OF[partition](key) < right.stop]
+
+        with world.client(keyspace="shop", timeout=60) as db:
+            db.delete(*(key for key in KEYS if key not in lost))
+            db.put_many(dict.fromkeys(in_right(b"g:%02d" % number for number in range(40)), "later"))
+            assert db.delete_range("f", "q", limit=1) == 1
+        admin.wait_job(admin.merge_shards(left.id, right.id).id)
+        admin.restore_backup(tmp_path / "backups", lost=True, keyspace="shop")
+        restored = contents(world, "shop").keys()
+        assert restored >= {key for key in in_right(lost) if key > b"h"}, "the delete never reached them"
+        assert restored.isdisjoint(key for key in lost if key[:1] == b"f")

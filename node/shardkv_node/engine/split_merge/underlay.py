@@ -7,13 +7,14 @@ Invariants: every remaining row of the live tablet, also a delete, hides the sav
 leads into the child, since no change row has the saved keys.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from shardkv.wire.spans import Span
 from shardkv_node.engine.compaction.job import CompactionJob, Superseded
 from shardkv_node.engine.compaction.picker import LEVELS_MAX, pick_part, runs_of
 from shardkv_node.engine.rows.merge import merge_newest, merge_rounds
+from shardkv_node.engine.split_merge.deleted_ranges import deleted_in
 from shardkv_node.engine.split_merge.range_drop import head_job, without
 from shardkv_node.engine.split_merge.rewrite import Levels, TabletRewrite, copied_hidden_tablets, cut_levels
 from shardkv_node.engine.store_core import StoreCore
@@ -29,8 +30,10 @@ class SavedRows:
 
     tablet: int
     keys: Span
-    hash_tokens: tuple[int, int | None] | None
-    """None: all that it has."""
+    hash_tokens: tuple[int, int | None]
+    """In a range keyspace: all."""
+    has_other_tokens: bool
+    """Whether the tablet has more than these."""
     superseded: Superseded
     loss_term: int
     """The ranges that were deleted since a loss of this term, or a later one, are left out."""
@@ -55,7 +58,7 @@ class TabletUnderlay(TabletRewrite):
         self._saved = saved
         self._saved_levels = _within(self._catalog.levels_of(saved.tablet), *saved.keys)
         self._catalog.pin(self._saved_levels)
-        self._cut_from: bytes | None = None if saved.hash_tokens is None else b""
+        self._cut_from: bytes | None = b"" if saved.has_other_tokens else None
         """The saved keys below this one were copied without those of other tokens. None: no more need to be."""
         self._outputs[saved.tablet] = _no_tables()
 
@@ -85,7 +88,7 @@ class TabletUnderlay(TabletRewrite):
         (tablet,), (child,), saved = self.sources, self.new_tablets, self._saved
         if self._start_head_job():
             return False
-        below = self._saved_levels if saved.hash_tokens is None else self._outputs[saved.tablet]
+        below = self._outputs[saved.tablet] if saved.has_other_tokens else self._saved_levels
         for keys in sorted({*saved.dropped, *self._deleted_ranges()}, key=lambda span: span[0]):
             below = without(below, *keys)
         above = self._outputs[child.number] if self._rewrites else self._catalog.levels_of(tablet.number)
@@ -113,12 +116,11 @@ class TabletUnderlay(TabletRewrite):
         self._jobs.submit(head_job(self._jobs, records.number, head, row[1]), self._on_job_done)
         return True
 
-    def _deleted_ranges(self) -> Iterator[Span]:
-        records = self.sources[0].records
-        for parts in merge_rounds(records.sources(), DELETED_RANGES, DELETED_RANGES_END) if records else ():
-            for term, start, stop in map(parse_deleted_range, merge_newest(parts, drop_tombstones=True).keys):
-                if term >= self._saved.loss_term:
-                    yield start, stop
+    def _deleted_ranges(self) -> list[Span]:
+        records, saved = self.sources[0].records, self._saved
+        rounds = merge_rounds(records.sources(), DELETED_RANGES, DELETED_RANGES_END) if records else ()
+        found = (parse_deleted_range(key) for parts in rounds for key in merge_newest(parts, drop_tombstones=True).keys)
+        return deleted_in(saved.hash_tokens, [each for each in found if each.loss_term >= saved.loss_term])
 
     def _release(self) -> None:
         super()._release()

@@ -6,7 +6,7 @@
                    00*8 "c" slot(2)            a commit record
                    00*8 "n" 0000               a number above all slots in use
     watches        ff*16 letter rest           letter: any but "v" and "x"                         history.py
-    deleted ranges ff*16 "x" msgpack           [term of the loss before it, start, stop]   split_merge/underlay.py
+    deleted ranges ff*16 "x" msgpack           `DeletedRange`              split_merge/deleted_ranges.py
 
 Length and letter tell the kinds apart, whatever bytes a session has. Slots are big-endian. These keys are on disk:
 never change them.
@@ -46,12 +46,22 @@ def shifted_part(key: bytes, value: bytes, by_ms: int) -> bytes:
     return msgspec.msgpack.encode(fields)
 
 
-def deleted_range_row(loss_term: int, start: bytes, stop: bytes | None) -> dict[bytes, bytes | None]:
-    return {DELETED_RANGES + msgspec.msgpack.encode((loss_term, start, stop)): b"\1"}
+class DeletedRange(msgspec.Struct, array_like=True, frozen=True):
+    """A step of a DELETE_RANGE in a shard with a loss: format 1. Add fields only at the end, with a default."""
+
+    loss_term: int
+    """Of the latest loss before it."""
+    keys: tuple[bytes, bytes | None]
+    hash_tokens: tuple[int, int | None]
+    """Those of the shard. A range shard has all, and limits `keys` instead."""
 
 
-def parse_deleted_range(key: bytes) -> tuple[int, bytes, bytes | None]:
-    return msgspec.msgpack.decode(key[len(DELETED_RANGES) :], type=tuple[int, bytes, bytes | None])
+def deleted_range_row(deleted: DeletedRange) -> dict[bytes, bytes | None]:
+    return {DELETED_RANGES + msgspec.msgpack.encode(deleted): b"\1"}
+
+
+def parse_deleted_range(key: bytes) -> DeletedRange:
+    return msgspec.msgpack.decode(key[len(DELETED_RANGES) :], type=DeletedRange)
 
 
 def is_of_watch(key: bytes) -> bool:
