@@ -19,11 +19,20 @@ from shardkv.topology.documents import Loss, Underlay
 from shardkv.topology.remedies import Advice, Step, advice, refusal
 from shardkv.topology.view import Topology
 from shardkv.wire.messages import UNDERLAYS, MetaTxn
+from shardkv.wire.spans import overlap
 
 
 def losses_of(topology: Topology, keyspace: str) -> list[Loss]:
-    """Return the losses of a keyspace, the latest first."""
-    found = {loss for shard in shards_of(topology, keyspace) if has_user_data(shard) for loss in shard.losses}
+    """Return the losses of a keyspace, the latest first.
+
+    A loss counts only inside the shards that still have it: after a split, one half may have its keys back.
+    """
+    found = {
+        Loss(*tokens, loss.term)
+        for shard in filter(has_user_data, shards_of(topology, keyspace))
+        for loss in shard.losses
+        if (tokens := overlap(loss.tokens, (shard.start, shard.stop)))
+    }
     return sorted(found, key=lambda loss: (-loss.term, loss.start))
 
 

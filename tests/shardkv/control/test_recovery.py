@@ -191,6 +191,28 @@ def test_a_loss_keeps_its_range_through_splits_and_merges_until_it_is_forgotten(
     assert not loss_advice(world.book.topology)
 
 
+def test_a_half_that_has_its_keys_back_no_longer_counts_as_lost():
+    """Or a backup would say that it lacks them, and after another loss an older one would return deleted keys."""
+    world = ReplicaWorld("ab", shards=2, replicas=1)
+    lost = world.book.shard(2)
+    world.fail(lost.node)
+    term = world.ask("recover", lost=[lost.node])["term"]
+    world.down.clear()
+    world.ask("split_shard", shard=2)
+    world.finish()
+    _, lower, upper = sorted(world.shards, key=lambda shard: shard.start)
+    world.tick()
+    underlay = {
+        "tokens": (lower.start, lower.stop),
+        "sources": {lower.node: 99},
+        "versions": [(lower.start, 1)],
+        "terms": [term],
+    }
+    assert world.ask("restore_underlay", shard=lower.id, change="c0ffee", underlay=underlay)["child"]
+    world.tick(3)
+    assert all_losses(world.book.topology) == {"default": [Loss(upper.start, upper.stop, term)]}
+
+
 def test_the_losses_of_many_shards_are_forgotten_in_steps():
     world = without_isr(shards=150)
     while world.ask("recover", lost=["n1", "n2"])["more"]:
