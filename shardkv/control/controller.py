@@ -11,6 +11,7 @@ decision.
 import logging
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from itertools import filterfalse, islice
 
 import msgspec
 
@@ -224,8 +225,12 @@ def _delete_old_jobs(topology: Topology, wall_ms: int) -> MetaTxn | None:
     """Delete the oldest finished jobs beyond `jobs_kept`, except those that a change or the balancer still needs."""
     referenced = {shard.change.job for shard in topology.shards.changing.values() if shard.change}
     referenced |= {job.id for job in topology.jobs.values() if is_balancing(job) and is_recent(topology, job, wall_ms)}
-    ended = sorted(job.id for job in topology.jobs.values() if job.state in ENDED and job.id not in referenced)
+    ended = [job for job in topology.jobs.values() if job.state in ENDED and job.id not in referenced]
+    ended.sort(key=lambda job: (job.ended_ms, job.id), reverse=True)
+    # One load causes a hundred splits. They must not push out a job that a command still waits for.
+    kinds = filter(is_automatic, ended), filterfalse(is_automatic, ended)
+    old = sorted(job.id for kind in kinds for job in islice(kind, topology.settings.jobs_kept, None))
     builder = MetaTxnBuilder(topology)
-    for number in ended[: max(0, len(ended) - topology.settings.jobs_kept)][:WRITES_MAX]:
+    for number in old[:WRITES_MAX]:
         builder.delete(f"{JOBS}{number}")
     return builder.txn() if builder else None

@@ -68,6 +68,14 @@ def test_commands_split_what_is_too_large_to_share(command, shape):
     assert not world.preview().splits and "uneven" not in world.notes()
 
 
+def test_the_splits_for_a_command_do_not_push_its_job_out_of_the_list():
+    world = loaded(150, auto_balance=False, jobs_kept=3)
+    world.add_nodes(2)
+    world.tick(5)
+    assert [job.kind for job in world.jobs if not is_automatic(job)] == ["add", "add"]
+    assert sum(map(is_automatic, world.jobs)) == 3
+
+
 def test_a_cluster_from_before_growing_shards_splits_early_too():
     world = loaded(100, split_node_parts=None)
     world.tick(20)
