@@ -11,7 +11,7 @@ from typing import cast
 
 import msgspec
 
-from shardkv.client.aio.window import Tick, Window, now
+from shardkv.client.aio.window import LoopTick, Window, now
 from shardkv.client.aio.windows import ROW_BYTES, WindowName, Windows, measure
 from shardkv.client.core.calls import CallState, ClientCall, CountCall, PageCall, ReadCall, RowsCall, WriteCall
 from shardkv.client.core.retries import Attempts
@@ -26,7 +26,7 @@ FIXED_PLACES = 4
 RETRY_AFTER_MS = 250
 NO_ANSWER = UnavailableError, DeadlineExceeded, OutcomeUnknown, Overloaded
 
-_NOT_BEGUN = 0, Tick(-inf)
+_NOT_BEGUN = 0, LoopTick(-inf)
 _TASK_BEGAN = ContextVar("shardkv_task_began", default=_NOT_BEGUN)
 """The id of a task, and the tick of its first request."""
 
@@ -47,7 +47,7 @@ class QueuedCall:
     """The waits of one call. `get_windows`: returns the client's windows for the running loop."""
 
     _windows: Windows
-    _started: Tick
+    _started: LoopTick
     """Both from its first request on."""
 
     def __init__(self, get_windows: Callable[[], Windows], timeout_s: float) -> None:

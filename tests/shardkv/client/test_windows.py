@@ -11,7 +11,7 @@ import pytest
 
 from shardkv import AsyncClient, Client, ClientClosed, InvalidArgument, Overloaded, Table, WriteBatch
 from shardkv.client.aio import window, windows
-from shardkv.client.aio.window import Tick, Window
+from shardkv.client.aio.window import LoopTick, Window
 from shardkv.errors import DeadlineExceeded, TransactionConflict
 from shardkv.limits import Limits
 from shardkv.transactions.cluster import ClusterBackend
@@ -31,7 +31,7 @@ def new_window(size=1, patience_s=NEVER_S):
 
 
 async def wait_in(line, *, waited_s=0):
-    waiter = asyncio.ensure_future(line.enter(1, Tick(window.now() - waited_s)))
+    waiter = asyncio.ensure_future(line.enter(1, LoopTick(window.now() - waited_s)))
     await asyncio.sleep(0)
     return waiter
 
