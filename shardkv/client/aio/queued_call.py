@@ -1,6 +1,7 @@
 """`QueuedCall`: one call's way through the windows. `QueuedRequests`: that of a batch, a page or a count.
 
-Invariants: a request holds at most one place, and only until it is answered; its timeout begins when it has the place.
+Invariants: a request holds at most one place, until it has an outcome, even if its call is cancelled; its timeout
+begins when it has the place.
 """
 
 import asyncio
@@ -11,15 +12,17 @@ from typing import cast
 
 import msgspec
 
+from shardkv.client.aio.request_batcher import SENT_REQUESTS, PendingRequest
 from shardkv.client.aio.window import LoopTick, Window, now
 from shardkv.client.aio.windows import ROW_BYTES, WindowName, Windows, measure
 from shardkv.client.core.calls import CallState, ClientCall, CountCall, PageCall, ReadCall, RowsCall, WriteCall
+from shardkv.client.core.outcome import ConnectionLost, Outcome
 from shardkv.client.core.retries import Attempts
 from shardkv.client.core.scan_many import ManyPagesCall
 from shardkv.errors import DeadlineExceeded, OutcomeUnknown, Overloaded, ShardKVError, UnavailableError
 from shardkv.layers.contexts import LEASE_ENDS_AT
 from shardkv.transactions.inner_writes import is_inside_attempt
-from shardkv.wire.frames import Message
+from shardkv.wire.frames import Message, Refused
 
 FIXED_PLACES = 4
 """For counts, and for the reservations of one key: more at a time would finish no sooner."""
@@ -41,6 +44,7 @@ class Place(msgspec.Struct, eq=False):
     many_nodes: frozenset[str] = frozenset()
     """Both as they are counted in `Windows`."""
     sent_at: float = 0.0
+    requests: list[PendingRequest] = []
 
 
 class QueuedCall:
@@ -114,6 +118,7 @@ class QueuedCall:
                 self._end(place, error)
                 raise
         place.sent_at = now()
+        SENT_REQUESTS.set(place.requests)
         return place
 
     def _narrow(self, name: WindowName, request: Message, keys: Sequence[bytes]) -> WindowName:
@@ -198,6 +203,18 @@ class QueuedCall:
         return place
 
     def _end(self, place: Place, error: BaseException | None) -> None:
+        """Report how the wait for an answer has ended. A cancelled request still loads the link and the server."""
+        SENT_REQUESTS.set(None)
+        if isinstance(error, asyncio.CancelledError):
+            if self._lines:
+                self._note_given_up()
+            if place.requests:
+                late = asyncio.gather(*(request.late_outcome() for request in place.requests))
+                late.add_done_callback(lambda _: self._return(place, _error_of(late.result()[-1])))
+                return
+        self._return(place, error)
+
+    def _return(self, place: Place, error: BaseException | None) -> None:
         """Report the outcome of a request, and return its place."""
         window, sent = place.window, self._windows.sent_keys[place.name.kind]
         for key in place.keys:
@@ -210,9 +227,13 @@ class QueuedCall:
         elif error is None or isinstance(error, ShardKVError):
             window.note_answer(place.cost, now() - place.sent_at)
             self._windows.note_answered(place.many_nodes)
-        elif self._lines and isinstance(error, asyncio.CancelledError):
-            self._note_given_up()
         window.leave(place.cost)
+
+
+def _error_of(outcome: Outcome) -> ShardKVError | None:
+    if isinstance(outcome, ConnectionLost):
+        return DeadlineExceeded("")
+    return outcome.error() if isinstance(outcome, Refused) else None
 
 
 def _overloaded(cause: str, hint: str) -> Overloaded:

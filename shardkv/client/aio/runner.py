@@ -96,6 +96,7 @@ class AsyncRunner:
         try:
             await self._transport.exchange(calls, timeout_s, deadline)
             if call.state is not CallState.DONE:
+                deadline = self._transport.moved_deadline(deadline, timeout_s)  # asyncio only
                 await self._drive(calls, timeout_s, deadline, None)
         finally:
             windows.free_bytes += cost  # asyncio only

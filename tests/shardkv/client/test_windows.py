@@ -16,6 +16,7 @@ from shardkv.errors import DeadlineExceeded, TransactionConflict
 from shardkv.limits import Limits
 from shardkv.transactions.cluster import ClusterBackend
 from shardkv.transactions.retries import Retries, origin_of
+from tests.worlds.waiting import async_until
 
 NEVER_S = 1000
 CROWD = 50
@@ -187,6 +188,20 @@ async def test_functions_may_wait_for_each_other_and_nest(db):
         await asyncio.gather(*(db.transact(outer, number, iter([True])) for number in range(CROWD)))
         assert await db.count(prefix="inner:") == CROWD
     assert db._transport.windows.are_empty
+
+
+@pytest.mark.parametrize("name", ["put_many", "scan", "count", "transact"])
+async def test_calls_that_are_cancelled_at_any_step_leave_no_place_taken(db, name):
+    async with db:
+        await CALLS[name](db)
+        calls = [asyncio.ensure_future(CALLS[name](db)) for _ in range(CROWD)]
+        for call in calls[::2] + calls[1::2]:
+            call.cancel()
+            await asyncio.sleep(0)
+        await asyncio.wait(calls)
+        assert all(call.cancelled() or not call.exception() for call in calls)
+        await async_until(lambda: db._transport.windows.are_empty)
+        await CALLS[name](db)
 
 
 async def test_closing_ends_the_calls_that_wait(db):

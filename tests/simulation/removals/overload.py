@@ -111,6 +111,11 @@ OVERLOAD_REMOVALS = {
         "stands still",
         (Window.note_answer, "+ DELAY_TARGET_S", "+ inf"),
     ),
+    "O15/cancelled": (
+        "overload_of_a_slow_link_that_the_program_cancels",
+        "more than the excess",
+        (QueuedCall._end, "if place.requests:", "if False:"),
+    ),
     "O16": (
         "crowd_waits_for_a_frozen_node",
         "keeps its waiters",
@@ -135,6 +140,11 @@ OVERLOAD_REMOVALS = {
         "overload_of_batches_that_the_program_cancels",
         "more than the excess",
         (QueuedCall._note_given_up, "in self._lines", "in ()"),
+    ),
+    "O17/over": (
+        "one_cancelled_call_before_bursts_that_fit",
+        "keeps up refuses",
+        (Window.refuses, "if keeps_up or", "if"),
     ),
     "O17/later": (
         "overload_of_commits_whose_reads_are_quick",

@@ -43,6 +43,9 @@ def _in_client(s, program, *, send_s=0.0, is_warm=True, **options):
             RequestBatcher._send_group = send_slowly if send_s else send
             await program(db)
             RequestBatcher._send_group = send
+            answered_by = peek() + db._timeout_s  # cancelled requests keep their places
+            while not db._transport.windows.are_empty and peek() < answered_by:
+                await asyncio.sleep(0.1)
             expect(db._transport.windows.are_empty, "A window is not empty at the end.")
 
     task = scheduler.Loop(f"program-{next(scheduler.serial)}").create_task(run())
@@ -213,6 +216,36 @@ def crowd_of_a_new_client_takes_longer_to_start_than_a_timeout():
     return _crowd_that_starts_slowly(is_warm=False)
 
 
+async def _start_puts_slowly(s, db):
+    async def put(number):
+        scheduler.block(TIMEOUT_S / 20)
+        await db.put(s.c + b"%d" % number, "")
+
+    _expect_all(await _crowd(map(put, range(50))), "The first calls of a crowd fail")
+
+
+def crowd_starts_slowly_before_its_node_is_connected():
+    """The client has routes. The calls for the other node then take the detour through a router."""
+    s = Stage()
+
+    async def program(db):
+        for _ in range(CALLS_BEFORE_DIRECT + 5):
+            await db.get(s.a)
+        await _start_puts_slowly(s, db)
+
+    return _in_client(s, program, is_warm=False).end()
+
+
+def crowd_starts_slowly_and_loses_its_connection():
+    s = Stage()
+
+    async def program(db):
+        scheduler.after(TIMEOUT_S / 2, s.faults.reset, s.node_of(s.c), 0)
+        await _start_puts_slowly(s, db)
+
+    return _in_client(s, program).end()
+
+
 def program_blocks_its_loop_while_a_crowd_waits():
     """The answers are in its sockets, so the line has not stood still."""
     s = Stage()
@@ -349,6 +382,35 @@ def client_is_offered_three_times_what_it_can_send():
 
 def overload_of_batches_that_the_program_cancels():
     return _overload(_one_batch, 1 / (5 * SEND_S), cancel_s=TIMEOUT_S / 2, share=0.5)
+
+
+def overload_of_a_slow_link_that_the_program_cancels():
+    """A cancelled request is still on the link, so its place must not go to the next one."""
+    s, seconds, rate, value = Stage(), 6 * TIMEOUT_S, 10, bytes(4000)
+
+    async def program(db):
+        network.bytes_per_s[scheduler.current().name] = 400_000
+        batches = (_large_batch(db, s.a + b"%d" % (number % 50), value) for number in range(3 * rate * seconds))
+        ended = await _crowd((_within(1, batch) for batch in batches), 1 / (3 * rate))
+        last = _errors(ended[len(ended) // 2 :])
+        expect(last[None] > 0.5 * rate * seconds / 2, f"An overload costs more than the excess: {last}")
+
+    return _in_client(s, program).end()
+
+
+def one_cancelled_call_before_bursts_that_fit():
+    """Each second, calls for half a second arrive within a fifth of one."""
+    s = Stage()
+
+    async def program(db):
+        calls = (_end_of(_one_batch(s, db, number)) for number in range(50))
+        await asyncio.gather(*calls, _end_of(_within(0.15, _one_batch(s, db, 50))))
+        for _ in range(4):
+            await asyncio.sleep(0.5)
+            ended = await _crowd((_one_batch(s, db, number) for number in range(50)), 0.004)
+        _expect_all(ended, "A client that keeps up refuses calls")
+
+    return _in_client(s, program, send_s=5 * SEND_S).end()
 
 
 def overload_of_transactions_on_distinct_keys():

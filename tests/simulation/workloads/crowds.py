@@ -25,6 +25,8 @@ SEATS = [b"%c-seats" % letter for letter in b"4cisyz"]
 LETTERS = b"4ciosy"
 LOCK_TTL_S = 3
 QUEUE_TIMEOUT_S = 8
+ANSWERED_S = 30
+"""By then, a cancelled request has its outcome, and has returned its place."""
 
 
 def crowd(method):
@@ -65,9 +67,13 @@ class Crowds:
             await calls
         finally:
             self._users -= 1
-        for program in [] if self._users else filter(None, [*self.programs, self._patient]):
-            if not (program.is_blocking or program.db._transport.windows.are_empty):
-                scheduler.found(f"A window of a client is not empty after {what}.")
+        answered_by = scheduler.peek() + ANSWERED_S
+        for program in filter(None, [*self.programs, self._patient]):
+            while not (self._users or program.is_blocking or program.db._transport.windows.are_empty):
+                if scheduler.peek() > answered_by:
+                    scheduler.found(f"A window of a client is not empty after {what}.")
+                    break
+                await asyncio.sleep(0.1)
 
     def _expect(self, condition, finding):
         self._history.checked_calls += 1
