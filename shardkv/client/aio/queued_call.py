@@ -138,8 +138,12 @@ class QueuedCall:
         if task != id(asyncio.current_task()) and (crowd_began is None or began.ended_at < crowd_began.ended_at):
             began = self._started
             _TASK_BEGAN.set((id(asyncio.current_task()), began))
-        for line in self._lines_ahead(name, window, keys):
+        lines = self._lines_ahead(name, window, keys)
+        for at, line in enumerate(lines):
             if line.refuses(began.ended_at):
+                for other in lines:  # or the backlog would move between them
+                    if other.is_shedding or other in lines[at:]:
+                        other.note_too_long(self._windows.queue_timeout_s or self._timeout_s)
                 _TASK_BEGAN.set(_NOT_BEGUN)
                 return True
         return False
