@@ -169,21 +169,24 @@ def cuts_of_follow_time_out():
     """One node pins too late, again and again. The other one holds its writes each time."""
     s = Stage()
     reports, wait = _follow_in_a_thread(s, 20)
-    slow = s.node_of(s.b)
+    slow, cuts = s.node_of(s.b), []
 
     def delay(step):
         if step == "backup.pinned" and scheduler.current().name == slow:
+            cuts.append(scheduler.peek())
             scheduler.block(0.7)  # the hold grows to 0.6 s
 
     seams.on_failpoint.append(delay)
     held_s, end = 0, scheduler.peek() + 18
     while (started := scheduler.peek()) < end:
         s.db.put(s.a, b"1")
-        held_s += scheduler.peek() - started > 0.2 and scheduler.peek() - started
+        took_s = scheduler.peek() - started
+        if took_s > 0.2 and cuts and started < cuts[-1] + 0.7:  # between two cuts, a put may meet a slow disk
+            held_s += took_s
         run(0.05)
     seams.on_failpoint.remove(delay)
     wait()
-    expect(held_s < 2.5, f"Cuts have held up writes for {held_s:.1f} of 18 s.")
+    expect(1 < held_s < 2.5, f"Cuts have held up writes for {held_s:.1f} of 18 s.")
     expect(any("the next one waits" in each.problem for each in reports), "It does not say that it backs off.")
     return s.end()
 
