@@ -29,6 +29,8 @@ def everywhere(call: Callable[[], object], handler: Callable[[], object] = inter
 
     def watch(frame: FrameType, event: str, argument: Any) -> None:
         nonlocal left
+        if event == "c_return" and argument.__name__ == "__enter__":
+            return  # Python runs no handler between taking a lock and the start of its `with` block
         if event in EVENTS and not frame.f_code.co_filename.endswith("_weakrefset.py"):  # which would swallow it
             left -= 1
             if not left:

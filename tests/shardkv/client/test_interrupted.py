@@ -65,6 +65,7 @@ def test_a_call_that_is_interrupted_anywhere_disturbs_no_other(
         assert db.get(b"%02d" % number) == b"value %d" % number
     assert steps > 30
     assert db.get_many(router.store) == router.store
+    assert not db._transport._routers._lock._is_owned()
     until(lambda: router.connections == 1, what="the end of all connections but one")
     assert len(db._transport._routers._existing) < 10  # a leak would leave one for most steps
 
