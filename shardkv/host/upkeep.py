@@ -163,11 +163,7 @@ def _check_releases(admin: Admin, host: HostRecord, timeout_s: float) -> None:
         releases |= {each.name: each.version for each in status.processes}
         names = [*(place.name for place in host.places), *host.router_services.values()]
         names += [host.name_of("meta")] if host.member else []
-        others = [
-            f"{name} ({releases[name] or 'unknown'})"
-            for name in names
-            if releases.get(name, __version__) != __version__
-        ]
+        others = [f"{name} ({releases.get(name) or 'unknown'})" for name in names if releases.get(name) != __version__]
         if not others:
             return
         if time.monotonic() > end:
