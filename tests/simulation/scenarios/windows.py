@@ -134,7 +134,7 @@ def program_stays_responsive_while_it_sends_a_crowd():
         crowd, longest_s = asyncio.ensure_future(_crowd(_batches(db, s.a, 1200))), 0
         while not crowd.done():
             longest_s = max(longest_s, (await _end_of(asyncio.sleep(0.001))).seconds)
-        expect(longest_s < 0.5, f"The event loop stands still for {longest_s:.2f} s.")
+        expect(longest_s < 0.3, f"The event loop stands still for {longest_s:.2f} s.")
 
     return _in_client(s, program, send_s=SEND_S).end()
 
@@ -347,7 +347,7 @@ def crowd_of_long_counts_takes_turns():
 # A lasting overload
 
 
-def _overload(call_of, rate, *, cancel_s=None, share=0.7):
+def _overload(call_of, rate, *, cancel_s=None, share=0.7, wait_s=TIMEOUT_S / 2):
     """Offer three times `rate` for ten timeouts. In the last four, the first backlog has long been cleared."""
     s, seconds = Stage(), 10 * TIMEOUT_S
 
@@ -361,7 +361,7 @@ def _overload(call_of, rate, *, cancel_s=None, share=0.7):
         last = ended[-int(0.4 * len(ended)) :]
         times = [each.seconds for each in last if each.error is None] or [0]
         expect(len(times) > share * rate * 0.4 * seconds, f"An overload costs more than the excess: {_errors(last)}")
-        expect(median(times) < TIMEOUT_S, f"An overload keeps a long backlog: {median(times):.2f} s")
+        expect(median(times) < wait_s, f"An overload keeps a long backlog: {median(times):.2f} s")
         expect(max(backlog) < 2 * 3 * rate * TIMEOUT_S, f"An overload keeps a long backlog: {max(backlog)} calls")
         expect(_errors(ended).keys() <= {None, Overloaded, TimeoutError}, f"It has other errors: {_errors(ended)}")
 
@@ -414,7 +414,7 @@ def one_cancelled_call_before_bursts_that_fit():
 
 
 def overload_of_transactions_on_distinct_keys():
-    return _overload(_one_update, 1 / (10 * SEND_S))
+    return _overload(_one_update, 1 / (10 * SEND_S), wait_s=TIMEOUT_S)  # it waits to read, then to commit
 
 
 def overload_of_transactions_that_the_program_cancels():
