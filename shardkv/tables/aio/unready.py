@@ -25,7 +25,7 @@ def require_no_new_value(
     for record_id in _taken_values(table, name, table.index(name), puts).values():
         step = (
             f"Call add_index({name!r}) on the table, or add_indexes() at the start of your program. If you have "
-            "dropped the index for good, remove it from the declaration of the Table."
+            "dropped the index permanently, remove it from the declaration of the Table."
         )
         if stored is not None and not table.declares(name, stored):
             step = f"It is stored as {stored.describe()}. Give the new index another name, and call add_index."
