@@ -18,6 +18,7 @@ import sys
 import textwrap
 import time
 import traceback
+from collections.abc import Iterable
 from concurrent.futures import ProcessPoolExecutor
 from importlib import import_module
 from pathlib import Path
@@ -37,13 +38,24 @@ def processor() -> str:
     return found[1] if found else platform.machine()
 
 
-def label(name: str, effort: Effort) -> str:
-    """Return the command that repeats a section, and what its figures depend on."""
-    options = "" if effort == Effort() else f" --scale {effort.scale:g} --rounds {effort.rounds}"
+def machine_facts() -> str:
     facts = [__version__, f"Python {platform.python_version()}", f"{os.cpu_count()} cores of {processor()}"]
     if why_uncompiled():
         facts.append("without the compiled modules")
-    return f"`python -m tests.bench {name}{options}` ({', '.join(facts)})"
+    return ", ".join(facts)
+
+
+def label(name: str, effort: Effort) -> str:
+    """Return the command that repeats a section, and what its figures depend on."""
+    options = "" if effort == Effort() else f" --scale {effort.scale:g} --rounds {effort.rounds}"
+    return f"`python -m tests.bench {name}{options}` ({machine_facts()})"
+
+
+def paragraphs(blocks: Iterable[str]) -> list[str]:
+    return [
+        block if block.startswith("|") else textwrap.fill(" ".join(block.split()), 120, break_on_hyphens=False)
+        for block in blocks
+    ]
 
 
 def section_text(name: str, effort: Effort) -> str:
@@ -52,11 +64,7 @@ def section_text(name: str, effort: Effort) -> str:
         blocks = [*getattr(import_module(f"tests.bench.{module}"), function)(effort)]
     except (pytest.skip.Exception, SystemExit) as error:  # a server is missing, or has not started
         raise RuntimeError(str(error)) from None
-    wrapped = [
-        block if block.startswith("|") else textwrap.fill(" ".join(block.split()), 120, break_on_hyphens=False)
-        for block in blocks
-    ]
-    return "\n\n".join([label(name, effort), *wrapped])
+    return "\n\n".join([label(name, effort), *paragraphs(blocks)])
 
 
 def measure(name: str, effort: Effort) -> str:

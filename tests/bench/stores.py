@@ -39,13 +39,7 @@ class BenchStore:
 
     def cpu_s(self) -> float:
         """Return the CPU time of all servers, by their clocks in Linux. /proc counts in steps that are too large."""
-        used_s = 0.0
-        for root in map(psutil.Process, self.pids):
-            for process in (root, *root.children(recursive=True)):
-                with suppress(psutil.NoSuchProcess, OSError):
-                    times = process.cpu_times()
-                    used_s += time.clock_gettime(~process.pid << 3 | 2) + times.children_user + times.children_system
-        return used_s
+        return sum(_tree_cpu_s(psutil.Process(pid)) for pid in self.pids)
 
     def core_share(self, seconds: float) -> float:
         """Wait, and return the share of a core that the servers have used."""
@@ -88,6 +82,17 @@ class BenchStore:
             for node in db.status()["nodes"].values():
                 jobs.update({name: node["engine"][name] for name in ("flushes", "compactions")})
         return jobs
+
+
+def _tree_cpu_s(root: psutil.Process) -> float:
+    """Start again if a process ends during the count: its time has moved to its parent, which was read before."""
+    while True:
+        processes, used_s = (root, *root.children(recursive=True)), 0.0
+        with suppress(psutil.NoSuchProcess, OSError):
+            for process in processes:
+                times = process.cpu_times()
+                used_s += time.clock_gettime(~process.pid << 3 | 2) + times.children_user + times.children_system
+            return used_s
 
 
 @contextmanager

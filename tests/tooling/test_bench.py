@@ -1,13 +1,19 @@
 """The command that measures docs/performance.md."""
 
+import subprocess
+import sys
 from collections import Counter
 
+import psutil
 import pytest
 
 from tests.bench import __main__ as bench
 from tests.bench import capacity, crowds, many_nodes, overload, spread
 from tests.bench.figures import Effort, comparison, cost_comparison, lease_comparison
+from tests.bench.interfaces import __main__ as interfaces
+from tests.bench.stores import BenchStore
 from tests.worlds.documents import ROOT
+from tests.worlds.releases import ELEVENTH, release
 
 
 def sections(page):
@@ -65,6 +71,32 @@ def test_the_overload_reports_all_runs_together(capsys, monkeypatch):
     monkeypatch.setattr(overload, "measure_kinds", lambda *_: (runs, 0))
     overload.main([])
     assert "| put | 2 | 100 | 5.0 | 40% to 80% | 2 of 20 | 4 of 4 | 6 |" in capsys.readouterr().out
+
+
+def test_the_time_of_a_server_process_that_ends_during_the_count_is_not_lost(monkeypatch):
+    busy = "import time\nwhile time.process_time() < 0.1: pass\nprint(flush=True); input()"
+    command = ["sh", "-c", '"$0" -c "$1"; echo; read _', sys.executable, busy]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as parent:
+        parent.stdout.readline()
+        cpu_times = psutil.Process.cpu_times
+
+        def end_the_child_first(process):
+            if process.pid != parent.pid:
+                parent.stdin.write(b"\n")
+                parent.stdout.readline()
+            return cpu_times(process)
+
+        monkeypatch.setattr(psutil.Process, "cpu_times", end_the_child_first)
+        assert BenchStore("", [parent.pid], ROOT).cpu_s() >= 0.08
+
+
+@pytest.mark.long
+def test_the_interfaces_are_timed_beside_a_peer_and_the_last_release(capsys):
+    pytest.importorskip("hiredis")
+    beside = release(ELEVENTH).directory
+    assert interfaces.main(["redis.scan.d*", "get_many", "--rows=200", "--turns=1", f"--beside={beside}"]) == 0
+    head, _, *rows = (line.split(" | ") for line in capsys.readouterr().out.splitlines() if line.startswith("|"))
+    assert head[5] == "0.10.0" and [(row[1], len(row)) for row in rows] == [("Redis", 7)] * 2
 
 
 @pytest.mark.long
