@@ -20,6 +20,11 @@ ROW_BYTES_MAX = 24 * 1024 * 1024
 _ENDS_WITH_CR = re.compile(rb'(?:[^"\r\n]++|"[^"]*+")*+\r++[^\n]')
 
 
+def row_bytes_max(limits: Limits) -> int:
+    """Return the size from which a row of any format is refused before it is converted."""
+    return max(ROW_BYTES_MAX, limits.value_bytes_max * 3 // 2)
+
+
 class BadRow(InvalidArgument):
     """A row that cannot be stored. The message has the line number and the reason."""
 
@@ -30,7 +35,7 @@ class Lines:
     def __init__(self, file: BinaryIO, name: str, encoding: str | None = None, limits: Limits = DEFAULT_LIMITS) -> None:
         self.limits = limits if limits.value_bytes_max > DEFAULT_LIMITS.value_bytes_max else DEFAULT_LIMITS
         """The limits for parsing. Lower ones apply only to what is stored."""
-        self.row_bytes_max = max(ROW_BYTES_MAX, limits.value_bytes_max * 3 // 2)
+        self.row_bytes_max = row_bytes_max(limits)
         self.name = name
         self.offset = 0
         self.number = 0

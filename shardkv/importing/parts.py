@@ -226,7 +226,9 @@ class TextPart(InputPart):
     def batches(self, rules: RowRules, note: Note) -> Batches:
         with self._open_checked(rules, note) as stream:
             reader = self.reader_of(stream, rules)
-            if reader.detected:
+            if not (reader.lines.offset or reader.lines.ahead):
+                note(f"Warning: {self.name} is empty.")
+            elif reader.detected:
                 note(f"Detected {reader.detected}.")
             reader.lines.skip(self._offset)
             if isinstance(reader, ImportReader):

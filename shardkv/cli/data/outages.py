@@ -22,8 +22,13 @@ def _warn(text: str) -> None:
 
 
 def despite_overload[Result](read: Callable[[], Result]) -> Result:
-    """Make the first call of a command. A wrong address is no outage to wait for."""
-    return Patience(_warn).call(read)
+    """Make the first call of a command. A wrong address is no outage to wait for.
+
+    Once the cluster has answered, a slow file, pipe or source must not look like a failed connection.
+    """
+    result = Patience(_warn).call(read)
+    cancel_slow_message()
+    return result
 
 
 def patiently[Result](read: Callable[[], Result], advice: str = "") -> Result:

@@ -4,6 +4,7 @@
     stored_rows    from batches to keys and values
     stored_values  from columns to JSON
     field_values   the same for the fields of a table, whose types decide what maps and binary values become
+    footer_sizes   the sizes of a row group, before it is decoded
     raw_types      warns of types that are stored as their encoding
     manifest       the format of an export's folder
     folders        a folder on a disk or in S3

@@ -1,6 +1,7 @@
 """The inputs of an import that need pyarrow: Parquet files, Arrow's own files, and DataFrames."""
 
 import os
+import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -13,13 +14,14 @@ lazy import dask
 from shardkv.errors import InvalidArgument
 from shardkv.importing.arrow.field_values import binary_columns
 from shardkv.importing.arrow.folders import Folder
+from shardkv.importing.arrow.footer_sizes import group_sizes
 from shardkv.importing.arrow.manifest import MANIFEST, is_exported, read_manifest
 from shardkv.importing.arrow.raw_types import raw_warnings
 from shardkv.importing.arrow.stored_rows import FIRST_ROWS, ArrowRows
-from shardkv.importing.arrow.stored_values import expanded_bytes
+from shardkv.importing.arrow.stored_values import JSON_BYTES_MIN, expanded_bytes
 from shardkv.importing.binary_columns import SAMPLE_ROWS
 from shardkv.importing.column_check import ColumnFindings, check_columns
-from shardkv.importing.lines import BadRow
+from shardkv.importing.lines import BadRow, row_bytes_max
 from shardkv.importing.parts import BATCH_BYTES, Batches, InputFile, InputPart, RowRules
 from shardkv.importing.rows import FolderColumns
 from shardkv.importing.tasks import Note, TaskMap
@@ -34,6 +36,8 @@ STEP_ROWS = 128
 """Rows in one read. Nothing shows their size in advance. Shorter reads cost more, and most pages have more rows."""
 END_OF_STREAM = b"\xff\xff\xff\xff\0\0\0\0"
 _UNREADABLE = (pa.ArrowException, OSError, UnicodeError)
+_UNSUPPORTED = re.compile(r"(?i)not (yet )?(supported|implemented)|unsupported|unrecognized type|precision out of")
+"""Arrow has no one class of errors for what it lacks."""
 
 
 # Parquet
@@ -68,26 +72,24 @@ def parquet_parts(file: InputFile, stream: BinaryIO, rules: RowRules) -> list[In
         if rows and (size >= PART_BYTES or len(rows) >= PART_ROWS or end_group == len(groups)):
             parts.append(ParquetPart(file, range(first_group, end_group), rows, file.size * len(rows) // total))
             first_group, first_row, size = end_group, end_row, 0
-    if parts and (names := ArrowRows(parts[0], schema, rules, file.columns).binary_names(schema)):
+    if parts and (names := (sampled := ArrowRows(parts[0], schema, rules, file.columns)).binary_names(schema)):
         leaves = [at for at, path in enumerate(parquet.reader.column_paths) if path[0] in names]
-        steps = (
-            step
-            for group in range(len(groups))
-            for step in parquet.reader.iter_batches(FIRST_ROWS, [group], leaves, use_threads=False)
-        )
-        _sample_binary(parts[0], names, steps)
+        steps = (step for group in range(len(groups)) for step in _read_group(parquet, group, leaves, sampled))
+        _sample_binary(parts[0], names, steps, rules)
     return parts
 
 
-def _sample_binary(part: InputPart, names: list[str], batches: Iterator[pa.RecordBatch]) -> None:
+def _sample_binary(part: InputPart, names: list[str], batches: Iterator[pa.RecordBatch], rules: RowRules) -> None:
     """Record whether these columns are text in the first SAMPLE_ROWS, or in fewer if they are large."""
     rows = size = 0
-    with suppress(*_UNREADABLE):  # the import reports it, with its row
+    with suppress(*_UNREADABLE, BadRow):  # the import reports it, with its row
         for records in batches:
             records.validate(full=True)
             for start in range(0, len(records), FIRST_ROWS):
                 some = records.slice(start, FIRST_ROWS)
                 for column in names:
+                    if expanded_bytes(some.column(column), JSON_BYTES_MIN) > len(some) * row_bytes_max(rules.limits):
+                        return
                     size += expanded_bytes(some.column(column))
                     for name, is_text in binary_columns(column, some.column(column)):
                         part.binary_columns[name] = part.binary_columns.get(name, True) and is_text
@@ -146,6 +148,16 @@ def _reading(place: Callable[[], str], form: str = "Parquet") -> Iterator[None]:
             raise BadRow(
                 f"{place()}: the file is encrypted Parquet.", hint="Write it again without encryption."
             ) from None
+        if isinstance(error, MemoryError):
+            raise BadRow(
+                f"{place()}: a piece of the {form} file does not fit into memory ({reason}).",
+                hint="Write it again with smaller rows, pages or batches, or give the import more memory.",
+            ) from None
+        if isinstance(error, pa.ArrowNotImplementedError) or _UNSUPPORTED.search(reason):
+            raise BadRow(
+                f"{place()}: the {form} file has a type or a feature that pyarrow does not support ({reason}).",
+                hint="Write it again without that. Cast a column of such a type to a string or a decimal, or drop it.",
+            ) from None
         problem = f"{place()}: the {form} file is damaged or unreadable ({reason})."
         raise BadRow(problem, hint="Copy or create the file again.") from None
 
@@ -202,10 +214,12 @@ def _with_index(records: pa.RecordBatch, schema: pa.Schema, index: range | None,
 
 def _read_group(parquet: pq.ParquetFile, group: int, leaves: list[int], rows: ArrowRows) -> Iterator[pa.RecordBatch]:
     """Yield batches of the length that `rows` asks for, or shorter ones if another step would exceed BATCH_BYTES."""
-    sizes = parquet.metadata.row_group(group)
-    rows_max = max(1, BATCH_BYTES * sizes.num_rows // max(1, sizes.total_byte_size))
+    sizes, total_rows = group_sizes(parquet, group, leaves), parquet.metadata.row_group(group).num_rows
+    rows.check_size(sizes.text_bytes_min, total_rows)
+    rows_max = max(1, BATCH_BYTES * total_rows // max(1, sizes.decoded_bytes))
+    names = {path[0] for path in map(parquet.reader.column_paths.__getitem__, leaves)}
     dictionaries = [
-        each.name for each in parquet.schema_arrow if pa.types.is_dictionary(each.type) and each.name in rows.needed
+        each.name for each in parquet.schema_arrow if pa.types.is_dictionary(each.type) and each.name in names
     ]
     steps = []
     count = size = 0
@@ -236,7 +250,7 @@ def arrow_parts(file: InputFile, stream: BinaryIO, rules: RowRules) -> list[Inpu
     with _reading(lambda: file.name, part.format):
         schema, _ = _arrow_schema_and_index(stream)
         if names := ArrowRows(part, schema, rules, file.columns).binary_names(schema):
-            _sample_binary(part, names, _open_arrow(stream)[1])
+            _sample_binary(part, names, _open_arrow(stream)[1], rules)
     return [part]
 
 

@@ -17,8 +17,9 @@ import pyarrow as pa
 
 from shardkv.importing.arrow.field_values import FieldValues, NotText, binary_columns
 from shardkv.importing.arrow.manifest import AS_JSON, EXPIRY, KEY, VALUE, is_exported
-from shardkv.importing.arrow.stored_values import expanded_bytes, to_objects, to_records
+from shardkv.importing.arrow.stored_values import JSON_BYTES_MIN, expanded_bytes, to_objects, to_records
 from shardkv.importing.key_notations import SAMPLE_ROWS
+from shardkv.importing.lines import row_bytes_max
 from shardkv.importing.parts import BATCH_BYTES, BATCH_ROWS, InputPart, RowRules
 from shardkv.importing.reader import ImportBatch
 from shardkv.importing.records import TypedRecords
@@ -107,6 +108,8 @@ class ArrowRows:
             # The rows so far, which have decided that number, may be much smaller than these.
             while len(some) > 1 and sum(map(expanded_bytes, some.columns)) > 2 * BATCH_BYTES:
                 some = some.slice(0, len(some) // 2)
+            if len(some) == 1:
+                self.check_size(sum(expanded_bytes(some.column(name), JSON_BYTES_MIN) for name in self.needed), 1)
             try:
                 batch = self._convert(some)
             except ValueError as error:
@@ -125,6 +128,14 @@ class ArrowRows:
             self.batch_rows = max(1, min(BATCH_ROWS, 8 * self.batch_rows, BATCH_BYTES * len(some) // batch.size))
             records = records.slice(len(some))
             yield batch
+
+    def check_size(self, text_bytes_min: int, count: int) -> None:
+        """Refuse the next `count` rows if their total size proves that one of them is too long."""
+        limit = row_bytes_max(self._limits)
+        if text_bytes_min > limit * count > 0:
+            which = "it" if count == 1 else f"it or one of the next {count - 1:,}"
+            hint = "Split it into smaller rows, or leave out its large column with --ignore."
+            raise self._part.bad(self.next_row, f"{which} is longer than {limit >> 20} MiB", hint)
 
     def report(self, note: Note) -> None:
         """Pass on the warnings about the rows."""

@@ -19,6 +19,8 @@ from shardkv.importing.rows import first_duplicate, quoted
 
 FIRST_S, END_S = -62_135_596_800, 253_402_300_800
 """The starts of the years 1 and 10000. Times outside them have no ISO text of fixed width."""
+SCALAR_BYTES = 8
+JSON_BYTES_MIN = len("0,")
 DAY_NS = 86_400 * 10**9
 PER_SECOND = {"s": 1, "ms": 10**3, "us": 10**6, "ns": 10**9}
 TO_NANOSECONDS = {"s": ".000000000", "ms": "000000", "us": "000", "ns": ""}
@@ -80,22 +82,26 @@ def is_binary(kind: pa.DataType) -> bool:
     return any(test(kind) for test in _BINARY)
 
 
-def expanded_bytes(column: pa.Array) -> int:
-    """Estimate the size of the values. `nbytes` counts a dictionary's entries once, and all buffers of a view."""
+def expanded_bytes(column: pa.Array, scalar_bytes: int = SCALAR_BYTES) -> int:
+    """Estimate the size of the values. `nbytes` counts a dictionary's entries once, and all buffers of a view.
+
+    With JSON_BYTES_MIN for each scalar, it is a lower bound on their size as text.
+    """
     kind = column.type
     if _has_lengths(kind):
         return pc.sum(_lengths(column)).as_py() or 0
     if types.is_dictionary(kind) and _has_lengths(kind.value_type):
         return pc.sum(_lengths(column.dictionary).take(column.indices)).as_py() or 0
     if types.is_struct(kind):
-        return sum(map(expanded_bytes, column.flatten()))
+        return sum(expanded_bytes(child, scalar_bytes) for child in column.flatten())
     if types.is_map(kind):
-        return expanded_bytes(as_lists(column))
+        return expanded_bytes(as_lists(column), scalar_bytes)
     if is_list(kind):
-        return expanded_bytes(column.flatten())
+        items = column.flatten()
+        return max(scalar_bytes * len(items), expanded_bytes(items, scalar_bytes))
     if isinstance(column, pa.ExtensionArray):
-        return expanded_bytes(column.storage)
-    return 8 * len(column)
+        return expanded_bytes(column.storage, scalar_bytes)
+    return int(scalar_bytes * (len(column) - column.null_count))
 
 
 def _has_lengths(kind: pa.DataType) -> bool:

@@ -20,7 +20,7 @@ from shardkv.importing.redis.progress import RedisTally
 from shardkv.importing.redis.server import RedisServerInfo, parse_hello, parse_info
 from shardkv.importing.redis.url import RedisUrl
 from shardkv.importing.rows import ImportRow, check_sizes
-from shardkv.limits import DEFAULT_LIMITS
+from shardkv.limits import Limits
 
 PASSWORD_VARIABLE = "REDISCLI_AUTH"
 SCAN_COUNT = 2_000
@@ -33,8 +33,9 @@ _COMMAND_DENIED = re.compile(r"[^']* to run the ")
 class RedisSource:
     """A connection to one database. Use it as a context manager. Its methods raise ShardKVError."""
 
-    def __init__(self, url: RedisUrl, prefix: bytes) -> None:
+    def __init__(self, url: RedisUrl, prefix: bytes, limits: Limits) -> None:
         self.url = url
+        self._limits = limits
         self._prefix = prefix
         options = {"password": os.fsencode(os.environ.get(PASSWORD_VARIABLE, "")), **url.options}
         # Without HELLO and CLIENT SETINFO, which old servers and proxies lack. The pool's connections never retry.
@@ -124,7 +125,7 @@ class RedisSource:
         for key, ttl_ms, value in zip(keys, replies[::2], replies[1::2], strict=True):
             if isinstance(ttl_ms, int) and ttl_ms >= -1 and isinstance(value, bytes):
                 # The value may have grown since its STRLEN.
-                if len(value) <= DEFAULT_LIMITS.value_bytes_max or self._fits(key, len(key), len(value)):
+                if len(value) <= self._limits.value_bytes_max or self._fits(key, len(key), len(value)):
                     expires_at_ms = 0 if ttl_ms == -1 else now_ms + ttl_ms
                     rows.append(ImportRow(self._prefix + key, value, expires_at_ms), self.tally.seen)
             elif self._is_withheld(ttl_ms) or self._is_withheld(value):
@@ -149,7 +150,7 @@ class RedisSource:
     def _fits(self, key: bytes, key_bytes: int, value_bytes: int) -> bool:
         """Return whether shardkv can store a string, and count it if not."""
         try:
-            check_sizes(len(self._prefix) + key_bytes, value_bytes)
+            check_sizes(len(self._prefix) + key_bytes, value_bytes, self._limits)
         except ValueError as error:
             self.tally.unfit += 1
             if len(self.tally.unfit_examples) < UNFIT_NAMED_MAX:

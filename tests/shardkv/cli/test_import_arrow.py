@@ -17,6 +17,7 @@ import pytest
 from shardkv.contrib.arrow import Dataset, write_arrow
 from shardkv.errors import InvalidArgument
 from shardkv.importing import sources
+from shardkv.importing.arrow import stored_rows
 from shardkv.importing.arrow.folders import Folder
 from shardkv.importing.arrow.manifest import EXACT, MANIFEST, PLAN
 from shardkv.importing.arrow.stored_values import to_objects
@@ -127,6 +128,39 @@ def test_damage_gives_an_error_that_names_the_file(tmp_path):
             errors.append(error.message.removeprefix(f"{tmp_path}/"))
     assert all(each.startswith("data") for each in errors)
     assert any(each.startswith("data, row 31 or later") for each in errors)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("writer", ["write_parquet", "write_ipc", "write_ipc_stream"])
+def test_a_type_that_pyarrow_lacks_is_no_damage(tmp_path, writer):
+    import polars as pl
+
+    getattr(pl.DataFrame({"id": [1], "total": pl.Series([5], dtype=pl.Int128)}), writer)(tmp_path / "a")
+    with pytest.raises(InvalidArgument, match=r"pyarrow does not support \(Integers with more than 64 bits") as raised:
+        values_of(tmp_path / "a")
+    assert "Cast" in raised.value.hint
+
+
+def test_only_a_row_that_is_too_long_is_refused_early(tmp_path, monkeypatch):
+    monkeypatch.setattr(stored_rows, "row_bytes_max", lambda limits: 10_000)
+    monkeypatch.setattr(stored_rows, "BATCH_BYTES", 2_000)
+    fitting = [
+        pa.array([[0] * 4_900]),
+        pa.array([[None] * 1_900], pa.list_(pa.struct([(f"f{at}", pa.int8()) for at in range(20)]))),
+        pa.array([[""] * 3_000]),
+        pa.array(["x" * 9_900]),
+        pa.DictionaryArray.from_arrays([0], ["x", "unused" * 10_000]),
+    ]
+    for column in fitting:
+        for use_dictionary in (True, False):
+            assert values_of(write(tmp_path / "a", {"id": [1], "x": column}, use_dictionary=use_dictionary))
+    for long, short in [([0] * 25_000, []), ([""] * 25_000, []), ("x" * 25_000, "")]:
+        with pytest.raises(InvalidArgument, match="row 1: it or one of the next 1 is longer than"):
+            values_of(write(tmp_path / "a", {"id": [1, 2], "x": [short, long]}))
+        table = pa.table({"id": range(50), "x": [short] * 49 + [long]})
+        for source in (table, write(tmp_path / "a", table)):
+            with pytest.raises(InvalidArgument, match="row 50: it is longer than"):
+                values_of(source)
 
 
 def test_memory_follows_neither_the_row_group_nor_the_size_of_its_rows(tmp_path):

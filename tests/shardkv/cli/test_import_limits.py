@@ -1,12 +1,25 @@
 """Rows past a limit of `import` are refused before they are built."""
 
+import bz2
+import gzip
 import io
+import lzma
+import os
+import subprocess
+import sys
 import tracemalloc
+from compression import zstd
+from dataclasses import dataclass
+from functools import partial
 
+import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 
+from shardkv import Table
 from shardkv.importing.lines import BadRow
 from shardkv.importing.reader import ImportReader, ReadOptions
+from shardkv.limits import MIB
 
 pytestmark = pytest.mark.long
 
@@ -43,3 +56,67 @@ def test_a_row_past_a_limit_takes_little_memory(name, key, data, reason):
         assert tracemalloc.get_traced_memory()[1] < 15 * len(data)
     finally:
         tracemalloc.stop()
+
+
+@dataclass
+class Sample:
+    id: int
+    x: str
+
+
+def endless_text(start, compress, path):
+    """A gigabyte in one cell, or as much as shows the limit if it is not compressed."""
+    piece = compress(b"x" * MIB)
+    path.write_bytes(compress(start) + piece * (40 if compress is bytes else 1024))
+
+
+def long_list(item, count, rows=1):
+    return pa.ListArray.from_arrays([0] * rows + [count], pa.repeat(item, count))
+
+
+def columns(make_column, write, path):
+    column = make_column()
+    write(pa.table({"id": range(len(column)), "x": column}), path)
+
+
+def write_arrow(new, compression, table, path):
+    with new(path, table.schema, options=pa.ipc.IpcWriteOptions(compression=compression)) as writer:
+        writer.write(table)
+
+
+PARQUET = partial(pq.write_table, compression="zstd", write_statistics=False)
+ZEROS = partial(long_list, pa.scalar(0, pa.int8()), 60_000_000)
+LONG_ROWS = {
+    "a.csv": partial(endless_text, b"id,x\n1,", bytes),
+    "a.tsv.gz": partial(endless_text, b"id\tx\n1\t", gzip.compress),
+    "a.csv.xz": partial(endless_text, b'id,x\n1,"', lzma.compress),
+    "a.jsonl.zst": partial(endless_text, b'{"id":1,"x":"', zstd.compress),
+    "a.json.bz2": partial(endless_text, b'[{"id":1,"x":"', bz2.compress),
+    "list.parquet": partial(columns, ZEROS, PARQUET),
+    "text.parquet": partial(columns, lambda: pa.array(["x" * 200 * MIB]), PARQUET),
+    "binary.parquet": partial(columns, lambda: pa.array([bytes(200 * MIB)]), PARQUET),
+    "outlier.parquet": partial(columns, partial(long_list, pa.scalar(""), 13_000_000, rows=100), PARQUET),
+    "list.arrow": partial(columns, ZEROS, partial(write_arrow, pa.ipc.new_file, "zstd")),
+    "list.arrows": partial(columns, ZEROS, partial(write_arrow, pa.ipc.new_stream, "lz4")),
+    "nulls.arrow": partial(
+        columns,
+        lambda: pa.ListArray.from_arrays([0, 10**9], pa.nulls(10**9)),
+        partial(write_arrow, pa.ipc.new_file, None),
+    ),
+}
+
+
+@pytest.mark.parametrize("name", LONG_ROWS)
+def test_each_format_refuses_a_long_row_under_a_cap_on_memory_and_time(importer, tmp_path, name):
+    LONG_ROWS[name](tmp_path / name)
+    importer.db.table(Table("samples", Sample, key="id")).migrate()
+    capped = ["prlimit", f"--data={500 * MIB}", "--cpu=10", sys.executable, "-m", "shardkv"]
+    where = ["--router", importer.cluster.address, "--keyspace", importer.db.keyspace]
+    # Arrow's own allocator and numpy's threads reserve more than they use.
+    environment = os.environ | {"ARROW_DEFAULT_MEMORY_POOL": "system", "OPENBLAS_NUM_THREADS": "1"}
+    kind = [] if name.startswith(("a.", "text", "binary")) else ["--type", "x=json"]
+    for command in (["import", "--key", "id"], ["table", "import", "samples", *kind]):
+        done = subprocess.run(
+            [*capped, *where, *command, name], env=environment, capture_output=True, text=True, check=False
+        )
+        assert done.returncode == 2 and "it is longer than 24 MiB" in done.stderr, done.stderr

@@ -15,10 +15,11 @@ from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.importing.reader import ImportReader, ReadOptions
 from shardkv.importing.redis import source as redis_source
 from shardkv.importing.redis.url import is_url, parse_url
-from shardkv.limits import MIB
+from shardkv.limits import DEFAULT_LIMITS, MIB
 from shardkv.platform import extras
 from tests.router.protocols.peers import needs
-from tests.shardkv.cli.redis_source import PASSWORD, redis_server
+from tests.shardkv.cli.redis_source import PASSWORD, redis_server, run
+from tests.worlds.cluster import cluster_world
 from tests.worlds.ports import free_port
 
 
@@ -64,13 +65,25 @@ def test_strings_past_a_limit_are_named_after_the_others_were_copied(source, tar
 
 @needs("redis-server")
 @pytest.mark.long
+def test_the_higher_limits_of_a_cluster_apply(source, tmp_path):
+    url, theirs = source
+    theirs.mset({"large": bytes(17 * MIB), "k" * 70_000: b"1", "too large": bytes(20 * MIB + 1)})
+    config = '[limits]\nvalue_bytes_max = "20M"\nkey_bytes_max = "128K"\n'
+    with cluster_world(tmp_path, "--nodes", "1", "--shards", "1", config=config) as world, world.client() as db:
+        _, output = run("--router", world.address, "import", url, "--timeout=60")
+        assert "Imported 2 rows." in output and "the limit is 20,971,520" in output
+        assert [len(key) for key in db.scan(keys_only=True)] == [70_000, len("large")]
+
+
+@needs("redis-server")
+@pytest.mark.long
 def test_memory_does_not_grow_with_the_values(source):
     url, theirs = source
     for number in range(100):
         theirs.setrange(number, MIB - 1, "x")
     tracemalloc.start()
     try:
-        with redis_source.RedisSource(parse_url(url), b"") as opened:
+        with redis_source.RedisSource(parse_url(url), b"", DEFAULT_LIMITS) as opened:
             assert sum(len(value) for page in opened.pages() for rows in page for value in rows.values) == 100 * MIB
         assert tracemalloc.get_traced_memory()[1] < 16 * MIB
     finally:
@@ -146,7 +159,7 @@ def test_the_files_of_redis_are_recognized_and_the_advice_works(tmp_path, option
 def test_a_value_that_grows_past_the_limit_during_the_import_is_counted(source):
     url, theirs = source
     theirs.set("a", 1)
-    with redis_source.RedisSource(parse_url(url), b"") as opened:
+    with redis_source.RedisSource(parse_url(url), b"", DEFAULT_LIMITS) as opened:
         theirs.setrange("a", 16 * MIB, "x")
         assert (opened._read([b"a"]).keys, opened.tally.unfit) == ([], 1)
 
@@ -164,7 +177,7 @@ def test_another_kind_of_server_is_named(answer, cause):
     with socketserver.TCPServer(("127.0.0.1", 0), Handler) as server:
         threading.Thread(target=server.handle_request).start()
         url = parse_url(f"redis://127.0.0.1:{server.server_address[1]}")
-        with pytest.raises(ShardKVError, match=cause), redis_source.RedisSource(url, b"") as opened:
+        with pytest.raises(ShardKVError, match=cause), redis_source.RedisSource(url, b"", DEFAULT_LIMITS) as opened:
             opened.size()
 
 

@@ -3,8 +3,11 @@
 import io
 import random
 
+import click
 import pytest
 
+from shardkv.cli import progress
+from shardkv.cli.data.importing import files
 from shardkv.importing.reader import ImportReader, ReadOptions
 
 
@@ -44,3 +47,22 @@ def test_keys_without_a_warning_sort_by_their_numbers(spec):
         numbers = sorted(number / rng.choice([1, 4]) if spec[-1] in "ef" else number for number in numbers)
         keys, notes = read(["n", *map(str, numbers)], f"{{n:{spec}}}")
         assert notes or keys == sorted(keys)
+
+
+def test_an_empty_input_is_named(run, router):
+    done = run("import", "-", stdin=b"")
+    assert done.code == 0 and "Warning: standard input is empty." in done.err
+    assert "empty" not in run("import", "-", stdin=b"key,value\n").err
+
+
+def test_a_slow_input_does_not_look_like_a_failed_connection(run, router, tmp_path, monkeypatch):
+    def open_slowly(*arguments, **options):
+        timers.append(click.get_current_context().meta[progress._SLOW].is_alive())
+        return open_lone_text(*arguments, **options)
+
+    timers, open_lone_text = [], files.open_lone_text
+    monkeypatch.setattr(progress, "SILENT_S", 600)
+    monkeypatch.setattr(files, "open_lone_text", open_slowly)
+    (path := tmp_path / "a.csv").write_text("key,value\na,1\n")
+    assert run("import", str(path)).code == 0
+    assert timers == [False]

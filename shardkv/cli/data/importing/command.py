@@ -250,7 +250,12 @@ def import_command(
 
     Arrow's files and streams (Feather) are recognized by their content. A task reads a whole text or Arrow file, or row
     groups of a Parquet file until it has 64 MiB or 500,000 rows. Parquet shows every damaged value only if it was
-    written with page checksums.
+    written with page checksums. A type that pyarrow lacks, such as the `Int128` of Polars, makes the whole file
+    unreadable, so cast that column where the file is written.
+
+    A row can have up to 24 MiB here too. If the footer of a Parquet file shows that the rows of a group are longer on
+    average, the group is refused unread. Otherwise pyarrow decodes a whole row, a whole page of Parquet or a whole
+    batch of an Arrow file first, so the largest of these must fit into memory.
 
     With `--key`, each row is stored as a JSON object, by "Types of columns" below. Decimals become strings. A
     timestamp always has nine decimals, so that it sorts in a key: `2026-03-01T08:00:00.250000000Z`, without the `Z` if

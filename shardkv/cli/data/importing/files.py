@@ -82,8 +82,6 @@ def store_files(
             if jobs not in (None, 1):
                 echo("One process reads the whole of a text file. To use more, split it into several files.", err=True)
             size = os.path.getsize(files[0]) if is_regular(files[0]) else None
-            if size is None:  # that message would blame the cluster for a slow pipe
-                cancel_slow_message()
             meter = ImportMeter(stack.enter_context(RowsBar("Importing", size)))
             found = open_lone_text(files[0], rules, meter, resume=resume)
         else:
@@ -129,12 +127,12 @@ def import_rows(target: ClientOptions, files: Sequence[str], **options: Any) -> 
 
 def import_bulk(target: ClientOptions, files: Sequence[str], workers: Workers, *, yes: bool, **options: Any) -> None:
     """`options`: the arguments of `bulk_load`."""
-    bulk_load = import_module("shardkv_node.bulk").bulk_load  # by name, like the node's commands
     announce(target, f"Loading {shown(files)} into")
     timeout_s = (
         to_target(target.router).option("timeout", click.get_current_context().params["timeout"]) or BULK_TIMEOUT_S
     )
     with Admin(target.router, timeout=timeout_s) as admin:
+        despite_overload(admin.settings)
         if options.get("replace"):
             outside = ", also those outside --prefix" if options["prefix"] else ""
             confirm(
@@ -142,6 +140,7 @@ def import_bulk(target: ClientOptions, files: Sequence[str], workers: Workers, *
                 "whatever is written to it during the load.",
                 yes=yes,
             )
+        bulk_load = import_module("shardkv_node.bulk").bulk_load  # by name, like the node's commands
         with workers as map_tasks, _ImportBar("Checking") as bar:
             result = bulk_load(admin, files, target.keyspace, map=map_tasks, on_progress=bar, **options)
     shape = (

@@ -26,9 +26,11 @@ def import_redis(
     """Copy what can be copied. Then raise InvalidArgument if keys were left out, or may be missing."""
     announce(target, f"Importing {url} into")
     identity = str(url), prefix, str(target)
-    with target.client() as db, RedisSource(url, prefix) as source, RowsBar("Importing", source.size()) as bar:
+    with target.client() as db:
         despite_overload(db.ping)
-        tally, doubts = copy_redis(db, source, identity, ImportMeter(bar), resume=resume, allow_partial=allow_partial)
+        with RedisSource(url, prefix, db._limits) as source, RowsBar("Importing", source.size()) as bar:
+            meter = ImportMeter(bar)
+            tally, doubts = copy_redis(db, source, identity, meter, resume=resume, allow_partial=allow_partial)
     notes = []
     if url.database and target.keyspace == "default":
         notes.append("Redis clients find these keys in database 0, which is the keyspace default.")
