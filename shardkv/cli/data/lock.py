@@ -62,6 +62,9 @@ def lock(
     The guard cannot stop processes of another user, or work handed to a service such as Docker. It cannot act while the
     machine is suspended, or if it is killed too. Where that matters, check SHARDKV_FENCE.
     """
+    if command[0] != "--" and command[0].startswith("-"):
+        option = printable(os.fsencode(command[0]))
+        raise click.UsageError(f"Put {option} before NAME. If it is the command to run, put `--` before it.")
     command = command[1:] if command[0] == "--" else command
     if not command:
         raise click.UsageError("Missing COMMAND after `--`.")

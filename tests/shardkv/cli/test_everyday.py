@@ -90,6 +90,7 @@ def test_a_command_runs_while_the_lock_is_held(kv: Run, shared_cluster: ClusterW
             refused = kv("lock", "--wait", "0", "job", sys.executable, "-c", code)
             assert (refused.code, refused.out) == (1, b"") and "is held by another" in refused.err
         assert "Cannot run" in kv("lock", "job", "/no/such/command").err and not db.exists("job")
+        assert "Put --wait before NAME" in kv("lock", "job", "--wait", "1", "--", "true").err
 
 
 def test_nothing_is_said_about_waiting_while_a_command_runs(kv: Run, monkeypatch: pytest.MonkeyPatch) -> None:
