@@ -145,6 +145,8 @@ class Requests:
             return (Transient if status >= 500 else Outage)(message, hint=f"{SET_KEYS} Backups do not read ~/.aws.")
         if isinstance(error, FileNotFoundError) and "NoSuchBucket" not in text and action in ("read", "replace"):
             return MissingObject(f"{where} is missing.")
+        if re.search("<Code>(ConditionalRequestConflict|OperationAborted)<", text):  # it met another request
+            return Transient(message, hint="Run the command again.")
         if isinstance(error, AlreadyExistsError | PreconditionError):
             return Conflict(message)
         if "InvalidCertificate" in text:

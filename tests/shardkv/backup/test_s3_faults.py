@@ -50,6 +50,14 @@ def test_each_request_outlasts_a_failure(s3, status):
     assert "kv/lock" not in s3.objects
 
 
+def test_a_put_of_the_lock_that_meets_another_request_is_repeated(s3):
+    s3.load(GOLDEN)
+    puts = itertools.count()
+    s3.fault = lambda method, key: 409 if (method, key) == ("PUT", "kv/lock") and not next(puts) else None
+    s3.code = "ConditionalRequestConflict"
+    assert len(prune_backups(LOCATION, keep=1).removed) == 1 and next(puts) > 1
+
+
 @pytest.mark.parametrize(("status", "cause"), [(501, "conditional puts"), (507, "Free some space"), (405, "its log")])
 def test_a_refusal_that_is_not_about_the_keys_does_not_blame_them(s3, status, cause):
     s3.load(GOLDEN)
