@@ -23,6 +23,9 @@ class ChangeProgress:
         self.bytes_total = 0
         self.lag = 0
         """Number of writes not yet applied."""
+        self.limit_bytes_s = 0
+        self.limited_until = 0.0
+        """Until then, it waits for its limit. That is its rate, though a slow one gets a piece only now and then."""
         self._rate = RecentRate(monotonic())
 
     def add(self, size: int) -> None:
@@ -31,13 +34,14 @@ class ChangeProgress:
         self._rate.measure(monotonic(), self.bytes_done)
 
     def report(self) -> ChangeReport:
+        measured = self._rate.measure(monotonic(), self.bytes_done)
         return ChangeReport(
             id=self.change,
             shard=self.shard,
             phase=self.phase,
             bytes_done=self.bytes_done,
             bytes_total=self.bytes_total,
-            bytes_s=self._rate.measure(monotonic(), self.bytes_done),
+            bytes_s=self.limit_bytes_s if monotonic() < self.limited_until else measured,
             lag=self.lag,
         )
 
@@ -67,7 +71,9 @@ class Pacing:
             self._free_at = start_at + size / rate
             while (wait_s := start_at - monotonic()) > 0:
                 if self._rate_bytes_s() != rate:
-                    self._free_at = 0.0
+                    self._free_at = self.progress.limited_until = 0.0
                     break
+                self.progress.limit_bytes_s = 0 if self._is_paused() else rate
+                self.progress.limited_until = max(self.progress.limited_until, start_at + POLL_INTERVAL_S)
                 await asyncio.sleep(min(wait_s, POLL_INTERVAL_S))
             await self.wait_unpaused()

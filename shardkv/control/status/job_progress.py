@@ -6,7 +6,6 @@ compressed. So a shard counts by the share of its transfer that is done, and the
 
 from typing import NamedTuple
 
-from shardkv.control.planning.planner import ASSUMED_BYTES_S
 from shardkv.control.shards.node_report import ChangeReport
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.state.job_documents import ENDED
@@ -52,15 +51,10 @@ def job_progress(cluster: ClusterState, job: JobDocument, changes: list[ChangeRe
 
     if job.state in ENDED:
         eta_s = 0.0
-    elif job.state != "running" or done == total:
+    elif job.state != "running" or done == total or not bytes_s:
         eta_s = None
-    elif bytes_s:
-        eta_s = (total - done) * (moving_compressed_bytes / moving_bytes if moving_bytes else 1) / bytes_s
-    elif job.problem or any(0 < sent < to_send for sent, to_send in transfers.values()):
-        eta_s = None  # it is stuck, and must not look as if it advanced
     else:
-        limit = cluster.settings.refill_bytes_s if "replicas" in job.args else cluster.rate_of(job)
-        eta_s = (total - done) / (limit or ASSUMED_BYTES_S)
+        eta_s = (total - done) * (moving_compressed_bytes / moving_bytes if moving_bytes else 1) / bytes_s
     return JobFigures(done, total, bytes_s, eta_s)
 
 
