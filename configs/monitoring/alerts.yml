@@ -11,6 +11,30 @@ groups:
           summary: "The web process at {{ $labels.instance }} does not answer."
           description: "Other alerts cannot fire without it. See `shardkv cluster logs web`."
 
+      - alert: ShardkvOutage
+        expr: min by (job) (shardkv_verdict{state="outage"}) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Some shards are unavailable, or no router serves."
+          description: "See `shardkv cluster status`."
+
+      - alert: ShardkvWritesRefused
+        expr: max by (job) (shardkv_verdict{state="refusing writes"}) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The cluster refuses writes."
+          description: "A keyspace is full, its standby was promoted, an operator has stopped it, or a switch was interrupted. See `shardkv cluster status`."
+
+      - alert: ShardkvDegraded
+        expr: min by (job) (shardkv_verdict{state="degraded"}) == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The cluster is degraded."
+          description: "`shardkv cluster status` says why, and what to do."
+
       - alert: ShardkvProcessDown
         expr: shardkv_up == 0
         for: 1m
@@ -280,14 +304,6 @@ groups:
         annotations:
           summary: "The standby has no complete copy, or is still in a rehearsal."
           description: "It cannot take over now. See `shardkv cluster status`."
-
-      - alert: ShardkvReadOnly
-        expr: max by (job, role) (shardkv_role{role=~"superseded|frozen"}) == 1
-        for: 1m
-        labels: {severity: critical}
-        annotations:
-          summary: "The cluster is {{ $labels.role }}, and refuses all writes."
-          description: "Its standby was promoted, an operator has stopped it, or a switch was interrupted. See `shardkv cluster status`."
 
       - alert: ShardkvCertificateExpiring
         expr: min by (job, process) (shardkv_certificate_expiry_timestamp_seconds) - time() < 30 * 86400

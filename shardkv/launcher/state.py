@@ -26,6 +26,7 @@ import msgspec
 
 from shardkv.errors import StorageError, UnsupportedFormat
 from shardkv.platform.data_directory import (
+    LAUNCHER_LOCK,
     close_to_others,
     decode_state,
     make_directory,
@@ -48,7 +49,7 @@ class ClusterPaths:
             message = f"Cannot find {directory}: the working directory was deleted."
             raise StorageError(message, hint="Change to another directory.") from error
         self.run = self.directory / "run"
-        self.lock = self.run / "launcher.lock"
+        self.lock = self.directory / LAUNCHER_LOCK
         self.cluster_file = self.run / "cluster.json"
         self.processes_file = self.run / "processes.json"
         self.config_file = self.run / "config.toml"

@@ -84,12 +84,13 @@ def summary(started: Started) -> str:
     shape = started.keyspaces.get("default", {"partition": file.partition, "shards": file.shards})
     shards = counted(shape["shards"], "shard")
     problems = [f"  {name}: {problem}" for name, problem in started.problems.items()]
+    state = "is only partly ready" if problems else "is ready"
     if problems:
         intro = "Some processes do not serve yet. The launcher keeps trying; check with `shardkv cluster status`:"
         problems = [intro, *problems, ""]
     return "\n".join(
         [
-            f"shardkv is ready after {started.seconds:.1f} s: {shape['partition']}, {shards}.{adopted}",
+            f"shardkv {state} after {started.seconds:.1f} s: {shape['partition']}, {shards}.{adopted}",
             f"  address         {plan.address}{' (same port as last time)' if plan.port_kept else ''}",
             f"  data directory  {layout.directory}",
             f"  status page     {page}",

@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from itertools import islice
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -48,6 +49,7 @@ from shardkv.control.status.pressure_advice import pressure_findings
 from shardkv.control.status.role_status import with_role
 from shardkv.control.status.secret_change import secret_warnings
 from shardkv.control.status.status import Compaction, Process, ProcessRole, Status
+from shardkv.control.status.verdict import NO_LAUNCHER
 from shardkv.errors import InvalidArgument, MetadataUnavailable, ShardKVError, UnknownOperation
 from shardkv.metadata.access_states import AccessStates
 from shardkv.metadata.backups import backup_done, backup_view, follow_done, follow_ended, restore_document
@@ -64,6 +66,7 @@ from shardkv.metadata.own_pauses import STARVED_S, has_silent_peers, with_pauses
 from shardkv.metadata.report_poller import NodeReports
 from shardkv.metadata.store import steady_ms, wall_ms
 from shardkv.metrics import Pressure
+from shardkv.platform.data_directory import LAUNCHER_LOCK, is_locked
 from shardkv.topology.documents import METAS, READ_ONLY_KEY, ROUTERS, USERS, NodeDocument
 from shardkv.topology.remedies import Advice
 from shardkv.topology.role import StandbySummary
@@ -90,6 +93,12 @@ _DATA_COMMANDS = {command: name for name, command in (ADMIN_COMMANDS | USER_COMM
 
 Handler = Callable[[dict[str, Any]], Awaitable[dict[str, Any]]]
 """Converts arguments to a reply. May raise any ShardKVError, which is returned to the client."""
+
+
+def _lacks_launcher(data_dir: Path | None) -> bool:
+    """Return whether `data_dir`, that of a metadata process, is in a cluster of `cluster up` without a launcher."""
+    lock = data_dir and data_dir.parent / LAUNCHER_LOCK
+    return lock is not None and os.path.exists(lock) and not is_locked(lock)
 
 
 class AdminHandlers:
@@ -378,6 +387,9 @@ class AdminHandlers:
             refused_scripts=refused,
             pressure=pressures,
         )
+        if not topology.by_host_up and _lacks_launcher(self._service.data_dir):
+            remedy = Advice(f"{NO_LAUNCHER} Run `shardkv cluster restart launcher`.")
+            status = with_advice(msgspec.structs.replace(status, lacks_launcher=True), [remedy])
         status = with_role(status, topology.role, summary, wall_ms())
         if old_access is not None:
             status = msgspec.structs.replace(

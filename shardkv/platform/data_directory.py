@@ -148,6 +148,8 @@ def _warn_of_unsynced(directory: Path, device: int) -> None:
         )
 
 
+LAUNCHER_LOCK = "run/launcher.lock"
+"""In the data directory of `cluster up`."""
 DEAD_HOLDER_WAIT_S = 1.0
 _LOCK_RETRY_S = 0.01
 

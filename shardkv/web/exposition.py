@@ -18,12 +18,13 @@ from prometheus_client.utils import floatToGoString
 from shardkv.control.state.job_documents import ENDED
 from shardkv.control.status.repairs import Repair
 from shardkv.control.status.status import Status
+from shardkv.control.status.verdict import VerdictState
 from shardkv.metrics import BOUNDS_S, Histogram, Pressure, ProcessMetrics
 from shardkv.topology.documents import JobState
 from shardkv.web.collector import ClusterSample
-from shardkv.web.health import shard_states
+from shardkv.web.health import health_of, shard_states
 from shardkv.web.metric_help import HELP
-from shardkv.web.queue_figures import QueueSample
+from shardkv.web.queue_figures import QueueSample, printable_name
 
 Labels = dict[str, str]
 
@@ -123,6 +124,9 @@ def exposition(snapshot: ClusterSample, addresses: set[str] | None = None, queue
     out, status = _Families(), None if snapshot.problem else snapshot.status
     is_reached = status is not None and not status.store_problem
     out.add("metadata_up", {}, is_reached)
+    verdict = health_of(snapshot).state
+    for state in (*get_args(VerdictState), "unreachable"):
+        out.add("verdict", {"state": state}, state == verdict)
     nodes = {node.name: node for node in status.nodes} if status is not None else {}
     for process in snapshot.processes:
         if addresses is not None and process.address not in addresses:
@@ -209,16 +213,22 @@ def _add_queues(out: _Families, queues: QueueSample, now_ms: int) -> None:
     out.add("queue_survey_capped", {}, queues.is_capped)
     out.add("queue_survey_failed", {}, bool(queues.problem))
     for row in queues.rows:
-        labels = {"keyspace": row.keyspace, "queue": row.name}
+        labels = {"keyspace": row.keyspace, "queue": _label_of(row.name)}
         figures = row.figures
         out.add("queue_up", labels, figures is not None)
         if figures is None:
             continue
         for state, figure in ("ready", figures.ready), ("running", figures.running), ("dead", figures.dead):
             out.add("queue_jobs", {**labels, "state": state}, figure.value)
+        out.add("queue_delayed_jobs", labels, figures.delayed.value)
         out.add("queue_retrying_jobs", labels, figures.retrying.value)
         out.add("queue_oldest_wait_seconds", labels, figures.oldest_wait.value)
         out.add("queue_capped", labels, figures.is_capped)
+
+
+def _label_of(queue: str) -> str:
+    """Escape backslashes too, or two queues could get the same series."""
+    return printable_name(queue.replace("\\", "\\\\"))
 
 
 def _add_cluster(out: _Families, snapshot: ClusterSample, status: Status) -> None:

@@ -5,15 +5,19 @@ from collections.abc import Iterator
 from typing import Literal
 
 import msgspec
+from msgspec.structs import replace
 
 from shardkv.control.status.certificate_expiry import expiry_warnings, reload_warnings
 from shardkv.control.status.pressure_advice import pressure_findings
 from shardkv.control.status.slow_nodes import slow_nodes
 from shardkv.control.status.stalled_follow import STALL_ADVICE, describe_stall, describe_unprotected
+from shardkv.control.status.status import Status
+from shardkv.control.status.verdict import NO_LAUNCHER, VerdictState, verdict_of
 from shardkv.units import counted
 from shardkv.web.collector import ClusterSample, ProcessState
 
 DISK_FREE_SHARE_MIN = 0.05
+IF_OFFLINE = "Run `shardkv cluster status` on its machine. If it is stopped, start it there."
 
 
 class Finding(msgspec.Struct, frozen=True):
@@ -29,6 +33,7 @@ class Health(msgspec.Struct, frozen=True):
     title: str
     findings: list[Finding]
     """The most serious first."""
+    state: VerdictState | Literal["unreachable"]
 
 
 def shard_states(snapshot: ClusterSample) -> dict[int, str]:
@@ -63,14 +68,17 @@ def slow_nodes_of(snapshot: ClusterSample) -> dict[str, str]:
 
 def health_of(snapshot: ClusterSample) -> Health:
     if snapshot.status is None or (snapshot.problem and not any(process.up for process in snapshot.processes)):
-        return Health("bad", "Unreachable", [Finding("bad", "The cluster does not answer.", snapshot.problem)])
-    states = Counter(shard_states(snapshot).values())
+        finding = Finding("bad", "The cluster does not answer.", f"{snapshot.problem} {IF_OFFLINE}")
+        return Health("bad", "Unreachable", [finding], "unreachable")
+    by_shard = shard_states(snapshot)
+    states = Counter(by_shard.values())
     findings = [
         Finding("bad" if states["unavailable"] else "warn", f"{process.name} does not answer.", process.problem)
         for process in snapshot.processes
         if not process.up
     ]
-    findings += [finding for process in snapshot.processes for finding in _process_findings(process)]
+    own = [finding for process in snapshot.processes for finding in _process_findings(process)]
+    findings += own
     findings += [Finding("warn", f"{name} is slow.", reason) for name, reason in slow_nodes_of(snapshot).items()]
     sick = [node for node in snapshot.status.nodes if node.disk_problem]
     findings += [Finding("bad", f"The disk of {node.name} is full or slow.", node.disk_problem) for node in sick]
@@ -80,24 +88,49 @@ def health_of(snapshot: ClusterSample) -> Health:
     refused = reload_warnings(snapshot.status.certificate_problems)
     findings += [Finding("warn", "A new certificate was not loaded.", text) for text in refused]
     findings += _follow_findings(snapshot)
+    findings.sort(key=lambda finding: finding.level != "bad")
+    faults = [finding.title for finding in own if finding.level == "bad"]
+    verdict = verdict_of(_as_observed(snapshot, snapshot.status, by_shard), faults)
+    level = findings[0].level if findings else "warn"
+    match verdict.state:
+        case "outage":
+            return Health("bad", f"Outage: {verdict.reason}", findings, verdict.state)
+        case "refusing writes":
+            return Health("bad", f"Writes are refused: {verdict.reason}", findings, verdict.state)
+        case "degraded":
+            title = "Degraded: a spare copy is missing" if states["under_replicated"] else "Degraded"
+            return Health(level, title, findings, verdict.state)
     if findings:
-        findings.sort(key=lambda finding: finding.level != "bad")
-        return Health(findings[0].level, _verdict(snapshot, states), findings)
+        return Health(level, "Serving, with warnings", findings, verdict.state)
     if any(job.state == "running" for job in snapshot.status.jobs):
-        return Health("busy", "Healthy, rebalancing", [])
-    return Health("ok", "Healthy", [])
+        return Health("busy", "Healthy, rebalancing", [], verdict.state)
+    return Health("ok", "Healthy", [], verdict.state)
 
 
-def _verdict(snapshot: ClusterSample, states: Counter[str]) -> str:
-    if states["unavailable"]:
-        return f"Outage: {states['unavailable']:,} of {counted(states.total(), 'shard')} unavailable"
-    if not _has_router(snapshot):
-        return "Outage: no router"
-    return "Degraded: a spare copy is missing" if states["under_replicated"] else "Degraded"
-
-
-def _has_router(snapshot: ClusterSample) -> bool:
-    return any(process.role == "router" and process.up for process in snapshot.processes)
+def _as_observed(snapshot: ClusterSample, status: Status, by_shard: dict[int, str]) -> Status:
+    """Return the status with what this process has seen itself, which is newer, and needs no metadata process."""
+    counts = Counter((shard.keyspace, by_shard[shard.id]) for shard in snapshot.shards)
+    is_up = {(process.role, process.name): process.up for process in snapshot.processes}
+    return replace(
+        status,
+        store_problem=snapshot.problem or status.store_problem,
+        nodes=[
+            node if is_up.get(("node", node.name), True) else replace(node, state="not answering")
+            for node in status.nodes
+        ],
+        processes=[
+            each if is_up.get((each.role, each.name), True) else replace(each, state="not answering")
+            for each in status.processes
+        ],
+        keyspaces=[
+            replace(
+                each,
+                unavailable=counts[each.name, "unavailable"],
+                fully_replicated=each.shards - counts[each.name, "under_replicated"],
+            )
+            for each in status.keyspaces
+        ],
+    )
 
 
 def _process_findings(process: ProcessState) -> Iterator[Finding]:
@@ -133,7 +166,9 @@ def _cluster_findings(snapshot: ClusterSample, states: Counter[str], metadata_pr
     if states["under_replicated"]:
         title = f"A replica is missing or out of sync in {states['under_replicated']:,} of {total}."
         yield Finding("warn", title, "" if states["unavailable"] else "All shards are available.")
-    if not _has_router(snapshot):
+    if snapshot.status is not None and snapshot.status.lacks_launcher and not snapshot.problem:
+        yield Finding("warn", NO_LAUNCHER)
+    if not any(process.role == "router" and process.up for process in snapshot.processes):
         yield Finding("bad", "No router is running.", "New clients cannot connect.")
     if metadata_problem:
         detail = f"Shards and jobs are shown as last seen. {metadata_problem}"

@@ -5,6 +5,7 @@ other accounts need one. While the metadata is unreachable, the last known users
 """
 
 import asyncio
+import logging
 from base64 import b64decode
 from contextlib import suppress
 
@@ -16,10 +17,13 @@ from shardkv.platform.accounts import is_own_account
 from shardkv.security.access import Rights
 from shardkv.topology.users import ANONYMOUS, UserDocument
 from shardkv.transport.address import is_loopback
+from shardkv.transport.loop import Backoff
 from shardkv.transport.passwords import Passwords
 from shardkv.web.collector import Collector
 from shardkv.wire.hello import other_account
 from shardkv.wire.messages import NAME_LENGTH_MAX, Login
+
+log = logging.getLogger(__name__)
 
 REFRESH_WAIT_S = 0.5
 CHALLENGE = {"WWW-Authenticate": 'Basic realm="shardkv", charset="UTF-8"'}
@@ -86,9 +90,16 @@ class WebLogin:
             request.state.rights = rights
             return None
         reason = "" if login or self.required else f"{other_account()}\n"
-        return PlainTextResponse(
-            f"{reason}Log in as a user with the right 'monitor'.\n", 403 if login else 401, CHALLENGE
-        )
+        # Not 403, after which a browser would never ask for another login.
+        return PlainTextResponse(f"{reason}Log in as a user with the right 'monitor'.\n", 401, CHALLENGE)
+
+    async def load(self) -> None:
+        """Load the users and a first view of the cluster, so that an outage before the first visit locks nobody out."""
+        backoff = Backoff()
+        while not any(each.role == "router" for each in (await self._collector.snapshot()).processes):
+            await backoff.pause()
+        await self._fetch()
+        log.info("web_has_cluster")
 
     async def _current_users(self) -> dict[str, UserDocument]:
         if self._refresh is None or self._refresh.done():

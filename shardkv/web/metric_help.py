@@ -97,6 +97,8 @@ CLUSTER = {
         "1 if a metadata process answers and reaches its store. If none answers, the other metrics of the cluster are"
         " missing, as are those that start with `node_`."
     ),
+    "verdict": "1 for the `state` that the status page and `cluster status` show: serving, degraded, refusing writes, "
+    "outage or unreachable.",
     "shards": "Shards of all keyspaces, by `state`: healthy, under_replicated or unavailable.",
     "machine_loss_survived": "1 if the loss of any one machine is survived, by `keyspaces`: all, or replicated. A "
     "cluster on one machine does not have it.",
@@ -126,6 +128,7 @@ CLUSTER = {
 
 QUEUES = {
     "queue_jobs": "Jobs of the queue, by `state`: ready, running or dead.",
+    "queue_delayed_jobs": "Jobs that are not due yet, including those that wait for a retry.",
     "queue_retrying_jobs": "Jobs that have failed and wait for a retry, among the first 1,000 delayed ones.",
     "queue_oldest_wait_seconds": "Longest wait of a job for a worker.",
     "queue_capped": "1 if a figure of the queue is only a lower bound.",

@@ -13,7 +13,7 @@ from shardkv.transport.meter import CONFLICTS
 from shardkv.units import shortened
 from shardkv.web.collector import ClusterSample, ProcessState
 from shardkv.web.health import health_of, shard_states, slow_nodes_of
-from shardkv.web.queue_figures import STALE_AFTER_S, QueueSample
+from shardkv.web.queue_figures import STALE_AFTER_S, QueueSample, printable_name
 
 DISK_USE = ("disk_data_bytes", "disk_log_bytes", "disk_history_bytes", "disk_snapshot_bytes")
 SLOW_REQUESTS_SHOWN = 50
@@ -42,6 +42,7 @@ def overview(snapshot: ClusterSample, queues: QueueSample | None = None) -> byte
             "shards": [_shard(shard, states[shard.id]) for shard in snapshot.shards],
             "sizes": [_size(each) for each in status.keyspaces if each.max_bytes] if status else [],
             "jobs": [_job(job) for job in status.jobs] if status else [],
+            "last_job": status and status.last_job and _job(status.last_job),
             "repairs": status.repairs
             if status and not snapshot.problem
             else [],  # an old rate would look like progress
@@ -90,13 +91,15 @@ def _bound(bound: TopologyBound) -> str:
     if isinstance(bound, int):
         return f"{bound:016x}"
     ends = bound[:BOUND_BYTES_READ] + bound[BOUND_BYTES_READ:][-BOUND_BYTES_READ:]
-    text = ends.decode(errors="backslashreplace")
-    return shortened("".join(letter if letter.isprintable() else ascii(letter)[1:-1] for letter in text))
+    return shortened(printable_name(ends.decode(errors="backslashreplace")))
 
 
 def _queues(queues: QueueSample, now_ms: int) -> dict[str, Any]:
     return {
-        "rows": [vars(row) | {"is_capped": row.figures and row.figures.is_capped} for row in queues.rows],
+        "rows": [
+            vars(row) | {"name": printable_name(row.name), "is_capped": row.figures and row.figures.is_capped}
+            for row in queues.rows
+        ],
         "age_s": queues.age_s(now_ms),
         "is_stale": queues.age_s(now_ms) > STALE_AFTER_S,
         "is_capped": queues.is_capped,
@@ -105,7 +108,7 @@ def _queues(queues: QueueSample, now_ms: int) -> dict[str, Any]:
 
 
 def _job(job: Job) -> dict[str, Any]:
-    names = ("id", "kind", "state", "reason", "problem", "bytes_done", "bytes_total", "bytes_s", "eta_s")
+    names = ("id", "kind", "state", "reason", "problem", "bytes_done", "bytes_total", "bytes_s", "eta_s", "ended_ms")
     return {name: getattr(job, name) for name in names} | {
         "title": job.title,
         "node": job.asked.get("node"),

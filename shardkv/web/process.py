@@ -105,11 +105,13 @@ class WebProcess:
         )
         log.info("web_serving url=%s", self.url)
         serving = asyncio.create_task(server.serve([self._socket]))
+        loading = asyncio.create_task(login.load())
         try:
             await until_first(stop.wait(), asyncio.shield(serving))
             server.should_exit = True
             await serving
         finally:
+            loading.cancel()
             await surveyor.close()
             await collector.close()
         return EXIT_OK

@@ -28,10 +28,11 @@ class QueueFigures:
     oldest_wait: Figure
     retrying: Figure = Figure(0)
     """The delayed jobs that have failed, and wait for their next attempt."""
+    delayed: Figure = Figure(0)
 
     @property
     def is_capped(self) -> bool:
-        figures = self.ready, self.running, self.dead, self.oldest_wait, self.retrying
+        figures = self.ready, self.running, self.dead, self.oldest_wait, self.retrying, self.delayed
         return any(figure.is_capped for figure in figures)
 
 
@@ -60,21 +61,20 @@ class QueueSample:
 
 
 def as_seen_with(rights: Rights, sample: QueueSample) -> QueueSample:
-    """Return the sample with printable names, and with one row for the queues of a keyspace that `rights` hide."""
+    """Return the sample with one row for the queues of a keyspace that `rights` hide."""
     rows = []
     hidden: dict[str, list[QueueFigures | None]] = {}
     for row in sample.rows:
         if QueueKeys(row.name).prefix.startswith(rights.prefixes("read", row.keyspace)):
-            rows.append(replace(row, name=_printable(row.name)))
+            rows.append(row)
         else:
             hidden.setdefault(row.keyspace, []).append(row.figures)
     rows += [QueueRow(keyspace, "", _combined(figures)) for keyspace, figures in hidden.items()]
     return replace(sample, rows=rows)
 
 
-def _printable(name: str) -> str:
-    """Escape unprintable characters. Backslashes too, or two queues could get the same series."""
-    return "".join(letter if letter.isprintable() and letter != "\\" else ascii(letter)[1:-1] for letter in name)
+def printable_name(name: str) -> str:
+    return "".join(letter if letter.isprintable() else ascii(letter)[1:-1] for letter in name)
 
 
 def _combined(queues: list[QueueFigures | None]) -> QueueFigures | None:
@@ -88,6 +88,7 @@ def _combined(queues: list[QueueFigures | None]) -> QueueFigures | None:
         dead=_sum([each.dead for each in known]),
         oldest_wait=Figure(max(wait.value for wait in waits), any(wait.is_capped for wait in waits)),
         retrying=_sum([each.retrying for each in known]),
+        delayed=_sum([each.delayed for each in known]),
     )
 
 

@@ -199,12 +199,16 @@ async def _count(db: AsyncClient[bytes], keys: QueueKeys, count_max: int) -> Que
         waits = [(now_us - job.header.since_us) / 1e6 for job in jobs if keys.lease_key(job.key) not in held]
         oldest_wait = Figure(max([oldest_wait.value, *waits]), oldest_wait.is_capped or taken > headers_max)
     delayed = await _first_jobs(db, keys, keys.delayed, keys.first_not_due(now_us), headers_max + 1)
+    not_due = len(delayed)
+    if not_due > headers_max:
+        not_due = len(await _first_keys(db, keys.delayed, keys.first_not_due(now_us), None, count_max + 1))
     return QueueFigures(
         ready=Figure(ready.value, ready.is_capped or taken > count_max),
         running=capped(running),
         dead=capped(await count(keys.dead)),
         oldest_wait=oldest_wait,
         retrying=Figure(sum(job.header.attempts > 0 for job in delayed[:headers_max]), len(delayed) > headers_max),
+        delayed=capped(not_due),
     )
 
 

@@ -158,7 +158,7 @@ def test_the_status_names_the_damage_of_an_only_copy_until_its_advice_is_followe
             dict(db.scan())
         until(lambda: admin.nodes()[0].damaged == [1])
         status = command(world, "cluster", "status")
-        assert status.returncode == 0
+        assert status.returncode == 3
         assert "node-1 has damaged data in shard 1" in status.stdout and remedy in status.stdout
         if remedy == "store repair":
             world.stop()

@@ -49,7 +49,7 @@ def test_cluster_up_secure_stays_secure_and_keeps_its_users_through_a_rebuild(tm
         until(lambda: str(ca_file) in world.output)
         owner = partial(run, "--router", world.address)
         login = {"user": "app", "password": owner("user", "add", "app").text.strip()}
-        assert [http_get(f"127.0.0.1:{page}", "/", each)[0] for each in (None, login)] == [401, 403]
+        assert [http_get(f"127.0.0.1:{page}", "/", each)[0] for each in (None, login)] == [401, 401]
         steps = re.findall(r"(user \w+ viewer[\w ]*)", world.output)  # how the summary says to log in to the page
         added, _ = (owner(*step.split()) for step in steps)
         viewer = {"user": "viewer", "password": added.text.strip()}

@@ -16,8 +16,9 @@ from shardkv.wire.messages import MetaPut, MetaTxn, Op
 from tests.worlds.cluster import cluster_world
 from tests.worlds.ports import free_port
 
-ODD_QUEUE = '<img src=x onerror=console.log(1)>"}\n\x1b\\'
-ODD_QUEUE_SHOWN = r'<img src=x onerror=console.log(1)>"}\n\x1b\\'
+ODD_QUEUE = '<img  src=x onerror=console.log(1)>"}\n\x1b\\'
+ODD_QUEUE_LABEL = r'<img  src=x onerror=console.log(1)>"}\n\x1b\\'
+ODD_QUEUE_SHOWN = ODD_QUEUE_LABEL[:-1]
 
 
 class Web:

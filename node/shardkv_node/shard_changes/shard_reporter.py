@@ -123,6 +123,7 @@ class ShardReporter:
         self.live_bytes: Callable[[int], int | None] = lambda tablet: None
         """Returns the exact size of a tablet whose keyspace has a maximum."""
         self.evicted_keys: Mapping[str, int] = {}
+        self.full_keyspaces: Callable[[], list[str]] = list
         self.hash_scan_seconds: Callable[[], dict[str, float]] = dict
         """Returns the time of scans of all shards since its last call, by keyspace."""
         self._hash_scans: dict[str, _Mean] = {}
@@ -282,6 +283,7 @@ class ShardReporter:
             load=self._load,
             mean_load=None if self._load is None else self._mean_load.rate,
             evicted_keys=dict(self.evicted_keys),
+            full_keyspaces=self.full_keyspaces(),
             slowdowns=self.slowdowns,
             hash_scans={name: mean.rate for name, mean in self._hash_scans.items() if mean.rate >= REPORTED_SHARE_MIN},
             damaged=self._damaged_shards(),

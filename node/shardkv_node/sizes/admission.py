@@ -58,6 +58,8 @@ class SizeAdmission:
         self.is_unsure = False
         """Whether writes wait because `total` lacks a shard that is about to be counted."""
         self._reserve_used = 0
+        self._refused_bytes = 0
+        """The growth of the last refused write, until a write adds bytes."""
         self._waiting: list[_HeldWrite] = []
         self._waiting_keys: set[bytes] = set()
         self._alarm = Alarm(self._refuse_late)
@@ -77,12 +79,19 @@ class SizeAdmission:
         return self.spared_bytes if self.limit.evicts else self.total
 
     @property
+    def is_full(self) -> bool:
+        """Whether the last write that needed room was refused, and would be again."""
+        return self._refused_bytes > 0 and self.may_refuse(self._refused_bytes)
+
+    @property
     def has_waiters(self) -> bool:
         return bool(self._waiting or self._waiting_commits)
 
     def note_growth(self, size: int) -> None:
         """Note what a group adds to the shards of this node."""
         self.total += size
+        if size > 0:
+            self._refused_bytes = 0
         self.charge(size)
 
     def charge(self, size: int) -> None:
@@ -113,7 +122,10 @@ class SizeAdmission:
         if growth.bytes <= 0 or self.kept_bytes + admitted_bytes + growth.bytes <= max_bytes:
             return None
         reserve_bytes = max(self.step_bytes, RESERVE_BYTES_MIN) - self._reserve_used - admitted_bytes
-        return None if growth.deletes and growth.bytes <= reserve_bytes else self._full(growth)
+        if growth.deletes and growth.bytes <= reserve_bytes:
+            return None
+        self._refused_bytes = growth.bytes
+        return self._full(growth)
 
     def _full(self, growth: Growth) -> KeyspaceFull:
         name, max_bytes = self._keyspace, self.limit.max_bytes

@@ -249,6 +249,9 @@ class SizeService:
         else:
             keyspace.answer(sender, request, partial(opened.connection.reply, call.id))
 
+    def full_keyspaces(self) -> list[str]:
+        return [name for name, keyspace in self._keyspaces.items() if keyspace.admission.is_full]
+
     def live_bytes(self, tablet: int) -> int | None:
         """Return the size of a served shard. None: its keyspace has no limit, or it is not counted yet."""
         size = self._served[tablet][1].size if tablet in self._served else None

@@ -41,7 +41,7 @@ from shardkv.platform.this_machine import is_host, start_hint
 from shardkv.server.server_command import config_option, durability_option, insecure_option, lua_option
 lazy from shardkv.admin import Admin
 lazy from shardkv.admin.switches import set_switch
-lazy from shardkv.cli.admin.cluster_status import cluster_text, seen_by_meta, seen_by_router, serves
+lazy from shardkv.cli.admin.cluster_status import cluster_text, launcher_problems, seen_by_meta, seen_by_router, serves
 lazy from shardkv.cli.admin.local_cluster import check_cluster_id, check_default_directory, is_default_cluster
 lazy from shardkv.launcher.detached import run_detached, stay_detached
 lazy from shardkv.launcher.in_place import TRIAL_VARIABLE, is_replacing
@@ -306,7 +306,7 @@ def status(
     shows_all: bool,
 ) -> int:
     """Show the state of every process, the data on each node, the running jobs, and what to do next if there is a
-    problem. Exits with 3 if a process or a member of etcd is not ready, or a shard is not fully replicated.
+    problem. Exits with 3 unless its verdict is that the cluster is serving.
 
     docs/cli-cluster.md explains the columns, problems and states.
 
@@ -320,7 +320,23 @@ def status(
     On a terminal, a cluster of more than ten nodes gets a summary with its problems, unless the whole status fits on
     the screen. Piped output is always complete.
 
+    # The verdict
+
+    The first line, the status page and the metric `verdict` agree. In JSON, it is `cluster.verdict`.
+
+    - outage: some shards are unavailable, or no router serves.
+
+    - refusing writes: a keyspace is full, or the cluster was made read-only, and is no standby.
+
+    - degraded: a process, the launcher or a member of etcd is not ready, a shard is not fully replicated, a disk is
+    full or slow, or data is damaged.
+
+    - serving: none of these. There may still be advice, such as for a slow node.
+
     # Columns of the status
+
+    A node's `size` is what it stores, before compression. That includes overwritten and deleted values until a
+    compaction or a move drops them, so it can shrink without a loss.
 
     A node's `shards` are those of which it is the primary. `in-sync changes` counts how often it has marked a follower
     as behind or in sync. That is normal after a restart or a move, and a sign of a slow node if it keeps rising.
@@ -385,7 +401,8 @@ def _status(ctx: click.Context, data_dir: str | None, config_file: str | None, r
     if is_adopted(layout.cluster_file):
         return {"cluster": seen_by_router(_watched_routers(ctx, None, str(layout.directory)))}
     report = cluster_status(layout)
-    report["cluster"] = seen_by_meta(report["meta_address"]) if report["state"] != "stopped" else None
+    is_stopped = report["state"] == "stopped"
+    report["cluster"] = None if is_stopped else seen_by_meta(report["meta_address"], launcher_problems(report))
     if report["state"] == "serving" and not serves(report):
         report["state"] = "degraded"
     return report

@@ -3,7 +3,10 @@
 import os
 import time
 from collections import Counter
+from collections.abc import Sequence
 from typing import Any
+
+from msgspec.structs import replace
 
 from shardkv.cli.admin.backup_status import backup_lines
 from shardkv.cli.admin.keyspace_sizes import size_tables
@@ -18,13 +21,12 @@ lazy from shardkv.admin import Admin, Node, Status, Step
 lazy from shardkv.cli.options import with_secret
 lazy from shardkv.control.status.advice import WITHOUT_METADATA
 lazy from shardkv.control.status.machine_status import one_copy_text
+lazy from shardkv.control.status.verdict import NO_LAUNCHER, verdict_of
 lazy from shardkv.topology.remedies import advice
 
 SERVING = "serving"
 TIMEOUT_S = 6.0
 ROUTER_TIMEOUT_S = 5.0
-ROLES = {"meta", "router"}
-"""A cluster needs at least one process of each role to serve."""
 LISTED_NODES_MAX = 10
 """A cluster with up to this many nodes is always shown in full, even if that scrolls."""
 LEASES = {
@@ -37,6 +39,7 @@ GATHERING = {
     False: "\nThe primaries are spread, until all nodes are calm.",
     None: "",
 }
+FAILURES = {"outage": "has an outage", "refusing writes": "refuses writes"}
 VERDICTS = {
     "survived": "The cluster survives the loss of any one {}.",
     "unknown": "It is not known whether the cluster survives the loss of any one {}:",
@@ -44,14 +47,29 @@ VERDICTS = {
 }
 
 
-def seen_by_meta(address: str) -> dict[str, Any] | None:
-    """Return `Admin.status` as plain data, or None if no metadata process answers."""
+def seen_by_meta(address: str, problems: Sequence[str] = ()) -> dict[str, Any] | None:
+    """Return `Admin.status` as plain data, or None if no metadata process answers. `problems`: as for `judged`."""
     with Admin(address, timeout=TIMEOUT_S) as admin:
         try:
-            status: dict[str, Any] = plain(admin.status())
+            return judged(admin.status(), problems)
         except ShardKVError:
             return None
-    return status
+
+
+def judged(status: Status, problems: Sequence[str] = ()) -> dict[str, Any]:
+    """Return a status as plain data, with its verdict. `problems`: faults that the metadata process may not see."""
+    return {**plain(status), "verdict": plain(verdict_of(status, problems))}
+
+
+def launcher_problems(status: dict[str, Any]) -> list[str]:
+    """Return the faults in the status of a launcher's processes."""
+    problems = [] if status["launcher_pid"] or status["launched_elsewhere"] else [NO_LAUNCHER]
+    for process in status["processes"]:
+        if process["state"] == "crash loop":
+            problems.append(f"{process['name']} keeps crashing.")
+        elif process["role"] == "web" and process["state"] != SERVING:
+            problems.append("The status page does not answer.")
+    return problems
 
 
 def seen_by_router(address: str) -> dict[str, Any]:
@@ -62,8 +80,7 @@ def seen_by_router(address: str) -> dict[str, Any]:
     """
     with Admin(address, timeout=TIMEOUT_S) as admin:
         try:
-            status: dict[str, Any] = plain(admin.status())
-            problem = None
+            status, problem = admin.status(), None
         except RouterUnavailable:
             raise
         except (UnavailableError, DeadlineExceeded, OutcomeUnknown) as error:
@@ -76,13 +93,14 @@ def seen_by_router(address: str) -> dict[str, Any]:
     if "router" not in router_status:  # it is a metadata process, or the router has just stopped
         if problem is not None:
             raise problem
-        return status
-    if problem is not None:
-        status = _by_router_alone(router_status, problem.message)
-    return _with_unreached(status, router_status)
+        return judged(status)
+    if problem is None:
+        return _with_unreached(status, router_status)
+    unseen = "metadata processes, other routers, etcd, jobs and sizes"
+    return _with_unreached(_by_router_alone(router_status, problem.message), router_status) | {"unseen": unseen}
 
 
-def _by_router_alone(router_status: dict[str, Any], problem: str) -> dict[str, Any]:
+def _by_router_alone(router_status: dict[str, Any], problem: str) -> Status:
     """Convert a router's own status to the format of `Admin.status`."""
     owners = [shard["node"] for keyspace in router_status["keyspaces"].values() for shard in keyspace["shards"]]
     # The router does not know their desired state.
@@ -96,7 +114,7 @@ def _by_router_alone(router_status: dict[str, Any], problem: str) -> dict[str, A
     if is_host():
         start = " Run `systemctl start shardkv-etcd` on each peer; `shardkv host check` names obstacles."
         remedy = advice(remedy, start, " If most members have lost their data, ", Step("rebuild_hosts"), ".")
-    status = Status(
+    return Status(
         router_status["cluster_id"],
         router_status["revision"],
         nodes,
@@ -107,41 +125,34 @@ def _by_router_alone(router_status: dict[str, Any], problem: str) -> dict[str, A
         seen_by=name,
         store_problem=problem,
     )
-    return {**plain(status), "unseen": "metadata processes, other routers, etcd, jobs and sizes"}
 
 
-def _with_unreached(status: dict[str, Any], router_status: dict[str, Any]) -> dict[str, Any]:
-    """Mark nodes that a router cannot reach, although others may reach them."""
+def _with_unreached(status: Status, router_status: dict[str, Any]) -> dict[str, Any]:
+    """Mark nodes that a router cannot reach, although others may reach them. Returns plain data, with the verdict."""
     name = router_status["router"]["name"]
-    for node in status["nodes"]:
-        seen = router_status["nodes"].get(node["name"], {"up": True})
-        if node["state"] == SERVING and not seen["up"]:
-            node["state"] = f"not reached by {name}"
-            remedy = advice(
-                f"Node {node['name']} is not reached by {name}: {seen['problem']} Clients of {name} do not reach its "
-                "shards: see that it runs, and ",
-                Step("connect", [node["name"]]),
-                ".",
+    nodes, remedies = [], []
+    for node in status.nodes:
+        seen = router_status["nodes"].get(node.name, {"up": True})
+        if node.state == SERVING and not seen["up"]:
+            node = replace(node, state=f"not reached by {name}")
+            remedies.append(
+                advice(
+                    f"Node {node.name} is not reached by {name}: {seen['problem']} Clients of {name} do not reach its "
+                    "shards: see that it runs, and ",
+                    Step("connect", [node.name]),
+                    ".",
+                )
             )
-            status["advice"].append(remedy.text)
-            status["remedies"].append(plain(remedy))
-    return status
+        nodes.append(node)
+    texts = [*status.advice, *(each.text for each in remedies)]
+    status = replace(status, nodes=nodes, advice=texts, remedies=[*status.remedies, *remedies])
+    return judged(status, ["A router does not reach all nodes."] if remedies else [])
 
 
 def serves(status: dict[str, Any]) -> bool:
-    """Whether all processes of the cluster serve. An added node counts only once it has been started."""
+    """Whether the verdict is `serving`, and all processes of a launcher serve."""
     cluster = status["cluster"]
-    if status.get("state", SERVING) != SERVING or cluster is None or cluster.get("store_problem"):
-        return False
-    nodes = [node for node in cluster["nodes"] if node["state"] not in ("removed", "not joined")]
-    return (
-        {process["role"] for process in cluster["processes"]} >= ROLES
-        and all(process["state"] == SERVING for process in [*cluster["processes"], *nodes])
-        and not any(node["missing"] or node.get("outdated") or node.get("disk_problem") for node in nodes)
-        and all(each["fully_replicated"] == each["shards"] for each in _replicated(cluster))
-        and not _outage(cluster)
-        and not any(process.get("alarm") for process in cluster["processes"])
-    )
+    return status.get("state", SERVING) == SERVING and cluster is not None and cluster["verdict"]["state"] == SERVING
 
 
 def _replicated(cluster: dict[str, Any]) -> list[dict[str, Any]]:
@@ -209,13 +220,12 @@ def _id_line(status: dict[str, Any]) -> list[str]:
 def _headline(status: dict[str, Any]) -> str:
     """Return the state of the cluster, and which process reported it."""
     cluster = status["cluster"]
+    state, reason = cluster["verdict"]["state"], cluster["verdict"]["reason"]
     unseen = f" It does not see {cluster['unseen']}." if "unseen" in cluster else ""
     seen = f"as seen by {cluster['seen_by']}"
-    if outage := _outage(cluster):
-        return f"The cluster has an outage, {seen}: {outage}.{unseen}"
-    if serves(status):
-        return f"The cluster is serving, {seen}.{unseen}"
-    return f"The cluster is degraded, {seen}.{_availability(cluster)}{unseen}"
+    if state in FAILURES:
+        return f"The cluster {FAILURES[state]}, {seen}: {reason}.{unseen}"
+    return f"The cluster is {state}, {seen}. {reason}".rstrip() + unseen
 
 
 def _local_headline(status: dict[str, Any]) -> str:
@@ -224,40 +234,17 @@ def _local_headline(status: dict[str, Any]) -> str:
     if cluster is None:
         unknown = " Shards may be unavailable: no metadata process answers." if state == "degraded" else ""
         return f"The cluster is {state}.{unknown}"
-    if outage := _outage(cluster):
-        return f"The cluster has an outage: {outage}."
+    verdict = cluster["verdict"]
+    if verdict["state"] in FAILURES:
+        return f"The cluster {FAILURES[verdict['state']]}: {verdict['reason']}."
     keyspaces = _in_use(cluster)
     kind = keyspaces[0]["partition"] if len(keyspaces) == 1 else counted(len(keyspaces), "keyspace")
     shards = counted(sum(each["shards"] for each in keyspaces), "shard")
-    return f"The cluster is {state}: {kind}, {shards}.{_availability(cluster) if state != SERVING else ''}"
+    return f"The cluster is {state}: {kind}, {shards}. {verdict['reason']}".rstrip()
 
 
 def _in_use(cluster: dict[str, Any]) -> list[dict[str, Any]]:
     return [each for each in cluster["keyspaces"] if each["state"] == SERVING]
-
-
-def _outage(cluster: dict[str, Any]) -> str:
-    """Say how many shards are unavailable; empty if none is known to be."""
-    count = sum(each.get("unavailable") or 0 for each in _in_use(cluster))
-    total = counted(sum(each["shards"] for each in _in_use(cluster)), "shard")
-    return f"{count:,} of {total} {'is' if count == 1 else 'are'} unavailable" if count else ""
-
-
-def _availability(cluster: dict[str, Any]) -> str:
-    """Say what a cluster without an outage still offers, as far as that is known."""
-    if any(node["state"].startswith("not reached") for node in cluster["nodes"]):
-        return " A router does not reach all nodes."
-    if "unseen" in cluster or cluster.get("store_problem"):
-        return ""
-    if not any(each["role"] == "router" and each["state"] == SERVING for each in cluster["processes"]):
-        return " No router serves, so new clients cannot connect."
-    if any(node.get("disk_problem") for node in cluster["nodes"]):
-        return " A disk is full or slow."
-    if any(each.get("unavailable") is None for each in _in_use(cluster)):
-        return ""
-    short = sum(each["shards"] - each["fully_replicated"] for each in _replicated(cluster))
-    lacking = f", but {short:,} {'lacks' if short == 1 else 'lack'} a spare copy" if short else ""
-    return f" All shards are available{lacking}."
 
 
 def _others(processes: list[dict[str, Any]]) -> list[str]:

@@ -216,3 +216,5 @@ class NodeReport(msgspec.Struct, frozen=True):
     """`load` over about the last 15 seconds."""
     hash_scans: dict[str, float] = {}
     """By hash keyspace: the part of `busy` that went to scans of all its shards."""
+    full_keyspaces: list[str] = []
+    """The keyspaces in which it has refused the last write that needed room, and would again."""

@@ -2,6 +2,7 @@
 
     status                      the result classes, such as `Status` and `Node`
     describe                    builds them from a `ClusterState`
+    verdict                     whether the cluster serves
     job_progress, repairs       the bytes, rate and time left of a job, and of a node that fetches its shards again
     advice                      each problem, with what to do about it
     copy_advice, balance_advice, certificate_expiry, disk_advice, growth_advice, link_advice, machine_advice,

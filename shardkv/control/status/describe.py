@@ -244,6 +244,8 @@ def describe_status(
     processes = with_zones(topology, processes)
     jobs = [describe_job(cluster, job) for _, job in sorted(topology.jobs.items()) if job.state not in ENDED]
     resized = {shard.id for job in topology.jobs.values() for shard in resized_shards(cluster, job)}
+    ended = [job for job in topology.jobs.values() if job.state in ENDED]
+    notable = [job for job in ended if job.state != "done" or "reason" not in job.args]
     cluster_id = topology.cluster.cluster_id if topology.cluster else ""
     status = Status(
         cluster_id,
@@ -276,6 +278,7 @@ def describe_status(
         zone_survival=describe_zones(cluster, processes, store_problem),
         snapshots=describe_snapshots(cluster),
         repairs=describe_repairs(cluster, resized),
+        last_job=describe_job(cluster, max(notable, key=lambda job: job.ended_ms)) if notable else None,
     )
     status = with_advice(status, advise(cluster, nodes, jobs, processes, store_problem))
     return with_machines(status, copies_in_state(cluster), auto_balance=cluster.settings.auto_balance)

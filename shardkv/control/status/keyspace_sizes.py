@@ -16,12 +16,16 @@ def size_fields(cluster: ClusterState, keyspace: KeyspaceDocument) -> dict[str, 
     if limit is None:
         return {}
     reports = [last.report for last in cluster.last_reports.values() if last.report is not None]
+    used = _used_bytes(cluster, keyspace.name)
+    has_refused = any(keyspace.name in report.full_keyspaces for report in reports)
     return {
         "max_bytes": limit.max_bytes,
         "when_full": "evict" if limit.evicts else "refuse",
         "cache": limit.is_cache,
-        "used_bytes": _used_bytes(cluster, keyspace.name),
+        "used_bytes": used,
         "evicted_keys": sum(report.evicted_keys.get(keyspace.name, 0) for report in reports),
+        # One write that is too large does not make a keyspace full.
+        "is_full": has_refused and (used or 0) >= NEARLY_FULL * limit.max_bytes,
     }
 
 

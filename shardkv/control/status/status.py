@@ -179,6 +179,8 @@ class Keyspace(msgspec.Struct, frozen=True, omit_defaults=True):
     """What counts towards `max_bytes`: its live keys and values; None while the size of any shard is unknown."""
     evicted_keys: int = 0
     """Number of its keys that the nodes have evicted, each since its start."""
+    is_full: bool = False
+    """Whether it refuses writes for lack of room."""
 
 
 class Node(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -409,6 +411,10 @@ class Status(msgspec.Struct, frozen=True, omit_defaults=True):
     """Whether read leases are on for any node. They matter only in replicated keyspaces. None: unknown."""
     primaries_gathered: bool | None = None
     """Whether the primaries are kept on few nodes now. None: the setting `gather_primaries` is off."""
+    lacks_launcher: bool = False
+    """Whether `cluster up` has started the cluster, and its launcher is gone, so that nothing is restarted."""
+    last_job: Job | None = None
+    """The job that has ended last, apart from automatic ones that succeeded."""
 
 
 Settings = ControllerSettings

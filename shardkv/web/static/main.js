@@ -15,6 +15,7 @@ const TIMEOUT_MS = 10_000;
 const COLORS = 8;
 
 let paused = false;
+let isLoggedOut = false;
 let shownAtMs = null;
 
 function show(cluster) {
@@ -36,11 +37,21 @@ function show(cluster) {
   showSizes(cluster);
 }
 
+/** Replace the verdict, which the figures below may no longer support. */
+function showWithoutVerdict(level, title, live, ...findings) {
+  showHealth({ level, title, findings }, shownAtMs ? [`The figures below are from ${clock(shownAtMs)}.`] : []);
+  showLive(level, live);
+  byId("content").className = paused ? "" : "stale";
+}
+
 function showOffline() {
-  const detail = `The cluster may still be serving.${shownAtMs ? ` The figures below are from ${clock(shownAtMs)}.` : ""}`;
-  showHealth({ level: "warn", title: "Reconnecting …", findings: [{ title: "The web process does not answer.", detail }] });
-  showLive("bad", "Offline");
-  byId("content").className = "stale";
+  const detail = "The cluster may still be serving. Run `shardkv cluster status` on its machine.";
+  showWithoutVerdict("warn", "Reconnecting …", "Offline", { title: "The web process does not answer.", detail });
+}
+
+function showLoggedOut() {
+  const detail = "Reload the page, and log in as a user with the right `monitor`.";
+  showWithoutVerdict("warn", "Logged out", "Logged out", { title: "The login has ended.", detail });
 }
 
 function showLive(level, text) {
@@ -48,25 +59,36 @@ function showLive(level, text) {
   render(byId("live"), text);
 }
 
+const isResting = () => paused || (document.hidden && shownAtMs !== null);
+
 async function poll() {
-  try {
-    if (paused || (document.hidden && shownAtMs)) return;
-    const cluster = await fetch(OVERVIEW_URL, { signal: AbortSignal.timeout(TIMEOUT_MS) })
-      .then((response) => (response.ok ? response.json() : null))
-      .catch(() => null);
-    if (paused) return;
-    if (cluster) show(cluster);
-    else showOffline();
-  } finally {
+  if (!isResting()) {
+    const response = await fetch(OVERVIEW_URL, { signal: AbortSignal.timeout(TIMEOUT_MS) }).catch(() => null);
+    const cluster = response?.ok ? await response.json().catch(() => null) : null;
+    if (response?.status === 401) { // each further request would prompt again
+      isLoggedOut = true;
+      return showLoggedOut();
+    }
+    setTimeout(poll, POLL_MS);
+    if (cluster && !paused) show(cluster);
+    else if (!paused) showOffline();
+  } else {
     setTimeout(poll, POLL_MS);
   }
+  if (isResting()) showResting();
+}
+
+function showResting() {
+  const title = isResting() ? "Paused" : "Updating …";
+  if (!isLoggedOut) showWithoutVerdict("", title, title);
 }
 
 byId("pause").addEventListener("click", () => {
   paused = !paused;
   render(byId("pause"), paused ? "Resume" : "Pause");
-  showLive("warn", paused ? "Paused" : "Updating");
+  showResting();
 });
+document.addEventListener("visibilitychange", showResting);
 
 // The theme follows the system, unless the user has chosen the other one.
 

@@ -24,14 +24,14 @@ export function showHealth({ level, title, findings }, notes = []) {
 }
 
 export function showPanels(cluster) {
-  const { health, processes, shards, jobs, repairs, advice } = cluster;
+  const { health, processes, shards, jobs, repairs, advice, last_job: lastJob } = cluster;
   const summary = `All ${processes.length} processes answer, and every shard is served. `
     + (jobs.length ? `${counted(jobs.length, "job")} in progress.` : "No job is running.");
-  showHealth(health, health.findings.length || !shards.length ? advice : [summary, ...advice]);
+  showHealth(health, health.state !== "serving" || health.findings.length || !shards.length ? advice : [summary, ...advice]);
   render(byId("figures"), figures(cluster).map(([name, value, note]) =>
     h("div", { class: "card" }, h("dt", {}, name), h("dd", { class: "figure" }, value), h("dd", { class: "muted" }, note))));
-  byId("jobs-card").hidden = !jobs.length;
-  render(byId("jobs"), jobs.map(jobRow));
+  byId("jobs-card").hidden = !jobs.length && !lastJob;
+  render(byId("jobs"), jobs.map(jobRow), lastJob && lastJobRow(lastJob, cluster.at_ms));
   byId("repairs-card").hidden = !repairs.length;
   render(byId("repairs"), repairs.map(repairRow));
   const homes = processes.filter((each) => each.transactions);
@@ -54,8 +54,8 @@ function figures({ nodes, shards, last_backup: backup, at_ms }) {
   return [
     ["Keys per second", rate(reads + writes), `${rate(reads)} read, ${rate(writes)} written`],
     ["Highest p99 latency", latency(slowest?.latency.p99_s), slowest ? `on ${slowest.name}` : "no recent requests"],
-    ["Data", atLeast + size(sum(shards, (shard) => shard.bytes)),
-      `${counted(shards.length, "shard")} in ${counted(keyspaces, "keyspace")}`],
+    ["Stored, with old values until compaction", atLeast + size(sum(shards, (shard) => shard.bytes)),
+      `${counted(shards.length, "shard")} in ${counted(keyspaces, "keyspace")}, on ${counted(nodes.length, "node")}`],
     ["Last backup", backup ? `${period((at_ms - backup.taken_ms) / 1000)} ago` : "–", backup?.id ?? "none recorded"],
   ];
 }
@@ -77,10 +77,22 @@ function progress(label, { bytes_done: done, bytes_total: total, bytes_s, eta_s 
   ];
 }
 
-function jobRow(job) {
+function jobTitle(job) {
   const subject = [job.shard != null && `shard ${job.shard}`, job.node].filter(Boolean).join(" to ");
+  return h("b", {}, `Job ${job.id}: ${job.title} ${subject}`);
+}
+
+function lastJobRow(job, atMs) {
   return h("div", { class: "job" },
-    h("b", {}, `Job ${job.id}: ${job.title} ${subject}`),
+    jobTitle(job),
+    h("span", { class: `state ${{ done: "ok", cancelled: "warn", failed: "bad" }[job.state]}` }, job.state),
+    h("span", { class: "muted" }, `ended ${period((atMs - job.ended_ms) / 1000)} ago`),
+    job.state === "failed" && h("p", {}, withCode(job.problem)));
+}
+
+function jobRow(job) {
+  return h("div", { class: "job" },
+    jobTitle(job),
     h("span", { class: `state ${job.state === "running" && !job.problem ? "busy" : "warn"}` }, job.state),
     progress(`Job ${job.id}`, job, job.moves_done, job.moves),
     job.reason && h("p", { class: "muted" }, withCode(job.reason)),

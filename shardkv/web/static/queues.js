@@ -23,9 +23,10 @@ function queueTable(rows) {
   const dead = cell("dead", rate);
   return table([
     ["Queue", "name", (row) => (row.name ? h("b", {}, row.name) : h("span", { class: "muted" }, "queues that you may not read"))],
-    ["Keyspace", "", (row) => row.keyspace],
+    ["Keyspace", "name", (row) => row.keyspace],
     ["Ready", "number", cell("ready", rate)],
     ["Running", "number", cell("running", rate)],
+    ["Delayed", "number", cell("delayed", rate)],
     ["Retrying", "number", cell("retrying", rate)],
     ["Dead", "number", (row) => (row.figures?.dead.value ? h("b", { class: "warn marked" }, dead(row)) : dead(row))],
     ["Oldest wait", "number", cell("oldest_wait", period)],

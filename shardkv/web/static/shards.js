@@ -51,14 +51,12 @@ function row(node, own, shards, scale) {
   const others = shards.filter((shard) => shard.node !== node.name);
   const copies = (kind) => others.filter((shard) => copyOn(node, shard) === kind);
   const bytes = node.up ? size(sum(own, (shard) => shard.bytes)) : "no answer";
-  const width = (100 * sum(own, scale.weight)) / scale.widest;
   return h("div", { class: "node" },
     h("div", {},
       h("b", {}, swatch(node.color), node.name),
       h("div", { class: "muted" }, `${counted(own.length, "shard")} · ${bytes}`)),
     h("div", {},
-      h("div", { class: "tiles", style: `width: min(100%, max(${width}%, ${own.length * 38}px))` },
-        fitting(own).map((shard) => tile(shard, scale))),
+      h("div", { class: "tiles" }, fitting(own).map((shard) => tile(shard, scale))),
       h("div", { class: "copies" },
         own.length > TILES_MAX && h("span", {}, `and ${own.length - TILES_MAX} with less load`),
         chips("replica of", "", copies("in sync")),
@@ -79,14 +77,14 @@ function chips(label, level, shards) {
   ];
 }
 
-function tile(shard, { weight, hot }) {
+function tile(shard, { weight, hot, widest }) {
   const label = `Shard ${shard.id} of ${shard.keyspace} on ${shard.node}: `
     + `${size(shard.bytes)}, ${rate(shard.ops_s)} keys/s, ${stateText(shard)}`;
   const isSelected = shard.id === selectedId;
   return h("button", {
     type: "button",
     class: `tile ${shard.state} ${shard.change ? "changing" : ""}`,
-    style: `flex-grow: ${100 * weight(shard)}; --load: ${Math.round((100 * shard.ops_s) / hot)}%`,
+    style: `--share: ${(100 * weight(shard)) / widest}%; --load: ${Math.round((100 * shard.ops_s) / hot)}%`,
     tabindex: isSelected ? 0 : -1,
     title: label,
     "aria-label": label,
@@ -145,7 +143,11 @@ function onKey(event) {
   selectedTile().scrollIntoView({ block: "nearest" });
 }
 
-byId("shards").addEventListener("click", (event) => select(event.target.closest("[data-shard]")));
+byId("shards").addEventListener("click", (event) => {
+  const element = event.target.closest("[data-shard]");
+  select(element);
+  if (element) byId("shard").scrollIntoView({ block: "nearest" });
+});
 byId("shards").addEventListener("keydown", onKey);
 byId("keyspace").addEventListener("change", (event) => {
   keyspace = event.target.value;

@@ -6,7 +6,7 @@ import { percent, size } from "./format.js";
 export function showSizes({ sizes }) {
   byId("sizes-card").hidden = !sizes.length;
   render(byId("sizes"), table([
-    ["Keyspace", "", (each) => h("b", {}, each.name)],
+    ["Keyspace", "name", (each) => h("b", {}, each.name)],
     ["Used", "number", used],
     ["Maximum", "number", (each) => size(each.max_bytes)],
     ["When full", "", (each) => (each.cache ? "evict (cache)" : each.when_full)],

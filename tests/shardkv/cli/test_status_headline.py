@@ -7,8 +7,7 @@ import sys
 import pytest
 
 from shardkv.admin import Keyspace, Node, Status
-from shardkv.cli.admin.cluster_status import cluster_text, serves
-from shardkv.cli.admin_options import plain
+from shardkv.cli.admin.cluster_status import _by_router_alone, _with_unreached, cluster_text, judged, serves
 from shardkv.cli.main import main
 from shardkv.control.status.status import Process
 from tests.worlds.cluster import cluster_world
@@ -21,7 +20,7 @@ from tests.worlds.waiting import until
         (16, 0, "serving", "is serving, as seen by m."),
         (5, 0, "serving", "is degraded, as seen by m. All shards are available, but 11 lack a spare copy."),
         (5, None, "serving", "is degraded, as seen by m."),
-        (16, 0, "not answering", "is degraded, as seen by m. No router serves, so new clients cannot connect."),
+        (16, 0, "not answering", "has an outage, as seen by m: no router serves, so new clients cannot connect."),
         (16, 3, "serving", "has an outage, as seen by m: 3 of 20 shards are unavailable."),
     ],
 )
@@ -32,14 +31,14 @@ def test_the_headline_says_only_what_is_known(complete, unavailable, router, say
     ]
     processes = [Process("m", "meta", "m:1", "serving"), Process("r", "router", "r:1", router)]
     status = Status("id", 1, [Node("n", "serving", "active")], keyspaces, [], processes=processes, seen_by="m")
-    assert cluster_text({"cluster": plain(status)}).splitlines()[0] == f"The cluster {says}"
-    assert serves({"cluster": plain(status)}) == says.startswith("is serving")
+    assert cluster_text({"cluster": judged(status)}).splitlines()[0] == f"The cluster {says}"
+    assert serves({"cluster": judged(status)}) == says.startswith("is serving")
 
 
 def status_of(count, down):
     nodes = [Node(f"node-{at}", "down" if at < down else "serving", "active") for at in range(count)]
     processes = [Process("m", "meta", "m:1", "serving"), Process("r", "router", "r:1", "not answering")]
-    cluster = plain(
+    cluster = judged(
         Status("id", 1, nodes, [Keyspace("a", "hash", "serving", 400)], [], processes=processes, seen_by="m")
     )
     return {"cluster": cluster | {"advice": [f"Start node-{at}. " + "It is down. " * 9 for at in range(down)]}}
@@ -94,7 +93,7 @@ def local_headline(state, cluster):
 def one_node(**fields):
     processes = [Process("m", "meta", "m:1", "serving"), Process("r", "router", "r:1", "serving")]
     keyspaces = [Keyspace("a", "range", "serving", 20, unavailable=0)]
-    return plain(Status("id", 1, [Node("n", "serving", "active", **fields)], keyspaces, [], processes=processes))
+    return judged(Status("id", 1, [Node("n", "serving", "active", **fields)], keyspaces, [], processes=processes))
 
 
 def test_a_local_cluster_does_not_pass_its_first_shape_off_as_the_current_one():
@@ -111,6 +110,8 @@ def test_shards_on_a_full_disk_are_not_called_available():
 
 
 def test_a_node_that_a_router_misses_is_named_without_the_metadata_too():
-    cluster = one_node() | {"unseen": "etcd", "processes": []}
-    cluster["nodes"][0]["state"] = "not reached by r"
+    shards = {"default": {"shards": [{"node": "n"}]}}
+    router = {"router": {"name": "r"}, "cluster_id": "id", "revision": 1, "keyspaces": shards}
+    router["nodes"] = {"n": {"up": False, "problem": "No answer."}}
+    cluster = _with_unreached(_by_router_alone(router, "No answer."), router)
     assert "A router does not reach all nodes." in cluster_text({"cluster": cluster}).splitlines()[0]

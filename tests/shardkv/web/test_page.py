@@ -1,6 +1,7 @@
 """The status page in Chromium."""
 
 import shutil
+from functools import partial
 
 import pytest
 
@@ -76,6 +77,46 @@ def test_it_loads_with_a_login_in_its_address(world, page):
     shows(other, "h1", "Healthy")
 
 
+def test_a_paused_or_hidden_page_has_no_verdict(page):
+    hide = "hidden => { Object.defineProperty(document, 'hidden', {value: hidden, configurable: true}); "
+    hide += "document.dispatchEvent(new Event('visibilitychange')) }"
+    for change in lambda _: page.click("#pause"), partial(page.evaluate, hide):
+        until(lambda: page.title() == "Healthy · shardkv")
+        change(True)
+        assert (page.title(), page.inner_text("h1")) == ("Paused · shardkv", "Paused")
+        change(False)
+    until(lambda: page.title() == "Healthy · shardkv")
+
+
+def test_it_asks_once_when_the_login_has_ended(world, page):
+    other, refused = page.context.browser.new_page(), []
+    other.clock.install()
+    other.goto(world.web.url)
+    shows(other, "#figures", "on 3 nodes")
+    other.route("**/overview.json", lambda route: refused.append(route.fulfill(status=401)))
+    shows(other, "#health", "The login has ended")
+    other.clock.run_for(60_000)
+    other.evaluate("fetch('ready')")  # answered after any request that the timers have started
+    assert len(refused) == 1
+
+
+def test_many_shards_and_long_names_fit_a_phone(world, page):
+    overview = world.web.overview()
+    shard = overview["shards"][0] | {"bytes": 1000}
+    overview["shards"] = [shard | {"id": number} for number in range(33)]
+    size = {"name": "k" * 100, "max_bytes": 10**6, "used_bytes": 0, "when_full": "refuse", "evicted_keys": 0}
+    overview["sizes"] = [size]
+    page.route("**/overview.json", lambda route: route.fulfill(json=overview))
+    page.set_viewport_size({"width": 360, "height": 640})
+    until(lambda: page.locator(".tile").count() == 33)
+    assert len({tile.bounding_box()["width"] for tile in page.locator(".tile").all()}) == 1
+    assert page.locator("#sizes td").first.bounding_box()["width"] < 200
+    page.locator(".tile").first.evaluate("tile => tile.scrollIntoView({block: 'end'})")
+    page.locator(".tile").first.click()
+    details = page.locator("#shard").bounding_box()
+    assert details["y"] + details["height"] < 641
+
+
 def test_keys_stay_text(world, page):
     markup = "<img src=x onerror=console.log(1)>"
     with Admin(world.address) as admin:
@@ -107,6 +148,7 @@ def test_it_follows_a_move_a_slow_node_and_outages(world, page):
         shows(page, "#jobs", "to node-3")
         shows(page, "#shards", "receiving")
         admin.cancel_job(job.id)
+        shows(page, "#jobs", "cancelled\nended")
         keys = [str(number) for number in range(50)]
         with repeating(lambda stop: db.get_many(keys)), mostly_frozen(world.pid("node-2")):
             shows(page, "#health", "node-2 is slow")
@@ -115,7 +157,7 @@ def test_it_follows_a_move_a_slow_node_and_outages(world, page):
         shows(page, "#health", "node-3 does not answer")
         assert page.locator(".tile.unavailable").count() == len(shards_of(world, "node-3"))
     page.context.set_offline(True)
-    shows(page, "#health", "The web process does not answer")
+    shows(page, "#health", "The web process does not answer. The cluster may still be serving. Run shardkv")
     page.context.set_offline(False)
     shows(page, "#live", "Live")
 

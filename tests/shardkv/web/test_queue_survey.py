@@ -82,6 +82,7 @@ def test_retries_are_counted_without_other_delayed_jobs_and_an_ended_lease_is_a_
     sample = cluster.survey()
     assert sample.rows[0].figures.oldest_wait.value > 0
     assert 'shardkv_queue_retrying_jobs{keyspace="default",queue="mail"} 2' in scrape(sample)
+    assert total(scrape(sample), "queue_delayed_jobs") == 3
 
 
 def test_the_figures_are_those_of_counts(cluster):

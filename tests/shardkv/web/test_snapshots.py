@@ -7,7 +7,17 @@ import pytest
 from msgspec.structs import replace
 
 from shardkv.control.status.repairs import Repair
-from shardkv.control.status.status import ChangeStatus, Job, Keyspace, Node, ReplicaStatus, Shard, Status
+from shardkv.control.status.status import (
+    ChangeStatus,
+    Job,
+    Keyspace,
+    Node,
+    Process,
+    ReplicaStatus,
+    Shard,
+    SiteStatus,
+    Status,
+)
 from shardkv.metrics import SlowRequest
 from shardkv.topology.documents import FollowedDocument
 from shardkv.transport.meter import Meter
@@ -37,7 +47,11 @@ def snapshot(details, *, in_sync=True, down="", change=None, min_isr=1):
         min_isr=min_isr,
         replicas=[ReplicaStatus("a", True), ReplicaStatus("b", in_sync)],
     )
-    return ClusterSample(0, processes, Status("id", 1, [], [], []), [shard])
+    others = [Process("m", "meta", "a:3", "serving"), Process("r", "router", "a:2", "serving")]
+    status = Status(
+        "id", 1, [], [Keyspace("k", "hash", "serving", 1, replicas=1 if change else 2)], [], processes=others
+    )
+    return ClusterSample(0, processes, status, [shard])
 
 
 @pytest.mark.parametrize(
@@ -47,8 +61,8 @@ def snapshot(details, *, in_sync=True, down="", change=None, min_isr=1):
         ({"in_sync": False}, "under_replicated", "warn", "Degraded: a spare copy is missing"),
         ({"in_sync": False, "change": ChangeStatus("c", "move", 1, "b")}, "healthy", "ok", "Healthy"),
         ({"down": "b"}, "under_replicated", "warn", "Degraded: a spare copy is missing"),
-        ({"down": "b", "min_isr": 2}, "unavailable", "bad", "Outage: 1 of 1 shard unavailable"),
-        ({"down": "a"}, "unavailable", "bad", "Outage: 1 of 1 shard unavailable"),
+        ({"down": "b", "min_isr": 2}, "unavailable", "bad", "Outage: 1 of 1 shard is unavailable"),
+        ({"down": "a"}, "unavailable", "bad", "Outage: 1 of 1 shard is unavailable"),
     ],
 )
 def test_the_state_of_a_shard_follows_its_replicas(options, state, level, title):
@@ -71,6 +85,22 @@ def test_a_stalled_follow_is_a_finding(age_s, every_s, behind, detail):
         assert detail in finding["detail"] and "backup unfollow" in finding["detail"]
 
 
+@pytest.mark.parametrize(
+    ("role", "peer", "title"),
+    [
+        ("standby", "other", "Healthy"),
+        ("superseded", "", "Writes are refused: an operator has stopped them"),
+        ("superseded", "other", "Writes are refused: its standby was promoted"),
+        ("frozen", "other", "Writes are refused: it is frozen for a standby"),
+    ],
+)
+def test_only_a_standby_is_healthy_without_writes(role, peer, title):
+    seen = snapshot({})
+    seen = dataclasses.replace(seen, status=replace(seen.status, site=SiteStatus(role, peer, "", False, None, [])))
+    assert health_of(seen).title == title
+    assert total(exposition(seen).decode(), "verdict", state="refusing writes") == (role != "standby")
+
+
 def test_an_old_status_does_not_make_follow_look_stalled():
     seen = snapshot({})
     status = replace(seen.status, followed=FollowedDocument(-600_000, 10_000))
@@ -80,10 +110,10 @@ def test_an_old_status_does_not_make_follow_look_stalled():
 
 def test_a_shard_that_its_running_primary_does_not_serve_is_an_outage():
     seen = snapshot({})  # as for a shard in doubt: no node reports its size
-    seen.status.keyspaces.append(Keyspace("k", "hash", "serving", 2, replicas=2, unavailable=1))
+    seen.status.keyspaces[0] = Keyspace("k", "hash", "serving", 2, replicas=2, unavailable=1)
     seen.shards.append(replace(seen.shards[0], id=2, bytes=0))
     assert shard_states(seen) == {1: "unavailable", 2: "healthy"}
-    assert health_of(seen).title == "Outage: 1 of 2 shards unavailable"
+    assert health_of(seen).title == "Outage: 1 of 2 shards is unavailable"
 
 
 @pytest.mark.parametrize(("code", "shown"), [("condition_failed", ""), ("transaction_conflict", ""), ("auth", "auth")])

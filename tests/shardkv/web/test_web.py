@@ -23,6 +23,7 @@ from tests.worlds.etcd_cluster import etcd_cluster
 from tests.worlds.ports import free_port
 from tests.worlds.waiting import until
 from tests.worlds.web import (
+    ODD_QUEUE_LABEL,
     ODD_QUEUE_SHOWN,
     Web,
     mostly_frozen,
@@ -80,7 +81,7 @@ def test_the_lag_of_follow(world):
 
 
 def test_the_name_of_a_queue_stays_text(world):
-    until(lambda: world.web.total("queue_jobs", keyspace="default", queue=ODD_QUEUE_SHOWN, state="ready") == 1)
+    until(lambda: world.web.total("queue_jobs", keyspace="default", queue=ODD_QUEUE_LABEL, state="ready") == 1)
     assert [row["name"] for row in world.web.overview()["queues"]["rows"]] == [ODD_QUEUE_SHOWN]
 
 
@@ -180,6 +181,25 @@ def test_the_alerts_for_overload_and_memory_ignore_a_short_burst(tmp_path):
         "expr": 'count by (process) (ALERTS{alertstate="firing"})',
         "eval_time": "16m",
         "exp_samples": [{"labels": '{process="lasting"}', "value": 2}],
+    }
+    tests = [{"interval": "1m", "input_series": series, "promql_expr_test": [firing]}]
+    (tmp_path / "test.yml").write_text(json.dumps({"rule_files": [str(CONFIGS / "alerts.yml")], "tests": tests}))
+    subprocess.run(["promtool", "test", "rules", tmp_path / "test.yml"], check=True)
+
+
+@needs_prometheus
+def test_each_verdict_but_serving_has_an_alert(tmp_path):
+    states = {"outage": "Outage", "refusing writes": "WritesRefused", "degraded": "Degraded"}
+    series = [
+        {"series": f'shardkv_verdict{{job="{each}", state="{each}"}}', "values": "1x20"}
+        for each in [*states, "serving"]
+    ]
+    firing = {
+        "expr": 'count by (alertname, job) (ALERTS{alertstate="firing"})',
+        "eval_time": "16m",
+        "exp_samples": [
+            {"labels": f'{{alertname="Shardkv{name}", job="{state}"}}', "value": 1} for state, name in states.items()
+        ],
     }
     tests = [{"interval": "1m", "input_series": series, "promql_expr_test": [firing]}]
     (tmp_path / "test.yml").write_text(json.dumps({"rule_files": [str(CONFIGS / "alerts.yml")], "tests": tests}))
