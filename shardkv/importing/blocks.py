@@ -7,8 +7,8 @@ Invariant: the rows of a block are exactly those that rows.py builds from each r
 """
 
 import base64
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
 from functools import cached_property
 from itertools import accumulate, repeat
 from typing import Any, NamedTuple
@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from shardkv.importing.column_choice import ColumnChoice
+from shardkv.importing.json_objects import encode_objects
 from shardkv.importing.rows import (
     EXPIRY_DIGITS_MAX,
     NUMBER_CHARACTERS_MAX,
@@ -38,42 +39,110 @@ BLOCK_BYTES = 256 * 1024
 decode_columns = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
-@dataclass
-class RecordBlock:
+class RecordBlock(ABC):
     """Records that follow the position of `Lines`, and have not been taken from it."""
 
-    records: list[dict[str, Any]]
-    """The fields of each as Python objects, which lose the notation of numbers."""
-    lines: Sequence[int]
-    """The line on which each starts."""
-    ends: Sequence[int]
-    """The number of bytes up to the end of each."""
-    texts: list[bytes] | None = None
-    """The JSON text of each; None for a file of columns."""
-    first_row: int = 1
-    """The number of the first record in its file, if the key needs that."""
+    def __init__(self, lines: Sequence[int], ends: Sequence[int]) -> None:
+        self.lines = lines
+        """The line that messages name for each."""
+        self.ends = ends
+        """The number of bytes up to the end of each."""
+        self.first_row = 1
+        """The number of the first record in its file, if the key needs that."""
+
+    def __len__(self) -> int:
+        return len(self.lines)
+
+    @cached_property
+    @abstractmethod
+    def names(self) -> set[str]:
+        """The names of all columns."""
+
+    @cached_property
+    @abstractmethod
+    def exact(self) -> list[Columns]:
+        """The records as rows.py takes them."""
+
+    @abstractmethod
+    def column(self, name: str | None) -> list[Any]:
+        """Return this field of each record as Python objects, which lose the notation of numbers; or None."""
+
+    @abstractmethod
+    def exact_columns(self) -> dict[str, list[Any]]:
+        """Return `exact` in columns, with None for a missing field. Raises ValueError unless they have one order."""
+
+    @abstractmethod
+    def add_columns(self, added: FolderColumns) -> None:
+        """Give each record those of these columns that it lacks. Requires: no property was read yet."""
+
+    @abstractmethod
+    def values(self, choice: ColumnChoice) -> list[bytes]:
+        """Return each record as compact JSON."""
+
+
+class JsonBlock(RecordBlock):
+    """`texts`: the JSON of each record."""
+
+    def __init__(self, records: list[Columns], texts: list[bytes], lines: Sequence[int], ends: Sequence[int]) -> None:
+        super().__init__(lines, ends)
+        self._records = records
+        self._texts = texts
 
     @cached_property
     def names(self) -> set[str]:
-        """The names of all columns."""
-        return set[str]().union(*self.records)
+        return set[str]().union(*self._records)
 
     @cached_property
     def exact(self) -> list[Columns]:
-        """The records as rows.py takes them."""
-        return self.records if self.texts is None else list(map(decode_columns, self.texts))
+        return list(map(decode_columns, self._texts))
 
     def column(self, name: str | None) -> list[Any]:
-        """Return this field of each record; None where it is missing."""
-        return [record.get(name) for record in self.records]  # type: ignore[arg-type]  # None is never found
+        return [record.get(name) for record in self._records]  # type: ignore[arg-type]  # None is never found
+
+    def exact_columns(self) -> dict[str, list[Any]]:
+        layouts = set(map(tuple, self._records))
+        names = max(layouts, key=len)
+        if any(own != tuple(filter(set(own).__contains__, names)) for own in layouts):
+            raise ValueError("no record has all columns in their order")
+        return {name: list(map(dict.get, self.exact, repeat(name), strict=False)) for name in names}
 
     def add_columns(self, added: FolderColumns) -> None:
-        """Give each record those of these columns that it lacks. Requires: no property was read yet."""
-        if self.texts is not None:
-            self.texts = list(map(with_columns, self.texts, self.records, repeat(added)))
+        self._texts = list(map(with_columns, self._texts, self._records, repeat(added)))
         for name, value in added.items():
-            for record in self.records:
+            for record in self._records:
                 record.setdefault(name, value)
+
+    def values(self, choice: ColumnChoice) -> list[bytes]:
+        texts = map(msgspec.json.encode, map(choice.apply, self.exact)) if choice else self._texts
+        return [msgspec.json.format(text, indent=-1) for text in texts]
+
+
+class CellBlock(RecordBlock):
+    """Rows of CSV or TSV. `rows`: a cell for each of the `names`."""
+
+    def __init__(self, names: list[str], rows: list[list[str]], lines: Sequence[int], ends: Sequence[int]) -> None:
+        super().__init__(lines, ends)
+        self._columns: dict[str, list[Any]] = dict(zip(names, map(list, zip(*rows, strict=True)), strict=False))
+
+    @cached_property
+    def names(self) -> set[str]:
+        return set(self._columns)
+
+    @cached_property
+    def exact(self) -> list[Columns]:
+        return list(map(dict, map(zip, repeat(self._columns), zip(*self._columns.values(), strict=True))))
+
+    def column(self, name: str | None) -> list[Any]:
+        return self._columns[name] if name in self._columns else [None] * len(self)
+
+    def exact_columns(self) -> dict[str, list[Any]]:
+        return self._columns
+
+    def add_columns(self, added: FolderColumns) -> None:
+        self._columns |= {name: [value] * len(self) for name, value in added.items() if name not in self._columns}
+
+    def values(self, choice: ColumnChoice) -> list[bytes]:
+        return encode_objects(choice.apply(self._columns) if choice else self._columns, len(self))
 
 
 def line_places(texts: list[bytes], first_line: int) -> tuple[range, list[int]]:
@@ -114,7 +183,7 @@ def _fields(block: RecordBlock, name: str, spelled: dict[str, str]) -> list[byte
 def _expiries(block: RecordBlock, spelled: dict[str, str]) -> list[int]:
     name = spelled.get("expires_at_ms")
     if name is None:
-        return [0] * len(block.records)
+        return [0] * len(block)
     fields = block.column(name)
     given = [field for field in fields if field is not None]
     if _all_are(int, given) and min(given) > 0 and max(given) < 10**EXPIRY_DIGITS_MAX:
@@ -124,7 +193,7 @@ def _expiries(block: RecordBlock, spelled: dict[str, str]) -> list[int]:
 
 def templated_rows(template: KeyTemplate, choice: ColumnChoice, block: RecordBlock) -> RowColumns:
     """Do what `KeyTemplate.row` does, for all records."""
-    count = len(block.records)
+    count = len(block)
     parts: list[Iterable[str]] = []
     for literal, name, spec in template.parts:
         parts.append(repeat(literal, count))
@@ -134,25 +203,20 @@ def templated_rows(template: KeyTemplate, choice: ColumnChoice, block: RecordBlo
                 raise ValueError("a number needs a warning")
             parts.append(texts)
     keys = list(map(str.encode, map("".join, zip(*parts, strict=True))))
-    if choice:
-        values = [msgspec.json.format(msgspec.json.encode(choice.apply(each)), indent=-1) for each in block.exact]
-    elif block.texts is None:
-        values = list(map(msgspec.json.encode, block.records))
-    else:
-        values = [msgspec.json.format(text, indent=-1) for text in block.texts]
-    return RowColumns(keys, values, [0] * count)
+    return RowColumns(keys, block.values(choice), [0] * count)
 
 
 def _formatted(block: RecordBlock, name: str, spec: str) -> Iterable[str]:
     """Return the text that a column adds to each key."""
     if name == ROW_NUMBER:
-        numbers = range(block.first_row, block.first_row + len(block.records))
+        numbers = range(block.first_row, block.first_row + len(block))
         if not spec or spec[-1] in "dxXob":
             return map(format, numbers, repeat(spec))
         return [format_column(name, {name: str(number)}, spec) for number in numbers]
     spelled = look_up({each: each for each in block.names}, name)
-    fields: list[Any] = block.records
-    for step in name.split(".") if spelled is None else [spelled]:
+    top, *below = name.split(".") if spelled is None else [spelled]
+    fields = block.column(top)
+    for step in below:
         fields = [field.get(step) if type(field) is dict else None for field in fields]
     wants_text = not spec or spec[-1] == "s"
     convert: Callable[[Any], object] = str if wants_text else int

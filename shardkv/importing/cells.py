@@ -42,10 +42,10 @@ _INTEGER = re.compile(r"([+-]?\d+)(?:\.0)?", re.ASCII)
 """pandas writes 7.0 in a column with gaps. More zeros could be thousands."""
 _NUMBER = re.compile(r"[+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d{1,3})?", re.ASCII)
 _AS_IN_JSON = {
-    "integer": re.compile(r"0|-?[1-9]\d{0,17}", re.ASCII),
-    "number": re.compile(r"-?(?:0(?!\.0{6})|[1-9]\d{0,17})(?:\.\d{1,30})?", re.ASCII),
+    "integer": re.compile(r"(?:(?:0|-?[1-9]\d{0,17}),)*+", re.ASCII),
+    "number": re.compile(r"(?:-?(?:0(?!\.0{6})|[1-9]\d{0,17})(?:\.\d{1,30})?,)*+", re.ASCII),
 }
-"""Texts that `json_of` returns unchanged."""
+"""Texts that `json_of` returns unchanged, each before a comma."""
 _POSTGRES_TIME = re.compile(r"(?P<time>.*\d:\d\d:\d\d(?:\.\d+)?[+-]\d\d)(?P<seconds>:\d\d:\d\d)?", re.ASCII)
 """The offsets that PostgreSQL writes and RFC 3339 lacks: only hours, or with the seconds of a historical zone."""
 _BELOW_MICROSECONDS = re.compile(r"\d\.\d{6}0*[1-9]", re.ASCII)
@@ -54,6 +54,8 @@ _MIDNIGHT = re.compile(r"[T ]00:00:00(?:\.0+)?$")
 _FORMULA = re.compile(r"\s*[=+\-@\uff1d\uff0b\uff0d\uff20]|[\t\r]")
 """What a spreadsheet may compute, if a cell starts with it. In East Asia, that includes the full-width signs."""
 TEXT_MARK = "'"
+_MAY_NEED_MARK = re.compile(f"\0(?:{TEXT_MARK}|{_FORMULA.pattern})")
+"""Searches cells that each follow a zero byte."""
 _SWAP_MARKS = str.maketrans(",.", ".,")
 
 
@@ -95,14 +97,19 @@ def json_of(text: str, kind: str, *, decimal_comma: bool = False) -> msgspec.Raw
 
 
 def plain_column(cells: list[Any], kind: str) -> list[Any] | None:
-    """Return the fields for a column of texts or of JSON, if none needs converting or a remark. Otherwise None."""
-    if isinstance(cells[0], msgspec.Raw):
-        with suppress(msgspec.DecodeError):
-            return cells if kind not in ("json", "datetime") and list(map(_DECODERS[kind].decode, cells)) else None
-    elif kind == "text" and all(cells):
-        return cells
-    elif kind in _AS_IN_JSON and all(map(_AS_IN_JSON[kind].fullmatch, cells)):
-        return list(map(msgspec.Raw, cells))
+    """Return the fields for a column of JSON or of texts that are not empty. None: one may need more than C does."""
+    with suppress(msgspec.DecodeError):
+        if isinstance(cells[0], msgspec.Raw):
+            is_plain = kind != "json" and list(map(_DECODERS[kind].decode, cells))
+            return cells if is_plain and not (kind == "datetime" and loses_digits(b",".join(cells).decode())) else None
+        if kind == "text":
+            return cells
+        joined = ",".join([*cells, ""])
+        if kind in ("date", "datetime", "uuid") and not loses_digits(joined):
+            return msgspec.convert(cells, list[_TYPES[kind]])  # type: ignore[valid-type]
+        pattern = _AS_IN_JSON.get("number" if kind == "decimal" else kind)
+        if pattern and pattern.fullmatch(joined) and joined.count(",") == len(cells):
+            return cells if kind == "decimal" else list(map(msgspec.Raw, cells))
     return None
 
 
@@ -127,11 +134,18 @@ def loses_digits(text: str) -> bool:
     return _BELOW_MICROSECONDS.search(text) is not None
 
 
-def cell_of(data: bytes, kind: str) -> str:
-    """Return the cell for a value of JSON. `kind` may be unknown."""
-    if data == b"null":
-        return ""
-    return msgspec.json.decode(data, type=str) if data.startswith(b'"') and kind != "json" else data.decode()
+def cells_of(values: list[Any], kind: str, *, spreadsheet: bool) -> list[str]:
+    """Return the cell for each value of JSON, which has no line break. `kind` may be unknown. See also `marked`."""
+    cells = texts = b"\n".join(values).decode().split("\n")
+    if "null" in texts:
+        cells = ["" if text == "null" else text for text in texts]
+    if kind != "json" and '"' in "".join(cells):
+        decode = _DECODERS["text"].decode
+        cells = [(decode(cell) if "\\" in cell else cell[1:-1]) if cell.startswith('"') else cell for cell in cells]
+    if not (spreadsheet and _MAY_NEED_MARK.search("\0".join(["", *cells]))):
+        return cells
+    are_texts = [text.startswith('"') and kind != "decimal" for text in texts]
+    return [marked(cell, is_text=is_text) for cell, is_text in zip(cells, are_texts, strict=True)]
 
 
 def is_formula(cell: str, *, is_text: bool) -> bool:

@@ -113,8 +113,8 @@ def _peek(chunks: Iterator[bytes]) -> tuple[bytes, Iterator[bytes]]:
 class _Source(io.RawIOBase):
     """A file as xopen needs it. It has no name, because xopen would trust a suffix more than the content."""
 
-    def __init__(self, file: BinaryIO) -> None:
-        self.head, self._chunks = _peek(iter(partial(file.read, CHUNK_BYTES), b""))
+    def __init__(self, head: bytes, chunks: Iterator[bytes]) -> None:
+        self._head, self._chunks = head, chunks
         self.has_ended = False
         self._rest = memoryview(b"")
 
@@ -122,7 +122,7 @@ class _Source(io.RawIOBase):
         return True
 
     def peek(self, size: int) -> bytes:
-        return self.head if re.match(COMPRESSED, self.head) else b""
+        return self._head
 
     def readinto(self, buffer: Any) -> int:
         self._rest = self._rest or memoryview(next(self._chunks, b""))
@@ -131,15 +131,15 @@ class _Source(io.RawIOBase):
         buffer[:size], self._rest = self._rest[:size], self._rest[size:]
         return size
 
-    read1 = io.RawIOBase.read
-
 
 def _decompress(file: BinaryIO, detected: list[str]) -> Iterator[bytes]:
-    source = _Source(file)
-    is_zstd = re.match(SKIPPABLE_FRAME, source.head)
+    head, chunks = _peek(iter(partial(file.read, CHUNK_BYTES), b""))
+    if not re.match(COMPRESSED, head):
+        yield from chunks
+        return
+    source, is_zstd = _Source(head, chunks), re.match(SKIPPABLE_FRAME, head)
     opened: Any = xopen(cast(BinaryIO, source), "rb", threads=0, format="zst" if is_zstd else None)
-    if opened is not source:
-        detected.append("compression")
+    detected.append("compression")
     try:
         yield from iter(partial(opened.read1, CHUNK_BYTES), b"")
     except EOFError:

@@ -12,7 +12,7 @@ from typing import Any, NoReturn
 
 import msgspec
 
-from shardkv.importing.blocks import BLOCK_BYTES, RecordBlock, decode_columns, line_places
+from shardkv.importing.blocks import BLOCK_BYTES, JsonBlock, RecordBlock, decode_columns, line_places
 from shardkv.importing.lines import BOM, Lines
 from shardkv.importing.rows import COLUMNS_MAX, Columns, check_sizes, first_duplicate, quoted, stored_row
 from shardkv.json_values import DEPTH_CHANGE, structure_of
@@ -64,7 +64,7 @@ def array_records(lines: Lines, *, start: int, whole: bool) -> Iterator[tuple[Co
 def line_block(lines: Lines, records_max: int) -> RecordBlock:
     """Parse the next lines together. Raises ValueError if they must be read one at a time."""
     texts = lines.peek_lines(records_max, BLOCK_BYTES)
-    return RecordBlock(_parse_all(texts), *line_places(texts, lines.next_number), texts)
+    return JsonBlock(_parse_all(texts), texts, *line_places(texts, lines.next_number))
 
 
 def array_block(lines: Lines, records_max: int) -> RecordBlock:
@@ -88,7 +88,7 @@ def array_block(lines: Lines, records_max: int) -> RecordBlock:
         texts.append(data[start:end])
         numbers.append(number)
         ends.append(end)
-    return RecordBlock(_parse_all(texts), numbers, ends, texts)
+    return JsonBlock(_parse_all(texts), texts, numbers, ends)
 
 
 def _parse_all(texts: list[bytes]) -> list[dict[str, Any]]:

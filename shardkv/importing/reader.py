@@ -265,7 +265,7 @@ class ImportReader(ColumnReader):
         Raises ValueError, without any effect, if the records must be read one at a time.
         """
         block = self.parse_block(rows_left)
-        if not block.records:
+        if not block:
             return False
         if self._added:
             block.add_columns(self._added)

@@ -9,22 +9,26 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache, partial
-from itertools import chain, repeat
+from itertools import chain
+from types import NoneType
 from typing import Any, BinaryIO
 
 import msgspec
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from shardkv.errors import InvalidArgument
-from shardkv.importing.blocks import BLOCK_BYTES, RecordBlock
+from shardkv.importing.blocks import BLOCK_BYTES
 from shardkv.importing.cells import KINDS, TEXT_MARK, checked_json, json_of, looks_marked, loses_digits, plain_column
 from shardkv.importing.column_choice import ColumnChoice
+from shardkv.importing.json_objects import encode_objects
 from shardkv.importing.lines import BadRow
 from shardkv.importing.parts import InputPart
 from shardkv.importing.reader import ColumnReader, ImportBatch, ReadOptions
 from shardkv.importing.rows import Columns, FolderColumns, folded, listed, quoted
 from shardkv.importing.table import DelimitedFile, text_of_cell
 from shardkv.limits import DEFAULT_LIMITS, Limits
+from shardkv.tables.columns import id_column_in
 from shardkv.tables.definition import TableDefinition, parse_document
 from shardkv.tables.forms import TEXT, JsonForm, fits
 from shardkv.tables.history import KnownField
@@ -203,26 +207,24 @@ class _RecordBuilder(ABC):
                     del self._from_folders[name]
 
     def _add(self, batch: ImportBatch, documents: list[bytes], numbers: Sequence[int]) -> None:
-        ids: list[bytes] = []
-        try:
-            for data in documents:
-                record_id = self._schema.id_of(data)
-                if self._unchecked:
-                    self._check_indexed(data)
-                ids.append(record_id)
-        except InvalidArgument as error:
-            self._number = numbers[len(ids)]
-            raise self._bad(error.message.rstrip(".")) from None
+        ids = None if self._unchecked else id_column_in(self._schema, documents)
+        ids = ids or list(map(self._checked_id, documents, numbers, strict=True))
         batch.keys += map(self._schema.keys.prefix.__add__, ids)
         batch.values += documents
         batch.lines += numbers
         batch.size += sum(map(len, documents))
 
-    def _check_indexed(self, data: bytes) -> None:
-        """Check that the indexes can hold a record. The put does too, but cannot name the line."""
-        document = parse_document(data)
-        for field in self._unchecked:
-            field.parts_in(document)
+    def _checked_id(self, data: bytes, number: int) -> bytes:
+        """Also check that the indexes can hold the record. The put does too, but cannot name the line."""
+        try:
+            record_id = self._schema.id_of(data)
+            document = parse_document(data) if self._unchecked else {}
+            for field in self._unchecked:
+                field.parts_in(document)
+        except InvalidArgument as error:
+            self._number = number
+            raise self._bad(error.message.rstrip(".")) from None
+        return record_id
 
     def _document(self, columns: Columns, in_quotes: Collection[str] = ()) -> bytes:
         document = {}
@@ -244,18 +246,65 @@ class _RecordBuilder(ABC):
                 self._empty_lines.setdefault(column in in_quotes, self._number)
             if (value := self._value(name, cell, is_quoted=column in in_quotes)) is not None:
                 document[name] = value
-        self._add_from_folders([document])
+        document |= self._folder_values()
         for name, field in self._fields.items():
             if field.required and document.keys().isdisjoint((name, *field.aliases)):
                 hint = "Give it a value. The table's record type has no default for it."
                 raise self._bad(f"it has no value for the field {name}", hint)
         return msgspec.json.encode(document)
 
-    def _add_from_folders(self, documents: list[dict[str, Any]]) -> None:
-        for name, (column, text) in self._from_folders.items():
-            if (value := self._folder_value(name, column, text)) is not None:
-                for document in documents:
-                    document[name] = value
+    def _documents(self, columns: dict[str, list[Any]], count: int) -> list[bytes]:
+        """Do what `_document` does for each row, column by column. A cell that is None is missing.
+
+        Returns nothing, without any effect, unless `_document` has seen these columns and the rows are all ordinary.
+        """
+        warnings = self._warnings.copy()
+        with suppress(KeyError, BadRow):
+            named = [
+                (name, cells) for column, cells in columns.items() if (name := self._field_names[column]) is not None
+            ]
+            fields = {name: self._column(name, cells) for name, cells in named}
+            is_ordinary = len(fields) == len(named) and self._warnings == warnings  # a warning needs its line
+            fields |= {name: [value] * count for name, value in self._folder_values().items()}
+            complete = {name for name, values in fields.items() if UNSET not in values}
+            required = ((name, *field.aliases) for name, field in self._fields.items() if field.required)
+            if is_ordinary and not any(map(complete.isdisjoint, required)):
+                return encode_objects(fields, count)
+        self._warnings = warnings
+        return []
+
+    def _column(self, name: str, cells: list[Any]) -> list[Any]:
+        """Return `_value` of each cell, with UNSET for None."""
+
+        def value_of(cell: Any) -> Any:
+            value = None if cell is None else self._value(name, cell, is_quoted=False)
+            return UNSET if value is None else value
+
+        types = set(map(type, cells))
+        forms: list[Any] = ["", *self._cells.null] * (str in types) + [msgspec.Raw(NULL)] * (msgspec.Raw in types)
+        gaps = [gap for gap in forms if gap in cells] + [None] * (NoneType in types)
+        others = [cell for cell in cells if cell not in gaps] if gaps else cells
+        if others and (plain := self._plain_values(name, others)):
+            if not gaps:
+                return plain
+            for_gaps, next_plain = list(map(value_of, gaps)), iter(plain).__next__
+            return [for_gaps[gaps.index(cell)] if cell in gaps else next_plain() for cell in cells]
+        if msgspec.Raw in types:
+            return list(map(value_of, cells))
+        converted = {cell: value_of(cell) for cell in set(cells)}
+        return list(map(converted.__getitem__, cells))
+
+    def _plain_values(self, name: str, cells: list[Any]) -> list[Any] | None:
+        field = self._fields.get(name)
+        has_rules = name in self._choices or name in self._forms or self._cells.decimal_comma
+        if field is None or has_rules or len(set(map(type, cells))) > 1:
+            return None
+        has_marks = self._spreadsheet is not False and TEXT_MARK in "".join(cells) and any(map(looks_marked, cells))
+        return None if has_marks else plain_column(cells, field.kind)
+
+    def _folder_values(self) -> dict[str, msgspec.Raw]:
+        values = {name: self._folder_value(name, *source) for name, source in self._from_folders.items()}
+        return {name: value for name, value in values.items() if value is not None}
 
     def _folder_value(self, name: str, column: str, text: str | None) -> msgspec.Raw | None:
         if text is None:
@@ -442,9 +491,12 @@ class RecordFile(_RecordBuilder):
             self._number = lines.number
             gaps = [text for text in ("", *self._cells.null) if text in columns.values()]
             in_quotes = self._delimited.quoted_columns(gaps) if self._delimited and gaps else ()
+            known = self._firsts()
             self._add(batch, [self._document(self._added | columns, in_quotes)], [lines.number])
-            may_have_block = lines.offset >= single_until and not self._added and len(batch.keys) < rows_max
-            if may_have_block and not self._add_block(batch, list(columns), rows_max - len(batch.keys)):
+            if self._firsts() != known:  # this record may be what has stopped the block
+                single_until = 0
+            may_have_block = lines.offset >= single_until and len(batch.keys) < rows_max
+            if may_have_block and not self._add_block(batch, rows_max - len(batch.keys)):
                 single_until = lines.offset + min(len(lines.ahead), BLOCK_BYTES)
             if len(batch.keys) == rows_max or batch.size >= bytes_min:
                 yield batch
@@ -452,61 +504,39 @@ class RecordFile(_RecordBuilder):
         batch.last = True
         yield batch
 
-    def _add_block(self, batch: ImportBatch, columns: list[str], records_max: int) -> bool:
+    def _firsts(self) -> int:
+        """Count what only a single record can introduce."""
+        return len(self._field_names) + len(self._empty_lines) + len(self._warnings)
+
+    def _add_block(self, batch: ImportBatch, records_max: int) -> bool:
         """Returns False, without any effect, if the next records must be read one at a time."""
-        warnings = self._warnings.copy()
         try:
             block = self.reader.parse_block(records_max)
-            documents = self._block_documents(block, columns) if block.records else []
-            if self._warnings != warnings:
-                raise ValueError("a warning needs its line")
-        except ValueError, BadRow:
-            self._warnings = warnings
+            if not block:
+                return True
+            own = block.exact_columns()
+        except ValueError:
             return False
-        if documents:
+        if any(None in own.get(column, ()) for column in self._added):
+            return False
+        columns = {column: [text] * len(block) for column, text in self._added.items()} | own
+        if "" in columns or self._quotes_may_matter(columns, block.ends[-1]):
+            return False
+        if documents := self._documents(columns, len(block)):
             self.lines.take(block.ends[-1])
             self._add(batch, documents, block.lines)
-        return True
+        return bool(documents)
 
-    def _block_documents(self, block: RecordBlock, columns: list[str]) -> list[bytes]:
-        """Do what `_document` does, column by column. Raises ValueError unless the records are all ordinary."""
-        if "" in columns or any(map(columns.__ne__, map(list, block.records))):
-            raise ValueError("other columns")
-        may_be_empty = False in self._empty_lines and self.reader.lines.ahead.find(b'""', 0, block.ends[-1]) < 0
-        if any(self.lines.ahead.find(f'"{text}"'.encode(), 0, block.ends[-1]) >= 0 for text in self._cells.null):
-            raise ValueError("a quoted cell may be a text")
-        fields = {}
-        for column in columns:
-            if (name := self._field_names[column]) is not None:
-                cells = [record[column] for record in block.exact]
-                if name in fields or (not may_be_empty and "" in cells):
-                    raise ValueError("a cell needs a remark")
-                fields[name] = self._column(name, cells)
-        documents = list(map(dict, map(zip, repeat(fields), zip(*fields.values(), strict=True))))
-        for name in [name for name, values in fields.items() if None in values]:
-            if any(field.required and name in (own, *field.aliases) for own, field in self._fields.items()):
-                raise ValueError("a value may be missing")
-            for document in documents:
-                if document[name] is None:
-                    del document[name]
-        self._add_from_folders(documents)
-        return list(map(msgspec.json.encode, documents))
-
-    def _column(self, name: str, cells: list[Any]) -> list[Any]:
-        field = self._fields.get(name)
-        has_rules = name in self._choices or name in self._forms or self._cells.decimal_comma
-        has_nulls = any(text in cells for text in self._cells.null)
-        has_marks = self._spreadsheet is not False and TEXT_MARK in "".join(cells) and any(map(looks_marked, cells))
-        if (
-            field is not None
-            and not (has_rules or has_nulls or has_marks)
-            and (plain := plain_column(cells, field.kind))
-        ):
-            return plain
+    def _quotes_may_matter(self, columns: dict[str, list[Any]], size: int) -> bool:
+        """Return whether the quotes of a cell in the next `size` bytes may change its value, or need a remark."""
         if self._delimited is None:
-            return [self._value(name, cell, is_quoted=False) for cell in cells]
-        converted = {cell: self._value(name, cell, is_quoted=False) for cell in set(cells)}
-        return list(map(converted.__getitem__, cells))
+            return False
+        if any(self.lines.ahead.find(f'"{text}"'.encode(), 0, size) >= 0 for text in self._cells.null):
+            return True
+        if not any("" in cells for column, cells in columns.items() if self._field_names.get(column) is not None):
+            return False
+        found = self._delimited.empty_cells(size)
+        return not found <= self._empty_lines.keys() or (True in found and self._cells.quoted_empty)
 
 
 class TypedRecords(_RecordBuilder):
@@ -536,7 +566,11 @@ class TypedRecords(_RecordBuilder):
     def batch(self, columns: dict[str, list[Any]], numbers: range) -> ImportBatch:
         self._number = numbers.start
         cells = {column: self._cells_of(column, values) for column, values in columns.items()}
+        cells = {column: own for column, own in cells.items() if own.count(None) < len(own)}
         batch = ImportBatch()
+        if "" not in cells and (documents := self._documents(cells, len(numbers))):
+            self._add(batch, documents, numbers)
+            return batch
         for at, number in enumerate(numbers):
             self._number = number
             row = {column: own[at] for column, own in cells.items() if own[at] is not None}
@@ -548,10 +582,8 @@ class TypedRecords(_RecordBuilder):
         field = self._fields.get(self._field_for(column, is_text=False) or "")
         null = msgspec.Raw(NULL) if field is None or field.nullable else None
         as_text = field is not None and field.kind != "text" and (field.kind != "json" or column in self._as_json)
-
-        def cell_of(value: Any) -> str | msgspec.Raw:
-            if as_text and isinstance(value, str | int | float):
-                return str(value)
-            return msgspec.Raw(msgspec.json.encode(value))
-
-        return [null if value is None else cell_of(value) for value in values]
+        texts = (str, int, float) if as_text else ()
+        raw, encode = msgspec.Raw, msgspec.json.encode
+        return [
+            null if each is None else str(each) if isinstance(each, texts) else raw(encode(each)) for each in values
+        ]

@@ -8,11 +8,12 @@ import csv
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
-from itertools import compress, islice, repeat
+from contextlib import suppress
+from itertools import accumulate, islice, pairwise
 
 import msgspec
 
-from shardkv.importing.blocks import BLOCK_BYTES, RecordBlock, line_places
+from shardkv.importing.blocks import BLOCK_BYTES, CellBlock, RecordBlock, line_places
 from shardkv.importing.cells import looks_marked
 from shardkv.importing.header import SEP, HeaderPlace
 from shardkv.importing.lines import BOM, BadRow, Lines
@@ -167,34 +168,40 @@ class DelimitedFile:
         return found != names and sorted(found) == sorted(names)
 
     def block(self, records_max: int) -> RecordBlock:
-        """Parse the next lines together. Raises ValueError unless each is one row that needs no note."""
-        lines, names = self._lines, self._names
-        records_max = min(records_max, NAMES_CHARACTERS_MAX // sum(len(name) + 1 for name in names))
+        """Parse the next rows together. Raises ValueError if one of them may need a note."""
+        lines, newline = self._lines, self._lines.newline.decode()
+        records_max = min(records_max, NAMES_CHARACTERS_MAX // sum(len(name) + 1 for name in self._names))
         raw_lines = lines.peek_lines(records_max, BLOCK_BYTES)
-        texts = [line.decode().rstrip("\r") for line in raw_lines]
-        rows = self._split_each(texts)
+        texts = [line.decode() + newline for line in raw_lines]
+        rows: list[list[str]] = []
+        with suppress(csv.Error):  # the block ends before a row that is invalid, or continues after these lines
+            rows.extend(self._split(texts))
         if set(map(len, rows)) - {self._width}:
             raise ValueError("a row has another number of cells")
         if self._may_need_note(texts, rows):
             raise ValueError("a line may need a note")
-        records = list(map(dict, map(zip, repeat(names), rows)))
-        return RecordBlock(records, *line_places(raw_lines, lines.next_number))
+        numbers, ends = line_places(raw_lines, lines.next_number)
+        if len(rows) == len(texts):
+            return CellBlock(self._names, rows, numbers, ends)
+        stops = list(accumulate("".join(cells).count(newline) + 1 for cells in rows))
+        if self._doubts_quotes and any(
+            self._look_like_rows(texts[start:stop]) for start, stop in pairwise([0, *stops])
+        ):
+            raise ValueError("a quote may have joined rows")
+        return CellBlock(self._names, rows, [numbers[stop - 1] for stop in stops], [ends[stop - 1] for stop in stops])
 
-    def _split_each(self, texts: list[str]) -> list[list[str]]:
-        """Return the cells of each line. Raises ValueError unless each is a whole, valid row."""
-        joined = "".join(texts)
-        if "\r" in joined or "\n" in joined:
-            raise ValueError("a line has a line break of another kind")
-        # The csv module takes many times as long as `split`, so it gets only the lines that need it.
-        needs_csv = [self._skips_spaces or '"' in text for text in texts]
-        try:
-            parsed = list(self._split(compress(texts, needs_csv)))
-        except csv.Error as error:
-            raise ValueError(error) from None
-        if len(parsed) < sum(needs_csv):
-            raise ValueError("a row has several lines")
-        next_parsed, delimiter = iter(parsed).__next__, self._delimiter
-        return [next_parsed() if needs else text.split(delimiter) for text, needs in zip(texts, needs_csv, strict=True)]
+    def _look_like_rows(self, texts: list[str]) -> bool:
+        return len(texts) > 1 and all(self._is_complete(text) or text.isspace() for text in texts)
+
+    def empty_cells(self, size: int) -> set[bool]:
+        """Return whether empty cells may be quoted, bare or both, in the rows in the next `size` bytes."""
+        delimiter = self._delimiter.encode()
+        text = self._lines.ahead[:size].replace(b"\r\n", b"\n").replace(b"\r", delimiter).replace(b"\n", delimiter)
+        if self._skips_spaces and delimiter == b" ":
+            return {False, True}
+        text = delimiter + (text.replace(b" ", b"") if self._skips_spaces else text)
+        forms = {False: b"", True: b'""'} if self._quoting else {False: b""}
+        return {is_quoted for is_quoted, cell in forms.items() if delimiter + cell + delimiter in text}
 
     def _may_need_note(self, texts: list[str], rows: list[list[str]]) -> bool:
         """Whether one of these lines may be skipped, or get a remark."""

@@ -4,7 +4,7 @@ Invariant: each function returns what its twin for one record would, or None. Af
 which handles every other case, and has the errors.
 """
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from datetime import date, datetime
 from itertools import repeat
@@ -32,22 +32,35 @@ def id_column(table: TableSchema[Any], keys: Sequence[tuple[Any, ...]]) -> list[
     return [*map(table.id, keys)]
 
 
+def id_column_in(table: TableSchema[Any], values: list[bytes]) -> list[bytes] | None:
+    """Return the id that the key fields in the JSON of each record give."""
+    parts = _columns_in(table.declared.key, values)
+    if parts is None or any(NONE in column for column in parts.values()):
+        return None
+    return join_columns([parts[field] for field in table.declared.key], tag=table.declared.tag)
+
+
 def position_columns(
     table: TableSchema[Any], indexes: dict[str, IndexDefinition], record_ids: list[bytes], values: list[bytes]
 ) -> dict[str, list[bytes]] | None:
     """Return, by index, the one position that `positions_in` gives the JSON of each record."""
-    fields = {field for index in indexes.values() for field in index.fields}
-    if any(field.path for field in fields):
-        return None
-    try:
-        documents = [*map(decode_document, values)] if fields else []
-        parts = {field: _parts_in(field, documents) for field in fields}
-    except InvalidArgument, KeyError, ValueError, RecursionError, msgspec.DecodeError:
+    parts = _columns_in({field for index in indexes.values() for field in index.fields}, values)
+    if parts is None:
         return None
     return {
         name: table.keys.position_column(name, index, [parts[field] for field in index.fields], record_ids)
         for name, index in indexes.items()
     }
+
+
+def _columns_in(fields: Collection[KeyField], values: list[bytes]) -> dict[KeyField, list[str]] | None:
+    if any(field.path for field in fields):
+        return None
+    try:
+        documents = [*map(decode_document, values)] if fields else []
+        return {field: _parts_in(field, documents) for field in fields}
+    except InvalidArgument, KeyError, ValueError, RecursionError, msgspec.DecodeError:
+        return None
 
 
 def _parts_in(field: KeyField, documents: list[dict[str, Any]]) -> list[str]:

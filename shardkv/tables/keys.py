@@ -130,6 +130,8 @@ def encode_column(values: Sequence[Any], kind: str) -> list[str]:
     if kind == "number" and types == {int} and min(values) >= 0 and max(values) < 10**SHORT_DIGITS_MAX:
         digits = [*map(str, values)]
         return [*map(add, map(_LENGTH_LETTERS.__getitem__, map(len, digits)), digits, strict=False)]
+    if kind == "date" and types == {date}:
+        return [*map(date.isoformat, values)]
     if kind == "datetime" and types == {datetime} and all(map(is_, map(_tzinfo_of, values), repeat(UTC))):
         texts = msgspec.json.encode(values).decode()[len('["') : -len('Z"]')].split('Z","')
         return [*map(add, texts, map(_TIME_ENDINGS.__getitem__, map(len, texts)), strict=False)]

@@ -6,7 +6,6 @@ export does not replace a file that is not empty. Pipes and devices are written 
 
 import gzip
 import io
-import math
 import os
 import shutil
 import stat
@@ -22,21 +21,21 @@ from typing import IO, Any
 import click
 
 from shardkv.cli.data.export_snapshot import export_source, snapshot_option
-from shardkv.cli.data.outages import despite_overload, patient_scan
+from shardkv.cli.data.outages import RowsWithTtls, despite_overload, patient_pages
 from shardkv.cli.data.workers import worker_options
 from shardkv.cli.key_arguments import key_options
 from shardkv.cli.options import (
     KEY,
     ClientOptions,
     as_json,
-    as_line,
+    as_lines,
     json_option,
     size,
     wants_json,
     with_target,
     yes_option,
 )
-from shardkv.cli.progress import RowProgress, cancel_slow_message
+from shardkv.cli.progress import RowProgress
 from shardkv.cli.terminal import echo, escaped_bytes
 from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.platform.data_directory import open_private, sync_directory
@@ -46,8 +45,6 @@ from shardkv.units import counted
 lazy from shardkv.cli.data.export_parquet import ParquetCommand, ParquetOptions
 lazy from shardkv.client.blocking.client import Client
 
-ROWS_PER_UPDATE = 1_000
-"""Rows between two updates of the progress bar."""
 OTHER_FORMATS = {
     *(".csv", ".tsv", ".xls", ".xlsx", ".ods", ".xml", ".yaml", ".yml", ".toml", ".parquet", ".sql"),
     *(".db", ".sqlite", ".rdb", ".zip", ".tar", ".tgz", ".bz2", ".xz", ".zst", ".lz4"),
@@ -242,7 +239,7 @@ def _export_lines(db: Client[bytes], file: str, prefix: bytes | None, *, snapsho
         ):
             taken_at = time.time()
             ttls_from = time.time if source is db else lambda: taken_at
-            rows = _write_rows(patient_scan(source, prefix=prefix), ttls_from, packed, progress)
+            rows = _write_rows(patient_pages(source, prefix=prefix), ttls_from, packed, progress)
         if not rows and not is_stream(file) and has_content(file):
             raise InvalidArgument(
                 f"Nothing to export. {file} is not empty and was not overwritten.",
@@ -252,17 +249,15 @@ def _export_lines(db: Client[bytes], file: str, prefix: bytes | None, *, snapsho
 
 
 def _write_rows(
-    scan: Iterable[tuple[bytes, bytes, float]], ttls_from: Callable[[], float], out: IO[bytes], progress: RowProgress
+    pages: Iterable[RowsWithTtls], ttls_from: Callable[[], float], out: IO[bytes], progress: RowProgress
 ) -> int:
-    rows, on_terminal = 0, out.isatty()
-    for key, value, ttl in scan:
-        line = as_line(key, value, None if ttl == math.inf else ttl + ttls_from())
-        out.write(escaped_bytes(line, json=True) if on_terminal else line)
-        rows += 1
-        if rows == 1:
-            cancel_slow_message()
-        if rows % ROWS_PER_UPDATE == 0:
-            progress.show(0, rows)
+    rows = 0
+    for keys, values, ttls_ms in pages:
+        now = ttls_from()
+        lines = as_lines(keys, values, [ttl_ms / 1000 + now if ttl_ms else None for ttl_ms in ttls_ms])
+        rows += len(keys)
+        progress.show(0, rows)
+        out.write(escaped_bytes(lines, json=True) if out.isatty() else lines)
     return rows
 
 

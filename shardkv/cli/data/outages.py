@@ -1,7 +1,7 @@
 """Lets the reads of an export outlast the outages that those of a partition do."""
 
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 from shardkv.cli.progress import cancel_slow_message
 from shardkv.cli.terminal import echo
@@ -10,6 +10,13 @@ from shardkv.importing.patience import Patience
 lazy from shardkv.client.blocking import client_partitions
 lazy from shardkv.client.blocking.client import Client
 lazy from shardkv.client.blocking.snapshot import Snapshot
+
+
+class RowsWithTtls(NamedTuple):
+    keys: list[bytes]
+    values: list[bytes]
+    ttls_ms: list[int]
+    """At the time of the snapshot, or else of the page. 0: the key never expires."""
 
 
 def _patience(advice: str = "") -> Patience:
@@ -36,14 +43,16 @@ def patiently[Result](read: Callable[[], Result], advice: str = "") -> Result:
     return _patience(advice).call(read)
 
 
-def patient_scan(source: Client[bytes] | Snapshot[bytes], **bounds: Any) -> Iterator[tuple[bytes, bytes, float]]:
-    """Yield keys, values and TTLs. After an outage, continue at the next row."""
+def patient_pages(source: Client[bytes] | Snapshot[bytes], **bounds: Any) -> Iterator[RowsWithTtls]:
+    """Yield the rows of a scan in pages, of which none is empty. After an outage, continue at the next row."""
     scan = source.scan(with_ttl=True, **bounds)
     patience = _patience()
     cursor = None
     while True:
         try:
-            yield from scan
+            for page in scan._whole_pages():
+                if page.keys:
+                    yield RowsWithTtls(page.keys, page.values or [], page.ttls or [])
             return
         except ShardKVError as error:
             if scan.cursor != cursor:  # it has advanced since the last one

@@ -274,6 +274,7 @@ class Scan[Row](_Progress, Iterator[Row]):
 
     def __init__(self, plan: ScanPlan, pages: Iterator[Page], rows_of: RowsOf[Row]) -> None:
         self._plan = plan
+        self._pages = pages
         self._rows = chain.from_iterable(rows_of(page, plan.unread) for page in pages)
 
     def __iter__(self) -> Iterator[Row]:
@@ -281,6 +282,12 @@ class Scan[Row](_Progress, Iterator[Row]):
 
     def __next__(self) -> Row:
         return next(self._rows)
+
+    def _whole_pages(self) -> Iterator[Page]:
+        """Iterate over the pages instead of the rows. `cursor` is after the last page that was returned."""
+        for page in self._pages:
+            self._plan.unread = iter(())
+            yield page
 
     def __repr__(self) -> str:
         return f"<Scan: {self._plan}; iterate over it>"

@@ -17,7 +17,8 @@ import pyarrow as pa
 
 from shardkv.importing.arrow.field_values import FieldValues, NotText, binary_columns
 from shardkv.importing.arrow.manifest import AS_JSON, EXPIRY, KEY, VALUE, is_exported
-from shardkv.importing.arrow.stored_values import JSON_BYTES_MIN, expanded_bytes, to_objects, to_records
+from shardkv.importing.arrow.stored_values import JSON_BYTES_MIN, expanded_bytes, to_objects
+from shardkv.importing.json_objects import encode_objects
 from shardkv.importing.key_notations import SAMPLE_ROWS
 from shardkv.importing.lines import row_bytes_max
 from shardkv.importing.parts import BATCH_BYTES, BATCH_ROWS, InputPart, RowRules
@@ -171,7 +172,7 @@ class ArrowRows:
             keys = self._keys(self._template, records, columns, samples)
             columns = {name: columns[name] for name in self._stored}
         if values is None:
-            values = list(map(_encode, to_records(list(columns), list(columns.values()), count)))
+            values = encode_objects(columns, count)
         if self._prefix:
             keys = [self._prefix + each for each in keys]
         key_sizes = list(map(len, keys))

@@ -5,17 +5,15 @@ Invariant: a value is stored exactly or raises ValueError. It never becomes null
 
 import json
 import math
-from collections.abc import Callable, Iterable, Sequence
-from functools import lru_cache
-from itertools import accumulate, pairwise, repeat
+from collections.abc import Iterable
+from itertools import accumulate, pairwise
 from typing import Any
 
-import msgspec
 import pyarrow as pa
 import pyarrow.compute as pc
 from pyarrow import types
 
-from shardkv.importing.rows import first_duplicate, quoted
+from shardkv.importing.json_objects import to_records
 
 FIRST_S, END_S = -62_135_596_800, 253_402_300_800
 """The starts of the years 1 and 10000. Times outside them have no ISO text of fixed width."""
@@ -115,22 +113,6 @@ def _lengths(column: pa.Array) -> pa.Array:
 
 def as_lists(maps: pa.Array) -> pa.Array:
     return maps.cast(pa.list_(pa.struct([maps.type.key_field, maps.type.item_field])))
-
-
-def to_records(names: Sequence[str], columns: Sequence[Iterable[Any]], count: int) -> Iterable[Any]:
-    """Return `count` objects that have these fields as JSON."""
-    return map(_record_type(tuple(names)), *columns, strict=False) if names else repeat({}, count)
-
-
-@lru_cache(maxsize=256)
-def _record_type(names: tuple[str, ...]) -> Callable[..., Any]:
-    if len(set(names)) < len(names):
-        raise TypeError(f"has the name {quoted(first_duplicate(names))} twice")
-    renamed = {f"f{at}": name for at, name in enumerate(names)}
-    try:
-        return msgspec.defstruct("Record", list(renamed), rename=renamed, gc=False)
-    except ValueError:  # a Struct is much faster than a dict, but its names may not need escapes
-        return lambda *fields: dict(zip(names, fields, strict=True))
 
 
 def _floats(column: pa.Array) -> list[Any]:

@@ -62,18 +62,18 @@ def test_a_wait_for_a_snapshot_names_the_option(run, url, monkeypatch):
 
 @pytest.mark.long
 def test_the_snapshot_outlasts_a_reader_that_pauses(run, url, shared_cluster, monkeypatch):
-    as_line, pauses = export.as_line, [True]
+    as_lines, pauses = export.as_lines, [True]
 
-    def pause_once(*row):
+    def pause_once(*rows):
         if pauses and pauses.pop():
             with Client(url) as db, Admin(shared_cluster.address) as admin:
                 idle = db.snapshot(keep=3)  # it is younger, so only a renewal lets the other one outlast it
                 for is_open in (True, False):
                     until(lambda: is_open == (idle._name.id[:4].hex() in [s.id for s in admin.status().snapshots]))  # noqa: B023
-        return as_line(*row)
+        return as_lines(*rows)
 
     monkeypatch.setattr(export_snapshot, "KEEP_S", 2)
-    monkeypatch.setattr(export, "as_line", pause_once)
+    monkeypatch.setattr(export, "as_lines", pause_once)
     done = run("export", "-", "--json", "--router", url)
     assert done.code == 0 and json.loads(done.err.splitlines()[0])["exported"] > 20
 

@@ -21,7 +21,7 @@ ODD_FIELDS = [
     *("[]", "[1, {}]", '{"a": 1.0}', '{"a":1,"a":2}', r'{"a":1,"a":"\u003A"}', r'[{"a":1,"\u0061":2}]', "[" * 2000),
 ]
 ODD_NAMES = ["key", "value", "Key", " VALUE", "key_b64", "value_b64", "expires_at_ms", "id", "ID", "x", r"\u006bey"]
-CELLS = ["a", "12", "007", "é", '"x,y"', '"q""q"', "YWJj", "4102444800000"]
+CELLS = ["a", "12", "007", "é", '"x,y"', '"x\ny"', '"q""q"', "YWJj", "4102444800000"]
 ODD_CELLS = [
     "",
     " ",
@@ -31,6 +31,8 @@ ODD_CELLS = [
     '"a"b',
     '"a\nb"',
     '"a\r\nb"',
+    '"a\rb"',
+    '"a\t\n\n1\tb"',
     "a\rb",
     "a\nb",
     "\0",
@@ -164,11 +166,13 @@ EVENTS = [{"id": number, "at": "12:00", "tags": {"a": [1.5, '"']}} for number in
         ("a.json", json.dumps(EVENTS, indent=2), "id"),
         ("a.csv", "Key,Value\r\n" + 'a,"b,c"\r\n' * 1000, None),
         ("a.tsv", "Title\nid\tname\n" + '1\t"a"\n' * 1000, "{id:08d}"),
+        ("a.csv", "id,note\r\n" + ('1,"a\n\nb"\r\n' + "2,c\r\n" * 9) * 100, "id"),
+        ("a.tsv", "id\tnote\n" + ('1\t"a\nb"\n' + "2\tc\n" * 9) * 100, "id"),
     ],
-    ids=["export", "mixed", "events", "array", "csv", "tsv"],
+    ids=["export", "mixed", "events", "array", "csv", "tsv", "csv-breaks", "tsv-breaks"],
 )
 def test_ordinary_files_are_read_in_blocks(name, text, key):
     source = ImportReader(io.BytesIO(text.encode()), name, ReadOptions(key=key))
     with mock.patch.object(reader.ImportBatch, "append", autospec=True, side_effect=ImportBatch.append) as single:
         assert [len(batch.keys) for batch in source.batches(400, 1 << 22)] == [400, 400, 200]
-    assert single.call_count == 1
+    assert single.call_count <= (4 if "note" in text else 1), "a row may need more lines than its batch has rows left"

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shardkv.cli.options import as_line
+from shardkv.cli.options import LONG_BYTES, as_line, as_lines
 from shardkv.errors import InvalidArgument, ShardUnavailable
 from shardkv.importing import parts, storing
 from shardkv.importing.lines import ROW_BYTES_MAX
@@ -346,3 +346,16 @@ def test_an_import_that_fails_in_its_first_batch_can_be_resumed(run, router, tmp
     done = run("import", str(source), "--resume")
     assert "Resuming with the first row." in done.err
     assert (done.code, list(tmp_path.iterdir())) == (0, [source])
+
+
+@pytest.mark.parametrize("expiry", [None, 1.5])
+@pytest.mark.parametrize(
+    "odd", [b"", bytes(range(128)), "é\u2028😀".encode(), b"\xff", bytes(LONG_BYTES + 1)], ids=range(5)
+)
+def test_a_page_is_written_as_its_rows_are(odd, expiry):
+    for rows in ([(b"a", b"1", None), (b"b", odd, expiry)], [(odd, b"1", None)]):
+        lines = [as_line(*row) for row in rows]
+        assert as_lines(*map(list, zip(*rows, strict=True))) == b"".join(lines)
+        assert (
+            lines[-1] == json.dumps(json.loads(lines[-1]), ensure_ascii=False, separators=(",", ":")).encode() + b"\n"
+        )

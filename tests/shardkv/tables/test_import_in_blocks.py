@@ -8,12 +8,16 @@ from datetime import datetime
 from typing import Literal
 from unittest import mock
 
+import pyarrow as pa
 import pytest
 
-from shardkv import Client, InvalidArgument, Table
+from shardkv import Client, InvalidArgument, Limits, Table
 from shardkv.cli.data.tables.catalog import stored_table
+from shardkv.importing.arrow.inputs import FramePart
+from shardkv.importing.arrow.stored_rows import FIRST_ROWS
+from shardkv.importing.parts import RowRules
 from shardkv.importing.reader import ReadOptions
-from shardkv.importing.records import CellOptions, RecordFile, RecordRules
+from shardkv.importing.records import CellOptions, RecordFile, RecordRules, TypedRecords
 
 pytestmark = pytest.mark.blocking_only
 
@@ -33,17 +37,22 @@ ODD += ['"2027-01-31T09:00:00.1234567Z"', "9" * 30]
 
 
 @pytest.fixture
-def read(options):
+def rules(options):
     with Client(**options, timeout=60) as db:
         db.table(Table("readings", Reading, key="id")).put(Reading(1, 1.0))
         table = stored_table(db, "readings")
 
-    def read(text, flag=""):
+    def rules(flag=""):
         flags = {name: name == flag for name in ("decimal_comma", "quoted_empty", "spreadsheet")}
-        cells = CellOptions(types={}, **flags)
-        records = RecordRules(table.name, table.definition, cells).read(
-            io.BytesIO(text.encode()), "a", ReadOptions(), {}
-        )
+        return RecordRules(table.name, table.definition, CellOptions(types={}, **flags))
+
+    return rules
+
+
+@pytest.fixture
+def read(rules):
+    def read(text, flag=""):
+        records = rules(flag).read(io.BytesIO(text.encode()), "a", ReadOptions(), {})
         found = []
         try:
             found.extend(records.batches(1000, 10**6))
@@ -71,6 +80,36 @@ def test_blocks_give_the_same_records_errors_and_notes(read, format):
             with mock.patch.object(RecordFile, "_add_block", return_value=False):
                 expected = read(text, flag)
             assert read(text, flag) == expected, text
+
+
+@pytest.mark.parametrize("format", ["csv", "jsonl"])
+def test_gaps_and_quotes_do_not_end_the_blocks(read, format):
+    quotes = {"note": '"a ""b"",\nc"' if format == "csv" else '"a"'}
     with mock.patch.object(RecordFile, "_document", autospec=True, side_effect=RecordFile._document) as one:
-        assert len(read(file_of(format, [{}] * 100))[0][0].keys) == 100
-    assert one.call_count == 1
+        assert len(read(file_of(format, [{}, {"at": ""}, quotes, {"kind": ""}] * 25))[0][0].keys) == 100
+    assert one.call_count <= 2
+
+
+def test_typed_columns_give_the_same_records_errors_and_notes(rules):
+    def read(columns):
+        found, notes = [], []
+        try:
+            found.extend(
+                FramePart("a", pa.table(columns)).batches(RowRules(ReadOptions(), Limits(), rules()), notes.append)
+            )
+        except InvalidArgument as error:
+            found.append(str(error))
+        return found, notes
+
+    ordinary = {name: [value] * 12 for name, value in ORDINARY.items()}
+    odd = {"id": [None, -1], "value": [None, 1e-9, float("nan")], "note": [None, ""], "kind": [None, "", "c"]}
+    odd["at"] = [None, "", "2027-01-31T09:00:00.1234567Z", "2027-01-31 09:00:00+01", "x"]
+    cases = [(name, value, count) for name, values in odd.items() for value in values for count in (2, 4, 12)]
+    for name, value, count in cases:
+        columns = ordinary | {name: ordinary[name][count:] + [value] * count}
+        with mock.patch.object(TypedRecords, "_documents", return_value=[]):
+            expected = read(columns)
+        assert read(columns) == expected, columns
+    with mock.patch.object(TypedRecords, "_document", autospec=True, side_effect=TypedRecords._document) as one:
+        assert len(read(ordinary | {"note": [None] * 12})[0]) == 2
+    assert one.call_count == FIRST_ROWS

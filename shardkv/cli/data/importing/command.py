@@ -5,8 +5,6 @@ from typing import Any
 
 import click
 
-from shardkv.cli.data.importing.files import import_bulk, import_rows
-from shardkv.cli.data.importing.redis_import import import_redis
 from shardkv.cli.data.workers import task_map, worker_options
 from shardkv.cli.key_arguments import key_options
 from shardkv.cli.options import (
@@ -23,6 +21,8 @@ from shardkv.importing.parts import S3
 from shardkv.importing.reader import FORMATS
 from shardkv.importing.redis.url import RedisUrl, is_url, parse_url
 from shardkv.server.server_command import combined
+lazy from shardkv.cli.data.importing.files import import_bulk, import_rows
+lazy from shardkv.cli.data.importing.redis_import import import_redis
 
 
 def _delimiter(text: str) -> str:

@@ -1,9 +1,9 @@
 """The commands of `shardkv table`."""
 
-import math
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
+from itertools import compress
 from typing import Any
 
 import click
@@ -12,8 +12,7 @@ import msgspec
 from shardkv.cli.data.export import compressed, has_content, is_stdout, is_stream, open_output, refuse_other_format
 from shardkv.cli.data.export_snapshot import export_source, snapshot_option
 from shardkv.cli.data.importing.command import FileOrUrl, accepting_options, choosing_options, reading_options
-from shardkv.cli.data.importing.files import show_counts, shown, store_files
-from shardkv.cli.data.outages import despite_overload, patient_scan, patiently
+from shardkv.cli.data.outages import despite_overload, patient_pages, patiently
 from shardkv.cli.data.tables.catalog import named_migrations, stored_table, table_names
 from shardkv.cli.data.tables.saving import one_line, write_csv, write_lines
 from shardkv.cli.data.workers import worker_options
@@ -35,18 +34,18 @@ from shardkv.cli.terminal import echo
 from shardkv.errors import InvalidArgument, InvalidRecord, UnsupportedFormat
 from shardkv.importing.cells import KINDS, value_of
 from shardkv.importing.reader import FORMATS, format_of_name
-from shardkv.importing.records import CellOptions, RecordRules, known_fields
 from shardkv.tables.definition import IndexDefinition, KeyField, describe, encode_definition
 from shardkv.tables.table import schema_of
 from shardkv.tables.untyped import UntypedTable
 from shardkv.units import counted
 from shardkv.units import table as aligned
+lazy from shardkv.cli.data.importing.files import show_counts, shown, store_files
 lazy from shardkv.client.blocking.client import Client
 lazy from shardkv.client.blocking.snapshot import Snapshot
+lazy from shardkv.importing.records import CellOptions, RecordRules, known_fields
 lazy from shardkv.tables.reports import TableProgress
 
 FAILED = 1
-ROWS_PER_UPDATE = 1000
 SKIP_MIGRATION = "first mark it as finished: call migrate(name=NAME) without a function."
 
 _values = click.argument("values", metavar="[VALUE]...", type=TEXT_KEY, nargs=-1)
@@ -490,7 +489,7 @@ def _export_warnings(expiring: int, inexact: int, migrations: list[str]) -> Iter
 
 
 class _ExportedRecords:
-    """Iterates over the JSON of all records, and counts them."""
+    """Iterates over the JSON of all records in pages, and counts them."""
 
     def __init__(self, db: Client[bytes] | Snapshot[bytes], stored: UntypedTable, bar: RowProgress) -> None:
         self._db = db
@@ -500,18 +499,23 @@ class _ExportedRecords:
         self.expiring = 0
         self.skipped = 0
 
-    def __iter__(self) -> Iterator[bytes]:
+    def __iter__(self) -> Iterator[list[bytes]]:
         start, stop = self._schema.keys.records
-        for key, data, ttl_s in patient_scan(self._db, start=start, stop=stop):
-            if (record_id := self._schema.id_in(key)) is not None:
-                if self.count % ROWS_PER_UPDATE == 0:
-                    self._bar.show(0, self.count)
-                try:
-                    record = self._schema.decode(data, record_id)
-                except InvalidRecord as error:
-                    echo(f"Warning: {error.message}", err=True)
-                    self.skipped += 1
-                    continue
-                self.count += 1
-                self.expiring += ttl_s != math.inf
-                yield record
+        for page in patient_pages(self._db, start=start, stop=stop):
+            self._bar.show(0, self.count)
+            is_record = list(map(self._is_record, page.keys, page.values, strict=True))
+            if records := list(compress(page.values, is_record)):
+                self.count += len(records)
+                self.expiring += sum(map(bool, compress(page.ttls_ms, is_record)))
+                yield records
+
+    def _is_record(self, key: bytes, data: bytes) -> bool:
+        if (record_id := self._schema.id_in(key)) is None:
+            return False
+        try:
+            self._schema.decode(data, record_id)
+        except InvalidRecord as error:
+            echo(f"Warning: {error.message}", err=True)
+            self.skipped += 1
+            return False
+        return True
