@@ -49,8 +49,8 @@ class ShardKVTransport(virtual.Transport):
     - `timeout`: seconds that a call waits for the cluster. Celery then retries by its own policy. Default: 15.
     - `global_keyprefix`: keeps the tasks, commands and events of several sites apart. With `shop:`, the Celery queue
       `celery` is the shardkv queue `shop:celery`. Default: none.
-    - `inherit_unprefixed`: whether a program with a prefix also runs the tasks that release 0.4.0 has stored without
-      it. If there are none, False saves some requests. Default: True.
+    - `inherit_unprefixed`: whether a program with a prefix also runs the tasks of an old format, which has no
+      prefix. If there are none, False saves some requests. Default: True.
     - `queue_order_strategy`: with `"priority"`, a worker takes from the first of its queues that has a task; with
       `"sorted"`, in alphabetical order. Default: `"round_robin"`.
 

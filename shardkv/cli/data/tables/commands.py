@@ -314,9 +314,7 @@ def import_records(
     Booleans and times may be written as PostgreSQL's COPY does.
 
     The application creates the table with its first write or with `migrate()`, and should call `verify()` after an
-    import. If only clients of 0.4.0 have written, give the kinds of a CSV file with --type. The values of enums are
-    checked once a client newer than 0.5.0 has written. Named migrations run again after an import into a new or dropped
-    table.
+    import. Named migrations run again after an import into a new or dropped table.
 
     A row that does not fit, or a repeated key, fails it. Stored records stay.
 
@@ -361,8 +359,7 @@ def import_records(
     It warns you of the first line of each field whose time is rounded to microseconds. A null in Parquet takes the
     default of a field that cannot be null.
 
-    Parquet and Arrow also warn of numbers that lose digits in a float. Until a client newer than 0.8.0 has written or
-    called `migrate()`, the table may not know `str` from `bytes`. Binary values then become base64, with a warning.
+    Parquet and Arrow also warn of numbers that lose digits in a float.
     """
     if not all(isinstance(file, str) for file in files):
         raise click.UsageError("A Redis has no records for a table. Name files, folders or s3:// URLs.")
