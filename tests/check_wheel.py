@@ -15,7 +15,7 @@ import tempfile
 import venv
 from pathlib import Path
 
-from tests.worlds.documents import DOCS, console_steps
+from tests.worlds.documents import DOCS, console_steps, is_as_shown
 
 COMMAND_TIMEOUT_S = 300
 
@@ -63,7 +63,7 @@ def check_tutorial(terminal: Terminal, port: int) -> None:
             printed = terminal.run(command).replace(f"127.0.0.1:{port}", "127.0.0.1:7400")
             printed = re.sub(r"(?m)^(Waiting|Checking) for .*\n?", "", printed)  # on a busy machine
             is_pip = command.startswith("pip ")  # its notices depend on the machine
-            if printed.strip() != shown.strip() and not is_pip:
+            if not is_as_shown(shown, printed) and not is_pip:
                 sys.exit(f"The tutorial shows:\n{shown}\n\nThe command printed:\n{printed}")
     finally:
         terminal.run("shardkv cluster down")

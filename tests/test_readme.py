@@ -15,7 +15,7 @@ import pytest
 
 from shardkv import Admin, Client
 from tests.worlds.cluster import ClusterWorld, _has_ended, cluster_world
-from tests.worlds.documents import DOCUMENTS, ROOT, console_steps, matches
+from tests.worlds.documents import DOCUMENTS, ROOT, console_steps, is_as_shown, matches
 from tests.worlds.ports import kept_port
 from tests.worlds.waiting import until
 
@@ -38,12 +38,14 @@ NOT_RUN = "pip install"
 
 
 @pytest.fixture
-def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterWorld]:
-    with cluster_world(tmp_path_factory.mktemp("readme"), "--nodes", "1") as running:
+def world(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterWorld]:
+    """A cluster whose number of nodes is the parameter, by default 1."""
+    with cluster_world(tmp_path_factory.mktemp("readme"), f"--nodes={getattr(request, 'param', 1)}") as running:
         yield running
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("world", [3], indirect=True)
 def test_the_tutorial_prints_what_it_shows(world: ClusterWorld, tmp_path: Path) -> None:
     run_the_example(world.address, tmp_path)  # a reader may continue on the README's cluster
     binaries = Path(sys.executable).parent
@@ -65,7 +67,7 @@ def test_the_tutorial_prints_what_it_shows(world: ClusterWorld, tmp_path: Path) 
         )
         printed = re.sub(r"^(Waiting|Checking) for .*\n", "", done.stdout, flags=re.M)  # on a busy machine
         printed = printed.replace(world.address, "127.0.0.1:7400")
-        assert printed.strip() == output.strip(), command
+        assert is_as_shown(output, printed), f"{command} printed\n{printed}"
         seen += 1
     assert seen >= 10
 

@@ -45,6 +45,11 @@ def matches(shown: str, printed: str) -> bool:
     return re.fullmatch(pattern, printed.strip(), re.S) is not None
 
 
+def is_as_shown(shown: str, printed: str) -> bool:
+    """Whether what was printed is exactly as shown, except that `...` stands for any text."""
+    return re.fullmatch(re.escape(shown.strip()).replace(r"\.\.\.", ".*"), printed.strip(), re.S) is not None
+
+
 def section_of(page: str, heading: str) -> str:
     """Return a section of a page of the manual, with its subsections."""
     text = (DOCS / page).read_text(encoding="utf-8")
