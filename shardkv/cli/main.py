@@ -89,9 +89,24 @@ WIDER_THAN = {
 }
 """By option before the command: the commands that refuse it, since they would change more or something else."""
 
+BRIEF = {"put", "get", "delete", "pop", "incr", "batch", "exists", "ttl", "expire", "persist", "scan", "range", "count"}
+"""Commands that make one call, and would spend most of their time on imports. They load only the modules that they use.
+Others must not: an upgrade may replace the files while they run."""
+GC_THRESHOLD = 50_000
+"""With Python's default, collections take a tenth of the time of the imports."""
+
+
+def _may_be_lazy(importer: str | None, *_: object) -> bool:
+    """Leave other libraries alone, since they may import a module only for its effect."""
+    package = (importer or "").partition(".")[0]
+    return package in ("shardkv", "msgspec") or package in sys.stdlib_module_names
+
 
 class LazyGroup(click.Group):
     """The group of COMMANDS, which imports a command when it is needed."""
+
+    owns_process = False
+    """Whether the process runs nothing but this command line."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(COMMANDS)
@@ -99,6 +114,9 @@ class LazyGroup(click.Group):
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name not in COMMANDS:
             return None
+        if self.owns_process and cmd_name in BRIEF:
+            sys.set_lazy_imports_filter(_may_be_lazy)
+            sys.set_lazy_imports("all")
         module, _, name = COMMANDS[cmd_name][0].partition(":")
         command: click.Command = getattr(import_module(module), name)
         return command
@@ -172,7 +190,9 @@ def cli(ctx: click.Context, router: str | None, keyspace: str | None) -> None:
 
 def main(arguments: list[str] | None = None, *, obj: dict[str, Any] | None = None) -> int:
     """Run a command line and return the exit code. `obj`: the session, for a line of `shardkv shell`."""
-    if arguments is None:
+    cli.owns_process = arguments is None
+    if cli.owns_process:
+        gc.set_threshold(GC_THRESHOLD)
         atexit.register(gc.freeze)  # the collections at the exit would take a fifth of a short command's time
     closed_stdout = replace_closed_streams()
     if instruction := os.environ.get("_SHARDKV_COMPLETE"):

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from shardkv.cli.main import BRIEF
 from tests.releases.surface import CLASSES, PACKAGES
 
 LAYERS = ("locks.lock", "logs.entries", "queues.format", "tables.table", "topics.payloads", "admin", "client.aio")
@@ -78,6 +79,20 @@ def test_a_get_loads_no_layer(shared_cluster, program):
     loaded = modules_after(program.format(address=shared_cluster.address, keyspace=shared_cluster.new_keyspace()))
     assert "shardkv.client.blocking.client" in loaded
     assert not [name for name in LAYERS if f"shardkv.{name}" in loaded]
+
+
+@pytest.mark.long
+def test_each_brief_command_works_with_only_the_modules_that_it_uses(shared_cluster):
+    target = ["--router", shared_cluster.address, "--keyspace", shared_cluster.new_keyspace()]
+    lines = ["put a 1", "batch b 2", "incr a", "get a --json", "exists a", "expire a 100", "ttl a", "persist a"]
+    lines += ["scan --show-cursor", "range a b --json", "count", "pop a", "delete b"]
+    assert {line.split()[0] for line in lines} == BRIEF
+    for line in lines:
+        arguments = ["shardkv", *target, *line.split()]
+        loaded = modules_after(
+            f"import sys; from shardkv.cli.main import main; sys.argv = {arguments}; assert not main(); print()"
+        )
+        assert "shardkv.transactions.attempt" not in loaded or line.startswith("batch"), line
 
 
 def public_callables():
