@@ -7,7 +7,7 @@ prefix.
 import os
 import sys
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import click
@@ -18,6 +18,7 @@ from shardkv.cli.options import (
     ClientOptions,
     WordsCommand,
     as_line,
+    as_lines,
     confirm,
     json_option,
     printable,
@@ -32,7 +33,7 @@ from shardkv.errors import DeadlineExceeded, InvalidRange, OutcomeUnknown
 from shardkv.units import counted, key_option, printable_value
 from shardkv.wire.checks import check_bounded
 lazy from shardkv.client.core.partial import Missing
-lazy from shardkv.client.core.scan import decode_cursor
+lazy from shardkv.client.core.scan import Scan, decode_cursor
 
 STEPS_PER_S = 10
 """With --rate, the keys of a second are deleted in this many steps, so that other calls see an even load."""
@@ -98,7 +99,7 @@ def scan(
             start, stop, options["prefix"] = rest.start, rest.stop, b""
     with target.client() as db:
         rows = db.scan(start, stop, **options)
-        _print_rows(rows, keys_only=options["keys_only"])
+        _print_rows(rows)
     if show_cursor:
         click.echo(f"cursor: {rows.cursor or 'none, this was the last page'}", err=True)
     for shard in rows.missing:
@@ -132,20 +133,39 @@ def list_range(target: ClientOptions, /, start: bytes, last: bytes, **options: A
         _print_rows(db.get_range(start, last, **options))
 
 
-def _print_rows(rows: Iterable[Any], *, keys_only: bool = False) -> None:
-    out, line = sys.stdout.buffer, as_line if wants_json() else _line
+def _print_rows(rows: Scan[Any]) -> None:
+    """Print each page with one write, also under PYTHONUNBUFFERED."""
+    out, lines = sys.stdout.buffer, _json_lines if wants_json() else _text_lines
     needs_escapes = wants_json() and out.isatty()
     sys.stdout.flush()
-    for number, row in enumerate(rows):
-        if not number:
-            cancel_slow_message()
-        text = line(row, None) if keys_only else line(*row)
-        out.write(escaped_bytes(text, json=True) if needs_escapes else text)
+    for page in rows._whole_pages():
+        if not page.keys:
+            continue
+        cancel_slow_message()
+        text = lines(page.keys, page.values and page.values[: len(page.keys)])
+        unwritten = memoryview(escaped_bytes(text, json=True) if needs_escapes else text)
+        while unwritten:  # without a buffer, a signal can cut a write short
+            unwritten = unwritten[out.write(unwritten) :]
     out.flush()
 
 
-def _line(key: bytes, value: bytes | None) -> bytes:
-    return f"{printable(key)}\n".encode() if value is None else f"{printable(key)}\t{printable_value(value)}\n".encode()
+def _json_lines(keys: list[bytes], values: list[bytes] | None) -> bytes:
+    if values is None:
+        return b"".join([as_line(key, None) for key in keys])
+    return as_lines(keys, values, [None] * len(keys))
+
+
+def _text_lines(keys: list[bytes], values: list[bytes] | None) -> bytes:
+    if not _are_printable(keys) or b"\\" in b"".join(keys):
+        keys = [printable(key).encode() for key in keys]
+    if values is not None and not _are_printable(values):
+        values = [printable_value(value).encode() for value in values]
+    lines = keys if values is None else map(b"\t".join, zip(keys, values, strict=True))
+    return b"\n".join([*lines, b""])
+
+
+def _are_printable(column: list[bytes]) -> bool:
+    return b" ".join(column).decode(errors="surrogateescape").isprintable()
 
 
 def _missing_line(missing: Missing) -> str:

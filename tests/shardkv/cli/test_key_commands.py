@@ -189,6 +189,27 @@ def test_scan(run, router):
     assert run("scan", "--prefix", "nothing").code == 0
 
 
+@pytest.mark.parametrize(
+    ("store", "lines"),
+    [
+        ({b"a": b"\xc3", b"b": b"\xa9"}, ["a\t\\xc3", "b\t\\xa9"]),
+        ({b"a\\n": b"\\n", b"b": b""}, ["a\\\\n\t\\n", "b\t"]),
+        ({b"a\\": "é".encode(), b"n": b"\t"}, ["a\\\té", "n\t\\t"]),
+    ],
+)
+def test_a_row_is_printed_the_same_beside_any_other(run, router, store, lines):
+    router.store = store
+    assert run("scan").lines == lines
+
+
+def test_an_unbuffered_scan_writes_pages_and_repeats_what_a_write_has_left(run, router, monkeypatch):
+    router.store, writes = {b"%03d" % number: b"v" for number in range(100)}, []
+    raw = SimpleNamespace(write=lambda data: writes.append(bytes(data[:400])) or len(writes[-1]), flush=lambda: None)
+    monkeypatch.setattr(ranges, "sys", SimpleNamespace(stdout=SimpleNamespace(buffer=raw, flush=raw.flush)))
+    assert run("scan").code == 0
+    assert len(writes) == 2 and b"".join(writes) == b"".join(key + b"\tv\n" for key in router.store)
+
+
 def test_a_scan_goes_on_by_its_cursor(run, router):
     router.store = {b"k%d" % n: b"v" for n in range(5)}
     first = run("scan", "--keys-only", "--limit", "3", "--show-cursor")
