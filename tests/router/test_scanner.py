@@ -30,7 +30,8 @@ async def test_a_page_has_the_rows_of_all_shards_in_order(partition: str, revers
 def node_with(name: str, keys: list[bytes]) -> Node:
     def answer(node: Node, connection: ServerConnection, request: Request) -> None:
         scan = ScanRequest.decode(request.payload)
-        rows = sorted(keys, reverse=scan.reverse)[: scan.limit]
+        within = [key for key in keys if scan.start <= key and (scan.stop is None or key < scan.stop)]
+        rows = sorted(within, reverse=scan.reverse)[: scan.limit]
         frontier = frontier_after(rows[-1], reverse=scan.reverse) if len(rows) == scan.limit else None
         connection.reply(request.id, Page(rows, rows, frontier, [shard for shard, _ in scan.shards]))
 
@@ -42,13 +43,14 @@ def node_with(name: str, keys: list[bytes]) -> Node:
     ("owners", "start", "limit", "limits"),
     [
         ("0123", b"", 20, [[11], [11], [11], [11]]),
-        ("0" * 14 + "123" + "0" * 14, b"", 20, [[11, 20], [11], [11], [11]]),
+        ("0" * 14 + "123" + "0" * 14, b"", 20, [[11, 9], [11], [11], [11]]),
         ("0123", b"{", 20, [[20], [20], [20], [20]]),
-        ("0123", b"", 201, [[201], [201], [201], [201]]),
+        ("0123", b"", 201, [[68], [68], [68], [68]]),
+        ("0123", b"{", 201, [[68], [68], [68], [68]]),
     ],
-    ids=["even", "skewed", "tag", "long"],
+    ids=["even", "skewed", "tag", "long", "long with tags"],
 )
-async def test_each_node_is_asked_for_its_share_of_a_short_page_and_the_page_is_full(
+async def test_each_node_is_asked_for_its_share_of_a_page_and_the_page_is_full(
     owners: str, start: bytes, limit: int, limits: list[list[int]], reverse: bool
 ) -> None:
     rows = {b"|%04d" % number: int(owner) for number, owner in enumerate(owners * 60)}

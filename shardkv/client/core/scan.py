@@ -41,8 +41,8 @@ PAGE_ROWS = 10_000
 PAGE_BYTES_INITIAL = 64 * KIB
 PAGE_BYTES_MAX = 1 * MIB
 """Pages grow from the initial to the maximum size: the first row arrives soon, and long scans need few round trips."""
-SHORT_SCAN_ROWS = 200
-SHORT_PAGE_BYTES = 256 * KIB
+SHORT_SCAN_ROWS = 1000
+SHORT_PAGE_BYTES = 512 * KIB
 """A scan with a limit up to SHORT_SCAN_ROWS starts with a page of this size, so that it usually needs only one."""
 
 
