@@ -10,7 +10,9 @@ from random import Random
 import pytest
 
 from shardkv import InvalidArgument, InvalidRange, Table
+from shardkv.tables.definition import TableKeys
 from shardkv.tables.queries import plan_query
+from shardkv.tables.schema import TableSchema
 from tests.shardkv.tables.shop import KEY, ORDERS, Order, day, numbers
 
 
@@ -66,6 +68,14 @@ def test_queries_agree_with_a_sorted_list(engine, tag):
             pages.append(reader.page(*values, **query, limit=3, after=pages[-1].next))
         assert [page.items for page in pages] == [wanted[at : at + 3] for at in range(0, len(wanted) or 1, 3)]
     assert table.verify().ok
+
+
+def test_intact_records_are_scanned_and_counted_in_columns(engine, monkeypatch):
+    orders = engine.table(ORDERS)
+    orders.put_many(Order("ann", number) for number in range(5))
+    monkeypatch.delattr(TableSchema, "decode")
+    monkeypatch.delattr(TableKeys, "positions_if_any")
+    assert (numbers(orders.scan()), orders.index("by_state").count()) == ([*range(5)], 5)
 
 
 def test_long_scans_and_pages_continue_over_batches(engine):
