@@ -5,6 +5,7 @@ matched at its first occurrence, and never tried again.
 """
 
 import re
+from itertools import compress, repeat
 
 from shardkv.errors import InvalidArgument
 
@@ -33,6 +34,7 @@ class Glob:
                 parts.append(b"")
             else:
                 parts[-1] += _one_byte(token)
+        self._is_prefix = len(parts) > 1 and not any(parts)
         middle = b"".join(b"(?>.*?%b)" % part for part in parts[1:-1])
         self._match = re.compile(parts[0] + middle + (b".*" + parts[-1] if parts[1:] else b""), re.DOTALL).fullmatch
 
@@ -41,7 +43,9 @@ class Glob:
 
     def select(self, keys: list[bytes]) -> list[bytes]:
         """Return the keys that match."""
-        return [key for key in keys if key.startswith(self.prefix) and self._match(key, len(self.prefix))]
+        if self.prefix:
+            keys = [*compress(keys, map(bytes.startswith, keys, repeat(self.prefix)))]
+        return keys if self._is_prefix else [*compress(keys, map(self._match, keys, repeat(len(self.prefix))))]
 
 
 def _one_byte(token: re.Match[bytes]) -> bytes:

@@ -126,6 +126,12 @@ def test_a_size_past_its_limit_is_refused_before_the_data_arrives(start):
 
 
 @pytest.mark.timeout(20)
+def test_a_command_of_hundreds_of_short_words_needs_no_call_for_each(monkeypatch):
+    monkeypatch.delattr(Parser, "_take_word")
+    words = [b"MGET", *(b"key:%d" % number for number in range(1000))]
+    assert parsed([pack(words)]) == [words]
+
+
 def test_a_long_value_in_small_pieces_and_a_pattern_of_many_stars_take_no_quadratic_time():
     piece = b"\r\n" * 256
     assert parsed([b"*1\r\n$16777216\r\n", *[piece] * 32_768, b"\r\n"]) == [[piece * 32_768]]

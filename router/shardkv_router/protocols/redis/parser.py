@@ -28,7 +28,7 @@ OPTION_WORDS_MAX = 4
 
 LENGTH_HEADERS = [b"$%d" % length for length in range(2048)]
 _length_header = LENGTH_HEADERS.__getitem__
-_COUNTS = {b"*%d" % count: count for count in range(1, 64)}
+_COUNTS = {b"*%d" % count: count for count in range(1, 1025)}
 _INLINE_WORD = re.compile(rb"""([^\s"']*+)(?:"((?:\\.|[^"\\])*+)"|'((?:\\'|[^'])*+)')?(?:\s+|\Z)""", re.DOTALL)
 _ESCAPE = re.compile(rb"\\(?:x([0-9a-fA-F]{2})|(.))", re.DOTALL)
 _ESCAPED = bytes.maketrans(b"nrtba", b"\n\r\t\b\a")
