@@ -64,9 +64,9 @@ async def held_delete(step=None):
     step.store.close()
 
 
-async def test_unchanged_keys_are_not_looked_up(monkeypatch):
+async def test_keys_that_cannot_have_vanished_are_not_looked_up(monkeypatch):
     async with held_delete() as step:
-        commit(step.store, step.tablet, [(b"other", b"v")])
+        commit(step.store, step.tablet, [(b"other", b"v"), (b"a", b"in the memtable")])
         monkeypatch.delattr(WriteReads, "exists")
         assert await step.finish() == 3
 

@@ -7,7 +7,7 @@ until the group is applied, reads of the tablet must wait: see `WriteGroup.read_
 Invariant: a key that was found alive stays so for the rest of its write, however long that takes.
 """
 
-from shardkv_node.engine.rows.columns import NO_EXPIRY
+from shardkv_node.engine.rows.columns import NO_EXPIRY, PUT
 from shardkv_node.engine.tablets.tablet import Tablet
 from shardkv_node.engine.writes.write_request import FoundByScan
 
@@ -53,4 +53,4 @@ class WriteReads:
         if tablet.view is not found.view or NO_EXPIRY != found.first_expiry <= tablet.clock():
             return list(map(self.exists, keys))
         cells = tablet.active.get_many(keys)
-        return [cell is None or self.exists(key) for key, cell in zip(keys, cells, strict=True)]
+        return [cell is None or cell[0] == PUT or self.exists(key) for key, cell in zip(keys, cells, strict=True)]
