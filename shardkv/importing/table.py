@@ -196,10 +196,11 @@ class DelimitedFile:
     def empty_cells(self, size: int) -> set[bool]:
         """Return whether empty cells may be quoted, bare or both, in the rows in the next `size` bytes."""
         delimiter = self._delimiter.encode()
-        text = self._lines.ahead[:size].replace(b"\r\n", b"\n").replace(b"\r", delimiter).replace(b"\n", delimiter)
         if self._skips_spaces and delimiter == b" ":
             return {False, True}
-        text = delimiter + (text.replace(b" ", b"") if self._skips_spaces else text)
+        text = b"\n" + self._lines.ahead[:size].translate(None, b" " * self._skips_spaces)
+        for line_end in (b"\r\n", b"\r", b"\n"):
+            text = text.replace(line_end, delimiter)
         forms = {False: b"", True: b'""'} if self._quoting else {False: b""}
         return {is_quoted for is_quoted, cell in forms.items() if delimiter + cell + delimiter in text}
 
