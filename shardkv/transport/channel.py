@@ -149,6 +149,8 @@ class Channel:
         """Without a connection: when it was lost, or when the channel was started, on the clock of the event loop."""
         self.peer_frame_bytes_max: float = inf
         """Maximum size of a frame that the peer accepts, if it has refused a longer one."""
+        self.receiving_s = 0.0
+        """The total time in which a reply had started to arrive, and was not complete."""
         self._retry_max_s = retry_max_s
         """Maximum pause before reconnecting. None: a second, or SOCKET_RETRY_MAX_S for a Unix socket."""
         self._on_up = on_up or _do_nothing
@@ -483,6 +485,8 @@ class _ChannelProtocol(asyncio.Protocol):
         self._has_received = False
         """Whether data came since the last check."""
         self._unsent_bytes = 0
+        self._piece_at = 0.0
+        """When the last piece of an incomplete reply came."""
         self.end: str | None = None
         self.link = Carrier()
 
@@ -579,6 +583,8 @@ class _ChannelProtocol(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         decoder, length = self._decoder, len(data) - HEADER_BYTES
+        if decoder.held_bytes:
+            self._peer.receiving_s += self._loop.time() - self._piece_at
         single_frame = not decoder.held_bytes and int.from_bytes(data[:HEADER_BYTES], "big") == length
         try:
             for body in (data[HEADER_BYTES:],) if single_frame and length <= LARGE_BYTES else decoder.feed(data):
@@ -591,6 +597,8 @@ class _ChannelProtocol(asyncio.Protocol):
                     raise RemoteProtocolError(f"The peer closed the connection: {reply.message}", detail=reply.detail)
         except (RemoteProtocolError, *UNDECODABLE) as error:
             self._break_off(error if isinstance(error, RemoteProtocolError) else malformed(error))
+        if decoder.held_bytes:
+            self._piece_at = self._loop.time()
         self._silent_checks = 0
         self._has_received = True
         self._awaits_reply = bool(self.pending)

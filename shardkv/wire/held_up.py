@@ -15,11 +15,11 @@ from shardkv.errors import ShardFenced, ShardKVError, ShardUnavailable
 _MARK = "transaction"
 
 
-def still_locked() -> ShardFenced:
-    """Return the error for a plain request that has waited too long for a lock."""
+def still_locked(key: bytes = b"") -> ShardFenced:
+    """Return the error for a plain request that has waited too long for a lock. `key`: the locked one, if known."""
     return ShardFenced(
         "A transaction holds a lock on one of the keys.",
-        detail={_MARK: True, "reason": "lock"},
+        detail={_MARK: True, "reason": "lock"} | ({"key": key} if key else {}),
         hint="Retry; it ends when all its shards are available.",
     )
 

@@ -92,6 +92,8 @@ class Contender:
     cancel_s: float | None = None
     overload_s: float = WARM_UP_S + MEASURED_S
     """The length of a run in the mode `rate`."""
+    loop_s: float = WARM_UP_S + MEASURED_S
+    """The same in the modes `loop` and `threads`. The share of its warm-up is always the same."""
     peaks: dict[str, float] = field(default_factory=dict)
 
     def measure(self, run: str, **options: Any) -> Result:
@@ -99,8 +101,8 @@ class Contender:
         kind, mode, number, programs = [*run.split(":"), "1"][:4]
         calls = float(number[:-1]) * self.peaks[kind] if number.endswith("x") else int(number)
         calls *= self.scale if mode == "burst" else 1
-        since, until = self.scale * WARM_UP_S, self.scale * (WARM_UP_S + MEASURED_S)
-        until = self.scale * self.overload_s if mode == "rate" else until
+        until = self.scale * (self.overload_s if mode == "rate" else self.loop_s)
+        since = self.scale * WARM_UP_S if mode == "rate" else until * WARM_UP_S / (WARM_UP_S + MEASURED_S)
         plan = Plan(kind, mode, max(1, int(calls) // int(programs)), until, self.delay_s, self.cancel_s)
         counters = HOT.get(kind, []) if self.db else []
         if self.db:
@@ -237,6 +239,7 @@ def main(arguments: list[str] | None = None) -> None:
     parser.add_argument("--queue-timeout", type=float, help="of the clients")
     parser.add_argument("--cancel-after", type=float, help="put `asyncio.timeout` with these seconds around each call")
     parser.add_argument("--seconds", type=float, default=Contender.overload_s, help="of a run in the mode `rate`")
+    parser.add_argument("--loop-seconds", type=float, default=Contender.loop_s, help="of a run of callers in a loop")
     parser.add_argument("--routed", action="store_true", help="send all calls through the router")
     options = parser.parse_args(arguments)
     given = {
@@ -256,6 +259,7 @@ def main(arguments: list[str] | None = None) -> None:
     with _without_warnings(), contender(name, options.replicas, nodes=options.nodes) as running:
         running.delay_s = options.delay_ms / 1000
         running.cancel_s, running.overload_s = options.cancel_after, options.seconds
+        running.loop_s = options.loop_seconds
         for run in options.runs:
             result = running.measure(run, **given)
             print(

@@ -10,7 +10,8 @@ import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from typing import Any, NoReturn, Self, cast
 
-from shardkv.client.aio.queued_call import QueuedRequests, free_cost  # asyncio only
+from shardkv.client.aio.queued_requests import QueuedRequests, free_cost  # asyncio only
+from shardkv.client.aio.task_age import task_age  # asyncio only
 from shardkv.client.aio.transport import AsyncTransport
 from shardkv.client.core import requests
 from shardkv.client.core.calls import CallState, ClientCall, WriteCall, raise_failure
@@ -89,6 +90,7 @@ class AsyncRunner:
         windows, cost = self._transport.windows, free_cost(call)  # asyncio only
         if cost > windows.free_bytes:  # asyncio only
             return await self._drive(calls, timeout_s, deadline, self._transport.exchange)  # asyncio only
+        task_age(windows.tick)  # asyncio only
         windows.free_bytes -= cost  # asyncio only
         sessions = self._sessions if isinstance(call, WriteCall) else None
         if sessions is not None:
@@ -129,7 +131,8 @@ class AsyncRunner:
             while now := attempts.window():
                 if exchange is not None:
                     await exchange(now, timeout_s, attempts.deadline)
-                queued.note_exchanged(now)  # asyncio only
+                self._transport.revive_held_up(now, attempts.deadline - timeout_s)  # asyncio only
+                queued.note_exchanged(now, attempts)  # asyncio only
                 exchange = self._transport.exchange
                 pause_s = attempts.on_exchanged(now, asyncio.get_running_loop().time())
                 if pause_s:

@@ -10,6 +10,7 @@ from functools import partial
 from math import inf
 from typing import Any, Self
 
+from shardkv.client.aio.queued_requests import QueuedWatch
 from shardkv.client.aio.transport import AsyncTransport
 from shardkv.client.core.connecting import CTX, closed_error
 from shardkv.client.core.watch import Event, WatchPlan
@@ -37,15 +38,20 @@ class AsyncWatch[Key, Value](WatchState):
 
     async def start(self, timeout_s: float) -> None:
         """Wait until the watch has started. Only the client calls this."""
-        plan, deadline = self._plan, self._loop.time() + timeout_s
+        plan = self._plan
         self._transport.watches.add(self)
         try:
-            self._channel = await self._transport.watch_channel(timeout_s, deadline)
-            await self._wait(deadline, lambda: plan.has_started)
-            if self._closed:
-                raise closed_error()
-            if not plan.has_started:
-                raise plan.start_error(timeout_s)
+            async with QueuedWatch(self._transport.running_windows, timeout_s).turn(*plan.first_span) as place:
+                deadline = place.begins_at + timeout_s
+                self._channel = await self._transport.watch_channel(timeout_s, deadline)
+                await self._wait(deadline, lambda: plan.has_started or bool(plan.missing))
+                if plan.missing:
+                    place.step_aside(b"")
+                    await self._wait(deadline, lambda: plan.has_started)
+                if self._closed:
+                    raise closed_error()
+                if not plan.has_started:
+                    raise plan.start_error(timeout_s)
             await self._wait(min(deadline, self._loop.time() + FIRST_ANSWERS_S), lambda: plan.has_first_answers)
             plan.is_opening = False
         except BaseException:

@@ -32,6 +32,7 @@ from shardkv.errors import (
 )
 from shardkv.topology.scatter import as_read
 from shardkv.wire.frames import Reply, payload_of
+from shardkv.wire.spans import Span
 from shardkv.wire.watch import (
     EXPIRE,
     PUT,
@@ -130,6 +131,11 @@ class WatchPlan:
     def __str__(self) -> str:
         stop = self._cursor.stop
         return f"from {self._cursor.start!r} to {'the end' if stop is None else repr(stop)}"
+
+    @property
+    def first_span(self) -> Span:
+        """Its keys. A `WatchSet` has more."""
+        return self._cursor.start, self._cursor.stop
 
     # Calls
 

@@ -17,6 +17,7 @@ from shardkv.client.core.watch import Event, WatchCursor, WatchPlan
 from shardkv.client.core.watch_groups import WatchGroup
 from shardkv.errors import CursorExpired, ShardKVError
 from shardkv.wire.frames import Reply
+from shardkv.wire.spans import Span
 from shardkv.wire.watch import WatchRequest
 
 
@@ -56,6 +57,10 @@ class WatchSet:
         return f"{self._members[0].plan}{more}"
 
     # The start
+
+    @property
+    def first_span(self) -> Span:
+        return self._members[0].plan.first_span if self._members else (b"", None)
 
     @property
     def has_started(self) -> bool:

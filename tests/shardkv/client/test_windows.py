@@ -3,19 +3,21 @@
 import asyncio
 from dataclasses import dataclass
 from functools import partial, wraps
-from itertools import combinations
+from itertools import batched
 from math import inf
-from types import SimpleNamespace
 
 import pytest
 
 from shardkv import AsyncClient, Client, ClientClosed, InvalidArgument, Overloaded, Table, WriteBatch
 from shardkv.client.aio import window, windows
 from shardkv.client.aio.window import LoopTick, Window
-from shardkv.errors import DeadlineExceeded, TransactionConflict
+from shardkv.client.core.calls import PageCall
+from shardkv.errors import DeadlineExceeded, OutcomeUnknown, TransactionConflict
 from shardkv.limits import Limits
 from shardkv.transactions.cluster import ClusterBackend
 from shardkv.transactions.retries import Retries, origin_of
+from shardkv.transport.channel import _ChannelProtocol
+from shardkv.wire.messages import ScanRequest
 from tests.worlds.waiting import async_until
 
 NEVER_S = 1000
@@ -32,7 +34,7 @@ def new_window(size=1, patience_s=NEVER_S):
 
 
 async def wait_in(line, *, waited_s=0):
-    waiter = asyncio.ensure_future(line.enter(1, LoopTick(window.now() - waited_s)))
+    waiter = asyncio.ensure_future(window.wait_in([line], 1, LoopTick(window.now() - waited_s)))
     await asyncio.sleep(0)
     return waiter
 
@@ -83,14 +85,17 @@ async def test_a_cancelled_waiter_passes_its_place_on(ticks):
     assert await second and line.load == 1 and not line.line
 
 
-async def test_requests_for_many_nodes_avoid_the_line_of_those_for_a_frozen_one():
-    nodes = [f"node-{number}" for number in range(8)]
-    of_client = windows.Windows(lambda: None, SimpleNamespace(view=SimpleNamespace(nodes=nodes)), 0)
-    stuck = [frozenset([*others, "node-7"]) for others in combinations(nodes[:7], 3)]
-    for needed in stuck:
-        of_client.unanswered.update(needed)
-    healthy = {of_client.name_of_nodes(frozenset(needed)) for needed in combinations(nodes[:7], 4)}
-    assert healthy == {"node-7"} and healthy.isdisjoint(map(of_client.name_of_nodes, stuck))
+async def test_a_waiter_in_several_lines_takes_one_place_and_fails_only_with_its_last_line():
+    stuck, moving = lines = [Window(1, 0, NEVER_S, adapts=True) for _ in range(2)]
+    assert all(line.try_enter(1) for line in lines)
+    first, second = (asyncio.ensure_future(window.wait_in(lines, 1, LoopTick(0))) for _ in range(2))
+    await asyncio.sleep(0)
+    stuck.note_failure(DeadlineExceeded(""))
+    stuck.leave(1)
+    moving.leave(1)
+    assert await first is moving and not second.done() and not stuck.load
+    moving.note_failure(error := DeadlineExceeded(""))
+    assert await second is error
 
 
 @pytest.fixture
@@ -131,16 +136,17 @@ CALLS = {
 }
 
 
-@pytest.fixture
-def full(monkeypatch):
-    """No window has a place."""
-    monkeypatch.setattr(Window, "try_enter", lambda *_: False)
-
-
 @pytest.mark.parametrize("error", [Overloaded, DeadlineExceeded])
 @pytest.mark.parametrize("name", CALLS)
-async def test_a_waiter_fails_without_an_effect(db, full, name, error):
-    """After `queue_timeout`, or when its line has stood still for a timeout."""
+async def test_a_waiter_fails_without_an_effect(db, monkeypatch, name, error):
+    """After `queue_timeout`, or when the requests ahead of it have failed."""
+
+    def refuse_place(line, cost):
+        if error is DeadlineExceeded:
+            asyncio.get_running_loop().call_later(0.02, line.note_failure, OutcomeUnknown(""))
+        return False
+
+    monkeypatch.setattr(Window, "try_enter", refuse_place)
     if error is Overloaded:
         db._transport.windows.queue_timeout_s = 0.02
     else:
@@ -170,6 +176,48 @@ async def test_a_scan_that_has_begun_is_not_refused(db, monkeypatch):
         assert len([row async for row in rows]) == 4999
         with pytest.raises(Overloaded, match="still waiting"):
             await scan(db)
+
+
+async def test_a_cancelled_prefetch_keeps_its_place_until_its_answer_comes(db):
+    async with db:
+        await db.ping()
+        link, ahead = db._transport._peer._wire._transport, db._transport.ahead()
+        link.pause_reading()
+        ahead.send(
+            PageCall(ScanRequest(b"", None, reverse=False, keys_only=False, limit=10, page_bytes=1000, shards=None)), 60
+        )
+        await async_until(lambda: db._transport._peer.awaits_replies)
+        await ahead.drop()
+        assert not db._transport.windows.are_empty
+        link.resume_reading()
+        await async_until(lambda: db._transport.windows.are_empty)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("direct", [True, False])
+@pytest.mark.parametrize("keys_per_call", [1, 50])
+async def test_replies_that_exceed_what_a_server_buffers_arrive_over_a_slow_link(
+    shared_cluster, monkeypatch, direct, keys_per_call
+):
+    """The server then refuses requests at their deadline. The simulation has no full buffers."""
+    receive, value = _ChannelProtocol.data_received, bytes(400_000)
+
+    def receive_slowly(wire, data):
+        receive(wire, data)
+        if wire.open:
+            wire._transport.pause_reading()
+            asyncio.get_running_loop().call_later(len(data) / 25e6, wire._transport.resume_reading)
+
+    async def read(keys):
+        values = (await db.get_many(keys)).values() if keys_per_call > 1 else [await db.get(*keys)]
+        return all(each == value for each in values)
+
+    keyspace, keys = shared_cluster.new_keyspace(), [f"{{one}}{number}" for number in range(50)]
+    async with AsyncClient(shared_cluster.address, keyspace=keyspace, direct=direct, timeout=2) as db:
+        for key in keys:
+            await db.put(key, value, timeout=60)
+        monkeypatch.setattr(_ChannelProtocol, "data_received", receive_slowly)
+        assert all(await asyncio.gather(*map(read, batched(10 * keys, keys_per_call, strict=True))))
 
 
 async def test_functions_may_wait_for_each_other_and_nest(db):

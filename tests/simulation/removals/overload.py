@@ -1,8 +1,10 @@
 """The rules of OVERLOAD.md, removed by edits of the real code. waiting.py has O10."""
 
+from shardkv.client.aio.place import Place
 from shardkv.client.aio.queued_call import QueuedCall
 from shardkv.client.aio.queued_transaction import QueuedTransaction
-from shardkv.client.aio.request_batcher import RequestBatcher
+from shardkv.client.aio.request_batcher import RequestBatcher, SentFrame
+from shardkv.client.aio.task_age import task_age
 from shardkv.client.aio.window import Window
 from shardkv.client.aio.windows import Windows, measure
 from shardkv.transport.frame_connection import FrameConnection
@@ -78,12 +80,12 @@ OVERLOAD_REMOVALS = {
     "O14/nodes": (
         "crowd_waits_for_a_frozen_node_through_a_router",
         "A frozen node delays",
-        (Windows.name_of_nodes, "return nodes", "return nodes and frozenset()"),
+        (Windows.nodes_of, "return _nodes_of_keys(request.keys, view)", "return frozenset()"),
     ),
     "O14/many": (
         "calls_for_many_nodes_share_a_line_with_those_for_a_frozen_one",
-        "A frozen node ends calls",
-        (QueuedCall._after_stall, "if node and nodes", "if False and nodes"),
+        "A frozen node delays",
+        (Windows.alternatives, "return [WindowName(", "return [name._replace(nodes='')] or [WindowName("),
     ),
     "O14/size": (
         "small_calls_pass_a_crowd_of_large_ones",
@@ -98,7 +100,12 @@ OVERLOAD_REMOVALS = {
     "O14/keys": (
         "commits_wait_for_many_different_keys",
         "Busy keys delay",
-        (Window.is_crowded, "return self.load", "return False and self.load"),
+        (Place.mark, "if self.is_brief", "if False"),
+    ),
+    "O14/shard": (
+        "batches_wait_for_an_unavailable_shard",
+        "An unavailable shard delays",
+        (Place.__post_init__, "self.is_brief = ", "self.is_brief = False and "),
     ),
     "O14/lease": (
         "job_keeps_its_lease_beside_a_crowd",
@@ -114,22 +121,27 @@ OVERLOAD_REMOVALS = {
     "O15/cancelled": (
         "overload_of_a_slow_link_that_the_program_cancels",
         "more than the excess",
-        (QueuedCall._end, "if place.requests:", "if False:"),
+        (Place.end, "and self.requests:", "and False:"),
     ),
     "O16": (
         "crowd_waits_for_a_frozen_node",
         "keeps its waiters",
         (Window.note_failure, "- self._timeout_s / 2", "- 1000 * self._timeout_s"),
     ),
+    "O16/watch": (
+        "crowd_of_watches_starts",
+        "Calls of a crowd fail",
+        (QueuedCall._take, "window.try_enter(cost)", "window.try_enter(cost := 0)"),
+    ),
     "O16/start": (
         "crowd_takes_longer_to_start_than_a_timeout",
         "first calls of a crowd fail",
         (RequestBatcher._flush, "pending.deadline += late_s", "pass"),
     ),
-    "O16/pause": (
-        "program_blocks_its_loop_while_a_crowd_waits",
-        "A pause of the program",
-        (Window._end_stalled, "self._checks > 1", "True"),
+    "O16/replies": (
+        "crowd_of_batches_with_large_replies",
+        "A slow link ends calls",
+        (SentFrame.move_deadline, "self.deadline += held_up_s", "pass"),
     ),
     "O17": (
         "client_is_offered_three_times_what_it_can_send",
@@ -147,7 +159,7 @@ OVERLOAD_REMOVALS = {
         (Window.refuses, "if keeps_up or", "if"),
     ),
     "O17/later": (
-        "overload_of_commits_whose_reads_are_quick",
+        "overload_of_a_key_whose_reads_are_quick",
         "long backlog",
         (QueuedTransaction._lines_ahead, "if not (later", "if True or not (later"),
     ),
@@ -155,6 +167,16 @@ OVERLOAD_REMOVALS = {
         "crowd_of_jobs_with_several_calls_finishes",
         "refused halfway",
         (Window.refuses, "began_at >= self._closed_at", "True"),
+    ),
+    "O17/heirs": (
+        "overload_from_a_task_that_is_part_of_the_crowd",
+        "long backlog",
+        (task_age, "if not heirs.are_complete:", "if True:"),
+    ),
+    "O17/key": (
+        "some_calls_of_a_function_overload_a_key",
+        "A busy key ends calls",
+        (QueuedTransaction._foresee, "return False", "name = name._replace(obstacle=None)"),
     ),
     "O18": (
         "crowd_on_two_keys_comes_at_once",

@@ -6,10 +6,20 @@ from contextvars import Context
 from statistics import median
 from typing import NamedTuple
 
-from shardkv import AsyncClient, DeadlineExceeded, OutcomeUnknown, Overloaded, ShardKVError, TransactionConflict
+from shardkv import (
+    AsyncClient,
+    DeadlineExceeded,
+    OutcomeUnknown,
+    Overloaded,
+    RouterUnavailable,
+    ShardKVError,
+    ShardUnavailable,
+    TransactionConflict,
+)
 from shardkv.client.aio import windows
 from shardkv.client.aio.request_batcher import RequestBatcher
 from shardkv.client.core.direct import CALLS_BEFORE_DIRECT
+from shardkv.transport.waiting_calls import WaitingCalls
 from shardkv_node.engine.store import Store
 from shardkv_node.reads import long_calls
 from tests.simulation.stage import Stage
@@ -177,20 +187,28 @@ def crowd_of_all_kinds_finishes():
     return _in_client(s, program, send_s=SEND_S).end()
 
 
-def crowd_of_jobs_with_several_calls_finishes():
+def _crowd_of_jobs(first_call):
     """Their later calls meet a line whose oldest waiter is overdue. Some come from tasks of their own."""
     s = Stage()
 
     async def program(db):
         async def job(number):
-            [first, second, third] = _batches(db, s.a + b"%d/" % number, 3)
-            await first
-            await second
-            await asyncio.gather(third)
+            await first_call(s, db, number)
+            await asyncio.sleep(3 * TIMEOUT_S * (number % 10 == 0) * rng.random())
+            await _one_batch(s, db, number)
+            await asyncio.gather(*_batches(db, s.a + b"%d/" % number, 1 + (number % 10 == 0)))
 
         _expect_all(await _crowd(map(job, range(int(1.5 * TIMEOUT_S / SEND_S)))), "A job is refused halfway")
 
     return _in_client(s, program, send_s=SEND_S).end()
+
+
+def crowd_of_jobs_with_several_calls_finishes():
+    return _crowd_of_jobs(_one_batch)
+
+
+def crowd_of_jobs_that_start_with_a_get_finishes():
+    return _crowd_of_jobs(lambda s, db, _: db.get(s.a))
 
 
 def _crowd_that_starts_slowly(*, is_warm):
@@ -292,6 +310,35 @@ def crowd_of_puts_on_a_slow_link():
     return _crowd_on_a_slow_link(lambda db, key, value: db.put(key, 10 * value))
 
 
+def _crowd_with_large_replies(read, **options):
+    """The replies need five timeouts on the link, and the first of them follow small ones. Some calls write."""
+    s = Stage()
+    keys = [s.a + b"%d" % number for number in range(100)]
+
+    async def program(db):
+        await db.put_many(dict.fromkeys(keys, bytes(20_000)))
+        network.received_bytes_per_s[scheduler.current().name] = 200_000
+        await _crowd(read(db, [s.a, s.a + b"warm"]) for _ in range(50))
+        reads = [read(db, keys[at : at + 5]) for at in range(0, 100, 5)]
+        ended = await _crowd([*reads, *_batches(db, s.a + b"small", 40), *_updates(db, s.a + b"small", 10)])
+        _expect_all(ended, "A slow link ends calls")
+        expect(max(each.seconds for each in ended) > 2 * TIMEOUT_S, "The crowd is too small.")
+
+    return _in_client(s, program, **options).end()
+
+
+def crowd_of_batches_with_large_replies():
+    return _crowd_with_large_replies(lambda db, keys: db.get_many(keys))
+
+
+def crowd_of_gets_with_large_replies():
+    return _crowd_with_large_replies(lambda db, keys: asyncio.gather(*map(db.get, keys)))
+
+
+def crowd_with_large_replies_from_a_router():
+    return _crowd_with_large_replies(lambda db, keys: asyncio.gather(*map(db.get, keys)), direct=False)
+
+
 def small_calls_pass_a_crowd_of_large_ones():
     s = Stage()
 
@@ -324,6 +371,24 @@ def crowd_of_transactions_needs_a_timeout_for_each_request():
     return _in_client(s, program, send_s=SEND_S, timeout=5).end()
 
 
+def crowd_of_watches_starts():
+    """A router needs three timeouts for all of them."""
+    s, count, add = Stage(), 300, WaitingCalls.add
+
+    def add_slowly(*arguments):
+        scheduler.block(3 * TIMEOUT_S / count * scheduler.current().name.startswith("router"))
+        add(*arguments)
+
+    async def program(db):
+        WaitingCalls.add = add_slowly
+        ended = await _crowd(db.watch(s.a + b"%d" % number) for number in range(count))
+        WaitingCalls.add = add
+        _expect_all(ended)
+        expect(max(each.seconds for each in ended) > 2 * TIMEOUT_S, "The crowd is too small.")
+
+    return _in_client(s, program).end()
+
+
 def crowd_of_long_counts_takes_turns():
     """The first steps of all fit into one timeout. All steps take three timeouts."""
     s, step_s, counts, keys = Stage(), 0.01, 20, 300
@@ -347,7 +412,7 @@ def crowd_of_long_counts_takes_turns():
 # A lasting overload
 
 
-def _overload(call_of, rate, *, cancel_s=None, share=0.7, wait_s=TIMEOUT_S / 2):
+def _overload(call_of, rate, *, cancel_s=None, share=0.7):
     """Offer three times `rate` for ten timeouts. In the last four, the first backlog has long been cleared."""
     s, seconds = Stage(), 10 * TIMEOUT_S
 
@@ -361,7 +426,7 @@ def _overload(call_of, rate, *, cancel_s=None, share=0.7, wait_s=TIMEOUT_S / 2):
         last = ended[-int(0.4 * len(ended)) :]
         times = [each.seconds for each in last if each.error is None] or [0]
         expect(len(times) > share * rate * 0.4 * seconds, f"An overload costs more than the excess: {_errors(last)}")
-        expect(median(times) < wait_s, f"An overload keeps a long backlog: {median(times):.2f} s")
+        expect(median(times) < TIMEOUT_S / 2, f"An overload keeps a long backlog: {median(times):.2f} s")
         expect(max(backlog) < 2 * 3 * rate * TIMEOUT_S, f"An overload keeps a long backlog: {max(backlog)} calls")
         expect(_errors(ended).keys() <= {None, Overloaded, TimeoutError}, f"It has other errors: {_errors(ended)}")
 
@@ -398,6 +463,60 @@ def overload_of_a_slow_link_that_the_program_cancels():
     return _in_client(s, program).end()
 
 
+def overload_from_a_task_that_is_part_of_the_crowd():
+    """It has made a call of its own while others waited, and then starts a task for each new call."""
+    s, rate, seconds = Stage(), 1 / (5 * SEND_S), 8 * TIMEOUT_S
+
+    async def program(db):
+        async def dispatch():
+            await asyncio.sleep(0.1)
+            await _one_batch(s, db, 0)
+            return await _crowd((_one_batch(s, db, each) for each in range(int(3 * rate * seconds))), 1 / (3 * rate))
+
+        _, ended = await asyncio.gather(
+            _crowd(_batches(db, s.b, 150)), asyncio.create_task(dispatch(), context=Context())
+        )
+        longest_s = max(each.seconds for each in ended)
+        expect(longest_s < 4 * TIMEOUT_S, f"An overload keeps a long backlog: {longest_s:.1f} s")
+
+    return _in_client(s, program, send_s=5 * SEND_S).end()
+
+
+def overload_of_a_key_whose_reads_are_quick():
+    """Only reservations wait, and no new call has one."""
+    s, seconds, rate = Stage(), 10 * TIMEOUT_S, 30
+
+    async def count(tx):
+        await _increase(tx, s.b)
+        await asyncio.sleep(0.1)
+
+    async def program(db):
+        ended = await _crowd((db.transact(count) for _ in range(rate * seconds)), 1 / rate)
+        longest_s = max(each.seconds for each in ended[-4 * rate :])
+        expect(longest_s < 2 * TIMEOUT_S, f"An overload keeps a long backlog: {longest_s:.1f} s")
+
+    return _in_client(s, program).end()
+
+
+def some_calls_of_a_function_overload_a_key():
+    """All calls first read a key of their own on one node."""
+    s, seconds, rate = Stage(), 12 * TIMEOUT_S, 50
+
+    async def order(tx, number):
+        await tx.get(s.a + b"%d" % number)
+        if number % 10:
+            await _increase(tx, s.b)
+            await asyncio.sleep(0.05)
+
+    async def program(db):
+        ended = await _crowd((db.transact(order, number) for number in range(rate * seconds)), 1 / rate)
+        _expect_all(ended[::10], "A busy key ends calls that do not need it")
+        longest_s = max(each.seconds for each in ended[-4 * rate :])
+        expect(longest_s < 2 * TIMEOUT_S, f"An overload keeps a long backlog: {longest_s:.1f} s")
+
+    return _in_client(s, program).end()
+
+
 def one_cancelled_call_before_bursts_that_fit():
     """Each second, calls for half a second arrive within a fifth of one."""
     s = Stage()
@@ -414,7 +533,7 @@ def one_cancelled_call_before_bursts_that_fit():
 
 
 def overload_of_transactions_on_distinct_keys():
-    return _overload(_one_update, 1 / (10 * SEND_S), wait_s=TIMEOUT_S)  # it waits to read, then to commit
+    return _overload(_one_update, 1 / (10 * SEND_S))
 
 
 def overload_of_transactions_that_the_program_cancels():
@@ -492,14 +611,14 @@ def crowd_waits_for_a_frozen_node_through_a_router():
 
 
 def calls_for_many_nodes_share_a_line_with_those_for_a_frozen_one():
-    """The stage has only three nodes, so one counts as many. Those for `a` and `c` start in the line "not b"."""
+    """The stage has only three nodes, so one counts as many. Those for `a` and `c` share the line "not b"."""
     s, windows.NODES_NAMED = Stage(), 0
 
     async def program(db):
         s.faults.pause(s.node_of(s.a), TIMEOUT_S + 1)
-        busy, frozen, healthy = (_batches(db, *each) for each in [(s.b, 100), (s.a, 100), (s.c, 100)])
+        busy, frozen, healthy = (_batches(db, *each) for each in [(s.b, 100), (s.a, 400), (s.c, 100)])
         ended = await _crowd([*busy, *frozen, *healthy])
-        _expect_all(ended[:100] + ended[200:], "A frozen node ends calls that do not need it")
+        _expect_prompt(ended[:100] + ended[-100:], 0.5, "A frozen node delays calls that do not need it")
 
     with network.without_slow_messages():
         _in_client(s, program)
@@ -507,12 +626,85 @@ def calls_for_many_nodes_share_a_line_with_those_for_a_frozen_one():
     return s.end()
 
 
-def _crowd_on_two_keys(*, every=0.0, start_s=0.001, work_s=8, share=0.5, cancel_s=None):
-    """Calls for `work_s` must commit at this `share` of the rate of eight callers, and those of a burst all.
+def _crowd_for_an_unavailable_shard(call, **options):
+    """Its node is healthy, and has another shard."""
+    s = Stage()
+    node = s.node_of(s.a)
+    s.admin.split_shard(s.shard_of(s.a).id)
+    scheduler.run(4)
+    down, *others = (prefix for number in range(100) if s.node_of(prefix := b"{%d}" % number) == node)
+    up = next(prefix for prefix in others if s.shard_of(prefix) != s.shard_of(down))
+
+    async def program(db):
+        await _crowd(call(db, up, number) for number in range(50))  # it fetches routes
+        machine, shard = s.cluster.machines[node], s.shard_of(down)
+        ownership = machine.process._ownership
+        tablet, ownership.serve = ownership.tablet_of(shard.id, shard.epoch), lambda *_, **__: None
+        machine.loop.call_soon(ownership.refuse, shard.id, "It is damaged.")
+        stuck = asyncio.ensure_future(_crowd(call(db, down, number) for number in range(400)))
+        for after_s in (0.001, 0.3, 1):
+            await asyncio.sleep(after_s)
+            healthy = await _crowd(call(db, up, number) for number in range(5))
+            _expect_prompt(healthy, 0.3, "An unavailable shard delays calls that do not need it")
+        ended = await stuck
+        expect(max(each.seconds for each in ended) < TIMEOUT_S + 0.3, "A line that stands still keeps its waiters.")
+        expect(_errors(ended).keys() == {ShardUnavailable}, f"An outage has another error: {_errors(ended)}")
+        del ownership.serve
+        machine.loop.call_soon(ownership.serve, shard.id, shard.epoch, tablet)
+        _expect_all(await _crowd(call(db, down, number) for number in range(50)))
+
+    with network.without_slow_messages():
+        return _in_client(s, program, **options).end()
+
+
+def _batch_in(db, prefix, number):
+    return _batches(db, prefix + b"%d/" % number, 1)[0]
+
+
+def _update_in(db, prefix, number):
+    return db.transact(_increase, prefix + b"%d" % number)
+
+
+def batches_wait_for_an_unavailable_shard():
+    return _crowd_for_an_unavailable_shard(_batch_in)
+
+
+def batches_wait_for_an_unavailable_shard_through_a_router():
+    return _crowd_for_an_unavailable_shard(_batch_in, direct=False)
+
+
+def transactions_wait_for_an_unavailable_shard():
+    return _crowd_for_an_unavailable_shard(_update_in)
+
+
+def transactions_wait_for_an_unavailable_shard_through_a_router():
+    return _crowd_for_an_unavailable_shard(_update_in, direct=False)
+
+
+def counts_wait_for_an_unavailable_shard():
+    return _crowd_for_an_unavailable_shard(lambda db, prefix, number: db.count(prefix=prefix + b"%d" % number))
+
+
+def crowd_finds_no_router():
+    s = Stage()
+
+    async def program(db):
+        errors = _errors(await _crowd([*_batches(db, s.a, 100), *_updates(db, s.a, 100)]))
+        expect(errors.keys() == {RouterUnavailable}, f"An outage has another error: {errors}")
+
+    for router in ("router-1", "router-2"):
+        s.faults.pause(router, TIMEOUT_S + 1)
+    _in_client(s, program, is_warm=False)
+    scheduler.run(3)
+    return s.end()
+
+
+def _crowd_on_two_keys(*, every=0.0, start_s=0.001, work_s=16, share=0.8, cancel_s=None):
+    """Calls for `work_s` must commit at this `share` of the peak, or in a burst all, at that of 64 callers.
 
     `every`: the time between two calls, in commits. `start_s`: the CPU time in which the program starts a call.
     """
-    s = Stage()
+    s, (callers, rounds) = Stage(), (8, 10) if every else (64, 3)
 
     async def read(tx):
         await tx.get(s.a)
@@ -523,10 +715,10 @@ def _crowd_on_two_keys(*, every=0.0, start_s=0.001, work_s=8, share=0.5, cancel_
             await _within(cancel_s, db.transact(_increase, s.a, s.b))
 
         async def repeat():
-            for _ in range(5):
+            for _ in range(rounds):
                 await db.transact(_increase, s.a, s.b)
 
-        rate = 8 * 5 / max(each.seconds for each in await _crowd(repeat() for _ in range(8)))
+        rate = callers * rounds / max(each.seconds for each in await _crowd(repeat() for _ in range(callers)))
         calls, started_at = [start() for _ in range(int(rate * work_s))], peek()
         crowd = asyncio.ensure_future(_crowd(calls, every / rate))
         await asyncio.sleep(1.5 + len(calls) * start_s)
@@ -538,7 +730,10 @@ def _crowd_on_two_keys(*, every=0.0, start_s=0.001, work_s=8, share=0.5, cancel_
         expect(errors.keys() <= allowed, f"Calls for a busy key fail: {errors}")
         expect(not every or errors[Overloaded], "An overload keeps a long backlog.")
         _expect_prompt(others, 0.6, "A busy key delays others")
-        expect(0 <= int(await db.get(s.a)) - 8 * 5 - errors[None] <= errors[TimeoutError], "The counter is wrong.")
+        expect(
+            0 <= int(await db.get(s.a)) - callers * rounds - errors[None] <= errors[TimeoutError],
+            "The counter is wrong.",
+        )
 
     return _in_client(s, program, send_s=2 * SEND_S).end()
 
@@ -556,7 +751,7 @@ def crowd_on_two_keys_comes_at_three_times_their_rate():
 
 
 def crowd_on_two_keys_is_cancelled_after_a_second():
-    return _crowd_on_two_keys(every=1 / 3, work_s=30, cancel_s=1)
+    return _crowd_on_two_keys(every=1 / 3, work_s=30, share=0.5, cancel_s=1)
 
 
 def crowd_on_one_key_reads_inside_a_lock_of_the_program():
@@ -589,7 +784,7 @@ def crowd_of_slow_functions_on_one_key():
     return _in_client(s, program).end()
 
 
-def _crowd_waits_for_held_keys(write):
+def _crowd_waits_for_held_keys(write, times=1, **options):
     """Another client holds 60 keys in one slow transaction. `write` gets two, of which the last is always the same."""
     s = Stage()
     keys = [s.a + b"%d" % number for number in range(60)]
@@ -608,7 +803,7 @@ def _crowd_waits_for_held_keys(write):
             is_first, is_held = [False, False, True], asyncio.Event()
             holder = asyncio.ensure_future(other.transact(hold))
             await is_held.wait()
-            crowd = asyncio.ensure_future(_crowd(write(db, key, keys[0]) for key in keys))
+            crowd = asyncio.ensure_future(_crowd(write(db, key, keys[0]) for key in times * keys))
             await asyncio.sleep(0.05)
             free = await _crowd(write(db, s.a + b"free%d" % number, s.a + b"first%d" % number) for number in range(3))
             _expect_all([*await crowd, *free])
@@ -616,7 +811,7 @@ def _crowd_waits_for_held_keys(write):
             await holder
 
     with network.without_slow_messages():
-        return _in_client(s, program, timeout=5).end()
+        return _in_client(s, program, timeout=5, **options).end()
 
 
 def commits_wait_for_many_different_keys():
@@ -626,8 +821,17 @@ def commits_wait_for_many_different_keys():
     return _crowd_waits_for_held_keys(lambda db, key, _: db.transact(overwrite, key))
 
 
+def batches_wait_for_many_different_keys():
+    return _crowd_waits_for_held_keys(lambda db, key, _: db.put_many({key: "1", key + b"+": ""}))
+
+
+def batches_wait_for_many_different_keys_through_a_router():
+    return _crowd_waits_for_held_keys(lambda db, key, _: db.put_many({key: "1", key + b"+": ""}), direct=False)
+
+
 def batches_wait_for_one_key():
-    return _crowd_waits_for_held_keys(lambda db, key, same: db.put_many({same: "1", key + b"+": ""}))
+    """They are too many to be refused one by one."""
+    return _crowd_waits_for_held_keys(lambda db, key, same: db.put_many({same: "1", key + b"+": ""}), times=25)
 
 
 def _crowd_of_blind_commits(keys_of, count=300, **options):

@@ -19,6 +19,9 @@ delays_s = {}
 bytes_per_s = {}
 """By source: the bandwidth that all its connections share."""
 _sending_until = {}
+received_bytes_per_s = {}
+"""By target: the bandwidth of each of its connections, on which data arrives in pieces."""
+PIECE_BYTES = 7000
 
 lost_replies = {}
 """By machine: the chance that a connection breaks in place of a reply to a client or a router."""
@@ -233,8 +236,11 @@ class _Pipe(asyncio.Transport):
                 )
                 delay_s += _sending_until[name] - scheduler.peek()
             self._last_at = max(self._last_at, scheduler.peek() + delay_s)
-            self.in_flight.append((self._last_at, data))
-            self.peer.loop.call_at(self._last_at, self.deliver)
+            rate = data and received_bytes_per_s.get(self.peer.loop.name)
+            for piece in [data[at : at + PIECE_BYTES] for at in range(0, len(data), PIECE_BYTES)] if rate else [data]:
+                self._last_at += len(piece) / rate if rate else 0
+                self.in_flight.append((self._last_at, piece))
+                self.peer.loop.call_at(self._last_at, self.deliver)
 
     def deliver(self):
         """Runs in the receiver."""

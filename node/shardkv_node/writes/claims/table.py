@@ -325,7 +325,7 @@ class ClaimTable:
                 write.done = on_done
                 self._granted_writes.append(item)
             else:
-                write.fail(still_locked())
+                write.fail(still_locked(claim.obstacle))
 
         claim.decided = on_decided
         self.queues[write.tablet].add_write(claim)

@@ -1,0 +1,104 @@
+"""`Place`: the permission of a window to send one request.
+
+Invariant: a place is returned once, when its request has an outcome, even if its call was cancelled before.
+"""
+
+import asyncio
+from collections.abc import Sequence
+from contextvars import ContextVar
+from math import inf
+
+import msgspec
+
+from shardkv.client.aio.window import LoopTick, Window, now
+from shardkv.client.aio.windows import Obstacle, WindowName, Windows
+from shardkv.client.core.outcome import ConnectionLost, Outcome
+from shardkv.errors import DeadlineExceeded, OutcomeUnknown, Overloaded, ShardKVError, UnavailableError
+from shardkv.wire.frames import WANT_BRIEF, Message, Read, Refused, Write
+from shardkv.wire.held_up import is_held_up
+lazy from shardkv.client.aio.request_batcher import PendingRequest
+
+NO_ANSWER = UnavailableError, DeadlineExceeded, OutcomeUnknown, Overloaded
+
+
+class Place(msgspec.Struct, eq=False):
+    windows: Windows
+    name: WindowName
+    window: Window
+    cost: int
+    keys: Sequence[bytes] = ()
+    """Those that it adds to `Windows.sent_keys`."""
+    taken_in: LoopTick | None = None
+    """Its request is sent at the end of this tick."""
+    is_brief: bool = False
+    """Whether others need the window, so that its request must not wait there for a key or shard of its own."""
+    is_returned: bool = False
+    requests: "list[PendingRequest]" = []  # noqa: UP037
+
+    def __post_init__(self) -> None:
+        self.taken_in = self.windows.tick()
+        self.is_brief = self.name.obstacle is None and self.window.is_crowded
+        sent = self.windows.sent_keys[self.name.kind]
+        for key in self.keys:
+            sent[key] = sent.get(key, 0) + 1
+
+    @property
+    def begins_at(self) -> float:
+        """When the timeout of its request begins."""
+        assert self.taken_in is not None
+        return self.taken_in.ended_at if self.taken_in.ended_at < inf else now()
+
+    def mark(self, request: Message) -> None:
+        """Tell the servers whether a request of this place may wait for an obstacle."""
+        if type(request) is Read or type(request) is Write:
+            request.want = request.want | WANT_BRIEF if self.is_brief else request.want & ~WANT_BRIEF
+
+    def end(self, error: BaseException | None) -> None:
+        """Report how the wait for an answer has ended. A cancelled request still loads the link and the server."""
+        if self.is_returned:
+            return
+        if isinstance(error, asyncio.CancelledError) and self.requests:
+            late = asyncio.gather(*(request.late_outcome() for request in self.requests))
+            late.add_done_callback(lambda _: self.end(_error_of(late.result()[-1])))
+            return
+        if isinstance(error, NO_ANSWER):
+            if isinstance(error, Overloaded):
+                self.window.note_overload(self.cost)
+            self.window.note_failure(error)
+        elif error is None or isinstance(error, ShardKVError):
+            self.window.note_answer(self.cost, now() - (self.requests[0].sent_at if self.requests else self.begins_at))
+            if type(self.name.obstacle) is int:
+                self.windows.unavailable.discard(self.name.obstacle)
+        self._close()
+        self.window.leave(self.cost)
+
+    def step_aside(self, obstacle: Obstacle) -> None:
+        """Return the place, since its request was refused for an obstacle that the others may not have."""
+        if type(obstacle) is int:
+            self.windows.unavailable.add(obstacle)
+        self._close()
+        self.window.pass_on(self.cost)
+
+    def _close(self) -> None:
+        self.is_returned, self.is_brief, sent = True, False, self.windows.sent_keys[self.name.kind]
+        for key in self.keys:
+            if (count := sent.pop(key)) > 1:
+                sent[key] = count - 1
+
+
+PLACE: ContextVar[Place | None] = ContextVar("shardkv_place", default=None)
+"""That of the request which the running task sends."""
+
+
+def obstacle_in(error: ShardKVError | None) -> Obstacle | None:
+    """Return the shard or key for which a request has waited in vain. Empty: some key."""
+    if error is None or isinstance(error, Overloaded):
+        return None
+    obstacle: Obstacle | None = error.detail.get("shard", error.detail.get("key", b"" if is_held_up(error) else None))
+    return obstacle
+
+
+def _error_of(outcome: Outcome) -> ShardKVError | None:
+    if isinstance(outcome, ConnectionLost):
+        return DeadlineExceeded("")
+    return outcome.error() if isinstance(outcome, Refused) else None

@@ -1,0 +1,128 @@
+"""`QueuedRequests`: the way of a batch, a page or a count through the windows. `QueuedWatch`: that of a new watch."""
+
+import asyncio
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from typing import cast
+
+from shardkv.client.aio.place import PLACE, Place, obstacle_in
+from shardkv.client.aio.queued_call import FIXED_PLACES, QueuedCall
+from shardkv.client.aio.window import Window, now
+from shardkv.client.aio.windows import REQUEST_BYTES, ROW_BYTES, WindowName, measure
+from shardkv.client.core.calls import CallState, ClientCall, CountCall, PageCall, ReadCall, RowsCall, WriteCall
+from shardkv.client.core.retries import Attempts
+from shardkv.client.core.scan_many import ManyPagesCall
+from shardkv.errors import DeadlineExceeded, Overloaded, ShardKVError
+from shardkv.wire.frames import Message, Read
+from shardkv.wire.messages import Count
+from shardkv.wire.spans import is_one_key
+
+
+class QueuedRequests(QueuedCall):
+    """Call `wait` before each exchange, `note_exchanged` after it, and `leave` at the end."""
+
+    _place: Place | None = None
+
+    def _open(self, name: WindowName, cost: int) -> Window:
+        is_count = isinstance(name.kind, type) and issubclass(name.kind, CountCall)
+        return self._windows.open(name, self._timeout_s, FIXED_PLACES * cost * is_count)
+
+    def note_begun(self) -> None:
+        """Report that the call was sent already, or continues an earlier one. It is then never refused as new."""
+        self._is_new = False
+
+    async def wait(self, attempts: Attempts) -> None:
+        """Wait for a place for the next calls, or fail them. A retry keeps its place, unless it has an obstacle."""
+        calls = attempts.next_calls
+        if not calls:
+            return
+        obstacle = obstacle_in(calls[0].error)
+        if obstacle is not None and (place := PLACE.get()) and place.is_brief:  # also that of a transaction
+            place.step_aside(obstacle)
+            self._place = None
+        elif self._place or calls[0].error is not None:
+            return
+        if (request := _request_of(calls[0])) is None:
+            return
+        (cost, size_class), since, requests = measure(request), now(), [request]
+        for call in calls[1:]:
+            if (other := _request_of(call)) is not None:
+                requests.append(other)
+                cost += measure(other)[0]
+        keys = calls[0].rows.keys[:1] if isinstance(calls[0], RowsCall) else ()
+        try:
+            place = self._place = await self._take(type(calls[0]), request, cost, size_class, keys, obstacle)
+        except ShardKVError as error:
+            attempts.abort(error)
+        else:
+            attempts.deadline += now() - since
+            for each in requests:
+                place.mark(each)
+
+    def try_ahead(self, call: ClientCall) -> bool:
+        """Take a place for a prefetched page, if that needs no wait. Run this in the context that sends the page."""
+        assert isinstance(call, PageCall)
+        windows, (cost, size_class) = self._start(), measure(call.scan)
+        name = WindowName(type(call), size_class, self._class, windows.nodes_of(call.scan))
+        name = self._narrow(name, call.scan, ())
+        if (window := self._open(windows.alternatives(name)[0], cost)).try_enter(cost):
+            self._place = self._place_in(name, window, cost, ())
+        return self._place is not None
+
+    def note_exchanged(self, calls: Sequence[ClientCall], attempts: Attempts) -> None:
+        """Return the place if the calls were answered."""
+        if (place := self._place) is None:
+            return
+        attempts.deadline = max(attempts.deadline, place.begins_at + self._timeout_s)
+        for call in calls:
+            if isinstance(call.error, Overloaded):
+                place.window.note_overload(place.cost)
+            if call.state is not CallState.DONE and (call.timed_out or call.error is not None):
+                return
+        self._place = None
+        self._end(place, None)
+
+    def leave(self, calls: Sequence[ClientCall], *, is_cancelled: bool = False) -> None:
+        """Return the place, whatever has become of the calls."""
+        if (place := self._place) is None:
+            return
+        self._place = None
+        error: BaseException | None = next((call.error for call in calls if call.error is not None), None)
+        if is_cancelled:
+            error = asyncio.CancelledError()
+        elif error is None and any(call.timed_out for call in calls):
+            error = DeadlineExceeded("")
+        self._end(place, error)
+
+
+class QueuedWatch(QueuedCall):
+    """A watch has a place until it has started. O17 refuses none, since all of them are meant to wait."""
+
+    _is_new = False
+
+    @asynccontextmanager
+    async def turn(self, start: bytes, stop: bytes | None) -> AsyncIterator[Place]:
+        """Wait for a place for a watch of these keys, and keep it during the block."""
+        alike = Read(0, 0, 0, None, [start]) if is_one_key(start, stop) else Count(start, stop)
+        place = await self._take(QueuedWatch, alike, REQUEST_BYTES, type(alike), ())
+        try:
+            await asyncio.sleep(0)  # the program may be starting a crowd, which is no part of the timeout
+            yield place
+        except BaseException as error:
+            self._end(place, error)
+            raise
+        self._end(place, None)
+
+
+def _request_of(call: ClientCall) -> Message | None:
+    """Return the next request of a call. None: it needs no window."""
+    if isinstance(call, RowsCall):
+        return call.rows
+    return cast(Message, call.message) if isinstance(call, PageCall | CountCall | ManyPagesCall) else None
+
+
+def free_cost(call: ClientCall) -> int:
+    """Return the bytes that a call on one key takes from `Windows.free_bytes`. 0 for any other call."""
+    if type(call) is WriteCall:
+        return ROW_BYTES + len(call.rows.keys[0]) + len(call.rows.values[0])
+    return ROW_BYTES + len(call.rows.keys[0]) if type(call) is ReadCall else 0

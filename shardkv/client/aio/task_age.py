@@ -1,0 +1,58 @@
+"""`TaskAge`: since when a task has been making calls. A closed line refuses only the tasks that are younger (O17).
+
+A job may continue in tasks of its own, as with `gather`, so those inherit its age. But a server's handlers are the
+tasks of one old task too. So once a task starts more while its earlier heirs still wait in a line, it has no further
+heirs.
+"""
+
+import asyncio
+from collections.abc import Callable
+from contextvars import ContextVar
+from weakref import ref
+
+import msgspec
+
+from shardkv.client.aio.window import LoopTick, now
+
+
+class Heirs(msgspec.Struct, eq=False, gc=False):
+    """The tasks that have inherited the age of one task."""
+
+    waiting: int = 0
+    """How many of their requests wait in a line."""
+    tick: LoopTick | None = None
+    """In which the last of them began."""
+    are_complete: bool = False
+
+
+class TaskAge(msgspec.Struct, eq=False, gc=False):
+    task: ref[asyncio.Task[object]]
+    began_at: float
+    siblings: Heirs | None = None
+    """Those that it belongs to, if it has inherited `began_at`."""
+    heirs: Heirs | None = None
+
+
+_AGE: ContextVar[TaskAge | None] = ContextVar("shardkv_task_age", default=None)
+
+
+def task_age(tick: Callable[[], LoopTick]) -> TaskAge:
+    """Return the age of the running task. Call this for each call. `tick`: returns the current one."""
+    task, inherited = asyncio.current_task(), _AGE.get()
+    assert task is not None
+    if inherited is not None and inherited.task() is task:
+        return inherited
+    age = TaskAge(ref(task), now())
+    if inherited is not None:
+        heirs = inherited.heirs = inherited.heirs or Heirs()
+        if heirs.waiting and not heirs.are_complete:
+            heirs.are_complete = heirs.tick is not tick()
+        if not heirs.are_complete:
+            heirs.tick, age.began_at, age.siblings = tick(), inherited.began_at, heirs
+    _AGE.set(age)
+    return age
+
+
+def start_over() -> None:
+    """Make the next call of the running task a new one, since this one was refused or cancelled."""
+    _AGE.set(None)
