@@ -30,6 +30,7 @@ class ClientKeywords(TypedDict, total=False):
     direct: bool
     tracing: bool | Literal["keys", "values"] | None
     cluster_id: str | None
+    client_name: str | None
     user: str | None
     password: str | None
     ca_file: str | os.PathLike[str] | None

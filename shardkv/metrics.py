@@ -1,7 +1,8 @@
 """What a process measures about itself, as it answers a METRICS call: histograms, recent history and slow requests.
 
 These structs are sent as maps, so new fields need a default and no field is ever removed. Counters start at 0 with each
-start of a process. Invariant: nothing here contains a key or a value.
+start of a process. Invariant: the answer contains no key and no value. OWN_SLOW returns the slow requests with their
+ranges.
 """
 
 from bisect import bisect_left
@@ -138,6 +139,14 @@ class SlowRequest(msgspec.Struct, frozen=True):
     work; docs/cli-cluster.md explains them."""
     error: str = ""
     """The code of its error, if any."""
+    client: str = ""
+    """The name of its client. Empty if a node got it from a router: the router's entry has the client and the range."""
+    client_id: str = ""
+    """The id of that client, as in `ClientStatus`."""
+    start: bytes | None = None
+    """The start of the range that has its keys, cut to 128 bytes. None: you may not read it, or it is not known."""
+    stop: bytes | None = None
+    """The end of that range, which is excluded. None: it has no end."""
 
 
 class SlowRequests(msgspec.Struct, frozen=True):

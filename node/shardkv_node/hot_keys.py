@@ -20,10 +20,13 @@ from shardkv.transport.loop import Tasks
 from shardkv.transport.meter import CONFLICTS
 from shardkv.transport.open_request import OpenRequest
 from shardkv.transport.server import Server, reply_with
-from shardkv.wire.frames import Answer, Call, Read, Refused, Request, Write, shard_of
+from shardkv.wire.frames import Answer, Call, Read, Refused, Request, Values, Write, shard_of
 from shardkv.wire.hot_keys import CALL_BYTES, KeyLoad, KeySample, SampleReply, SampleRequest
-from shardkv.wire.messages import Kind, Page
+from shardkv.wire.messages import Count, CountReply, DeleteRange, DeleteRangeReply, Kind, Op, Page, ScanRequest
+from shardkv.wire.operations import routes_of, rows_in
 from shardkv.wire.scan_many import ManyPages
+from shardkv.wire.snapshot import InSnapshot
+from shardkv.wire.spans import prefix_of_range
 from shardkv.wire.transactions import Claimed, ClaimRequest
 
 ROWS_MAX = 2048
@@ -33,6 +36,8 @@ SAMPLES_MAX = 8
 CONFLICTS_SHARE = 4
 """Conflicts may add 1/CONFLICTS_SHARE to the size of an answer."""
 _NO_KEYS = (Kind.HOME, Kind.RANGE)
+_ANSWERS = Page, ManyPages, CountReply, DeleteRangeReply, Values, Claimed
+"""Of the calls that read or delete rows, or report a conflict."""
 
 
 class HotKeyService:
@@ -46,8 +51,12 @@ class HotKeyService:
 
     def handle(self, opened: OpenRequest, call: Call) -> None:
         request = SampleRequest.decode(call.payload)
-        readable = self._server().guard.readable_prefixes(opened.connection.handshake, request.keyspace)
-        window = _Window(request, self._topology().keyspace(request.keyspace), readable)
+        guard, peer = self._server().guard, opened.connection.handshake
+        if request.keyspaces is None:
+            readable = {request.keyspace: guard.readable_prefixes(peer, request.keyspace)}
+        else:
+            readable = guard.readable_keyspaces(peer)
+        window = _Window(request, self._topology(), readable)
         self._answering.start(reply_with(opened, self._sample(window, request.window_ms / 1000)))
 
     async def _sample(self, window: _Window, seconds: float) -> SampleReply:
@@ -66,6 +75,7 @@ class HotKeyService:
             monotonic() - started,
             window.sample.threshold,
             conflicts=window.conflicts.estimates(),
+            knows_keyspaces=True,
         )
 
     def close(self) -> None:
@@ -73,35 +83,82 @@ class HotKeyService:
 
 
 class _Window:
-    """The sample of one call. Raises InvalidArgument."""
+    """The sample of one call. `readable`: the prefixes of each keyspace. Raises InvalidArgument, UnknownKeyspace."""
 
-    def __init__(self, request: SampleRequest, view: KeyspaceView, readable: tuple[bytes, ...]) -> None:
+    def __init__(self, request: SampleRequest, topology: Topology, readable: dict[str, tuple[bytes, ...]]) -> None:
+        self.sample = KeySample(ROWS_MAX, request.bytes_max, random)
+        self.conflicts = KeySample(ROWS_MAX, request.bytes_max // CONFLICTS_SHARE, random)
+        self._shards = topology.shards
+        self._keyspaces: dict[str, _KeyspaceWindow] = {}
+        for name, prefixes in readable.items():
+            requested = request.keyspaces.get(name, []) if request.keyspaces else request.prefixes
+            view, wanted = topology.keyspace(name), (b"",) if requested is None else tuple(requested)
+            self._keyspaces[name] = _KeyspaceWindow(self, request, view, prefixes, wanted)
+
+    def observe(self, request: Request, reply: Any) -> None:
+        if isinstance(request, Call):
+            if type(reply) is not Answer or not isinstance(reply.payload, _ANSWERS):
+                return
+            if request.op in (Op.IN_SNAPSHOT, Op.READ_CUT):  # its shards may have been split or merged since
+                read = InSnapshot.decode(request.payload)
+                if (window := self._keyspaces.get(read.keyspace)) and (inner := read.decode_request()):
+                    window.observe_answer(inner, reply.payload)
+            elif len(windows := self._windows_of(request)) == 1 and (window := windows.pop()):
+                window.observe_answer(request, reply.payload)
+        elif type(reply) is not Refused or reply.code in CONFLICTS:  # any other is sent again, or is invalid
+            for window in filter(None, self._windows_of(request)):
+                window.observe_rows(request, reply)
+
+    def _windows_of(self, request: Request) -> list[_KeyspaceWindow | None]:
+        """Return one for each keyspace of a request. None: it is not sampled."""
+        shards = (self._shards.get(shard_of(route)) for route in {*routes_of(request)})
+        return [*map(self._keyspaces.get, sorted({shard.keyspace if shard else "" for shard in shards}))]
+
+
+class _KeyspaceWindow:
+    """Offers the calls of one keyspace to a window. A key must have a `readable` and a `requested` prefix."""
+
+    def __init__(
+        self,
+        window: _Window,
+        request: SampleRequest,
+        view: KeyspaceView,
+        readable: tuple[bytes, ...],
+        requested: tuple[bytes, ...],
+    ) -> None:
         self._view = view
-        self._keyspace_shards = {shard.id for shard in view.shards}
         self._shards = {shard.id for shard in view.shards_between(request.start, request.stop)}
         self._start: Any = request.start
         self._stop: Any = request.stop
         self._readable = readable
-        self._requested = (b"",) if request.prefixes is None else tuple(request.prefixes)
-        self.sample = KeySample(ROWS_MAX, request.bytes_max, random)
-        self.conflicts = KeySample(ROWS_MAX, request.bytes_max // CONFLICTS_SHARE, random)
+        self._requested = requested
+        self._sample, self._conflicts = window.sample, window.conflicts
 
-    def observe(self, request: Request, reply: Any) -> None:
-        if isinstance(request, Call):
-            if type(reply) is Answer and type(reply.payload) is Page:
-                self._observe_pages([reply.payload], reply.payload.shards)
-            elif type(reply) is Answer and type(reply.payload) is ManyPages:
-                self._observe_pages(reply.payload.pages, reply.payload.shards)
-            elif type(reply) is Answer and type(reply.payload) is Claimed:
-                self._observe_claim(ClaimRequest.decode(request.payload))
-        elif type(reply) is not Refused or reply.code in CONFLICTS:  # any other is sent again, or is invalid
-            self._observe_rows(request, reply)
+    def observe_answer(self, request: Read | Call, answer: Any) -> None:
+        """Count a call, or a read of a snapshot."""
+        if isinstance(request, Read):
+            self._offer(request.keys, answer.values, _as_read)
+        elif isinstance(answer, Claimed):
+            self._observe_claim(ClaimRequest.decode(request.payload))
+        elif isinstance(answer, CountReply | DeleteRangeReply):
+            self._observe_range(request, answer)
+        elif isinstance(answer, Page | ManyPages):
+            for page in filter(None, [answer] if isinstance(answer, Page) else answer.pages):
+                self._offer(page.keys, page.values or [b""] * len(page.keys), _as_read)
+                if page.targets and (follow := ScanRequest.decode(request.payload).follow):
+                    found = [(name, row) for name, row in zip(page.values or (), page.targets, strict=False) if row]
+                    self._offer([follow.prefix + name for name, _ in found], [row for _, row in found], _as_read)
 
-    def _observe_pages(self, pages: list[Page | None], scanned: list[int] | None) -> None:
-        shards = {*(scanned or ())}
-        if shards <= self._keyspace_shards and not shards.isdisjoint(self._shards):
-            for page in filter(None, pages):
-                self._offer(page.keys, page.values or [b""] * len(page.keys), lambda place: Kind.CHECK)
+    def _observe_range(self, call: Call, answer: CountReply | DeleteRangeReply) -> None:
+        """Its keys are not kept, so its rows count for the prefix that they share. One that finds none counts once."""
+        is_count = isinstance(answer, CountReply)
+        wanted = (Count if is_count else DeleteRange).decode(call.payload)
+        prefix, shard = prefix_of_range(wanted.start, wanted.stop), shard_of(call.route or 0)
+        is_whole_keyspace = self._start is None and self._stop is None
+        if (is_whole_keyspace or shard in self._shards) and self._may_show(prefix):
+            rows = max(1, rows_in(call, answer))
+            load = KeyLoad(prefix, shard, rows * is_count, rows * (not is_count), 0.0, self._view.name, is_range=True)
+            self._sample.offer([load.weight], lambda place: load)
 
     def _observe_claim(self, claim: ClaimRequest) -> None:
         """Count a conflict before a commit, which often only the client has seen. Each part of a claim names it."""
@@ -111,7 +168,7 @@ class _Window:
         if key in claim.keys or key in claim.exclusive or any(contains(span, key) for span in claim.ranges):
             self._offer_conflicts(key, 1)
 
-    def _observe_rows(self, request: Read | Write, reply: Any) -> None:
+    def observe_rows(self, request: Read | Write, reply: Any) -> None:
         keys, routes = request.keys, request.routes or ()
         if len(routes) != len(keys) or self._shards.isdisjoint(map(shard_of, {*routes})):
             return
@@ -142,11 +199,15 @@ class _Window:
 
     def _offer_conflicts(self, key: bytes, count: int) -> None:
         if (shard := self._shard_if_wanted(key)) is not None:
-            self.conflicts.offer([CALL_BYTES] * count, lambda place: KeyLoad(key, shard, 0.0, 1.0, 0.0))
+            load = KeyLoad(key, shard, 0.0, 1.0, 0.0, self._view.name)
+            self._conflicts.offer([CALL_BYTES] * count, lambda place: load)
+
+    def _may_show(self, key: bytes) -> bool:
+        return key.startswith(self._readable) and key.startswith(self._requested)
 
     def _shard_if_wanted(self, key: bytes) -> int | None:
         """Return the shard of a key, if the caller has asked for that key and may read it."""
-        if not (key.startswith(self._readable) and key.startswith(self._requested)):
+        if not self._may_show(key):
             return None
         token = self._view.token_of(key)
         if (self._start is not None and token < self._start) or (self._stop is not None and token >= self._stop):
@@ -162,7 +223,11 @@ class _Window:
                 return None
             is_read = kind == Kind.CHECK
             size = len(key) + length_hint(values[place])  # 0 for None
-            return KeyLoad(key, shard, float(is_read), float(not is_read), size)
+            return KeyLoad(key, shard, float(is_read), float(not is_read), size, self._view.name)
 
         rows = zip(map(len, keys), map(length_hint, values), strict=False)
-        self.sample.offer([CALL_BYTES + key_bytes + value_bytes for key_bytes, value_bytes in rows], load_at)
+        self._sample.offer([CALL_BYTES + key_bytes + value_bytes for key_bytes, value_bytes in rows], load_at)
+
+
+def _as_read(place: int) -> int:
+    return Kind.CHECK

@@ -16,6 +16,7 @@
     presence                         when the writes of such a client are dropped, after it has disconnected
     key_counts, refreshed, slow_requests, hot_keys, old_access_log
                                      figures for monitoring
+    clients                          lists and disconnects the clients of all servers
     protocols                        Redis and JSON lines
 
 Invariants: a router keeps no data, so any router can serve the next request. Each row is answered exactly once. A write

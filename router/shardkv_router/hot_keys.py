@@ -1,4 +1,4 @@
-"""`KeySampler`: passes SAMPLE_KEYS to the primaries of a keyspace's shards, and joins their answers.
+"""`KeySampler`: passes SAMPLE_KEYS to the primaries of the wanted shards, and joins their answers.
 
 Invariant: routers are owners to the nodes, so each request names the prefixes that the router's client may read.
 """
@@ -6,9 +6,7 @@ Invariant: routers are owners to the nodes, so each request names the prefixes t
 import asyncio
 from collections.abc import Callable
 
-from msgspec.structs import replace
-
-from shardkv.errors import ShardKVError, ShardUnavailable
+from shardkv.errors import AuthError, ShardKVError, ShardUnavailable
 from shardkv.topology.view import Topology
 from shardkv.transport.loop import Tasks
 from shardkv.transport.open_request import OpenRequest
@@ -16,7 +14,7 @@ from shardkv.transport.server import Server, reply_with
 from shardkv.transport.single_call import call_once
 from shardkv.wire.frames import Call
 from shardkv.wire.hello import Identity
-from shardkv.wire.hot_keys import ANSWER_BYTES_MAX, SampleReply, SampleRequest
+from shardkv.wire.hot_keys import ANSWER_BYTES_MAX, SampleReply, SampleRequest, only_one_keyspace
 from shardkv.wire.messages import Op
 
 ANSWER_TIMEOUT_S = 3.0
@@ -33,15 +31,23 @@ class KeySampler:
 
     def handle(self, opened: OpenRequest, call: Call) -> None:
         request, server = SampleRequest.decode(call.payload), self._server()
-        readable = server.guard.readable_prefixes(opened.connection.handshake, request.keyspace)
-        shards = self._topology().keyspace(request.keyspace).shards_between(request.start, request.stop)
-        nodes = sorted({shard.node for shard in shards})
-        bytes_max = min(ANSWER_BYTES_MAX, server.limits.values_bytes_max // 2) // max(1, len(nodes))
-        request = replace(request, prefixes=[*readable], bytes_max=bytes_max)
-        self._answering.start(reply_with(opened, self._sample(request, nodes)))
+        peer, topology = opened.connection.handshake, self._topology()
+        if request.keyspaces is None:
+            readable = {request.keyspace: server.guard.readable_prefixes(peer, request.keyspace)}
+        elif not (readable := server.guard.readable_keyspaces(peer)) and topology.keyspaces:
+            raise AuthError(f"User {peer.user!r} may not read any keyspace.", hint="See `shardkv user grant --help`.")
+        views = map(topology.keyspace, readable)
+        nodes = sorted({shard.node for view in views for shard in view.shards_between(request.start, request.stop)})
+        request.bytes_max = min(ANSWER_BYTES_MAX, server.limits.values_bytes_max // 2) // max(1, len(nodes))
+        request.prefixes = [*readable.get(request.keyspace, ())]
+        if request.keyspaces is not None:
+            request.keyspaces = {name: [*prefixes] for name, prefixes in readable.items()}
+        wanted = [request.keyspace] if request.keyspaces is None else topology.keyspaces
+        is_restricted = any(b"" not in readable.get(name, ()) for name in wanted)
+        self._answering.start(reply_with(opened, self._sample(request, nodes, is_restricted=is_restricted)))
 
-    async def _sample(self, request: SampleRequest, nodes: list[str]) -> SampleReply:
-        joined = SampleReply([], seconds=0.0, threshold=0.0, is_restricted=b"" not in (request.prefixes or ()))
+    async def _sample(self, request: SampleRequest, nodes: list[str], *, is_restricted: bool) -> SampleReply:
+        joined = SampleReply([], seconds=0.0, threshold=0.0, is_restricted=is_restricted, knows_keyspaces=True)
 
         async def add(node: str) -> None:
             try:
@@ -49,6 +55,8 @@ class KeySampler:
             except ShardKVError as error:
                 joined.silent[node] = error.message
             else:
+                if request.keyspaces is not None and not reply.knows_keyspaces:
+                    joined.silent[node] = only_one_keyspace(request)
                 joined.loads += reply.loads
                 joined.conflicts += reply.conflicts
                 joined.seconds = max(joined.seconds, reply.seconds)

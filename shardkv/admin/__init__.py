@@ -1,7 +1,7 @@
 """The administration API: `from shardkv import Admin`. Any router forwards its requests to a metadata process.
 
     admin             `Admin`, with the methods for nodes, shards, keyspaces and jobs
-    replica_calls, size_calls, user_calls, backup_calls, history_calls, hot_key_calls
+    replica_calls, size_calls, user_calls, backup_calls, history_calls, hot_key_calls, client_calls
                       its other methods
     admin_connection  sends a request, and retries it
     read_leases       the warnings of the commands that change that setting
@@ -38,6 +38,7 @@ from shardkv.standby.results import Promotion, SiteChange, StandbyCheck, Standby
 from shardkv.topology.documents import PlannedMove
 from shardkv.topology.remedies import Advice, Step, advice_of
 from shardkv.topology.users import Grant
+from shardkv.wire.clients import Clients, ClientStatus, HeldSnapshot, OpenCall
 
 __all__ = [
     "Added",
@@ -45,9 +46,12 @@ __all__ = [
     "Advice",
     "Behind",
     "ChangeReport",
+    "ClientStatus",
+    "Clients",
     "Compaction",
     "Comparison",
     "Grant",
+    "HeldSnapshot",
     "HotKey",
     "HotKeys",
     "Job",
@@ -58,6 +62,7 @@ __all__ = [
     "MachineSurvival",
     "Node",
     "OldAccessUse",
+    "OpenCall",
     "Plan",
     "PlannedMove",
     "Pressure",

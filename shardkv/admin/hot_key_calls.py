@@ -12,7 +12,7 @@ from shardkv.control.status.hot_keys import HotKeys, rank_loads, with_conflicts
 from shardkv.control.status.status import Shard
 from shardkv.errors import InvalidArgument, UnknownOperation
 from shardkv.units import plain_number
-from shardkv.wire.hot_keys import WINDOW_MS_MAX, KeySample, SampleReply, SampleRequest
+from shardkv.wire.hot_keys import WINDOW_MS_MAX, KeySample, SampleReply, SampleRequest, only_one_keyspace
 from shardkv.wire.messages import Op
 
 SECONDS_MAX = 3600
@@ -36,15 +36,16 @@ class HotKeyCalls:
         limit: int = 10,
         on_progress: Callable[[float], object] | None = None,
     ) -> HotKeys:
-        """Sample the calls of a keyspace or of one shard for `seconds`, and return the hottest keys and prefixes.
+        """Sample the calls of all keyspaces for `seconds`, and return the hottest keys and prefixes.
 
-        The default is the keyspace of the URL, or else `default`. `limit`: the length of each list. `on_progress` is
-        called with the seconds that have passed. It needs the right "monitor", and sees only the keys that the caller
-        may read.
+        `keyspace`, `shard`: sample only this one. A keyspace in the URL narrows it too. `limit`: the length of each
+        list. `on_progress` is called with the seconds that have passed. It needs the right "monitor", and sees only the
+        keys that the caller may read.
 
-        Gets, writes, and the rows that scans return are counted; a transaction counts for the shard that commits it.
-        Counts, range deletes, watches, and reads of snapshots are not. A shard's keys are followed through a split or
-        move. Raises UnknownKeyspace, and AuthError if the caller may read none of the keyspace.
+        A call counts once for each row that it reads, writes or deletes, also in a snapshot. The rows of a count or a
+        range delete count for the prefix of its range, and those of a transaction for the shard that commits it.
+        Watches are not counted. A shard's keys are followed through a split or move. Raises UnknownKeyspace, and
+        AuthError if the caller may read none of the keys.
 
         A conflict counts for the key that has caused it. With `shard`, the commits that other shards refuse are
         missing. A conflict before the commit counts when the next attempt reserves its keys.
@@ -67,6 +68,10 @@ class HotKeyCalls:
                 on_progress(passed_s)
             request.window_ms = max(1, min(WINDOW_MS_MAX, round((seconds - passed_s) * 1000)))
             reply = self._sample_once(request)
+            for load in (*reply.loads, *reply.conflicts):
+                load.keyspace = load.keyspace or request.keyspace
+            if request.keyspaces is not None and not reply.knows_keyspaces:
+                silent["the router"] = only_one_keyspace(request)
             sample.offer((load.weight for load in reply.loads), reply.loads.__getitem__)
             conflicts.offer((load.weight for load in reply.conflicts), reply.conflicts.__getitem__)
             sampled_s += reply.seconds
@@ -74,13 +79,17 @@ class HotKeyCalls:
             silent |= reply.silent
             if time.monotonic() - started >= seconds:
                 break
-        hottest = rank_loads(request.keyspace, sample.estimates(), sampled_s, threshold, limit)
+        hottest = rank_loads(
+            request.keyspace if request.keyspaces is None else "", sample.estimates(), sampled_s, threshold, limit
+        )
         hottest = with_conflicts(hottest, conflicts.estimates(), limit)
         return replace(hottest, silent=silent, is_restricted=reply.is_restricted)
 
     def _sample_request(self, keyspace: str | None, number: int | None) -> SampleRequest:
         if number is None:
-            return SampleRequest(self._target.keyspace if keyspace is None else keyspace, None, None, WINDOW_MS_MAX)
+            if (named := self._target.narrowed(keyspace)) is None:
+                return SampleRequest(self._target.keyspace, None, None, WINDOW_MS_MAX, keyspaces={})
+            return SampleRequest(named, None, None, WINDOW_MS_MAX)
         for shard in self._connection.query("shards", list[Shard], keyspace=keyspace):
             if shard.id == number:
                 return SampleRequest(shard.keyspace, shard.start, shard.stop, WINDOW_MS_MAX)

@@ -37,6 +37,7 @@ CLIENT_OPTIONS = (
     "password",
     "ca_file",
     "cluster_id",
+    "client_name",
     "direct",
     "connections_max",
     "limits",
@@ -73,7 +74,8 @@ class ShardKVCache(BaseCache):
     - `serializer`: an object or class with `dumps` and `loads`, or its dotted path. Default: pickle.
     - `IGNORE_EXCEPTIONS`: treat an outage as a miss, as described below. Default: False.
     - `timeout`: seconds that a call waits for the cluster before it raises an error. Default: 5.
-    - `keyspace`, `user`, `password`, `ca_file`, `cluster_id`, `direct`, `connections_max`, `limits`: as for `Client`.
+    - `keyspace`, `user`, `password`, `ca_file`, `cluster_id`, `client_name`, `direct`, `connections_max`, `limits`: as
+    for `Client`.
 
     `TIMEOUT`, `KEY_PREFIX`, `VERSION` and `KEY_FUNCTION` work as with every backend. `MAX_ENTRIES` and `CULL_FREQUENCY`
     have no effect. To limit the size of the cache, use a keyspace that was created with `--cache`.

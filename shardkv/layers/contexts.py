@@ -77,6 +77,8 @@ class StoreContext(_StateKeeper):
     """Returns the W3C `traceparent` of the current span; empty without tracing."""
     lock_wakeups: LockWakeups | None = None
     key_bytes_max: int = DEFAULT_LIMITS.key_bytes_max
+    client_name: str = ""
+    """Empty: that of the program."""
 
 
 @dataclass(kw_only=True, eq=False)

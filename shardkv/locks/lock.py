@@ -193,7 +193,7 @@ class _Lock[Store: _Store[Any, Any, Any]]:
         """Implement `extend`. Requires `held.mutex`."""
         with self._as_holder(held) as version:
             started_at = time.monotonic()
-            put = partial(self._store.put, self.name, holder_value(), ttl=ttl, if_version=version, **timeout)
+            put = partial(self._store.put, self.name, holder_value(self._store), ttl=ttl, if_version=version, **timeout)
             held.version = yield put
             held.until = started_at + ttl
 
@@ -294,8 +294,8 @@ class Lock(_Lock[_Store[int, object, float | None]]):
 
     - A `with` block extends its lock automatically, unless you pass `auto_extend=False`. A lock from `acquire` expires
       after its `ttl`, unless you pass `auto_extend=True`.
-    - A caller that has waited for 10 seconds logs `lock_still_held` with the host and process of the holder, and again
-      whenever its wait has doubled.
+    - LockHeld names the holder by its `client_name`, host and pid, also in `detail["holder"]`. A caller that has waited
+      for 10 seconds logs `lock_still_held` with the holder, and again whenever its wait has doubled.
     - Automatic extension continues until you release the lock or close the client. It also ends once both the lock
       object and the thread or task that took the lock are gone; the client then logs `lock_abandoned`, and the lock
       expires. So keep the object if a helper task takes the lock.

@@ -16,7 +16,6 @@ import math
 import os
 import random
 import re
-import socket
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -30,6 +29,8 @@ from shardkv.errors import ConditionFailed, InvalidArgument, LockHeld, ShardKVEr
 from shardkv.layers.contexts import context_of
 from shardkv.locks.calls import Calls
 from shardkv.locks.queues import ASK_INTERVAL_S
+from shardkv.platform.this_program import signature
+from shardkv.units import printable_value
 from shardkv.value_codec import LockValue
 from shardkv.write_batch import Text, pack_text
 
@@ -49,8 +50,8 @@ LONG_WAIT_S = 10.0
 
 log = logging.getLogger("shardkv.locks")
 
-_HOLDER = re.compile(r"[\w.-]* pid \d+")
-"""Finds `holder_value` in a value of any codec. Other values are not for the log."""
+_HOLDER = re.compile(r'"?(.{0,300} pid \d+)"?', re.DOTALL)
+"""Finds `holder_value` in a value of any codec. Other values are not for messages."""
 _WATCH_ERRORS = ShardKVError, UnicodeError
 """After these a waiter polls. With `decode_responses`, a name that is not text cannot be decoded."""
 
@@ -133,7 +134,7 @@ class LockWaiter:
             if time.monotonic() - written_at < self._wanted.ttl:  # or it may have expired already
                 return version, written_at
             if time.monotonic() >= self._deadline:
-                raise self._held_error()
+                raise self._held_error(None)
 
     def _take(self) -> Calls[tuple[int, float]]:
         wanted = self._wanted
@@ -144,7 +145,7 @@ class LockWaiter:
             now = time.monotonic()
             is_last = now >= self._deadline or self._is_nested
             if self._position <= 1 or is_last:
-                put = partial(self._store.put, self._key, holder_value(), ttl=wanted.ttl, if_absent=True)
+                put = partial(self._store.put, self._key, holder_value(self._store), ttl=wanted.ttl, if_absent=True)
                 with suppress(ConditionFailed):
                     return (yield partial(put, **wanted.options)), now
                 if not is_last:
@@ -155,7 +156,7 @@ class LockWaiter:
                     f"The key {wanted.label} never expires, so it is not a lock.", hint="Use another name for the lock."
                 )
             if is_last:
-                raise self._held_error()
+                raise self._held_error(None if self._is_nested or ttl is None else (yield from self._holder()))
             if ttl is not None and now >= self._logs_at:
                 yield from self._log_holder()
             yield from self._wait(ttl, failures)
@@ -175,13 +176,19 @@ class LockWaiter:
     def _log_holder(self) -> Calls[None]:
         waited_s = time.monotonic() - self._started_at
         self._logs_at = self._started_at + 2 * waited_s
+        holder = (yield from self._holder()) or "unknown"
+        log.warning("lock_still_held name=%s holder=%r waited_s=%d", self._wanted.label, holder, waited_s)
+
+    def _holder(self) -> Calls[str | None]:
+        """Return who holds the lock, as printable text. None: that is not known."""
         try:
             value = yield partial(self._store.get, self._key, **self._wanted.options)
         except ShardKVError as error:  # a program's own codec cannot decode it
             value = error.detail.get("value")
-        found = _HOLDER.search(value.decode(errors="replace") if isinstance(value, bytes) else str(value))
-        holder = found[0] if found else "unknown"
-        log.warning("lock_still_held name=%s holder=%r waited_s=%d", self._wanted.label, holder, waited_s)
+        except UnicodeError:  # with `decode_responses`, that of another codec is no text
+            return None
+        found = _HOLDER.fullmatch(value.decode(errors="ignore") if isinstance(value, bytes) else str(value))
+        return printable_value(found[1].encode(errors="replace")) if found else None
 
     def _wait(self, ttl: float | None, failures: int) -> Calls[None]:
         """Wait until it is worth trying again. `ttl`: of the key; None if it is absent."""
@@ -215,7 +222,7 @@ class LockWaiter:
             yield partial(self._store._ask_lock_position, self._key, self._id, None, **self._wanted.options)
             self._is_queued = False
 
-    def _held_error(self) -> LockHeld:
+    def _held_error(self, holder: str | None) -> LockHeld:
         label = self._wanted.label
         if self._is_nested:
             return LockHeld(
@@ -223,8 +230,9 @@ class LockWaiter:
                 hint="A lock is not reentrant. Take it only once.",
             )
         return LockHeld(
-            f"The lock {label} is held by another program, thread or task, and was not released within "
-            f"{self._wanted.wait:g} s."
+            f"The lock {label} is held by {holder or 'another program, thread or task'}, and was not released within "
+            f"{self._wanted.wait:g} s.",
+            detail={"holder": holder},
         )
 
 
@@ -251,6 +259,6 @@ class _Sleep:
         self._until = time.monotonic() + ttl
 
 
-def holder_value() -> str:
+def holder_value(store: object = None) -> str:
     """Return the value of a lock's key, which tells users who holds the lock."""
-    return LockValue(f"{socket.gethostname()} pid {os.getpid()}")
+    return LockValue(signature(context_of(store).client_name))

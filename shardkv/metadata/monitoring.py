@@ -1,4 +1,4 @@
-"""What a metadata process gathers for monitoring: slow requests, refused scripts, and the last backup."""
+"""What a metadata process or a router gathers for monitoring: slow requests, refused scripts, and the last backup."""
 
 import asyncio
 from collections.abc import Callable
@@ -7,9 +7,9 @@ import msgspec
 
 from shardkv.control.status.old_access_uses import OldAccessReport, combined
 from shardkv.control.status.slow_nodes import slow_nodes
-from shardkv.errors import ShardKVError
+from shardkv.errors import ShardKVError, UnknownOperation
 from shardkv.metadata.store import StoreView
-from shardkv.metrics import ProcessMetrics, SlowRequests
+from shardkv.metrics import ProcessMetrics, SlowRequest, SlowRequests
 from shardkv.topology.documents import FOLLOWED_KEY, LAST_BACKUP_KEY, FollowedDocument, LastBackupDocument
 from shardkv.topology.view import Topology
 from shardkv.transport.single_call import call_once
@@ -22,15 +22,21 @@ ANSWER_TIMEOUT_S = 3.0
 """Longer than for a status, because the slowest process has the most to tell."""
 
 
-async def slow_requests(topology: Topology, me: Callable[[], Identity]) -> SlowRequests:
-    """Ask all nodes and routers at once, and combine their answers."""
-    answers: dict[Identity, ProcessMetrics] = {}
+async def ask_servers[T](
+    topology: Topology, me: Callable[[], Identity], op: Op, message: object, kind: type[T], *, omits_self: bool = False
+) -> tuple[dict[Identity, T], dict[str, str]]:
+    """Ask all nodes and routers at once. Returns their answers, and by name why the others have given none."""
+    answers: dict[Identity, T] = {}
     silent: dict[str, str] = {}
 
     async def ask(process: Identity, address: str) -> None:
+        if omits_self and (process.role, process.name) == (me().role, me().name):
+            return
         try:
-            payload = await call_once(process, address, Op.METRICS, NOTHING, me=me, timeout_s=ANSWER_TIMEOUT_S)
-            answers[process] = msgspec.msgpack.decode(payload, type=ProcessMetrics)
+            payload = await call_once(process, address, op, message, me=me, timeout_s=ANSWER_TIMEOUT_S)
+            answers[process] = msgspec.msgpack.decode(payload, type=kind)
+        except UnknownOperation:
+            silent[process.name] = "It runs an earlier release. Upgrade it."
         except ShardKVError as error:
             silent[process.name] = error.message
 
@@ -38,7 +44,19 @@ async def slow_requests(topology: Topology, me: Callable[[], Identity]) -> SlowR
         *(ask(Identity("node", name), node.address) for name, node in topology.members.items() if node.address),
         *(ask(Identity("router", name), router.address) for name, router in topology.routers.items()),
     )
-    requests = [request for answer in answers.values() for request in answer.slow]
+    return answers, silent
+
+
+async def slow_requests(topology: Topology, me: Callable[[], Identity], *, with_keys: bool = False) -> SlowRequests:
+    """Combine the slow requests of all nodes and routers. `with_keys`: with their ranges, whoever may read those."""
+    asking = ask_servers(topology, me, Op.METRICS, NOTHING, ProcessMetrics)
+    keyed: dict[Identity, list[SlowRequest]] = {}
+    if with_keys:
+        asking_keys = ask_servers(topology, me, Op.OWN_SLOW, NOTHING, list[SlowRequest])
+        (answers, silent), (keyed, _) = await asyncio.gather(asking, asking_keys)
+    else:
+        answers, silent = await asking
+    requests = [request for process, answer in answers.items() for request in keyed.get(process, answer.slow)]
     latencies = {process.name: answer.latency for process, answer in answers.items() if process.role == "node"}
     return SlowRequests(sorted(requests, key=lambda request: -request.at_ms), slow_nodes(latencies), silent)
 

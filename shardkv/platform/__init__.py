@@ -13,6 +13,7 @@
     spill               temporary files for large data that waits
     forks, interpreter  notice a fork; start another Python process
     this_machine        advice for a machine of `host up`
+    this_program        the names under which operators see a client
     extras, kernels     the optional packages and compiled modules
 
 Nothing here knows about keys or shards. Code that differs between systems belongs in system.py; the tests are in

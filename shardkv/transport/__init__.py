@@ -16,6 +16,7 @@ Incoming connections:
     waiting_room, waiting_line, stages
                                   when a request starts, and what is refused under overload
     meter, slow_log, refusal_log  what the server reports about itself
+    client_list, usage            its clients, and how busy each is
     probe, systemd, socket_file   health checks, and the file of a Unix socket
 
 Outgoing connections, and what both directions share:

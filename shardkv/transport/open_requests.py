@@ -52,7 +52,7 @@ class OpenRequests:
         self._limits = limits
         self.by_id: dict[int, OpenRequest] = {}
         self.late: set[int] = set()
-        self.waiting: set[int] = set()
+        self.waiting: dict[int, Request] = {}
         self.bytes = 0
         self.bulk_bytes = inf
         """BULK_BYTES for a client. A router is never a bulk caller: it marks the writes of those."""
@@ -101,9 +101,7 @@ class OpenRequests:
         opened = self.by_id.pop(reply.id, None)
         if opened is None:
             self.late.discard(reply.id)
-            was_waiting = reply.id in self.waiting
-            self.waiting.discard(reply.id)
-            return was_waiting
+            return self.waiting.pop(reply.id, None) is not None
         opened.is_open = False
         self.bytes -= opened.size
         if opened.has_small_reply:
@@ -114,7 +112,7 @@ class OpenRequests:
             self._finished += 1
         self._reply_bytes_seen += (size - self._reply_bytes_seen) >> 3
         self._reply_bytes_usual += (size - self._reply_bytes_usual) >> 3
-        self._meter.record(opened.request, reply, opened.read_at, opened.late_s)
+        self._meter.record(opened.connection, opened.request, opened.size, reply, opened.read_at, opened.late_s)
         return True
 
     def let_wait(self, request_id: int) -> None:
@@ -123,7 +121,7 @@ class OpenRequests:
             self.return_to_slot(opened)
             opened.is_open = False
             self.bytes -= opened.size
-            self.waiting.add(request_id)
+            self.waiting[request_id] = opened.request
 
     def start_stall_check(self) -> None:
         """Start to count the answers. Call `set_aside_if_stalled` after STALL_S."""

@@ -10,9 +10,12 @@ import socket
 from shardkv.errors import AuthError, RemoteProtocolError, ShardKVError, UnavailableError
 from shardkv.limits import ANNOUNCED
 from shardkv.platform.accounts import is_own_account, peer_account
+from shardkv.platform.system import peer_process
 from shardkv.security.access import Rights
 from shardkv.topology.users import Credential
-from shardkv.transport.address import is_beside, is_loopback, link_to
+from shardkv.transport.address import format_address, is_beside, is_loopback, link_to
+from shardkv.transport.usage import Usage
+from shardkv.wire.clients import ClientLabel, label_of
 from shardkv.wire.frames import Call, Request
 from shardkv.wire.hello import CHALLENGE_BYTES, Carrier, answer_challenge, check_hello, is_proof, tls_required
 from shardkv.wire.messages import Hello, Op
@@ -32,9 +35,12 @@ class ServerHandshake:
         """The secret of the cluster that the peer has proved to know."""
         self._expected_proofs: dict[bytes, bytes] = {}
         """The proof that the peer must send, by secret."""
-        self.link = (
-            Carrier() if self._uses_socket else link_to(self._get_info("peername"), self._get_info("fingerprint"))
-        )
+        peername = None if self._uses_socket else self._get_info("peername")
+        self.link = Carrier() if self._uses_socket else link_to(peername, self._get_info("fingerprint"))
+        self._address = format_address(self.link.host, peername[1]) if peername else ""
+        self.client_name = self._process = ""
+        """What the peer calls itself. Untrusted."""
+        self.usage = Usage(server.loop.time())
         old = server.guard.old_access
         self.old_peer = None if old is None else old.peer_of(self._get_info, uses_socket=self._uses_socket)
         rules = old if old is not None and old.covers(self._get_info("sockname")) else server.guard
@@ -55,6 +61,15 @@ class ServerHandshake:
         self.is_logging_in = False
         self.rights: Rights | None = None
         """The cache of `Guard.rights_of`."""
+
+    def label(self) -> ClientLabel:
+        """Return the peer as a client. One that reports no process counts as that of its address."""
+        if not (self._address or self._process):
+            sock = self._get_info("socket") if self._uses_socket else None
+            pid, program = (0, "") if sock is None else peer_process(sock)
+            self._process = f"{program} pid {pid}" if pid else ""
+        address = self._address or self._process or "local"
+        return label_of(self.client_name, self.user, self._process, self.link.host or "local", address)
 
     @property
     def trusted(self) -> bool:
@@ -100,6 +115,7 @@ class ServerHandshake:
             raise RemoteProtocolError(error.message) from error
         me, path = self._server.me(), self._server.socket
         check_hello(me, hello)
+        self.client_name, self._process = hello.client_name or "", hello.process or ""
         can_use_socket = is_beside(hello.end, self._get_info("peername"), self._get_info("sockname"))
         if self.lacks_tls and not (can_use_socket and path):
             raise tls_required()

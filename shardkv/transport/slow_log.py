@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from shardkv.metrics import SlowRequest, Span, overlap_s, spent_text
 from shardkv.wire.frames import Call, Request
+lazy from shardkv.transport.server_connection import ServerConnection
 
 log = logging.getLogger(__name__)
 
@@ -57,32 +58,51 @@ class SlowLog:
         """Return whether another request may be added at this time."""
         return now - self._added_at[0] >= 1
 
-    def add(self, request: Request, operation: str, error: str, timing: Timing, pauses: Sequence[Span]) -> None:
+    def add(
+        self,
+        connection: ServerConnection,
+        request: Request,
+        operation: str,
+        error: str,
+        timing: Timing,
+        pauses: Sequence[Span],
+    ) -> None:
         """Add a request that is being answered. `pauses`: recent periods in which the process did not respond."""
+        if connection.is_for_status_page(request):  # its scans would push out those of the application
+            return
         self._added_at.append(timing.answered_at)
         explanation = self.explain(request)
+        sender, own = connection.sender_of(request)
+        client = sender.client
+        # A router's frame mixes the keys of several clients and keyspaces.
+        keyspace, start, stop = ("", None, None) if client is None else sender.keys_of(own)
         slow = SlowRequest(
             at_ms=time_ns() // 1_000_000,
             process=self._name(),
             operation=operation,
             seconds=round(timing.answered_at - timing.sent_at, 4),
             rows=0 if isinstance(request, Call) else len(request.keys),
-            keyspace=explanation.keyspace,
+            keyspace=keyspace or explanation.keyspace,
             shards=[*explanation.shards[:SHARDS_SHOWN]],
             nodes=[*explanation.nodes],
             spent_s=divide_time(timing, explanation, pauses),
             error=error,
+            client=client.name if client else "",
+            client_id=client.id if client else "",
+            start=start,
+            stop=stop,
         )
         self.requests.append(slow)
         if timing.answered_at - self._logged_at >= LOG_INTERVAL_S:
             self._logged_at = timing.answered_at
             log.info(
-                "slow_request operation=%s ms=%d shards=%s nodes=%s spent=%r",
+                "slow_request operation=%s ms=%d shards=%s nodes=%s spent=%r client=%r",
                 operation,
                 slow.seconds * 1000,
                 ",".join(map(str, slow.shards)),
                 ",".join(slow.nodes),
                 spent_text(slow),
+                slow.client,
             )
 
 

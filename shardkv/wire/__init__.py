@@ -2,7 +2,7 @@
 
     frames           the kinds of frames. Reads and writes have their own; everything else is a *call*
     messages         `Op`, the operations of calls, and their payloads
-    transactions, watch, history, snapshot, backup, lock_turns, redis, sizes, hot_keys, scan_many, partitions
+    transactions, watch, history, snapshot, backup, lock_turns, redis, sizes, hot_keys, scan_many, partitions, clients
                      more payloads, by subject
     amounts, appends the bounds of an addition, and the keys of a log, in a commit
     operations       the right, the label and the kind of work of each operation

@@ -30,6 +30,7 @@ lazy from hmac import compare_digest, digest
 import msgspec
 
 from shardkv.errors import AuthError, ClusterMismatch, RemoteProtocolError, UnavailableError, VersionMismatch
+from shardkv.platform.this_program import process_name, signature
 from shardkv.version import __version__
 from shardkv.wire.messages import FEATURES, MAGIC, PROTOCOL_VERSION, Hello, Lineage, Login, Op
 lazy from shardkv.platform.secret_file import SecretFile
@@ -84,6 +85,8 @@ class Identity:
     lineage: Lineage | None = field(default=None, compare=False)
     bond: Any = field(default=None, repr=False, compare=False)
     """A client's `ClusterBond`, which the transports ask about each router."""
+    client_name: str | None = field(default=None, compare=False)
+    """As in `Hello`. Empty: the program, host and pid."""
 
     def secrets(self) -> tuple[bytes, ...]:
         """Return the secrets that are valid now, the newest last."""
@@ -100,6 +103,8 @@ class Identity:
         fields.setdefault("lineage", self.lineage)
         fields.setdefault("limits", None)
         fields.setdefault("release", __version__)
+        if self.client_name is not None:
+            fields |= {"client_name": self.client_name or signature(), "process": process_name()}
         return Hello(MAGIC, PROTOCOL_VERSION, self.role, self.name, self.cluster_id, self.incarnation, **fields)
 
 

@@ -33,6 +33,8 @@ class SampleRequest(Message):
     """From a router: the prefixes of the keys that its client may read."""
     bytes_max: Annotated[int, msgspec.Meta(ge=0, le=ANSWER_BYTES_MAX)] = ANSWER_BYTES_MAX
     """From a router: this node's share of the answer."""
+    keyspaces: dict[Name, Annotated[list[bytes], Bounded]] | None = None
+    """Sample all keyspaces instead. Empty from a client; from a router, the `prefixes` of each that it may read."""
 
 
 class KeyLoad(Message):
@@ -43,6 +45,10 @@ class KeyLoad(Message):
     reads: float
     writes: float
     size: float
+    keyspace: str = ""
+    """Empty from 0.10.0: that of the request."""
+    is_range: bool = False
+    """Whether these are the rows of counts and range deletes, which all start with `key`."""
 
     @property
     def weight(self) -> float:
@@ -70,6 +76,13 @@ class SampleReply(Message):
     """A separate sample, since conflicts are rare among the calls. Each counts as a write without bytes."""
     has_all_conflicts: bool = True
     """Always true. Only 0.10.0 asks."""
+    knows_keyspaces: bool = False
+    """Whether the sender honors `keyspaces`. One of 0.10.0 has sampled only `keyspace`."""
+
+
+def only_one_keyspace(request: SampleRequest) -> str:
+    """Return what is missing from the reply of a server that ignores `keyspaces`."""
+    return f"It runs an earlier release, and has sampled only the keyspace {request.keyspace}."
 
 
 class KeySample:
@@ -110,9 +123,10 @@ class KeySample:
 
     def estimates(self) -> list[KeyLoad]:
         """Return the estimated load of each key in the sample."""
-        by_key: dict[bytes, KeyLoad] = {}
+        by_key: dict[tuple[str, bytes, bool], KeyLoad] = {}
         for _, load in self._kept:
-            if load.key not in by_key:
-                by_key[load.key] = KeyLoad(load.key, load.shard, 0.0, 0.0, 0.0)
-            by_key[load.key].add(load, max(1.0, self.threshold / load.weight))
+            name = load.keyspace, load.key, load.is_range
+            if name not in by_key:
+                by_key[name] = KeyLoad(load.key, load.shard, 0.0, 0.0, 0.0, load.keyspace, load.is_range)
+            by_key[name].add(load, max(1.0, self.threshold / load.weight))
         return [*by_key.values()]

@@ -9,14 +9,15 @@ from collections.abc import Callable
 from typing import Any, Literal, NamedTuple, get_args
 
 from shardkv.errors import InvalidArgument
+from shardkv.limits import Limits
 from shardkv.wire import reach
-from shardkv.wire.frames import Call, Read, Request, Write
-from shardkv.wire.messages import DeleteRange, Op, ScanRequest
+from shardkv.wire.frames import Call, Read, Request, Values, Write
+from shardkv.wire.messages import Count, CountReply, DeleteRange, DeleteRangeReply, Op, Page, ScanRequest
 from shardkv.wire.partitions import Divide
 from shardkv.wire.reach import ReachOf, RoutesOf, range_in, route_of_frame, shards_in
-from shardkv.wire.scan_many import ScanMany
+from shardkv.wire.scan_many import ManyPages, ScanMany
 from shardkv.wire.snapshot import InSnapshot, OpenSnapshot
-from shardkv.wire.transactions import ClaimRequest, is_commit
+from shardkv.wire.transactions import ClaimRequest, Range, is_commit
 from shardkv.wire.watch import WatchRequest
 
 OWNER = "owner"
@@ -75,6 +76,8 @@ OPERATIONS: dict[int, OperationKind] = {
     Op.STATUS: OperationKind("monitor"),
     Op.METRICS: OperationKind("monitor"),
     Op.SAMPLE_KEYS: OperationKind("monitor"),
+    Op.CLIENTS: OperationKind("monitor"),
+    Op.DISCONNECT: OperationKind("admin"),
     Op.BACKUP_PREPARE: OperationKind("backup"),
     Op.BACKUP_PIN: OperationKind("backup"),
     Op.BACKUP_PIN_FOLLOWER: OperationKind("backup"),
@@ -92,6 +95,8 @@ OPERATIONS: dict[int, OperationKind] = {
     # The cluster's own processes
     Op.ACCESS_STATE: OperationKind(OWNER),
     Op.DIAL: OperationKind(OWNER),
+    Op.OWN_CLIENTS: OperationKind(OWNER),
+    Op.OWN_SLOW: OperationKind(OWNER),
     Op.COMPACT: OperationKind(OWNER),
     Op.CURSOR: OperationKind(OWNER),
     Op.REDIS: OperationKind(OWNER),
@@ -130,6 +135,39 @@ def routes_of(request: Request) -> list[int]:
     if isinstance(request, Call):
         return operation_of(request).routes(request)
     return request.routes or []
+
+
+def range_of(request: Request, limits: Limits) -> Range | None:
+    """Return the smallest range that has all keys of a request. None: it has none. Raises RequestError."""
+    ranges: list[Range] = []
+    if not isinstance(request, Call):
+        keys = request.keys
+    elif (reach_of := operation_of(request).reach) is None:
+        return None
+    else:
+        found = reach_of(request, limits)
+        keys, ranges = [*found.keys, *found.written], [*found.ranges]
+    if keys:
+        ranges.append((min(keys), max(keys) + b"\0"))
+    if not ranges:
+        return None
+    starts, stops = zip(*ranges, strict=True)
+    return min(starts), None if None in stops else max(stops)
+
+
+def rows_in(call: Call, answer: object) -> int:
+    """Return the number of rows that a call has read or deleted, given the payload of its answer."""
+    if isinstance(answer, Page):
+        return len(answer.keys) + len(answer.targets or ())
+    if isinstance(answer, ManyPages):
+        return sum(rows_in(call, page) for page in answer.pages)
+    if isinstance(answer, CountReply):
+        inner = InSnapshot.decode(call.payload).decode_request() if call.op == _IN_SNAPSHOT else call
+        before = Count.decode(inner.payload).so_far if isinstance(inner, Call) and inner.op == Op.COUNT else None
+        return max(0, answer.count - (before.count if before else 0))
+    if isinstance(answer, DeleteRangeReply):
+        return answer.deleted
+    return len(answer.values) if isinstance(answer, Values) else 0
 
 
 def changes_data(request: Request) -> bool:

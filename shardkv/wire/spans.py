@@ -21,6 +21,16 @@ def next_prefix(prefix: bytes) -> bytes | None:
     return kept[:-1] + bytes((kept[-1] + 1,)) if kept else None
 
 
+def prefix_of_range(start: bytes, stop: bytes | None) -> bytes:
+    """Return the longest prefix of `start` that all keys in [start, stop) have."""
+    shared = b"" if stop is None else common_prefix([start, stop])
+    longer = start[: len(shared) + 1]
+    if next_prefix(longer) != stop:
+        return shared
+    rest = start[len(longer) :]
+    return longer + rest[: len(rest) - len(rest.lstrip(b"\xff"))]
+
+
 def is_one_key(start: bytes, stop: bytes | None) -> bool:
     """Return whether `start` is the only key in [start, stop)."""
     return stop == start + b"\0"

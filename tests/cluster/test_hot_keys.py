@@ -2,10 +2,12 @@
 
 import json
 from contextlib import suppress
+from itertools import combinations, product
 
 import pytest
 
 from shardkv import Admin, ConditionFailed, InvalidArgument, UnknownKeyspace
+from shardkv.wire.spans import next_prefix, prefix_of_range
 from tests.shardkv.conftest import run  # noqa: F401
 from tests.worlds.waiting import first_result
 from tests.worlds.web import repeating
@@ -52,6 +54,44 @@ def test_every_kind_of_call_is_seen_and_no_other_keyspace(shared_cluster, direct
     largest = found.keys_by_bytes[0]
     assert (largest.key, largest.bytes_s) == (b"got", pytest.approx(50_003 * largest.reads_s))
     assert ([each.key for each in found.prefixes_by_calls], found.silent) == ([b"batch:"], {})
+
+
+def test_all_keyspaces_are_sampled_and_each_row_of_a_range_or_snapshot_counts(shared_cluster):
+    first, second = shared_cluster.new_keyspace(shards=2), shared_cluster.new_keyspace("range", shards=1)
+    with (
+        shared_cluster.client(keyspace=first) as db,
+        shared_cluster.client(keyspace=second) as other,
+        Admin(shared_cluster.address) as admin,
+    ):
+        db.put_many({f"{prefix}{number}": "x" for prefix in ("report", "old:") for number in range(50)})
+
+        def calls(stop):
+            db.count(prefix="report")
+            view.count(prefix="old:")
+            view.get("pinned")
+            other.put("report1", "x")
+            other.delete_range(prefix="report")
+
+        def complete_sample():
+            found = admin.hot_keys(seconds=SECONDS, limit=100)
+            prefixes = {(each.keyspace, each.key): each for each in found.prefixes_by_calls}
+            keys = {(each.keyspace, each.key) for each in found.keys_by_calls}
+            has_keys = keys >= {(first, b"pinned"), (second, b"report1")}
+            return (
+                has_keys and prefixes.keys() >= {(first, b"report"), (first, b"old:"), (second, b"report")} and prefixes
+            )
+
+        with db.snapshot() as view, repeating(calls):
+            prefixes = first_result(complete_sample)
+    assert prefixes[first, b"report"].reads_s > 5 * prefixes[second, b"report"].writes_s > 0
+
+
+def test_the_prefix_of_a_range_is_that_of_all_its_keys():
+    keys = sorted(bytes(key) for length in range(4) for key in product(b"ab\xff", repeat=length))
+    for start, stop in combinations(keys, 2):
+        prefix = prefix_of_range(start, stop)
+        assert all(key.startswith(prefix) for key in keys if start <= key < stop)
+    assert [prefix_of_range(key + b"a", next_prefix(key)) for key in keys[1:14]] == keys[1:14]
 
 
 def test_the_command_prints_the_whole_keys_of_one_shard_as_text(shared_cluster, run):  # noqa: F811

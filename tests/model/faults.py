@@ -8,6 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from shardkv import Client
+from shardkv.platform.this_program import process_name
 from tests.model.caller import MIDDLE
 
 SENT_S = 0.2
@@ -15,6 +16,7 @@ SENT_S = 0.2
 SILENT_S = 1.2
 """Long enough for clients to abandon a process."""
 SHARDS_MAX = 8
+DISCONNECTS = 8
 DROPPED = b"dropped/"
 """A prefix of no caller, between those of others."""
 
@@ -109,6 +111,20 @@ def _restart(run, name):
     run.world.kill(name)
     run.world.restart(name)
     run.world.wait_serving()
+
+
+@fault()
+def disconnected_clients(run):
+    """The operator disconnects the callers, also from writes that have started and whose replies are held back."""
+    _on_links(run, run.world.nodes[:1], "lose_all_answers")
+    yield
+    run.wait_for_callers(SENT_S)
+    with run.callers_kept_busy():
+        for _ in range(DISCONNECTS):
+            for client in run.admin.clients().clients:
+                if client.name.endswith(process_name()):
+                    run.admin.disconnect(client.id)
+            _on_links(run, run.world.nodes[:1], "cut_mute")
 
 
 @fault(direct=False)

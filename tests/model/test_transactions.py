@@ -19,7 +19,7 @@ EXPECTED = (errors.UnavailableError, errors.DeadlineExceeded, errors.OutcomeUnkn
 EXPECTED += (errors.SnapshotLost,)
 ONE_COPY = [
     *["lost_node_replies", "late_node_requests", "lost_router_replies", "paused_node", "restarted_node"],
-    *["restarted_router", "move", "split", "merge", "retries_after_a_change"],
+    *["restarted_router", "move", "split", "merge", "retries_after_a_change", "disconnected_clients"],
 ]
 THREE_COPIES = [
     *["killed_primary", "frozen_primary", "lost_node_replies", "move", "split", "merge", "other_number_of_copies"],

@@ -21,6 +21,8 @@ CHANGE_NOTHING = {
     *["close", "job", "jobs", "keyspaces", "nodes", "settings", "shards", "slow_requests", "status", "users"],
     *["plan_add", "plan_merge", "plan_move", "plan_remove", "plan_remove_host", "plan_replicas", "plan_resize"],
     *["wait_job", "wait_joined", "wait_ready", "wait_safe", "watch_job"],
+    "clients",
+    "disconnect",  # it changes no stored state, and is a fault of tests/model
     "history",  # `free_history` runs it
     "watch_compaction",  # `compact` runs it
 }

@@ -9,7 +9,7 @@ from shardkv.cli.main import UNAVAILABLE
 from shardkv.cli.options import SECONDS, as_fields, json_option, keyspace_option, keyspaces, printable, show
 from shardkv.cli.progress import ProgressBar, cancel_slow_message
 from shardkv.cli.terminal import echo
-from shardkv.units import shortened, size_text, table
+from shardkv.units import rate_text, shortened, size_text, table
 lazy from shardkv.admin import Admin, HotKey, HotKeys, KeyConflicts
 
 KEY_CHARACTERS_MAX = 1000
@@ -17,18 +17,18 @@ LISTS = ("keys_by_calls", "keys_by_bytes", "prefixes_by_calls", "prefixes_by_byt
 
 
 @click.command(short_help="Name the hottest keys and prefixes.")
-@click.option("--keyspace", metavar="NAME", shell_complete=keyspaces, help="Sample this keyspace.  [default: default]")
+@click.option("--keyspace", metavar="NAME", shell_complete=keyspaces, help="Sample only this keyspace.")
 @click.option("--shard", type=int, metavar="ID", help="Sample only this shard.")
 @click.option("--seconds", type=SECONDS, default=5.0, help="How long to sample.")
 @click.option("-n", "--limit", default=10, type=click.IntRange(1), help="Length of each list.")
 @json_option()
 @with_admin
 def hot(admin: Admin, *, keyspace: str | None, shard: int | None, seconds: float, limit: int) -> int:
-    """Sample the calls of a keyspace or shard, and name the hottest keys and prefixes, by calls, bytes and conflicts.
+    """Sample the calls of all keyspaces, and name the hottest keys and prefixes, by calls, bytes and conflicts.
 
-    Each key in a batch, and each row that a scan returns, counts as a call. Above about 2,000 calls per second on a
-    node, the figures are estimates. A prefix ends with a separator, such as `:` or `/`. The nodes sample only while
-    this command runs.
+    Each row that is read, counted, written or deleted counts as a call. Above about 2,000 calls per second on a node,
+    the figures are estimates. The nodes sample only while this command runs. `shardkv cluster clients` names the
+    busiest programs.
 
     You need the right `monitor`, and see only keys that you may read. Exits with 3 if a node has missed some of the
     sample.
@@ -37,6 +37,11 @@ def hot(admin: Admin, *, keyspace: str | None, shard: int | None, seconds: float
     Example:
       shardkv cluster hot --seconds 1
       shardkv cluster hot --shard 3 --limit 20 --json
+    \f
+    # Prefixes
+
+    A prefix ends with a separator, such as `:` or `/`. The rows of a count or a range delete count for the prefix of
+    its range, and have no bytes. Watches are not counted.
     """
     cancel_slow_message()
     with ProgressBar("Sampling", 100) as bar:
@@ -61,12 +66,13 @@ def _fields(hot_key: HotKey | KeyConflicts) -> dict[str, Any]:
 
 def _text(found: HotKeys, shard: int | None) -> str:
     subject = f"Keyspace {found.keyspace}" if shard is None else f"Shard {shard} of keyspace {found.keyspace}"
+    subject = subject if found.keyspace else "The cluster"
     scope = " for the keys that you may read" if found.is_restricted else ""
     if not found.seconds:
         return f"{subject} was not sampled."
     if not (found.calls_s or found.conflicts_s):
         return f"{subject} had no calls{scope} in {found.seconds:.1f} s."
-    load = f"{_rate(found.calls_s)} calls/s and {size_text(found.bytes_s)}/s"
+    load = f"{rate_text(found.calls_s)} calls/s and {size_text(found.bytes_s)}/s"
     parts = [f"{subject} had {load}{scope} in {found.seconds:.1f} s."]
     if not found.keys_by_calls:
         parts.append("No single key stands out.")
@@ -84,25 +90,27 @@ def _table(found: HotKeys, name: str, hottest: list[HotKey]) -> str:
     for each in hottest:
         calls_s = each.reads_s + each.writes_s
         share = calls_s / found.calls_s if name.endswith("calls") else each.bytes_s / found.bytes_s
-        figures = f"{share:.1%}", _rate(each.reads_s), _rate(each.writes_s), size_text(each.bytes_s)
-        rows.append((*figures, *([str(each.shard)] if are_keys else []), _key_text(each.key)))
-    header = ("share", "reads/s", "writes/s", "bytes/s", *(("shard", "key") if are_keys else ("prefix",)))
+        figures = f"{share:.1%}", rate_text(each.reads_s), rate_text(each.writes_s), size_text(each.bytes_s)
+        rows.append((*figures, each.keyspace, *([str(each.shard)] if are_keys else []), _key_text(each.key)))
+    header = ("share", "reads/s", "writes/s", "bytes/s", "keyspace", *(("shard", "key") if are_keys else ("prefix",)))
     return f"{name.replace('_', ' ').capitalize()}:\n{table(header, rows)}"
 
 
 def _conflicts_table(found: HotKeys) -> str:
     rows = [
-        (f"{each.conflicts_s / found.conflicts_s:.1%}", _rate(each.conflicts_s), str(each.shard), _key_text(each.key))
+        (
+            f"{each.conflicts_s / found.conflicts_s:.1%}",
+            rate_text(each.conflicts_s),
+            each.keyspace,
+            str(each.shard),
+            _key_text(each.key),
+        )
         for each in found.keys_by_conflicts
     ]
-    return f"Keys by conflicts:\n{table(('share', 'conflicts/s', 'shard', 'key'), rows)}"
+    return f"Keys by conflicts:\n{table(('share', 'conflicts/s', 'keyspace', 'shard', 'key'), rows)}"
 
 
 def _key_text(key: bytes) -> str:
     """Keep both ends of a long key, since its neighbors may differ at either. --json has all of it."""
-    text = printable(key)
+    text = printable(key) or "(all keys)"
     return text if len(text) <= KEY_CHARACTERS_MAX else f"{shortened(text)} ({len(key):,} bytes)"
-
-
-def _rate(per_second: float) -> str:
-    return f"{per_second:,.1f}" if 0 < per_second < 10 else f"{per_second:,.0f}"

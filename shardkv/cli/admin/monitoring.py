@@ -7,6 +7,7 @@ from pathlib import Path
 import click
 lazy import msgspec
 
+from shardkv.cli.admin.cluster_clients import range_text
 from shardkv.cli.admin_options import plain, with_admin
 from shardkv.cli.options import json_option, router_address, router_options, show
 from shardkv.server.server_command import config_option, insecure_option, secure_option
@@ -96,8 +97,8 @@ def web(
 def slow(admin: Admin, limit: int) -> None:
     """List recent requests that took over 100 ms, newest first, with where the time went, and name slow nodes.
 
-    A request that went through a router can appear twice: as the router saw it, and as its node did. Keys and values
-    are never recorded.
+    A request that went through a router can appear twice: as the router saw it, and as its node did. The first
+    of them names its client and the range of its keys. You see only ranges that you may read.
 
     Each router and node keeps its last 100, and adds at most 10 per second. An entry names up to eight shards.
     docs/cli-cluster.md explains the parts of its time.
@@ -142,7 +143,18 @@ def _slow_text(found: SlowRequests) -> str:
     notes += [f"No report from {name}: {problem}" for name, problem in sorted(found.silent.items())]
     listing = f"No request has taken longer than {duration_text(SLOW_S)}."
     if found.requests:
-        header = ("when", "took", "operation", "keys", "shard", "node", "seen by", "where the time went")
+        header = (
+            "when",
+            "took",
+            "operation",
+            "keys",
+            "client",
+            "range",
+            "shard",
+            "node",
+            "seen by",
+            "where the time went",
+        )
         listing = table(header, [_row(request) for request in found.requests])
     return "\n".join([*notes, "", listing]).lstrip("\n")
 
@@ -153,6 +165,8 @@ def _row(request: SlowRequest) -> tuple[str, ...]:
         duration_text(request.seconds),
         request.operation,
         str(request.rows or "-"),
+        request.client or "-",
+        range_text(request) or "-",
         ",".join(map(str, request.shards)) or "-",
         ",".join(request.nodes) or "-",
         request.process,

@@ -15,7 +15,7 @@ lazy from urllib.parse import unquote
 from shardkv.client.core.arguments import VARIABLE, default_cluster, to_addresses
 from shardkv.client.core.cluster_bond import ClusterBond
 from shardkv.client.core.cluster_folder import ClusterFolder
-from shardkv.client.core.url_options import URL_OPTIONS, parse_options
+from shardkv.client.core.url_options import URL_OPTIONS, parse_options, to_client_name
 from shardkv.errors import InvalidArgument
 from shardkv.platform.paths import expand_home
 from shardkv.transport.address import Address, format_address, is_socket, parse_address
@@ -70,6 +70,10 @@ class Target(str):
     def with_identity(self, **fields: Any) -> Target:
         return Target(self.addresses, replace(self.me, **fields), self.named_keyspace, self.options)
 
+    def named(self, client_name: str | None) -> Target:
+        """Apply the argument `client_name`, if it was passed. Raises InvalidArgument."""
+        return self if client_name is None else self.with_identity(client_name=to_client_name(client_name))
+
     def with_keyspace(self, keyspace: str | None) -> Target:
         return Target(self.addresses, self.me, keyspace, self.options)
 
@@ -121,7 +125,8 @@ def to_target(
         cluster_id = url.get("cluster_id") or variables.get(ID_VARIABLE) or None
     folder = None if data_dir is None else ClusterFolder(data_dir)
     bond = ClusterBond(_to_cluster_id(cluster_id), stays=cluster_id is not None, folder=folder)
-    me = Identity("client", "python", tls=tls, login=_to_login(user, password), bond=bond)
+    login, client_name = _to_login(user, password), url.get("client_name", "")
+    me = Identity("client", "python", tls=tls, login=login, bond=bond, client_name=client_name)
     options = {name: url[name] for name in URL_OPTIONS if name in url}
     return Target(found, me, url.get("keyspace") or None, options)
 

@@ -9,6 +9,7 @@ from typing import Any
 lazy from urllib.parse import unquote
 
 from shardkv.errors import InvalidArgument
+from shardkv.platform.this_program import NAME_BYTES_MAX
 from shardkv.units import TIMEOUT_S_MAX, parse_seconds, to_timeout_s
 
 
@@ -16,6 +17,13 @@ def _text(value: str) -> str:
     if not value:
         raise ValueError
     return value
+
+
+def to_client_name(name: str) -> str:
+    """Raises InvalidArgument."""
+    if not isinstance(name, str) or not name.isprintable() or not 0 < len(name.encode()) <= NAME_BYTES_MAX:
+        raise InvalidArgument(f"client_name must be printable text of 1 to {NAME_BYTES_MAX} bytes, got {name!r:.80}.")
+    return name
 
 
 def _timeout(value: str) -> float:
@@ -53,6 +61,7 @@ def _count(value: str) -> int:
 URL_OPTIONS: dict[str, tuple[Callable[[str], object], str]] = {
     "ca_file": (_text, "a path"),
     "cluster_id": (_text, "the id that `shardkv cluster status` prints"),
+    "client_name": (to_client_name, f"printable text of 1 to {NAME_BYTES_MAX} bytes"),
     "timeout": (_timeout, "a time greater than 0, such as 2.5, 500ms or 1m"),
     "queue_timeout": (_queue_timeout, "a time, such as 0, 30 or 1m"),
     "direct": (_flag, "true or false"),

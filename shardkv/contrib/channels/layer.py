@@ -18,7 +18,7 @@ from shardkv.contrib.channels.station import ChannelStation
 from shardkv.errors import ClientClosed, ConfigError, InvalidArgument, ValueTooLarge
 from shardkv.platform.forks import call_on_fork, notice_fork
 
-CLIENT_OPTIONS = ("keyspace", "timeout", "user", "password", "ca_file", "cluster_id", "direct", "limits")
+CLIENT_OPTIONS = ("keyspace", "timeout", "user", "password", "ca_file", "cluster_id", "client_name", "direct", "limits")
 OWN_OPTIONS = ("location", "prefix", "expiry", "group_expiry", "capacity", "channel_capacity")
 
 _inherited: list[ChannelStation] = []
@@ -36,7 +36,8 @@ class ShardKVChannelLayer(BaseChannelLayer):
     - `group_expiry`: seconds after the last `group_add` at which a channel leaves the group. Default: 86400.
     - `capacity`: the number of unread messages at which a channel is full. Default: 100.
     - `channel_capacity`: a dict of capacities, by the pattern or regular expression of the channel's name.
-    - `keyspace`, `timeout`, `user`, `password`, `ca_file`, `cluster_id`, `direct`, `limits`: as for `Client`.
+    - `keyspace`, `timeout`, `user`, `password`, `ca_file`, `cluster_id`, `client_name`, `direct`, `limits`: as for
+    `Client`.
 
     With users, grant `write` on the prefixes `asgi:` and `topic:{asgi:`. Each process has one thread and one set of
     connections for the layer. `await layer.close()` ends them.

@@ -46,7 +46,8 @@ class ShardKVTaskBackend(BaseTaskBackend):
     - `result_ttl`: seconds, or a `timedelta`, for which a result stays after its task became due, started or finished.
       A task that waits for longer still runs. Default: a week.
     - `timeout`: seconds that a call, such as `enqueue`, waits for the cluster before it raises an error. Default: 10.
-    - `keyspace`, `user`, `password`, `ca_file`, `cluster_id`, `direct`, `connections_max`, `limits`: as for `Client`.
+    - `keyspace`, `user`, `password`, `ca_file`, `cluster_id`, `client_name`, `direct`, `connections_max`, `limits`: as
+    for `Client`.
 
     Django's system checks report other or invalid options as `shardkv_tasks.E001`, and a missing app as
     `shardkv_tasks.W001`.

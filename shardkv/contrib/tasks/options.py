@@ -21,6 +21,7 @@ CLIENT_OPTIONS = (
     "password",
     "ca_file",
     "cluster_id",
+    "client_name",
     "direct",
     "connections_max",
     "limits",

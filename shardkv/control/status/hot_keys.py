@@ -15,6 +15,9 @@ PREFIXES_PER_KEY = 12
 PREFIX_BYTES_MAX = 256
 _SEPARATOR = re.compile(rb"[^0-9A-Za-z\x80-\xff]")
 
+Prefix = tuple[str, bytes]
+"""With its keyspace."""
+
 
 class HotKey(msgspec.Struct, frozen=True):
     """The load of one key, or of all keys with one prefix."""
@@ -22,13 +25,15 @@ class HotKey(msgspec.Struct, frozen=True):
     key: bytes
     """The whole key, or the prefix."""
     reads_s: float
-    """Reads per second. Each key in a batch, and each row that a scan returns, counts as one."""
+    """Reads per second. Each key in a batch, and each row that a scan returns or a count finds, counts as one."""
     writes_s: float
-    """Writes per second, including those whose condition fails."""
+    """Writes per second, including those whose condition fails. Each row of a range delete counts as one."""
     bytes_s: float
     """Bytes of keys and values that are read or written, per second."""
     shard: int | None = None
     """The id of the key's shard; None for a prefix."""
+    keyspace: str = ""
+    """The name of its keyspace."""
 
 
 class KeyConflicts(msgspec.Struct, frozen=True):
@@ -40,13 +45,15 @@ class KeyConflicts(msgspec.Struct, frozen=True):
     """Attempts of transactions, and conditional writes, that fail because of this key, per second."""
     shard: int
     """The id of the key's shard."""
+    keyspace: str = ""
+    """The name of its keyspace."""
 
 
 class HotKeys(msgspec.Struct, frozen=True):
-    """The hottest keys and prefixes of a keyspace or shard, as far as the caller may read them."""
+    """The hottest keys and prefixes of a cluster, keyspace or shard, as far as the caller may read them."""
 
     keyspace: str
-    """The name of the keyspace."""
+    """The name of the keyspace; empty if all were sampled."""
     seconds: float
     """For how long the nodes have sampled."""
     calls_s: float
@@ -58,7 +65,8 @@ class HotKeys(msgspec.Struct, frozen=True):
     keys_by_bytes: list[HotKey]
     """The keys with the most bytes."""
     prefixes_by_calls: list[HotKey]
-    """The prefixes of several keys with the most calls. Each ends with a separator, such as `:` or `/`."""
+    """The prefixes of several keys with the most calls. Each ends with a separator, such as `:` or `/`, or is
+    the one that the range of a count or a range delete has."""
     prefixes_by_bytes: list[HotKey]
     """The prefixes with the most bytes."""
     is_restricted: bool = False
@@ -85,19 +93,20 @@ def rank_loads(keyspace: str, loads: list[KeyLoad], seconds: float, threshold: f
                 load.writes * per_second,
                 load.size * per_second,
                 load.shard if are_keys else None,
+                load.keyspace,
             )
-            for load in sorted(candidates, key=lambda load: load.key)
+            for load in sorted(candidates, key=lambda load: (load.keyspace, load.key))
             if load.weight >= DRAWS_MIN * threshold
         ]
         by_calls = nlargest(limit, hot, key=lambda each: each.reads_s + each.writes_s)
-        return by_calls, nlargest(limit, hot, key=lambda each: each.bytes_s)
+        return by_calls, nlargest(limit, (each for each in hot if each.bytes_s), key=lambda each: each.bytes_s)
 
     return HotKeys(
         keyspace,
         seconds,
         sum(load.reads + load.writes for load in loads) * per_second,
         sum(load.size for load in loads) * per_second,
-        *ranked(loads, are_keys=True),
+        *ranked([load for load in loads if not load.is_range], are_keys=True),
         *ranked(_prefix_loads(loads), are_keys=False),
     )
 
@@ -106,7 +115,7 @@ def with_conflicts(found: HotKeys, conflicts: list[KeyLoad], limit: int) -> HotK
     """Add the ranking of the `conflicts` of a `SampleReply`."""
     if not found.seconds:
         return found
-    keys = [KeyConflicts(load.key, load.writes / found.seconds, load.shard) for load in conflicts]
+    keys = [KeyConflicts(load.key, load.writes / found.seconds, load.shard, load.keyspace) for load in conflicts]
     keys.sort(key=lambda each: (-each.conflicts_s, each.key))
     total = sum(load.writes for load in conflicts) / found.seconds
     return msgspec.structs.replace(found, conflicts_s=total, keys_by_conflicts=keys[:limit])
@@ -114,18 +123,19 @@ def with_conflicts(found: HotKeys, conflicts: list[KeyLoad], limit: int) -> HotK
 
 def _prefix_loads(loads: list[KeyLoad]) -> list[KeyLoad]:
     """Add up the loads by prefix. Of the prefixes that have the same keys, only the longest says something new."""
-    sums: dict[bytes, KeyLoad] = {}
-    key_counts = Counter[bytes]()
-    parents: dict[bytes, bytes] = {}
+    sums: dict[Prefix, KeyLoad] = {}
+    key_counts = Counter[Prefix]()
+    parents: dict[Prefix, Prefix | None] = {}
     for load in loads:
-        parent = b""
-        for separator in islice(_SEPARATOR.finditer(load.key, 0, PREFIX_BYTES_MAX), PREFIXES_PER_KEY):
-            prefix = load.key[: separator.end()]
+        ends = [each.end() for each in islice(_SEPARATOR.finditer(load.key, 0, PREFIX_BYTES_MAX), PREFIXES_PER_KEY)]
+        parent = None
+        for end in sorted({*ends, len(load.key)}) if load.is_range else ends:
+            prefix = load.keyspace, load.key[:end]
             if prefix not in sums:
-                sums[prefix] = KeyLoad(prefix, 0, 0.0, 0.0, 0.0)
+                sums[prefix] = KeyLoad(load.key[:end], 0, 0.0, 0.0, 0.0, load.keyspace)
             sums[prefix].add(load)
-            key_counts[prefix] += 1
+            key_counts[prefix] += 2 if load.is_range else 1  # a range stands for several
             parents[prefix] = parent
             parent = prefix
-    repeated = {parent for prefix, parent in parents.items() if key_counts[parent] == key_counts[prefix]}
+    repeated = {parent for prefix, parent in parents.items() if parent and key_counts[parent] == key_counts[prefix]}
     return [load for prefix, load in sums.items() if key_counts[prefix] > 1 and prefix not in repeated]

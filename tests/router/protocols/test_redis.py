@@ -232,3 +232,11 @@ def test_commands_with_more_keys_than_a_slice(redis):
     assert redis("EXISTS", *keys, *keys[:5]) == 9005
     assert redis.pipeline("MULTI", ["DEL", *keys[500:]], "EXEC")[-1] == [8500]
     assert redis("DEL", *keys, *keys) == 500
+
+
+def test_reset_returns_to_the_state_of_a_new_connection(redis):
+    redis.pipeline("HELLO 3 SETNAME before", "WATCH a", "MULTI", "SET a 1")
+    assert redis.pipeline("RESET", "EXEC", "CLIENT GETNAME") == ["+RESET", "-ERR EXEC without MULTI", NIL]
+    redis.pipeline("SUBSCRIBE news", "PSUBSCRIBE n*")
+    assert redis("RESET") == "+RESET"
+    assert b" flags=N db=0 sub=0 psub=0 multi=-1 user=default resp=2 " in redis("CLIENT INFO")

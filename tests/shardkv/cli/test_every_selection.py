@@ -34,6 +34,7 @@ NARROWED_ONLY_BY_OPTION = "backup create b; backup follow b; cluster history; cl
 IN_A_CLUSTER = """
     cluster add-node; cluster compact; cluster forget n; cluster forget-loss k; cluster rebalance; cluster recover n;
     cluster remove-node n; cluster set-replicas 3; cluster settings; cluster slow; cluster status; cluster wait;
+    cluster clients; cluster disconnect 3f9a1c0b72de;
     backup unfollow; backup verify b --repair;
     standby cancel; standby check; standby create b; standby dismiss; standby promote; standby resume-writes;
     standby run b; standby stop-writes; standby switch --from 127.0.0.1:1;

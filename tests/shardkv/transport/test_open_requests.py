@@ -1,8 +1,11 @@
 """Requests that wait are set aside, so that they keep no later ones of their connection from being read."""
 
+from types import SimpleNamespace
+
 from shardkv.limits import MIB, Limits
 from shardkv.transport.meter import Meter
 from shardkv.transport.open_requests import ASIDE_FACTOR, OpenRequests
+from shardkv.transport.usage import Usage
 from shardkv.wire.frames import Call, Read, Values
 from shardkv.wire.messages import NOTHING, Op
 
@@ -13,6 +16,7 @@ class Connection:
     def __init__(self, *, ordered=False):
         self.requests = OpenRequests(Limits(client_requests_in_flight_max=SLOTS), Meter(lambda: "test"))
         self.requests.set_limits(client=True, ordered=ordered)
+        self.handshake = SimpleNamespace(usage=Usage(0))
         self._count = 0
 
     def fill(self, *, reads=False, size=10):
@@ -21,7 +25,7 @@ class Connection:
         while not self.requests.at_limit(1):
             self._count += 1
             request = Read(self._count, 0, 0, 1, [b"k"]) if reads else Call(self._count, 0, 0, 1, Op.CLAIM, NOTHING)
-            self.requests.start(None, request, size, deadline=1.0)
+            self.requests.start(self, request, size, deadline=1.0)
         return self._count - before
 
     def answer(self, count, size=10):

@@ -29,6 +29,8 @@ def install():
     os.urandom = random._urandom = scheduler.rng.randbytes
     os.fsync = os.fdatasync = fcntl.flock = lambda *arguments: None
     os.getpid = lambda: 1
+    this_program = importlib.import_module("shardkv.platform.this_program")
+    this_program._program = this_program._short = lambda *name: "simulated"  # or hellos would differ between machines
     importlib.import_module("shardkv_node.runtime.failpoints").failpoint = _failpoint
     _replace_threads_and_sockets()
     for name in (

@@ -13,6 +13,7 @@ from shardkv_router.protocols.redis.parser import Words
 from shardkv_router.protocols.redis.patterns import Pattern
 from shardkv_router.protocols.redis.replies import OK, SYNTAX, RedisError, Verbatim, shown, to_integer, wrong_arity
 from shardkv_router.protocols.redis.state import RedisConnectionState
+from shardkv_router.protocols.redis.subscriber import unsubscribe
 from shardkv_router.protocols.steps import Steps, wait_for
 from shardkv_router.protocols.text_connection import idle_timeout_ms
 
@@ -94,6 +95,17 @@ def quit_(client: RedisConnectionState, words: Words) -> str:
     return OK
 
 
+def reset(client: RedisConnectionState, words: Words) -> Steps[str]:
+    """RESET: return to the state of a new connection."""
+    client.multi.reset()
+    for command in (b"UNSUBSCRIBE", b"PUNSUBSCRIBE"):
+        yield from unsubscribe(client, [command])
+    client.db, client.protocol = client.db.other(0), 2
+    _set_label(client, b"name", b"")
+    client.login.guard.log_out(client.login.peer)
+    return "RESET"
+
+
 def set_name(client: RedisConnectionState, words: Words) -> str:
     """CLIENT SETNAME name"""
     return _set_label(client, b"name", words[-1])
@@ -110,6 +122,7 @@ def _set_label(client: RedisConnectionState, label: bytes, text: bytes) -> str:
     if not _NAME.fullmatch(text):
         raise RedisError("Client names cannot contain spaces, newlines or special characters.")
     client.labels[label] = text
+    client.login.peer.client_name = client.labels[b"name"].decode()
     return OK
 
 

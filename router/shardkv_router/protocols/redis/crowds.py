@@ -8,7 +8,7 @@ Invariants: a connection runs nothing else while its command is in a crowd. A co
 of another one, goes back to its connection, and runs as if it had just arrived.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -19,7 +19,9 @@ from shardkv.transport.open_request import OpenRequest
 from shardkv.transport.server import Server
 from shardkv.transport.server_connection import ServerConnection
 from shardkv.transport.server_handshake import ServerHandshake
+from shardkv.transport.usage import Usage
 from shardkv.wire.checks import PUT
+from shardkv.wire.clients import ClientLabel, OpenCall
 from shardkv.wire.frames import Read, Refused, Request, Values, Write, Written
 from shardkv.wire.hello import Identity
 from shardkv_router.presence import Presence, PresenceSource
@@ -49,7 +51,7 @@ class Crowd(ServerConnection, PresenceSource):
     def __init__(self, server: Server, redis: RedisServer, rights: Rights, number: int, protocol: int) -> None:
         super().__init__(server)
         self.rights = rights
-        self.handshake = cast(ServerHandshake, SimpleNamespace(rights=rights))
+        self.handshake = cast(ServerHandshake, SimpleNamespace(rights=rights, usage=Usage(0.0)))
         self.peer = Identity("client", "redis").hello()
         self.contexts = CONTEXTS
         self.gets: list[_Call] = []
@@ -67,6 +69,14 @@ class Crowd(ServerConnection, PresenceSource):
     @property
     def unfinished_bytes(self) -> int:
         return 0
+
+    @property
+    def client(self) -> ClientLabel | None:
+        return None
+
+    def sender_of(self, request: Request) -> tuple[ServerConnection, Request]:
+        call = next(filter(None, self._open[request.id][0]), None)
+        return (self, request) if call is None else (call[0], Read(0, 0, self._number, None, [call[2]]))
 
     def _send_last_error(self, error: ShardKVError) -> None:
         """Do nothing: it has no peer."""
@@ -160,6 +170,7 @@ class RedisConnection(TextConnection):
         self._redis = redis
         self._crowd: Crowd | None = None
         """Set only while it has nothing left to run or send, apart from a command in that crowd."""
+        self._last_in_crowd = b""
 
     def data_received(self, data: bytes) -> None:
         crowd, server = self._crowd or self._find_crowd(), self._server
@@ -181,6 +192,10 @@ class RedisConnection(TextConnection):
             if call and len(calls) < CALLS_MAX:
                 self._command, self._received_at = _IN_CROWD, server.loop.time()
                 calls.append(call)
+                self._last_in_crowd, usage = data, self.handshake.usage
+                usage.calls += 1
+                usage.rows += 1
+                usage.request_bytes += len(data)
                 if crowd.is_queued:
                     server.tick.events += 1
                 else:
@@ -231,6 +246,16 @@ class RedisConnection(TextConnection):
             self._command = None
             self._session.put_back(command)
             self.resume()
+
+    def _oldest_call(self) -> OpenCall | None:
+        if self._command is not _IN_CROWD:
+            return super()._oldest_call()
+        words = lone_command(self._last_in_crowd) or []
+        keys = self.keys_of(Read(0, 0, self._session.database, None, [words[1]]))
+        return OpenCall("get" if words[0] in GET else "put", self.idle_s, *keys)
+
+    def _watched(self) -> Iterator[object]:
+        return self._session.subscriptions()
 
     @property
     def _may_stay_idle(self) -> bool:

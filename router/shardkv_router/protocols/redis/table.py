@@ -98,6 +98,7 @@ _COMMANDS = {
     b"ECHO": Command(2, ping, on_client=ping),
     b"TIME": Command(1, time, on_client=time),
     b"QUIT": Command(-1, on_client=connection.quit_, immediate=True),
+    b"RESET": Command(1, on_client=connection.reset, immediate=True),
     b"HELLO": Command(-1, on_client=connection.hello),
     b"AUTH": Command(-2, on_client=connection.auth),
     b"SELECT": Command(2, on_client=connection.select),

@@ -1,0 +1,86 @@
+"""`ClientCalls`: lists and disconnects clients, and lists their slow requests, on all routers and nodes.
+
+Invariant: only here do the keys of a call reach another client, and only one that may read them.
+"""
+
+import asyncio
+import logging
+from collections.abc import Callable
+from itertools import batched, chain
+
+from msgspec.structs import replace
+
+from shardkv.errors import InvalidArgument
+from shardkv.metadata.monitoring import ask_servers, slow_requests
+from shardkv.metrics import SlowRequest, SlowRequests
+from shardkv.security.access import Rights
+from shardkv.topology.view import Topology
+from shardkv.transport.client_list import CLIENTS_PER_STEP
+from shardkv.transport.open_request import OpenRequest
+from shardkv.transport.server import Server
+from shardkv.wire.clients import ClientPart, Clients, ClientsRequest, Disconnect, HeldSnapshot, OpenCall, OwnClients
+from shardkv.wire.frames import Call
+from shardkv.wire.messages import Op
+
+log = logging.getLogger(__name__)
+
+
+class ClientCalls:
+    """The handlers of one router."""
+
+    def __init__(self, server: Callable[[], Server], topology: Callable[[], Topology]) -> None:
+        self._server = server
+        self._topology = topology
+
+    def on_clients(self, opened: OpenRequest, call: Call) -> None:
+        limit = ClientsRequest.decode(call.payload).limit
+        self._server().reply_later(opened, self._gather(opened, OwnClients(), limit))
+
+    def on_disconnect(self, opened: OpenRequest, call: Call) -> None:
+        self._server().reply_later(opened, self._disconnect(opened, Disconnect.decode(call.payload).id))
+
+    def on_own_clients(self, opened: OpenRequest, call: Call) -> None:
+        server = self._server()
+        server.reply_later(opened, server.clients.parts(OwnClients.decode(call.payload).disconnect))
+
+    async def slow_requests(self, opened: OpenRequest) -> dict[str, SlowRequests]:
+        """Answer the admin command `slow`. A metadata process does not know who asks, so it reports no keys."""
+        found = await slow_requests(self._topology(), self._server().me, with_keys=True)
+        rights = self._rights(opened)
+        return {"slow": replace(found, requests=[_as_seen_with(rights, each) for each in found.requests])}
+
+    async def _disconnect(self, opened: OpenRequest, id: str) -> Clients:
+        log.info("disconnect_requested id=%r user=%r", id, opened.connection.handshake.user)
+        found = await self._gather(opened, OwnClients(disconnect=id), None)
+        if not (found.clients or found.silent):
+            raise InvalidArgument(f"No client with the id {id!r} is connected.", hint="See `shardkv cluster clients`.")
+        return found
+
+    async def _gather(self, opened: OpenRequest, request: OwnClients, limit: int | None) -> Clients:
+        server = self._server()
+        own, (others, silent) = await asyncio.gather(
+            server.clients.parts(request.disconnect, spared=opened.connection),
+            ask_servers(self._topology(), server.me, Op.OWN_CLIENTS, request, list[ClientPart], omits_self=True),
+        )
+        parts: dict[str, ClientPart] = {}
+        for some in batched(chain(own, *others.values()), 10 * CLIENTS_PER_STEP, strict=False):
+            for part in some:
+                part.add_to(parts)
+            await asyncio.sleep(0)
+        clients = sorted((part.status for part in parts.values()), key=lambda each: (-each.weight, each.name))
+        if limit is not None:
+            clients[limit:] = [each for each in clients[limit:] if each.snapshots]
+        rights = self._rights(opened)
+        for client in clients:
+            client.oldest_call = client.oldest_call and _as_seen_with(rights, client.oldest_call)
+            client.snapshots = [_as_seen_with(rights, each) for each in client.snapshots]
+        return Clients(clients, len(parts), silent)
+
+    def _rights(self, opened: OpenRequest) -> Rights:
+        return self._server().guard.rights_of(opened.connection.handshake) or Rights()
+
+
+def _as_seen_with[T: (OpenCall, HeldSnapshot, SlowRequest)](rights: Rights, item: T) -> T:
+    if item.start is None or rights.may_see(item.keyspace, item.start, item.stop):
+        return item
+    return replace(item, start=None, stop=None)
