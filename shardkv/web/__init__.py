@@ -3,6 +3,7 @@
     process, connections, login, app  the server and its routes
     collector                         takes a `ClusterSample` from the metadata and from every process
     queue_survey, queue_figures       count the jobs of the queues, and hide their names from some viewers
+    client_survey                     fetches the busiest clients
     health, overview                  judge a sample, and turn it into the JSON that the page polls
     exposition, metric_help           turn it into Prometheus metrics, and describe them
 

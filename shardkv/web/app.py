@@ -15,6 +15,7 @@ from starlette.routing import Route
 from shardkv.errors import InvalidArgument
 from shardkv.security.access import OPEN_RIGHTS, Rights
 from shardkv.transport.address import is_socket, parse_address
+from shardkv.web.client_survey import ClientSurveyor
 from shardkv.web.collector import ClusterSample, Collector
 from shardkv.web.exposition import exposition
 from shardkv.web.login import WebLogin
@@ -33,7 +34,9 @@ METRICS_TYPE = "text/plain; version=0.0.4"
 Endpoint = Callable[[Request], Awaitable[Response]]
 
 
-def create_app(collector: Collector, surveyor: QueueSurveyor, login: WebLogin, *, any_host: bool) -> Starlette:
+def create_app(
+    collector: Collector, surveyor: QueueSurveyor, clients: ClientSurveyor, login: WebLogin, *, any_host: bool
+) -> Starlette:
     """Create the application. `any_host`: also answer requests that name this server by a DNS name."""
 
     def queues(request: Request, snapshot: ClusterSample) -> QueueSample | None:
@@ -48,7 +51,8 @@ def create_app(collector: Collector, surveyor: QueueSurveyor, login: WebLogin, *
 
     async def page_data(request: Request) -> Response:
         snapshot = await collector.snapshot()
-        return Response(overview(snapshot, queues(request, snapshot)), media_type="application/json")
+        data = overview(snapshot, queues(request, snapshot), clients.latest(snapshot))
+        return Response(data, media_type="application/json")
 
     async def ready(request: Request) -> Response:
         return JSONResponse({"pid": os.getpid()})

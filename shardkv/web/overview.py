@@ -21,7 +21,9 @@ BOUND_BYTES_READ = 256
 """Of each end of a bound: more than is shown, and little work for keys of 64 KiB."""
 
 
-def overview(snapshot: ClusterSample, queues: QueueSample | None = None) -> bytes:
+def overview(
+    snapshot: ClusterSample, queues: QueueSample | None = None, clients: dict[str, Any] | None = None
+) -> bytes:
     status, states, slow = snapshot.status, shard_states(snapshot), slow_nodes_of(snapshot)
     requests = [
         msgspec.structs.replace(request, error="") if request.error in CONFLICTS else request
@@ -47,6 +49,7 @@ def overview(snapshot: ClusterSample, queues: QueueSample | None = None) -> byte
             if status and not snapshot.problem
             else [],  # an old rate would look like progress
             "queues": queues and _queues(queues, snapshot.at_ms),
+            "clients": clients,
             "slow": nlargest(SLOW_REQUESTS_SHOWN, requests, key=lambda request: request.at_ms),
             "causes": CAUSES,
         }

@@ -18,6 +18,7 @@ from shardkv.server.startup import EXIT_OK, port_problem
 from shardkv.transport.address import format_address, is_loopback
 from shardkv.transport.loop import until_first
 from shardkv.web.app import create_app
+from shardkv.web.client_survey import ClientSurveyor
 from shardkv.web.collector import Collector
 from shardkv.web.connections import WebConnections
 from shardkv.web.login import WebLogin
@@ -69,7 +70,9 @@ class WebProcess:
             )
         target = to_target(cluster)
         self._addresses = [format_address(*address) for address in target.addresses]
-        self._me = target.with_identity(name=WEB_PROCESS, secret=secret, tls=tls or target.me.tls, login=None).me
+        self._me = target.with_identity(
+            name=WEB_PROCESS, client_name="status page", secret=secret, tls=tls or target.me.tls, login=None
+        ).me
         self._any_host = insecure or is_protected
         try:
             self._socket = socket.create_server((bind, port), family=socket.AF_INET6 if ":" in bind else socket.AF_INET)
@@ -80,7 +83,7 @@ class WebProcess:
     async def run(self, stop: asyncio.Event) -> int:
         """Serve until `stop` is set, and return the exit code."""
         collector = Collector(self._addresses, self._me)
-        surveyor = QueueSurveyor(self._me)
+        surveyor, clients = QueueSurveyor(self._me), ClientSurveyor(self._me)
         login = WebLogin(
             collector,
             required=self._requires_users,
@@ -91,7 +94,7 @@ class WebProcess:
         )
         server = _Server(
             uvicorn.Config(
-                create_app(collector, surveyor, login, any_host=self._any_host),
+                create_app(collector, surveyor, clients, login, any_host=self._any_host),
                 log_config=None,
                 log_level="error",
                 access_log=False,
@@ -113,5 +116,6 @@ class WebProcess:
         finally:
             loading.cancel()
             await surveyor.close()
+            await clients.close()
             await collector.close()
         return EXIT_OK

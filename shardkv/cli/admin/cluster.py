@@ -73,6 +73,7 @@ LAZY_COMMANDS = {
     "set-replicas": "cluster_replicas",
     "renew-certificate": "renewal",
     "verify": "cluster_verify",
+    **dict.fromkeys(("clients", "disconnect"), "cluster_clients"),
     "slow": "monitoring",
     "hot": "cluster_hot",
 }
@@ -548,6 +549,8 @@ def logs(
     - `slow_request`: a request took over 100 ms; logged at most every 10 seconds
 
     - `process_paused`: the process did not respond for over a second
+
+    - `disconnect_requested`, `client_disconnected`: `shardkv cluster disconnect` has ended a client's connections
 
     - `peer_refused`, `slow_reader_closed`: a peer broke the protocol or a limit, or did not read its replies
 

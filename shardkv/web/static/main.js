@@ -1,6 +1,7 @@
 // Polls the web process while the page is visible, and shows each answer.
 
 import { showCharts } from "./charts.js";
+import { showClients } from "./clients.js";
 import { byId, render } from "./dom.js";
 import { clock } from "./format.js";
 import { showHealth, showPanels } from "./panels.js";
@@ -31,6 +32,7 @@ function show(cluster) {
   render(byId("cluster"), cluster.cluster_id && `cluster ${cluster.cluster_id.slice(0, 8)}`);
   showLive("ok", "Live");
   showPanels(cluster);
+  showClients(cluster);
   showQueues(cluster);
   showCharts(cluster);
   showShards(cluster);

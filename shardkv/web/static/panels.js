@@ -194,6 +194,7 @@ function slowTable({ slow, causes, at_ms }) {
     ["Took", "number", (each) => h("b", {}, latency(each.seconds))],
     ["Node", "", (each) => each.nodes.join(", ") || "–"],
     ["Operation", "", (each) => [each.operation, each.rows > 1 && h("span", { class: "muted" }, ` ${counted(each.rows, "key")}`)]],
+    ["Client", "name", (each) => each.client || "–"],
     ["Shard", "", (each) => h("span", { title: each.keyspace }, each.shards.join(", ") || "–")],
     ["Seen by", "", (each) => each.process],
     ["Where the time went", "", spent],

@@ -44,6 +44,13 @@ def test_it_shows_transactions_once_there_are_any(world, page):
     shows(page, "#transactions", "\t1\t0\t0\t0\t")
 
 
+def test_it_lists_the_clients_with_their_names_as_text(world, page):
+    name = "<b id=bold>billing</b>"
+    with world.client(client_name=name, timeout=30) as db, repeating(lambda stop: db.get("key")):
+        shows(page, "#clients tbody tr", name)
+    assert "status page" in page.inner_text("#clients") and not page.locator("#bold").count()
+
+
 def test_it_works_by_keyboard_on_a_phone_and_in_the_dark(world, page):
     shows(page, "h1", "Healthy")
     assert (page.locator("#processes tbody tr").count(), page.locator(".tile").count()) == (5, 16)
