@@ -1,4 +1,4 @@
-"""`ClientCalls`: lists and disconnects clients, and lists their slow requests, on all routers and nodes.
+"""`ClientOverview`: lists and disconnects clients, and lists their slow requests, on all routers and nodes.
 
 Invariant: only here do the keys of a call reach another client, and only one that may read them.
 """
@@ -25,7 +25,7 @@ from shardkv.wire.messages import Op
 log = logging.getLogger(__name__)
 
 
-class ClientCalls:
+class ClientOverview:
     """The handlers of one router."""
 
     def __init__(self, server: Callable[[], Server], topology: Callable[[], Topology]) -> None:

@@ -159,9 +159,9 @@ def test_lock_held_names_the_holder(shared_cluster, codec):
 
 @pytest.mark.long
 def test_open_and_slow_calls_name_their_client_and_a_started_write_is_never_refused(tmp_path):
-    async def count_as_status_page():
+    async def scan_as_status_page():
         async with AsyncClient(to_target(world.address).with_identity(name=WEB_PROCESS), direct=False) as page:
-            return await page.count(prefix="queue:", timeout=60)
+            return len([row async for row in page.scan(prefix="queue:", timeout=60)])
 
     def open_calls():
         calls = {each.name: each.oldest_call for each in admin.clients().clients if each.oldest_call}
@@ -179,7 +179,7 @@ def test_open_and_slow_calls_name_their_client_and_a_started_write_is_never_refu
         assert [report.count(), cache.get("page:1")] == [0, None]
         with frozen(world, "node-1"):
             calls = [pool.submit(report.count, prefix="report:"), pool.submit(retries.incr, "n")]
-            calls += [pool.submit(cache.get, "page:1"), pool.submit(asyncio.run, count_as_status_page())]
+            calls += [pool.submit(cache.get, "page:1"), pool.submit(asyncio.run, scan_as_status_page())]
             unknown = pool.submit(once.incr, "m")
             found = first_result(open_calls)
             for name in ("once", "retries"):
@@ -194,7 +194,7 @@ def test_open_and_slow_calls_name_their_client_and_a_started_write_is_never_refu
     ]
     counts = {(each.client, each.keyspace, each.start) for each in slow if each.operation == "count"}
     assert counts - {("", "default", None)} == {("report", "default", b"report:")}
-    assert "default, prefix report:" in text
+    assert "default, prefix report:" in text and "scan" not in [each.operation for each in slow]
 
 
 @pytest.mark.long

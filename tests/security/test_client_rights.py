@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from shardkv import Admin, AuthError
+from shardkv import Admin, AuthError, Client
 from shardkv.security.access import Rights
 from shardkv.topology.users import Grant
 from shardkv.wire.clients import shown_range
@@ -15,7 +15,7 @@ def test_a_monitor_sees_the_client_but_only_readable_ranges_and_cannot_disconnec
     with world.admin() as admin:
         admin.grant(monitor["user"], "read", keyspace="default", prefix="open:")
     with (
-        world.client(client_name="app", **app) as db,
+        Client(world.addresses, client_name="app", **app) as db,
         db.snapshot(prefix="open:"),
         db.snapshot(prefix="secret:"),
         Admin(world.addresses[0], **monitor) as admin,

@@ -257,7 +257,7 @@ async def test_a_nested_lock_fails_but_a_task_of_the_block_waits(async_db):
 @pytest.mark.blocking_only
 def test_a_thread_that_entered_a_block_for_another_request_waits(db, has_contexts):
     first, second = db.lock("l", ttl=600), db.lock("l", ttl=600, wait=0)
-    with pytest.raises(LockHeld, match="held by another"):
+    with pytest.raises(LockHeld, match="was not released"):
         if has_contexts:  # as the workers of ASGI frameworks do
             contextvars.copy_context().run(first.__enter__)
             contextvars.copy_context().run(second.__enter__)
