@@ -155,7 +155,7 @@ def test_a_lock_is_released_by_its_holder_alone(shared_cluster: ClusterWorld, ke
         first, second = db.lock("mine", ttl=60), db.lock("mine", ttl=60, wait=0)
         first.acquire()
         assert repr(first) == f"<Lock 'mine': held, fence {first.fence}>"
-        with pytest.raises(LockHeld, match="'mine' is held by another"):
+        with pytest.raises(LockHeld, match=r"'mine' is held by .* pid"):
             second.acquire()
         with pytest.raises(LockLost, match="is not held"):
             second.release()

@@ -41,9 +41,9 @@ def test_a_client_of_0_10_0_is_listed_and_continues_after_a_disconnect(shared_cl
         assert (old.returncode, db.get("after")) == (0, b"x")
 
 
-def test_a_client_with_a_name_works_on_servers_of_0_10_0(tmp_path):
+def test_a_client_with_a_name_works_on_servers_of_0_10_0_and_through_their_upgrade(tmp_path):
     with (
-        old_cluster(ELEVENTH, tmp_path, "--nodes 1") as cluster,
+        old_cluster(ELEVENTH, tmp_path, "--nodes 2") as cluster,
         Client(cluster.address, client_name="new") as db,
         Admin(cluster.address) as admin,
     ):
@@ -51,3 +51,18 @@ def test_a_client_with_a_name_works_on_servers_of_0_10_0(tmp_path):
         assert "only the keyspace default" in admin.hot_keys(seconds=0.1).silent["the router"]
         with pytest.raises(UnknownOperation, match="upgrade it first"):
             admin.clients()
+
+        cluster.installation.upgrade()
+        for name in ("meta", "router-1", "router-2", "node-1"):
+            cluster.run(f"cluster restart {name}")
+        cluster.run("cluster wait")
+        with db.snapshot():
+            found = admin.clients()
+            [new] = [each for each in found.clients if each.name == "new"]
+            assert ([*found.silent], len(new.snapshots), [*admin.disconnect(new.id).silent]) == (
+                ["node-2"],
+                1,
+                ["node-2"],
+            )
+        assert "only the keyspace default" in admin.hot_keys(seconds=0.1).silent["node-2"]
+        assert (db.incr("n"), admin.slow_requests().silent) == (2, {})

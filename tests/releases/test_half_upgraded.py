@@ -33,17 +33,6 @@ def check_commands(cluster, url):
     check_rows(url, "loaded")
 
 
-def check_clients(url):
-    """Requires: OLD_NODE is the only server of 0.10.0."""
-    with Admin(url) as admin, Client(url, client_name="new") as db, db.snapshot():
-        found = admin.clients()
-        [new] = [each for each in found.clients if each.name == "new"]
-        assert ([*found.silent], new.user, len(new.snapshots)) == ([OLD_NODE], "app", 1)
-        assert [*admin.disconnect(new.id).silent] == [OLD_NODE] and not admin.slow_requests().silent
-    with Admin(url.replace("/default?", "?")) as admin:
-        assert "only the keyspace default" in admin.hot_keys(seconds=0.1).silent[OLD_NODE]
-
-
 def restart(cluster, *names):
     for name in names:
         cluster.run(f"cluster restart {name}")
@@ -63,7 +52,6 @@ def test_old_processes_serve_what_new_ones_have_written(tmp_path):
             check_commands(cluster, url)
             restart(cluster, "meta", "router-1", "router-2", "node-1", "node-2", "node-3")
             check_commands(cluster, url)
-            check_clients(url)
 
             assert any(OLD_NODE not in [each.node for each in shard.replicas] for shard in admin.shards("default"))
             for shard in admin.shards("default"):

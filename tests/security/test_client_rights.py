@@ -7,7 +7,10 @@ from shardkv import Admin, AuthError, Client
 from shardkv.security.access import Rights
 from shardkv.topology.users import Grant
 from shardkv.wire.clients import shown_range
-from tests.security.peers import Peer
+from shardkv.wire.messages import Op
+from tests.security.peers import Peer, call
+from tests.worlds.waiting import until
+from tests.worlds.web import mostly_frozen, repeating
 
 
 def test_a_monitor_sees_the_client_but_only_readable_ranges_and_cannot_disconnect(world):
@@ -25,6 +28,25 @@ def test_a_monitor_sees_the_client_but_only_readable_ranges_and_cannot_disconnec
         assert b"secret" not in msgspec.msgpack.encode(found)
         with pytest.raises(AuthError, match="admin"):
             admin.disconnect(found.id)
+
+
+@pytest.mark.long
+def test_a_slow_request_has_its_key_only_for_a_reader(world):
+    def slow_keys(admin):
+        return {each.start for each in admin.slow_requests().requests if each.client == "late"}
+
+    monitor = world.new_user("monitor")
+    with world.admin() as owner, Client(world.addresses, client_name="late", **world.new_user("read")) as db:
+        owner.grant(monitor["user"], "read", keyspace="default", prefix="open:")
+        with mostly_frozen(world.pid("node-1")):
+            for prefix in ("open", "secret"):
+                with repeating(lambda stop, prefix=prefix: db.count(prefix=f"{prefix}:", timeout=60)):
+                    until(lambda prefix=prefix: f"{prefix}:".encode() in slow_keys(owner))
+    with Admin(world.addresses[0], **monitor) as admin:
+        assert slow_keys(admin) == {b"open:", None}
+    for process in ("router-1", "node-1"):
+        with Peer(world, process).greet(monitor) as peer:
+            assert b"secret:" not in peer.frame(call(Op.METRICS))
 
 
 def test_a_sample_of_all_keyspaces_needs_some_readable_key(world):

@@ -88,7 +88,7 @@ def test_a_command_runs_while_the_lock_is_held(kv: Run, shared_cluster: ClusterW
     with shared_cluster.client(keyspace=keyspace) as db:
         with db.lock("job", ttl=60):
             refused = kv("lock", "--wait", "0", "job", sys.executable, "-c", code)
-            assert (refused.code, refused.out) == (1, b"") and "is held by another" in refused.err
+            assert (refused.code, refused.out) == (1, b"") and "was not released" in refused.err
         assert "Cannot run" in kv("lock", "job", "/no/such/command").err and not db.exists("job")
         assert "Put --wait before NAME" in kv("lock", "job", "--wait", "1", "--", "true").err
 
