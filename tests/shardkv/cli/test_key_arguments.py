@@ -10,7 +10,7 @@ import pytest
 
 from shardkv import Admin
 from shardkv.cli.key_arguments import KeyArgument
-from shardkv.units import has_escape, key_option, printable, unescaped
+from shardkv.units import has_escape, key_option, printable, printable_value, unescaped
 from tests.make_reference import commands
 from tests.worlds.cluster import cluster_world
 
@@ -35,6 +35,15 @@ def test_a_printed_key_is_read_as_that_key():
         text = printable(key)
         assert text.isprintable() and unescaped(text) == key
         assert has_escape(text) or text.encode() == key
+
+
+def test_a_value_is_printed_with_an_escape_for_each_unprintable_letter():
+    def shown(letter):
+        escape = f"\\u{ord(letter):04x}" if "\x80" <= letter <= "\xff" else letter.encode("unicode_escape").decode()
+        return letter if letter.isprintable() else escape
+
+    for value in random_keys(3, 5000):
+        assert printable_value(value) == "".join(map(shown, value.decode(errors="backslashreplace")))
 
 
 def test_any_text_is_read_or_refused():
