@@ -1,5 +1,6 @@
 """Starts that cannot be: refused in one clear sentence, with nothing lost; and the limits of a configuration file."""
 
+import asyncio
 import json
 import shutil
 from collections.abc import Callable, Iterator
@@ -11,6 +12,9 @@ import pytest
 from shardkv import Client, WriteBatch
 from shardkv.errors import BatchTooLarge, KeyTooLarge, ValueTooLarge
 from shardkv.limits import Limits
+from shardkv.metadata.service import open_cluster
+from shardkv.metadata.store import StoreSpec, open_store
+from shardkv.topology.documents import ClusterDocument
 from tests.cluster.refusals import refusal
 from tests.cluster.strangers import unharmed
 from tests.worlds.cluster import ClusterWorld, cluster_world
@@ -233,6 +237,18 @@ def test_data_of_a_newer_version_and_damage_are_named_and_kept(
     assert code == (3 if part == "run" else 4), printed
     assert str(path.parent) in printed
     assert said in printed
+
+
+def test_a_range_cluster_with_16_first_shards_refuses_another_number_but_not_the_default(tmp_path: Path) -> None:
+    async def create() -> None:
+        async with open_store(StoreSpec(), tmp_path) as store:
+            created = await open_cluster(store, ClusterDocument("", 3, "range", 16, []))
+            assert await open_cluster(store, ClusterDocument("", 3, "range", 1, []), any_shards=True) == created
+
+    asyncio.run(create())
+    options = "--port", "0", "--data-dir", str(tmp_path), "--partition", "range", "--shards", "1"
+    code, printed = command("meta", "run", *options)
+    assert code == 4 and "created with range, 16 shards, but range, 1 shard is requested" in printed
 
 
 def test_the_data_of_another_cluster_is_refused(

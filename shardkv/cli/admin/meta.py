@@ -137,6 +137,7 @@ def run(store: str | None, data_dir: str | None, **given: Any) -> None:
             store=parse_store(config.metadata.store, config.metadata),
             data_dir=Path(expand_home(data_dir)) if data_dir is not None else None,
             initial=initial,
+            any_shards="cluster.shards" not in config.given and not initial.split_at,
             switches={
                 name: getattr(cluster, name)
                 for name in ("read_leases", "gather_primaries")

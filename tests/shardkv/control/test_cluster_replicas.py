@@ -61,13 +61,6 @@ def test_a_metadata_process_starts_with_the_options_of_its_first_start():
         _check_shape(replace(first, replicas=1, first_replicas=3), replace(first, replicas=5))
 
 
-def test_a_range_cluster_with_the_first_shards_of_earlier_releases_starts_with_the_default():
-    requested = replace(made().cluster, partition="range", shards=1)
-    _check_shape(replace(requested, shards=16), requested)
-    with pytest.raises(StoreMismatch, match="created with range, 8 shards"):
-        _check_shape(replace(requested, shards=8), requested)
-
-
 def test_status_and_page_name_what_has_one_copy_beside_replicas():
     topology = made(nodes=3)
     topology = after(topology, keyspaces.create_keyspace(topology, "cache", shards=1))
