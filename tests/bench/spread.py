@@ -1,6 +1,6 @@
 """How a range keyspace spreads over the nodes by itself. Each run gets a new cluster with the default settings.
 
-    python -m tests.bench.spread                       600 MB in each key order, one copy on 3 nodes; then 5 nodes
+    python -m tests.bench.spread                       600 MB in three key orders, one copy on 3 nodes; then 5 nodes
     python -m tests.bench.spread --replicas 3          three replicas on 4 nodes
     python -m tests.bench.spread --mb 150 --wait 20    a short run
     python -m tests.bench.spread --unsplit             for comparison: a fixed split size, so one node takes all
@@ -33,7 +33,7 @@ from tests.bench.gigabytes_callers import TIMEOUT_S, CallLog
 from tests.bench.spread_trial import ROW_BYTES, add_nodes, fills, run_trial
 from tests.worlds.cluster import ClusterWorld, cluster_world
 
-BATCH_ROWS, TENANTS, FINAL_NODES = 500, 200, 5
+BATCH_ROWS, TENANTS = 500, 200
 
 
 def tenants(rng: random.Random) -> Iterator[str]:
@@ -47,11 +47,16 @@ def ascending(rng: random.Random) -> Iterator[str]:
     return (f"event:{tick:012}" for tick in count())
 
 
+def descending(rng: random.Random) -> Iterator[str]:
+    return (f"event:{tick:012}" for tick in count(10**12 - 1, -1))
+
+
 def scattered(rng: random.Random) -> Iterator[str]:
     return (f"event:{rng.getrandbits(64):016x}" for _ in count())
 
 
-ORDERS = {"tenants": tenants, "ascending": ascending, "random": scattered}
+ORDERS = {"tenants": tenants, "ascending": ascending, "random": scattered, "descending": descending}
+DEFAULT_ORDERS = "tenants", "ascending", "random"
 
 
 def load(db: Client, order: str, options: argparse.Namespace) -> float:
@@ -81,7 +86,7 @@ def measure(world: ClusterWorld, admin: Admin, db: Client, order: str, options: 
     line += f", CPU {cpu_s(launcher) - cpu_before_s:.1f} s, later {max(fills(admin).values()):.2f}"
     line += f", slowest {slowest_s:.2f} s, {len(admin.shards('events'))} shards ({describe_jobs(admin)})"
     started = time.monotonic()
-    added = add_nodes(admin, FINAL_NODES)
+    added = add_nodes(admin, options.grow_to)
     line += f"; add-node {time.monotonic() - started:.0f} s"
     time.sleep(2)  # until the nodes have measured their last shards
     after = fills(admin)
@@ -105,7 +110,7 @@ def run_order(directory: Path, order: str, options: argparse.Namespace) -> None:
 def main(argv: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add = parser.add_argument
-    add("orders", nargs="*", choices=list(ORDERS), help="default: all")
+    add("orders", nargs="*", choices=list(ORDERS), help=f"default: {' '.join(DEFAULT_ORDERS)}")
     add("--mb", type=int, default=600, help="the size of the load")
     add("--wait", type=float, default=60, help="seconds after the load")
     add("--directory", type=Path, default=tempfile.gettempdir(), help="where the cluster is created")
@@ -114,10 +119,11 @@ def main(argv: Sequence[str] | None = None) -> int:
     add("--partition", choices=["range", "hash"], default="range", help="hash: for comparison")
     add("--unsplit", action="store_true", help="turn early splits off")
     add("--rate", type=float, default=20, help="the most MB per second")
+    add("--grow-to", type=int, default=5, metavar="NODES", help="the number of nodes after add-node")
     add("--ttl", type=float, help="of the rows, in seconds")
     add("--jobs", action="store_true", help="also list the jobs")
     options = parser.parse_args(argv)
-    for order in ["trial"] if options.trial else options.orders or ORDERS:
+    for order in ["trial"] if options.trial else options.orders or DEFAULT_ORDERS:
         with tempfile.TemporaryDirectory(prefix="shardkv-spread-", dir=options.directory) as directory:
             if options.trial:
                 return run_trial(Path(directory), options.mb, options.wait)

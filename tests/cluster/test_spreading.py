@@ -55,3 +55,12 @@ def test_the_commands_and_the_status_name_a_tag_that_cannot_be_shared(tmp_path):
             done = subprocess.run(words, capture_output=True, text=True, cwd=tmp_path, timeout=60, check=True)
             assert "'job:{mail}' stay together" in " ".join((done.stdout + done.stderr).split()), command
         assert not any(shard.start.startswith(b"job:{mail}:") for shard in admin.shards("events"))
+
+
+def test_descending_keys_continue_in_an_empty_shard_on_another_node(tmp_path):
+    options = "--nodes", "2", "--partition", "range"
+    with cluster_world(tmp_path, *options) as world, Admin(world.address) as admin, world.client(timeout=30) as db:
+        load(admin, db, [b"event:%05d" % number for number in range(3500, 0, -1)])
+        until(lambda: any(job.asked.get("by") == "growth" and job.done for job in admin.jobs()), what="a moved tail")
+        tail, rest, *_ = admin.shards()
+        assert tail.node != rest.node and db.count(stop=rest.start) < 500

@@ -28,7 +28,7 @@ from shardkv.transport.open_request import OpenRequest
 from shardkv.transport.server import reply_with
 from shardkv.wire.frames import Call, route_of, shard_of
 from shardkv.wire.messages import ReportRequest
-from shardkv_node.engine.tablets.size import has_expiry, is_appended_to, newest_keys, size_of
+from shardkv_node.engine.tablets.size import grows_at_one_end, has_expiry, newest_keys, size_of
 from shardkv_node.runtime.node_context import NodeContext
 from shardkv_node.shard_changes.reconciler import Reconciler
 from shardkv_node.shard_changes.request_sample import RequestSample
@@ -41,7 +41,7 @@ MEASURE_SLICE_S = 0.002
 MEASURED_SHARDS_MIN = 4
 """Shards that it measures in any case: the halves of the splits since the last call must not be reported as empty."""
 TAIL_ROWS = 64
-"""The newest keys, after the highest of which a shard of ascending keys is split."""
+"""The newest keys, beyond which a shard of ascending or descending keys is split."""
 MIDDLE_KEY_SHARD_BYTES_MIN = SHARED_BYTES_MIN
 """Size from which the middle key of a shard is determined (range keyspaces only), since that may read from disk."""
 MIDDLE_KEY_AGE_MAX_S = 30.0
@@ -88,7 +88,7 @@ class _ShardStats:
     middle_at: float = 0.0
     middle_of_bytes: int = 0
     """When `middle` was determined, and the size at that time."""
-    is_appended_to: bool = False
+    grows_at_one_end: bool = False
     has_rows: bool = False
     mean_ops: _Mean = field(default_factory=_Mean)
 
@@ -234,7 +234,7 @@ class ShardReporter:
         if has_changed or now - stats.middle_at > MIDDLE_KEY_AGE_MAX_S:
             stats.middle_at, stats.middle_of_bytes = now, stats.bytes
             stats.middle = middle = self._store.tablets.middle_key(tablet)
-            stats.is_appended_to = middle is not None and is_appended_to(self._store.tablets.find(tablet), middle)
+            stats.grows_at_one_end = middle is not None and grows_at_one_end(self._store.tablets.find(tablet), middle)
 
     def _keyspace_of(self, shard: int) -> KeyspaceView | None:
         topology = self._context.views.newest
@@ -323,7 +323,7 @@ class ShardReporter:
         stats = self._stats.get(shard) or _ShardStats()
         split = self._load_splits.get(shard, LoadSplit())
         period = self._ownership.period_of(shard)
-        tail, expires = self._tail(period.tablet) if period is not None and stats.is_appended_to else (None, False)
+        tail, expires = (None, False) if period is None else self._tail(period.tablet, stats)
         return ShardReport(
             shard=shard,
             bytes=stats.bytes,
@@ -339,11 +339,14 @@ class ShardReporter:
             expires=expires,
         )
 
-    def _tail(self, number: int) -> tuple[bytes | None, bool]:
+    def _tail(self, number: int, stats: _ShardStats) -> tuple[bytes | None, bool]:
         """Return these two fields of `ShardReport`. They are read now: what follows an older key would have to move."""
+        if not stats.grows_at_one_end or not isinstance(stats.middle, bytes):
+            return None, False
         tablet = self._store.tablets.find(number)
-        last = max(newest_keys(tablet, TAIL_ROWS), default=None)
-        return (None, False) if last is None else (last + b"\0", has_expiry(tablet, last))
+        if not (keys := newest_keys(tablet, TAIL_ROWS)):
+            return None, False
+        return min(keys) if max(keys) < stats.middle else max(keys) + b"\0", has_expiry(tablet, keys[0])
 
     def _last_version(self, shards: Iterable[int]) -> int:
         tablets = (self._ownership.tablets[route_of(each, self._ownership.epoch_of(each) or 0)] for each in shards)

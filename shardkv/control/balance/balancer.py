@@ -30,6 +30,7 @@ from shardkv.control.state.balance_holds import (
 from shardkv.control.state.busy_shards import has_busy_node
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.state.job_documents import ENDED, submit_job
+from shardkv.control.state.large_shards import tail_half
 from shardkv.control.state.shard_sizes import SizeLimits
 from shardkv.topology.documents import JOBS, JobDocument, PlannedMove
 from shardkv.units import counted, size_text
@@ -133,7 +134,7 @@ class Balancer:
         held |= {move.shard for move in recent_moves(topology, wall_ms)}
         limits = SizeLimits(cluster)
         for job in due:
-            number, half_bytes = max(job.done), limits.of(job.args["tail"]).split_bytes // 2
+            number, half_bytes = tail_half(job), limits.of(job.args["tail"]).split_bytes // 2
             tail = self._layout.layout.shards.get(number)
             is_movable = tail is not None and number not in held and tail.bytes < half_bytes
             if is_movable and (moves := self._layout.tail_moves(cluster, number, half_bytes, pinned_nodes(topology))):

@@ -30,9 +30,10 @@ class ShardReport(msgspec.Struct, frozen=True, array_like=True):
     has_rows: bool = False
     """Whether a row was seen in it. Only checked while its document `awaits_data`."""
     tail: TopologyBound | None = None
-    """The key after its newest ones, if these are at its end, as ascending keys are. Only sent with a `middle`."""
+    """The bound beyond its newest keys, if these are at one of its ends, as ascending or descending keys are. Only sent
+    with a `middle`."""
     expires: bool = False
-    """Whether the row before `tail` has a TTL."""
+    """Whether the newest row has a TTL. Only sent with a `tail`."""
 
     @property
     def steady_ops_s(self) -> float:

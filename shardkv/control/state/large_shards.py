@@ -65,31 +65,37 @@ def due_splits(
 def split_place(cluster: ClusterState, shard: ShardDocument, general_bytes: int) -> dict[str, Any] | None:
     """Return the arguments that say where to split a large shard; None if one token or tag has most of it.
 
-    A shard of ascending keys is split after its last key. Its upper half, the *tail*, then gets all further keys, and
-    can move to another node while it is nearly empty.
+    A shard of ascending keys is split after its last key, and one of descending keys before its first. One half, the
+    *tail*, then gets all further keys, and can move to another node while it is nearly empty.
     """
     report = cluster.report_of(shard)
     if report is None or shard.dropped or not middle_helps(cluster, shard, report, "size"):
         return None
     if not isinstance(report.middle, bytes):
         return {"by": "size"}
-    # The lower half of such a split is still too large, whatever is written to it.
-    is_lower_half = any(
-        "tail" in job.args and sorted(job.done)[:1] == [shard.id] for job in size_splits(cluster.topology)
-    )
-    if not is_lower_half and (tail := tail_of(shard, report)):
-        return {"by": "size", "at": tail, "tail": shard.keyspace, "expires": report.expires}
+    # The other half of such a split is still too large, whatever is written to it.
+    tail_splits = (job for job in size_splits(cluster.topology) if "tail" in job.args)
+    is_other_half = any(shard.id in job.done and shard.id != tail_half(job) for job in tail_splits)
+    if not is_other_half and (at := tail_of(shard, report)):
+        descends = at < report.middle
+        return {"by": "size", "at": at, "tail": shard.keyspace, "expires": report.expires, "descends": descends}
     if report.bytes < general_bytes and (tag := tag_range(report.middle)):
         return next(({"by": "size", "at": bound} for bound in tag if is_inside(shard, bound)), None)
     return {"by": "size", "at": report.middle if report.bytes < general_bytes else None}
 
 
 def tail_of(shard: ShardDocument, report: ShardReport) -> bytes | None:
-    """Return the key at which to split off the end of a shard of ascending keys. Its newest tag goes with the end."""
+    """Return the key at which to split off the end where a shard grows. Its newest tag goes with that end."""
     if not isinstance(report.tail, bytes) or not isinstance(report.middle, bytes):
         return None
-    at = tag[0] if (tag := tag_range(report.tail)) else report.tail
-    return at if at > report.middle and is_inside(shard, at) else None
+    low, high = tag_range(report.tail) or (report.tail, report.tail)
+    at = low if low > report.middle else high if high < report.middle else None
+    return at if at is not None and is_inside(shard, at) else None
+
+
+def tail_half(job: JobDocument) -> int:
+    """Return the shard that a finished split has cut off as the tail."""
+    return min(job.done) if job.args.get("descends") else max(job.done)
 
 
 def awaits_plan(job: JobDocument) -> bool:

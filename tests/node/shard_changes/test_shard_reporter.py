@@ -61,7 +61,7 @@ def test_the_load_shows_one_second_of_cpu_time_or_disk_reads(
 
 def test_the_middle_key_follows_the_size_at_once(monkeypatch):
     monkeypatch.setattr(shard_reporter, "monotonic", lambda: 100.0)
-    monkeypatch.setattr(shard_reporter, "is_appended_to", lambda tablet, middle: False)
+    monkeypatch.setattr(shard_reporter, "grows_at_one_end", lambda tablet, middle: False)
     context = MagicMock()
     context.ownership.request_counts.return_value = {1: (7, 0)}
     context.views.newest.shards = {1: ShardDocument(1, "events", b"", None, 1, "n1")}

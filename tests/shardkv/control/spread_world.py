@@ -93,6 +93,7 @@ class SpreadWorld(ReplicaWorld):
         newest, expires = self.newest.get(shard.keyspace, ((), False))
         own = [key for key in newest if keys[rows[0]] <= key <= keys[rows[-1]]]
         tail = max(own) + b"\0" if own and min(own) >= keys[rows[len(rows) * 7 // 8]] else None
+        tail = min(own) if own and max(own) < keys[rows[len(rows) // 8]] else tail
         middle = keys[rows[len(rows) // 2]]
         return ShardReport(shard.id, size, middle=middle, stored_bytes=size, tail=tail, expires=expires)
 

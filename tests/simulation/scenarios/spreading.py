@@ -57,13 +57,21 @@ def keyspace_spreads_through_faults_and_keeps_its_tags_whole():
 
 
 def ascending_keys_continue_on_another_node():
+    return _tails_move(range(30))
+
+
+def descending_keys_continue_on_another_node():
+    return _tails_move(reversed(range(30)))
+
+
+def _tails_move(steps):
     story = _story()
     with Client(ROUTERS, keyspace="events", timeout=30) as db:
-        for step in range(30):
+        for step in steps:
             db.put_many(_rows(step, is_ascending=True), ttl=600)
             run(1)
     jobs = story.cluster.topology.jobs.values()
-    expect(any(job.args.get("expires") for job in jobs), "No shard was split after its last key.")
+    expect(any(job.args.get("expires") for job in jobs), "No shard was split at its end.")
     expect(any(job.args.get("by") == "growth" and job.done for job in jobs), "No tail has moved.")
     return story
 

@@ -24,7 +24,7 @@ from shardkv_node.engine.tablets.tablet import Tablet
 SAMPLED_ROWS = 128
 """Rows of a memtable that stand for all of it in the search for the middle."""
 END_SHARE = 1 / 8
-"""Share of the bytes that counts as the end of a tablet."""
+"""Share of the bytes that counts as an end of a tablet."""
 NEWEST_ROWS = 2048
 """The most rows that are checked for being there."""
 CUT_OFF_SHARE = 1 / 8
@@ -86,9 +86,11 @@ def newest_keys(tablet: Tablet, count: int) -> list[bytes]:
     return [key for memtable in reversed(tablet.memtables()) for key in memtable.newest_keys(count)][:count]
 
 
-def is_appended_to(tablet: Tablet, middle: bytes) -> bool:
-    """Return whether the newest keys are all near the end of the tablet, as ascending keys are."""
+def grows_at_one_end(tablet: Tablet, middle: bytes) -> bool:
+    """Return whether the newest keys are all near one end of the tablet, as ascending or descending keys are."""
     keys = newest_keys(tablet, min(NEWEST_ROWS, 1 + int(size_of(tablet).rows * END_SHARE / 4)))
+    if keys and max(keys) < middle:
+        return max(keys) < (middle_of(tablet, END_SHARE) or middle)
     return bool(keys) and min(keys) >= middle and min(keys) >= (middle_of(tablet, 1 - END_SHARE) or middle)
 
 

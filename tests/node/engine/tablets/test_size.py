@@ -8,7 +8,7 @@ import pytest
 
 from shardkv_node.engine.options import Options
 from shardkv_node.engine.store import Store
-from shardkv_node.engine.tablets.size import is_appended_to
+from shardkv_node.engine.tablets.size import grows_at_one_end
 from tests.node.engine.crash_vfs import CrashVfs
 from tests.node.engine.store_driver import TINY, commit, open_store, scan
 
@@ -72,14 +72,20 @@ def test_halves_of_a_split_at_the_middle_key_are_about_as_large_whatever_the_sha
 
 @pytest.mark.parametrize(
     ("numbers", "expected"),
-    [(range(3000, 3300), True), (range(0, 3000, 100), False), (range(1800, 2000), False), (range(0), False)],
-    ids=["ascending", "one sorted batch", "inside", "nothing in memory"],
+    [
+        pytest.param(range(3000, 3300), True, id="ascending"),
+        pytest.param(range(200, 0, -1), True, id="descending"),
+        pytest.param(range(0, 3000, 100), False, id="one sorted batch"),
+        pytest.param(range(1800, 2000), False, id="above the middle"),
+        pytest.param(range(1200, 1000, -1), False, id="below the middle"),
+        pytest.param(range(0), False, id="nothing in memory"),
+    ],
 )
-def test_only_new_keys_at_the_end_count_as_appended(numbers: range, expected: bool) -> None:
+def test_only_new_keys_at_an_end_make_a_tail(numbers: range, expected: bool) -> None:
     store, number = filled(SHAPES["even"])
     for each in numbers:
         commit(store, number, [(key_at(each) + b"+", bytes(200))])
-    assert is_appended_to(store.tablets.find(number), store.tablets.middle_key(number) or b"") == expected
+    assert grows_at_one_end(store.tablets.find(number), store.tablets.middle_key(number) or b"") == expected
 
 
 def test_sizes_of_unclipped_tables_and_memtables_are_exact() -> None:
