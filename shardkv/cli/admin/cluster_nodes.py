@@ -32,6 +32,7 @@ from shardkv.units import counted, parse_size, table
 lazy from shardkv.admin import Admin, Compaction, Node, Plan
 lazy from shardkv.admin.read_leases import lease_warnings
 lazy from shardkv.control.jobs.job_steps import first_stage
+lazy from shardkv.control.planning.size_moves import EMPTY_BYTES
 lazy from shardkv.platform.data_directory import SECRET_VARIABLE
 lazy from shardkv.topology.machines import LOCAL, host_in
 lazy from shardkv.topology.remedies import Step, refusal
@@ -41,6 +42,8 @@ START_TIMEOUT_S = 60.0
 """How long to wait for a node that the local launcher starts."""
 HOST_TIMEOUT_S = 7 * 24 * 3600.0
 """How long to wait for a node that the user starts on another host."""
+SHARE_MIN = 0.9
+"""A new node with less of the mean node's data has not got its share."""
 UNDO_REMOVAL = (
     "stop the removal with `shardkv job cancel ID`, or later add a node on a third machine; "
     "then run `shardkv cluster rebalance`"
@@ -98,14 +101,26 @@ def add_node(
     moved = counted(sum(len(job.done) for job in jobs), "shard")
     outcome = "; check `shardkv cluster status` for progress." if no_wait else f": moved {moved} there."
     show(plain(result), f"Added {', '.join(each.node for each in added)}{outcome}")
-    if plan is not None:
-        _say_why_uneven(plan if no_wait else admin.rebalance(dry_run=True))
+    if plan is not None and no_wait:
+        _say_why_uneven(plan)
+    elif plan is not None:
+        _say_why_short(admin.rebalance(dry_run=True), [each.node for each in added])
     return max((exit_code_of(job) for job in jobs), default=0)
 
 
 def _say_why_uneven(plan: Plan) -> None:
     if plan.uneven:
         click.echo(plan.uneven, err=True)
+
+
+def _say_why_short(next_plan: Plan, added: list[str]) -> None:
+    """Say if a rebalance would give the new nodes much more: their jobs wait for splits only for a while."""
+    least_bytes = SHARE_MIN * sum(next_plan.before.values()) / (len(next_plan.before) or 1)
+    targets = {move.target for move in next_plan.moves if move.bytes > EMPTY_BYTES}
+    short = [name for name in added if next_plan.before.get(name, least_bytes) < least_bytes]
+    if short := [name for name in short if next_plan.splits or name in targets]:
+        click.echo(f"A rebalance would move more data to {', '.join(short)}. To do so, {Step('rebalance')}.", err=True)
+    _say_why_uneven(next_plan)
 
 
 def _check_kind_of_cluster(admin: Admin, *, waits_for_launcher: bool) -> None:

@@ -136,28 +136,31 @@ def plan_rebalance(
     *,
     slack: float = 0.1,
     moves_max: int | None = None,
-    only_to: str | None = None,
+    only_to: Sequence[str] | None = None,
     leave_out: Collection[int] = (),
     sites: Mapping[str, NodeSite] | None = None,
     pending: Iterable[PlannedMove] = (),
 ) -> list[PlannedMove]:
     """Plan moves after which `nodes` meet the goals; a node may miss its share by `slack`.
 
-    Shards on other nodes and those in `leave_out` do not move. `only_to`: move shards only to this node.
+    Shards on other nodes and those in `leave_out` do not move. `only_to`: move shards only to these new nodes.
+    They take turns, so what one takes beyond its share can go to another. A large plan may serve only the first ones.
     `pending`: moves that `shards` include, but that the room in `sites` does not show yet.
     """
-    if only_to is not None and only_to not in nodes:
-        return []
     layout = Layout(shards)
     layout.survey(nodes, sites, pending)
-    draft = plan = PlanDraft(layout, slack, only_to=only_to, leave_out=leave_out)
+    targets: Sequence[str | None] = [None] if only_to is None else [name for name in only_to if name in nodes]
+    draft = plan = PlanDraft(layout, slack)
     before: dict[int, ShardLoad] = {}
-    for _ in range(ROUNDS_MAX):
+    turns_without_moves = 0
+    for target in [*targets] * ROUNDS_MAX:
+        progress = PlanProgress(tidying=draft.progress.tidying)
+        draft = PlanDraft(layout, slack, only_to=target, leave_out=leave_out, progress=progress)
         pursue_goals(draft)
         before |= {number: shard for number, shard in draft.before.items() if number not in before}
-        if not draft.moves or only_to is not None or len(before) > ROUND_SHARDS_MAX:
+        turns_without_moves = 0 if draft.moves else turns_without_moves + 1
+        if turns_without_moves == len(targets) or len(before) > ROUND_SHARDS_MAX:
             break
-        draft = PlanDraft(layout, slack, leave_out=leave_out, progress=PlanProgress(tidying=draft.progress.tidying))
     return [move for shard in before.values() for move in _direct_moves(plan, shard)][:moves_max]
 
 

@@ -91,6 +91,8 @@ class ClusterState:
     """Whether a transaction of this tick already uses new shard ids. A second one would be rejected."""
     has_planned: bool = field(init=False, default=False)
     """Whether the moves of an added or removed node were planned in this tick. The next such plan must know them."""
+    planned_additions: list[PlannedMove] = field(init=False, default_factory=list)
+    """The moves of that plan, if it is for added nodes. The job of each node takes those to it."""
     hosts: dict[str, str] = field(init=False)
     """The host of each node."""
     is_gathered: bool = field(init=False)
@@ -264,8 +266,8 @@ class ClusterState:
                 moves += [move for move in job.moves if move.shard not in finished and move.target in available]
         return moves
 
-    def plan_rebalance(self, *, only_to: str | None = None, moves_max: int | None = None) -> list[PlannedMove]:
-        """Plan the moves that balance the available nodes. `only_to`: move shards only to this node."""
+    def plan_rebalance(self, *, only_to: list[str] | None = None, moves_max: int | None = None) -> list[PlannedMove]:
+        """Plan the moves that balance the available nodes. `only_to`: move shards only to these nodes."""
         return plan_rebalance(
             self.loads(planned=only_to is not None),
             self.available_nodes(),

@@ -4,11 +4,10 @@ from collections.abc import Mapping, Sequence
 
 from shardkv.control.planning.layout import Layout, ShardLoad
 from shardkv.control.planning.sites import NodeSite
-from shardkv.control.planning.size_moves import ROUNDING
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.state.large_shards import split_place
 from shardkv.control.state.shard_sizes import SizeLimits, splits_early
-from shardkv.sizing import RANGE_SPLIT_BYTES_MIN
+from shardkv.sizing import SHARED_BYTES_MIN
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.remedies import Step
 from shardkv.topology.tokens import tag_range
@@ -21,7 +20,7 @@ SMALL_SHARD_PARTS = 32
 def why_uneven(
     cluster: ClusterState, loads: Sequence[ShardLoad], nodes: Sequence[str], sites: Mapping[str, NodeSite]
 ) -> str:
-    """Return why the shards of the fullest node are too large to share; empty if they are not, or it has little."""
+    """Return why the shards of the fullest node are too large to share; empty if not, or with little data."""
     total = sum(load.bytes for load in loads)
     if len(nodes) < 2 or total < cluster.settings.balance_min_bytes:
         return ""
@@ -30,11 +29,15 @@ def why_uneven(
     layout = Layout(loads)
     layout.survey(nodes, sites)
     full, empty = max(nodes, key=layout.fill), min(nodes, key=layout.fill)
-    gap = (layout.fill(full) - layout.fill(empty)) * layout.shares[empty]
-    stuck = [load for load in loads if full in load.holders and layout.weight(load) >= gap * ROUNDING]
-    stuck_fill = sum(map(layout.weight, stuck)) / layout.shares[full]
-    is_wide = stuck_fill - layout.fill(empty) > 2 * cluster.settings.balance_slack
-    if not stuck or not is_wide or layout.stored[full] < cluster.settings.balance_min_bytes:
+    slack = cluster.settings.balance_slack
+    # The move of a heavier shard would do little more than swap the roles of the two nodes.
+    useful_weight = (layout.fill(full) - layout.fill(empty) - slack / 2) * layout.shares[empty]
+    held = [load for load in loads if full in load.holders]
+    stuck = [load for load in held if empty not in load.holders and layout.weight(load) >= useful_weight]
+    on_both = [load for load in held if empty in load.holders]
+    stuck_fill = sum(map(layout.weight, stuck + on_both)) / layout.shares[full]
+    is_short = layout.fill(empty) < 1 - slack and stuck_fill > 1
+    if not stuck or not (is_short or stuck_fill - layout.fill(empty) > 2 * slack):
         return ""
     largest = max(stuck, key=lambda load: (load.bytes, -load.shard))
     shard = cluster.topology.shards[largest.shard]
@@ -65,6 +68,10 @@ def _remedy(cluster: ClusterState, shard: ShardDocument, limits: SizeLimits) -> 
             "The keys of one {tag}, queue or log never leave their hash shard: if one has most of this data, divide it "
             f"over several. Otherwise {by_hand}."
         )
+    if report.bytes < SHARED_BYTES_MIN:
+        return f"Shards below {size_text(SHARED_BYTES_MIN)} are not split. The nodes even out as the data grows."
+    if report.middle is None:
+        return "It has too few keys to be split. Divide its large values over more keys."
     if not settings.auto_split:
         return f"The setting auto_split is off. Run `shardkv cluster settings auto_split=true`, or {by_hand}."
     if not splits_early(settings):
@@ -72,11 +79,6 @@ def _remedy(cluster: ClusterState, shard: ShardDocument, limits: SizeLimits) -> 
             f"The setting split_bytes fixes the size of shards at {size_text(settings.split_bytes)}. To let it follow "
             f"the data, run `shardkv cluster settings split_node_parts=64`. Or {by_hand}."
         )
-    if report.bytes < limits.shared_bytes(shard.keyspace):
-        return (
-            f"It is too small to be split automatically: a keyspace stays whole up to "
-            f"{size_text(RANGE_SPLIT_BYTES_MIN)}. Wait for more data, or {by_hand}."
-        )
-    if report.middle is None:
-        return "It has too few keys to be split. Divide its large values over more keys."
+    if report.bytes < (least_bytes := limits.shared_bytes(shard.keyspace)):
+        return f"It is not split automatically below {size_text(least_bytes)}. Wait for more data, or {by_hand}."
     return "" if report.bytes >= limits.of(shard.keyspace).split_bytes else f"To split it, {Step('rebalance')}."

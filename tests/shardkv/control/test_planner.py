@@ -83,7 +83,7 @@ def test_a_balanced_cluster_is_left_alone() -> None:
 
 def test_a_new_node_gets_its_share_and_nothing_moves_between_the_others() -> None:
     shards = [ShardLoad(number, NODES[number % 3], 1000) for number in range(36)]
-    plan = preview(shards, NODES, plan_rebalance(shards, NODES, only_to="n4"), rate_bytes_s=1000)
+    plan = preview(shards, NODES, plan_rebalance(shards, NODES, only_to=["n4"]), rate_bytes_s=1000)
     assert plan.after == {"n1": 9000, "n2": 9000, "n3": 9000, "n4": 9000}
     assert {move.target for move in plan.moves} == {"n4"}
     assert (plan.bytes, plan.eta_s) == (9000, 9.0)

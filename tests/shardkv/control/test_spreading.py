@@ -23,6 +23,10 @@ def ascending(first, count):
     return [b"event:%09d" % number for number in range(first, first + count)]
 
 
+def descending(first, count):
+    return [b"event:%09d" % (10**9 - 1 - number) for number in range(first, first + count)]
+
+
 def loaded(mib, *, nodes=3, prefix=b"event:", shape=None, **options):
     world = SpreadWorld(nodes, **options)
     world.create(**shape or {})
@@ -66,6 +70,47 @@ def test_commands_split_what_is_too_large_to_share(command, shape):
     world.tick(20, step_ms=60_000)
     assert max(world.fills().values()) <= 1.15 and len(world.shards_of()) <= shards + 4
     assert not world.preview().splits and "uneven" not in world.notes()
+
+
+@pytest.mark.parametrize(
+    ("mib", "added", "replicas", "share"),
+    [(150, 6, 1, 0.8), (150, 9, 1, 0.75), (150, 9, 3, 0.9), pytest.param(600, 9, 1, 0.9, marks=pytest.mark.long)],
+)
+def test_each_of_many_new_nodes_gets_its_share_or_the_cause_is_named(mib, added, replicas, share):
+    world = loaded(mib, replicas=replicas)
+    world.tick(40)
+    names = world.add_nodes(added)
+    least = min(world.fills()[name] for name in names)
+    assert least >= share
+    moves = [(move.shard, move.source) for job in world.jobs if job.kind == "add" for move in job.moves]
+    assert {source for _, source in moves}.isdisjoint(names), "A copy has moved twice."
+    for text in world.preview().uneven, world.notes():
+        assert least >= 0.9 or text.endswith("Shards below 8.4 MB are not split. The nodes even out as the data grows.")
+
+
+def test_a_node_that_is_added_later_waits_for_the_copies_that_it_takes_from_a_new_one():
+    world = loaded(300, nodes=1, shape={"split_at": [b"event:%02x" % number for number in range(16, 256, 16)]})
+    world.ask("change_settings", changed={"auto_split": False, "auto_balance": False})
+    jobs = []
+    for name in "n2", "n3":
+        jobs.append(world.ask("add_node", name=name)["job"])
+        world.book.join(name, f"host-of-{name}")
+        while world.book.topology.jobs[jobs[-1]].state == "planned":
+            world.tick(step_ms=250)
+    world.wait(*jobs)
+    assert not world.book.topology.jobs[jobs[1]].skipped and min(world.fills().values()) >= 0.9
+
+
+@pytest.mark.parametrize("order", [ascending, descending])
+def test_a_tail_takes_the_newest_tag_whole(order):
+    world = SpreadWorld()
+    world.create()
+    for step in range(40):
+        (name,) = order(step, 1)
+        world.write([b"{%s}:%d" % (name, row) for row in range(8)])
+        world.tick()
+    assert any("tail" in job.args for job in world.jobs)
+    assert all(shard.start.endswith((b"}", b"~")) for shard in world.shards_of()[1:])
 
 
 def test_the_splits_for_a_command_do_not_push_its_job_out_of_the_list():
@@ -121,12 +166,13 @@ def test_a_tag_is_cut_at_the_size_of_any_shard():
 
 @pytest.mark.parametrize(("nodes", "replicas"), [(3, 1), (5, 1), (4, 3), (6, 3)])
 @pytest.mark.parametrize("kept_mib", [200, pytest.param(2000, marks=pytest.mark.long)])
-def test_expiring_ascending_keys_rotate_over_the_nodes_and_rarely_move(nodes, replicas, kept_mib):
+@pytest.mark.parametrize("order", [ascending, descending])
+def test_expiring_keys_in_order_rotate_over_the_nodes_and_rarely_move(nodes, replicas, kept_mib, order):
     world, steps, rows = SpreadWorld(nodes, replicas=replicas), 4 * kept_mib, ROWS_PER_MIB
     world.create()
     for step in range(steps):
-        world.write(ascending(rows * step, rows), expires=True)
-        del world.keys["events"][: -kept_mib * ROWS_PER_MIB]
+        world.write(order(rows * step, rows), expires=True)
+        del world.keys["events"][slice(-kept_mib * rows) if order is ascending else slice(kept_mib * rows, None)]
         world.tick(step_ms=500)
     assert world.moved_bytes <= steps * MIB * replicas / 4
     assert len(world.shards_of()) <= kept_mib // 16 + 6
