@@ -43,7 +43,7 @@ START_TIMEOUT_S = 60.0
 HOST_TIMEOUT_S = 7 * 24 * 3600.0
 """How long to wait for a node that the user starts on another host."""
 SHARE_MIN = 0.9
-"""A new node with less of the mean node's data has not got its share."""
+"""A node with less of the mean node's data has not got its share."""
 UNDO_REMOVAL = (
     "stop the removal with `shardkv job cancel ID`, or later add a node on a third machine; "
     "then run `shardkv cluster rebalance`"
@@ -104,7 +104,7 @@ def add_node(
     if plan is not None and no_wait:
         _say_why_uneven(plan)
     elif plan is not None:
-        _say_why_short(admin.rebalance(dry_run=True), [each.node for each in added])
+        _say_why_short(admin.rebalance(dry_run=True))
     return max((exit_code_of(job) for job in jobs), default=0)
 
 
@@ -113,11 +113,11 @@ def _say_why_uneven(plan: Plan) -> None:
         click.echo(plan.uneven, err=True)
 
 
-def _say_why_short(next_plan: Plan, added: list[str]) -> None:
-    """Say if a rebalance would give the new nodes much more: their jobs wait for splits only for a while."""
+def _say_why_short(next_plan: Plan) -> None:
+    """Say if a rebalance would still help. An addition fills only new nodes, and waits for splits only for a while."""
     least_bytes = SHARE_MIN * sum(next_plan.before.values()) / (len(next_plan.before) or 1)
     targets = {move.target for move in next_plan.moves if move.bytes > EMPTY_BYTES}
-    short = [name for name in added if next_plan.before.get(name, least_bytes) < least_bytes]
+    short = [name for name, size in next_plan.before.items() if size < least_bytes]
     if short := [name for name in short if next_plan.splits or name in targets]:
         click.echo(f"A rebalance would move more data to {', '.join(short)}. To do so, {Step('rebalance')}.", err=True)
     _say_why_uneven(next_plan)

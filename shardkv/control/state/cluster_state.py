@@ -200,9 +200,13 @@ class ClusterState:
         parent = self.last_measured.get(shard.parents[0]) if shard.parents else None
         if parent is None:
             return ShardReport(shard.id, 0)
-        if parent.tail is None or not isinstance(parent.middle, bytes) or not isinstance(shard.start, bytes):
+        start, middle, stop = shard.start, parent.middle, shard.stop
+        # The job knows where it has split. The parent's last report lacks its tail if that followed a flush.
+        at_tail = any("tail" in job.args and job.args["shard"] == parent.shard for job in self.topology.jobs.values())
+        if not at_tail or not isinstance(middle, bytes) or not isinstance(start, bytes):
             return ShardReport(shard.id, parent.bytes // 2)
-        return ShardReport(shard.id, 0 if shard.start > parent.middle else parent.bytes)
+        is_tail = start > middle or (isinstance(stop, bytes) and stop < middle)
+        return ShardReport(shard.id, 0 if is_tail else parent.bytes)
 
     def bytes_of(self, shard: int) -> int:
         document = self.topology.shards.get(shard)

@@ -1,4 +1,4 @@
-"""What `add-node` says about new nodes that have not got their share."""
+"""What `add-node` says about nodes that have not got their share."""
 
 import pytest
 
@@ -17,5 +17,5 @@ ADVICE = "A rebalance would move more data to n2. To do so, run `shardkv cluster
 )
 def test_a_rebalance_is_advised_only_if_it_helps_a_short_node(capsys, new_mib, moved_bytes, splits, said):
     before = {"n1": 100 * MIB, "n2": new_mib * MIB}
-    _say_why_short(Plan([PlannedMove(7, "n1", "n2", moved_bytes)], moved_bytes, 0, before, splits=splits), ["n2"])
+    _say_why_short(Plan([PlannedMove(7, "n1", "n2", moved_bytes)], moved_bytes, 0, before, splits=splits))
     assert capsys.readouterr().err == said

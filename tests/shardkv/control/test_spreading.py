@@ -6,7 +6,9 @@ import pytest
 
 from shardkv.control.planning.layout import ShardLoad
 from shardkv.control.planning.planner import after_moves, plan_rebalance
+from shardkv.control.shards.node_report import ShardReport
 from shardkv.control.state.balance_holds import is_automatic
+from shardkv.control.state.cluster_state import ClusterState
 from shardkv.limits import MIB
 from tests.shardkv.control.spread_world import SpreadWorld
 
@@ -111,6 +113,21 @@ def test_a_tail_takes_the_newest_tag_whole(order):
         world.tick()
     assert any("tail" in job.args for job in world.jobs)
     assert all(shard.start.endswith((b"}", b"~")) for shard in world.shards_of()[1:])
+
+
+@pytest.mark.parametrize("order", [ascending, descending])
+def test_an_unreported_tail_counts_as_empty_even_if_its_parent_was_flushed_before_its_last_report(order):
+    world, size = SpreadWorld(2), 35 * MIB
+    world.create()
+    for first in range(0, 35 * ROWS_PER_MIB, 4):
+        world.write(order(first, 4))
+    (parent,) = world.shards_of()
+    while len(world.shards_of()) == 1:
+        world.tick()
+    flushed = ShardReport(parent.id, size, middle=order(70, 1)[0])
+    cluster = ClusterState(world.book.topology, {}, world.now_ms, {parent.id: flushed})
+    sizes = [cluster.measurement_of(shard).bytes for shard in world.shards_of()]
+    assert sizes == ([size, 0] if order is ascending else [0, size])
 
 
 def test_the_splits_for_a_command_do_not_push_its_job_out_of_the_list():

@@ -57,18 +57,18 @@ def keyspace_spreads_through_faults_and_keeps_its_tags_whole():
 
 
 def ascending_keys_continue_on_another_node():
-    return _tails_move(range(30))
+    return _tails_move(descends=False)
 
 
 def descending_keys_continue_on_another_node():
-    return _tails_move(reversed(range(30)))
+    return _tails_move(descends=True)
 
 
-def _tails_move(steps):
+def _tails_move(*, descends):
     story = _story()
     with Client(ROUTERS, keyspace="events", timeout=30) as db:
-        for step in steps:
-            db.put_many(_rows(step, is_ascending=True), ttl=600)
+        for step in sorted(range(30), reverse=descends):
+            db.put_many(dict(sorted(_rows(step, is_ascending=True).items(), reverse=descends)), ttl=600)
             run(1)
     jobs = story.cluster.topology.jobs.values()
     expect(any(job.args.get("expires") for job in jobs), "No shard was split at its end.")
