@@ -2,6 +2,7 @@
 
 import os
 import subprocess
+from itertools import islice
 
 import pytest
 
@@ -60,7 +61,13 @@ def test_the_commands_and_the_status_name_a_tag_that_cannot_be_shared(tmp_path):
 def test_descending_keys_continue_in_an_empty_shard_on_another_node(tmp_path):
     options = "--nodes", "2", "--partition", "range"
     with cluster_world(tmp_path, *options) as world, Admin(world.address) as admin, world.client(timeout=30) as db:
-        load(admin, db, [b"event:%05d" % number for number in range(3500, 0, -1)])
-        until(lambda: any(job.asked.get("by") == "growth" and job.done for job in admin.jobs()), what="a moved tail")
+        keys = (b"event:%05d" % number for number in range(99_999, 0, -1))
+        load(admin, db, [*islice(keys, 3500)])
+
+        def has_moved_tail():
+            db.put(next(keys), "small")  # an idle shard has no newest keys
+            return any(job.asked.get("by") == "growth" and job.done for job in admin.jobs())
+
+        until(has_moved_tail)
         tail, rest, *_ = admin.shards()
-        assert tail.node != rest.node and db.count(stop=rest.start) < 500
+        assert tail.node != rest.node and rest.start <= b"event:96500"

@@ -65,14 +65,15 @@ def descending_keys_continue_on_another_node():
 
 
 def _tails_move(*, descends):
-    story = _story()
+    story, tails = _story(), set()
     with Client(ROUTERS, keyspace="events", timeout=30) as db:
         for step in sorted(range(30), reverse=descends):
             db.put_many(dict(sorted(_rows(step, is_ascending=True).items(), reverse=descends)), ttl=600)
             run(1)
+            tails.add(story.cluster.topology.keyspaces["events"].shards[0 if descends else -1].id)
     jobs = story.cluster.topology.jobs.values()
     expect(any(job.args.get("expires") for job in jobs), "No shard was split at its end.")
-    expect(any(job.args.get("by") == "growth" and job.done for job in jobs), "No tail has moved.")
+    expect(any(job.args.get("by") == "growth" and tails & {*job.done} for job in jobs), "No tail has moved.")
     return story
 
 
