@@ -364,7 +364,7 @@ def settings(admin: Admin, changes: tuple[str, ...]) -> None:
 @click.option(
     "--rewrite-filters",
     is_flag=True,
-    help="Also rewrite the tables of releases up to 0.6.0, whose filters do not speed up gets in hash keyspaces.",
+    help="Also rewrite the tables whose filters have an old format, which does not speed up gets in hash keyspaces.",
 )
 @json_option()
 @with_admin
