@@ -141,6 +141,7 @@ class BackupCalls:
         lost: bool = False,
         key_file: KeyFile | None = None,
         try_anyway: bool = False,
+        allow_deleted_keys: bool = False,
     ) -> Restored:
         """Restore all keyspaces, or one `keyspace`, optionally `as_name`. A keyspace in the URL counts as `keyspace`.
 
@@ -159,6 +160,8 @@ class BackupCalls:
 
         `lost`: after an accepted loss of data, put back the keys of the affected shards as of the last backup or moment
         before it, and keep all later writes. With `replace`, the affected keyspaces go back to that state as a whole.
+        `allow_deleted_keys`: also after a loss from before the upgrade to this release, although keys that were deleted
+        in between may come back.
 
         `try_anyway`: only warn if the restore does not seem to fit on the disks, instead of raising DiskFull. The check
         takes the rows of one file for equally large, so it asks for too much if mainly large values were just deleted.
@@ -171,9 +174,10 @@ class BackupCalls:
         keyspace = self._target.narrowed(keyspace)
         if keyspace is None and prefix is not None:
             keyspace = "default"
-        request = RestoreRequest(
-            id, keyspace, as_name, replace, replicas, users, settings, on_plan, at, packed, dry_run, lost, try_anyway
-        )
+        if allow_deleted_keys and not lost:
+            raise InvalidArgument("--allow-deleted-keys needs --lost.")
+        what = (id, keyspace, as_name, replace, replicas, users, settings, on_plan, at, packed, dry_run, lost)
+        request = RestoreRequest(*what, try_anyway, allow_deleted_keys)
         keyspaces = Keyspaces(self._backup_client, self._create_like, self.drop_keyspace)
         return restore(self._for_backup(rate_bytes_s, on_progress), location, request, keyspaces)
 

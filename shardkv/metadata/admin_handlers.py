@@ -398,8 +398,7 @@ class AdminHandlers:
                 old_access_uses=old_access.uses,
                 old_access_since_ms=old_access.since_ms,
             )
-        if last_backup(self._view) or last_followed(self._view):
-            status = with_advice(status, loss_advice(topology))
+        status = with_advice(status, loss_advice(topology))
         status = msgspec.structs.replace(status, followed=last_followed(self._view))
         return msgspec.structs.replace(status, meta=[*metas.values()], last_backup=last_backup(self._view))
 

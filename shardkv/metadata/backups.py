@@ -11,7 +11,6 @@ from shardkv.errors import InvalidArgument
 from shardkv.metadata.monitoring import last_backup
 from shardkv.metadata.store import StoreView
 from shardkv.topology.documents import (
-    BACKUP_COUNTER,
     CLUSTER_KEY,
     CONTROLLER_SETTINGS,
     FOLLOWED_KEY,
@@ -25,7 +24,6 @@ from shardkv.topology.documents import (
     SHARDS,
     USERS,
     WANTED,
-    CounterDocument,
     FollowedDocument,
     LastBackupDocument,
     decode_document,
@@ -70,13 +68,13 @@ def backup_done(view: StoreView, cluster: ClusterState, arguments: dict[str, Any
         new = msgspec.structs.replace(new, taken_ms=known.taken_ms)
     if known is not None and new.taken_ms < known.taken_ms <= wall_ms:
         return MetaTxn([], []), {}
-    return _noting_backups(view, _put(view, LAST_BACKUP_KEY, encode_document(new))), {}
+    return _put(view, LAST_BACKUP_KEY, encode_document(new)), {}
 
 
 def follow_done(view: StoreView, cluster: ClusterState, arguments: dict[str, Any], wall_ms: int) -> CommandResult:
     """Record a moment that `backup follow` has stored, for monitoring."""
     followed = encode_document(parse_arguments(FollowedDocument, arguments))
-    return _noting_backups(view, _put(view, FOLLOWED_KEY, followed)), {}
+    return _put(view, FOLLOWED_KEY, followed), {}
 
 
 def follow_ended(view: StoreView, cluster: ClusterState, arguments: dict[str, Any], wall_ms: int) -> CommandResult:
@@ -97,13 +95,6 @@ def restore_document(view: StoreView, cluster: ClusterState, arguments: dict[str
     if document.key != CONTROLLER_SETTINGS and _revision(view, document.key):
         return MetaTxn([], []), {"written": False}
     return _put(view, document.key, document.value), {"written": True}
-
-
-def _noting_backups(view: StoreView, txn: MetaTxn) -> MetaTxn:
-    """Let the nodes know that the cluster has backups, so that they keep their deletes after a loss (F8)."""
-    if BACKUP_COUNTER in view.topology.counters:
-        return txn
-    return MetaTxn(txn.compares, [*txn.puts, MetaPut(BACKUP_COUNTER, encode_document(CounterDocument(1)))])
 
 
 def _revision(view: StoreView, key: str) -> int:

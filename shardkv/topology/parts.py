@@ -33,6 +33,9 @@ def by_shard(view: KeyspaceView, whole: Part) -> list[Placed]:
         parts[position].expected += whole.expected[place : place + 1]
     for position, span in ranges:
         parts[position].ranges.append(span)
+    for span in whole.deleted_ranges:
+        for position in parts.keys() & map(view.position_of, view.shards_in(*span)):
+            parts[position].deleted_ranges.append(span)
     return [(view.shards[position], part) for position, part in parts.items()]
 
 

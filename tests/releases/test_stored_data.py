@@ -85,7 +85,7 @@ def test_the_data_of_a_release_opens_whole_with_its_layers_and_stored_changes(re
         check_celery(app)
         with world.client(keyspace="lost", timeout=30) as db:
             assert db.count() == 0
-            admin.restore_backup(tmp_path / "backups", lost=True)
+            admin.restore_backup(tmp_path / "backups", lost=True, allow_deleted_keys=True)
             assert dict(db.scan()) == make_golden.LOST_ROWS
 
 

@@ -15,6 +15,7 @@ from collections import defaultdict
 from collections.abc import Collection
 from contextlib import ExitStack, aclosing, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import NamedTuple
@@ -47,7 +48,7 @@ from shardkv.topology.history import REBUILD_COUNTER, history_of, lost_change, r
 from shardkv.topology.machines import host_in
 from shardkv.topology.view import Topology
 from shardkv.units import counted
-from shardkv.wire.messages import MetaPut
+from shardkv.wire.messages import UNDERLAYS, MetaPut
 from shardkv_node.engine.files.vfs import OsVfs
 from shardkv_node.engine.manifest.identity import read_identity
 from shardkv_node.engine.manifest.manifest import read_current, read_manifest
@@ -333,11 +334,12 @@ def _rebuilt(newest: Topology, nodes: list[_Node], replaced: Topology, accepted:
     usable = [node for node in usable if node in trusted or node.name in accepted]
     proof, remains = _survey(trusted), _survey(usable)
     term = skip_terms(granted_term(topology), TERM_GAP)
+    after_loss = partial(survivors.after_loss, keeps_deletes=not topology.lacking(UNDERLAYS))
     documents: Documents = {}
     for number, saved in sorted(topology.shards.in_doubt.items()):
         shard = _with_evidence(saved, topology, usable)
         after, missing = survivors.settled(shard, proof), survivors.unheard(shard, proof)
-        if after is None and accepted.issuperset(missing) and (found := survivors.after_loss(shard, remains, term)):
+        if after is None and accepted.issuperset(missing) and (found := after_loss(shard, remains, term)):
             after, documents[TERM_COUNTER] = found[0], CounterDocument(term + 1)
             _note(report.given, missing, number)
         elif after is None:

@@ -20,6 +20,7 @@ lazy from shardkv_node.engine.tools.dump import dump, store_stats
 lazy from shardkv_node.engine.tools.repair import put_in_place, repair_store
 lazy from shardkv_node.engine.tools.store_paths import StoreKind, find_store, find_target, offline
 lazy from shardkv_node.engine.tools.verify import verify_file, verify_store
+lazy from shardkv_node.offline.kept_deletes import kept_deletes
 lazy from shardkv_node.replication.offline import mark_repaired, verify_log
 lazy from shardkv_node.transactions.offline import unfinished_transactions
 
@@ -167,7 +168,14 @@ def repair(path: str, to: str | None, replace: bool, labels: tuple[str, ...], as
             click.echo(_json({"store": found, "damaged": False}) if as_json else f"No problems found in {found}.")
             return 0
         with _bytes_bar(_bytes_below(found), "Saving") as progress:
-            report = repair_store(vfs, found, to or f"{found}.repaired", labels=_labels(labels), progress=progress)
+            report = repair_store(
+                vfs,
+                found,
+                to or f"{found}.repaired",
+                labels=_labels(labels),
+                progress=progress,
+                label_keeps_deletes=kept_deletes(found),
+            )
         if mark_repaired(vfs, found, report.target):
             report.warnings.append(
                 "The node will fetch its replicas from other nodes. Where it has the last in-sync one, the latest "
@@ -285,7 +293,9 @@ def _compact(found: str, what: str, *, rewrite_filters: bool = False) -> Compact
             before, shown = shown, size * merged // total if total else 0
             progress(shown - before)
 
-        return compact_store(OsVfs(), found, on_progress, rewrite_filters=rewrite_filters)
+        return compact_store(
+            OsVfs(), found, on_progress, rewrite_filters=rewrite_filters, label_keeps_deletes=kept_deletes(found)
+        )
 
 
 def _labels(given: tuple[str, ...]) -> dict[int, bytes]:

@@ -1,25 +1,25 @@
 """A node's part in `backup restore --lost` (F8): it remembers what is deleted after a loss, and lays saved rows under.
 
 Invariant: from an accepted loss until its keys are back or forgotten, a shard drops no delete and no expired row, since
-these must hide the saved rows. A cluster that never had a backup keeps none, since nothing would end that.
+these must hide the saved rows.
 """
 
 from shardkv.control.shards.node_steps import parse_label
 from shardkv.control.shards.shard_changes import losses_after
 from shardkv.errors import ShardUnavailable
-from shardkv.topology.documents import BACKUP_COUNTER, ShardDocument, Underlay
+from shardkv.topology.documents import ShardDocument, Underlay
 from shardkv.topology.view import Topology
 from shardkv.wire.spans import Span
 from shardkv_node.engine.compaction.job import Superseded
-from shardkv_node.engine.split_merge.deleted_ranges import keys_and_hash_tokens
+from shardkv_node.engine.split_merge.deleted_ranges import in_tokens, keys_and_hash_tokens
 from shardkv_node.engine.split_merge.underlay import SavedRows
 from shardkv_node.runtime.node_context import NodeContext
 
 
 def keeps_deletes(topology: Topology, label: bytes) -> bool:
     """Return whether the tablet with this label must keep its deletes. Before the first view, all must."""
-    if BACKUP_COUNTER not in topology.counters:
-        return not topology.revision
+    if not topology.revision:
+        return True
     if (tablet := parse_label(label)) is None:
         return False
     if (shard := topology.shards.get(tablet.shard)) is not None:
@@ -49,6 +49,6 @@ def saved_rows(context: NodeContext, shard: ShardDocument, underlay: Underlay) -
         has_other_tokens=isinstance(start, int) and underlay.tokens != (source.start, source.stop),
         superseded=Superseded(starts, versions, keys, floor),
         loss_term=term,
-        dropped=[drop.keys for drop in shard.loss_drops if drop.term >= term],
+        dropped=[*filter(None, (in_tokens(drop.term, drop.keys, drop.tokens) for drop in shard.loss_drops))],
         is_last=not losses_after(shard, underlay),
     )

@@ -118,7 +118,7 @@ def _lacks_earlier_keys(state: KeyspaceState, remedy: str) -> str:
 def _within(loss: Loss, other: Loss) -> Loss:
     starts: list[Any] = [loss.start, other.start]
     stops: list[Any] = [each.stop for each in (loss, other) if each.stop is not None]
-    return Loss(max(starts), min(stops, default=None), loss.term)
+    return loss.within((max(starts), min(stops, default=None)))
 
 
 def narrow_to_losses(choice: Choice, topology: Topology, losses: Losses, *, whole: bool) -> Choice:

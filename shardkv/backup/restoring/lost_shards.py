@@ -229,7 +229,7 @@ class LostShards:
             versions=[(start, min(self.versions.at(start), last_before_loss)) for start in starts],
             terms=piece.terms,
             keys=(self.prefix, next_prefix(self.prefix)),
-            earlier=[Loss(*span, loss.term) for loss in self.earlier if (span := overlap(loss.tokens, tokens))],
+            earlier=[loss.within(span) for loss in self.earlier if (span := overlap(loss.tokens, tokens))],
             term_min=self.term + 1,
             attempt=self._attempts[tokens] + 1,
         )

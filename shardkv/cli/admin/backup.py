@@ -193,6 +193,11 @@ def unfollow(admin: Admin, /, location: str | None, key_file: str | None, yes: b
 @click.option("--replicas", type=int, help="Copies of each shard. Default: as in the replaced or saved keyspace.")
 @click.option("--users", is_flag=True, help="Also add the saved users that do not exist.")
 @click.option("--settings", is_flag=True, help="Also apply the saved `cluster settings`.")
+@click.option(
+    "--allow-deleted-keys",
+    is_flag=True,
+    help="With --lost: accept that keys come back that were deleted while a process ran 0.10.0.",
+)
 @click.option("--try-anyway", is_flag=True, help="Only warn if it does not seem to fit. A full disk stops all writes.")
 @rate_option
 @key_options

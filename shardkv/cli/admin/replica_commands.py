@@ -35,7 +35,10 @@ lazy from shardkv.admin import Admin, Keyspace, Recovered
 lazy from shardkv.cli.admin.cluster_status import machine_verdict
 
 WAIT_MESSAGE_INTERVAL_S = 2.0
-RESTORE_HINT = "If you have a backup, put back the lost keys with `shardkv backup restore LOCATION --lost`."
+RESTORE_HINT = (
+    "If you have a backup, put back the lost keys with `shardkv backup restore LOCATION --lost`. "
+    "If not, run `shardkv cluster forget-loss KEYSPACE`, so that deleted keys free their space again."
+)
 LOGS_HINT = (
     "Stop the programs that read or trim logs until then: restored entries sort before the new ones, so a reader "
     "would skip them."

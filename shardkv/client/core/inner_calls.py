@@ -11,6 +11,7 @@ from shardkv.wire.messages import Kind
 
 _CREATING = frozenset((Kind.PUT, Kind.INCR))
 _CHANGING = _CREATING | {Kind.DELETE, Kind.EXPIRE, Kind.POP}
+_NO_KEYS = (Kind.HOME, Kind.RANGE)
 
 
 def check_inner_calls(scope: object, calls: Sequence[ClientCall]) -> None:
@@ -25,7 +26,7 @@ def check_inner_calls(scope: object, calls: Sequence[ClientCall]) -> None:
 def _writes_of(write: Write) -> Iterator[InnerWrite]:
     kinds = repeat(write.kinds) if isinstance(write.kinds, int) else write.kinds
     rows = list(zip(kinds, write.keys, write.expected or repeat(None), strict=False))
-    conditions = {key: version for kind, key, version in rows if version is not None and kind != Kind.HOME}
+    conditions = {key: version for kind, key, version in rows if version is not None and kind not in _NO_KEYS}
     for kind, key, _ in rows:
         if kind in _CHANGING:
             yield InnerWrite(key, needs_key=kind not in _CREATING, if_version=conditions.get(key))

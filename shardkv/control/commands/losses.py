@@ -28,7 +28,7 @@ def losses_of(topology: Topology, keyspace: str) -> list[Loss]:
     A loss counts only inside the shards that still have it: after a split, one half may have its keys back.
     """
     found = {
-        Loss(*tokens, loss.term)
+        loss.within(tokens)
         for shard in filter(has_user_data, shards_of(topology, keyspace))
         for loss in shard.losses
         if (tokens := overlap(loss.tokens, (shard.start, shard.stop)))
@@ -54,8 +54,9 @@ def forget_loss(
     """Remove these losses from the shards, by default all. Repeat it while there are `more`."""
     topology.keyspace(keyspace)
     builder = MetaTxnBuilder(topology)
+    named = {(loss.tokens, loss.term) for loss in losses or ()}
     for shard in shards_of(topology, keyspace):
-        remaining = [] if losses is None else [loss for loss in shard.losses if loss not in losses]
+        remaining = [] if losses is None else [loss for loss in shard.losses if (loss.tokens, loss.term) not in named]
         if remaining != shard.losses:
             if builder.is_full:
                 return builder.txn(), {"more": True}
@@ -96,10 +97,11 @@ def underlay(cluster: ClusterState, *, shard: int, change: str, underlay: Underl
 
 
 def loss_advice(topology: Topology) -> list[Advice]:
-    """Return the advice for a cluster that has backups."""
+    """Return the advice that ends each loss. Until then, its shards free no space of deleted keys."""
     return [
         advice(
-            f"Keyspace {name} has lost data. To put back its lost keys as of the last backup or moment before that, ",
+            f"Keyspace {name} has lost data, and keeps a record of each delete until you decide. "
+            "To put back its lost keys as of the last backup or moment before that, ",
             (Step("restore_lost", keyspace=name), ". To continue without them, "),
             (Step("forget_loss", keyspace=name), "."),
         )

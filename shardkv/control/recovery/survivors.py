@@ -167,10 +167,13 @@ def _reach(copy: TabletReport) -> tuple[int, int]:
 # An accepted loss
 
 
-def after_loss(shard: ShardDocument, survey: Survey, term: int) -> tuple[ShardDocument, Remains] | None:
+def after_loss(
+    shard: ShardDocument, survey: Survey, term: int, *, keeps_deletes: bool = True
+) -> tuple[ShardDocument, Remains] | None:
     """Continue with the best copy that remains, or empty. `term`: a granted one. None: no node can take the shard.
 
     The chosen copy is the only member of the ISR. The others get new entries, so they fetch it.
+    `keeps_deletes`: as in `Loss`.
     """
     if shard.doubt is not None:
         shard = _with_later_owner(shard, survey)
@@ -179,7 +182,7 @@ def after_loss(shard: ShardDocument, survey: Survey, term: int) -> tuple[ShardDo
     intact = {node: copy for node, copy in copies.items() if not _is_repaired(shard, node, survey)}
     parents = _parent_copies(shard, survey)
     after = replace(next_epoch(_out_of_doubt(shard, survey), LOSS_ACCEPTED), term_min=max(term, shard.term_min))
-    after = replace(after, losses=[*shard.losses, Loss(shard.start, shard.stop, after.term_min)])
+    after = replace(after, losses=[*shard.losses, Loss(shard.start, shard.stop, after.term_min, keeps_deletes)])
     if copies:
         node = latest(shard, intact or copies)
         entry, copy = shard.replica_on(node), copies[node]

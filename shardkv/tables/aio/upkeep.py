@@ -257,3 +257,5 @@ class AsyncTableUpkeep:
             tx.delete(*progress_keys)
             if len(keys) < FOREIGN_KEYS_MAX:
                 tx.delete(self._keys.definition, *all_fences(self._keys.prefix))
+            if not keys:  # a restore of lost keys must not bring records back
+                await tx.delete_range(*self._keys.records)

@@ -50,6 +50,13 @@ def test_the_times_that_0_5_0_has_added_are_read():
     assert msgspec.msgpack.decode(record, type=CommitRecord) == CommitRecord(b"a", [(b"m", b"t")], time=time)
 
 
+def test_the_notes_of_a_part_are_read():
+    """Never change these bytes either."""
+    part = bytes.fromhex("99 c40174 c40161 c40168 90 90 90 94 90 c400 90 90 cd03e8 91c4016e")
+    expected = StoredPart(b"t", b"a", b"h", [], [], [], PartRows([], b"", [], []), prepared_ms=1000, notes=[b"n"])
+    assert msgspec.msgpack.decode(part, type=StoredPart) == expected and msgspec.msgpack.encode(expected) == part
+
+
 @pytest.mark.long
 def test_the_commit_is_finished(node, tmp_path):
     with closing(ClusterWorld(tmp_path, "--nodes", "1", "--routers", "1", "--shards", "1")) as world:

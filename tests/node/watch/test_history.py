@@ -99,6 +99,13 @@ def test_a_drop_that_0_8_0_has_recorded_is_read():
     assert (row.ended, row.dropped_after) == ([(b"a", b"m")], (5, 7))
 
 
+def test_an_open_range_is_read():
+    """Never change these bytes."""
+    golden = bytes.fromhex("91 94 c40161 c0 cd2710 cf4000000000000000")
+    ranges = stored.RecordedRanges.decode(golden)
+    assert ranges.entries == [(b"a", None, 10_000, stored.OPEN)] and ranges.encode() == golden
+
+
 def test_a_joint_is_found_behind_a_page_that_ends_early(golden, monkeypatch):
     def page_before_the_first_row(store, tablets, start, stop, real=Store.scan_page, **options):
         page = real(store, tablets, start, stop, **options)

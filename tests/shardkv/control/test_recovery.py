@@ -182,7 +182,7 @@ def test_a_loss_keeps_its_range_through_splits_and_merges_until_it_is_forgotten(
     world.finish()
     world.ask("split_shard", shard=world.shards[0].id, at=lost.start // 2)
     world.finish()
-    loss = Loss(lost.start, lost.stop, term)
+    loss = Loss(lost.start, lost.stop, term, keeps_deletes=True)
     assert [shard.losses for shard in world.shards] == [[], [loss]]
     assert [step.action for step in loss_advice(world.book.topology)[0].steps] == ["restore_lost", "forget_loss"]
     world.ask("forget_loss", keyspace="default", losses=[{"start": 0, "stop": lost.start, "term": term}])
@@ -210,7 +210,7 @@ def test_a_half_that_has_its_keys_back_no_longer_counts_as_lost():
     }
     assert world.ask("restore_underlay", shard=lower.id, change="c0ffee", underlay=underlay)["child"]
     world.tick(3)
-    assert all_losses(world.book.topology) == {"default": [Loss(upper.start, upper.stop, term)]}
+    assert all_losses(world.book.topology) == {"default": [Loss(upper.start, upper.stop, term, keeps_deletes=True)]}
 
 
 def test_the_losses_of_many_shards_are_forgotten_in_steps():

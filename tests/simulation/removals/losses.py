@@ -8,6 +8,8 @@ from shardkv.control.recovery import rebuilding
 from shardkv.control.shards import shard_changes
 from shardkv_node.engine.catalog import Catalog
 from shardkv_node.engine.split_merge.underlay import TabletUnderlay
+from shardkv_node.transactions.home import Home
+from shardkv_node.transactions.locking import Locker
 
 RESHAPED = "only_copies_are_lost_and_their_shards_reshaped"
 MISSING = "did not bring back"
@@ -23,10 +25,12 @@ LOSS_REMOVALS = {
     "F8/newer": (
         RESHAPED,
         "back from",
-        (TabletUnderlay._finish, "*runs_of(below), *runs_of(above)", "*runs_of(above), *runs_of(below)"),
+        (TabletUnderlay._finish, "*self._saved_runs(), *runs_of(above)", "*runs_of(above), *self._saved_runs()"),
     ),
     "F8/deletes": (RESHAPED, "deleted since", (Catalog.keeps_deletes, "return self", "return False and self")),
-    "F8/ranges": (RESHAPED, "deleted since", (TabletUnderlay._finish, ", *self._deleted_ranges()", "")),
+    "F8/ranges": (RESHAPED, "deleted since", (TabletUnderlay._deleted_ranges, ", *found", ",")),
+    "T56/ranges": (RESHAPED, "deleted since", (Locker.lock_to_commit, "if part.deleted_ranges:", "if False:")),
+    "T56/keys": (RESHAPED, "deleted since", (Home._delete_lost_keys, "if absent:", "if False:")),
     "F8/older": (
         "shard_continues_from_a_replica_that_was_behind",
         MISSING,

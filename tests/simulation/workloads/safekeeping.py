@@ -9,7 +9,6 @@ from contextlib import contextmanager, suppress
 from shardkv import Client, errors
 from shardkv.control.commands.losses import losses_of
 from shardkv.control.recovery.terms import granted_term
-from shardkv.topology.documents import BACKUP_COUNTER
 from tests.simulation.checks.extents import Extent
 from tests.simulation.checks.history import Action
 from tests.simulation.workloads.operations import attempt
@@ -19,7 +18,7 @@ from tests.simulation.world.scheduler import note, rng
 
 LOCATION = SPARE / "safe"
 KEYS = [f"{letter}-ledger-{number}".encode() for letter in "05afkmtx" for number in range(2)]
-DOOMED = [f"{letter}-doomed-{way}".encode() for letter in "0fmx" for way in ("key", "range", "ttl")]
+DOOMED = [f"{letter}-doomed-{way}".encode() for letter in "0fmx" for way in ("key", "range", "ttl", "tx", "pop")]
 """They are in the backups, and are deleted in these ways just before the lost keys are put back."""
 LOSING = {"lose_disk", "lose_machine", "revert_disk"}
 """The faults against which it helps."""
@@ -122,18 +121,19 @@ class Safekeeping:
         topology = self._cluster.topology
         losses, lost_nodes = {loss.term for loss in losses_of(topology, "default")}, {*self._cluster.copies.lost_nodes}
         with Client(ROUTERS, timeout=2) as db:
-            db.delete_many(DOOMED[::3])
-            for key in DOOMED[1::3]:
+            db.delete_many(DOOMED[::5])
+            for key in DOOMED[1::5]:
                 db.delete_range(key, key + b"\0")
-            db.put_many(dict.fromkeys(DOOMED[2::3], "expires"), ttl=0.001)
+            db.put_many(dict.fromkeys(DOOMED[2::5], "expires"), ttl=0.001)
+            db.transact(lambda tx: [tx.delete_range(key, key + b"\0") for key in DOOMED[3::5]])
+            db.transact(lambda tx: [*map(tx.pop, DOOMED[4::5])])
         scheduler.run(0.01)
         attempt(self._admin.compact)
 
         def has_stayed():
             now = self._cluster.topology
             has_new_loss = not losses >= {loss.term for loss in losses_of(now, "default")}
-            has_backups = BACKUP_COUNTER in topology.counters and BACKUP_COUNTER in now.counters
-            return has_backups and not has_new_loss and lost_nodes >= {*self._cluster.copies.lost_nodes}
+            return not has_new_loss and lost_nodes >= {*self._cluster.copies.lost_nodes}
 
         return has_stayed
 

@@ -5,7 +5,7 @@ may never have reached a neighbor with which that shard has merged since.
 """
 
 from collections.abc import Iterable, Sequence
-from functools import reduce
+from itertools import groupby
 
 from shardkv.wire.spans import Span, overlap
 from shardkv_node.engine.writes.hidden_keys import DeletedRange
@@ -16,13 +16,23 @@ def keys_and_hash_tokens(keys: Span, tokens: Span) -> tuple[Span | None, Span]:
     return (overlap(keys, tokens), (0, None)) if isinstance(tokens[0], bytes) else (keys, tokens)
 
 
-def deleted_in(hash_tokens: Span, deletes: Sequence[DeletedRange]) -> list[Span]:
-    """Return the keys that were deleted in all of these tokens, in order."""
-    shares = {each.hash_tokens for each in deletes}
-    bounds = {at for share in shares for at in share if at is not None}
-    points = [(at, at + 1) for at in {hash_tokens[0], *bounds} if overlap(hash_tokens, (at, at + 1))]
-    by_point = (_united(each.keys for each in deletes if overlap(each.hash_tokens, point)) for point in points)
-    return reduce(_common, by_point)
+def in_tokens(loss_term: int, keys: Span, tokens: Span) -> DeletedRange | None:
+    """Describe a delete of these keys in a shard with these tokens. None: the shard can have none of them."""
+    own, hash_tokens = keys_and_hash_tokens(keys, tokens)
+    return None if own is None else DeletedRange(loss_term, own, hash_tokens)
+
+
+def deleted_at(hash_token: int, deletes: Sequence[DeletedRange]) -> list[Span]:
+    """Return the keys that were deleted in the shards of this token, in order."""
+    return _united(each.keys for each in deletes if overlap(each.hash_tokens, (hash_token, hash_token + 1)))
+
+
+def shares_of(hash_tokens: Span, deletes: Sequence[DeletedRange]) -> list[Span]:
+    """Cut these tokens into the fewest parts in each of which the same keys were deleted."""
+    bounds = {at for each in deletes for at in each.hash_tokens if at is not None}
+    points = sorted(at for at in {hash_tokens[0], *bounds} if overlap(hash_tokens, (at, at + 1)))
+    starts = [next(same) for _, same in groupby(points, lambda at: deleted_at(at, deletes))]
+    return [*zip(starts, [*starts[1:], hash_tokens[1]], strict=True)]
 
 
 def _united(spans: Iterable[Span]) -> list[Span]:
@@ -34,15 +44,3 @@ def _united(spans: Iterable[Span]) -> list[Span]:
         elif united[-1][1] is not None and (stop is None or united[-1][1] < stop):
             united[-1] = united[-1][0], stop
     return united
-
-
-def _common(one: list[Span], other: list[Span]) -> list[Span]:
-    """Both are in order, and so is the result."""
-    common, left, right = list[Span](), 0, 0
-    while left < len(one) and right < len(other):
-        common += filter(None, [overlap(one[left], other[right])])
-        if one[left][1] is not None and (other[right][1] is None or one[left][1] < other[right][1]):
-            left += 1
-        else:
-            right += 1
-    return common

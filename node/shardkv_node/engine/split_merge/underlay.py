@@ -1,7 +1,7 @@
 """Puts a saved tablet under a live one: a split with one child, which has the files of both (F8).
 
-The child shares the saved files, unless they also have keys of other hash tokens. The live tablet is rewritten only if
-it may have rows that the saved state supersedes.
+The child shares the saved files, unless they also have keys of other hash tokens, or a range was deleted in only some
+of the tokens. The live tablet is rewritten only if it may have rows that the saved state supersedes.
 
 Invariants: every remaining row of the live tablet, also a delete, hides the saved row of its key. No cursor of a watch
 leads into the child, since no change row has the saved keys.
@@ -9,18 +9,20 @@ leads into the child, since no change row has the saved keys.
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import reduce
+from itertools import pairwise
 
 from shardkv.wire.spans import Span
 from shardkv_node.engine.compaction.job import CompactionJob, Superseded
 from shardkv_node.engine.compaction.picker import LEVELS_MAX, pick_part, runs_of
 from shardkv_node.engine.rows.merge import merge_newest, merge_rounds
-from shardkv_node.engine.split_merge.deleted_ranges import deleted_in
+from shardkv_node.engine.split_merge.deleted_ranges import deleted_at, shares_of
 from shardkv_node.engine.split_merge.range_drop import head_job, without
 from shardkv_node.engine.split_merge.rewrite import Levels, TabletRewrite, copied_hidden_tablets, cut_levels
 from shardkv_node.engine.store_core import StoreCore
 from shardkv_node.engine.tables.meta import TableMeta
 from shardkv_node.engine.tablets.tablet import Tablet
-from shardkv_node.engine.writes.hidden_keys import DELETED_RANGES, DELETED_RANGES_END, parse_deleted_range
+from shardkv_node.engine.writes.hidden_keys import DELETED_RANGES, DELETED_RANGES_END, DeletedRange, parse_deleted_range
 from shardkv_node.engine.writes.history_rows import HEAD, decode_head
 
 
@@ -37,8 +39,8 @@ class SavedRows:
     superseded: Superseded
     loss_term: int
     """The ranges that were deleted since a loss of this term, or a later one, are left out."""
-    dropped: Sequence[Span]
-    """So are these."""
+    dropped: Sequence[DeletedRange]
+    """The deleted ranges that the tablet has no row for."""
     is_last: bool
     """Whether no loss remains afterward, so that the child need not remember the deleted ranges."""
 
@@ -58,17 +60,24 @@ class TabletUnderlay(TabletRewrite):
         self._saved = saved
         self._saved_levels = _within(self._catalog.levels_of(saved.tablet), *saved.keys)
         self._catalog.pin(self._saved_levels)
-        self._cut_from: bytes | None = b"" if saved.has_other_tokens else None
-        """The saved keys below this one were copied without those of other tokens. None: no more need to be."""
+        self._shares = shares_of(saved.hash_tokens, self._deleted_ranges())
+        """Later deletes cover all tokens of the shard, so they need no further shares."""
+        self._copies = saved.has_other_tokens or len(self._shares) > 1
+        self._share_ends: list[int] = []
+        """For each share that is copied: the number of copied tables after it."""
+        self._cut_from: bytes | None = b""
+        """The saved keys of the next share are copied up to this one. None: all are."""
         self._outputs[saved.tablet] = _no_tables()
 
     def _step(self) -> None:
-        if self._cut_from is None:
+        if not self._copies or len(self._share_ends) == len(self._shares):
             super()._step()
             return
-        task = pick_part(self._saved_levels, self._picker, self._cut_from, self._catalog.files.points)
+        start = self._cut_from
+        task = None if start is None else pick_part(self._saved_levels, self._picker, start, self._catalog.files.points)
         if task is None:
-            self._cut_from, self._step_again = None, True
+            self._share_ends.append(len(self._outputs[self._saved.tablet][-1]))
+            self._cut_from, self._step_again = b"", True
             return
         self._cut_from, self._job_running = task.stop, True
         self._job = CompactionJob(
@@ -78,7 +87,7 @@ class TabletUnderlay(TabletRewrite):
             drop_tombstones=False,  # the state from before an earlier loss may follow
             start=task.start,
             stop=task.stop,
-            hash_tokens=self._saved.hash_tokens,
+            hash_tokens=self._shares[len(self._share_ends)],
             bytes_per_s=self._jobs.options.compaction_bytes_per_s,
             memory_bytes=self._jobs.compaction_memory_bytes,
         )
@@ -88,12 +97,9 @@ class TabletUnderlay(TabletRewrite):
         (tablet,), (child,), saved = self.sources, self.new_tablets, self._saved
         if self._start_head_job():
             return False
-        below = self._outputs[saved.tablet] if saved.has_other_tokens else self._saved_levels
-        for keys in sorted({*saved.dropped, *self._deleted_ranges()}, key=lambda span: span[0]):
-            below = without(below, *keys)
         above = self._outputs[child.number] if self._rewrites else self._catalog.levels_of(tablet.number)
         child.last_version = max(tablet.last_version, saved.superseded.highest)
-        created = [(child, _as_levels([*runs_of(below), *runs_of(above)]))]
+        created = [(child, _as_levels([*self._saved_runs(), *runs_of(above)]))]
         for hidden, shared in copied_hidden_tablets(self._core, tablet, [child]):
             assert tablet.records is not None
             levels = without(shared, DELETED_RANGES, DELETED_RANGES_END) if saved.is_last else shared
@@ -116,11 +122,21 @@ class TabletUnderlay(TabletRewrite):
         self._jobs.submit(head_job(self._jobs, records.number, head, row[1]), self._on_job_done)
         return True
 
-    def _deleted_ranges(self) -> list[Span]:
+    def _saved_runs(self) -> list[list[TableMeta]]:
+        """Return the saved tables, clipped around the deleted ranges."""
+        deleted, runs, sources = self._deleted_ranges(), [], [self._saved_levels]
+        if self._copies:
+            copied = self._outputs[self._saved.tablet][-1]
+            sources = [[*_no_tables()[1:], copied[start:stop]] for start, stop in pairwise([0, *self._share_ends])]
+        for (token, _), levels in zip(self._shares, sources, strict=True):
+            runs += runs_of(reduce(lambda left, keys: without(left, *keys), deleted_at(token, deleted), levels))
+        return runs
+
+    def _deleted_ranges(self) -> list[DeletedRange]:
         records, saved = self.sources[0].records, self._saved
         rounds = merge_rounds(records.sources(), DELETED_RANGES, DELETED_RANGES_END) if records else ()
         found = (parse_deleted_range(key) for parts in rounds for key in merge_newest(parts, drop_tombstones=True).keys)
-        return deleted_in(saved.hash_tokens, [each for each in found if each.loss_term >= saved.loss_term])
+        return [each for each in (*saved.dropped, *found) if each.loss_term >= saved.loss_term]
 
     def _release(self) -> None:
         super()._release()

@@ -27,15 +27,24 @@ class CompactReport:
 
 
 def compact_store(
-    vfs: Vfs, store: str, progress: Progress, options: Options | None = None, *, rewrite_filters: bool = False
+    vfs: Vfs,
+    store: str,
+    progress: Progress,
+    options: Options | None = None,
+    *,
+    rewrite_filters: bool = False,
+    label_keeps_deletes: Callable[[bytes], bool] | None = None,
 ) -> CompactReport:
     """Flush the log and compact everything. If it is interrupted or fails, the store stays intact.
 
+    `label_keeps_deletes`: as in `Catalog`.
     Raises `StoreLocked`, `Corruption`, `DiskFull`, and the other errors of opening and compacting a store.
     """
     posted: queue.Queue[Callable[[], None]] = queue.Queue()
     options = options if options is not None else Options()
-    with closing(Store.open(store, options, post=posted.put, vfs=vfs)) as opened:
+    with closing(
+        Store.open(store, options, post=posted.put, vfs=vfs, label_keeps_deletes=label_keeps_deletes)
+    ) as opened:
         before, compactor, total = opened.file_bytes, opened.compactor, 0
 
         def run_until(is_done: Callable[[], bool]) -> None:

@@ -14,9 +14,9 @@ Invariant: IDENTITY is written last. After a crash, a directory without it is no
 import os
 import secrets
 from bisect import bisect_left
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import chain, count
+from itertools import chain, compress, count
 
 from shardkv.errors import DiskFull, InvalidArgument, StorageError, UnsupportedFormat
 from shardkv_node.engine.files import filenames
@@ -41,7 +41,7 @@ from shardkv_node.engine.tools.inventory import Inventory, TabletInventory, gath
 from shardkv_node.engine.tools.store_paths import NODE_FILE
 from shardkv_node.engine.tools.verify import Progress, verify_store
 from shardkv_node.engine.tools.walk_log import walk_segments
-from shardkv_node.engine.writes.hidden_keys import is_of_watch
+from shardkv_node.engine.writes.hidden_keys import DELETED_RANGES, is_of_watch
 
 _GATHER_BYTES = 256 * 1024
 _EMBEDDED_LABEL = b"default"
@@ -66,9 +66,11 @@ def repair_store(
     *,
     labels: Mapping[int, bytes] | None = None,
     progress: Progress = lambda size: None,
+    label_keeps_deletes: Callable[[bytes], bool] = lambda label: False,
 ) -> RepairReport:
     """Write a consistent store to `target`, which must not exist yet. Requires: no process has `store` open.
 
+    `label_keeps_deletes`: as in `Catalog`.
     `labels`: for tablets whose label is lost. Raises `InvalidArgument` if such a label is missing, `DiskFull`,
     `UnsupportedFormat`, and `Corruption` if no file has the store id.
     """
@@ -81,7 +83,7 @@ def repair_store(
     _require_space(vfs, store, target, inventory)
     make_store_directory(vfs, target)
     make_directories(vfs, target)
-    _Repair(vfs, store, inventory, report, progress).write()
+    _Repair(vfs, store, inventory, report, progress).write(label_keeps_deletes)
     _warn(inventory, report)
     found = verify_store(vfs, target)
     if found.problems:
@@ -150,7 +152,7 @@ class _Repair:
         self._versions = {number: tablet.flushed_version for number, tablet in inventory.tablets.items()}
         self._term = inventory.state.term
 
-    def write(self) -> None:
+    def write(self, label_keeps_deletes: Callable[[bytes], bool]) -> None:
         self._read_log()
         with TableOutput(
             self._vfs,
@@ -160,11 +162,12 @@ class _Repair:
             options=TableOptions(codec=CODEC_ZSTD),
         ) as output:
             for number, tablet in sorted(self._inventory.tablets.items()):
-                self._write_tablet(output, number, tablet)
+                keeps_deletes = not tablet.records_of and label_keeps_deletes(tablet.label or b"")
+                self._write_tablet(output, number, tablet, keeps_deletes=keeps_deletes)
             tables = output.finish().tables
         self._finish(tables)
 
-    def _write_tablet(self, output: TableOutput, number: int, tablet: TabletInventory) -> None:
+    def _write_tablet(self, output: TableOutput, number: int, tablet: TabletInventory, *, keeps_deletes: bool) -> None:
         sources: list[RowSource] = []
         for name, meta in tablet.tables:
             path = filenames.table_path(self._store, name)
@@ -181,12 +184,14 @@ class _Repair:
         for parts in merge_rounds(sources, b"", None, gather_bytes=_GATHER_BYTES):
             for part in parts:
                 self._note_version(number, max(expand_u64(part.versions, len(part))))
-            live = without_tombstones(newest_by_version(parts))
+            newest = newest_by_version(parts)
+            live = without_tombstones(newest)
             if tablet.records_of:
-                live = take(live, [row for row, key in enumerate(live.keys) if not is_of_watch(key)])
+                kept = (key.startswith(DELETED_RANGES) or not is_of_watch(key) for key in live.keys)
+                live = take(live, [*compress(range(len(live)), kept)])
             rows += len(live)
-            if live.keys:
-                output.add(number, live)
+            if (written := newest if keeps_deletes else live).keys:
+                output.add(number, written)
         output.end_tables()
         self._report.rows[number] = rows
 

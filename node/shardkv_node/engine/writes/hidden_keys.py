@@ -47,7 +47,7 @@ def shifted_part(key: bytes, value: bytes, by_ms: int) -> bytes:
 
 
 class DeletedRange(msgspec.Struct, array_like=True, frozen=True):
-    """A step of a DELETE_RANGE in a shard with a loss: format 1. Add fields only at the end, with a default."""
+    """A deleted range in a shard with a loss: format 1. Add fields only at the end, with a default."""
 
     loss_term: int
     """Of the latest loss before it."""
@@ -56,8 +56,8 @@ class DeletedRange(msgspec.Struct, array_like=True, frozen=True):
     """Those of the shard. A range shard has all, and limits `keys` instead."""
 
 
-def deleted_range_row(deleted: DeletedRange) -> dict[bytes, bytes | None]:
-    return {DELETED_RANGES + msgspec.msgpack.encode(deleted): b"\1"}
+def deleted_range_key(deleted: DeletedRange) -> bytes:
+    return DELETED_RANGES + msgspec.msgpack.encode(deleted)
 
 
 def parse_deleted_range(key: bytes) -> DeletedRange:

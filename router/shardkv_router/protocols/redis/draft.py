@@ -75,8 +75,7 @@ class Draft:
     def delete(self, key: bytes) -> bool:
         """Delete a key, and return whether it existed."""
         existed = self.exists(key)
-        if existed:
-            self.changes[key] = ABSENT
+        self.changes[key] = ABSENT
         return existed
 
 

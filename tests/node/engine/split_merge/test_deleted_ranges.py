@@ -3,8 +3,8 @@
 import random
 
 from shardkv.wire.spans import overlap
-from shardkv_node.engine.split_merge.deleted_ranges import deleted_in
-from shardkv_node.engine.writes.hidden_keys import DeletedRange, deleted_range_row, parse_deleted_range
+from shardkv_node.engine.split_merge.deleted_ranges import deleted_at, shares_of
+from shardkv_node.engine.writes.hidden_keys import DeletedRange, deleted_range_key, parse_deleted_range
 
 GOLDEN = {
     b"\xff" * 16 + b"x\x93\x07\x92\xc4\x01a\xc4\x01b\x92\x00\xc0": DeletedRange(7, (b"a", b"b"), (0, None)),
@@ -15,10 +15,10 @@ GOLDEN = {
 
 def test_the_stored_rows_stay_readable():
     for key, deleted in GOLDEN.items():
-        assert parse_deleted_range(key) == deleted and deleted_range_row(deleted) == {key: b"\1"}
+        assert parse_deleted_range(key) == deleted and deleted_range_key(deleted) == key
 
 
-def test_a_key_is_hidden_only_if_it_was_deleted_in_every_token():
+def test_a_key_is_hidden_in_exactly_the_tokens_in_which_it_was_deleted():
     rng = random.Random(1)
 
     def span(bound):
@@ -30,9 +30,12 @@ def test_a_key_is_hidden_only_if_it_was_deleted_in_every_token():
 
     for _ in range(500):
         tokens, deletes = span(int), [DeletedRange(1, span(key), span(int)) for _ in range(rng.randrange(8))]
-        found = deleted_in(tokens, deletes)
-        for one in ((key(number), key(number + 1)) for number in range(9)):
-            shares = [each.hash_tokens for each in deletes if overlap(each.keys, one)]
-            points = [(at, at + 1) for at in range(9) if overlap(tokens, (at, at + 1))]
-            is_deleted = all(any(overlap(share, point) for share in shares) for point in points)
-            assert sum(bool(overlap(each, one)) for each in found) == is_deleted
+        shares = shares_of(tokens, deletes)
+        for token in (at for at in range(9) if overlap(tokens, (at, at + 1))):
+            (share,) = (each for each in shares if overlap(each, (token, token + 1)))
+            found, own = (
+                deleted_at(share[0], deletes),
+                [e for e in deletes if overlap(e.hash_tokens, (token, token + 1))],
+            )
+            for one in ((key(number), key(number + 1)) for number in range(9)):
+                assert sum(bool(overlap(each, one)) for each in found) == any(overlap(each.keys, one) for each in own)
