@@ -14,6 +14,7 @@ import os
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from math import inf
 from typing import Any, cast
 
 from msgspec.structs import replace
@@ -140,6 +141,8 @@ class Ranges:
         if request.number << ATTEMPT_BITS >= 1 << 63:
             raise InvalidArgument(f"The number of a range delete must be below 2^31, got {request.number}.")
         deletion = _Deletion(self._calls, request, deadline, request.session or os.urandom(SESSION_ID_BYTES))
+        if deadline is not None:
+            deletion.drops_until = (asyncio.get_running_loop().time() + deadline) / 2
         while deletion.remaining != 0:
             try:
                 frontier = await deletion.run(await self._after_swap(view, deadline))
@@ -169,6 +172,8 @@ class _Deletion:
     """Number of keys deleted so far."""
     place: DeletePlace | None = None
     """How far `_from_place` has come."""
+    drops_until: float = inf
+    """A drop takes longer than a delete of some keys. Shards that get their turn later wait for the next step."""
 
     @property
     def remaining(self) -> int | None:
@@ -254,7 +259,8 @@ class _Deletion:
         request = self._request
         number, again = request.number << ATTEMPT_BITS | self.lost, request.again or self.lost > 0
         limit = None if start == stop else self.remaining  # a node refuses a limit of 0
-        return DeleteRange(start, stop, limit, self._session, number, again)
+        may_drop = request.may_drop and asyncio.get_running_loop().time() < self.drops_until
+        return DeleteRange(start, stop, limit, self._session, number, again, may_drop=may_drop)
 
     def _retry(self, start: bytes, stop: bytes | None) -> DeleteRange:
         """Return a step that supersedes all earlier ones."""

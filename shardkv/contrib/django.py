@@ -263,8 +263,8 @@ class ShardKVCache(BaseCache):
         self._attempt(lambda wait: self._db.delete_many(stored_keys, timeout=wait), 0)
 
     def clear(self) -> None:
-        """Delete every key with this cache's prefix."""
-        self._attempt(lambda wait: self._db.delete_range(prefix=self._prefix, timeout=wait), 0)
+        """Delete every key with this cache's prefix. Shards with many of them drop whole files, as for FLUSHDB."""
+        self._attempt(lambda wait: self._db._clear(self._prefix, wait), None)
 
     # The additions of django-redis
 

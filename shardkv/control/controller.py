@@ -188,7 +188,7 @@ def abort_reason(cluster: ClusterState, shard: ShardDocument, unchanged_since_ms
     topology, change = cluster.topology, shard.change
     assert change is not None
     job = topology.jobs.get(change.job)
-    if change.underlay is None and (job is None or job.state not in ACTIVE):
+    if change.job and (job is None or job.state not in ACTIVE):
         return f"Job {change.job} is {job.state if job else 'deleted'}."
     for name, incarnation in ((shard.node, change.source_incarnation), (change.target, change.target_incarnation)):
         node = topology.nodes.get(name)

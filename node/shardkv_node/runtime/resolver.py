@@ -99,6 +99,14 @@ class ChangeResolver:
         self._views = views
         self._aborting: dict[str, asyncio.Task[bool]] = {}
 
+    async def begin(self, build: Build) -> None:
+        """Begin a change, and wait for a view that has it. After an error, it may still begin at any time."""
+        while (txn := build(self._views.newest)) is not None:
+            reply = await self._meta.txn(txn.compares, txn.puts, timeout_s=TXN_TIMEOUT_S)
+            await self._views.wait_confirmed(reply.revision)
+            if reply.applied:
+                return
+
     async def commit(self, shard: int, change: str, *, role: str, ready: Collection[str] = ()) -> bool:
         """Commit a change and return whether this call did it.
 

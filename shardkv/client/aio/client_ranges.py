@@ -250,6 +250,13 @@ class AsyncClientRanges[Out: (bytes, str) = bytes, Value = Out, In = Text](Async
         await self._run(calls, timeout)
         return sum(call.deleted for call in calls)
 
+    async def _clear(self, prefix: Text, timeout: float | None) -> None:
+        """Run `delete_range` without a count, so that large shards can drop their keys by whole files."""
+        calls = requests.delete_range(b"", None, prefix, None, self._limits, open_wanted=False)
+        for call in calls:
+            call.may_drop = True
+        await self._run(calls, timeout)
+
     async def _delete_range_in_steps(
         self,
         start: Text,

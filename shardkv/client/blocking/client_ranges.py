@@ -250,6 +250,13 @@ class ClientRanges[Out: (bytes, str) = bytes, Value = Out, In = Text](ClientBase
         self._run(calls, timeout)
         return sum(call.deleted for call in calls)
 
+    def _clear(self, prefix: Text, timeout: float | None) -> None:
+        """Run `delete_range` without a count, so that large shards can drop their keys by whole files."""
+        calls = requests.delete_range(b"", None, prefix, None, self._limits, open_wanted=False)
+        for call in calls:
+            call.may_drop = True
+        self._run(calls, timeout)
+
     def _delete_range_in_steps(
         self,
         start: Text,

@@ -31,6 +31,8 @@ class DeleteRangeCall(ClientCall):
         self.deleted = 0
         self._id = os.urandom(SESSION_ID_BYTES)
         self._requests = 0
+        self.may_drop = False
+        """As in `DeleteRange`."""
         self.is_complete = False
         self._pauses = False
         self._step_remaining: int | None = None
@@ -50,7 +52,7 @@ class DeleteRangeCall(ClientCall):
         self._requests += 1
         limit = min((each for each in (self._remaining, self._step_remaining) if each is not None), default=None)
         self._message = DeleteRange(
-            self._start, self._stop, limit, self._id, self._requests, self._outcome_unknown, self._place
+            self._start, self._stop, limit, self._id, self._requests, self._outcome_unknown, self._place, self.may_drop
         )
         return super().request()
 

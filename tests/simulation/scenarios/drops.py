@@ -8,6 +8,7 @@ from tests.simulation.stage import Stage, put
 from tests.simulation.story import FOREVER_S, Story, expect
 from tests.simulation.workloads.following import FOLLOWED
 from tests.simulation.workloads.operations import attempt
+from tests.simulation.world import scheduler
 from tests.simulation.world.cluster import ROUTERS, SPARE, Shape
 from tests.simulation.world.scheduler import rng, run
 
@@ -123,6 +124,92 @@ def first_drop_of_a_cluster():
     tablet = node._store.tablets.find(node._ownership.period_at(s.route_of(s.b)).tablet)
     is_freed = run(1.5, lambda: not any(table.meta.clipped for table in tablet.tables()))
     expect(is_freed, "A drop within a file frees no space.")
+    return s.end()
+
+
+def _fill_cache(s):
+    """Return a prefix with more keys than one step deletes."""
+    with Client(ROUTERS, timeout=20) as db:
+        db.put_many({s.b + b"cache%d" % number: b"1" for number in range(1200)})
+    return s.b + b"cache"
+
+
+def _start_slow_clear(s, db, prefix, seconds):
+    """Return a clear that has deleted its first keys, and waits for the frozen metadata processes."""
+    for name in s.cluster.metas:
+        s.faults.pause(name, seconds)
+    clearing = BackgroundCall(lambda: db._clear(prefix, None))
+    run(0.3)
+    return clearing
+
+
+def clear_drops_whole_files():
+    s = _stage()
+    prefix, before = _fill_cache(s), s.shard_of(s.b).id
+    s.db.put(s.b + b"kept", b"1")
+    with Client(ROUTERS, timeout=20) as db:
+        db._clear(prefix, None)
+        db.put(prefix, b"later")
+        run(3)
+        expect(
+            [*db.scan(prefix=prefix)] == [(prefix, b"later")] and db.get(s.b + b"kept"), "A clear has other effects."
+        )
+    expect(s.shard_of(s.b).id != before, "A clear has deleted key by key.")
+    return s.end()
+
+
+def node_fails_during_a_clear():
+    s = _stage()
+    prefix, fault = _fill_cache(s), rng.choice(["kill", "power_loss", "pause", "cut_from_meta", "cut_from_routers"])
+    if rng.random() < 0.5:  # only then are the rows in memory flushed
+        s.db.put(s.b + b"kept", b"1")
+    step = rng.choice(["owner.last_rows", "owner.staged", "owner.fenced", "owner.commit", "owner.adopt"])
+    s.faults.ambush([step], lambda name: scheduler.after(0, s.faults.strike, fault, name, rng.choice([1, 6])))
+    with Client(ROUTERS, timeout=20) as db:
+        kept = db.get(s.b + b"kept")
+        while attempt(db._clear, prefix, 4):
+            run(1)
+        while attempt(db.put, prefix, b"later"):
+            run(1)
+        run(10)
+        expect([*db.scan(prefix=prefix)] == [(prefix, b"later")], "A clear has left rows, or dropped a later write.")
+        expect(db.get(s.b + b"kept") == kept, "A clear has dropped other rows.")
+    return s.end()
+
+
+def clear_begins_after_its_reply():
+    s = _stage()
+    prefix = _fill_cache(s)
+    with Client(ROUTERS, timeout=20) as db:
+        _start_slow_clear(s, db, prefix, 1.6).result()
+        db.put(prefix, b"later")
+        run(4)
+        expect([*db.scan(prefix=prefix)] == [(prefix, b"later")], "A clear has dropped a later write.")
+    return s.end()
+
+
+def clear_is_overtaken_by_its_repeat():
+    s = _stage()
+    prefix = _fill_cache(s)
+    with Client(ROUTERS, timeout=20) as first, Client(ROUTERS, timeout=20) as db:
+        clearing = _start_slow_clear(s, first, prefix, 0.8)
+        db._clear(prefix, None)
+        db.put(prefix, b"later")
+        clearing.result()
+        run(2)
+        expect([*db.scan(prefix=prefix)] == [(prefix, b"later")], "A clear has dropped a later write.")
+    return s.end()
+
+
+def watch_starts_during_a_clear():
+    s = _stage()
+    prefix = _fill_cache(s)
+    with Client(ROUTERS, timeout=20) as first, Client(ROUTERS, timeout=20) as db:
+        clearing = _start_slow_clear(s, first, prefix, 0.8)
+        with db.watch(prefix=prefix) as watch:
+            cursor, left = watch.cursor, [*db.scan(prefix=prefix, keys_only=True)]
+        clearing.result()
+        expect(_events(db, prefix, cursor) == left, "A clear has ended a watch.")
     return s.end()
 
 

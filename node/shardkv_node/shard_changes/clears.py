@@ -1,0 +1,157 @@
+"""`Clears`: a DELETE_RANGE with `may_drop`, as of FLUSHDB, has the primary drop the rest of its range (D13 to D15).
+
+That is the shard change of `drop-range`, but the primary begins it, and it belongs to no job. Whatever is in its way,
+the request just returns its frontier, and the delete continues key by key.
+
+Invariant: such a drop is committed only if its request is still waiting once the shard is fenced. So it drops no write
+that follows the reply, however late its transactions reach the metadata store.
+"""
+
+import asyncio
+import logging
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+
+from shardkv.control.shards.meta_txn import MetaTxnBuilder
+from shardkv.control.shards.shard_changes import begin_drop, next_shard_id
+from shardkv.errors import ShardKVError, ShardUnavailable
+from shardkv.topology.documents import Change, ShardDocument
+from shardkv.topology.view import Topology
+from shardkv.transport.loop import Tasks
+from shardkv.wire.checks import DROP_BOUND_BYTES_MAX
+from shardkv.wire.frames import route_of, shard_of
+from shardkv.wire.messages import UNDERLAYS, DeleteRangeReply, MetaTxn
+from shardkv.wire.spans import Span, overlap
+from shardkv_node.engine.writes.history_rows import RANGES, RecordedRanges
+from shardkv_node.runtime.node_context import NodeContext
+
+log = logging.getLogger(__name__)
+
+BEGIN_S = 1.0
+"""How long a request waits for the metadata store to begin its drop."""
+WAIT_S = 10.0
+"""How long it waits in all, and at most half of the time that it has left."""
+REST_S = 3.0
+"""After a drop has failed, its shard deletes key by key for this long."""
+
+_Send = Callable[[DeleteRangeReply], object]
+
+
+@dataclass(slots=True)
+class _Clear:
+    route: int
+    keys: Span
+    change: str
+    is_withdrawn: bool = False
+    child: int = 0
+
+
+class Clears:
+    """The clears of one node. Each shard has at most one."""
+
+    def __init__(self, context: NodeContext) -> None:
+        self._context = context
+        self._tasks = Tasks()
+        self._waiting: dict[int, _Clear] = {}
+        self._rests: set[int] = set()
+        self._beginning = asyncio.Lock()
+        """Each begin compares the counter of shard ids, so concurrent ones would only be rejected."""
+        context.confirm_change = self._confirm
+
+    def drop(self, route: int, keys: Span, deadline: float | None, reply: DeleteRangeReply, send: _Send) -> None:
+        """See `Dropper`."""
+        clear, shard = _Clear(route, keys, os.urandom(8).hex()), shard_of(route)
+        if (
+            shard in self._waiting
+            or shard in self._rests
+            or self._ready_shard(self._context.views.newest, clear) is None
+        ):
+            send(reply)
+            return
+        self._waiting[shard] = clear
+        self._tasks.start(self._run(clear, deadline, reply, send))
+
+    def withdraw(self, shard: int, keys: Span) -> None:
+        """See `Dropper`."""
+        if (clear := self._waiting.get(shard)) is not None and overlap(clear.keys, keys):
+            clear.is_withdrawn = True
+
+    async def close(self) -> None:
+        self._tasks.cancel()
+        await self._tasks.wait()
+
+    async def _run(self, clear: _Clear, deadline: float | None, reply: DeleteRangeReply, send: _Send) -> None:
+        loop, shard, is_dropped = asyncio.get_running_loop(), shard_of(clear.route), False
+        wait_s = WAIT_S if deadline is None else min(WAIT_S, (deadline - loop.time()) / 2)
+        try:
+            with suppress(TimeoutError, ShardKVError):
+                async with asyncio.timeout(wait_s):
+                    await self._begin(clear)
+                    is_dropped = await self._has_committed(clear)
+        finally:
+            del self._waiting[shard]
+            send(DeleteRangeReply(reply.deleted, None) if is_dropped else reply)
+        log.info("clear_ended shard=%d dropped=%s", shard, is_dropped)
+        if not is_dropped:
+            self._rests.add(shard)
+            loop.call_later(REST_S, self._rests.discard, shard)
+
+    async def _begin(self, clear: _Clear) -> None:
+        async with self._beginning:
+            try:
+                async with asyncio.timeout(BEGIN_S):
+                    await self._context.resolver.begin(lambda topology: self._begin_txn(topology, clear))
+            except TimeoutError, ShardKVError:
+                for other in self._waiting.values():  # or each would wait for the metadata store in turn
+                    other.is_withdrawn |= not other.child
+                raise
+
+    def _begin_txn(self, topology: Topology, clear: _Clear) -> MetaTxn | None:
+        if (shard := self._ready_shard(topology, clear)) is None:
+            return None
+        builder, clear.child = MetaTxnBuilder(topology), next_shard_id(topology)
+        begin_drop(builder, shard, clear.keys, clear.child, change=clear.change, job=0)
+        return builder.txn()
+
+    async def _has_committed(self, clear: _Clear) -> bool:
+        """Wait for the end of the change. In doubt it has failed, and the next step finds that no key is left."""
+        views = self._context.views
+        while (
+            (shard := views.newest.shards.get(shard_of(clear.route)))
+            and shard.change
+            and shard.change.id == clear.change
+        ):
+            await views.wait_newer()
+        child = views.newest.shards.get(clear.child)
+        return child is not None and child.last_change == clear.change
+
+    def _ready_shard(self, topology: Topology, clear: _Clear) -> ShardDocument | None:
+        """Return the shard, if its drop can begin. A replica that missed it would have to copy the shard (D7)."""
+        shard = topology.shards.get(shard_of(clear.route))
+        if shard is None or route_of(shard.id, shard.epoch) != clear.route or shard.isr != shard.holders:
+            return None
+        is_busy = shard.change or shard.successor or shard.doubt or shard.dropped or shard.restoring
+        is_too_long = max(len(bound or b"") for bound in clear.keys) > DROP_BOUND_BYTES_MAX
+        return None if is_busy or is_too_long or topology.lacking(UNDERLAYS) or self._obstacle(clear) else shard
+
+    def _obstacle(self, clear: _Clear) -> str:
+        """Return why the keys must not be dropped; empty if they may."""
+        context = self._context
+        if clear.is_withdrawn:
+            return "Another delete has removed the keys."
+        if context.committer.read_only:
+            return "The cluster is read-only."
+        hidden = context.store.tablets.find(context.tablet_of_shard(shard_of(clear.route))).records
+        recorded = RecordedRanges.decode(None if hidden is None else hidden.get(RANGES))
+        if any(overlap(clear.keys, each[:2]) for each in recorded.entries):
+            return "Its keys are watched."
+        return ""
+
+    def _confirm(self, change: Change) -> None:
+        """Requires that the shard accepts no more writes, so that no watch can start either."""
+        if change.drop is not None and not change.job:
+            clear = next((each for each in self._waiting.values() if each.change == change.id), None)
+            if problem := "The delete no longer waits for it." if clear is None else self._obstacle(clear):
+                raise ShardUnavailable(problem)
