@@ -6,8 +6,7 @@ import pytest
 
 from shardkv.admin import Admin, Job, Repair, Status
 from shardkv.cli import progress
-from shardkv.cli.admin.cluster_status import cluster_text
-from shardkv.cli.admin_options import plain
+from shardkv.cli.admin.cluster_status import cluster_text, judged
 
 BOUND = "tenant:" + "x" * 500 + ":2026"
 
@@ -24,7 +23,7 @@ def keyspace(shared_cluster):
 def test_the_status_has_the_bytes_the_rate_and_the_time_left():
     job = Job(7, "move", "running", bytes_done=10**7, bytes_total=5 * 10**7, bytes_s=2e6, eta_s=20.0, shards_total=1)
     repairs = [Repair("a", 4, 1, 3 * 10**8, 10**9, 1e6, 700.0), Repair("b", 1, 0, 1000, 5000, 0.0, None)]
-    text = cluster_text({"cluster": plain(Status("id", 1, [], [], [job], repairs=repairs))})
+    text = cluster_text({"cluster": judged(Status("id", 1, [], [], [job], repairs=repairs))})
     lines = [" ".join(line.split()) for line in text.splitlines()]
     assert "7 move running 0/1 10.0 MB of 50.0 MB 2.0 MB/s 40.0 MB 20 s" in lines
     assert "a 1/4 300.0 MB of 1.0 GB 1.0 MB/s 700.0 MB 12 min" in lines

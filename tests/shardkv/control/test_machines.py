@@ -9,8 +9,8 @@ import pytest
 from msgspec.structs import replace
 
 from shardkv.admin.replica_calls import ReplicaCalls
-from shardkv.cli.admin.cluster_status import cluster_text
-from shardkv.cli.admin_options import confirm_exposure, plain, show_plan
+from shardkv.cli.admin.cluster_status import cluster_text, judged
+from shardkv.cli.admin_options import confirm_exposure, show_plan
 from shardkv.control.commands import commands
 from shardkv.control.status.describe import describe_status
 from shardkv.control.status.status import Process
@@ -83,14 +83,14 @@ def test_three_machines_survive_the_loss_of_any_one():
     assert (status.machine_survival.loss, status.advice, status.notes) == ("survived", [], [])
     first = status.machine_survival.machines[0]
     assert (first.name, first.nodes, first.processes) == ("a", ["n1", "n4"], ["etcd-1", "meta-1", "router-1"])
-    assert "The cluster survives the loss of any one machine." in cluster_text({"cluster": plain(status)})
+    assert "The cluster survives the loss of any one machine." in cluster_text({"cluster": judged(status)})
 
 
 @pytest.mark.parametrize(("hosts", "address"), [("aaa", "a"), ("aab", "unix:/run/node")])
 def test_a_cluster_on_one_machine_hears_nothing_of_machines(hosts, address):
     status = status_of(world_of(hosts, [address] * 3), etcd="", meta="a", router="a")
     assert status.machine_survival is None
-    assert "machine" not in cluster_text({"cluster": plain(status)})
+    assert "machine" not in cluster_text({"cluster": judged(status)})
 
 
 @pytest.mark.parametrize(
@@ -111,7 +111,7 @@ def test_each_machine_that_cannot_be_spared_has_one_advice(hosts, options, machi
     assert not status.machine_survival.safe
     for each in advised:
         assert reason in each.advice.text
-        assert cluster_text({"cluster": plain(status)}).count(each.advice.text) == 1
+        assert cluster_text({"cluster": judged(status)}).count(each.advice.text) == 1
 
 
 def test_the_verdict_is_what_happens_when_the_machine_fails():
@@ -244,7 +244,7 @@ def test_a_keyspace_with_one_copy_is_named_and_not_waited_for():
     world.ask("create_keyspace", name="pages", shards=1, replicas=1)
     status = WorldAdmin(world).wait_safe()
     assert (status.machine_survival.loss, status.machine_survival.one_copy) == ("not survived", ["pages"])
-    assert "Keyspace pages has one copy, whose shards" in cluster_text({"cluster": plain(status)})
+    assert "Keyspace pages has one copy, whose shards" in cluster_text({"cluster": judged(status)})
 
 
 # Repairs

@@ -8,8 +8,8 @@ import click
 import pytest
 from msgspec.structs import replace
 
-from shardkv.cli.admin.cluster_status import cluster_text
-from shardkv.cli.admin_options import confirm_exposure, plain
+from shardkv.cli.admin.cluster_status import cluster_text, judged
+from shardkv.cli.admin_options import confirm_exposure
 from shardkv.control.commands import commands
 from shardkv.control.planning.planner import Plan
 from shardkv.control.status.describe import describe_job, describe_status
@@ -57,7 +57,7 @@ def test_three_zones_survive_the_loss_of_any_one():
         (name, [f"n{n}"], [f"etcd-{n}", f"meta-{n}", f"router-{n}"], "survived") for n, name in enumerate("abc", 1)
     ]
     assert [node.zone for node in status.nodes] == ["a", "b", "c"]
-    assert "The cluster survives the loss of any one zone." in cluster_text({"cluster": plain(status)})
+    assert "The cluster survives the loss of any one zone." in cluster_text({"cluster": judged(status)})
 
 
 def test_the_page_shows_no_verdict_from_before_the_metadata_was_lost():
@@ -69,7 +69,7 @@ def test_the_page_shows_no_verdict_from_before_the_metadata_was_lost():
 def test_a_cluster_without_zones_hears_nothing_of_them():
     status = status_of(zoned_world("???"), metas="???", routers="???")
     assert status.zone_survival is None
-    assert "zone" not in cluster_text({"cluster": plain(status)})
+    assert "zone" not in cluster_text({"cluster": judged(status)})
 
 
 @pytest.mark.parametrize(
@@ -96,7 +96,7 @@ def test_what_stands_in_the_way_is_named(zones, options, loss, reason):
     (found,) = status.zone_survival.reasons
     assert status.zone_survival.loss == loss
     assert reason in found.text
-    assert found.text in cluster_text({"cluster": plain(status)})
+    assert found.text in cluster_text({"cluster": judged(status)})
 
 
 def test_a_member_of_etcd_gets_its_zone_from_the_configuration_its_address_or_its_pod():
