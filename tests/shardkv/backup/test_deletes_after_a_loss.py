@@ -219,6 +219,14 @@ def test_the_store_tools_keep_the_deletes(tmp_path, tool):
         assert [*contents(world, "shop")] == [b"stays"]
 
 
+@pytest.mark.long
+def test_old_servers_take_a_transaction_that_finds_nothing_to_delete(tmp_path):
+    with old_cluster_with_a_backup(tmp_path) as world, world.client(keyspace="shop", timeout=60) as db:
+        assert db.transact(lambda tx: (tx.pop("absent"), tx.delete_range(prefix="none:"))) == (None, 0)
+        assert db.transact(lambda tx: (tx.pop("absent"), tx.delete_range(prefix="gone:"))) == (None, 12)
+        assert [*contents(world, "shop")] == [b"stays"]
+
+
 @contextmanager
 def old_cluster_with_a_backup(directory):
     with closing(MixedCluster(directory, partition="hash", nodes=2, routers=1, config=CONFIG)) as world:
