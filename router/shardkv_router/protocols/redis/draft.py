@@ -5,7 +5,7 @@ draft finds out what to fetch.
 """
 
 from bisect import bisect_left
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from shardkv.errors import BatchTooLarge
@@ -59,12 +59,21 @@ class Draft:
 
     def get(self, key: bytes) -> Row:
         """Return the state of a key, with its value."""
-        self.needs_values = True
         row = self.peek(key)
-        self._read_bytes += len(row.value or b"")
+        self._note_values(len(row.value or b""))
+        return row
+
+    def values_of(self, keys: Sequence[bytes]) -> list[bytes | None]:
+        """Return the value that `get` finds for each key."""
+        values = [self.peek(key).value for key in keys]
+        self._note_values(sum(map(len, filter(None, values))))
+        return values
+
+    def _note_values(self, size: int) -> None:
+        self.needs_values = True
+        self._read_bytes += size
         if self._read_bytes > self._limits.output_bytes_max:  # a short command can name one long value many times
             raise too_much_read(self._limits.output_bytes_max)
-        return row
 
     def put(self, key: bytes, value: bytes, ttl_ms: int = 0) -> None:
         """Store a value. With a negative TTL it has expired already."""

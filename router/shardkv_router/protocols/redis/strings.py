@@ -80,7 +80,7 @@ def get(draft: Draft, words: Words) -> bytes | None:
 
 def mget(draft: Draft, words: Words) -> list[bytes | None]:
     """MGET key [key ...]"""
-    return [draft.get(key).value for key in words[1:]]
+    return draft.values_of(words[1:])
 
 
 def getset(draft: Draft, words: Words) -> bytes | None:
