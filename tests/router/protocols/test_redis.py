@@ -107,6 +107,12 @@ def test_without_redis_atomic_only_what_needs_it_is_a_transaction(tmp_path):
         assert (redis("MSETNX a 1 b 2 c 3"), redis("RENAME a z"), commits()) == (1, "+OK", 2)
 
 
+def test_a_scan_without_a_count_returns_a_long_page(redis):
+    redis("MSET", *(word for number in range(300) for word in (f"key{number}", 1)))
+    cursor, found = redis("SCAN 0")
+    assert (len(found), len(redis("SCAN", cursor)[1]), len(redis("SCAN 0 COUNT 10")[1])) == (250, 50, 10)
+
+
 def test_a_scan_continues_at_another_router_and_can_repeat_a_page(world, redis):
     redis.pipeline(*(f"SET {key} 1" for key in [*SPREAD, "other"]))
     with RedisPeer(world.address_of("router-1")) as one, RedisPeer(world.address_of("router-2")) as other:
