@@ -1,8 +1,9 @@
 """COUNT and DELETE_RANGE over the shards of a keyspace, in steps of one shard each.
 
-COUNT continues until every shard is counted to its end. If the client can continue a count, it gets the progress every
-second, and so can distinguish a long count from a stalled one. DELETE_RANGE runs one step and returns its frontier, so
-the client knows what was deleted, whatever happens next.
+COUNT continues until every shard is counted to its end. In a hash keyspace, its first step covers all shards of a node.
+If the client can continue a count, it gets the progress every second, and so can distinguish a long count from a
+stalled one. DELETE_RANGE runs one step and returns its frontier, so the client knows what was deleted, whatever happens
+next.
 
 Invariants: a frontier is returned only for a range that every shard has covered; every step makes progress, so both
 operations end. `NodeCalls` retries steps through restarts and changes of owner, until the deadline. If a shard is
@@ -20,14 +21,16 @@ from typing import Any, cast
 from msgspec.structs import replace
 
 from shardkv.errors import InvalidArgument, OutcomeUnknown, ShardKVError, ShardUnavailable
+from shardkv.topology.counts import added_up, node_count, with_left
 from shardkv.topology.coverage import check_progress
 from shardkv.topology.documents import ShardDocument
+from shardkv.topology.pages import shards_by_node
 from shardkv.topology.scatter import DISPENSABLE, missing_shard
 from shardkv.topology.view import KeyspaceView
 from shardkv.wire.frames import SESSION_ID_BYTES
 from shardkv.wire.messages import Count, CountReply, CountSoFar, DeletePlace, DeleteRange, DeleteRangeReply, Op
-from shardkv_router.node_calls import NodeCalls, ShardReplaced
-from shardkv_router.retry import latest_answer_time
+from shardkv_router.node_calls import NodeCalls, ShardReplaced, obstacle_in
+from shardkv_router.retry import Retry, latest_answer_time, when_to_retry
 from shardkv_router.scanner import gather_all
 
 COUNT_ANSWER_S = 1.0
@@ -64,13 +67,19 @@ class Ranges:
         self, view: KeyspaceView, request: Count, deadline: float | None, is_cancelled: Callable[[], bool]
     ) -> CountReply:
         so_far = request.so_far or CountSoFar(0, None)
+        is_due = self._answer_timer(deadline, request.answer_ms) if request.so_far is not None else lambda: False
         shards = {shard.id: shard for shard in view.shards_in(request.start, request.stop)}
+        if view.partition == "hash" and len(shards) > 1 and not (so_far.left or request.partial):
+            by_node = shards_by_node([*shards.values()]).values()
+            first = added_up(await gather_all([self._count_on_node(request, owned, deadline) for owned in by_node]))
+            if not first.left:
+                return first
+            so_far = CountSoFar.of(first)
         starts = dict(so_far.left) or dict.fromkeys(shards, request.start)
         if not shards.keys() >= starts.keys():
             raise ShardReplaced("A shard was split or merged while it was counted.")
         waiting, remaining = iter(starts.items()), list[tuple[int, bytes]]()
         problems: list[Any] = [*so_far.problems]  # these are still encoded
-        is_due = self._answer_timer(deadline, request.answer_ms) if request.so_far is not None else lambda: False
         finished = 0
 
         async def count_one(shard: ShardDocument, start: bytes) -> int:
@@ -109,6 +118,18 @@ class Ranges:
 
         total = sum(await gather_all([count_some() for _ in range(min(len(starts), SHARDS_AT_ONCE))]))
         return CountReply(so_far.count + total, None, problems, remaining)
+
+    async def _count_on_node(self, request: Count, shards: list[ShardDocument], deadline: float | None) -> CountReply:
+        """Count the first keys of these shards together. If a retry may help, leave that to the steps of each shard."""
+        answer_by = None if deadline is None else latest_answer_time(deadline, asyncio.get_running_loop().time())
+        step, route = node_count(request, shards)
+        try:
+            payload = await self._calls.call_once(shards, Op.COUNT, step, answer_by, route=route)
+        except ShardKVError as error:
+            if when_to_retry(obstacle_in(error) or error, repeatable=True, may_park=True) is Retry.NEVER:
+                raise
+            return CountReply(0, None, [], [(shard.id, request.start) for shard in shards])
+        return with_left(CountReply.decode(payload), request, shards)
 
     async def _after_swap(self, view: Callable[[], KeyspaceView], deadline: float | None) -> KeyspaceView:
         """Return the newest view. While a restore replaces the keyspace, wait as for an unavailable shard."""

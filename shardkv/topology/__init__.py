@@ -10,6 +10,7 @@
     view, shard_map     `Topology`, all documents at one revision, with indexes
     scatter, parts      split a request by node, and a transaction by shard
     pages, many_pages   merge the pages of a scan from several nodes; the same for many ranges
+    counts              the first step of a count, with one request to each node
     bounds, coverage    check that keys belong to a shard, and that an answer covers its request
     history, id_ranges  recognize outdated metadata; sets of shard ids
     remedies            advice for the operator, as text and as data

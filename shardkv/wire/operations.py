@@ -55,7 +55,7 @@ OPERATIONS: dict[int, OperationKind] = {
     # Applications
     Op.SCAN: OperationKind("read", reach.of_scan, shards_in(ScanRequest), label="scan", work="scans"),
     Op.SCAN_MANY: OperationKind("read", reach.of_scan_many, shards_in(ScanMany), label="scan", work="scans"),
-    Op.COUNT: OperationKind("read", reach.of_count, label="count", work="scans"),
+    Op.COUNT: OperationKind("read", reach.of_count, reach.routes_of_count, label="count", work="scans"),
     Op.DELETE_RANGE: OperationKind(
         "write", range_in(DeleteRange), label="delete_range", work="scans", changes_data=True
     ),

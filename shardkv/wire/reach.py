@@ -91,6 +91,10 @@ def route_of_frame(call: Call) -> list[int]:
     return [] if call.route is None else [call.route]
 
 
+def routes_of_count(call: Call) -> list[int]:
+    return route_of_frame(call) + Count.decode(call.payload).others
+
+
 def shards_in(kind: type[ClaimRequest | ScanMany | ScanRequest | WatchRequest]) -> RoutesOf:
     """Describe a payload that lists its `shards`. A node ignores the route of its frame."""
     return lambda call: [route_of(*shard) for shard in kind.decode(call.payload).shards or ()]

@@ -319,6 +319,9 @@ async def test_others_are_served_while_many_rows_are_gone_over(tmp_path: Path, o
     ("message", "op", "kind"),
     [
         (Count(b"b", b"a"), Op.COUNT, InvalidRange),
+        (Count(b"", None, others=[route_of(1, 1)]), Op.COUNT, InvalidArgument),
+        (Count(b"", None, others=[route_of(9, 1)]), Op.COUNT, WrongShard),
+        (Count(b"", None, others=[route_of(1, 2)]), Op.COUNT, StaleEpoch),
         (DeleteRange(b"b", b"a", None), Op.DELETE_RANGE, InvalidRange),
         (DeleteRange(b"", None, 0), Op.DELETE_RANGE, InvalidArgument),
         (DeleteRange(b"", None, -1), Op.DELETE_RANGE, InvalidArgument),

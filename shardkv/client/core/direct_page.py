@@ -1,22 +1,28 @@
 """A short page over all shards of a hash keyspace, which the client gathers from the nodes itself. Without I/O.
 
-That saves the two messages to and from a router, which are a third of the cost of such a page.
+That saves the two messages to and from a router, which are a third of the cost of such a page. The first step of a
+count is gathered in the same way.
 
 Invariant: the outcome is a page only if every node answered for exactly its shards. Otherwise it is the first failure,
 and the call treats it as it would that of a single node.
 """
 
+from collections.abc import Callable
+from functools import partial
+from typing import Any, cast
+
 import msgspec
 
-from shardkv.client.core.calls import PageCall, call_frame
+from shardkv.client.core.calls import CountCall, PageCall, call_frame
 from shardkv.client.core.outcome import Outcome
 from shardkv.errors import RemoteProtocolError, ShardKVError
+from shardkv.topology.counts import added_up, node_count, with_left
 from shardkv.topology.coverage import check_page, with_epochs
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.pages import SHORT_PAGE_ROWS, node_page_bytes, node_page_rows, page_for, shards_by_node
 from shardkv.topology.view import KeyspaceView
-from shardkv.wire.frames import RawAnswer, Request, Values, Written
-from shardkv.wire.messages import Op, Page, ScanRequest, raw
+from shardkv.wire.frames import Message, RawAnswer, Request, Values, Written
+from shardkv.wire.messages import Count, CountReply, Op, Page, raw
 
 NODES_MAX = 8
 """A blocking client needs a connection to each node, in each thread. With more nodes, that gains too little."""
@@ -33,32 +39,30 @@ class NodeScan(msgspec.Struct, gc=False):
 class DirectPage(msgspec.Struct, eq=False):
     """`parts` has the request for each node, and `take` their outcomes."""
 
-    scan: ScanRequest
     parts: list[NodeScan]
-    _pages: list[Page] = []
+    read: Callable[[msgspec.Raw, list[ShardDocument]], Any]
+    """Decodes and checks the answer of the node with these shards."""
+    merge: Callable[[list[Any]], Message] | None
+    """Builds a router's answer from those. None: the only node's answer is one."""
+    _answers: list[Any] = []
     _failures: list[Outcome] = []
 
     def take(self, part: NodeScan, outcome: Outcome) -> Outcome | None:
         """Add the outcome of one part. Returns the outcome of the call after the last one, else None."""
         if isinstance(outcome, RawAnswer):
             try:
-                page = Page.decode(outcome.payload)
-                check_page(page, self.scan, part.shards)
+                self._answers.append(self.read(outcome.payload, part.shards))
             except ShardKVError as error:
                 self._failures.append(error)
-            else:
-                self._pages.append(page)
         elif isinstance(outcome, Values | Written):
             self._failures.append(RemoteProtocolError("A call was answered with rows."))
         else:
             self._failures.append(outcome)
-        if len(self._pages) + len(self._failures) < len(self.parts):
+        if len(self._answers) + len(self._failures) < len(self.parts):
             return None
         if self._failures:
             return self._failures[0]
-        if len(self.parts) == 1:
-            return outcome
-        return RawAnswer(0, 0, raw(page_for(self.scan, self._pages, self.scan.page_bytes)))
+        return outcome if self.merge is None else RawAnswer(0, 0, raw(self.merge(self._answers)))
 
 
 def direct_page(call: PageCall, view: KeyspaceView) -> DirectPage | None:
@@ -80,4 +84,20 @@ def direct_page(call: PageCall, view: KeyspaceView) -> DirectPage | None:
             request.limit = node_page_rows(scan, len(shards) / len(view.shards))
         parts.append(NodeScan(node, call_frame(Op.SCAN, request), shards))
     call.went_to_nodes = True
-    return DirectPage(scan, parts)
+
+    def read(payload: msgspec.Raw, shards: list[ShardDocument]) -> Page:
+        page = Page.decode(payload)
+        check_page(page, scan, shards)
+        return page
+
+    return DirectPage(parts, read, partial(page_for, scan, page_bytes=scan.page_bytes) if len(parts) > 1 else None)
+
+
+def direct_count(call: CountCall, view: KeyspaceView) -> DirectPage | None:
+    """Do the same for the first step of a count. A router continues with the shards that it leaves."""
+    count = cast(Count, call.message)
+    by_node = shards_by_node(view.shards)
+    if view.partition != "hash" or len(by_node) > NODES_MAX:
+        return None
+    parts = [NodeScan(node, call_frame(Op.COUNT, *node_count(count, own)), own) for node, own in by_node.items()]
+    return DirectPage(parts, lambda payload, shards: with_left(CountReply.decode(payload), count, shards), added_up)

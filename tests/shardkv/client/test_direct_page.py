@@ -2,7 +2,7 @@
 
 import pytest
 
-from shardkv.client.core.calls import CallState, PageCall, complete
+from shardkv.client.core.calls import CallState, CountCall, PageCall, complete
 from shardkv.client.core.direct import left_for_router, page_of_all_nodes
 from shardkv.client.core.direct_page import NODES_MAX
 from shardkv.client.core.outcome import ConnectionLost
@@ -13,7 +13,7 @@ from shardkv.topology.documents import ShardDocument
 from shardkv.topology.pages import SHORT_PAGE_ROWS
 from shardkv.topology.scatter import Routes
 from shardkv.topology.view import KeyspaceView
-from shardkv.wire.messages import Page, ScanRequest
+from shardkv.wire.messages import CountReply, CountSoFar, Page, ScanRequest
 from shardkv.wire.snapshot import SnapshotName
 from tests.shardkv.client.replies import ROUTES, answer, refusal, values
 
@@ -92,3 +92,19 @@ def test_a_router_gets_the_same_page_if_one_node_fails(failure):
 )
 def test_a_router_merges_other_pages(call, routes):
     assert page_of_all_nodes(call, routes) is None
+
+
+@pytest.mark.parametrize(
+    ("first", "left"),
+    [
+        (CountReply(5, b"k", has_others=True), [(1, b"k"), (3, b"k")]),
+        (CountReply(5, None), [(3, b"a")]),
+        (CountReply(5, b"k"), [(3, b"a"), (1, b"k")]),
+    ],
+    ids=["long", "node of 0.10.0", "both"],
+)
+def test_a_router_counts_what_the_nodes_have_left(first, left):
+    call = CountCall(b"a", None, partial=False)
+    exchange(call, answer(first), answer(CountReply(2, None)))
+    assert (call.state, page_of_all_nodes(call, HASHED)) == (CallState.WAITING, None)
+    assert call.request().payload.so_far == CountSoFar(7, None, [], left)

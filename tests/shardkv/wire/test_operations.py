@@ -20,7 +20,7 @@ WITH_SHARDS = {
     Op.CLAIM: ClaimRequest(ClaimKind.CHECK, b"", [], [], [], [], shards=SHARDS),
     Op.WATCH: WatchRequest(b"", None, [], keys_only=False, keep_ms=1, wait_ms=1, page_bytes=1, shards=SHARDS),
 }
-WITH_ONE_SHARD = {Op.COUNT, Op.DELETE_RANGE, Op.DIVIDE, Op.IN_SNAPSHOT}
+WITH_ONE_SHARD = {Op.DELETE_RANGE, Op.DIVIDE, Op.IN_SNAPSHOT}
 ONLY_TO_ROUTERS = {Op.LOCK_TURN, Op.RELEASE, Op.ROUTES, Op.OPEN_SNAPSHOT}
 
 
@@ -35,6 +35,8 @@ def test_each_has_a_right_and_names_its_keys_if_that_is_one_for_keys():
 def test_each_names_the_shards_that_a_node_uses(op):
     if op in WITH_ONE_SHARD:
         assert routes_of(Call(0, 0, 0, None, op, NOTHING, 77)) == [77]
+    elif op is Op.COUNT:
+        assert routes_of(Call(0, 0, 0, None, op, raw(Count(b"", None, others=[78, 79])), 77)) == [77, 78, 79]
     else:
         assert routes_of(Call(0, 0, 0, None, op, raw(WITH_SHARDS[op]), 77)) == [route_of(*each) for each in SHARDS]
 

@@ -88,7 +88,7 @@ COMMIT_REMOVALS = {
     "T5/reads": (BETWEEN, "A get misses", _returns(LockWait.locked_rows, {})),
     "T5/many scans": (BETWEEN, "many ranges", (ManyScans._answer, "if self._claims.queues:", "if False:")),
     "T5/scans": (BETWEEN, "A scan misses", _returns(LockWait.for_range, None)),
-    "T5/counts": (BETWEEN, "count or delete misses", (RangeSteps.page, "if tablet in claims.queues:", "if False:")),
+    "T5/counts": (BETWEEN, "count or delete misses", (RangeSteps.page, "elif is_claimed:", "elif False:")),
     "T5/later": (
         "lease_expires_while_a_read_waits",
         "can starve",

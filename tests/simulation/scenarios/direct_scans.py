@@ -120,6 +120,9 @@ def _change_between_short_pages(change, replicas, partition="hash"):
     def check_pages():
         expect([*db.scan(prefix=b"page:", limit=20, keys_only=True)] == keys[:20], "A page misses or repeats keys.")
         expect(wait(async_page()) == keys[:19:-1], "A reverse page misses or repeats keys.")
+        if partition == "hash":
+            counts = db.count(prefix=b"page:"), wait(async_db.count(prefix=b"page:"))
+            expect(counts == (len(keys),) * 2, f"Counts of {len(keys)} keys return {counts}.")
 
     def shard_of(key):
         return story.cluster.topology.keyspaces["default"].shard_for(key)
