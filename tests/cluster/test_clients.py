@@ -117,6 +117,8 @@ def test_disconnect_frees_the_snapshots_of_one_client_which_continues(shared_clu
     ):
         id = listed(admin, keyspace).id
         assert f"{keyspace}, prefix a\n" in run(*router, "clients").text + "\n"
+        until(lambda: (keyspace, id) in [(each.client, each.client_id) for each in admin.status().snapshots])
+        assert f"{keyspace} ({id})" in run(*router, "status").text
         assert "and 1 snapshot" in run(*router, "disconnect", id).text
         until(lambda: not listed(admin, keyspace))
         with pytest.raises(InvalidArgument, match="No client"):

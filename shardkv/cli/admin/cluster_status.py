@@ -340,10 +340,17 @@ def _disks(cluster: dict[str, Any]) -> list[str]:
 
 def _snapshots(cluster: dict[str, Any]) -> list[str]:
     rows = [
-        (one["id"], one["keyspace"], time_text(one["age_s"]), size_text(one["kept_bytes"]), time_text(one["ends_in_s"]))
+        (
+            one["id"],
+            one["keyspace"],
+            time_text(one["age_s"]),
+            size_text(one["kept_bytes"]),
+            time_text(one["ends_in_s"]),
+            f"{one['client']} ({one['client_id']})" if one["client"] else "-",
+        )
         for one in cluster.get("snapshots", ())
     ]
-    return [table(("snapshot", "keyspace", "age", "disk kept", "ends if unread for"), rows)] if rows else []
+    return [table(("snapshot", "keyspace", "age", "disk kept", "ends if unread for", "client"), rows)] if rows else []
 
 
 def _watches(cluster: dict[str, Any]) -> list[str]:

@@ -143,6 +143,8 @@ class SnapshotReport(msgspec.Struct, frozen=True):
     age_s: float
     ends_in_s: float
     kept_bytes: int
+    client: str = ""
+    client_id: str = ""
 
 
 class NodeReport(msgspec.Struct, frozen=True):

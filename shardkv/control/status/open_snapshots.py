@@ -23,6 +23,10 @@ class SnapshotStatus(msgspec.Struct, frozen=True):
     """Size of the files that it keeps on all nodes, and that no shard needs any more. Snapshots can share these."""
     nodes: list[str]
     """The nodes that have a part of it, and report."""
+    client: str = ""
+    """The name of the client that has taken it; empty if that is not known."""
+    client_id: str = ""
+    """The id of that client. `Admin.clients` has the range of the snapshot, and `Admin.disconnect` frees it."""
 
 
 def describe_snapshots(cluster: ClusterState) -> list[SnapshotStatus]:
@@ -40,6 +44,8 @@ def describe_snapshots(cluster: ClusterState) -> list[SnapshotStatus]:
             ends_in_s=max(each.ends_in_s for each in by_node.values()),
             kept_bytes=sum(each.kept_bytes for each in by_node.values()),
             nodes=sorted(by_node),
+            client=max(each.client for each in by_node.values()),
+            client_id=max(each.client_id for each in by_node.values()),
         )
         for (id, keyspace), by_node in reports.items()
     ]
