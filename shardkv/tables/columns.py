@@ -1,4 +1,4 @@
-"""Computes the ids and index entries of many new records at once, field by field. Pure.
+"""Computes the ids and index entries of many records at once, field by field. Pure.
 
 Invariant: each function returns what its twin for one record would, or None. After None, the caller uses that twin,
 which handles every other case, and has the errors.
@@ -18,6 +18,9 @@ from shardkv.errors import InvalidArgument
 from shardkv.tables.definition import IndexDefinition, KeyField, decode_document, join_columns
 from shardkv.tables.keys import NONE, encode_column
 from shardkv.tables.schema import TableSchema
+
+type EntryColumns = dict[str, list[bytes]]
+"""By index: the one entry of each record."""
 
 _COLUMN_TYPES = {"datetime": list[datetime | None], "date": list[date | None], "uuid": list[UUID | None]}
 
@@ -72,7 +75,30 @@ def _parts_in(field: KeyField, documents: list[dict[str, Any]]) -> list[str]:
     return encode_column(values, field.kind)
 
 
-def entry_column(
+def entry_columns(
+    table: TableSchema[Any],
+    indexes: dict[str, IndexDefinition],
+    positions: dict[str, list[bytes]],
+    record_ids: list[bytes],
+    key_bytes_max: int,
+) -> EntryColumns | None:
+    """Return the entries at the `position_columns`. None, too, if one is too long."""
+    columns = {}
+    for name, index in indexes.items():
+        column = _entry_column(table, index, positions[name], record_ids)
+        if column is None or max(map(len, column), default=0) > key_bytes_max:
+            return None
+        columns[name] = column
+    return columns
+
+
+def entries_by_record(columns: EntryColumns, count: int) -> list[dict[bytes, str]]:
+    """Return the entries of each of `count` records, with the names of their indexes."""
+    rows = zip(*columns.values(), strict=True) if columns else repeat((), count)
+    return [*map(dict, map(zip, rows, repeat(columns)))]
+
+
+def _entry_column(
     table: TableSchema[Any], index: IndexDefinition, positions: list[bytes], record_ids: list[bytes]
 ) -> list[bytes] | None:
     """Return the one entry that `entries_at` gives each position."""

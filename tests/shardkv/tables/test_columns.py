@@ -1,4 +1,4 @@
-"""Many new records are written field by field. That stores and refuses just what puts one by one do."""
+"""Many records are written field by field. That stores and refuses just what puts one by one do."""
 
 from dataclasses import dataclass, replace
 from datetime import date, datetime
@@ -96,6 +96,33 @@ def test_records_that_exist_or_come_twice_leave_no_stale_entries(engine):
     assert orders.verify().ok
     orders.load([replace(order, state="sent", invoice=None) for order in MANY])
     assert orders.verify().ok
+
+
+@pytest.mark.parametrize("ttl", [None, 3600])
+@pytest.mark.blocking_only
+def test_records_that_replace_others_store_the_same_keys(engine, monkeypatch, ttl):
+    def stored(load):
+        orders = engine.table(ORDERS)
+        orders.load(MANY[:4], ttl=7200)
+        orders.load(MANY[4:8])
+        load(orders)
+        rows = [(key, value, round(min(left, 9999) / 120)) for key, value, left in engine.scan(with_ttl=True)]
+        orders.drop()
+        return [row for row in rows if b"!definition" not in row[0] and b"!fence" not in row[0]]
+
+    def put_each(orders, records):
+        for record in records:
+            orders.put(record, ttl=ttl)
+
+    def load_in_columns(orders):
+        monkeypatch.setattr(writes, "_plan_change", None)
+        orders.load(new, ttl=ttl)
+
+    new = [replace(each, state="paid", invoice=f"N-{at}") if at % 2 else each for at, each in enumerate(MANY)]
+    new[-1].invoice = MANY[1].invoice
+    twice = [*new, replace(new[2], state="sent"), new[2], replace(new[0], invoice=None), MANY[3]]
+    assert stored(lambda orders: put_each(orders, twice)) == stored(lambda orders: orders.load(twice, ttl=ttl))
+    assert stored(lambda orders: put_each(orders, new)) == stored(load_in_columns)
 
 
 def test_many_records_leave_notes_and_wait_for_them(engine):

@@ -31,7 +31,7 @@ TABLE_REMOVALS = {
         "is outdated",
         (TargetReader._read, "if self._claims.queues:", "if False:"),
     ),
-    "table/together": (ADDED, "stale entries", (writes._put_record, "tx.delete(*deleted)", "pass")),
+    "table/together": (ADDED, "stale entries", (writes._put_record, "pending.update(dict.fromkeys(deleted))", "pass")),
     "table/unique": (ADDED, "duplicates", (writes._put_record, "if is_exclusive(index, entry) and", "if False and")),
     "table/unready": (UNREADY, "duplicates", (writes._require_unique, "in plan.unenforced:", "in ():")),
     "table/unready-fill": (UNREADY, "duplicates", (writes._require_unique, "in plan.unfilled:", "in ():")),
