@@ -509,10 +509,14 @@ def some_calls_of_a_function_overload_a_key():
             await asyncio.sleep(0.05)
 
     async def program(db):
-        ended = await _crowd((db.transact(order, number) for number in range(rate * seconds)), 1 / rate)
+        async def call(number):
+            backlog.append(db._transport.windows.waiting)
+            await db.transact(order, number)
+
+        backlog = []
+        ended = await _crowd(map(call, range(rate * seconds)), 1 / rate)
         _expect_all(ended[::10], "A busy key ends calls that do not need it")
-        longest_s = max(each.seconds for each in ended[-4 * rate :])
-        expect(longest_s < 2 * TIMEOUT_S, f"An overload keeps a long backlog: {longest_s:.1f} s")
+        expect(max(backlog) < 2 * rate * TIMEOUT_S, f"An overload keeps a long backlog: {max(backlog)} calls")
 
     return _in_client(s, program).end()
 
