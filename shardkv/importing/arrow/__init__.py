@@ -1,15 +1,16 @@
 """The inputs that need pyarrow. An import loads this package only when it meets one of them.
 
-    inputs         Parquet files, Arrow's own files and DataFrames as parts
-    stored_rows    from batches to keys and values
-    stored_values  from columns to JSON
-    field_values   the same for the fields of a table, whose types decide what maps and binary values become
-    footer_sizes   the sizes of a row group, before it is decoded
-    raw_types      warns of types that are stored as their encoding
-    manifest       the format of an export's folder
-    folders        a folder on a disk or in S3
-    objects        the inputs in S3, which remote_file reads in few requests
-    s3             a bucket, through the requests of backups; s3_profiles adds the keys in ~/.aws
+    inputs           Parquet files, Arrow's own files and DataFrames as parts
+    stored_rows      from batches to keys and values
+    stored_values    from columns to JSON
+    field_values     the same for the fields of a table, whose types decide what maps and binary values become
+    footer_sizes     the sizes of a row group, before it is decoded
+    repeated_values  how far the strings of its dictionaries expand
+    raw_types        warns of types that are stored as their encoding
+    manifest         the format of an export's folder
+    folders          a folder on a disk or in S3
+    objects          the inputs in S3, which remote_file reads in few requests
+    s3               a bucket, through the requests of backups; s3_profiles adds the keys in ~/.aws
 
 Exports (contrib/arrow) share the folders and the manifest.
 """

@@ -23,12 +23,13 @@ class GroupSizes(NamedTuple):
 
 def group_sizes(parquet: pq.ParquetFile, group: int, leaves: list[int]) -> GroupSizes:
     metadata, paths = parquet.metadata.row_group(group), parquet.reader.column_paths
-    dictionaries = {field.name for field in parquet.schema_arrow if _has_dictionary(field.type)}
+    dictionaries = {field.name for field in parquet.schema_arrow if has_dictionary(field.type)}
     decoded_bytes = string_bytes = 0
     items: dict[str, int] = {}
     for leaf in leaves:
         chunk, name = metadata.column(leaf), paths[leaf][0]
-        decoded_bytes += max(chunk.total_uncompressed_size, SCALAR_BYTES * chunk.num_values)
+        width = max(SCALAR_BYTES, parquet.schema.column(leaf).length)  # that of fixed-size binary values
+        decoded_bytes += max(chunk.total_uncompressed_size, width * chunk.num_values)
         items[name] = max(items.get(name, 0), chunk.num_values)  # the leaves of a struct count the same nulls
         if chunk.physical_type == "BYTE_ARRAY" and name not in dictionaries:  # those may have unused entries
             # Both totals include the headers of the pages. Each value also has a length and levels.
@@ -37,5 +38,5 @@ def group_sizes(parquet: pq.ParquetFile, group: int, leaves: list[int]) -> Group
     return GroupSizes(decoded_bytes, max(string_bytes, JSON_BYTES_MIN * sum(items.values())))
 
 
-def _has_dictionary(kind: pa.DataType) -> bool:
-    return pa.types.is_dictionary(kind) or any(_has_dictionary(kind.field(at).type) for at in range(kind.num_fields))
+def has_dictionary(kind: pa.DataType) -> bool:
+    return pa.types.is_dictionary(kind) or any(has_dictionary(kind.field(at).type) for at in range(kind.num_fields))

@@ -17,12 +17,13 @@ from shardkv.importing.arrow.folders import Folder
 from shardkv.importing.arrow.footer_sizes import group_sizes
 from shardkv.importing.arrow.manifest import MANIFEST, is_exported, read_manifest
 from shardkv.importing.arrow.raw_types import raw_warnings
+from shardkv.importing.arrow.repeated_values import safe_rows
 from shardkv.importing.arrow.stored_rows import FIRST_ROWS, ArrowRows
 from shardkv.importing.arrow.stored_values import JSON_BYTES_MIN, expanded_bytes
 from shardkv.importing.binary_columns import SAMPLE_ROWS
 from shardkv.importing.column_check import ColumnFindings, check_columns
 from shardkv.importing.lines import BadRow, row_bytes_max
-from shardkv.importing.parts import BATCH_BYTES, Batches, InputFile, InputPart, RowRules
+from shardkv.importing.parts import BATCH_BYTES, BATCH_ROWS, Batches, InputFile, InputPart, RowRules
 from shardkv.importing.rows import FolderColumns
 from shardkv.importing.tasks import Note, TaskMap
 from shardkv.limits import KIB, MIB
@@ -33,7 +34,7 @@ PART_ROWS = 500_000
 BUFFERS_BYTES = 32 * MIB
 """For all columns together. Without buffers, Arrow reads a whole row group, which may have gigabytes."""
 STEP_ROWS = 128
-"""Rows in one read. Nothing shows their size in advance. Shorter reads cost more, and most pages have more rows."""
+"""Rows in one read. Little shows their size in advance. Shorter reads cost more, and most pages have more rows."""
 END_OF_STREAM = b"\xff\xff\xff\xff\0\0\0\0"
 _UNREADABLE = (pa.ArrowException, OSError, UnicodeError)
 _UNSUPPORTED = re.compile(r"(?i)not (yet )?(supported|implemented)|unsupported|unrecognized type|precision out of")
@@ -74,7 +75,7 @@ def parquet_parts(file: InputFile, stream: BinaryIO, rules: RowRules) -> list[In
             first_group, first_row, size = end_group, end_row, 0
     if parts and (names := (sampled := ArrowRows(parts[0], schema, rules, file.columns)).binary_names(schema)):
         leaves = [at for at, path in enumerate(parquet.reader.column_paths) if path[0] in names]
-        steps = (step for group in range(len(groups)) for step in _read_group(parquet, group, leaves, sampled))
+        steps = (step for group in range(len(groups)) for step in _read_group(stream, parquet, group, leaves, sampled))
         _sample_binary(parts[0], names, steps, rules)
     return parts
 
@@ -196,7 +197,7 @@ class ParquetPart(InputPart):
             if expect := getattr(stream, "expect", None):  # a RemoteFile
                 expect(_small_chunks(parquet.metadata, self._groups, leaves))
             for group in self._groups:
-                for records in _read_group(parquet, group, leaves, rows):
+                for records in _read_group(stream, parquet, group, leaves, rows):
                     for batch in rows.batches(_with_index(records, schema, index, next_row)):
                         next_row = rows.next_row
                         batch.done = self.size * (next_row - self._rows.start) // len(self._rows)
@@ -212,7 +213,9 @@ def _with_index(records: pa.RecordBatch, schema: pa.Schema, index: range | None,
     return records.append_column(schema.names[-1], pa.array(index[first_row - 1 :][: len(records)], pa.int64()))
 
 
-def _read_group(parquet: pq.ParquetFile, group: int, leaves: list[int], rows: ArrowRows) -> Iterator[pa.RecordBatch]:
+def _read_group(
+    stream: BinaryIO, parquet: pq.ParquetFile, group: int, leaves: list[int], rows: ArrowRows
+) -> Iterator[pa.RecordBatch]:
     """Yield batches of the length that `rows` asks for, or shorter ones if another step would exceed BATCH_BYTES."""
     sizes, total_rows = group_sizes(parquet, group, leaves), parquet.metadata.row_group(group).num_rows
     rows.check_size(sizes.text_bytes_min, total_rows)
@@ -221,6 +224,8 @@ def _read_group(parquet: pq.ParquetFile, group: int, leaves: list[int], rows: Ar
     dictionaries = [
         each.name for each in parquet.schema_arrow if pa.types.is_dictionary(each.type) and each.name in names
     ]
+    rows_max = min(rows_max, BATCH_ROWS if dictionaries else STEP_ROWS)
+    rows_max = safe_rows(stream, parquet, group, leaves, rows_max, lambda at, size: rows.check_size(size, 1, at))
     steps = []
     count = size = 0
     for step in parquet.reader.iter_batches(

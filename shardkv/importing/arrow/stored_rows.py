@@ -130,13 +130,13 @@ class ArrowRows:
             records = records.slice(len(some))
             yield batch
 
-    def check_size(self, text_bytes_min: int, count: int) -> None:
-        """Refuse the next `count` rows if their total size proves that one of them is too long."""
+    def check_size(self, text_bytes_min: int, count: int, skipped: int = 0) -> None:
+        """Refuse the next `count` rows, after `skipped` others, if their total size proves that one is too long."""
         limit = row_bytes_max(self._limits)
         if text_bytes_min > limit * count > 0:
             which = "it" if count == 1 else f"it or one of the next {count - 1:,}"
             hint = "Split it into smaller rows, or leave out its large column with --ignore."
-            raise self._part.bad(self.next_row, f"{which} is longer than {limit >> 20} MiB", hint)
+            raise self._part.bad(self.next_row + skipped, f"{which} is longer than {limit >> 20} MiB", hint)
 
     def report(self, note: Note) -> None:
         """Pass on the warnings about the rows."""

@@ -17,7 +17,7 @@ import pytest
 from shardkv.contrib.arrow import Dataset, write_arrow
 from shardkv.errors import InvalidArgument
 from shardkv.importing import sources
-from shardkv.importing.arrow import stored_rows
+from shardkv.importing.arrow import repeated_values, stored_rows
 from shardkv.importing.arrow.folders import Folder
 from shardkv.importing.arrow.manifest import EXACT, MANIFEST, PLAN
 from shardkv.importing.arrow.stored_values import to_objects
@@ -161,6 +161,23 @@ def test_only_a_row_that_is_too_long_is_refused_early(tmp_path, monkeypatch):
         for source in (table, write(tmp_path / "a", table)):
             with pytest.raises(InvalidArgument, match="row 50: it is longer than"):
                 values_of(source)
+
+
+@pytest.mark.parametrize("nested", [False, True])
+def test_long_entries_of_a_dictionary_shorten_the_reads(tmp_path, monkeypatch, nested):
+    monkeypatch.setattr(repeated_values, "STEP_BYTES", 100_000)
+    column = pa.DictionaryArray.from_arrays([None] * 1_000 + [0] * 200, ["x" * 20_000])
+    if nested:
+        column = pa.StructArray.from_arrays(
+            [pa.ListArray.from_arrays([1_000] * 1_000 + [*range(1_000, 1_201)], column)], ["a"]
+        )
+    table = pa.table({"id": range(1_200), "x": column})
+    file, sizes, concat = write(tmp_path / "a", table, store_schema=False), [], pa.concat_batches
+    monkeypatch.setattr(
+        pa, "concat_batches", lambda steps: sizes.extend(step.nbytes for step in steps) or concat(steps)
+    )
+    assert values_of(file) == values_of(table)
+    assert max(sizes) < 150_000
 
 
 def test_memory_follows_neither_the_row_group_nor_the_size_of_its_rows(tmp_path):

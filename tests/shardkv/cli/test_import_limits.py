@@ -74,6 +74,11 @@ def long_list(item, count, rows=1):
     return pa.ListArray.from_arrays([0] * rows + [count], pa.repeat(item, count))
 
 
+def repeated(text, count, after=0):
+    """Parquet stores the text once, in a dictionary. `after`: the number of short ones before it."""
+    return pa.DictionaryArray.from_arrays([0] * after + [1] * count, ["x", text])
+
+
 def columns(make_column, write, path):
     column = make_column()
     write(pa.table({"id": range(len(column)), "x": column}), path)
@@ -85,6 +90,7 @@ def write_arrow(new, compression, table, path):
 
 
 PARQUET = partial(pq.write_table, compression="zstd", write_statistics=False)
+AS_STRINGS = partial(PARQUET, store_schema=False, dictionary_pagesize_limit=1024 * MIB)
 ZEROS = partial(long_list, pa.scalar(0, pa.int8()), 60_000_000)
 LONG_ROWS = {
     "a.csv": partial(endless_text, b"id,x\n1,", bytes),
@@ -96,6 +102,10 @@ LONG_ROWS = {
     "text.parquet": partial(columns, lambda: pa.array(["x" * 200 * MIB]), PARQUET),
     "binary.parquet": partial(columns, lambda: pa.array([bytes(200 * MIB)]), PARQUET),
     "outlier.parquet": partial(columns, partial(long_list, pa.scalar(""), 13_000_000, rows=100), PARQUET),
+    "texts.parquet": partial(columns, lambda: repeated("x" * 30 * MIB, 100, after=1000), AS_STRINGS),
+    "repeats.parquet": partial(
+        columns, lambda: pa.ListArray.from_arrays([0] * 5000 + [3000], repeated("x" * 500_000, 3000)), AS_STRINGS
+    ),
     "list.arrow": partial(columns, ZEROS, partial(write_arrow, pa.ipc.new_file, "zstd")),
     "list.arrows": partial(columns, ZEROS, partial(write_arrow, pa.ipc.new_stream, "lz4")),
     "nulls.arrow": partial(
