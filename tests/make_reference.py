@@ -497,7 +497,7 @@ def api_entry(name, public, described):
 
 def arrow():
     homes = {name: package for package in map(importlib.import_module, ARROW_PACKAGES) for name in package.__all__}
-    yield from ("# Arrow and import API", NOTICE, "[The guide](large-data.md) has examples.")
+    yield from ("# Arrow and import API", NOTICE, "[The guide](import-and-export.md) has examples.")
     yield " ".join(link(name, name) for name in homes)
     for name, package in homes.items():
         yield from (f"## {name}", f"Import it from `{package.__name__}`.")

@@ -96,7 +96,7 @@ def export(
     \f
     # Parquet
 
-    docs/large-data.md describes the folder, its columns and --resume.
+    docs/import-and-export.md describes the folder, its columns and --resume.
 
     --schema takes the types string, binary, bool, int, float, date, timestamp (microseconds in UTC), time, duration and
     decimal(DIGITS,SCALE), and Arrow's names such as `int16` or `timestamp[ns]`. For other types, pass a file whose name

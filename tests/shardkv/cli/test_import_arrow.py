@@ -298,7 +298,7 @@ def test_objects_and_prefixes_in_s3(importer, tmp_path, monkeypatch):
 
 @pytest.mark.long
 def test_the_program_in_the_guide(importer, monkeypatch, capsys):
-    guide = (Path(__file__).parents[3] / "docs/large-data.md").read_text()
+    guide = (Path(__file__).parents[3] / "docs/import-and-export.md").read_text()
     program = guide.partition("## Write from Python")[2].split("```")[1].removeprefix("python")
     monkeypatch.setenv("SHARDKV_ROUTER", f"shardkv://{importer.cluster.address}/{importer.db.keyspace}")
     exec(program, {})

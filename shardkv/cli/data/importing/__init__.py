@@ -1,4 +1,4 @@
-"""`shardkv import`: stores the rows of a file, or the strings of a Redis. See docs/large-data.md.
+"""`shardkv import`: stores the rows of a file, or the strings of a Redis. See docs/import-and-export.md.
 
     command       the options
     files         what an import of files asks and prints

@@ -148,7 +148,7 @@ def import_command(
 
     A file holds Parquet, Arrow, JSON, CSV or TSV; text may be gzip, zstd, xz or bzip2. With --key, the value is the
     whole row as JSON. Otherwise, a row has the columns "key" and "value", or those that `export` writes.
-    docs/cli-import.md has the rules. For --bulk, see docs/large-data.md.
+    docs/cli-import.md has the rules. For --bulk, see docs/import-and-export.md.
 
     \b
     Example:

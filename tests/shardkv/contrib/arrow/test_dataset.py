@@ -246,7 +246,7 @@ def test_dask_workers_read_only_the_needed_columns_and_never_old_rows(db, events
 @pytest.mark.parametrize(("marker", "printed"), [("value_bytes", ["24"]), ("polars", ["3"] * 4)])
 def test_the_programs_of_the_guide(db, url, tmp_path, monkeypatch, marker, printed):
     db.put_many({"event:1": '{"cents": 1}', "event:2": '{"cents": 2}'})
-    guide = (Path(__file__).parents[4] / "docs/large-data.md").read_text()
+    guide = (Path(__file__).parents[4] / "docs/import-and-export.md").read_text()
     program = tmp_path / "program.py"
     program.write_text(next(each for each in re.findall(r"(?s)```python\n(.*?)```", guide) if marker in each))
     monkeypatch.setenv("SHARDKV_ROUTER", url)
