@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import re
 import resource
 import socket
 import subprocess
@@ -21,6 +22,7 @@ from shardkv.wire.hello import WEB_PROCESS, Identity
 from shardkv.wire.messages import Op, raw
 from tests.shardkv.conftest import run  # noqa: F401
 from tests.worlds.cluster import cluster_world, frozen
+from tests.worlds.documents import ROOT, matches
 from tests.worlds.waiting import first_result, until
 
 
@@ -139,6 +141,13 @@ def test_a_snapshot_that_its_client_has_left_behind_is_listed_and_freed(shared_c
     left = first_result(lambda: not (found := listed(admin, keyspace)).connections and found)
     assert left.process.endswith(f" pid {pid}") and admin.disconnect(left.id).clients[0].snapshots
     assert not listed(admin, keyspace)
+
+
+def test_the_command_and_the_program_of_the_manual_run(shared_cluster, monkeypatch, run):  # noqa: F811
+    page = (ROOT / "docs/clients.md").read_text()
+    monkeypatch.setenv("SHARDKV_ROUTER", shared_cluster.address)
+    assert matches(re.search(r"(?s)\$ shardkv cluster clients\n(.*?)```", page)[1], run("cluster", "clients").text)
+    exec(re.search(r"(?s)```python\n(.*?)```", page)[1], {})
 
 
 def test_an_admin_can_disconnect_its_own_program(shared_cluster):
