@@ -13,10 +13,13 @@ from contextlib import ExitStack
 
 import pytest
 import redis
+from msgspec.msgpack import decode
 
 from shardkv import Admin, AsyncClient, Client, InvalidArgument, LockHeld, OutcomeUnknown, SnapshotLost
 from shardkv.client.core.target import to_target
+from shardkv.launcher.readiness import ask
 from shardkv.platform.this_program import process_name
+from shardkv.wire.clients import ClientPart, OwnClients
 from shardkv.wire.frames import Call, encode, encode_frame
 from shardkv.wire.hello import WEB_PROCESS, Identity
 from shardkv.wire.messages import Op, raw
@@ -169,43 +172,60 @@ def test_lock_held_names_the_holder(shared_cluster, codec):
 
 
 @pytest.mark.long
-def test_open_and_slow_calls_name_their_client_and_a_started_write_is_never_refused(tmp_path):
+def test_open_and_slow_calls_name_their_client(tmp_path):
     async def scan_as_status_page():
         async with AsyncClient(to_target(world.address).with_identity(name=WEB_PROCESS), direct=False) as page:
             return len([row async for row in page.scan(prefix="queue:", timeout=60)])
 
     def open_calls():
         calls = {each.name: each.oldest_call for each in admin.clients().clients if each.oldest_call}
-        return len(calls) == 5 and calls
+        return len(calls) == 3 and calls
 
     with (
         cluster_world(tmp_path, "--nodes", "1", "--shards", "1") as world,
         Admin(world.address) as admin,
         world.client(client_name="report", direct=False, timeout=60) as report,
-        world.client(client_name="retries", direct=False, timeout=60) as retries,
-        world.client(client_name="once", direct=False, timeout=60, retry_writes=False) as once,
         redis.Redis(port=world.port, client_name="cache", socket_timeout=60) as cache,
         ThreadPoolExecutor(5) as pool,
     ):
         assert [report.count(), cache.get("page:1")] == [0, None]
         with frozen(world, "node-1"):
-            calls = [pool.submit(report.count, prefix="report:"), pool.submit(retries.incr, "n")]
+            calls = [pool.submit(report.count, prefix="report:")]
             calls += [pool.submit(cache.get, "page:1"), pool.submit(asyncio.run, scan_as_status_page())]
-            unknown = pool.submit(once.incr, "m")
             found = first_result(open_calls)
-            for name in ("once", "retries"):
-                assert [*admin.disconnect(listed(admin, name).id).silent] == ["node-1"]
-        assert isinstance(unknown.exception(), OutcomeUnknown)
-        assert [each.result() for each in calls] == [0, 1, None, 0] and report.get("n") == b"1"
+        assert [each.result() for each in calls] == [0, None, 0]
         slow, text = admin.slow_requests().requests, world.run("cluster", "slow")
-    assert [(found[name].operation, found[name].start) for name in ("report", "once", "cache")] == [
+    assert [(found[name].operation, found[name].start) for name in ("report", "cache")] == [
         ("count", b"report:"),
-        ("incr", b"m"),
         ("get", b"page:1"),
     ]
     counts = {(each.client, each.keyspace, each.start) for each in slow if each.operation == "count"}
     assert counts - {("", "default", None)} == {("report", "default", b"report:")}
     assert "default, prefix report:" in text and "scan" not in [each.operation for each in slow]
+
+
+@pytest.mark.long
+def test_a_started_write_of_a_disconnected_client_is_applied_once_and_never_refused(tmp_path):
+    def writers():
+        """Ask only the router, since the whole list would wait for the node."""
+        parts = ask(world.address_of("router-1"), Op.OWN_CLIENTS, OwnClients(), timeout_s=10)
+        return [each.status for each in decode(parts, type=list[ClientPart]) if each.status.oldest_call]
+
+    with (
+        cluster_world(tmp_path, "--nodes", "1", "--routers", "1", "--shards", "1") as world,
+        Admin(world.address) as admin,
+        world.client(client_name="retries", direct=False, timeout=60) as retries,
+        world.client(client_name="once", direct=False, timeout=60, retry_writes=False) as once,
+        ThreadPoolExecutor(2) as pool,
+    ):
+        assert [retries.incr("n"), once.incr("m")] == [1, 1]
+        with frozen(world, "node-1"):
+            unknown, retried = pool.submit(once.incr, "m"), pool.submit(retries.incr, "n")
+            until(lambda: len(writers()) == 2)
+            for writer in sorted(writers(), key=lambda each: each.name):
+                assert [*admin.disconnect(writer.id).silent] == ["node-1"]
+        assert (retried.result(), retries.get("n")) == (2, b"2")
+        assert isinstance(unknown.exception(), OutcomeUnknown) and retries.get("m") in (b"1", b"2")
 
 
 @pytest.mark.long
