@@ -248,8 +248,11 @@ class Channel:
         if self._wire is not None:
             self._wire.pending.pop(request_id, None)
 
-    async def call(self, op: Op, message: Any, *, timeout_s: float, ctx: int = 0) -> msgspec.Raw:
-        """Send a request and return the payload of its reply. Raises the peer's error, or DeadlineExceeded."""
+    async def call(self, op: Op, message: Any, *, timeout_s: float, ctx: int = 0, is_bulk: bool = False) -> msgspec.Raw:
+        """Send a request and return the payload of its reply. Raises the peer's error, or DeadlineExceeded.
+
+        `is_bulk`: the timeout pauses while replies are arriving, since a slow link may need any time for large ones.
+        """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
         await self.wait_connected(timeout_s)
@@ -258,6 +261,11 @@ class Channel:
         left_ms = max(1, int((deadline - loop.time()) * 1000))
         request_id = self.send(Call(0, 0, ctx, left_ms, op, payload), reply_into(reply_future))
         try:
+            counted_s = self.receiving_s
+            while is_bulk and not (await asyncio.wait([reply_future], timeout=deadline - loop.time()))[0]:
+                if self.receiving_s == counted_s:
+                    raise TimeoutError
+                deadline, counted_s = deadline + self.receiving_s - counted_s, self.receiving_s
             async with asyncio.timeout_at(deadline):
                 reply = await reply_future
         except TimeoutError:

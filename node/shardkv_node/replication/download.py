@@ -55,7 +55,7 @@ class Download:
         """About how many bytes the snapshot takes, once that is known."""
 
     async def _call(self, op: Op, message: Any) -> Any:
-        return await self._channel.call(op, message, timeout_s=CALL_TIMEOUT_S)
+        return await self._channel.call(op, message, timeout_s=CALL_TIMEOUT_S, is_bulk=True)
 
     async def clock_shift_ms(self) -> int:
         """Return how far this node's expiry clock is ahead of the source's."""

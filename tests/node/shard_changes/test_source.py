@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from shardkv.control.shards import replicas
 from shardkv.control.shards.node_steps import JoinChange
-from shardkv.errors import ShardUnavailable, UnknownOperation
+from shardkv.errors import DeadlineExceeded, ShardUnavailable, UnknownOperation
 from shardkv.limits import KIB, Limits
 from shardkv.topology.documents import Change, JobDocument, NodeDocument, encode_document
 from shardkv.transport.channel import Channel
@@ -27,6 +27,7 @@ from shardkv_node.shard_changes.change_task import Fencer, SplitMergeTask
 from tests.node.world import error_of, node_world, put, read
 from tests.shardkv.metadata.world import meta_client
 from tests.worlds.ports import kept_port
+from tests.worlds.proxy import fault_proxy
 from tests.worlds.waiting import async_until
 
 SHARD = 1
@@ -57,9 +58,12 @@ class Source:
         listed = replicas.with_learners(self.shard, owner, [self.target])
         await self.serve(replace(listed, change=replace(CHANGE, leaving=owner.name)))
 
-    async def connect(self, who=TARGET):
-        port = self.world.node._server._listeners[0].sockets[0].getsockname()[1]
-        peer = Channel([f"127.0.0.1:{port}"], me=lambda: who)
+    @property
+    def port(self):
+        return self.world.node._server._listeners[0].sockets[0].getsockname()[1]
+
+    async def connect(self, who=TARGET, address=None):
+        peer = Channel([address or f"127.0.0.1:{self.port}"], me=lambda: who)
         peer.start()
         self.stack.push_async_callback(peer.close)
         await peer.wait_connected(20)
@@ -118,6 +122,25 @@ async def test_a_snapshot_larger_than_a_frame_arrives(tmp_path, monkeypatch, flu
         number = context.store.tablets.reserve_numbers(2)
         await context.between_groups(lambda: context.store.incoming.install_snapshot(found, number, b"copy"))
         assert {key: context.store.get(number, key) for key in rows} == rows
+
+
+@pytest.mark.long
+async def test_a_piece_may_take_longer_than_its_timeout_while_it_is_arriving(tmp_path, monkeypatch):
+    monkeypatch.setattr("shardkv_node.replication.download.CALL_TIMEOUT_S", 1)
+    async with running(tmp_path) as source, fault_proxy("127.0.0.1", source.port) as proxy:
+        assert error_of(await source.world.ask(put(b"large", value=random.randbytes(200 * KIB)))) is None
+        await source.begin_move()
+        peer, pacing = await source.connect(address=proxy.address), Pacing(ChangeProgress("", SHARD, "ship"), lambda: 0)
+        download = Download(source.context, peer, f"{source.context.incoming}/1", pacing)
+        proxy.throttle(100 * KIB)
+        found, _ = await download.run(BEGIN, 0)
+        found.abandon()
+
+        passed, stalled = proxy.bytes_passed, asyncio.create_task(download.run(BEGIN, 0))
+        await async_until(lambda: proxy.bytes_passed > passed + 20 * KIB)
+        proxy.hold()
+        with pytest.raises(DeadlineExceeded):
+            await stalled
 
 
 async def test_only_the_listed_replica_gets_data(tmp_path, monkeypatch):
