@@ -69,7 +69,9 @@ def _remedy(cluster: ClusterState, shard: ShardDocument, limits: SizeLimits) -> 
             f"over several. Otherwise {by_hand}."
         )
     if report.bytes < SHARED_BYTES_MIN:
-        return f"Shards below {size_text(SHARED_BYTES_MIN)} are not split. The nodes even out as the data grows."
+        return (
+            f"Shards below {size_text(SHARED_BYTES_MIN)} are not split automatically. Wait for more data, or {by_hand}."
+        )
     if report.middle is None:
         return "It has too few keys to be split. Divide its large values over more keys."
     if not settings.auto_split:

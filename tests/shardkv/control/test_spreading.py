@@ -87,7 +87,18 @@ def test_each_of_many_new_nodes_gets_its_share_or_the_cause_is_named(mib, added,
     moves = [(move.shard, move.source) for job in world.jobs if job.kind == "add" for move in job.moves]
     assert {source for _, source in moves}.isdisjoint(names), "A copy has moved twice."
     for text in world.preview().uneven, world.notes():
-        assert least >= 0.9 or text.endswith("Shards below 8.4 MB are not split. The nodes even out as the data grows.")
+        assert least >= 0.9 or "Shards below 8.4 MB are not split automatically. Wait for more data, or run" in text
+
+
+@pytest.mark.parametrize(("rows", "row_bytes"), [(1, 16 * MIB), (4, MIB)], ids=["one large value", "has shrunk"])
+def test_a_split_fails_if_its_node_finds_no_middle(rows, row_bytes):
+    world = SpreadWorld(1, row_bytes=row_bytes)
+    world.create()
+    world.write(ascending(0, rows))
+    number = world.ask("split_shard", shard=world.shards_of()[0].id)["job"]
+    world.tick(5)
+    job = world.book.topology.jobs[number]
+    assert job.state == "failed" and "too few keys" in job.problem
 
 
 def test_a_node_that_is_added_later_waits_for_the_copies_that_it_takes_from_a_new_one():
