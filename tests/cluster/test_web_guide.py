@@ -57,6 +57,16 @@ def test_a_dependency_confirms_only_what_it_has_stored(web, shardkv_cluster, mon
     assert {*rush(shardkv_cluster.client(), lambda buyer: web.put(f"/once/{buyer}"))} == {200, 503}
 
 
+def test_a_route_that_runs_out_of_time_asks_to_try_again(web, monkeypatch):
+    import asyncio, notes
+
+    async def wait_forever(tx, buyer):
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(notes, "sell", wait_forever)
+    assert web.put("/quick/ann").status_code == 503
+
+
 def test_a_view_sells_its_stock(shardkv_cluster, monkeypatch):
     import views
 
@@ -87,7 +97,7 @@ def test_the_applications_pass_their_tests_and_leave_the_development_cluster_alo
     monkeypatch.setenv("SHARDKV_ROUTER", development)
     monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "settings")
 
-    pytester.runpytest_subprocess("-p", "no:xdist").assert_outcomes(passed=9)
+    pytester.runpytest_subprocess("-p", "no:xdist").assert_outcomes(passed=10)
 
     with Client(development) as db:
         assert db.count() == 0

@@ -94,6 +94,8 @@ def _restored(result: Restored, prefix: bytes | None, *, only_lost: bool, dry_ru
         counts = ("added", "changed", "deleted", "unchanged", *(["newer"] if only_lost else []))
         rows = [(each.name, *(f"{getattr(each.differences, name):,}" for name in counts)) for each in result.keyspaces]
         lines.append(table(("keyspace", *counts), rows))
+        if only_lost:
+            lines.append("Keys that were deleted since the loss count as added here, but they stay deleted.")
     else:
         lines.append(table(("keyspace", "shards", "replicas", "size"), [*map(_row, result.keyspaces)]))
     earlier = [each for each in result.keyspaces if each.taken_ms < result.taken_ms]

@@ -159,6 +159,18 @@ async def test_a_waiter_fails_without_an_effect(db, monkeypatch, name, error):
     assert db._transport.windows.are_empty
 
 
+async def test_the_end_of_a_wait_for_a_busy_key_blames_queue_timeout(db):
+    async def slow(tx):
+        tx.put("key", await tx.get("key") or "")
+        await asyncio.sleep(0.005)
+
+    db._transport.windows.queue_timeout_s = 0.05
+    async with db:
+        ends = await asyncio.gather(*(db.transact(slow) for _ in range(CROWD)), return_exceptions=True)
+    conflicts = [str(each) for each in ends if isinstance(each, TransactionConflict)]
+    assert conflicts and all("waited 0.05 s" in each and "longer `queue_timeout`" in each for each in conflicts)
+
+
 async def test_calls_on_one_key_wait_only_in_a_large_crowd(db):
     async with db:
         await asyncio.gather(*(db.put(f"key:{number}", "") for number in range(1000)))
