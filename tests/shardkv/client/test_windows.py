@@ -159,18 +159,6 @@ async def test_a_waiter_fails_without_an_effect(db, monkeypatch, name, error):
     assert db._transport.windows.are_empty
 
 
-async def test_the_end_of_a_wait_for_a_busy_key_blames_queue_timeout(db):
-    async def slow(tx):
-        tx.put("key", await tx.get("key") or "")
-        await asyncio.sleep(0.005)
-
-    db._transport.windows.queue_timeout_s = 0.05
-    async with db:
-        ends = await asyncio.gather(*(db.transact(slow) for _ in range(CROWD)), return_exceptions=True)
-    conflicts = [str(each) for each in ends if isinstance(each, TransactionConflict)]
-    assert conflicts and all("waited 0.05 s" in each and "longer `queue_timeout`" in each for each in conflicts)
-
-
 async def test_calls_on_one_key_wait_only_in_a_large_crowd(db):
     async with db:
         await asyncio.gather(*(db.put(f"key:{number}", "") for number in range(1000)))
@@ -310,12 +298,15 @@ def test_a_block_has_its_origin_also_behind_a_wrapper(db):
     assert first()._retries.origin == first()._retries.origin != second()._retries.origin
 
 
-def test_a_call_that_gets_no_turn_for_a_key_is_not_repeated():
+@pytest.mark.parametrize(
+    ("queue_timeout_s", "says"), [(0, "last on the key b'key'"), (2, "waited 2 s for its turn.*longer `queue_timeout`")]
+)
+def test_a_call_that_gets_no_turn_for_a_key_is_not_repeated(queue_timeout_s, says):
     """Its wait was no part of its timeout, so it would have time to ask again."""
     retries = Retries(ClusterBackend(bytes(24), Limits(), 1), Limits(), 1, lambda: 0)
     retries.restart_timeout()
-    with pytest.raises(TransactionConflict, match="last on the key b'key'"):
-        retries.require_time_after(retries.timed_out_on(b"key"))
+    with pytest.raises(TransactionConflict, match=says):
+        retries.require_time_after(retries.timed_out_on(b"key", queue_timeout_s))
 
 
 def test_a_check_that_outlasts_its_lease_is_no_conflict():
