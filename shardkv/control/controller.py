@@ -92,11 +92,11 @@ class Controller:
             lambda: [keyspaces.drop_piece(topology, is_held=cluster.is_held, unreported=cluster.unreported)],
             lambda: [doubts.settle(cluster)],
             lambda: [restore.next_txn(cluster)],
-            lambda: [_remove_parents(cluster)],
             lambda: self._check_changes(cluster),
             lambda: [self._link_handovers.txn(cluster)],
             lambda: [self._balancer.txn(cluster, wall_ms)],
             lambda: [self._run_job(cluster, job, wall_ms) for job in jobs if job.id not in self._balancer.waiting],
+            lambda: [_remove_parents(cluster)],  # after the jobs: one whose first step is rejected loses its plan
             lambda: [self._gathering.txn(cluster)],
             lambda: self._healer.txns(cluster, wall_ms, self._link_handovers.avoided),
             lambda: [self._auto_split_merge.txn(cluster, wall_ms)],
@@ -205,7 +205,7 @@ def abort_reason(cluster: ClusterState, shard: ShardDocument, unchanged_since_ms
 def _remove_parents(cluster: ClusterState) -> MetaTxn | None:
     """Remove parents from shards once no node has a tablet of them and no active job refers to them."""
     topology = cluster.topology
-    with_parents = [shard for shard in topology.shards.with_parents.values() if not (shard.change or shard.doubt)]
+    with_parents = [shard for shard in topology.shards.with_parents.values() if shard.id not in cluster.reserved]
     in_jobs = {number for job in topology.jobs.values() if job.state not in ENDED for number in shards_of(job)}
     builder, removed = MetaTxnBuilder(topology), set[int]()
     for shard in with_parents[:WRITES_MAX]:

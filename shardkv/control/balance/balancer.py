@@ -329,6 +329,9 @@ def _explain(cluster: ClusterState, layout: Layout, moves: list[Move]) -> str:
             return f"Size is uneven: {source}, and {target}."
         case "keyspace":
             name = layout.shards[first.shard].keyspace
+            if layout.shards[first.shard].is_light:
+                many, few = (layout.light[name][node] for node in (first.source, first.target))
+                return f"Keyspace {name} is uneven: {first.source} has {many} small shards, and {first.target} {few}."
             source, target = (size_text(layout.keyspace_bytes[name][node]) for node in (first.source, first.target))
             return f"Keyspace {name} is uneven: {first.source} has {source} of it, and {first.target} {target}."
         case "load":

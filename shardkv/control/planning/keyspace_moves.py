@@ -2,6 +2,7 @@
 
 Invariants: a move leaves its target with less of the keyspace than its source had, so these moves come to an end. They
 give `size_moves` nothing to take back: where the nodes would become uneven, shards of other keyspaces go the other way.
+Light shards are spread by number whatever that does to the sizes, and `size_moves` keeps them so.
 """
 
 from collections import Counter
@@ -12,7 +13,7 @@ from shardkv.control.planning.disks import AMPLE
 from shardkv.control.planning.draft import PlanDraft, replaced
 from shardkv.control.planning.layout import Layout, ShardLoad
 from shardkv.control.planning.peer_moves import exceeds_peers
-from shardkv.control.planning.size_moves import EMPTY_BYTES, ROUNDING, may_leave
+from shardkv.control.planning.size_moves import ROUNDING, may_leave
 from shardkv.sizing import RANGE_SPLIT_BYTES_MIN
 
 SLACK_FACTOR = 2
@@ -26,13 +27,15 @@ EXCHANGED_MAX = 6
 
 
 def spread_keyspaces(draft: PlanDraft) -> None:
-    """Even out each keyspace that is worth a second node. One with nearly all the data is left to `even_sizes`."""
+    """Even out each keyspace. The bytes of one with nearly all the data are left to `even_sizes`."""
     layout, unchecked = draft.layout, draft.progress.keyspaces
     if not unchecked:
         unchecked += sorted(layout.keyspace_bytes, reverse=True)
     most = (1 - draft.slack) * sum(layout.stored.values())
     for name in unchecked[::-1][: None if draft.searches_max == inf else KEYSPACES_PER_STEP]:
         planned = len(draft.moves)
+        while name in layout.light and not draft.is_over and _deal(draft, name):
+            pass
         if name in layout.keyspace_bytes and RANGE_SPLIT_BYTES_MIN <= layout.keyspace_bytes[name].total() <= most:
             while not draft.is_over and any(_exchange(draft, name, *pair) for pair in _pairs(draft, name)):
                 pass
@@ -58,6 +61,34 @@ def move_tail(draft: PlanDraft, shard: ShardLoad, gap_bytes: int) -> None:
                 break
 
 
+def _deal(draft: PlanDraft, keyspace: str) -> bool:
+    """Move a light shard for a node that has too many or too few of those of its keyspace. Return whether it did."""
+    layout = draft.layout
+    for source, target in _light_pairs(draft, keyspace):
+        wanted = (layout.fill(source) - layout.fill(target)) * layout.shares[target] / 2
+        shards = [each for each in layout.keyspace_shards[keyspace].values() if source in each.holders]
+        for shard in sorted(shards, key=lambda each: (abs(layout.weight(each) - wanted), each.shard)):
+            if draft.is_free(shard.shard) and layout.is_typical(shard) and _may_move(draft, shard, source, target):
+                draft.move(shard, [(source, target)], "keyspace")
+                return True
+    return False
+
+
+def _light_pairs(draft: PlanDraft, keyspace: str) -> Iterator[tuple[str, str]]:
+    """Yield sources above their share of light shards and targets below it, of which one misses it by a whole shard."""
+    layout, held = draft.layout, draft.layout.light[keyspace]
+    if sum(held.values()) < 2 or keyspace in draft.leeway_bytes:  # where keys expire, light shards come and go
+        return
+    surplus = layout.light_surplus(keyspace, layout.shares)
+    slack = SLACK_FACTOR * draft.slack if draft.only_to is None else 0
+    uneven = [name for name, extra in surplus.items() if abs(extra) >= max(1, slack * (held[name] - extra))]
+    if draft.only_to is not None:  # it takes one more than it must from a node that has too many
+        uneven = [draft.only_to] if draft.only_to in uneven or any(surplus[name] > 0 for name in uneven) else []
+    for source, target in _with_partners(layout, uneven, surplus):
+        if surplus[source] > 0 > surplus[target] and draft.only_to in (None, target):
+            yield source, target
+
+
 def _fair_bytes(layout: Layout, keyspace: str) -> dict[str, float]:
     """Return each node's share of a keyspace."""
     stored = layout.keyspace_bytes[keyspace]
@@ -67,7 +98,7 @@ def _fair_bytes(layout: Layout, keyspace: str) -> dict[str, float]:
 
 def _pairs(draft: PlanDraft, keyspace: str) -> Iterator[tuple[str, str]]:
     """Yield the sources and targets to try, for the nodes that miss their share of the keyspace most."""
-    layout, zone = draft.layout, draft.layout.spread.zone
+    layout = draft.layout
     stored, fair = layout.keyspace_bytes[keyspace], _fair_bytes(layout, keyspace)
     misses = {name: stored[name] / fair[name] - 1 for name in fair}
     if draft.only_to is not None:
@@ -75,9 +106,15 @@ def _pairs(draft: PlanDraft, keyspace: str) -> Iterator[tuple[str, str]]:
     else:
         slack, leeway = SLACK_FACTOR * draft.slack, draft.leeway_bytes.get(keyspace, 0)
         uneven = [name for name in fair if abs(misses[name]) > max(slack, leeway / fair[name])]
+    return _with_partners(layout, uneven, misses)
+
+
+def _with_partners(layout: Layout, uneven: list[str], misses: dict[str, float]) -> Iterator[tuple[str, str]]:
+    """Yield sources and targets: the most uneven nodes, each with those that miss their share the other way."""
+    zone = layout.spread.zone
     for node in sorted(uneven, key=lambda name: -abs(misses[name]))[:PARTNERS]:
         is_source = misses[node] > 0
-        others = sorted((name for name in fair if name != node), key=misses.__getitem__, reverse=not is_source)
+        others = sorted((name for name in misses if name != node), key=misses.__getitem__, reverse=not is_source)
         nearby = [name for name in others if zone[name] == zone[node]]
         for other in dict.fromkeys(others[:PARTNERS] + nearby[:PARTNERS]):
             yield (node, other) if is_source else (other, node)
@@ -110,7 +147,7 @@ def _exchange(draft: PlanDraft, keyspace: str, source: str, target: str) -> bool
             shards = [shard for shard in held if shard.keyspace != keyspace]
         else:
             return False
-        shards = [each for each in shards if pair[0] in each.holders and each.bytes > EMPTY_BYTES]
+        shards = [each for each in shards if pair[0] in each.holders and not each.is_light]
         shards = [each for each in shards if each.shard not in chosen and evens_out(each, *pair)]
         shards.sort(key=lambda each: (abs(each.bytes - (abs(weight) or wanted)), each.shard))
         shard = next((each for each in shards if draft.is_free(each.shard) and _may_move(draft, each, *pair)), None)

@@ -23,6 +23,10 @@ from shardkv.topology.documents import PlannedMove
 
 SHARD_BYTES = 64 * 1024
 """Minimum weight added to the size of each shard, so that a nearly empty cluster gets equal numbers of shards."""
+LIGHT_BYTES = 2 * 1024 * 1024
+"""Shards below this size are *light*: each node gets its share of those of a keyspace by number."""
+TYPICAL_MAX = 1.5
+"""A shard with more than this many times the mean size of its keyspace is not like the others."""
 FILL_MAX = 1.2
 """A node takes no more than this part of its share to spare others a peer."""
 LEAD_MAX = 0.25
@@ -45,6 +49,10 @@ class ShardLoad(msgspec.Struct, frozen=True):
     def disk_bytes(self) -> int:
         """The room that a copy needs. If its node does not report that, the estimate errs on the safe side."""
         return self.bytes if self.stored_bytes is None else self.stored_bytes
+
+    @property
+    def is_light(self) -> bool:
+        return self.bytes < LIGHT_BYTES
 
     @property
     def holders(self) -> tuple[str, ...]:
@@ -86,6 +94,8 @@ class Layout:
         self.keyspace_shards: defaultdict[str, dict[int, ShardLoad]] = defaultdict(dict)
         self.keyspace_bytes: defaultdict[str, Counter[str]] = defaultdict(Counter)
         """By keyspace: its shards, and the size of their copies on each node."""
+        self.light: defaultdict[str, defaultdict[str, int]] = defaultdict(lambda: defaultdict(int))
+        """By keyspace: the number of copies of its light shards on each node."""
         self.spread = Spread({}, ())
         self.disks = Disks({}, (), {}, {})
         self.shares: dict[str, float] = {}
@@ -138,7 +148,9 @@ class Layout:
         size, holders = sign * shard.bytes, shard.holders
         disk_bytes = sign * shard.disk_bytes
         keyspace_bytes, keyspace_shards = self.keyspace_bytes[shard.keyspace], self.keyspace_shards[shard.keyspace]
+        light, light_count = self.light[shard.keyspace], sign * shard.is_light
         for node in holders:
+            light[node] += light_count
             keyspace_bytes[node] += size
             self.stored[node] += size
             self.on_disk[node] += disk_bytes
@@ -151,7 +163,7 @@ class Layout:
             return
         del self.led[shard.node][shard.shard], keyspace_shards[shard.shard]
         if not keyspace_shards:
-            del self.keyspace_bytes[shard.keyspace], self.keyspace_shards[shard.keyspace]
+            del self.keyspace_bytes[shard.keyspace], self.keyspace_shards[shard.keyspace], self.light[shard.keyspace]
 
     def _is_crowded(self, copyset: Copyset) -> bool:
         return len(copyset) > 1 and bool(self.spread.nodes) and self.spread.is_crowded(copyset)
@@ -225,6 +237,23 @@ class Layout:
         """Return the weight of a node, with some more, as a part of its share."""
         return (self.stored[node] + self.held[node] * self.unit + added) / self.shares[node]
 
+    def light_surplus(self, keyspace: str, nodes: Iterable[str], *, with_leaving: bool = False) -> dict[str, float]:
+        """Return by how many light copies of a keyspace each of these nodes exceeds its share.
+
+        `with_leaving`: also share out those on nodes that cannot take copies.
+        """
+        held = self.light[keyspace]
+        total = sum(held.values() if with_leaving else map(held.__getitem__, self.shares))
+        scale = total / (sum(self.shares.values()) or 1)
+        return {name: round(held[name] - scale * self.shares.get(name, 0), 6) for name in nodes}
+
+    def is_typical(self, shard: ShardLoad) -> bool:
+        """Whether a shard is light, and not far above the mean of its keyspace. It is then placed by number."""
+        if not shard.is_light:
+            return False
+        copies = len(self.keyspace_shards[shard.keyspace]) * len(shard.holders)
+        return shard.bytes <= TYPICAL_MAX * self.keyspace_bytes[shard.keyspace].total() / copies + SHARD_BYTES
+
     def best_node(self, shard: ShardLoad, beside: Collection[str], among: Iterable[str] | None = None) -> str | None:
         """Return the best node for a copy of a shard whose other copies are `beside`. None: no node has room."""
         nodes = self.shares if among is None else dict.fromkeys(among)
@@ -234,6 +263,8 @@ class Layout:
         # While all nodes fill up, none may get far ahead: the last shards would find too few that are not full.
         level = (sum(self.stored.values()) + sum(self.held.values()) * self.unit) / (sum(self.shares.values()) or 1)
         pace = level + self._lead * (1 - level)
+        is_counted = shard.shard in self.shards and len(beside) < len(shard.holders) and self.is_typical(shard)
+        surplus = self.light_surplus(shard.keyspace, nodes, with_leaving=True) if is_counted else {}
 
         def rank(name: str) -> tuple[Any, ...]:
             own, fill = peers[name], self.fill(name, weight)
@@ -242,8 +273,10 @@ class Layout:
             flaws = (
                 *self.spread.sharing(name, beside),
                 not disks.takes(name, shard.disk_bytes, AMPLE),
-                fill if is_full and fill > FILL_MAX else 0,
+                fill if is_full and fill > FILL_MAX and not is_counted else 0,
                 bool(new) and (min(new) < 1 or len(own) + len(new) > self.peers_max[name]),
+                is_counted and surplus[name] >= 0,
+                is_counted and surplus[name] > -1,
                 is_full,
                 len(new),
             )

@@ -21,6 +21,8 @@ SHARDS = 8
 """Shards of a copyset that are tried, if room or load rule some out."""
 EMPTY_BYTES = 4096
 """A shard up to this size moves only to even out the number of shards."""
+CRUMB_PART = 0.1
+"""A light shard with less than this part of the mean weight of its node's shards is not worth a move for size."""
 ROUNDING = 1 - 1e-9
 
 
@@ -190,11 +192,25 @@ def _pick(
     shards = draft.shards_in(origin, fit, most)
     if not _evens_out_numbers(draft, origin, destination):
         shards = (shard for shard in shards if shard.bytes > EMPTY_BYTES)
+    sources = [name for name in origin if name not in destination]
+    targets = [name for name in destination if name not in origin]
+    shards = (shard for shard in shards if not shard.is_light or _light_may_move(draft, shard, sources, targets))
     for shard in islice(shards, SHARDS):
         pairs = draft.pairs(shard, destination)
         if draft.has_room(shard, pairs, AMPLE) and not draft.overloads(shard, pairs):
             return shard, pairs
     return None
+
+
+def _light_may_move(draft: PlanDraft, shard: ShardLoad, sources: list[str], targets: list[str]) -> bool:
+    """Whether a light shard makes a difference beside the others of its nodes, and leaves its keyspace spread."""
+    layout = draft.layout
+    if any(layout.weight(shard) * layout.held[name] < CRUMB_PART * layout.weight_on(name) for name in sources):
+        return False
+    if not layout.is_typical(shard):
+        return True
+    surplus = layout.light_surplus(shard.keyspace, sources + targets)
+    return all(surplus[name] > 0 for name in sources) and all(surplus[name] < 0 for name in targets)
 
 
 def _evens_out_numbers(draft: PlanDraft, origin: Copyset, destination: Copyset) -> bool:

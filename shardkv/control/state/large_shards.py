@@ -115,10 +115,14 @@ def splits_before_moves(cluster: ClusterState, nodes: Sequence[str], wall_ms: in
             numbers += [] if job.problem else [job.args["shard"], *parts]
         elif abs(wall_ms - job.ended_ms) < cluster.settings.away_ms:
             halves = filter(None, map(topology.shards.get, job.done))
-            numbers += [half.id for half in halves if cluster.report_of(half) is None]
+            numbers += [half.id for half in halves if not _is_measured(cluster, half)]
     shards = filter(None, map(topology.shards.get, numbers))
     ranges = (shard for shard in shards if isinstance(shard.start, bytes) and cluster.is_up(shard.node))
     return sorted(shard.id for shard in ranges if len(cluster.in_sync(shard)) >= shard.min_isr)
+
+
+def _is_measured(cluster: ClusterState, shard: ShardDocument) -> bool:
+    return shard.id in cluster.last_measured or cluster.report_of(shard) is not None
 
 
 def _overfull_nodes(cluster: ClusterState, nodes: Sequence[str]) -> set[str]:

@@ -31,11 +31,12 @@ def balance_notes(cluster: ClusterState) -> list[str]:
     if _is_undecided(cluster) and not _has_much_data(cluster):
         notes.append(_setting_advice().text)
     nodes = [name for name in cluster.available_nodes() if name not in pinned_nodes(topology)]
-    if uneven := why_uneven(cluster, cluster.loads(planned=True), nodes, cluster.sites):
+    reason = RestCheck().reason(cluster)
+    if not reason and (uneven := why_uneven(cluster, cluster.loads(planned=True), nodes, cluster.sites)):
         notes.append(uneven)
     if not cluster.settings.auto_balance:
         return notes
-    if (reason := RestCheck().reason(cluster)) and _has_much_data(cluster):
+    if reason and _has_much_data(cluster):
         exception = "" if is_upgrading(cluster) else " It still frees disks that are nearly full."
         notes.append(f"Automatic balance rests while {reason}.{exception}")
     shards = sorted(pinned_shards(topology))

@@ -21,6 +21,7 @@ class SpreadWorld(ReplicaWorld):
         self.newest = {}
         """By keyspace: the keys of the last write, and whether they expire."""
         self.moved_bytes = 0
+        self.hash_shard_bytes = 0
         super().__init__([f"h{number}" for number in range(nodes)], shards=16, replicas=replicas)
         self.ask("change_settings", changed={"auto_balance": True, "split_node_parts": SPLIT_NODE_PARTS} | settings)
 
@@ -76,6 +77,7 @@ class SpreadWorld(ReplicaWorld):
         return [
             NodeReport(name, node.incarnation, topology.revision, served[name], busy=0.0)
             for name, node in topology.members.items()
+            if name not in self.down
         ]
 
     def _rows(self, shard):
@@ -87,7 +89,7 @@ class SpreadWorld(ReplicaWorld):
 
     def _report(self, shard):
         rows, keys = self._rows(shard), self.keys[shard.keyspace]
-        size = len(rows) * self.row_bytes
+        size = len(rows) * self.row_bytes if isinstance(shard.start, bytes) else self.hash_shard_bytes
         if size < SHARED_BYTES_MIN or len(rows) < 2:
             return ShardReport(shard.id, size, stored_bytes=size)
         newest, expires = self.newest.get(shard.keyspace, ((), False))

@@ -227,3 +227,43 @@ def test_empty_shards_do_not_make_way_for_one_that_is_too_large_to_move():
     nodes = ["n0", "n1", "n2"]
     shards = [ShardLoad(number, nodes[number % 3], 0) for number in range(20)] + [ShardLoad(20, "n2", 24 * MB)]
     assert plan_rebalance(shards, nodes) == []
+
+
+def test_tiny_shards_do_not_move_to_even_out_megabytes():
+    nodes = ["n0", "n1", "n2"]
+    shards = [ShardLoad(number, nodes[number % 3], 20_000, keyspace="default") for number in range(16)]
+    shards += [ShardLoad(16 + at, nodes[at], size * MB, keyspace="events") for at, size in enumerate([56, 32, 32])]
+    assert plan_rebalance(shards, nodes) == []
+
+
+def test_small_shards_of_unequal_size_are_evened_out_by_size_and_by_number():
+    shards = [ShardLoad(number, f"n{number // 8}", MB if number < 4 else 0) for number in range(16)]
+    shards, _ = rebalanced(shards, sites_in("--"))
+    assert stored(shards) == {"n0": 2 * MB, "n1": 2 * MB} and max(counts(shards).values()) <= 9
+
+
+@seeds(25, 500)
+def test_small_keyspaces_are_spread_by_number_beside_any_large_one(seeds):
+    def check(shards, nodes, spare=0):
+        for keyspace in "ab":
+            held = counts(shard for shard in shards if shard.keyspace == keyspace)
+            fair = held.total() / len(nodes)
+            assert all(abs(held[name] - fair) <= max(1, 0.2 * fair) + spare for name in nodes), (seed, held)
+
+    for seed in seeds:
+        rng = random.Random(seed)
+        nodes, copies = [f"n{number}" for number in range(rng.randint(3, 6))], rng.choice([1, 3])
+        shards = scattered(rng, nodes, rng.choice([1, 4, 20]), copies=copies)
+        for keyspace in "ab":
+            size, homes = rng.choice([0, 30_000, MB]), rng.sample(nodes, rng.randint(copies, len(nodes)))
+            for _ in range(16):
+                load = ShardLoad(len(shards), "", rng.randint(size // 2, size), keyspace=keyspace)
+                shards.append(load.placed(rng.sample(homes, copies)))
+        shards = after_moves(shards, plan_rebalance(shards, nodes))
+        check(shards, nodes)
+        assert plan_rebalance(shards, nodes) == [], seed
+        added = ["new1", "new2"][: rng.randint(1, 2)]
+        nodes += added
+        shards = after_moves(shards, plan_rebalance(shards, nodes, only_to=added))
+        check(shards, nodes)
+        check(after_moves(shards, plan_drain(shards, "n0", nodes)), nodes[1:], spare=copies - 1)  # some have a copy

@@ -1,6 +1,7 @@
 """A range keyspace starts as one shard, and spreads over the nodes as it grows."""
 
 import random
+from collections import Counter
 
 import pytest
 
@@ -9,6 +10,7 @@ from shardkv.control.planning.planner import after_moves, plan_rebalance
 from shardkv.control.shards.node_report import ShardReport
 from shardkv.control.state.balance_holds import is_automatic
 from shardkv.control.state.cluster_state import ClusterState
+from shardkv.control.state.large_shards import splits_before_moves
 from shardkv.limits import MIB
 from tests.shardkv.control.spread_world import SpreadWorld
 
@@ -232,6 +234,47 @@ def test_a_small_keyspace_beside_a_large_one_uses_all_nodes():
         world.write(scattered(rows), name)
     world.tick(300)
     assert min(world.fills("events").values()) >= 0.7
+
+
+@pytest.mark.parametrize(("nodes", "replicas"), [(3, 1), (4, 3)])
+@pytest.mark.parametrize("shard_bytes", [0, 20_000, MIB])
+def test_a_small_hash_keyspace_stays_spread_while_nodes_come_and_go(nodes, replicas, shard_bytes):
+    def check(nodes):
+        world.tick(30)
+        held = Counter(name for shard in world.shards_of("default") for name in shard.holders)
+        fair = held.total() / nodes
+        assert len(held) == nodes and all(abs(count - fair) < max(1, 0.2 * fair) for count in held.values()), held
+
+    world = SpreadWorld(nodes, replicas=replicas)
+    world.hash_shard_bytes = shard_bytes
+    world.create()
+    for step in range(40):
+        world.write(ascending(12 * step, 12))
+        world.tick(step_ms=250)
+    check(nodes)
+    world.add_nodes(2)
+    check(nodes + 2)
+    world.wait(world.ask("remove_node", name="n1")["job"])
+    check(nodes + 1)
+
+
+def test_a_preview_knows_a_half_that_has_moved_but_is_not_reported_by_its_new_node():
+    world = loaded(40, auto_balance=False)
+    world.tick(5)
+    state, half = world.state(), world.shards_of()[0]
+    measured = {half.id: state.last_reports[half.node].shards.pop(half.id)}
+    cluster = ClusterState(state.topology, state.last_reports, world.now_ms, measured)
+    assert half.id in splits_before_moves(state, ["n1"], world.now_ms)
+    assert half.id not in splits_before_moves(cluster, ["n1"], world.now_ms)
+
+
+def test_the_status_says_nothing_of_uneven_nodes_during_an_outage():
+    world = loaded(200, auto_split=False)
+    world.tick(3)
+    assert "uneven" in world.notes()
+    (holder,) = world.shards_of()[0].holders
+    world.fail(min(world.book.topology.nodes.keys() - {holder}))
+    assert "uneven" not in world.notes()
 
 
 @pytest.mark.long

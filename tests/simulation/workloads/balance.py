@@ -6,7 +6,7 @@ The check does not ask the planner. It tries every single move of a copy, and fa
 from collections import Counter
 
 from shardkv.control.planning import draft
-from shardkv.control.planning.size_moves import EMPTY_BYTES
+from shardkv.control.planning.size_moves import CRUMB_PART, EMPTY_BYTES
 from shardkv.control.state import busy_shards
 from shardkv.control.state.balance_holds import is_balancing, pinned_nodes, pinned_shards
 from shardkv.metadata import control_loop
@@ -127,8 +127,9 @@ class Balance:
         zone = {name: machines[name].zone or machines[name].host for name in machines}
         roomy = [name for name in nodes if not machines[name].disk.is_crowded]
         shards = [(shard, [each.node for each in shard.replicas]) for shard in self._admin.shards()]
-        stored, held = Counter(), Counter()
+        stored, held, of_keyspace = Counter(), Counter(), Counter()
         for shard, holders in shards:
+            of_keyspace.update((shard.keyspace, name) for name in holders)
             stored.update(dict.fromkeys(holders, SHARD_BYTES + (shard.bytes or 0)))
             held.update(holders)
         size = {name: machines[name].disk.size_bytes - DISK_RESERVE_BYTES for name in nodes}
@@ -151,6 +152,12 @@ class Balance:
                         stays_full = (stored[source] - weight) / size[source] >= mean
                         is_empty = (shard.bytes or 0) <= EMPTY_BYTES
                         if is_empty and (held[target] + 1) / size[target] > held[source] / size[source]:
+                            continue
+                        # All shards are light here: they keep their keyspace spread by number.
+                        rivals = [name for name in roomy if zone[name] == zone[source] or not are_zones_bound]
+                        fair = sum(of_keyspace[shard.keyspace, name] for name in rivals) / sum(map(size.get, rivals))
+                        many, few = (of_keyspace[shard.keyspace, name] / size[name] for name in (source, target))
+                        if not many > fair > few or weight * held[source] < CRUMB_PART * stored[source]:
                             continue
                         if stays_full and (stored[target] + weight) / size[target] <= mean:
                             yield f"{move}, which evens out the share of their disks"
