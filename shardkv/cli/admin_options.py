@@ -148,13 +148,14 @@ def show_plan(plan: Plan) -> None:
     """Print the planned moves, their duration, and the data on each node before and after; nothing with --json."""
     if wants_json():
         return
-    if plan.moves:
-        _show_moves(plan)
-    elif not (plan.unplaced or plan.splits):
-        click.echo("Plan: nothing to move.")
-    if plan.splits:
+    if plan.splits:  # the moves of whole shards are not those that the job will make
         count = counted(len(plan.splits), "shard")
         click.echo(f"Plan: first split {count} too large to share, and then plan the moves from the parts.")
+        return
+    if plan.moves:
+        _show_moves(plan)
+    elif not plan.unplaced:
+        click.echo("Plan: nothing to move.")
     if plan.unplaced:
         click.echo(
             f"No other running node can take {listed(plan.unplaced)}: each has a copy already, or no room. "

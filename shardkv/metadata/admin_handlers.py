@@ -159,7 +159,7 @@ class AdminHandlers:
         await self._service.catch_up()
         topology = self._view.topology
         last_reports = await self._reports.latest(topology, fresh=fresh) if reports else {}
-        return ClusterState(topology, last_reports, steady_ms())
+        return ClusterState(topology, last_reports, steady_ms(), dict(self._reports.last_measured))
 
     # Changes
 

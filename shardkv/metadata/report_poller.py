@@ -14,7 +14,7 @@ from contextlib import suppress
 
 import msgspec
 
-from shardkv.control.shards.node_report import NodeReport, ReplicationReport
+from shardkv.control.shards.node_report import NodeReport, ReplicationReport, ShardReport
 from shardkv.control.state.cluster_state import LastReport
 from shardkv.errors import ShardKVError
 from shardkv.metadata.store import steady_ms
@@ -158,6 +158,8 @@ class NodeReports:
         self._poller = ReportPoller(me=me, on_report=self._on_report)
         self._last_reports: dict[str, LastReport] = {}
         """By node. None: it did not answer in time, and has not reported since."""
+        self.last_measured: dict[int, ShardReport] = {}
+        """By shard: its last report by any node. A shard that has just moved is not in that of its new primary yet."""
         self._silent_incarnations: dict[str, int] = {}
         """By node: the last one that did not answer in time."""
         self._arrived = asyncio.Event()
@@ -190,6 +192,10 @@ class NodeReports:
         for name in missing:
             self._last_reports[name] = LastReport(None, steady_ms(), waits_for_clock=self._poller.waits_for_clock(name))
         self._silent_incarnations |= {name: topology.nodes[name].incarnation for name in missing}
+        if len(self.last_measured) > 2 * len(topology.shards):
+            self.last_measured = {
+                number: each for number, each in self.last_measured.items() if number in topology.shards
+            }
         return {name: self._last_reports[name] for name in topology.members}
 
     def forget_silence(self) -> None:
@@ -202,9 +208,11 @@ class NodeReports:
             self._idle_timer.cancel()
         self._poller.poll(Topology(), None)
         self._last_reports.clear()
+        self.last_measured = {}
 
     def _on_report(self, report: NodeReport) -> None:
         self._last_reports[report.name] = LastReport(report, steady_ms())
+        self.last_measured |= {each.shard: each for each in report.shards}
         self._arrived.set()
 
     def _is_known_silent(self, topology: Topology, name: str) -> bool:

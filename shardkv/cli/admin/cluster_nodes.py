@@ -32,7 +32,6 @@ from shardkv.units import counted, parse_size, table
 lazy from shardkv.admin import Admin, Compaction, Node, Plan
 lazy from shardkv.admin.read_leases import lease_warnings
 lazy from shardkv.control.jobs.job_steps import first_stage
-lazy from shardkv.control.planning.size_moves import EMPTY_BYTES
 lazy from shardkv.platform.data_directory import SECRET_VARIABLE
 lazy from shardkv.topology.machines import LOCAL, host_in
 lazy from shardkv.topology.remedies import Step, refusal
@@ -44,6 +43,8 @@ HOST_TIMEOUT_S = 7 * 24 * 3600.0
 """How long to wait for a node that the user starts on another host."""
 SHARE_MIN = 0.9
 """A node with less of the mean node's data has not got its share."""
+GAIN_MIN = 0.02
+"""A rebalance is not advised for less of the mean node's data."""
 UNDO_REMOVAL = (
     "stop the removal with `shardkv job cancel ID`, or later add a node on a third machine; "
     "then run `shardkv cluster rebalance`"
@@ -115,9 +116,11 @@ def _say_why_uneven(plan: Plan) -> None:
 
 def _say_why_short(next_plan: Plan) -> None:
     """Say if a rebalance would still help. An addition fills only new nodes, and waits for splits only for a while."""
-    least_bytes = SHARE_MIN * sum(next_plan.before.values()) / (len(next_plan.before) or 1)
-    targets = {move.target for move in next_plan.moves if move.bytes > EMPTY_BYTES}
-    short = [name for name, size in next_plan.before.items() if size < least_bytes]
+    mean_bytes = sum(next_plan.before.values()) / (len(next_plan.before) or 1)
+    targets = {
+        name for name, size in next_plan.after.items() if size - next_plan.before.get(name, 0) > GAIN_MIN * mean_bytes
+    }
+    short = [name for name, size in next_plan.before.items() if size < SHARE_MIN * mean_bytes]
     if short := [name for name in short if next_plan.splits or name in targets]:
         click.echo(f"A rebalance would move more data to {', '.join(short)}. To do so, {Step('rebalance')}.", err=True)
     _say_why_uneven(next_plan)

@@ -5,7 +5,7 @@ from unittest.mock import AsyncMock, Mock
 
 import msgspec
 
-from shardkv.control.shards.node_report import NodeReport
+from shardkv.control.shards.node_report import NodeReport, ShardReport
 from shardkv.metadata import report_poller
 from shardkv.metadata.report_poller import NodeReports
 from shardkv.wire.hello import Identity
@@ -55,7 +55,7 @@ async def test_the_first_command_after_a_silent_node_has_restarted_waits_for_it(
 
     def topology(incarnation):
         nodes = {"n0": Mock(address="127.0.0.1:1", incarnation=incarnation)}
-        return Mock(nodes=nodes, members=nodes)
+        return Mock(nodes=nodes, members=nodes, shards={})
 
     monkeypatch.setattr(report_poller, "Channel", lambda *_, **__: Mock(call=call, close=AsyncMock()))
     monkeypatch.setattr(report_poller, "REPORT_TIMEOUT_S", 0.001)
@@ -66,5 +66,22 @@ async def test_the_first_command_after_a_silent_node_has_restarted_waits_for_it(
         assert (await reports.latest(topology(1)))["n0"].report is None  # at once
         report = NodeReport("n0", 2, 2, [])
         assert (await reports.latest(topology(2)))["n0"].report == report
+    finally:
+        reports.stop()
+
+
+async def test_a_shard_keeps_its_size_between_the_reports_of_its_old_and_its_new_node(monkeypatch):
+    async def call(op, request, *, timeout_s):
+        return msgspec.msgpack.encode({"report": NodeReport("n0", 1, 1, shards)})
+
+    monkeypatch.setattr(report_poller, "Channel", lambda *_, **__: Mock(call=call, close=AsyncMock()))
+    shards = [ShardReport(1, 5000)]
+    topology, reports = Book("n0", shards=1).topology, NodeReports(me=lambda: Identity("meta", "meta"))
+    try:
+        await reports.latest(topology)
+        shards.clear()
+        while (await reports.latest(topology, fresh=True))["n0"].shards:
+            await asyncio.sleep(0)
+        assert reports.last_measured[1].bytes == 5000
     finally:
         reports.stop()
