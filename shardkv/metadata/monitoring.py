@@ -8,7 +8,6 @@ import msgspec
 from shardkv.control.status.old_access_uses import OldAccessReport, combined
 from shardkv.control.status.slow_nodes import slow_nodes
 from shardkv.errors import ShardKVError, UnknownOperation
-from shardkv.metadata.store import StoreView
 from shardkv.metrics import ProcessMetrics, SlowRequest, SlowRequests
 from shardkv.topology.documents import FOLLOWED_KEY, LAST_BACKUP_KEY, FollowedDocument, LastBackupDocument
 from shardkv.topology.view import Topology
@@ -17,6 +16,7 @@ from shardkv.units import counted
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import NOTHING, Op
 from shardkv.wire.redis import SCRIPTS_OFF_ADVICE, RedisRequest, RedisTotals
+lazy from shardkv.metadata.store import StoreView
 
 ANSWER_TIMEOUT_S = 3.0
 """Longer than for a status, because the slowest process has the most to tell."""

@@ -57,7 +57,7 @@ class Surroundings:
 
 
 class _Place:
-    """A part of a call, and its shard. It is a `Waiter` while `keeper` is set."""
+    """A part of a call, and its shard. It is a `WaitingPart` while `keeper` is set."""
 
     __slots__ = ("call", "has_waited", "keeper", "keys", "part", "route", "shard", "since")
 

@@ -18,7 +18,7 @@ from shardkv_node.engine.writes.history_rows import BOUND_BYTES_MAX
 from shardkv_node.watch.reader import HistoryReader
 
 
-class Waiter(Protocol):
+class WaitingPart(Protocol):
     keys: Span
     since: Position | None
     """The position that its client has."""
@@ -37,13 +37,13 @@ class Waiting:
         self._history = history
         self._reader = reader
         self._tail: Position = (0, 0)
-        self._by_length: dict[int, dict[bytes, dict[Waiter, None]]] = {}
+        self._by_length: dict[int, dict[bytes, dict[WaitingPart, None]]] = {}
         """The waiters, by the length of their prefix and by that prefix."""
 
     def __bool__(self) -> bool:
         return bool(self._by_length)
 
-    def add(self, waiter: Waiter, head: Position) -> None:
+    def add(self, waiter: WaitingPart, head: Position) -> None:
         """Add a waiter that has read everything up to the current head."""
         if self._tail != head:
             self.follow()
@@ -51,7 +51,7 @@ class Waiting:
         prefix = _prefix_of(waiter.keys)
         self._by_length.setdefault(len(prefix), {}).setdefault(prefix, {})[waiter] = None
 
-    def remove(self, waiter: Waiter) -> Position:
+    def remove(self, waiter: WaitingPart) -> Position:
         """Remove a waiter, and return the position up to which there is nothing for it."""
         prefix = _prefix_of(waiter.keys)
         by_prefix = self._by_length[len(prefix)]
@@ -62,7 +62,7 @@ class Waiting:
                 del self._by_length[len(prefix)]
         return self._tail
 
-    def waiters(self) -> list[Waiter]:
+    def waiters(self) -> list[WaitingPart]:
         return [waiter for by_prefix in self._by_length.values() for same in by_prefix.values() for waiter in same]
 
     def follow(self) -> None:
@@ -90,7 +90,7 @@ class Waiting:
                 return True
         return False
 
-    def _concerned(self, keys: Sequence[bytes]) -> Iterator[Waiter]:
+    def _concerned(self, keys: Sequence[bytes]) -> Iterator[WaitingPart]:
         """Yield the waiters for any of these sorted keys."""
         for length, by_prefix in self._by_length.items():
             prefixes = by_prefix if len(by_prefix) <= len(keys) else by_prefix.keys() & [key[:length] for key in keys]
