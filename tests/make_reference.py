@@ -425,7 +425,7 @@ def api_names(package):
     first = API_PAGES[package][2]
     names = list(first)
     for name in shardkv.__all__:
-        home = getattr(shardkv, name).__module__.split(".")[1]
+        home = "tables" if name.endswith("TableClient") else getattr(shardkv, name).__module__.split(".")[1]
         is_here = home == package or (package == "client" and home not in {*API_PAGES, "errors", "admin"})
         if is_here and name not in first and not name.startswith("Async"):
             names.append(name)

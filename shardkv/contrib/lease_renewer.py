@@ -26,11 +26,11 @@ import psutil
 from shardkv import QueueJob
 from shardkv.client.blocking.client import Client
 from shardkv.errors import ShardKVError
+from shardkv.platform.log_events import event
 from shardkv.queues.blocking.job import RENEW_AFTER
 from shardkv.queues.blocking.store import QueueStore
 from shardkv.queues.format import QueueKeys
 from shardkv.queues.job_changes import JobChange
-from shardkv.server.logs import event
 
 log = logging.getLogger("shardkv.contrib.lease_renewer")
 

@@ -4,6 +4,7 @@
     contexts        what a store or a transaction declares that it can do, and the state that it keeps for layers
     views           access to stored bytes, whatever codec the program uses
     coroutines      detects a missing `await` in a transaction
+    opening         allows both `async with db.snapshot()` and `await db.snapshot()`
     traced_call     the span that covers the current code, or that keeps background work silent
 
 A layer uses nothing else of a store, and never guesses its kind from its methods. To give layers a new capability, add

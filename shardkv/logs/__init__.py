@@ -2,8 +2,8 @@
 
     format    what is stored, and why
     entries   what reads and appends return
-    aio       the public classes, and the choice of a generation; `python -m tests.make_client` generates their twins
-              in `blocking`
+    aio       the public classes, the choice of a generation, and the methods that they use of a client;
+              `python -m tests.make_client` generates their twins in `blocking`
 
 Invariants: the positions of a log rise with its commits, also after an import. A read returns the entries that follow
 its position without a gap, or raises EntriesTrimmed.

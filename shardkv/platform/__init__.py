@@ -14,6 +14,7 @@
     forks, interpreter  notice a fork; start another Python process
     this_machine        advice for a machine of `host up`
     this_program        the names under which operators see a client
+    log_events          the format of a log message
     extras, kernels     the optional packages and compiled modules
 
 Nothing here knows about keys or shards. Code that differs between systems belongs in system.py; the tests are in

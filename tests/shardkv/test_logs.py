@@ -5,11 +5,12 @@ import subprocess
 import sys
 from pathlib import Path
 
-from shardkv.server.logs import event
+from shardkv.platform.log_events import event
 
 PROGRAM = """
 import logging, os, pathlib, sys
-from shardkv.server.logs import configure_logging, event
+from shardkv.platform.log_events import event
+from shardkv.server.logs import configure_logging
 configure_logging("node-1", log_file=pathlib.Path(sys.argv[1]), bytes_max=4096, files_kept=2)
 for number in range(int(sys.argv[2])):
     logging.info(event("tick", number=number, text="two words"))

@@ -45,7 +45,7 @@ PRELOADED = (
     "shardkv.launcher.up",
     "shardkv.locks.lock",
     "shardkv.queues.blocking.queue",
-    "shardkv.tables.blocking.client",
+    "shardkv.client.blocking.table_client",
     "shardkv.server.logs",
     "shardkv.metadata.service",
     "shardkv.server.server_command",

@@ -4,13 +4,13 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, cast
 
 from shardkv.client.aio.client_base import AsyncClientBase
-from shardkv.client.aio.opening import opening
 from shardkv.client.core import requests
 from shardkv.client.core.arguments import as_given
 from shardkv.client.core.scan import (
     plan_follow,
 )
 from shardkv.layers.aio import AsyncRawClient
+from shardkv.layers.opening import opening
 from shardkv.layers.views import LayerView, copy_with
 from shardkv.topics.format import SUBSCRIPTION_KEEP_S
 from shardkv.units import Ttl
@@ -18,10 +18,10 @@ from shardkv.value_codec import Codec, CodecName, to_codec
 from shardkv.wire.messages import Follow, Page
 from shardkv.wire.moves import Moved, RowMove
 from shardkv.write_batch import Text
+lazy from shardkv.client.aio.table_client import AsyncTableClient
 lazy from shardkv.logs.aio.log import AsyncLog
 lazy from shardkv.queues.aio.queue import AsyncQueue
 lazy from shardkv.queues.aio.store import names_of_queues
-lazy from shardkv.tables.aio.client import AsyncTableClient
 lazy from shardkv.tables.table import Table
 lazy from shardkv.topics.aio.subscription import AsyncTopicSubscription, open_subscription
 lazy from shardkv.topics.aio.topic import AsyncTopic

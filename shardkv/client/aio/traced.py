@@ -10,11 +10,11 @@ from collections.abc import Callable
 from functools import cache, wraps
 from typing import Any
 
-from shardkv.client.aio.opening import opening
 from shardkv.client.core.calls import ClientCall
 from shardkv.client.core.spans import ClientSpans, is_covered, trace_parent, without_spans
 from shardkv.client.core.tracing import note_retry
 from shardkv.errors import TransactionConflict
+from shardkv.layers.opening import opening
 
 Method = Callable[..., Any]
 

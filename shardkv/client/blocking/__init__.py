@@ -1,6 +1,6 @@
 """`Client` and its connections.
 
-    client, client_*, runner, snapshot
+    client, client_*, runner, snapshot, table_client
                                     generated from their twins in `aio`: change those, and run
                                     `python -m tests.make_client`
     transport                       sends calls to routers and nodes

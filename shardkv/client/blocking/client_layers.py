@@ -17,10 +17,10 @@ from shardkv.value_codec import Codec, CodecName, to_codec
 from shardkv.wire.messages import Follow, Page
 from shardkv.wire.moves import Moved, RowMove
 from shardkv.write_batch import Text
+lazy from shardkv.client.blocking.table_client import TableClient
 lazy from shardkv.logs.blocking.log import Log
 lazy from shardkv.queues.blocking.queue import Queue
 lazy from shardkv.queues.blocking.store import names_of_queues
-lazy from shardkv.tables.blocking.client import TableClient
 lazy from shardkv.tables.table import Table
 lazy from shardkv.topics.blocking.subscription import TopicSubscription, open_subscription
 lazy from shardkv.topics.blocking.topic import Topic

@@ -29,9 +29,9 @@ from shardkv.contrib.celery.routes import MessageBox
 from shardkv.contrib.lease_renewer import LeaseRenewer
 from shardkv.errors import ClientClosed, CursorExpired, InvalidArgument, LeaseLost, ShardKVError
 from shardkv.outages import OutagePolicy
+from shardkv.platform.log_events import event
 from shardkv.queues.arguments import to_wanted
 from shardkv.queues.blocking.sources import take_first
-from shardkv.server.logs import event
 
 log = logging.getLogger(__name__)
 

@@ -31,8 +31,8 @@ from shardkv.contrib.celery.parts import MessageParts
 from shardkv.contrib.celery.routes import BindingTable, MailboxTerms, MessageBox, StoredBinding
 from shardkv.errors import CursorExpired, ShardKVError, UnsupportedFormat
 from shardkv.outages import OutagePolicy
+from shardkv.platform.log_events import event
 from shardkv.platform.retrying import next_pause_s
-from shardkv.server.logs import event
 from shardkv.topics.format import TTL_MS, decode_value, encode_value, key_of
 from shardkv.wire.spans import next_prefix
 

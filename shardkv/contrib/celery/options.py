@@ -9,7 +9,7 @@ from functools import cache
 from typing import Any, NamedTuple
 
 from shardkv.errors import InvalidArgument
-from shardkv.server.logs import event
+from shardkv.platform.log_events import event
 
 log = logging.getLogger(__name__)
 

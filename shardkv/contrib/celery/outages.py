@@ -10,8 +10,8 @@ from functools import partial
 from shardkv.client.blocking.client import Client
 from shardkv.errors import OutcomeUnknown, ShardKVError, StorageError, TryAgain
 from shardkv.outages import OutagePolicy, is_outage
+from shardkv.platform.log_events import event
 from shardkv.platform.retrying import retry, wait_or_raise
-from shardkv.server.logs import event
 
 log = logging.getLogger("shardkv.contrib.celery.consumers")
 

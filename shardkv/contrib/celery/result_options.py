@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from functools import cache
 from typing import Any
 
-from shardkv.server.logs import event
+from shardkv.platform.log_events import event
 
 log = logging.getLogger(__name__)
 

@@ -20,7 +20,7 @@ from xxhash import xxh3_64_hexdigest
 from shardkv.client.blocking.client import Client
 from shardkv.contrib.celery.outages import OUTAGES, storage_as_outage
 from shardkv.errors import BatchTooLarge, ConditionFailed, UnsupportedFormat, ValueTooLarge
-from shardkv.server.logs import event
+from shardkv.platform.log_events import event
 
 log = logging.getLogger(__name__)
 

@@ -29,7 +29,7 @@ from shardkv.contrib.celery.urls import masked
 from shardkv.contrib.clients import shared_client
 from shardkv.errors import ShardKVError
 from shardkv.outages import is_outage
-from shardkv.server.logs import event
+from shardkv.platform.log_events import event
 from shardkv.units import counted
 
 log = logging.getLogger(__name__)

@@ -27,7 +27,7 @@ from msgspec.structs import replace
 
 from shardkv.client.blocking.client import Client
 from shardkv.errors import ConditionFailed
-from shardkv.server.logs import event
+from shardkv.platform.log_events import event
 
 log = logging.getLogger(__name__)
 

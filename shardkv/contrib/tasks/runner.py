@@ -25,8 +25,8 @@ from shardkv.contrib.tasks.backend import ShardKVTaskBackend
 from shardkv.contrib.tasks.format import RecordedError, TaskRecord, decode_record, encode_record, result_key
 from shardkv.errors import BatchTooLarge, ConditionFailed, LeaseLost, ValueTooLarge
 from shardkv.outages import OutagePolicy
+from shardkv.platform.log_events import event
 from shardkv.platform.retrying import retry
-from shardkv.server.logs import event
 from shardkv.transactions.blocking import Transaction
 
 log = logging.getLogger("shardkv.contrib.tasks")

@@ -7,12 +7,9 @@ from contextlib import suppress
 
 from shardkv.errors import ConditionFailed, ShardKVError, TransactionConflict
 from shardkv.layers.contexts import StoreContext, bookkeeping
+from shardkv.logs.aio.protocols import AsyncLogClient
 from shardkv.logs.format import FIRST_GENERATION, LogGeneration, LogKeys
 from shardkv.wire.appends import is_blocked_end
-lazy from shardkv.client.aio.client import AsyncClient
-
-type BytesClient = AsyncClient[bytes]
-"""The `_raw` of a client. A log uses more of it than the protocols of the layers have: timeouts."""
 
 REMEMBERED_LOGS_MAX = 100_000
 
@@ -27,7 +24,7 @@ def last_seen(context: StoreContext, keys: LogKeys) -> LogGeneration:
 
 
 async def after_refusal(
-    db: BytesClient, keys: LogKeys, tried: LogGeneration, error: ShardKVError, timeout: float | None
+    db: AsyncLogClient, keys: LogKeys, tried: LogGeneration, error: ShardKVError, timeout: float | None
 ) -> LogGeneration | None:
     """Return the generation in which to repeat an append. None: another generation is no remedy for this error."""
     is_blocked = is_blocked_end(error)
@@ -47,7 +44,7 @@ async def after_refusal(
     return None if found == tried else found
 
 
-async def _load(db: BytesClient, keys: LogKeys, timeout: float | None) -> LogGeneration:
+async def _load(db: AsyncLogClient, keys: LogKeys, timeout: float | None) -> LogGeneration:
     async for key, _, version in db.scan(
         prefix=keys.generations, reverse=True, limit=1, with_version=True, timeout=timeout
     ):
@@ -55,6 +52,6 @@ async def _load(db: BytesClient, keys: LogKeys, timeout: float | None) -> LogGen
     return FIRST_GENERATION
 
 
-async def _has_entries(db: BytesClient, keys: LogKeys, generation: LogGeneration, timeout: float | None) -> bool:
+async def _has_entries(db: AsyncLogClient, keys: LogKeys, generation: LogGeneration, timeout: float | None) -> bool:
     prefix = keys.prefix_of(generation)
     return bool([key async for key in db.scan(prefix=prefix, reverse=True, limit=1, keys_only=True, timeout=timeout)])

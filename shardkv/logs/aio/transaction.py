@@ -2,14 +2,14 @@
 
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
-from typing import Any, cast
+from typing import cast
 
 from shardkv.errors import InvalidArgument, ShardKVError
-from shardkv.logs.aio.generations import BytesClient, after_refusal, last_seen
+from shardkv.logs.aio.generations import after_refusal, last_seen
+from shardkv.logs.aio.protocols import AsyncLogClient, AsyncLogTransaction
 from shardkv.logs.entries import PendingEntry
 from shardkv.logs.format import LogGeneration, LogKeys
 from shardkv.write_batch import Text
-lazy from shardkv.transactions.aio import AsyncTransaction
 
 
 class _Chosen(dict[bytes, LogGeneration]):
@@ -19,12 +19,12 @@ class _Chosen(dict[bytes, LogGeneration]):
 class AsyncTransactionLog[In = Text]:
     """A log inside a transaction. Its entries are appended if the transaction commits."""
 
-    def __init__(self, tx: AsyncTransaction[Any, Any, In], name: str) -> None:
+    def __init__(self, tx: AsyncLogTransaction[In], name: str) -> None:
         if tx._store._layers.is_embedded:
             raise InvalidArgument("An engine has no named logs.", hint="Use `append` with a prefix, or a cluster.")
         self.name = name
         self._tx = tx
-        self._db = cast(BytesClient, tx._store)
+        self._db = cast(AsyncLogClient, tx._store)
         self._keys = LogKeys(name)
 
     def append(self, value: In) -> PendingEntry:

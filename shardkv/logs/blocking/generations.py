@@ -4,12 +4,9 @@ from contextlib import suppress
 
 from shardkv.errors import ConditionFailed, ShardKVError, TransactionConflict
 from shardkv.layers.contexts import StoreContext, bookkeeping
+from shardkv.logs.blocking.protocols import LogClient
 from shardkv.logs.format import FIRST_GENERATION, LogGeneration, LogKeys
 from shardkv.wire.appends import is_blocked_end
-lazy from shardkv.client.blocking.client import Client
-
-type BytesClient = Client[bytes]
-"""The `_raw` of a client. A log uses more of it than the protocols of the layers have: timeouts."""
 
 REMEMBERED_LOGS_MAX = 100_000
 
@@ -24,7 +21,7 @@ def last_seen(context: StoreContext, keys: LogKeys) -> LogGeneration:
 
 
 def after_refusal(
-    db: BytesClient, keys: LogKeys, tried: LogGeneration, error: ShardKVError, timeout: float | None
+    db: LogClient, keys: LogKeys, tried: LogGeneration, error: ShardKVError, timeout: float | None
 ) -> LogGeneration | None:
     """Return the generation in which to repeat an append. None: another generation is no remedy for this error."""
     is_blocked = is_blocked_end(error)
@@ -44,12 +41,12 @@ def after_refusal(
     return None if found == tried else found
 
 
-def _load(db: BytesClient, keys: LogKeys, timeout: float | None) -> LogGeneration:
+def _load(db: LogClient, keys: LogKeys, timeout: float | None) -> LogGeneration:
     for key, _, version in db.scan(prefix=keys.generations, reverse=True, limit=1, with_version=True, timeout=timeout):
         return keys.generation_in(key, version)
     return FIRST_GENERATION
 
 
-def _has_entries(db: BytesClient, keys: LogKeys, generation: LogGeneration, timeout: float | None) -> bool:
+def _has_entries(db: LogClient, keys: LogKeys, generation: LogGeneration, timeout: float | None) -> bool:
     prefix = keys.prefix_of(generation)
     return bool(list(db.scan(prefix=prefix, reverse=True, limit=1, keys_only=True, timeout=timeout)))

@@ -6,13 +6,14 @@ from contextlib import suppress
 from typing import Any
 
 from shardkv.errors import CursorExpired, DiskFull, EntriesTrimmed, KeyspaceFull, ShardKVError
-from shardkv.logs.blocking.generations import BytesClient, after_refusal, last_seen
+from shardkv.layers.blocking import RawTransaction
+from shardkv.logs.blocking.generations import after_refusal, last_seen
+from shardkv.logs.blocking.protocols import LogClient
 from shardkv.logs.entries import LogEntry
 from shardkv.logs.format import LogKeys, to_position
 from shardkv.units import Ttl, to_wait_s
 from shardkv.wire.checks import check_limit
 from shardkv.write_batch import Text
-lazy from shardkv.transactions.blocking import Transaction
 
 WATCH_KEEP_S = 10
 """The least that a watch accepts. A reader needs no history, since it takes its entries from scans."""
@@ -35,7 +36,7 @@ class Log[Logged = Any, In = Text]:
     def __init__(self, client: Any, name: str, decode_value: Callable[[bytes], Logged]) -> None:
         self.name = name
         self._client = client
-        self._db: BytesClient = client._raw
+        self._db: LogClient = client._raw
         self._decode_value = decode_value
         self._keys = LogKeys(name)
 
@@ -107,7 +108,7 @@ class Log[Logged = Any, In = Text]:
             raise
         self._db.delete_range(keys.entries, keys.entry(mark), timeout=timeout)
 
-    def _raise_mark(self, tx: Transaction[bytes], position: str, older: list[bytes]) -> str:
+    def _raise_mark(self, tx: RawTransaction, position: str, older: list[bytes]) -> str:
         """Mark the entries up to this one as trimmed, and return the mark, which never goes back.
 
         `older`: keys of earlier entries. A transaction that deletes one may write to a keyspace that is full.

@@ -3,9 +3,9 @@
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from shardkv.client.aio.opening import opening
 from shardkv.errors import InvalidArgument, ShardKVError, ValueTooLarge
 from shardkv.layers.aio import AsyncRawClient
+from shardkv.layers.opening import opening
 from shardkv.topics.aio.subscription import AsyncTopicSubscription, open_subscription
 from shardkv.topics.format import SUBSCRIPTION_KEEP_S, TTL_MS, encode_values, key_of
 from shardkv.topics.payloads import encode_payload
