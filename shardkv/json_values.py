@@ -12,8 +12,8 @@ from collections.abc import Iterator
 from itertools import accumulate
 from typing import Any
 
+from shardkv.base.units import plain_number
 from shardkv.errors import InvalidArgument
-from shardkv.units import plain_number
 
 MARKER = b"\xffjson:"
 NESTING_MAX = 100

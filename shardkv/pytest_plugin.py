@@ -22,13 +22,13 @@ import pytest
 
 from shardkv.errors import InvalidArgument, LaunchError, ShardKVError
 lazy from shardkv.admin.admin import Admin
+lazy from shardkv.base.interpreter import python_environment, python_executable
 lazy from shardkv.client.blocking.client import Client
 lazy from shardkv.client.core.arguments import address_in
 lazy from shardkv.launcher.processes import RunningProcess, take_over
 lazy from shardkv.launcher.running_cluster import stop_cluster
 lazy from shardkv.launcher.state import ClusterPaths, ProcessesFile, read_state
 lazy from shardkv.launcher.up import PARENT_VARIABLE
-lazy from shardkv.platform.interpreter import python_environment, python_executable
 
 TIMEOUT_S = 60.0
 """Timeout for starting the cluster, and for adding and removing a node."""

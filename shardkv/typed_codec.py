@@ -8,8 +8,8 @@ from typing import Any
 
 import msgspec
 
+from shardkv.base.units import encode_number
 from shardkv.errors import InvalidArgument
-from shardkv.units import encode_number
 
 _decode_tagged = msgspec.json.Decoder(tuple[str, msgspec.Raw]).decode
 _MASK = "**********"

@@ -9,9 +9,9 @@ from typing import Any, Literal, Protocol
 
 import msgspec
 
+from shardkv.base.units import encode_number, format_number, in_range, parse_number
 from shardkv.errors import InvalidArgument
 from shardkv.json_values import json_text
-from shardkv.units import encode_number, format_number, in_range, parse_number
 
 CodecName = Literal["json", "msgpack"]
 

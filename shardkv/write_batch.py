@@ -7,8 +7,8 @@ columns, like on the wire and in the log, so that encoding a batch is a single s
 from collections.abc import Iterable, Sequence
 from typing import Any, cast, overload
 
+from shardkv.base.units import Ttl, Ttls, to_ttl_ms
 from shardkv.errors import InvalidArgument
-from shardkv.units import Ttl, Ttls, to_ttl_ms
 from shardkv.value_codec import Codec, CodecName, to_codec
 
 PUT = 1

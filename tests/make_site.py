@@ -22,7 +22,7 @@ from urllib.parse import unquote, urlsplit
 from markdown_it import MarkdownIt
 from markdown_it.token import Token
 
-from shardkv.platform.extras import install_command
+from shardkv.base.extras import install_command
 from shardkv.version import __version__
 
 ROOT = Path(__file__).parents[1]

@@ -15,10 +15,10 @@ from pathlib import Path
 import google_crc32c
 import msgspec
 
+from shardkv.base.data_directory import decode_state
+from shardkv.base.names import check_name
 from shardkv.control.shards.node_steps import Fence
 from shardkv.errors import StoreMismatch
-from shardkv.names import check_name
-from shardkv.platform.data_directory import decode_state
 from shardkv.topology.documents import METAS, ROUTERS, encode_document
 from shardkv.topology.remedies import Step, refusal
 from shardkv.topology.view import Topology

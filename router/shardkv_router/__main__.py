@@ -6,9 +6,9 @@ import click
 lazy import msgspec
 
 from shardkv.server.server_command import lua_option, old_socket_option, run_server, server_options
+lazy from shardkv.base.memory import node_memory_bytes, requested_bytes
+lazy from shardkv.base.names import check_name
 lazy from shardkv.host.layout import PEERS_FILE, belongs_to_host
-lazy from shardkv.names import check_name
-lazy from shardkv.platform.memory import node_memory_bytes, requested_bytes
 lazy from shardkv.server.config import Config
 lazy from shardkv.server.startup import share_open_files
 lazy from shardkv.transport.loop import Main

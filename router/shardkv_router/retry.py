@@ -7,7 +7,7 @@ at most `park_ms`, and ends early enough for the client to learn which shard did
 from enum import Enum, auto
 from math import inf
 
-from shardkv.backoff import backoff_s
+from shardkv.base.backoff import backoff_s
 from shardkv.errors import Draining, OutcomeUnknown, RoutingError, ShardKVError, ShardUnavailable, UnavailableError
 
 PAUSE_INITIAL_S = 0.02

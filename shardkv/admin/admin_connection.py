@@ -14,6 +14,8 @@ from typing import Any
 
 import msgspec
 
+from shardkv.base.forks import call_on_fork, notice_fork
+from shardkv.base.units import encode_number
 from shardkv.client.blocking.connection import BlockingConnection
 from shardkv.client.blocking.dialer import Dialer
 from shardkv.client.core.outcome import ConnectionLost
@@ -31,11 +33,9 @@ from shardkv.errors import (
     UnknownOperation,
 )
 from shardkv.limits import DEFAULT_LIMITS
-from shardkv.platform.forks import call_on_fork, notice_fork
 from shardkv.security.access import VERB_RIGHTS, not_owner
 from shardkv.transport.address import Address, is_socket, parse_address
 from shardkv.transport.old_access import for_nodes
-from shardkv.units import encode_number
 from shardkv.wire.frames import Call, Message, payload_of
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Op

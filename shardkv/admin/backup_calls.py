@@ -18,11 +18,11 @@ lazy from shardkv.backup.restoring.restore import Keyspaces, RestoreRequest, res
 lazy from shardkv.backup.results import Backup, OnProgress, Restored, RestorePlan
 lazy from shardkv.backup.times import When
 lazy from shardkv.backup.transfer import ignore
+lazy from shardkv.base.units import Ttl
 lazy from shardkv.client.blocking.client import Client
 lazy from shardkv.client.core.target import Target
 lazy from shardkv.control.status.status import Status
 lazy from shardkv.limits import Limits
-lazy from shardkv.units import Ttl
 
 
 class BackupCalls:

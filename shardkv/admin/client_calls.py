@@ -1,8 +1,8 @@
 """The methods of `Admin` that list and disconnect clients."""
 
 from shardkv.admin.admin_connection import AdminConnection
+from shardkv.base.units import plain_number
 from shardkv.errors import InvalidArgument, UnknownOperation
-from shardkv.units import plain_number
 from shardkv.wire.clients import Clients, ClientsRequest, Disconnect
 from shardkv.wire.frames import Message
 from shardkv.wire.messages import Op

@@ -7,11 +7,11 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from shardkv.admin.admin_connection import AdminConnection
+from shardkv.base.units import plain_number
 from shardkv.client.core.target import Target
 from shardkv.control.status.hot_keys import HotKeys, rank_loads, with_conflicts
 from shardkv.control.status.status import Shard
 from shardkv.errors import InvalidArgument, UnknownOperation
-from shardkv.units import plain_number
 from shardkv.wire.hot_keys import WINDOW_MS_MAX, KeySample, SampleReply, SampleRequest, only_one_keyspace
 from shardkv.wire.messages import Op
 

@@ -9,14 +9,14 @@ from typing import Literal
 import msgspec
 
 from shardkv.admin.admin_connection import AdminConnection
+from shardkv.base.rates import progress_text
+from shardkv.base.units import counted, to_timeout_s
 from shardkv.control.planning.planner import Plan
 from shardkv.control.recovery.recovery import Recovered
 from shardkv.control.status.comparison import Comparison
 from shardkv.control.status.status import Job, Shard, Status
 from shardkv.errors import DeadlineExceeded, InvalidArgument, UnavailableError
-from shardkv.rates import progress_text
 from shardkv.topology.remedies import refusal
-from shardkv.units import counted, to_timeout_s
 
 READY_POLL_S = 0.1
 READY_POLL_S_MAX = 1.0

@@ -3,10 +3,10 @@
 from typing import Any
 
 from shardkv.admin.admin_connection import AdminConnection
+from shardkv.base.units import parse_size
 from shardkv.control.status.status import Keyspace
 from shardkv.errors import InvalidArgument, UnknownKeyspace
 from shardkv.topology.documents import WhenFull
-from shardkv.units import parse_size
 
 
 class SizeCalls:

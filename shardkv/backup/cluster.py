@@ -10,6 +10,8 @@ from typing import Any, Protocol
 import msgspec
 
 from shardkv.backup.results import OnProgress
+from shardkv.base.outages import OutagePolicy
+from shardkv.base.retrying import retry
 from shardkv.client.blocking.connection import BlockingConnection, reason_of
 from shardkv.client.core.outcome import ConnectionLost
 from shardkv.errors import (
@@ -24,8 +26,6 @@ from shardkv.errors import (
     UnavailableError,
 )
 from shardkv.limits import DEFAULT_LIMITS, Limits
-from shardkv.outages import OutagePolicy
-from shardkv.platform.retrying import retry
 from shardkv.topology.documents import CONTROLLER_SETTINGS, USERS
 from shardkv.topology.view import Topology
 from shardkv.wire.frames import Call, payload_of

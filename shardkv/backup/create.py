@@ -36,10 +36,10 @@ from shardkv.backup.location.objects import Outage, UploadInterrupted
 from shardkv.backup.location.repository import Location, Repository, describe, open_objects, unless_outage
 from shardkv.backup.results import Backup, Progress
 from shardkv.backup.transfer import Transfer
+from shardkv.base.names import check_name
 from shardkv.client.core.retries import overload_pause_s
 from shardkv.control.commands.losses import losses_of
 from shardkv.errors import InvalidArgument, Overloaded, ShardKVError, StorageError, StoreLocked
-from shardkv.names import check_name
 from shardkv.topology.starts import all_starts, kinship, starts_to_store
 from shardkv.topology.view import Topology
 from shardkv.wire.backup import DUMP, BackupPiece, BackupRead, BackupShard, PinnedShard

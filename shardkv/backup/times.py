@@ -13,8 +13,8 @@ from zoneinfo import ZoneInfo, available_timezones
 
 lazy from dateutil import parser
 
+from shardkv.base.units import read_seconds
 from shardkv.errors import InvalidArgument
-from shardkv.units import read_seconds
 
 When = datetime | timedelta | str
 """A time, how long ago it was, or either as text. Without a zone, it is local time."""

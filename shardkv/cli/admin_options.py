@@ -11,6 +11,10 @@ from typing import Any, Concatenate
 import click
 lazy import msgspec
 
+from shardkv.base.this_machine import for_sudo
+from shardkv.base.units import counted, parse_size, table
+from shardkv.base.units import size_text as size_text
+from shardkv.base.units import time_text as time_text
 from shardkv.cli.main import NOT_FOUND, UNAVAILABLE
 from shardkv.cli.options import (
     SECONDS,
@@ -24,11 +28,7 @@ from shardkv.cli.options import (
     wants_json,
 )
 from shardkv.cli.progress import ProgressBar, cancel_slow_message, message_when_slow
-from shardkv.platform.this_machine import for_sudo
 from shardkv.server.server_command import combined
-from shardkv.units import counted, parse_size, table
-from shardkv.units import size_text as size_text
-from shardkv.units import time_text as time_text
 lazy from shardkv.admin import Admin, Job, Plan
 lazy from shardkv.client.core.target import Target
 lazy from shardkv.control.state.replica_status import listed

@@ -10,7 +10,7 @@ from typing import Any
 
 import click
 
-from shardkv.units import has_escape, printable, unescaped
+from shardkv.base.units import has_escape, printable, unescaped
 
 _IS_ESCAPED = "shardkv.escaped"
 

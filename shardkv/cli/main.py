@@ -20,10 +20,10 @@ from shardkv.cli.closed_streams import replace_closed_streams
 from shardkv.cli.options import keyspaces
 from shardkv.cli.terminal import echo
 from shardkv.errors import ConditionFailed, ConfigError, InvalidArgument, RequestError, ShardKVError
+lazy from shardkv.base.kernels import why_uncompiled
+lazy from shardkv.base.this_machine import for_sudo
 lazy from shardkv.cli.completion import answer
 lazy from shardkv.cli.progress import message_when_slow
-lazy from shardkv.platform.kernels import why_uncompiled
-lazy from shardkv.platform.this_machine import for_sudo
 
 NOT_FOUND, USAGE, UNAVAILABLE, INTERRUPTED = 1, 2, 3, 130
 

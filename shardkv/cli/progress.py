@@ -15,8 +15,8 @@ lazy from rich.console import Console
 lazy from rich.progress import BarColumn, SpinnerColumn, TimeElapsedColumn, TimeRemainingColumn
 lazy from rich.progress import Progress as Bar
 
+from shardkv.base.rates import RecentRate, progress_text
 from shardkv.cli.terminal import escaped
-from shardkv.rates import RecentRate, progress_text
 
 SILENT_S = 1.0
 """How long a command may wait without any output."""

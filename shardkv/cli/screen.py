@@ -3,7 +3,7 @@
 import math
 import os
 
-from shardkv.units import counted
+from shardkv.base.units import counted
 
 
 def rows_on(screen: os.terminal_size, text: str) -> int:

@@ -19,13 +19,13 @@ from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
+from shardkv.base.globs import Glob
+from shardkv.base.units import LEAST, MOST, format_number, in_range, parse_number
 from shardkv.contrib.clients import shared_client
 from shardkv.contrib.django_lock import CacheLock
 from shardkv.contrib.django_outages import outages_of
 from shardkv.errors import ConditionFailed, ConfigError, InvalidArgument, InvalidNumber, ShardKVError
-from shardkv.globs import Glob
 from shardkv.transactions.blocking import Transaction
-from shardkv.units import LEAST, MOST, format_number, in_range, parse_number
 
 log = logging.getLogger(__name__)
 

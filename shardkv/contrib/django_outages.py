@@ -9,9 +9,9 @@ import time
 from collections.abc import Callable
 from weakref import WeakKeyDictionary
 
+from shardkv.base.outages import is_outage
 from shardkv.client.blocking.client import Client
 from shardkv.errors import KeyspaceFull, ShardKVError
-from shardkv.outages import is_outage
 
 log = logging.getLogger("shardkv.contrib.django")
 

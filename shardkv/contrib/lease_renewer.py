@@ -24,9 +24,9 @@ import msgspec
 import psutil
 
 from shardkv import QueueJob
+from shardkv.base.log_events import event
 from shardkv.client.blocking.client import Client
 from shardkv.errors import ShardKVError
-from shardkv.platform.log_events import event
 from shardkv.queues.blocking.job import RENEW_AFTER
 from shardkv.queues.blocking.store import QueueStore
 from shardkv.queues.format import QueueKeys

@@ -29,6 +29,9 @@ from msgspec.structs import replace
 
 from shardkv.admin import Admin
 from shardkv.admin.switches import set_switch
+from shardkv.base.data_directory import DirectoryLock
+from shardkv.base.git_ignore import NODE_NAMES
+from shardkv.base.units import printable
 from shardkv.control.status.old_access_uses import OldAccessReport, uses_text
 from shardkv.errors import DeadlineExceeded, InvalidArgument, LaunchError, OutcomeUnknown, ShardKVError, TryAgain
 from shardkv.host import services
@@ -46,13 +49,10 @@ from shardkv.launcher.sockets import socket_of
 from shardkv.launcher.state import ClusterPaths
 from shardkv.metadata import sqlite_store
 from shardkv.metadata.store import LOCK_FILE
-from shardkv.platform.data_directory import DirectoryLock
-from shardkv.platform.git_ignore import NODE_NAMES
 from shardkv.topology.documents import CLUSTER_KEY, METAS, ClusterDocument
 from shardkv.transport.address import SOCKET, is_loopback
 from shardkv.transport.loop import PAUSE_MAX_S
 from shardkv.transport.old_access import OWNER_FILE
-from shardkv.units import printable
 lazy from shardkv.metadata.etcd import EtcdStore  # it needs an extra, which the checks ask for
 
 REPLICAS_MIN = 3

@@ -12,9 +12,9 @@ from typing import Literal
 
 from msgspec.structs import replace
 
+from shardkv.base.units import counted
 from shardkv.errors import InvalidArgument
 from shardkv.host.layout import NODE_PORT, NODES_MAX, ROUTERS_MAX, HostRecord, NodePlace
-from shardkv.units import counted
 
 CORES_PER_NODE = 4
 """A node serves on one core. Its workers, the routers and the kernel need the others."""

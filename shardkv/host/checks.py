@@ -12,11 +12,11 @@ from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
 
+from shardkv.base.extras import install_command
 from shardkv.host.findings import DATA_CHECK, HostFinding
 from shardkv.host.layout import CONFIG_FILE, ETCD_PEER_PORT, HOST_FILE, ROLES, USER, HostRecord, is_host_name, unit_file
 from shardkv.host.machine import output_of, unit_property
 from shardkv.host.members import TIMEOUT_S, FounderSurvey
-from shardkv.platform.extras import install_command
 from shardkv.transport.address import is_loopback
 
 ETCD_VERSION_MIN = (3, 4)

@@ -14,10 +14,10 @@ from pathlib import Path
 import psutil
 from msgspec.structs import replace
 
+from shardkv.base.paths import expand_home
 from shardkv.errors import InvalidArgument
 from shardkv.host.layout import DATA, USER, HostRecord
 from shardkv.host.machine import output_of
-from shardkv.platform.paths import expand_home
 
 FSTAB, MOUNTS = Path("/etc/fstab"), Path("/proc/self/mounts")
 

@@ -9,17 +9,17 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
+from shardkv.base.data_directory import read_secret
+from shardkv.base.units import counted, size_text
 from shardkv.control.status.certificate_expiry import DAY_S, WARNING_DAYS
 from shardkv.errors import AuthError, ConfigError
 from shardkv.host import layout
 from shardkv.host.findings import HostFinding
 from shardkv.host.layout import USER, HostRecord
 from shardkv.host.old_cluster import as_user
-from shardkv.platform.data_directory import read_secret
 from shardkv.server.config import Config, load_config
 from shardkv.transport.chains import refusal
 from shardkv.transport.tls import Tls
-from shardkv.units import counted, size_text
 
 _PARTS = ("ca", "cert", "key")
 _IN_USE = ("member", "store", "replication", "incoming", "node.json", "fences.json")

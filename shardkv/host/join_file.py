@@ -10,11 +10,11 @@ from typing import Annotated, Literal
 
 import msgspec
 
+from shardkv.base.data_directory import SECRET_BYTES
+from shardkv.base.text_files import unicode_encoding
 from shardkv.errors import InvalidArgument
 from shardkv.host.layout import ROUTER_PORT, Origin, Sections, migrate_settings, parse_host
 from shardkv.limits import MIB, SHARDS_MAX
-from shardkv.platform.data_directory import SECRET_BYTES
-from shardkv.platform.text_files import unicode_encoding
 from shardkv.security.certificates import KeyPair, create_authority
 
 FORMAT = 2

@@ -9,6 +9,7 @@ from pathlib import Path
 import msgspec
 
 from shardkv.admin import Shard, Status
+from shardkv.base.units import counted
 from shardkv.control.commands.losses import all_losses
 from shardkv.errors import ShardKVError
 from shardkv.host.checks import listens
@@ -17,7 +18,6 @@ from shardkv.host.layout import META_PORT, HostRecord
 from shardkv.host.roles import nodes_at
 from shardkv.host.upkeep import admin_of
 from shardkv.transport.address import parse_address
-from shardkv.units import counted
 
 
 def clusters_of_nodes(host: HostRecord) -> dict[str, str]:

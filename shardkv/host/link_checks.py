@@ -12,12 +12,12 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from shardkv.admin import Status
+from shardkv.base.data_directory import read_secret
 from shardkv.errors import ShardKVError
 from shardkv.host.checks import bind_address, outgoing_ip
 from shardkv.host.file_checks import machine_config, tls_name
 from shardkv.host.findings import HostFinding
 from shardkv.host.layout import ETCD_PEER_PORT, ETCD_PORT, META_PORT, NODE_PORT, HostRecord, unit_file
-from shardkv.platform.data_directory import read_secret
 from shardkv.transport.address import SOCKET, format_address, parse_address
 from shardkv.transport.port_states import port_states
 from shardkv.transport.single_call import call_once

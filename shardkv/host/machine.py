@@ -15,11 +15,11 @@ from pathlib import Path
 
 import msgspec
 
+from shardkv.base import system
+from shardkv.base.data_directory import sync_directory
 from shardkv.errors import LaunchError
 from shardkv.host import layout
 from shardkv.host.layout import DATA, HOST_FILE, USER, HostRecord, read_host, unit_of
-from shardkv.platform import system
-from shardkv.platform.data_directory import sync_directory
 
 
 class Machine:

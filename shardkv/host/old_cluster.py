@@ -16,6 +16,8 @@ import psutil
 from msgspec.structs import replace
 
 from shardkv.admin import Admin, Status
+from shardkv.base.data_directory import read_secret
+from shardkv.base.extras import require_extras
 from shardkv.errors import InvalidArgument
 from shardkv.host.join_file import JoinFile
 from shardkv.host.layout import OldCluster, Sections
@@ -27,8 +29,6 @@ from shardkv.launcher.processes import find_running
 from shardkv.launcher.running_cluster import launcher_pid
 from shardkv.launcher.secure import certificate_names
 from shardkv.launcher.state import ClusterFile, ClusterPaths, ProcessesFile, ProcessRecord, read_state
-from shardkv.platform.data_directory import read_secret
-from shardkv.platform.extras import require_extras
 from shardkv.security.certificates import KeyPair
 from shardkv.server.config import SECURE_FILES, Config
 from shardkv.topology.users import ANONYMOUS

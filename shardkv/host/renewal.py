@@ -15,6 +15,8 @@ from tempfile import NamedTemporaryFile
 from msgspec.structs import replace
 
 from shardkv.admin import Admin
+from shardkv.base.data_directory import SECRET_BYTES, read_secrets
+from shardkv.base.secret_file import secret_id
 from shardkv.control.status.secret_change import SecretIds, new_secrets, with_old_secret, without_secret
 from shardkv.errors import AuthError, InvalidArgument, UnavailableError
 from shardkv.host.join_file import JoinFile, read_join_file
@@ -22,8 +24,6 @@ from shardkv.host.layout import ETC, META_PORT, HostRecord, with_port
 from shardkv.host.machine import Machine, record_text
 from shardkv.host.members import founder_addresses
 from shardkv.metadata.access_states import CERTIFICATES_CACHE_S
-from shardkv.platform.data_directory import SECRET_BYTES, read_secrets
-from shardkv.platform.secret_file import secret_id
 from shardkv.security.certificates import renewed
 from shardkv.wire.hello import TlsError
 

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import msgspec
 
+from shardkv.base.git_ignore import holds_only
 from shardkv.errors import InvalidArgument
 from shardkv.host import files, layout, services
 from shardkv.host.adoption import delete_node
@@ -25,7 +26,6 @@ from shardkv.host.machine import Machine, installation_lock
 from shardkv.host.optional import changes
 from shardkv.host.optional.record import read_services
 from shardkv.host.overlaps import needed_by
-from shardkv.platform.git_ignore import holds_only
 
 SETTLE_S = 30.0
 """How long the others may take to confirm their copies once this machine has stopped."""

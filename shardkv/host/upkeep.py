@@ -16,6 +16,8 @@ from typing import Any
 from msgspec.structs import replace
 
 from shardkv.admin import Admin, Job
+from shardkv.base.rates import progress_text
+from shardkv.base.units import size_text
 from shardkv.errors import DeadlineExceeded, InvalidArgument, LaunchError, ShardKVError, VersionMismatch
 from shardkv.host import files, layout, services
 from shardkv.host.checks import bind_address, etcd_version, machine_findings
@@ -29,8 +31,6 @@ from shardkv.host.members import FounderSurvey, Members, founder_addresses
 from shardkv.host.optional import changes
 from shardkv.host.roles import nodes_at, processes_at, with_current_founders
 from shardkv.limits import MIB
-from shardkv.rates import progress_text
-from shardkv.units import size_text
 from shardkv.version import __version__
 
 INSTALL_BYTES = 32 * MIB

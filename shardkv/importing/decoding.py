@@ -14,8 +14,8 @@ from typing import Any, BinaryIO, cast
 
 lazy from xopen import xopen
 
+from shardkv.base.text_files import MARKED, unicode_encoding
 from shardkv.errors import InvalidArgument, ShardKVError
-from shardkv.platform.text_files import MARKED, unicode_encoding
 
 CHUNK_BYTES = 256 * 1024
 HEAD_BYTES = 256

@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from itertools import compress
 
+from shardkv.base.units import counted
 from shardkv.errors import InvalidArgument, StorageError
 from shardkv.importing import repeated_keys
 from shardkv.importing.loop import run_parts
@@ -19,7 +20,6 @@ from shardkv.importing.reader import ImportBatch
 from shardkv.importing.repeated_keys import KeyLog, RepeatedKeys, Repeats
 from shardkv.importing.sources import ImportInput
 from shardkv.importing.tasks import ImportMeter, Note, TaskMap
-from shardkv.units import counted
 
 LAST_WINS = "--last-wins (in Python: last_wins=True)"
 ANY_WINS = "Workers store rows in no fixed order, so any of the rows of a key may stay."

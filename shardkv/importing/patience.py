@@ -2,11 +2,11 @@
 
 from collections.abc import Callable
 
+from shardkv.base.outages import OutagePolicy
+from shardkv.base.retrying import retry, wait_or_raise
 from shardkv.client.core.partitions import waiting_text
 from shardkv.errors import Overloaded, ShardKVError
 from shardkv.importing.tasks import Note
-from shardkv.outages import OutagePolicy
-from shardkv.platform.retrying import retry, wait_or_raise
 
 SWITCH_FACTOR = 10
 """A switch of sites may take this many times as long as an outage, before it is cancelled."""

@@ -22,13 +22,13 @@ from typing import Any
 
 import msgspec
 
+from shardkv.base.data_directory import open_private
+from shardkv.base.units import counted
 from shardkv.errors import InvalidArgument
 from shardkv.importing.parts import InputPart, RowRules, TextPart
 from shardkv.importing.reader import format_of_name
 from shardkv.importing.sources import ImportInput
 from shardkv.importing.tasks import Note
-from shardkv.platform.data_directory import open_private
-from shardkv.units import counted
 
 RESUME_HINT = " To continue, run the same command with --resume."
 OPTIONS_HINT = "Pass the same options, or omit --resume to start over."

@@ -12,6 +12,7 @@ from typing import Any, BinaryIO
 
 import msgspec
 
+from shardkv.base.units import seconds_to_ms
 from shardkv.errors import InvalidArgument
 from shardkv.importing.blocks import BLOCK_BYTES, RecordBlock, decode_columns, stored_rows, templated_rows
 from shardkv.importing.column_choice import ColumnChoice
@@ -33,7 +34,6 @@ from shardkv.importing.rows import (
 )
 from shardkv.importing.table import DelimitedFile
 from shardkv.limits import DEFAULT_LIMITS, Limits
-from shardkv.units import seconds_to_ms
 
 FORMATS = ("jsonl", "csv", "tsv", "parquet", "arrow")
 TEXT_OPTIONS = ("delimiter", "encoding", "quotes", "header_line", "skip_spaces", "keep_headers")

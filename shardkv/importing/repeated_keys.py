@@ -22,8 +22,8 @@ import msgspec
 import zstandard
 from xxhash import xxh3_64_intdigest, xxh3_128_digest
 
+from shardkv.base.units import counted, printable
 from shardkv.limits import MIB
-from shardkv.units import counted, printable
 
 SPACE_BYTES = 256 * MIB
 """The bound on a worker's log, and on temporary space if repeats are accepted: 10 to 30 million keys."""

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from shardkv.base.units import counted
 from shardkv.errors import InvalidArgument, KeyTooLarge, ShardKVError, StorageError, ValueTooLarge
 from shardkv.importing.key_check import KeyCheck, KeyLogs
 from shardkv.importing.loop import run_parts
@@ -23,7 +24,6 @@ from shardkv.importing.sources import ImportInput, open_source
 from shardkv.importing.storing import RecordLoader, check_site, has_lost_site, store_columns, with_progress
 from shardkv.importing.tasks import ImportMeter, ImportProgress, Note, TaskMap
 from shardkv.limits import are_provisional
-from shardkv.units import counted
 lazy from shardkv.client.blocking.client import Client
 lazy from shardkv.client.blocking.locating import client_at
 lazy from shardkv.client.core.locator import Locator

@@ -18,6 +18,7 @@ from pathlib import PurePosixPath
 from typing import Any, BinaryIO
 from urllib.parse import unquote
 
+from shardkv.base.units import counted
 from shardkv.errors import InvalidArgument
 from shardkv.importing.binary_columns import agree_on_binary_columns
 from shardkv.importing.column_check import ColumnFindings, nothing_left_error
@@ -29,7 +30,6 @@ from shardkv.importing.reader import TEXT_OPTIONS, ReadOptions
 from shardkv.importing.rows import ROW_NUMBER, FolderColumns, KeyTemplate, listed
 from shardkv.importing.tasks import ImportMeter, TaskMap, run_tasks
 from shardkv.limits import MIB
-from shardkv.units import counted
 lazy from shardkv.importing.arrow.inputs import arrow_parts, exported_names, frame_parts, parquet_parts
 lazy from shardkv.importing.arrow.objects import list_objects
 

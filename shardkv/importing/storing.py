@@ -5,6 +5,7 @@ from collections.abc import Callable
 from itertools import compress
 from typing import Any
 
+from shardkv.base.units import TTL_MS_MAX, to_ttl_ms
 from shardkv.client.core.requests import put_columns
 from shardkv.errors import (
     ClusterMismatch,
@@ -20,7 +21,6 @@ from shardkv.importing.patience import Patience
 from shardkv.importing.progress_files import RESUME_HINT
 from shardkv.importing.reader import ImportBatch
 from shardkv.importing.tasks import Note
-from shardkv.units import TTL_MS_MAX, to_ttl_ms
 from shardkv.wire.frames import EXPIRES_AT
 lazy from shardkv.client.blocking.client import Client
 lazy from shardkv.tables.reports import TableProgress

@@ -13,12 +13,12 @@ from itertools import accumulate, islice, pairwise
 
 import msgspec
 
+from shardkv.base.units import counted
 from shardkv.importing.blocks import BLOCK_BYTES, CellBlock, RecordBlock, line_places
 from shardkv.importing.cells import looks_marked
 from shardkv.importing.header import SEP, HeaderPlace
 from shardkv.importing.lines import BOM, BadRow, Lines
 from shardkv.importing.rows import COLUMNS_MAX, Columns, check_sizes, first_duplicate, folded, listed, quoted
-from shardkv.units import counted
 
 SLICE_CHARACTERS = 1024 * 1024
 NAMES_CHARACTERS_MAX = 512 * 1024

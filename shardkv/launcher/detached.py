@@ -13,11 +13,11 @@ from typing import NoReturn
 
 import msgspec
 
+from shardkv.base.log_events import event
 from shardkv.errors import LaunchError, ShardKVError
 from shardkv.launcher.in_place import stop_signals_blocked
 from shardkv.launcher.state import ClusterPaths
 from shardkv.launcher.up import Started, run_cluster, summary
-from shardkv.platform.log_events import event
 from shardkv.server.config import Config
 from shardkv.server.logs import configure_logging
 

@@ -13,6 +13,7 @@ from collections.abc import Collection
 import msgspec
 from msgspec.structs import replace
 
+from shardkv.base.data_directory import write_private
 from shardkv.launcher.processes import find_running, take_over
 from shardkv.launcher.state import (
     FORMAT,
@@ -24,7 +25,6 @@ from shardkv.launcher.state import (
     write_state,
 )
 from shardkv.launcher.supervisor import stop_in_order
-from shardkv.platform.data_directory import write_private
 
 STOP_GRACE_S = 60.0
 

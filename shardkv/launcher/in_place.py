@@ -15,11 +15,11 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 
+from shardkv.base.data_directory import holds_lock, write_private
+from shardkv.base.interpreter import python_environment, python_executable
 from shardkv.errors import LaunchError, StorageError
 from shardkv.launcher.last_start import arguments_of
 from shardkv.launcher.state import ClusterPaths, StartOptions
-from shardkv.platform.data_directory import holds_lock, write_private
-from shardkv.platform.interpreter import python_environment, python_executable
 
 LOCK_VARIABLE = "_SHARDKV_LAUNCHER_LOCK"
 """`PID:DESCRIPTOR` of the lock, for the new program. The pid keeps a copy of the environment from having an effect."""

@@ -13,11 +13,11 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from shardkv.base.data_directory import is_locked
 from shardkv.errors import ConfigError, StorageError
 from shardkv.launcher.processes import find_running
 from shardkv.launcher.resource_limits import restore_limits
 from shardkv.launcher.state import FLAGS, ClusterFile, ClusterPaths, ProcessesFile, StartOptions, read_state
-from shardkv.platform.data_directory import is_locked
 from shardkv.server.config import Config, load_config
 from shardkv.transport.address import is_loopback
 

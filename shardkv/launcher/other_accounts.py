@@ -9,16 +9,16 @@ from typing import Any
 
 import psutil
 
+from shardkv.base.accounts import account_at
+from shardkv.base.units import counted
 from shardkv.errors import ShardKVError
 from shardkv.launcher.plan import address_of
 from shardkv.launcher.processes import find_running
 from shardkv.launcher.readiness import connect
 from shardkv.launcher.running_cluster import cluster_files
 from shardkv.launcher.state import ClusterPaths
-from shardkv.platform.accounts import account_at
 from shardkv.server.config import load_config
 from shardkv.transport.address import is_loopback
-from shardkv.units import counted
 from shardkv.wire.messages import Hello
 
 HELLO_TIMEOUT_S = 5.0

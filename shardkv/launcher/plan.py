@@ -10,16 +10,16 @@ from pathlib import Path
 
 import msgspec
 
+from shardkv.base.extras import require_extras
+from shardkv.base.interpreter import python_executable
+from shardkv.base.names import check_name, is_name
+from shardkv.base.units import counted, printable
 from shardkv.errors import LaunchError
 from shardkv.launcher.resource_limits import limits_of
 from shardkv.launcher.sockets import free_port, socket_of
 from shardkv.launcher.state import FLAGS, ClusterFile, ClusterPaths, ProcessesFile, StartOptions
-from shardkv.names import check_name, is_name
-from shardkv.platform.extras import require_extras
-from shardkv.platform.interpreter import python_executable
 from shardkv.server.config import ClusterSection, Config, load_config
 from shardkv.transport.address import format_address, is_loopback
-from shardkv.units import counted, printable
 lazy from shardkv.client.core.arguments import local_address
 
 META = "meta"

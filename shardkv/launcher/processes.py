@@ -15,12 +15,12 @@ from typing import IO
 
 import psutil
 
+from shardkv.base import system
+from shardkv.base.data_directory import make_directory, open_private
+from shardkv.base.interpreter import python_environment
 from shardkv.errors import LaunchError
 from shardkv.launcher.plan import ProcessSpec
 from shardkv.launcher.state import ClusterPaths, ProcessRecord, as_text
-from shardkv.platform import system
-from shardkv.platform.data_directory import make_directory, open_private
-from shardkv.platform.interpreter import python_environment
 
 LOG_END_BYTES = 4096
 POLL_INTERVAL_S = 0.1

@@ -14,12 +14,12 @@ lazy from http.client import HTTPConnection, HTTPException
 
 import msgspec
 
+from shardkv.base.system import wakeup_pipe
 from shardkv.client.blocking.connection import BlockingConnection, reason_of
 from shardkv.errors import ShardKVError, UnavailableError, VersionMismatch
 from shardkv.launcher.in_place import stop_signals_blocked
 from shardkv.launcher.plan import META, WEB, WEB_HOST
 from shardkv.limits import DEFAULT_LIMITS
-from shardkv.platform.system import wakeup_pipe
 from shardkv.topology.documents import WANTED, DesiredNodeDocument
 from shardkv.topology.view import Topology
 from shardkv.transport.address import parse_address

@@ -13,6 +13,9 @@ from typing import Any
 
 lazy import psutil
 
+from shardkv.base.data_directory import holds_lock, is_locked, lock_holder
+from shardkv.base.system import birth_of, memory_of
+from shardkv.base.this_machine import start_hint
 from shardkv.client.core.arguments import local_address
 from shardkv.errors import InvalidArgument, LaunchError, ShardKVError, StorageError
 from shardkv.launcher.installation import check_release, check_restart
@@ -30,9 +33,6 @@ from shardkv.launcher.state import (
     write_state,
 )
 from shardkv.launcher.supervisor import KILL_WAIT_S, stop_in_order
-from shardkv.platform.data_directory import holds_lock, is_locked, lock_holder
-from shardkv.platform.system import birth_of, memory_of
-from shardkv.platform.this_machine import start_hint
 lazy from shardkv.admin import Admin
 lazy from shardkv.launcher.readiness import HealthReport, Registered, check_health, release_at, routing_problem
 

@@ -15,11 +15,11 @@ from pathlib import Path
 from msgspec.structs import replace
 lazy import psutil
 
+from shardkv.base.git_ignore import ignore_in_git
 from shardkv.errors import ConfigError, LaunchError
 from shardkv.launcher.plan import ClusterPlan
 from shardkv.launcher.processes import is_running
 from shardkv.launcher.state import ClusterFile, ClusterPaths, ProcessesFile, ProcessRecord, read_state
-from shardkv.platform.git_ignore import ignore_in_git
 from shardkv.server.config import SECURE_FILES, Config, load_config
 from shardkv.transport.address import parse_address
 lazy from shardkv.security.certificates import KeyPair, covers, create_authority, issue, renewed

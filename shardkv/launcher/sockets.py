@@ -17,12 +17,12 @@ lazy import tempfile
 
 from xxhash import xxh3_128_hexdigest
 
+from shardkv.base.data_directory import close_to_others, make_directory
+from shardkv.base.names import NAME_BYTES_MAX
+from shardkv.base.paths import SOCKET_FOLDER_PREFIX, socket_folder_name
+from shardkv.base.system import first_ephemeral_port
 from shardkv.errors import LaunchError
 from shardkv.launcher.state import ClusterPaths
-from shardkv.names import NAME_BYTES_MAX
-from shardkv.platform.data_directory import close_to_others, make_directory
-from shardkv.platform.paths import SOCKET_FOLDER_PREFIX, socket_folder_name
-from shardkv.platform.system import first_ephemeral_port
 from shardkv.transport.address import listening_socket, remove_socket, resolvable
 
 SUFFIX = ".sock"

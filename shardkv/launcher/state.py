@@ -24,15 +24,15 @@ from pathlib import Path
 
 import msgspec
 
-from shardkv.errors import StorageError, UnsupportedFormat
-from shardkv.platform.data_directory import (
+from shardkv.base.data_directory import (
     LAUNCHER_LOCK,
     close_to_others,
     decode_state,
     make_directory,
     write_private,
 )
-from shardkv.platform.git_ignore import ignore_in_git
+from shardkv.base.git_ignore import ignore_in_git
+from shardkv.errors import StorageError, UnsupportedFormat
 
 FORMAT = 1
 FORMAT_ADOPTED = 2

@@ -19,7 +19,8 @@ import msgspec
 from msgspec.structs import replace
 
 from shardkv import __version__
-from shardkv.backoff import backoff_s
+from shardkv.base.backoff import backoff_s
+from shardkv.base.interpreter import python_environment, python_executable
 from shardkv.errors import InvalidArgument, LaunchError, StorageError
 from shardkv.launcher.lost_data import check_metadata
 from shardkv.launcher.plan import ClusterPlan, ProcessSpec, node_spec, process_specs, start_options
@@ -33,7 +34,6 @@ from shardkv.launcher.processes import (
     wait_for_end,
 )
 from shardkv.launcher.state import ProcessesFile, ProcessRecord, as_text, write_state
-from shardkv.platform.interpreter import python_environment, python_executable
 from shardkv.server.config import LauncherSection
 from shardkv.server.startup import EXIT_NOT_STARTABLE, EXIT_OK, EXIT_USAGE
 lazy from shardkv.launcher.readiness import Registered

@@ -19,6 +19,10 @@ from typing import Any
 
 import msgspec
 
+from shardkv.base.data_directory import DirectoryLock, make_secret, write_private
+from shardkv.base.interpreter import python_executable
+from shardkv.base.system import wakeup_pipe
+from shardkv.base.units import counted, table
 from shardkv.errors import LaunchError, StorageError, StoreLocked, UnsupportedFormat
 from shardkv.launcher import in_place
 from shardkv.launcher.in_place import STOP_SIGNALS
@@ -44,13 +48,9 @@ from shardkv.launcher.state import (
     write_state,
 )
 from shardkv.launcher.supervisor import Report, Supervisor
-from shardkv.platform.data_directory import DirectoryLock, make_secret, write_private
-from shardkv.platform.interpreter import python_executable
-from shardkv.platform.system import wakeup_pipe
 from shardkv.server.config import Config
 from shardkv.server.startup import check_bind, open_files_max
 from shardkv.transport.address import SOCKET
-from shardkv.units import counted, table
 lazy from shardkv.launcher.readiness import DesiredNodesWatcher, HealthReport, check_health, forget, routing_problem
 
 DEFAULT_PORT = 7400

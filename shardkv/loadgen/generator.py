@@ -5,11 +5,11 @@ from collections.abc import Callable
 from contextlib import closing
 from itertools import cycle
 
+from shardkv.base.system import pin_to_cores
 from shardkv.loadgen.cpu import cpu_s_of
 from shardkv.loadgen.driver import Driver, clock, connect
 from shardkv.loadgen.exchange import Exchange, WrongReply
 from shardkv.loadgen.load import Figures, Load
-from shardkv.platform.system import pin_to_cores
 from shardkv.transport.address import format_address, problem_of
 
 SHARES = (0.5, 0.99, 0.999)

@@ -24,6 +24,7 @@ from typing import Any, Protocol, Self
 from weakref import WeakKeyDictionary, ref
 lazy import asyncio
 
+from shardkv.base.units import DEFAULT_TIMEOUT_S, Ttl, plain_number, seconds_to_ms, to_seconds, to_timeout_s
 from shardkv.errors import ClientClosed, ConditionFailed, InvalidArgument, LockLost, ShardKVError, StoreClosed
 from shardkv.layers.contexts import context_of
 from shardkv.locks.alarms import call_later
@@ -31,7 +32,6 @@ from shardkv.locks.blocks import LockBlock, is_inside_block
 from shardkv.locks.calls import Calls, await_calls, make_calls
 from shardkv.locks.takers import LockReference
 from shardkv.locks.waiting import Face, LockWaiter, WantedLock, holder_value
-from shardkv.units import DEFAULT_TIMEOUT_S, Ttl, plain_number, seconds_to_ms, to_seconds, to_timeout_s
 from shardkv.write_batch import Text, pack_text
 
 EXTEND_TIMEOUT_S = 30.0

@@ -24,13 +24,13 @@ from itertools import count
 from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
 
-from shardkv.backoff import backoff_s
+from shardkv.base.backoff import backoff_s
+from shardkv.base.this_program import signature
+from shardkv.base.units import printable_value
 from shardkv.errors import ConditionFailed, InvalidArgument, LockHeld, ShardKVError
 from shardkv.layers.contexts import context_of
 from shardkv.locks.calls import Calls
 from shardkv.locks.queues import ASK_INTERVAL_S
-from shardkv.platform.this_program import signature
-from shardkv.units import printable_value
 from shardkv.value_codec import LockValue
 from shardkv.write_batch import Text, pack_text
 

@@ -4,12 +4,12 @@ import asyncio
 from collections.abc import Callable
 from time import monotonic
 
+from shardkv.base.secret_file import SecretFile
 from shardkv.control.status.secret_change import with_old_secret
 from shardkv.errors import ShardKVError
 from shardkv.metadata.etcd_certificates import member_expiries
 from shardkv.metadata.meta_addresses import registered_metas
 from shardkv.metadata.store import StoreSpec, StoreView
-from shardkv.platform.secret_file import SecretFile
 from shardkv.transport.loop import Tasks
 from shardkv.transport.single_call import call_once
 from shardkv.wire.hello import Identity

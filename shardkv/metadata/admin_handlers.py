@@ -19,6 +19,7 @@ from typing import Any
 
 import msgspec
 
+from shardkv.base.data_directory import LAUNCHER_LOCK, is_locked
 from shardkv.control.commands.commands import (
     ADMIN_COMMANDS,
     NEED_REPORTS,
@@ -66,7 +67,6 @@ from shardkv.metadata.own_pauses import STARVED_S, has_silent_peers, with_pauses
 from shardkv.metadata.report_poller import NodeReports
 from shardkv.metadata.store import steady_ms, wall_ms
 from shardkv.metrics import Pressure
-from shardkv.platform.data_directory import LAUNCHER_LOCK, is_locked
 from shardkv.topology.documents import METAS, READ_ONLY_KEY, ROUTERS, USERS, NodeDocument
 from shardkv.topology.remedies import Advice
 from shardkv.topology.role import StandbySummary

@@ -17,6 +17,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
+from shardkv.base.sizing import RANGE_SPLIT_BYTES_MIN
 from shardkv.control.controller import Controller
 from shardkv.control.jobs.gathering import ends_gathering
 from shardkv.control.shards.node_report import NodeReport
@@ -26,7 +27,6 @@ from shardkv.control.state.keyspaces import awaited_report
 from shardkv.errors import DiskFull, InvalidArgument, OutcomeUnknown, ShardKVError, UnavailableError
 from shardkv.metadata.report_poller import REPORT_WAIT_MS, ReportPoller
 from shardkv.metadata.store import MetaStore, StoreView, steady_ms, wall_ms
-from shardkv.sizing import RANGE_SPLIT_BYTES_MIN
 from shardkv.topology.view import Topology
 from shardkv.transport.loop import Backoff, until_first
 from shardkv.wire.hello import Identity

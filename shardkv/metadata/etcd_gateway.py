@@ -17,6 +17,7 @@ from typing import Any
 
 import msgspec
 
+from shardkv.base.extras import install_command
 from shardkv.errors import (
     ClusterMismatch,
     ConfigError,
@@ -28,7 +29,6 @@ from shardkv.errors import (
     ShardKVError,
 )
 from shardkv.metadata.store import ETCD_USERS_HINT
-from shardkv.platform.extras import install_command
 from shardkv.transport.address import Address, format_address, problem_of
 from shardkv.transport.tls import Tls, explain
 

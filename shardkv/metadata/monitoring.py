@@ -5,6 +5,7 @@ from collections.abc import Callable
 
 import msgspec
 
+from shardkv.base.units import counted
 from shardkv.control.status.old_access_uses import OldAccessReport, combined
 from shardkv.control.status.slow_nodes import slow_nodes
 from shardkv.errors import ShardKVError, UnknownOperation
@@ -12,7 +13,6 @@ from shardkv.metrics import ProcessMetrics, SlowRequest, SlowRequests
 from shardkv.topology.documents import FOLLOWED_KEY, LAST_BACKUP_KEY, FollowedDocument, LastBackupDocument
 from shardkv.topology.view import Topology
 from shardkv.transport.single_call import call_once
-from shardkv.units import counted
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import NOTHING, Op
 from shardkv.wire.redis import SCRIPTS_OFF_ADVICE, RedisRequest, RedisTotals

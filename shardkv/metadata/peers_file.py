@@ -10,8 +10,8 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
+from shardkv.base.data_directory import write_private
 from shardkv.errors import InvalidArgument, StorageError
-from shardkv.platform.data_directory import write_private
 from shardkv.transport.address import format_address, parse_address
 
 log = logging.getLogger(__name__)

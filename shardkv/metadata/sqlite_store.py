@@ -27,11 +27,11 @@ from typing import Literal
 from urllib.parse import quote
 lazy import _sqlite3
 
+from shardkv.base.data_directory import check_file, sync_directory
+from shardkv.base.disk_room import takes_writes
 from shardkv.control.status.status import Process
 from shardkv.errors import DiskFull, InvalidArgument, OutcomeUnknown, StorageError, StorePoisoned, UnsupportedFormat
 from shardkv.metadata.store import NO_LEASE, Changes, OnChanges
-from shardkv.platform.data_directory import check_file, sync_directory
-from shardkv.platform.disk_room import takes_writes
 from shardkv.wire.messages import MetaCompare, MetaEntries, MetaEntry, MetaPut, MetaTxnReply
 
 log = logging.getLogger(__name__)

@@ -17,12 +17,12 @@ from typing import Protocol
 
 import msgspec
 
+from shardkv.base.data_directory import DirectoryLock
+from shardkv.base.disk_room import Ballast
+from shardkv.base.git_ignore import META_NAMES, ignore_in_git
 from shardkv.control.status.status import Process
 from shardkv.errors import InvalidArgument, MetadataUnavailable
 from shardkv.metadata.digest import Digest
-from shardkv.platform.data_directory import DirectoryLock
-from shardkv.platform.disk_room import Ballast
-from shardkv.platform.git_ignore import META_NAMES, ignore_in_git
 from shardkv.server.config import MetadataSection
 from shardkv.topology.view import Topology
 from shardkv.transport.address import Address, parse_address

@@ -7,10 +7,10 @@ from typing import Literal, NamedTuple, Protocol, get_args
 
 from msgspec import Struct
 
-from shardkv.backoff import backoff_s
+from shardkv.base.backoff import backoff_s
+from shardkv.base.units import Ttl, plain_number, to_seconds
 from shardkv.errors import InvalidArgument
 from shardkv.queues.format import ID_LENGTH, JobHeader
-from shardkv.units import Ttl, plain_number, to_seconds
 
 DEFAULT_LEASE_S = 30.0
 DEFAULT_GRACE_S = 25.0

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
+from shardkv.base.units import Ttl
 from shardkv.queues.arguments import JOBS_PER_WRITE_MAX, RetryPolicy, UniqueWhile, to_delay_s, to_integer
 from shardkv.queues.format import (
     FORMAT,
@@ -25,7 +26,6 @@ from shardkv.queues.format import (
     new_id,
 )
 from shardkv.queues.payloads import encode_payload
-from shardkv.units import Ttl
 from shardkv.value_codec import CheckedCodec
 from shardkv.wire.moves import RowMove
 

@@ -9,11 +9,11 @@ from itertools import count, takewhile
 from typing import Any
 lazy from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
+from shardkv.base.units import Ttl
 from shardkv.errors import InvalidArgument
 from shardkv.queues.arguments import to_duration_s, to_integer
 from shardkv.queues.cron import CronTimes
 from shardkv.queues.format import PRIORITY_MAX, pack_name
-from shardkv.units import Ttl
 
 CATCH_UP_MAX = 100
 _SECOND_US = 1_000_000

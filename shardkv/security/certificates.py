@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
+from shardkv.base.extras import install_command
 from shardkv.errors import InvalidArgument, LaunchError
-from shardkv.platform.extras import install_command
 
 try:
     from cryptography import x509

@@ -29,13 +29,13 @@ lazy import tomllib
 
 import msgspec
 
+from shardkv.base.paths import expand_home
+from shardkv.base.sizing import FIRST_SHARDS
+from shardkv.base.text_files import unicode_encoding
+from shardkv.base.units import parse_size
 from shardkv.errors import ConfigError
 from shardkv.limits import KIB, MIB, SHARDS_MAX, Count, Limits
-from shardkv.platform.paths import expand_home
-from shardkv.platform.text_files import unicode_encoding
 from shardkv.server.config_rules import broken_rules
-from shardkv.sizing import FIRST_SHARDS
-from shardkv.units import parse_size
 
 STANDARD_INPUT = "-"
 """In place of the path of a configuration file."""

@@ -1,8 +1,8 @@
 """The rules of the configuration that concern several keys."""
 
+from shardkv.base.names import check_zone
 from shardkv.errors import InvalidArgument
 from shardkv.limits import KIB, SHARDS_MAX
-from shardkv.names import check_zone
 lazy from shardkv.server.config import Config
 
 

@@ -14,7 +14,7 @@ import time
 from contextlib import nullcontext, suppress
 from pathlib import Path
 
-from shardkv.platform.data_directory import open_private
+from shardkv.base.data_directory import open_private
 
 LOG_BYTES_MAX = 8 * 1024 * 1024
 LOG_FILES_KEPT = 3

@@ -8,10 +8,10 @@ lazy from pathlib import Path
 import click
 lazy import msgspec
 
+from shardkv.base.paths import expand_home
 from shardkv.errors import ConfigError
-from shardkv.platform.paths import expand_home
-lazy from shardkv.platform.data_directory import make_secret
-lazy from shardkv.platform.secret_file import SecretFile
+lazy from shardkv.base.data_directory import make_secret
+lazy from shardkv.base.secret_file import SecretFile
 lazy from shardkv.server.config import SECURE_FILES, Config, load_config
 lazy from shardkv.server.logs import configure_logging
 lazy from shardkv.server.startup import advertised, check_bind, guarded

@@ -12,6 +12,7 @@ from shardkv.backup.following.series_writer import cluster_id_of
 from shardkv.backup.location.objects import Objects
 from shardkv.backup.location.promotions import PROMOTED, PromotionRecords
 from shardkv.backup.location.repository import Location
+from shardkv.base.units import size_text, time_text
 from shardkv.control.state.standby import CLOCK_TOLERANCE_MS
 from shardkv.control.status.role_status import BEHIND_AFTER_S, HELD, early_expiry_finding, paused_finding
 from shardkv.errors import ShardKVError, StorageError
@@ -24,7 +25,6 @@ from shardkv.standby.switching import open_way_back, stopping_promotions, topolo
 from shardkv.standby.telling import impatient, location_of, siblings_in
 from shardkv.standby.writer import SiteAccess
 from shardkv.topology.role import RoleDocument
-from shardkv.units import size_text, time_text
 
 PROBE = f"{PROMOTED}/probe"
 SUBJECTS = ("role", "location", "data", "clocks", "nodes", "room", "way back", "source")

@@ -14,6 +14,7 @@ from shardkv.backup.location.objects import Outage
 from shardkv.backup.location.repository import Location
 from shardkv.backup.results import Progress
 from shardkv.backup.times import format_time
+from shardkv.base.units import time_text
 from shardkv.control.recovery.terms import FOREIGN_TERM_GAP, TERM_GAP, skip_terms, term_above
 from shardkv.control.status.role_status import BEHIND_AFTER_S, early_expiry_finding
 from shardkv.errors import DiskFull, InvalidArgument, StorageError
@@ -28,7 +29,6 @@ from shardkv.topology import role_changes
 from shardkv.topology.role import RoleDocument
 from shardkv.topology.succession import PromotionClaim, Rival, Upstream
 from shardkv.topology.view import Topology
-from shardkv.units import time_text
 
 STEP_WAIT_S = 5.0
 """How long a promotion without the location lets a running applier finish its step."""

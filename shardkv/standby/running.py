@@ -4,9 +4,9 @@ import time
 from contextlib import closing
 from math import inf
 
-from shardkv.backoff import backoff_s
 from shardkv.backup.following.follow import Stop
 from shardkv.backup.location.repository import Location, open_objects
+from shardkv.base.backoff import backoff_s
 from shardkv.control.status.role_status import paused_finding
 from shardkv.errors import (
     AuthError,

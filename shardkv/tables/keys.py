@@ -17,8 +17,8 @@ from uuid import UUID
 
 import msgspec
 
+from shardkv.base.units import plain_number
 from shardkv.errors import InvalidArgument
-from shardkv.units import plain_number
 
 type KeyPart = str | int | float | Decimal | bytes | UUID | datetime | date | Enum | None
 

@@ -18,10 +18,10 @@ from typing import Annotated, Any, Literal, NamedTuple, Union, cast
 
 import msgspec
 
+from shardkv.base.units import encode_number
 from shardkv.errors import InvalidArgument, InvalidRecord
 from shardkv.tables.keys import kind_of
 from shardkv.typed_codec import model_json
-from shardkv.units import encode_number
 
 _PYDANTIC_MARKERS = {"AwareDatetime": datetime, "NaiveDatetime": datetime, "EmailStr": str}
 """Annotations of pydantic that are not the types of their values."""

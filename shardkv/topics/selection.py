@@ -5,8 +5,8 @@ Invariant: the ranges are disjoint, so a message arrives once, however many name
 
 from collections.abc import Iterable
 
+from shardkv.base.globs import Glob
 from shardkv.errors import InvalidArgument
-from shardkv.globs import Glob
 from shardkv.topics.format import check_length, name_in, span_of_name, span_of_prefix
 from shardkv.wire.spans import Span, contains
 from shardkv.write_batch import pack_text

@@ -3,7 +3,7 @@
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 
-from shardkv.shared_map import SharedMap
+from shardkv.base.shared_map import SharedMap
 from shardkv.topology.documents import ShardDocument
 
 

@@ -6,8 +6,8 @@ Invariant: a key has one `BufferedWrite`, which has the effect of all its writes
 from operator import attrgetter
 from typing import NamedTuple
 
+from shardkv.base.units import LEAST, MOST, format_number, in_range, parse_number
 from shardkv.errors import InvalidArgument, InvalidNumber, OutOfBounds
-from shardkv.units import LEAST, MOST, format_number, in_range, parse_number
 from shardkv.wire.amounts import Amount, decode_amount, has_bounds
 from shardkv.wire.appends import log_of
 from shardkv.wire.checks import DELETE, INCR, PUT

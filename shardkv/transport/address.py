@@ -12,8 +12,8 @@ import stat
 from contextlib import suppress
 from typing import Any
 
+from shardkv.base import system
 from shardkv.errors import InvalidArgument
-from shardkv.platform import system
 from shardkv.wire.hello import Carrier
 
 Address = tuple[str, int]

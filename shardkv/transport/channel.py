@@ -22,6 +22,8 @@ from typing import Any, cast
 
 import msgspec
 
+from shardkv.base.hybrid_clock import COUNTER_BITS, with_lead
+from shardkv.base.system import EPOCH_NS
 from shardkv.errors import (
     AuthError,
     BatchTooLarge,
@@ -35,9 +37,7 @@ from shardkv.errors import (
     UnavailableError,
     VersionMismatch,
 )
-from shardkv.hybrid_clock import COUNTER_BITS, with_lead
 from shardkv.limits import DEFAULT_LIMITS, Limits, adopt_limits
-from shardkv.platform.system import EPOCH_NS
 from shardkv.transport.address import (
     Address,
     end_of,

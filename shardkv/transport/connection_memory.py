@@ -6,9 +6,9 @@ Invariant: those of a request end with its answer. All end with the connection, 
 import math
 from collections.abc import Callable
 
+from shardkv.base.spill import SpillSpace
 from shardkv.errors import Overloaded
 from shardkv.metrics import MEMORY_STAGE
-from shardkv.platform.spill import SpillSpace
 from shardkv.transport.admission import overloaded
 from shardkv.transport.memory_budget import Allotment
 from shardkv.wire.frames import Request

@@ -15,9 +15,9 @@ from collections.abc import Hashable
 from dataclasses import dataclass
 from functools import partial
 
+from shardkv.base.spill import SpillFile, SpillSpace
 from shardkv.errors import Overloaded, StorageError
 from shardkv.limits import MIB
-from shardkv.platform.spill import SpillFile, SpillSpace
 from shardkv.transport.admission import overloaded
 from shardkv.transport.memory_budget import Allotment
 from shardkv.wire.frames import Call, Read, head_fields

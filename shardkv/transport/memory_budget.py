@@ -19,7 +19,7 @@ from collections.abc import Callable, Hashable
 from math import inf
 from typing import Protocol
 
-from shardkv.platform.spill import SpillSpace
+from shardkv.base.spill import SpillSpace
 from shardkv.transport.turns import Turns
 
 UNLIMITED_BYTES = 1 << 60

@@ -14,10 +14,10 @@ lazy from pathlib import Path
 
 import msgspec
 
-from shardkv.platform.system import peer_process
+from shardkv.base.system import peer_process
 from shardkv.transport.address import format_address, is_loopback
 from shardkv.wire.hello import Identity
-lazy from shardkv.platform.data_directory import prepare_directory, write_private
+lazy from shardkv.base.data_directory import prepare_directory, write_private
 lazy from shardkv.transport.tls import Tls
 
 OWNER_FILE = "owner.json"

@@ -12,8 +12,8 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, cast
 
+from shardkv.base.spill import PIECE_BYTES, SpillSpace
 from shardkv.errors import StorageError
-from shardkv.platform.spill import PIECE_BYTES, SpillSpace
 
 log = logging.getLogger(__name__)
 

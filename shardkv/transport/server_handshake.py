@@ -7,10 +7,10 @@ import asyncio
 import os
 import socket
 
+from shardkv.base.accounts import is_own_account, peer_account
+from shardkv.base.system import peer_process
 from shardkv.errors import AuthError, RemoteProtocolError, ShardKVError, UnavailableError
 from shardkv.limits import ANNOUNCED
-from shardkv.platform.accounts import is_own_account, peer_account
-from shardkv.platform.system import peer_process
 from shardkv.security.access import Rights
 from shardkv.topology.users import Credential
 from shardkv.transport.address import format_address, is_beside, is_loopback, link_to

@@ -19,7 +19,7 @@ from itertools import count
 from math import inf
 from typing import NamedTuple
 
-from shardkv.hybrid_clock import COUNTER_BITS
+from shardkv.base.hybrid_clock import COUNTER_BITS
 from shardkv.transport.open_request import OpenRequest
 from shardkv.transport.stages import Stage
 from shardkv.transport.turns import Turns

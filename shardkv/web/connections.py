@@ -12,7 +12,7 @@ from typing import Any, cast
 
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
-from shardkv.platform.accounts import peer_account
+from shardkv.base.accounts import peer_account
 from shardkv.transport.tls_transport import TlsTransport
 lazy from shardkv.transport.tls import Tls, TlsStream
 

@@ -7,13 +7,13 @@ from typing import Literal
 import msgspec
 from msgspec.structs import replace
 
+from shardkv.base.units import counted
 from shardkv.control.status.certificate_expiry import expiry_warnings, reload_warnings
 from shardkv.control.status.pressure_advice import pressure_findings
 from shardkv.control.status.slow_nodes import slow_nodes
 from shardkv.control.status.stalled_follow import STALL_ADVICE, describe_stall, describe_unprotected
 from shardkv.control.status.status import Status
 from shardkv.control.status.verdict import NO_LAUNCHER, VerdictState, verdict_of
-from shardkv.units import counted
 from shardkv.web.collector import ClusterSample, ProcessState
 
 DISK_FREE_SHARE_MIN = 0.05

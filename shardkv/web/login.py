@@ -12,8 +12,8 @@ from contextlib import suppress
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 
+from shardkv.base.accounts import is_own_account
 from shardkv.errors import AuthError, UnavailableError
-from shardkv.platform.accounts import is_own_account
 from shardkv.security.access import Rights
 from shardkv.topology.users import ANONYMOUS, UserDocument
 from shardkv.transport.address import is_loopback

@@ -5,12 +5,12 @@ from typing import Any
 
 import msgspec
 
+from shardkv.base.units import shortened
 from shardkv.control.status.keyspace_sizes import NEARLY_FULL
 from shardkv.control.status.status import Job, Keyspace, Shard
 from shardkv.metrics import CAUSES, HISTORY_S
 from shardkv.topology.documents import TopologyBound
 from shardkv.transport.meter import CONFLICTS
-from shardkv.units import shortened
 from shardkv.web.collector import ClusterSample, ProcessState
 from shardkv.web.health import health_of, shard_states, slow_nodes_of
 from shardkv.web.queue_figures import STALE_AFTER_S, QueueSample, printable_name

@@ -9,9 +9,9 @@ from typing import Any, cast
 
 import uvicorn
 
+from shardkv.base.secret_file import SecretFile
 from shardkv.client.core.target import to_target
 from shardkv.errors import InvalidArgument
-from shardkv.platform.secret_file import SecretFile
 from shardkv.server.config import Config
 from shardkv.server.server_command import tls_of
 from shardkv.server.startup import EXIT_OK, port_problem

@@ -6,7 +6,7 @@ amount least most       `-1 0 100`; the lowest and the highest 64-bit integer st
 
 from typing import NamedTuple
 
-from shardkv.units import LEAST, MOST, format_number, parse_number
+from shardkv.base.units import LEAST, MOST, format_number, parse_number
 
 _SPACE = ord(" ")
 

@@ -11,7 +11,7 @@ from typing import Annotated
 import msgspec
 from xxhash import xxh3_64_hexdigest
 
-from shardkv.units import printable_value
+from shardkv.base.units import printable_value
 from shardkv.wire.frames import Message
 from shardkv.wire.hot_keys import CALL_BYTES
 from shardkv.wire.messages import Name, ShortMessage

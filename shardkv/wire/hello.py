@@ -29,11 +29,11 @@ lazy from hmac import compare_digest, digest
 
 import msgspec
 
+from shardkv.base.this_program import process_name, signature
 from shardkv.errors import AuthError, ClusterMismatch, RemoteProtocolError, UnavailableError, VersionMismatch
-from shardkv.platform.this_program import process_name, signature
 from shardkv.version import __version__
 from shardkv.wire.messages import FEATURES, MAGIC, PROTOCOL_VERSION, Hello, Lineage, Login, Op
-lazy from shardkv.platform.secret_file import SecretFile
+lazy from shardkv.base.secret_file import SecretFile
 
 CHALLENGE_BYTES = 16
 ROLES = ("client", "router", "node", "meta", "launcher")

@@ -26,7 +26,7 @@ from pathlib import Path
 import pytest
 
 from shardkv import __version__
-from shardkv.platform.kernels import why_uncompiled
+from shardkv.base.kernels import why_uncompiled
 from tests.bench.figures import PAGE, Effort
 
 SECTION = re.compile(r"(?s)(?P<start><!-- measured: (?P<name>\S+) -->\n).*?(?=<!-- end -->)")

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from shardkv import AsyncClient, Client, ShardKVError, Table
-from shardkv.units import DEFAULT_TIMEOUT_S
+from shardkv.base.units import DEFAULT_TIMEOUT_S
 
 KEYS = [f"user:{number:06}" for number in range(20_000)]
 EVENTS = 400_000

@@ -29,7 +29,7 @@ from statistics import median
 from typing import Any
 
 from shardkv import Client, ShardKVError
-from shardkv.units import DEFAULT_TIMEOUT_S
+from shardkv.base.units import DEFAULT_TIMEOUT_S
 from tests.bench import crowd_callers as callers
 from tests.bench.crowd_callers import HOT, KEYS, Ended, Plan
 from tests.bench.figures import Effort, rounded, table

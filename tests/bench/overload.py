@@ -15,7 +15,7 @@ from dataclasses import dataclass
 import uvloop
 
 from shardkv import AsyncClient, Client, ShardKVError
-from shardkv.units import DEFAULT_TIMEOUT_S
+from shardkv.base.units import DEFAULT_TIMEOUT_S
 from tests.bench.figures import rounded, table
 from tests.bench.stores import networked
 from tests.worlds import flood

@@ -12,7 +12,7 @@ from tests.bench.replica_worlds import scratch
 from tests.bench.stores import BenchStore
 from tests.worlds.etcd import HOST
 from tests.worlds.ports import free_port
-from tests.worlds.secure import Pki
+lazy from tests.worlds.secure import Pki  # `interfaces --beside` runs this file in 0.10.0, which cannot import it
 
 STANDBYS = 2
 

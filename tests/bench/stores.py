@@ -15,8 +15,8 @@ from tests.bench import cluster_servers
 from tests.bench.replica_worlds import TIMEOUT_S, scratch
 from tests.worlds.cluster import cluster_world, shardkv
 from tests.worlds.ports import HOST, kept_port
-from tests.worlds.secure import Pki
 from tests.worlds.waiting import until
+lazy from tests.worlds.secure import Pki  # `interfaces --beside` runs this file in 0.10.0, which cannot import it
 
 QUIET_SHARE = 0.2
 """The share of a core below which a store has no flush or compaction running."""

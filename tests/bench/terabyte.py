@@ -27,12 +27,12 @@ from unittest import mock
 import psutil
 
 from shardkv import Client
+from shardkv.base.sizing import MEMTABLE_BYTES_MAX, SPLIT_NODE_PARTS, BudgetGrowth
 from shardkv.control.controller import Controller
 from shardkv.control.shards.node_report import ShardReport
 from shardkv.launcher.running_cluster import launcher_pid
 from shardkv.launcher.state import ClusterPaths
 from shardkv.limits import MIB
-from shardkv.sizing import MEMTABLE_BYTES_MAX, SPLIT_NODE_PARTS, BudgetGrowth
 from shardkv.topology.documents import CONTROLLER_SETTINGS, HASH_TOKENS, ControllerSettings, ShardDocument
 from shardkv_node.engine import Engine
 from shardkv_node.engine.compaction.flusher import Flusher

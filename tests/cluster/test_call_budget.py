@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from shardkv import Client, WriteBatch
-from shardkv.platform.kernels import why_uncompiled
+from shardkv.base.kernels import why_uncompiled
 from tests.cluster.call_counts import count_calls, total_calls
 from tests.worlds import counting
 from tests.worlds.cluster import ClusterWorld, cluster_world

@@ -16,9 +16,9 @@ import redis
 from msgspec.msgpack import decode
 
 from shardkv import Admin, AsyncClient, Client, InvalidArgument, LockHeld, OutcomeUnknown, SnapshotLost
+from shardkv.base.this_program import process_name
 from shardkv.client.core.target import to_target
 from shardkv.launcher.readiness import ask
-from shardkv.platform.this_program import process_name
 from shardkv.wire.clients import ClientPart, OwnClients
 from shardkv.wire.frames import Call, encode, encode_frame
 from shardkv.wire.hello import WEB_PROCESS, Identity

@@ -8,8 +8,8 @@ from contextlib import contextmanager
 
 import pytest
 
+from shardkv.base.system import birth_of
 from shardkv.errors import DeadlineExceeded, OutcomeUnknown, RouterUnavailable, ShardUnavailable, UnavailableError
-from shardkv.platform.system import birth_of
 from tests.worlds.cluster import ClusterWorld, cluster_world
 from tests.worlds.waiting import until
 

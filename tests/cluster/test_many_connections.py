@@ -7,8 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 import psutil
 import pytest
 
+from shardkv.base.system import has_spare_descriptors
 from shardkv.client.blocking import transport
-from shardkv.platform.system import has_spare_descriptors
 from tests.worlds.cluster import cluster_world
 from tests.worlds.direct import KEYS, goes_direct
 from tests.worlds.waiting import until

@@ -8,9 +8,9 @@ import psutil
 import pytest
 
 from shardkv import Admin, Client
+from shardkv.base.data_directory import make_secret
 from shardkv.control.commands.commands import ADMIN_COMMANDS
 from shardkv.errors import AuthError
-from shardkv.platform.data_directory import make_secret
 from shardkv.wire.messages import READING_VERBS
 from tests.worlds.cluster import ClusterWorld
 from tests.worlds.wired_cluster import Wires, wired_cluster

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from shardkv.base.data_directory import DirectoryLock
 from shardkv.errors import StorageError
 from shardkv.metadata.sqlite_store import SqliteStore
-from shardkv.platform.data_directory import DirectoryLock
 from shardkv_node.engine import Engine
 from tests.cases import long_only
 from tests.worlds.cluster import cluster_world

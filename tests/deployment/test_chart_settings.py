@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from shardkv.base.memory import REQUEST_VARIABLE
 from shardkv.host.helm_hooks import CONFIG_VARIABLE
-from shardkv.platform.memory import REQUEST_VARIABLE
 from tests.router.protocols.peers import needs
 
 PROJECT = Path(__file__).parents[2]

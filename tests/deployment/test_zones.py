@@ -8,11 +8,11 @@ from concurrent.futures import ThreadPoolExecutor
 import msgspec
 import pytest
 
+from shardkv.base.names import check_zone
 from shardkv.errors import ConfigError, InvalidArgument
 from shardkv.host import files, layout
 from shardkv.host.layout import HostRecord
 from shardkv.host.request import HostUpRequest, starting_point
-from shardkv.names import check_zone
 from shardkv.server.config import load_config
 from tests.worlds.commands import forked_command
 from tests.worlds.hosts import hosts_world

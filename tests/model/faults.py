@@ -8,7 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from shardkv import Client
-from shardkv.platform.this_program import process_name
+from shardkv.base.this_program import process_name
 from tests.model.caller import MIDDLE
 
 SENT_S = 0.2

@@ -7,10 +7,10 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
+from shardkv.base import no_wait
 from shardkv.errors import StorageError
 from shardkv.limits import Limits
 from shardkv.metrics import DISK_STAGE
-from shardkv.platform import no_wait
 from shardkv.wire.frames import (
     WANT_EXISTED,
     WANT_NO_VALUES,

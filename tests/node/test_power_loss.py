@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
+from shardkv.base.data_directory import DirectoryLock
 from shardkv.cli.data.export import open_output
 from shardkv.control.shards.node_steps import Fence
 from shardkv.launcher.state import ClusterFile, ClusterPaths, read_state, write_state
 from shardkv.metadata.sqlite_store import SqliteStore
-from shardkv.platform.data_directory import DirectoryLock
 from shardkv_node.engine.files.vfs import OsVfs
 from shardkv_node.engine.log.syncer import InlineSyncer
 from shardkv_node.engine.store import Store

@@ -11,7 +11,7 @@ from urllib.parse import quote
 import psutil
 
 from shardkv import Admin
-from shardkv.platform.kernels import why_uncompiled
+from shardkv.base.kernels import why_uncompiled
 from shardkv.web.collector import CACHE_S
 from tests.releases import compared_programs
 from tests.releases.launched_cluster import LaunchedCluster, scrape

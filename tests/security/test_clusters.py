@@ -16,11 +16,11 @@ from types import SimpleNamespace
 import pytest
 
 from shardkv import Client
+from shardkv.base.data_directory import read_secret
 from shardkv.errors import AuthError, ShardKVError
 from shardkv.launcher.secure import check_last_config, with_last_security
 from shardkv.launcher.state import ClusterPaths, ProcessesFile, read_state
 from shardkv.metadata.store import open_store, parse_store
-from shardkv.platform.data_directory import read_secret
 from shardkv.server.config import MetadataSection, load_config
 from shardkv.web.process import WebProcess
 from shardkv.wire.hello import Identity

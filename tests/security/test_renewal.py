@@ -11,10 +11,10 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from shardkv import Admin, Client
+from shardkv.base.data_directory import write_private
+from shardkv.base.secret_file import SecretFile
 from shardkv.control.status.secret_change import secret_warnings
 from shardkv.errors import AuthError
-from shardkv.platform.data_directory import write_private
-from shardkv.platform.secret_file import SecretFile
 from shardkv.security.certificates import KeyPair, covers, create_authority, issue, renewed
 from shardkv.wire.hello import Identity, answer_challenge, prove
 from tests.worlds.cluster import cluster_world

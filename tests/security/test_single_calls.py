@@ -6,9 +6,9 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from shardkv.base.data_directory import read_secret
 from shardkv.errors import DeadlineExceeded
 from shardkv.metadata import access_states, monitoring
-from shardkv.platform.data_directory import read_secret
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import AccessState, raw
 

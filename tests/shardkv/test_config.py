@@ -9,11 +9,11 @@ from typing import Any, get_type_hints
 
 import pytest
 
+from shardkv.base.sizing import GROWING_OPTIONS
+from shardkv.base.units import parse_size
 from shardkv.errors import ConfigError
 from shardkv.limits import Limits
 from shardkv.server.config import SECTIONS, Config, load_config
-from shardkv.sizing import GROWING_OPTIONS
-from shardkv.units import parse_size
 from shardkv_node.engine.options import Options
 
 CONFIGS = Path(__file__).parents[2] / "configs"

@@ -5,8 +5,8 @@ import pickle
 import pytest
 
 import shardkv
+from shardkv.base.outages import will_pass
 from shardkv.errors import BY_CODE, from_wire
-from shardkv.outages import will_pass
 
 
 def test_try_again_catches_exactly_the_temporary_refusals():

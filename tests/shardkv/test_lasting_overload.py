@@ -62,7 +62,7 @@ def overload(monkeypatch):
 
 
 def test_a_worker(db, monkeypatch):
-    monkeypatch.setattr("shardkv.outages.PAUSE_MAX_S", 0)
+    monkeypatch.setattr("shardkv.base.outages.PAUSE_MAX_S", 0)
     db.queue("q").put("job")
     attempts = overload(monkeypatch)
     stop = threading.Event()
@@ -105,7 +105,7 @@ def test_the_reader_of_a_partition_unless_it_has_a_timeout(db, monkeypatch):
     overload(monkeypatch)
     monkeypatch.setattr(client_partitions, "PATIENCE_S", 400)
     monkeypatch.setattr(client_partitions, "time", clock := racing_clock())
-    monkeypatch.setattr("shardkv.platform.retrying.time", clock)
+    monkeypatch.setattr("shardkv.base.retrying.time", clock)
     with pytest.raises(Overloaded):
         list(db.scan_partition(partition, timeout=1))
     assert list(db.scan_partition(partition)) == [(b"{a}k", b"v")]
@@ -118,7 +118,7 @@ def test_the_steps_of_a_backup_or_restore_outlast_their_timeout(monkeypatch):
         return "done"
 
     attempts = count(1)
-    monkeypatch.setattr("shardkv.platform.retrying.time", racing_clock())
+    monkeypatch.setattr("shardkv.base.retrying.time", racing_clock())
     monkeypatch.setattr(cut, "time", racing_clock())
     monkeypatch.setattr(cut, "take_cut", attempt)
     busy = cluster.Cluster(None, 30, 0, print)

@@ -26,13 +26,13 @@ SERVERS = {
 NEVER_LATE = {
     # They run before a server serves.
     "shardkv_node.__main__": {"shardkv.host.layout"},
-    "shardkv_router.__main__": {"shardkv.host.layout", "shardkv.platform.memory"},
+    "shardkv_router.__main__": {"shardkv.host.layout", "shardkv.base.memory"},
     "shardkv.server.server_command": {"shardkv.server.logs"},
     "shardkv.metadata.store": {"shardkv.metadata.etcd", "shardkv.metadata.sqlite_store"},
     "shardkv.launcher.secure": {"shardkv.security.certificates"},
     "shardkv.client.blocking.sockets": {"shardkv.client.blocking.tls_socket"},
     # Only a node calls it, and has loaded it.
-    "shardkv_node.engine.files.vfs": {"shardkv.platform.disk_room"},
+    "shardkv_node.engine.files.vfs": {"shardkv.base.disk_room"},
 }
 """By importer: the modules that are missing after the imports of a server, and cannot be needed while it serves."""
 

@@ -5,11 +5,11 @@ import subprocess
 import sys
 from pathlib import Path
 
-from shardkv.platform.log_events import event
+from shardkv.base.log_events import event
 
 PROGRAM = """
 import logging, os, pathlib, sys
-from shardkv.platform.log_events import event
+from shardkv.base.log_events import event
 from shardkv.server.logs import configure_logging
 configure_logging("node-1", log_file=pathlib.Path(sys.argv[1]), bytes_max=4096, files_kept=2)
 for number in range(int(sys.argv[2])):

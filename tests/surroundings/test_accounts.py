@@ -8,9 +8,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from shardkv.platform import accounts
-from shardkv.platform.accounts import account_at, from_processes, peer_account
-from shardkv.platform.system import reset_on_close
+from shardkv.base import accounts
+from shardkv.base.accounts import account_at, from_processes, peer_account
+from shardkv.base.system import reset_on_close
 from tests.worlds.accounts import OTHER, others_socket
 from tests.worlds.waiting import until
 

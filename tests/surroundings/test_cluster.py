@@ -11,7 +11,7 @@ import subprocess
 import pytest
 
 from shardkv import StorageError
-from shardkv.platform.system import birth_of, raise_open_files_limit, wait_ready
+from shardkv.base.system import birth_of, raise_open_files_limit, wait_ready
 from shardkv.server.startup import exit_code_of
 from shardkv.transport import socket_file
 from shardkv.transport.address import check_not_itself, connected_socket, listening_socket

@@ -4,7 +4,7 @@ from math import inf
 
 import pytest
 
-from shardkv.platform.control_groups import cpu_quota
+from shardkv.base.control_groups import cpu_quota
 
 PERIOD = {"pod/cpu.cfs_period_us": "100000", "pod/node/cpu.cfs_period_us": "100000"}
 

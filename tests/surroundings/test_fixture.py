@@ -15,7 +15,7 @@ pytestmark = pytest.mark.long
 GUIDE = Path(__file__).parents[2] / "docs/api-backends.md"
 TESTS = """
 import os, sys
-from shardkv.platform.system import raise_open_files_limit
+from shardkv.base.system import raise_open_files_limit
 sys.executable = "/bin/false"
 
 def test_a_test_has_its_own_keyspace(catalog, shardkv_cluster):

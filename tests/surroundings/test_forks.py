@@ -16,10 +16,10 @@ from tests.surroundings.programs import run_python
 
 FORKING = """
 import asyncio, ctypes, os, sys, traceback
-import shardkv.platform.system
+import shardkv.base.system
 address, keyspace, directory, how = sys.argv[1:]
 if how == "in C, noticed by pid":
-    shardkv.platform.system.memory_wiped_on_fork = lambda: None
+    shardkv.base.system.memory_wiped_on_fork = lambda: None
 from shardkv import Admin, AsyncClient, Client, LockHeld, LockLost, StoreClosed
 from shardkv_node.engine import Engine
 fork = os.fork if how == "in Python" else ctypes.PyDLL(None).fork

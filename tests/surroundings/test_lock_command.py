@@ -8,9 +8,9 @@ from contextlib import suppress
 import psutil
 import pytest
 
+from shardkv.base.system import birth_of
 from shardkv.cli.data.lock_guard import EXIT_GUARD_FAILED
 from shardkv.cli.main import main
-from shardkv.platform.system import birth_of
 from tests.worlds.cluster import shardkv
 from tests.worlds.terminal import terminal
 
@@ -61,7 +61,7 @@ def test_what_a_command_leaves_behind_is_stopped(lock, capfd):
 
 @pytest.mark.long
 def test_without_inherited_orphans_the_processes_seen_are_stopped(lock, capfd, monkeypatch):
-    monkeypatch.setattr("shardkv.platform.system.HAS_PROC", False)
+    monkeypatch.setattr("shardkv.base.system.HAS_PROC", False)
     assert main([*lock, "job", "sh", "-c", "sleep 100 & echo $!; sleep 1"]) == 0
     assert birth_of(int(capfd.readouterr().out)) is None
 

@@ -6,8 +6,8 @@ from pathlib import Path
 import psutil
 import pytest
 
+from shardkv.base.memory import REQUEST_VARIABLE, node_memory_bytes, requested_bytes
 from shardkv.errors import ConfigError
-from shardkv.platform.memory import REQUEST_VARIABLE, node_memory_bytes, requested_bytes
 
 MACHINE_BYTES = psutil.virtual_memory().total
 LAUNCHED = "python -P -m shardkv_node run --name a"

@@ -13,7 +13,7 @@ from unittest.mock import Mock
 import pytest
 
 from shardkv import StorageError
-from shardkv.platform import data_directory, system
+from shardkv.base import data_directory, system
 from shardkv_node.engine import Engine
 from tests.surroundings.programs import run_python
 from tests.worlds.cluster import cluster_world
@@ -33,7 +33,7 @@ hide(signal, "ITIMER_REAL ITIMER_VIRTUAL ITIMER_PROF getitimer SIGHUP SIGKILL SI
 hide(socket, "AF_UNIX SOCK_NONBLOCK SO_PEERCRED SO_RCVTIMEO TCP_USER_TIMEOUT")
 hide(os, "geteuid get_blocking fork register_at_fork O_CLOEXEC O_NOFOLLOW O_DIRECTORY")
 hide(select, "poll")
-from shardkv.platform import system
+from shardkv.base import system
 system.sys, system.IS_UNIX = types.SimpleNamespace(platform="win32"), False
 from shardkv import Admin, AsyncClient, Client
 address, keyspace, secret = sys.argv[1:]
@@ -47,7 +47,7 @@ with Client(address, keyspace=keyspace, timeout=30) as db, Admin(address, secret
 MACOS = """
 hide(os, "pipe2 fdatasync posix_fallocate posix_fadvise pidfd_open waitid sched_getaffinity")
 hide(socket, "SOCK_NONBLOCK SO_PEERCRED TCP_USER_TIMEOUT TCP_KEEPIDLE")
-from shardkv.platform import system
+from shardkv.base import system
 system.sys, system.HAS_PROC = types.SimpleNamespace(platform="not linux", maxsize=sys.maxsize), False
 """
 

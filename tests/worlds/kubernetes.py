@@ -18,8 +18,8 @@ from pathlib import Path
 
 import pytest
 
+from shardkv.base.units import parse_size
 from shardkv.security.certificates import create_authority, issue
-from shardkv.units import parse_size
 from tests.worlds.network import network
 from tests.worlds.waiting import first_result, until
 

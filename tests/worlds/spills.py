@@ -3,7 +3,7 @@
 import os
 from unittest.mock import patch
 
-from shardkv.platform import spill
+from shardkv.base import spill
 
 
 def spill_space(directory):

@@ -42,14 +42,14 @@ import msgspec
 
 from shardkv.backup.location import format
 from shardkv.backup.location.objects import Directory
+from shardkv.base.data_directory import make_directory, open_private, sync_directory
+from shardkv.base.system import sync_file
+from shardkv.base.units import counted, printable
 from shardkv.errors import InvalidArgument, StorageError
 from shardkv.importing.blocks import RowColumns
 from shardkv.limits import KIB, MIB, Limits
-from shardkv.platform.data_directory import make_directory, open_private, sync_directory
-from shardkv.platform.system import sync_file
 from shardkv.topology import tokens
 from shardkv.topology.documents import HASH_TOKENS, Partition
-from shardkv.units import counted, printable
 from shardkv.version import __version__
 from shardkv_node.bulk import spills
 from shardkv_node.bulk.shape import between_tags, quantiles

@@ -15,6 +15,9 @@ import msgspec
 
 from shardkv.backup.location.key_file import PlainLocation
 from shardkv.backup.results import Progress, Restored
+from shardkv.base.names import check_name
+from shardkv.base.sizing import FIRST_SHARDS
+from shardkv.base.units import TTL_MS_MAX, size_text
 from shardkv.control.planning.placement import check_replicas
 from shardkv.control.state.keyspaces import active_nodes
 from shardkv.errors import InvalidArgument
@@ -26,11 +29,8 @@ from shardkv.importing.reader import ImportBatch, ReadOptions
 from shardkv.importing.sources import BUILD_SUFFIX, ImportInput, open_source
 from shardkv.importing.tasks import ImportMeter, ImportProgress, Note, TaskMap, run_tasks
 from shardkv.limits import SHARDS_MAX, Limits
-from shardkv.names import check_name
-from shardkv.sizing import FIRST_SHARDS
 from shardkv.topology.documents import Partition
 from shardkv.topology.view import Topology
-from shardkv.units import TTL_MS_MAX, size_text
 from shardkv.write_batch import Text, pack_text
 from shardkv_node.bulk.build import MEMORY_BYTES, Build, ShardReceipt, describe_repeats
 from shardkv_node.bulk.failures import naming_the_disk, way_out

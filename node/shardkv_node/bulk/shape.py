@@ -5,9 +5,9 @@ from bisect import bisect_left
 from collections.abc import Sequence
 from itertools import accumulate
 
+from shardkv.base.sizing import RANGE_SPLIT_BYTES_MIN, range_split_size, split_size
 from shardkv.control.state.shard_sizes import splits_early
 from shardkv.limits import SHARDS_MAX
-from shardkv.sizing import RANGE_SPLIT_BYTES_MIN, range_split_size, split_size
 from shardkv.topology.documents import ControllerSettings, Partition
 from shardkv.topology.tokens import tag_range
 

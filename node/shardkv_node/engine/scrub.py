@@ -17,8 +17,8 @@ from contextlib import suppress
 
 import google_crc32c
 
+from shardkv.base.system import HAS_THREAD_PRIORITIES
 from shardkv.errors import Corruption, StorageError
-from shardkv.platform.system import HAS_THREAD_PRIORITIES
 from shardkv_node.engine.files import filenames
 from shardkv_node.engine.files.damage import Damage
 from shardkv_node.engine.files.threads import start_thread

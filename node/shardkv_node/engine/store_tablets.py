@@ -9,8 +9,8 @@ Invariants:
 
 from collections.abc import Callable, Iterable, Sequence
 
+from shardkv.base.shared_map import SharedMap
 from shardkv.errors import InvalidArgument
-from shardkv.shared_map import SharedMap
 from shardkv_node.engine.catalog import Catalog
 from shardkv_node.engine.log.store_log import StoreLog
 from shardkv_node.engine.manifest.manifest import Edit, NumbersEdit

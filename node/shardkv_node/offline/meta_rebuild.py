@@ -23,6 +23,8 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from shardkv.base.data_directory import DirectoryLock, make_directory, sync_directory
+from shardkv.base.units import counted
 from shardkv.control.recovery import rebuilding, survivors
 from shardkv.control.recovery.rebuilding import Documents
 from shardkv.control.recovery.survivors import Survey
@@ -33,7 +35,6 @@ from shardkv.control.state.keyspaces import desired_state
 from shardkv.errors import Corruption, InvalidArgument, MetadataUnavailable, StorageError
 from shardkv.metadata.sqlite_store import SqliteStore, read_closed
 from shardkv.metadata.store import EMBEDDED, LOCK_FILE, StoreSpec, parse_store, wall_ms
-from shardkv.platform.data_directory import DirectoryLock, make_directory, sync_directory
 from shardkv.server.config import MetadataSection
 from shardkv.topology.documents import (
     NODES,
@@ -47,7 +48,6 @@ from shardkv.topology.documents import (
 from shardkv.topology.history import REBUILD_COUNTER, history_of, lost_change, rebuilds
 from shardkv.topology.machines import host_in
 from shardkv.topology.view import Topology
-from shardkv.units import counted
 from shardkv.wire.messages import UNDERLAYS, MetaPut
 from shardkv_node.engine.files.vfs import OsVfs
 from shardkv_node.engine.manifest.identity import read_identity

@@ -11,7 +11,7 @@ from typing import Any
 import click
 lazy import msgspec
 
-from shardkv.units import counted
+from shardkv.base.units import counted
 lazy from shardkv_node.engine.files.vfs import OsVfs
 lazy from shardkv_node.engine.manifest.identity import read_identity
 lazy from shardkv_node.engine.tables.format import FORMAT_VERSION

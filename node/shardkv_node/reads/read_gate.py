@@ -14,8 +14,8 @@ from functools import partial
 from operator import itemgetter
 from typing import Any
 
+from shardkv.base.hybrid_clock import latest_sent_ms
 from shardkv.errors import ShardFenced
-from shardkv.hybrid_clock import latest_sent_ms
 from shardkv.limits import MIB, Limits
 from shardkv.transport.loop import tick_of
 from shardkv.transport.open_request import OpenRequest

@@ -16,9 +16,9 @@ from io import BytesIO
 import google_crc32c
 import msgspec
 
+from shardkv.base.spill import SpillFile
 from shardkv.errors import InvalidArgument, ShardKVError, UnknownOperation
 from shardkv.limits import MIB, Limits
-from shardkv.platform.spill import SpillFile
 from shardkv.topology.documents import NodeDocument
 from shardkv.transport.channel import Channel
 from shardkv.transport.server_connection import ServerConnection

@@ -12,6 +12,7 @@ from functools import partial
 from time import monotonic
 from typing import Any
 
+from shardkv.base.rates import RecentRate
 from shardkv.control.shards.node_steps import owned_label
 from shardkv.control.shards.replicas import copies_of, intact_members
 from shardkv.errors import (
@@ -23,7 +24,6 @@ from shardkv.errors import (
     StorageError,
     UnavailableError,
 )
-from shardkv.rates import RecentRate
 from shardkv.topology.view import DEFAULT_SETTINGS, Topology
 from shardkv.transport.channel import Channel
 from shardkv.transport.loop import Backoff, Tasks

@@ -9,10 +9,10 @@ Invariant: while the disk has room, the memory for large groups does not grow wi
 from contextlib import suppress
 from copy import copy
 
+from shardkv.base.sizing import followed_bytes
+from shardkv.base.spill import SpillFile, SpillSpace
 from shardkv.errors import InvalidArgument
 from shardkv.limits import MIB
-from shardkv.platform.spill import SpillFile, SpillSpace
-from shardkv.sizing import followed_bytes
 from shardkv_node.replication.core.messages import Replicate
 from shardkv_node.replication.log.records import COPIED_ROWS_BYTES_MAX, Group, Record, hollow_of
 

@@ -4,8 +4,8 @@ import asyncio
 from collections.abc import Callable
 from time import monotonic
 
+from shardkv.base.rates import RecentRate
 from shardkv.control.shards.node_report import ChangeReport
-from shardkv.rates import RecentRate
 
 POLL_INTERVAL_S = 0.2
 """How often a waiting change checks for a new rate or the end of a pause."""

@@ -3,8 +3,8 @@
 import logging
 import os
 
-from shardkv.platform import no_wait
-from shardkv.platform.kernels import why_uncompiled
+from shardkv.base import no_wait
+from shardkv.base.kernels import why_uncompiled
 from shardkv_node.engine.files.filenames import IDENTITY
 
 log = logging.getLogger(__name__)

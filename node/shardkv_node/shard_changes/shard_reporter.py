@@ -14,12 +14,12 @@ from time import monotonic, thread_time, time_ns
 from typing import Any
 
 from shardkv import __version__
+from shardkv.base.control_groups import cpu_quota
+from shardkv.base.sizing import SHARED_BYTES_MIN
 from shardkv.control.balance.load_split import LoadSplit
 from shardkv.control.shards.node_report import NodeReport, ShardReport
 from shardkv.errors import ShardKVError, StorageError
 from shardkv.metrics import Latency
-from shardkv.platform.control_groups import cpu_quota
-from shardkv.sizing import SHARED_BYTES_MIN
 from shardkv.topology.documents import TopologyBound
 from shardkv.topology.view import KeyspaceView
 from shardkv.transport.loop import Tasks

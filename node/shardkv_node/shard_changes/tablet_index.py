@@ -2,9 +2,9 @@
 
 from collections.abc import Iterable
 
+from shardkv.base.shared_map import SharedMap
 from shardkv.control.shards.node_report import TabletReport
 from shardkv.control.shards.node_steps import Label, parse_label
-from shardkv.shared_map import SharedMap
 from shardkv_node.replication.log.chain import Chain
 
 NO_SHARD = -1

@@ -14,8 +14,8 @@ from functools import partial
 
 import msgspec
 
+from shardkv.base.spill import SpillFile
 from shardkv.errors import Overloaded, StorageError
-from shardkv.platform.spill import SpillFile
 from shardkv.transport.admission import overloaded
 from shardkv.transport.memory_budget import Allotment
 from shardkv.transport.open_request import OpenRequest

@@ -1,6 +1,6 @@
 """`SpilledCommand`: the start of a Redis or JSON command that arrives slowly, in a file instead of in memory."""
 
-from shardkv.platform.spill import SpillFile
+from shardkv.base.spill import SpillFile
 
 
 class SpilledCommand:

@@ -9,10 +9,10 @@ import shlex
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from shardkv.base.data_directory import sync_directory
+from shardkv.base.system import is_open_to_others, sync_file
+from shardkv.base.text_files import unicode_encoding
 from shardkv.errors import InvalidArgument
-from shardkv.platform.data_directory import sync_directory
-from shardkv.platform.system import is_open_to_others, sync_file
-from shardkv.platform.text_files import unicode_encoding
 
 KEY_VARIABLE = "SHARDKV_BACKUP_KEY_FILE"
 KEY_BYTES = 32

@@ -11,10 +11,10 @@ lazy import pwd
 from shardkv.backup.location.key_file import KEY_VARIABLE, KeyedLocation
 from shardkv.backup.location.objects import Objects
 from shardkv.backup.location.repository import Location, Repository
+from shardkv.base.data_directory import make_directory
+from shardkv.base.names import SERVICE_USER
+from shardkv.base.system import IS_UNIX, user_id
 from shardkv.errors import InvalidArgument
-from shardkv.names import SERVICE_USER
-from shardkv.platform.data_directory import make_directory
-from shardkv.platform.system import IS_UNIX, user_id
 
 _REMOTE = re.compile(r"[\w.@\[\]:-]+:|//|\\\\")
 """user@host:path of scp and borg, remote:path of rclone and restic, and the shares of Windows."""

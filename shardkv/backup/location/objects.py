@@ -20,11 +20,11 @@ from shardkv.backup.location.format import (
     MissingObject,
     name_in,
 )
+from shardkv.base.data_directory import PRIVATE, check_directory, make_directory, open_private, sync_directory
+from shardkv.base.git_ignore import IGNORE_FILE, IGNORE_TEXT, holds_only
+from shardkv.base.system import sync_file, try_lock, user_id
 from shardkv.errors import DiskFull, StorageError, StoreLocked
 from shardkv.limits import MIB
-from shardkv.platform.data_directory import PRIVATE, check_directory, make_directory, open_private, sync_directory
-from shardkv.platform.git_ignore import IGNORE_FILE, IGNORE_TEXT, holds_only
-from shardkv.platform.system import sync_file, try_lock, user_id
 
 CHUNK_BYTES = MIB
 PROBE_WAIT_S = 1.0

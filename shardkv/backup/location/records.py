@@ -10,7 +10,7 @@ from shardkv.backup.location import format
 from shardkv.backup.location.format import COMPLETE, DELETING, OPEN, STRAYS, name_in, record_of
 from shardkv.backup.location.repository import Repository
 from shardkv.backup.results import OnProgress, Progress
-from shardkv.units import counted
+from shardkv.base.units import counted
 
 FORCE = "`--force` deletes what the visible backups do not use."
 

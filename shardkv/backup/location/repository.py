@@ -15,8 +15,8 @@ from shardkv.backup.location.objects import Directory, Objects, ObjectStorage, O
 from shardkv.backup.location.s3_address import S3Address
 from shardkv.backup.results import Backup, OnProgress, Progress
 from shardkv.backup.transfer import ignore
+from shardkv.base.extras import install_command, require_extras
 from shardkv.errors import InvalidArgument, StorageError
-from shardkv.platform.extras import install_command, require_extras
 lazy from shardkv.backup.location.encrypted import EncryptedObjects
 lazy from shardkv.backup.location.s3 import Bucket
 

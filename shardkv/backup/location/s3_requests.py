@@ -15,12 +15,12 @@ from typing import Any, cast
 from obstore.exceptions import AlreadyExistsError, PreconditionError
 from obstore.store import S3Store
 
-from shardkv.backoff import backoff_s
 from shardkv.backup.location.format import MissingObject
 from shardkv.backup.location.objects import Outage
 from shardkv.backup.location.s3_address import S3Address
 from shardkv.backup.location.s3_settings import HINT, SET_KEYS, S3Settings, hint_for
 from shardkv.backup.results import OnProgress, Progress
+from shardkv.base.backoff import backoff_s
 from shardkv.errors import DiskFull, InvalidArgument, StorageError
 
 OUTAGE_S = 90.0

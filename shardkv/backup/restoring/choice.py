@@ -17,11 +17,11 @@ from shardkv.backup.location.repository import Location, Repository, open_object
 from shardkv.backup.restoring.states import KeyspaceState, SavedStates, states_of
 from shardkv.backup.results import OnProgress, Progress
 from shardkv.backup.times import format_time
+from shardkv.base.units import counted
 from shardkv.control.commands.losses import losses_of
 from shardkv.errors import InvalidArgument, StorageError
 from shardkv.topology.documents import Loss
 from shardkv.topology.view import Topology
-from shardkv.units import counted
 
 PERIODS_SHOWN = 10
 PROBLEMS_SHOWN = 3

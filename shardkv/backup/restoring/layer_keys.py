@@ -6,12 +6,12 @@ A whole keyspace needs none of this: a backup has whole transactions, and worker
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 
+from shardkv.base.units import key_option
 from shardkv.errors import UnsupportedFormat
 from shardkv.queues.format import ALL_QUEUES, QueueKeys, queue_of
 from shardkv.tables.definition import TableKeys, parse_definition
 from shardkv.tables.schema import NAME
 from shardkv.topology.remedies import Advice
-from shardkv.units import key_option
 from shardkv.wire.spans import next_prefix
 lazy from shardkv.client.blocking.client import Client
 

@@ -19,12 +19,12 @@ from shardkv.backup.restoring import switch
 from shardkv.backup.restoring.lasting_size import lasting_size
 from shardkv.backup.restoring.upload import dump_of
 from shardkv.backup.results import Progress
+from shardkv.base.units import size_text
 from shardkv.control.state.keyspaces import active_nodes
 from shardkv.errors import DiskFull
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.remedies import Step, node_addition, refusal
 from shardkv.topology.view import Topology
-from shardkv.units import size_text
 from shardkv.wire.messages import ReportRequest
 
 RECHECK_S = 1.0

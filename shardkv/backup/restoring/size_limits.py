@@ -10,10 +10,10 @@ from shardkv.backup.location.format import SavedKeyspace
 from shardkv.backup.location.repository import Repository
 from shardkv.backup.restoring import switch
 from shardkv.backup.restoring.upload import dump_of, frames_of
+from shardkv.base.units import size_text
 from shardkv.control.commands.restore import shards_of
 from shardkv.topology.documents import SizeLimit
 from shardkv.topology.view import Topology
-from shardkv.units import size_text
 from shardkv.wire.messages import ReportRequest
 
 

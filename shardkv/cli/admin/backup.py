@@ -4,6 +4,8 @@ from typing import Any
 
 import click
 
+from shardkv.base.system import share_heaps_among_threads
+from shardkv.base.units import counted
 from shardkv.cli.admin.backup_maintenance import keyspaces_of, list_command, prune, unlock, verify
 from shardkv.cli.admin.backup_options import (
     check_identity,
@@ -29,8 +31,6 @@ from shardkv.cli.options import (
     show,
     yes_option,
 )
-from shardkv.platform.system import share_heaps_among_threads
-from shardkv.units import counted
 lazy from shardkv.admin import Admin
 lazy from shardkv.backup import Backup
 lazy from shardkv.backup.location.key_file import create_key_file

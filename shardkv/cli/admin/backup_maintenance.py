@@ -7,6 +7,7 @@ from typing import Any
 
 import click
 
+from shardkv.base.units import counted, table
 from shardkv.cli.admin.backup_options import (
     key_option,
     keyed_location,
@@ -27,7 +28,6 @@ from shardkv.cli.options import (
     yes_option,
 )
 from shardkv.cli.terminal import escaped
-from shardkv.units import counted, table
 lazy from shardkv.admin import Admin
 lazy from shardkv.backup import (
     Backup,

@@ -6,7 +6,8 @@ from contextlib import contextmanager, nullcontext, suppress
 
 import click
 
-from shardkv.backoff import backoff_s
+from shardkv.base.backoff import backoff_s
+from shardkv.base.units import counted, time_text
 from shardkv.cli.ending_signals import unwinding_on_signals
 from shardkv.cli.options import (
     show,
@@ -14,7 +15,6 @@ from shardkv.cli.options import (
 from shardkv.cli.progress import FIRST_LINE_S, LINE_INTERVAL_S, ByteProgress, cancel_slow_message, message_when_slow
 from shardkv.cli.terminal import escaped
 from shardkv.errors import StoreLocked
-from shardkv.units import counted, time_text
 lazy from shardkv.backup import Progress
 lazy from shardkv.backup.times import format_time
 

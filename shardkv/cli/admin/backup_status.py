@@ -2,8 +2,8 @@
 
 from typing import Any
 
+from shardkv.base.units import time_text
 from shardkv.control.status.stalled_follow import STALL_ADVICE, describe_stall, describe_unprotected
-from shardkv.units import time_text
 
 
 def backup_lines(cluster: dict[str, Any], now_s: float) -> list[str]:

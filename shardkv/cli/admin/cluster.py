@@ -18,6 +18,7 @@ lazy import shutil
 
 import click
 
+from shardkv.base.this_machine import is_host, start_hint
 from shardkv.cli.main import UNAVAILABLE
 from shardkv.cli.options import (
     SECONDS,
@@ -37,10 +38,10 @@ from shardkv.cli.options import (
 )
 from shardkv.cli.progress import cancel_slow_message, message_when_slow
 from shardkv.errors import InvalidArgument, LaunchError, ShardKVError
-from shardkv.platform.this_machine import is_host, start_hint
 from shardkv.server.server_command import config_option, durability_option, insecure_option, lua_option
 lazy from shardkv.admin import Admin
 lazy from shardkv.admin.switches import set_switch
+lazy from shardkv.base.data_directory import PRIVATE_UMASK
 lazy from shardkv.cli.admin.cluster_status import cluster_text, launcher_problems, seen_by_meta, seen_by_router, serves
 lazy from shardkv.cli.admin.local_cluster import check_cluster_id, check_default_directory, is_default_cluster
 lazy from shardkv.launcher.detached import run_detached, stay_detached
@@ -59,7 +60,6 @@ lazy from shardkv.launcher.running_cluster import (
 )
 lazy from shardkv.launcher.state import ClusterPaths, is_adopted
 lazy from shardkv.launcher.up import Started, run_cluster, summary, try_start
-lazy from shardkv.platform.data_directory import PRIVATE_UMASK
 lazy from shardkv.server.config import Config, load_config
 
 REFRESH_INTERVAL_S = 2.0

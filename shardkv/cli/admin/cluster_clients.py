@@ -2,11 +2,11 @@
 
 import click
 
+from shardkv.base.units import counted, printable, rate_text, shortened, size_text, table, time_text
 from shardkv.cli.admin_options import plain, with_admin
 from shardkv.cli.main import UNAVAILABLE
 from shardkv.cli.options import json_option, show
 from shardkv.cli.terminal import echo
-from shardkv.units import counted, printable, rate_text, shortened, size_text, table, time_text
 from shardkv.wire.spans import is_one_key, next_prefix
 lazy from shardkv.admin import Admin, Clients, ClientStatus, HeldSnapshot, OpenCall, SlowRequest
 lazy from shardkv.metrics import duration_text

@@ -4,6 +4,7 @@ import time
 
 import click
 
+from shardkv.base.units import counted, table
 from shardkv.cli.admin_options import (
     plain,
     selected_address,
@@ -15,7 +16,6 @@ from shardkv.cli.admin_options import (
 )
 from shardkv.cli.options import confirm, json_option, keyspace_option, keyspaces, show, yes_option
 from shardkv.cli.progress import cancel_slow_message
-from shardkv.units import counted, table
 lazy from shardkv.admin import Admin, RecordedRange
 lazy from shardkv.backup.following.history import chosen
 

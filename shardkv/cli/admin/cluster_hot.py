@@ -4,12 +4,12 @@ from typing import Any
 
 import click
 
+from shardkv.base.units import rate_text, shortened, size_text, table
 from shardkv.cli.admin_options import plain, with_admin
 from shardkv.cli.main import UNAVAILABLE
 from shardkv.cli.options import SECONDS, as_fields, json_option, keyspace_option, keyspaces, printable, show
 from shardkv.cli.progress import ProgressBar, cancel_slow_message
 from shardkv.cli.terminal import echo
-from shardkv.units import rate_text, shortened, size_text, table
 lazy from shardkv.admin import Admin, HotKey, HotKeys, KeyConflicts
 
 KEY_CHARACTERS_MAX = 1000

@@ -9,6 +9,7 @@ lazy import json
 
 import click
 
+from shardkv.base.units import counted, parse_size, table
 from shardkv.cli.admin.replica_commands import RESTORE_HINT
 from shardkv.cli.admin_options import (
     confirm_exposure,
@@ -28,11 +29,10 @@ from shardkv.cli.options import confirm, json_option, show, wants_json, yes_opti
 from shardkv.cli.options import nodes as node_names
 from shardkv.cli.progress import ProgressBar, cancel_slow_message
 from shardkv.errors import DeadlineExceeded, LaunchError
-from shardkv.units import counted, parse_size, table
 lazy from shardkv.admin import Admin, Compaction, Node, Plan
 lazy from shardkv.admin.read_leases import lease_warnings
+lazy from shardkv.base.data_directory import SECRET_VARIABLE
 lazy from shardkv.control.jobs.job_steps import first_stage
-lazy from shardkv.platform.data_directory import SECRET_VARIABLE
 lazy from shardkv.topology.machines import LOCAL, host_in
 lazy from shardkv.topology.remedies import Step, refusal
 lazy from shardkv.transport.address import is_loopback, parse_address

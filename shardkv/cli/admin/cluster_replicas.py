@@ -2,6 +2,7 @@
 
 import click
 
+from shardkv.base.units import counted, table
 from shardkv.cli.admin.replica_commands import confirm_clocks, undo_replicas
 from shardkv.cli.admin_options import (
     confirm_exposure,
@@ -16,7 +17,6 @@ from shardkv.cli.admin_options import (
 )
 from shardkv.cli.options import confirm, json_option, show, wants_json, yes_option
 from shardkv.cli.progress import cancel_slow_message
-from shardkv.units import counted, table
 lazy from shardkv.admin import Admin
 
 

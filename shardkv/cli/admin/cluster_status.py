@@ -8,14 +8,14 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from shardkv.base.this_machine import for_sudo, is_host
+from shardkv.base.units import counted, table
 from shardkv.cli.admin.backup_status import backup_lines
 from shardkv.cli.admin.keyspace_sizes import size_tables
 from shardkv.cli.admin_options import plain, size_text, time_text
 from shardkv.cli.screen import fitted, rows_on
 from shardkv.errors import DeadlineExceeded, OutcomeUnknown, RouterUnavailable, ShardKVError, UnavailableError
 from shardkv.metrics import duration_text
-from shardkv.platform.this_machine import for_sudo, is_host
-from shardkv.units import counted, table
 lazy from shardkv import Client
 lazy from shardkv.admin import Admin, Node, Status, Step
 lazy from shardkv.cli.options import with_secret

@@ -2,10 +2,10 @@
 
 import click
 
+from shardkv.base.units import counted
 from shardkv.cli.admin_options import plain, with_admin
 from shardkv.cli.options import json_option, keyspace_option, keyspaces, quiet_option, show
 from shardkv.cli.progress import ByteProgress
-from shardkv.units import counted
 lazy from shardkv.admin import Admin
 
 DIFFERENT, INCOMPLETE = 1, 3

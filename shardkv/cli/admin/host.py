@@ -9,6 +9,9 @@ from typing import Any, Literal
 
 import click
 
+from shardkv.base.names import check_zone
+from shardkv.base.paths import expand_home
+from shardkv.base.this_machine import for_sudo
 from shardkv.cli.admin.host_rebuild import rebuild_metadata
 from shardkv.cli.admin.host_service import service
 from shardkv.cli.admin.renewal import renew_certificates, secret
@@ -19,10 +22,8 @@ from shardkv.cli.terminal import echo
 from shardkv.host.findings import SKIPPABLE_CHECKS, HostFinding
 from shardkv.host.layout import ADMIN_FILE, ETC, NODES_MAX, ROUTERS_MAX, is_host_name, parse_host, read_host
 from shardkv.limits import SHARDS_MAX
-from shardkv.names import check_zone
-from shardkv.platform.paths import expand_home
-from shardkv.platform.this_machine import for_sudo
 from shardkv.server.server_command import combined
+lazy from shardkv.base.extras import require_extras
 lazy from shardkv.host import adoption, credentials, other_accounts, single_machine, upkeep
 lazy from shardkv.host import uninstall as uninstalling
 lazy from shardkv.host.capacity import Capacity
@@ -33,7 +34,6 @@ lazy from shardkv.host.optional.checks import service_findings
 lazy from shardkv.host.request import HostUpRequest
 lazy from shardkv.host.single_machine import served_directories
 lazy from shardkv.host.up import Result, host_check, host_up
-lazy from shardkv.platform.extras import require_extras
 
 JOIN_FILE = "cluster.join"
 _OWN_ADDRESS = "<own>"

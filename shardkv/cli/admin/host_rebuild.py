@@ -4,11 +4,11 @@ from functools import partial
 
 import click
 
+from shardkv.base.this_machine import for_sudo
+from shardkv.base.units import counted
 from shardkv.cli.admin_options import plain
 from shardkv.cli.options import SecondsType, json_option, show
 from shardkv.cli.terminal import echo
-from shardkv.platform.this_machine import for_sudo
-from shardkv.units import counted
 lazy from shardkv.host.layout import parse_host
 lazy from shardkv.host.machine import Machine, installation_lock, system_errors
 lazy from shardkv.host.rebuild import MetadataRebuild

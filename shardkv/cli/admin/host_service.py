@@ -5,11 +5,11 @@ from typing import IO, Any
 
 import click
 
+from shardkv.base.this_machine import for_sudo
+from shardkv.base.units import counted, table
 from shardkv.cli.options import SECONDS, json_option, show
 from shardkv.cli.terminal import echo
 from shardkv.host.optional.record import SETTINGS, ServiceRecord, read_service, read_services
-from shardkv.platform.this_machine import for_sudo
-from shardkv.units import counted, table
 lazy from shardkv.cli.admin.backup_options import parse_share
 lazy from shardkv.host.layout import read_host, url_of
 lazy from shardkv.host.machine import Machine, installation_lock, system_errors

@@ -5,9 +5,9 @@ from typing import Any
 
 import click
 
+from shardkv.base.units import size_text, table
 from shardkv.cli.admin_options import plain, selected_address
 from shardkv.cli.options import confirm, show, size
-from shardkv.units import size_text, table
 lazy from shardkv.admin import Admin, Keyspace
 
 MAX_SIZE_HELP = "Limit on its keys and values, such as 500M; 0 for none."

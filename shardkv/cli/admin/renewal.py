@@ -6,10 +6,10 @@ from pathlib import Path
 
 import click
 
+from shardkv.base.paths import expand_home
+from shardkv.base.this_machine import for_sudo
 from shardkv.cli.options import json_option, show
 from shardkv.cli.terminal import echo
-from shardkv.platform.paths import expand_home
-from shardkv.platform.this_machine import for_sudo
 lazy from shardkv.cli.admin.local_cluster import check_cluster_id, check_default_directory
 lazy from shardkv.client.core.arguments import DATA_DIR
 lazy from shardkv.host import renewal

@@ -7,6 +7,7 @@ from typing import Any
 
 import click
 
+from shardkv.base.units import counted, table
 from shardkv.cli.admin.keyspace_sizes import change_size, size_options
 from shardkv.cli.admin_options import (
     MOVES_SHOWN,
@@ -30,7 +31,6 @@ from shardkv.cli.options import (
 )
 from shardkv.cli.progress import cancel_slow_message
 from shardkv.errors import ShardKVError
-from shardkv.units import counted, table
 lazy from shardkv.admin import Admin, Keyspace, Recovered
 lazy from shardkv.cli.admin.cluster_status import machine_verdict
 

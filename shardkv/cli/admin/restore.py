@@ -7,12 +7,12 @@ from typing import Any
 
 import click
 
+from shardkv.base.units import table
 from shardkv.cli.admin_options import plain, selected_address, size_text
 from shardkv.cli.main import NOT_FOUND
 from shardkv.cli.options import confirm, printable, show
 from shardkv.cli.terminal import escaped
 from shardkv.errors import InvalidArgument
-from shardkv.units import table
 lazy from shardkv.admin import Admin
 lazy from shardkv.backup import Progress, Restored, RestoredKeyspace, RestorePlan
 lazy from shardkv.backup.restoring.restore import DELETES_ALL

@@ -8,6 +8,7 @@ from typing import Any
 
 import click
 
+from shardkv.base.system import share_heaps_among_threads
 from shardkv.cli.admin.backup_options import (
     check_identity,
     identity_options,
@@ -21,7 +22,6 @@ from shardkv.cli.ending_signals import unwinding_on_signals
 from shardkv.cli.main import NOT_FOUND
 from shardkv.cli.options import confirm, json_option, quiet_option, show, yes_option
 from shardkv.cli.terminal import escaped
-from shardkv.platform.system import share_heaps_among_threads
 lazy from shardkv.admin import Admin, Promotion, SiteChange
 lazy from shardkv.backup.results import Progress
 lazy from shardkv.backup.times import format_time

@@ -4,6 +4,7 @@ import sys
 
 import click
 
+from shardkv.base.units import table
 from shardkv.cli.admin_options import plain, selected_routers, with_admin
 from shardkv.cli.key_arguments import key_options
 from shardkv.cli.options import KEY, as_json, json_option, keyspaces, printable, wants_json
@@ -11,7 +12,6 @@ from shardkv.cli.progress import cancel_slow_message
 from shardkv.cli.terminal import echo
 from shardkv.server.server_command import combined
 from shardkv.topology.users import CLUSTER_RIGHTS, DATA_RIGHTS, Grant
-from shardkv.units import table
 lazy from shardkv.admin import Admin
 
 INPUT_BYTES_MAX = 4096

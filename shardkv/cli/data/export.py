@@ -20,6 +20,10 @@ from typing import IO, Any
 
 import click
 
+from shardkv.base.data_directory import open_private, sync_directory
+from shardkv.base.extras import require_extras
+from shardkv.base.system import sync_file
+from shardkv.base.units import counted
 from shardkv.cli.data.export_snapshot import export_source, snapshot_option
 from shardkv.cli.data.outages import RowsWithTtls, despite_overload, patient_pages
 from shardkv.cli.data.workers import worker_options
@@ -38,10 +42,6 @@ from shardkv.cli.options import (
 from shardkv.cli.progress import RowProgress
 from shardkv.cli.terminal import echo, escaped_bytes
 from shardkv.errors import InvalidArgument, ShardKVError
-from shardkv.platform.data_directory import open_private, sync_directory
-from shardkv.platform.extras import require_extras
-from shardkv.platform.system import sync_file
-from shardkv.units import counted
 lazy from shardkv.cli.data.export_parquet import ParquetCommand, ParquetOptions
 lazy from shardkv.client.blocking.client import Client
 

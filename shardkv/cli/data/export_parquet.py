@@ -9,6 +9,8 @@ from typing import NamedTuple
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from shardkv.base.outages import will_pass
+from shardkv.base.units import counted
 from shardkv.cli.data.export_snapshot import take_snapshot
 from shardkv.cli.data.outages import patiently
 from shardkv.cli.data.tables.catalog import stored_table
@@ -27,8 +29,6 @@ from shardkv.errors import InvalidArgument, SnapshotLost, TryAgain
 from shardkv.importing.arrow.folders import Folder, locate
 from shardkv.importing.arrow.manifest import ExportManifest, read_manifest
 from shardkv.limits import MIB
-from shardkv.outages import will_pass
-from shardkv.units import counted
 from shardkv.wire.checks import to_bounds
 
 FILE_BYTES = 128 * MIB

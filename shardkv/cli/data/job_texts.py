@@ -3,8 +3,8 @@
 from datetime import UTC, datetime
 from typing import Any
 
+from shardkv.base.units import printable_value
 from shardkv.cli.options import as_fields, printable
-from shardkv.units import printable_value
 lazy from shardkv.queues.payloads import StoredPayload
 lazy from shardkv.queues.reports import DeadLetter, JobInfo
 

@@ -7,6 +7,7 @@ from typing import Any
 
 import click
 
+from shardkv.base.units import counted, printable_value
 from shardkv.cli.key_arguments import key_options
 from shardkv.cli.main import NOT_FOUND
 from shardkv.cli.options import (
@@ -28,7 +29,6 @@ from shardkv.cli.options import (
 )
 from shardkv.cli.terminal import echo, escaped_bytes
 from shardkv.errors import ShardKVError
-from shardkv.units import counted, printable_value
 
 _default = click.option(
     "--default",

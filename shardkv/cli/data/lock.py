@@ -11,13 +11,13 @@ from contextlib import ExitStack
 
 import click
 
+from shardkv.base.system import IS_UNIX
 from shardkv.cli.data.lock_guard import STOP_GRACE_S, GuardedCommand
 from shardkv.cli.key_arguments import key_options
 from shardkv.cli.options import KEY, SECONDS, ClientOptions, printable, with_target
 from shardkv.cli.progress import cancel_slow_message, message_when_slow
 from shardkv.errors import LockLost, ShardKVError
 from shardkv.locks.lock import Lock
-from shardkv.platform.system import IS_UNIX
 
 LOST_GRACE_S = 0.1
 """Time between SIGTERM and SIGKILL if the lock is lost already."""

@@ -21,8 +21,8 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import NoReturn
 
+from shardkv.base.system import wait_ready, wakeup_pipe
 from shardkv.cli.data.process_tree import ProcessTree, reap_children
-from shardkv.platform.system import wait_ready, wakeup_pipe
 
 STOP_GRACE_S = 5.0
 """Time between SIGTERM and SIGKILL, if the lock lasts that long."""

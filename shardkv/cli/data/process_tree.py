@@ -10,7 +10,7 @@ from contextlib import suppress
 
 import psutil
 
-from shardkv.platform.system import inherit_orphans
+from shardkv.base.system import inherit_orphans
 
 POLL_INTERVAL_S = 0.01
 

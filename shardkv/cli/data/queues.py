@@ -6,6 +6,7 @@ from typing import Any
 import click
 import msgspec
 
+from shardkv.base.units import counted, printable_value, table
 from shardkv.cli.admin_options import time_text
 from shardkv.cli.data.job_texts import (
     job_as_fields,
@@ -37,7 +38,6 @@ from shardkv.cli.terminal import echo
 from shardkv.errors import InvalidArgument
 from shardkv.queues.arguments import to_id
 from shardkv.queues.format import PRIORITY_MAX
-from shardkv.units import counted, printable_value, table
 lazy from shardkv.queues.blocking.queue import Queue
 lazy from shardkv.queues.reports import DeadLetter, JobState
 

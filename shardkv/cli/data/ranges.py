@@ -12,6 +12,7 @@ from typing import Any
 
 import click
 
+from shardkv.base.units import counted, key_option, printable_value
 from shardkv.cli.key_arguments import key_options
 from shardkv.cli.options import (
     KEY,
@@ -30,7 +31,6 @@ from shardkv.cli.options import (
 from shardkv.cli.progress import ByteProgress, cancel_slow_message
 from shardkv.cli.terminal import echo, escaped_bytes
 from shardkv.errors import DeadlineExceeded, InvalidRange, OutcomeUnknown
-from shardkv.units import counted, key_option, printable_value
 from shardkv.wire.checks import check_bounded
 lazy from shardkv.client.core.partial import Missing
 lazy from shardkv.client.core.scan import Scan, decode_cursor

@@ -17,6 +17,8 @@ from typing import Any
 
 import click
 
+from shardkv.base.text_files import unicode_encoding
+from shardkv.base.units import printable_value
 from shardkv.cli.ending_signals import unwinding_on_signals
 from shardkv.cli.key_arguments import key_options
 from shardkv.cli.options import (
@@ -34,8 +36,6 @@ from shardkv.cli.options import (
 from shardkv.cli.progress import cancel_slow_message
 from shardkv.cli.terminal import echo, escaped_bytes
 from shardkv.errors import CursorExpired, InvalidArgument
-from shardkv.platform.text_files import unicode_encoding
-from shardkv.units import printable_value
 lazy from shardkv.client.blocking.client import Client
 lazy from shardkv.client.blocking.watch import Watch
 lazy from shardkv.client.core.partial import Missing

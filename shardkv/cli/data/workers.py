@@ -20,10 +20,10 @@ lazy import distributed
 from shardkv.cli.options import ClientOptions
 from shardkv.errors import LaunchError
 from shardkv.server.server_command import combined
+lazy from shardkv.base.extras import require_extras
+lazy from shardkv.base.secret_file import SecretFile
 lazy from shardkv.client.blocking.locating import use_login
 lazy from shardkv.client.core.target import to_target
-lazy from shardkv.platform.extras import require_extras
-lazy from shardkv.platform.secret_file import SecretFile
 lazy from shardkv.wire.messages import Login
 
 Map = Callable[[Callable[[Any], Any], Iterable[Any]], Iterator[Any]]

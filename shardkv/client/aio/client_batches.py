@@ -4,6 +4,7 @@ from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import Any, Literal, overload
 
+from shardkv.base.units import Ttl, Ttls
 from shardkv.client.aio.client_base import AsyncClientBase
 from shardkv.client.core import requests
 from shardkv.client.core.atomic_batch import OneShardBatchCall, name_the_option, starts_as_transaction
@@ -11,7 +12,6 @@ from shardkv.client.core.partial import PartialDict, wants_partial
 from shardkv.errors import BatchTooLarge, ShardKVError
 from shardkv.transactions.aio import drive
 from shardkv.transactions.arguments import to_keys
-from shardkv.units import Ttl, Ttls
 from shardkv.write_batch import Text, WriteBatch
 
 

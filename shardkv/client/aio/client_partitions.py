@@ -9,6 +9,9 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import cast
 
+from shardkv.base.outages import OutagePolicy
+from shardkv.base.retrying import next_pause_s
+from shardkv.base.units import to_timeout_s
 from shardkv.client.aio.client_base import AsyncClientBase
 from shardkv.client.aio.pages import rows_in
 from shardkv.client.core import requests, snapshot_calls
@@ -24,9 +27,6 @@ from shardkv.client.core.partitions import (
 from shardkv.client.core.scan import ScanPlan, pairs_of
 from shardkv.client.core.tracing import note_retry
 from shardkv.errors import InvalidArgument, ShardKVError, SnapshotLost, TryAgain
-from shardkv.outages import OutagePolicy
-from shardkv.platform.retrying import next_pause_s
-from shardkv.units import to_timeout_s
 from shardkv.wire.checks import to_bounds
 from shardkv.wire.messages import Page, ScanRequest
 from shardkv.write_batch import Text

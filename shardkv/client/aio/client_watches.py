@@ -3,12 +3,12 @@
 from collections.abc import Iterable
 from typing import cast
 
+from shardkv.base.units import Ttl, to_timeout_s
 from shardkv.client.aio.client_base import AsyncClientBase
 from shardkv.client.aio.watch import AsyncWatch
 from shardkv.client.core.watch import DEFAULT_KEEP_S, WatchPlan, plan_watch
 from shardkv.client.core.watch_set import WatchSet
 from shardkv.layers.opening import opening
-from shardkv.units import Ttl, to_timeout_s
 from shardkv.wire.spans import Span
 from shardkv.write_batch import Text
 

@@ -10,6 +10,7 @@ import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from typing import Any, NoReturn, Self, cast
 
+from shardkv.base.units import DEFAULT_TIMEOUT_S, to_timeout_s
 from shardkv.client.aio.queued_requests import QueuedRequests, free_cost  # asyncio only
 from shardkv.client.aio.task_age import task_age  # asyncio only
 from shardkv.client.aio.transport import AsyncTransport
@@ -22,7 +23,6 @@ from shardkv.client.core.retries import Attempts, SessionPool
 from shardkv.client.core.scan import ScanPlan
 from shardkv.errors import ReadOnly
 from shardkv.transactions.inner_writes import RUNNING
-from shardkv.units import DEFAULT_TIMEOUT_S, to_timeout_s
 from shardkv.wire.messages import Page
 
 Exchange = Callable[[Sequence[ClientCall], float, float], Awaitable[None]]

@@ -2,11 +2,11 @@
 
 from typing import Any, cast
 
+from shardkv.base.units import Ttl
 from shardkv.layers.aio import AsyncRawClient
 from shardkv.tables.aio.client import AsyncTableStore
 from shardkv.tables.keys import KeyPart
 from shardkv.tables.queries import plan_query
-from shardkv.units import Ttl
 lazy from shardkv.client.aio.watch import AsyncWatch
 lazy from shardkv.layers.opening import Opening
 

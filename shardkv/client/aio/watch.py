@@ -10,6 +10,7 @@ from functools import partial
 from math import inf
 from typing import Any, Self
 
+from shardkv.base.units import Ttl, to_wait_s
 from shardkv.client.aio.queued_requests import QueuedWatch
 from shardkv.client.aio.transport import AsyncTransport
 from shardkv.client.core.connecting import CTX, closed_error
@@ -18,7 +19,6 @@ from shardkv.client.core.watch_groups import WatchGroup
 from shardkv.client.core.watch_state import FIRST_ANSWERS_S, WatchState, closed_watch_error
 from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.transport.channel import Channel
-from shardkv.units import Ttl, to_wait_s
 from shardkv.wire.checks import check_limit
 from shardkv.wire.frames import Call, Reply
 from shardkv.wire.messages import Op

@@ -5,6 +5,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
+from shardkv.base.units import to_timeout_s
 from shardkv.client.blocking.runner import BlockingRunner
 from shardkv.client.core import requests
 from shardkv.client.core.arguments import Decode
@@ -17,7 +18,6 @@ from shardkv.transactions.blocking import Send
 from shardkv.transactions.cluster import ClusterBackend
 from shardkv.transactions.marks import Marks
 from shardkv.transactions.retries import Retries
-from shardkv.units import to_timeout_s
 from shardkv.value_codec import CheckedCodec
 from shardkv.wire.frames import Message
 from shardkv.write_batch import Text

@@ -4,6 +4,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, Literal, overload
 
+from shardkv.base.units import Ttl, Ttls
 from shardkv.client.blocking.client_base import ClientBase
 from shardkv.client.core import requests
 from shardkv.client.core.atomic_batch import OneShardBatchCall, name_the_option, starts_as_transaction
@@ -11,7 +12,6 @@ from shardkv.client.core.partial import PartialDict, wants_partial
 from shardkv.errors import BatchTooLarge, ShardKVError
 from shardkv.transactions.arguments import to_keys
 from shardkv.transactions.blocking import drive
-from shardkv.units import Ttl, Ttls
 from shardkv.write_batch import Text, WriteBatch
 
 

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, cast
 
+from shardkv.base.units import Ttl
 from shardkv.client.blocking.client_base import ClientBase
 from shardkv.client.core import requests
 from shardkv.client.core.arguments import as_given
@@ -12,7 +13,6 @@ from shardkv.client.core.scan import (
 from shardkv.layers.blocking import RawClient
 from shardkv.layers.views import LayerView, copy_with
 from shardkv.topics.format import SUBSCRIPTION_KEEP_S
-from shardkv.units import Ttl
 from shardkv.value_codec import Codec, CodecName, to_codec
 from shardkv.wire.messages import Follow, Page
 from shardkv.wire.moves import Moved, RowMove

@@ -3,11 +3,11 @@
 from collections.abc import Iterable
 from typing import cast
 
+from shardkv.base.units import Ttl, to_timeout_s
 from shardkv.client.blocking.client_base import ClientBase
 from shardkv.client.blocking.watch import Watch
 from shardkv.client.core.watch import DEFAULT_KEEP_S, WatchPlan, plan_watch
 from shardkv.client.core.watch_set import WatchSet
-from shardkv.units import Ttl, to_timeout_s
 from shardkv.wire.spans import Span
 from shardkv.write_batch import Text
 

@@ -15,13 +15,13 @@ from typing import Any, cast
 
 import msgspec
 
+from shardkv.base import system
+from shardkv.base.hybrid_clock import COUNTER_BITS
 from shardkv.client.blocking.sockets import ReceiveBuffer, open_socket
 from shardkv.client.core.connecting import CTX, deadline_to_send_ms
 from shardkv.client.core.outcome import ConnectionLost, Outcome
 from shardkv.errors import BatchTooLarge, FrameTooLarge, RouterUnavailable, ShardKVError
-from shardkv.hybrid_clock import COUNTER_BITS
 from shardkv.limits import KIB, Limits, adopt_limits
-from shardkv.platform import system
 from shardkv.transport.address import (
     Address,
     end_of,

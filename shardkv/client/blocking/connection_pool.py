@@ -15,10 +15,10 @@ import threading
 import time
 import weakref
 
+from shardkv.base.forks import call_on_fork
 from shardkv.client.blocking.connection import BlockingConnection
 from shardkv.client.blocking.dialer import Dialer
 from shardkv.client.core.connecting import closed_error
-from shardkv.platform.forks import call_on_fork
 from shardkv.transport.address import Address
 
 QUIET_S = 0.1

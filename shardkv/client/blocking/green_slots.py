@@ -11,8 +11,8 @@ from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from shardkv.base.forks import call_on_fork
 from shardkv.errors import DeadlineExceeded
-from shardkv.platform.forks import call_on_fork
 
 
 def threads_are_green() -> bool:

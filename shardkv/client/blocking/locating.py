@@ -5,6 +5,7 @@ import socket
 import time
 from functools import lru_cache
 
+from shardkv.base.secret_file import SecretFile
 from shardkv.client.blocking.client import Client
 from shardkv.client.core.cluster_bond import ClusterBond
 from shardkv.client.core.cluster_folder import ClusterFolder
@@ -12,7 +13,6 @@ from shardkv.client.core.connecting import nothing_runs
 from shardkv.client.core.locator import Locator
 from shardkv.client.core.target import ID_VARIABLE, Target, split_urls, to_target
 from shardkv.errors import InvalidArgument
-from shardkv.platform.secret_file import SecretFile
 from shardkv.transport.address import Address, is_loopback, is_socket
 from shardkv.wire.messages import Login
 

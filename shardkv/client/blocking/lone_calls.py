@@ -8,15 +8,15 @@ Invariant: ORDINARY is returned only if nothing was sent. All checks and errors 
 from time import monotonic
 from typing import Any
 
+from shardkv.base.forks import SAME_PROCESS
+from shardkv.base.units import Ttl, seconds_to_ms
 from shardkv.client.core import requests
 from shardkv.client.core.calls import CallState, ReadCall, RowsCall, WriteCall, complete
 from shardkv.client.core.lone_calls import ORDINARY
 from shardkv.client.core.outcome import Outcome
 from shardkv.client.core.retries import TIMEOUT_S_MAX
 from shardkv.limits import Limits
-from shardkv.platform.forks import SAME_PROCESS
 from shardkv.transactions.inner_writes import RUNNING
-from shardkv.units import Ttl, seconds_to_ms
 from shardkv.wire.checks import PUT
 from shardkv.wire.frames import WANT_VERSIONS, Read, Values, Write, Written
 lazy from shardkv.client.blocking.runner import BlockingRunner

@@ -4,6 +4,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NoReturn, Self, cast
 
+from shardkv.base.units import DEFAULT_TIMEOUT_S, to_timeout_s
 from shardkv.client.blocking.transport import BlockingTransport
 from shardkv.client.core import requests
 from shardkv.client.core.calls import CallState, ClientCall, WriteCall, raise_failure
@@ -14,7 +15,6 @@ from shardkv.client.core.retries import Attempts, SessionPool
 from shardkv.client.core.scan import ScanPlan
 from shardkv.errors import ReadOnly
 from shardkv.transactions.inner_writes import RUNNING
-from shardkv.units import DEFAULT_TIMEOUT_S, to_timeout_s
 from shardkv.wire.messages import Page
 
 Exchange = Callable[[Sequence[ClientCall], float, float], None]

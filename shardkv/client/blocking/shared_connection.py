@@ -14,13 +14,13 @@ import weakref
 from collections.abc import Sequence
 from contextlib import suppress
 
+from shardkv.base.forks import call_on_fork
 from shardkv.client.blocking import threads
 from shardkv.client.blocking.dialer import Dialer
 from shardkv.client.core.calls import ClientCall, complete
 from shardkv.client.core.connecting import closed_error
 from shardkv.client.core.outcome import ConnectionLost, Outcome
 from shardkv.errors import RouterUnavailable, ShardKVError
-from shardkv.platform.forks import call_on_fork
 from shardkv.transport.address import format_address
 from shardkv.wire.frames import Request
 lazy from shardkv.client.aio.transport import AsyncTransport

@@ -2,11 +2,11 @@
 
 from typing import Any, cast
 
+from shardkv.base.units import Ttl
 from shardkv.layers.blocking import RawClient
 from shardkv.tables.blocking.client import TableStore
 from shardkv.tables.keys import KeyPart
 from shardkv.tables.queries import plan_query
-from shardkv.units import Ttl
 lazy from shardkv.client.blocking.watch import Watch
 
 

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator
 from math import inf
 from typing import Self
 
+from shardkv.base.units import Ttl, to_wait_s
 from shardkv.client.blocking.connection import BlockingConnection, reason_of
 from shardkv.client.blocking.transport import BlockingTransport
 from shardkv.client.core.connecting import closed_error
@@ -20,7 +21,6 @@ from shardkv.client.core.watch import Event, WatchPlan
 from shardkv.client.core.watch_groups import WatchGroup
 from shardkv.client.core.watch_state import FIRST_ANSWERS_S, WatchState, closed_watch_error
 from shardkv.errors import Draining, RouterUnavailable, ShardKVError
-from shardkv.units import Ttl, to_wait_s
 from shardkv.wire.checks import check_limit
 from shardkv.wire.frames import Refused, Reply
 from shardkv.wire.messages import NOTHING, Op

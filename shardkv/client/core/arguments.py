@@ -12,8 +12,8 @@ from typing import Any, cast
 
 import msgspec
 
+from shardkv.base.paths import expand_home
 from shardkv.errors import InvalidArgument, StorageError
-from shardkv.platform.paths import expand_home
 from shardkv.transport.address import Address, format_address, parse_address
 from shardkv.wire.messages import NAME_LENGTH_MAX
 from shardkv.write_batch import Text, pack_texts

@@ -21,7 +21,7 @@ from collections.abc import Iterable, Mapping
 from math import inf
 from typing import Any
 
-from shardkv.backoff import backoff_s
+from shardkv.base.backoff import backoff_s
 from shardkv.errors import ClusterMismatch, RouterUnavailable, UnavailableError
 from shardkv.transport.address import Address, format_address
 from shardkv.wire.messages import Hello, Lineage

@@ -10,13 +10,13 @@ from pathlib import Path
 
 import msgspec
 
+from shardkv.base.paths import SOCKET_FOLDER_PREFIX, expand_home, socket_folder_name
+from shardkv.base.this_machine import start_hint
 from shardkv.client.core.arguments import address_in
 from shardkv.errors import ClusterMismatch, ShardKVError
-from shardkv.platform.paths import SOCKET_FOLDER_PREFIX, expand_home, socket_folder_name
-from shardkv.platform.this_machine import start_hint
 from shardkv.transport.address import Address, is_socket, parse_address
 from shardkv.wire.messages import Hello
-lazy from shardkv.platform.data_directory import is_locked
+lazy from shardkv.base.data_directory import is_locked
 
 
 class _NodeFile(msgspec.Struct):

@@ -3,9 +3,9 @@
 import errno
 from collections.abc import Sequence
 
+from shardkv.base.this_machine import start_hint
 from shardkv.client.core.cluster_folder import ClusterFolder
 from shardkv.errors import ClientClosed, RouterUnavailable
-from shardkv.platform.this_machine import start_hint
 from shardkv.transport.address import Address, format_address, is_loopback
 
 CTX = 1

@@ -2,8 +2,8 @@
 
 from typing import Any, Protocol
 
+from shardkv.base.units import Ttl
 from shardkv.limits import Limits
-from shardkv.units import Ttl
 
 ORDINARY: Any = sentinel("ORDINARY")
 """The result of a call that must take the usual way. Nothing was sent."""

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from shardkv.base.units import parse_size, plain_number
 from shardkv.client.core.calls import ClientCall, NodeRequest, PageCall, call_frame
 from shardkv.client.core.locator import Locator
 from shardkv.client.core.scan import PAGE_BYTES_MAX, PAGE_ROWS
@@ -20,7 +21,6 @@ from shardkv.errors import InvalidArgument, ShardKVError, SnapshotLost, TryAgain
 from shardkv.topology.documents import HASH_TOKENS
 from shardkv.topology.tokens import are_within, hash_tokens
 from shardkv.topology.view import KeyspaceView
-from shardkv.units import parse_size, plain_number
 from shardkv.wire.frames import Request, route_of
 from shardkv.wire.messages import Op, Page, ScanRequest, raw
 from shardkv.wire.partitions import Divide, RangeDivision, RangePart, Tokens

@@ -4,13 +4,13 @@ import math
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from shardkv.base.units import Ttl, ms_to_seconds, to_seconds
 from shardkv.client.core.arguments import Decode
 from shardkv.client.core.calls import ClientCall, CountCall, PageCall, ReadCall, call_frame
 from shardkv.client.core.scan import RowsOf
 from shardkv.client.core.scan_many import ManyPagesCall
 from shardkv.errors import InvalidArgument, RemoteProtocolError
 from shardkv.limits import Limits
-from shardkv.units import Ttl, ms_to_seconds, to_seconds
 from shardkv.wire.checks import to_bounds
 from shardkv.wire.frames import Call, RawAnswer, Reply, Request, Values
 from shardkv.wire.messages import NOTHING, Op, ScanRequest, decode_any, raw

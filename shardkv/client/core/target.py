@@ -12,14 +12,14 @@ from dataclasses import replace
 from typing import Any, Self, cast
 lazy from urllib.parse import unquote
 
+from shardkv.base.paths import expand_home
+from shardkv.base.units import DEFAULT_TIMEOUT_S
 from shardkv.client.core.arguments import VARIABLE, default_cluster, to_addresses
 from shardkv.client.core.cluster_bond import ClusterBond
 from shardkv.client.core.cluster_folder import ClusterFolder
 from shardkv.client.core.url_options import URL_OPTIONS, parse_options, to_client_name
 from shardkv.errors import InvalidArgument
-from shardkv.platform.paths import expand_home
 from shardkv.transport.address import Address, format_address, is_socket, parse_address
-from shardkv.units import DEFAULT_TIMEOUT_S
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import NAME_LENGTH_MAX, PASSWORD_BYTES_MAX, Login
 lazy from shardkv.transport.tls import Tls

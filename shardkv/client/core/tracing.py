@@ -2,7 +2,7 @@
 
 from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.layers.traced_call import TRACED_CALL
-lazy from shardkv.platform.extras import require_extras
+lazy from shardkv.base.extras import require_extras
 
 
 def note_retry(cause: ShardKVError) -> None:

@@ -8,11 +8,11 @@ import os
 
 from msgspec.structs import replace
 
+from shardkv.base.forks import SAME_PROCESS, call_on_fork, notice_fork
 from shardkv.client.core.calls import CallState, ClientCall, NodeRequest, PageCall, ReadCall, WriteCall, call_frame
 from shardkv.client.core.scan_many import ManyPagesCall
 from shardkv.client.core.snapshot_calls import SnapshotPage, close_call, reads_in
 from shardkv.errors import ShardKVError, TransactionConflict
-from shardkv.platform.forks import SAME_PROCESS, call_on_fork, notice_fork
 from shardkv.topology.coverage import with_epochs
 from shardkv.topology.parts import by_shard
 from shardkv.topology.view import KeyspaceView

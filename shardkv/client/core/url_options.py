@@ -8,9 +8,9 @@ from collections.abc import Callable
 from typing import Any
 lazy from urllib.parse import unquote
 
+from shardkv.base.this_program import NAME_BYTES_MAX
+from shardkv.base.units import TIMEOUT_S_MAX, parse_seconds, to_timeout_s
 from shardkv.errors import InvalidArgument
-from shardkv.platform.this_program import NAME_BYTES_MAX
-from shardkv.units import TIMEOUT_S_MAX, parse_seconds, to_timeout_s
 
 
 def _text(value: str) -> str:

@@ -5,10 +5,10 @@ cursor = as for scans, with the body [2, cluster id, keyspace, start, stop, keep
 
 import msgspec
 
+from shardkv.base.units import Ttl, to_seconds
 from shardkv.client.core.scan import unpack_cursor
 from shardkv.errors import InvalidArgument
 from shardkv.limits import Limits
-from shardkv.units import Ttl, to_seconds
 from shardkv.wire.checks import check_keys, to_bounds
 from shardkv.wire.spans import Span
 from shardkv.wire.watch import WatchPart, WatchRequest, check_watch

@@ -18,7 +18,7 @@ Invariant: a task is safe to repeat, and carries no secret. Each process finds i
 The tests are in tests/shardkv/contrib/arrow, and tests/shardkv/cli/test_import_arrow.py.
 """
 
-from shardkv.platform.extras import require_extras
+from shardkv.base.extras import require_extras
 
 require_extras(["arrow"])
 

@@ -12,6 +12,7 @@ import pyarrow.compute as pc
 lazy import pandas
 lazy from dask import dataframe
 
+from shardkv.base.extras import require_extras
 from shardkv.client.blocking.snapshot import Snapshot
 from shardkv.client.core.partitions import KeyPartition
 from shardkv.contrib.arrow.doubts import warn, warn_of_columns
@@ -26,7 +27,6 @@ from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.importing.arrow.folders import Folder
 from shardkv.importing.arrow.manifest import EXACT, KEY
 from shardkv.layers.views import copy_with
-from shardkv.platform.extras import require_extras
 from shardkv.tables.table import Table
 
 

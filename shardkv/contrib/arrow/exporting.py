@@ -19,6 +19,7 @@ import msgspec
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from shardkv.base.units import counted
 from shardkv.client.core.locator import Locator
 from shardkv.client.core.partitions import KeyPartition, SharedSnapshot
 from shardkv.contrib.arrow.doubts import warn_of_columns
@@ -42,7 +43,6 @@ from shardkv.importing.arrow.manifest import (
     read_manifest,
 )
 from shardkv.limits import MIB
-from shardkv.units import counted
 from shardkv.wire.partitions import RangePart
 
 GROUP_BYTES = 32 * MIB

@@ -17,6 +17,8 @@ from dataclasses import dataclass
 from functools import partial
 
 from shardkv import Queue, QueueJob
+from shardkv.base.log_events import event
+from shardkv.base.outages import OutagePolicy
 from shardkv.client.blocking.client import Client
 from shardkv.client.blocking.watch import Watch
 from shardkv.contrib.celery.envelopes import PartsReference, is_marked, reference_in
@@ -28,8 +30,6 @@ from shardkv.contrib.celery.queue_order import QueueOrder
 from shardkv.contrib.celery.routes import MessageBox
 from shardkv.contrib.lease_renewer import LeaseRenewer
 from shardkv.errors import ClientClosed, CursorExpired, InvalidArgument, LeaseLost, ShardKVError
-from shardkv.outages import OutagePolicy
-from shardkv.platform.log_events import event
 from shardkv.queues.arguments import to_wanted
 from shardkv.queues.blocking.sources import take_first
 

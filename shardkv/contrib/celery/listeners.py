@@ -24,15 +24,15 @@ from typing import Any
 from celery import current_app
 from msgspec.structs import replace
 
+from shardkv.base.log_events import event
+from shardkv.base.outages import OutagePolicy
+from shardkv.base.retrying import next_pause_s
 from shardkv.client.blocking.client import Client
 from shardkv.contrib.celery.envelopes import reference_in
 from shardkv.contrib.celery.outages import OUTAGES, retried, storage_as_outage
 from shardkv.contrib.celery.parts import MessageParts
 from shardkv.contrib.celery.routes import BindingTable, MailboxTerms, MessageBox, StoredBinding
 from shardkv.errors import CursorExpired, ShardKVError, UnsupportedFormat
-from shardkv.outages import OutagePolicy
-from shardkv.platform.log_events import event
-from shardkv.platform.retrying import next_pause_s
 from shardkv.topics.format import TTL_MS, decode_value, encode_value, key_of
 from shardkv.wire.spans import next_prefix
 

@@ -8,8 +8,8 @@ from collections.abc import Mapping
 from functools import cache
 from typing import Any, NamedTuple
 
+from shardkv.base.log_events import event
 from shardkv.errors import InvalidArgument
-from shardkv.platform.log_events import event
 
 log = logging.getLogger(__name__)
 

@@ -7,11 +7,11 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 
+from shardkv.base.log_events import event
+from shardkv.base.outages import OutagePolicy, is_outage
+from shardkv.base.retrying import retry, wait_or_raise
 from shardkv.client.blocking.client import Client
 from shardkv.errors import OutcomeUnknown, ShardKVError, StorageError, TryAgain
-from shardkv.outages import OutagePolicy, is_outage
-from shardkv.platform.log_events import event
-from shardkv.platform.retrying import retry, wait_or_raise
 
 log = logging.getLogger("shardkv.contrib.celery.consumers")
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from functools import cache
 from typing import Any
 
-from shardkv.platform.log_events import event
+from shardkv.base.log_events import event
 
 log = logging.getLogger(__name__)
 

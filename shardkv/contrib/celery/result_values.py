@@ -17,10 +17,10 @@ from contextlib import suppress
 import msgspec
 from xxhash import xxh3_64_hexdigest
 
+from shardkv.base.log_events import event
 from shardkv.client.blocking.client import Client
 from shardkv.contrib.celery.outages import OUTAGES, storage_as_outage
 from shardkv.errors import BatchTooLarge, ConditionFailed, UnsupportedFormat, ValueTooLarge
-from shardkv.platform.log_events import event
 
 log = logging.getLogger(__name__)
 

@@ -20,6 +20,9 @@ from celery.exceptions import ChordError, ImproperlyConfigured
 from celery.result import GroupResult, allow_join_result, result_from_tuple
 from celery.utils.functional import _regen
 
+from shardkv.base.log_events import event
+from shardkv.base.outages import is_outage
+from shardkv.base.units import counted
 from shardkv.client.blocking.client import Client
 from shardkv.client.core.target import timeout_in
 from shardkv.contrib.celery.chords import ChordProgress
@@ -28,9 +31,6 @@ from shardkv.contrib.celery.result_values import ResultValues
 from shardkv.contrib.celery.urls import masked
 from shardkv.contrib.clients import shared_client
 from shardkv.errors import ShardKVError
-from shardkv.outages import is_outage
-from shardkv.platform.log_events import event
-from shardkv.units import counted
 
 log = logging.getLogger(__name__)
 

@@ -25,9 +25,9 @@ from urllib.parse import quote
 import msgspec
 from msgspec.structs import replace
 
+from shardkv.base.log_events import event
 from shardkv.client.blocking.client import Client
 from shardkv.errors import ConditionFailed
-from shardkv.platform.log_events import event
 
 log = logging.getLogger(__name__)
 

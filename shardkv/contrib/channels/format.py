@@ -18,8 +18,8 @@ from typing import Any
 
 import msgspec
 
+from shardkv.base.units import plain_number
 from shardkv.errors import UnsupportedFormat
-from shardkv.units import plain_number
 
 FORMAT = 1
 """Never renumber."""

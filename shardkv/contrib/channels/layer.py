@@ -12,11 +12,11 @@ from channels.exceptions import ChannelFull, MessageTooLarge
 from channels.layers import BaseChannelLayer
 from django.core.exceptions import ImproperlyConfigured
 
+from shardkv.base.forks import call_on_fork, notice_fork
 from shardkv.client.aio.client import AsyncClient
 from shardkv.contrib.channels.format import LayerKeys, decode_message, encode_message, process_of
 from shardkv.contrib.channels.station import ChannelStation
 from shardkv.errors import ClientClosed, ConfigError, InvalidArgument, ValueTooLarge
-from shardkv.platform.forks import call_on_fork, notice_fork
 
 CLIENT_OPTIONS = ("keyspace", "timeout", "user", "password", "ca_file", "cluster_id", "client_name", "direct", "limits")
 OWN_OPTIONS = ("location", "prefix", "expiry", "group_expiry", "capacity", "channel_capacity")

@@ -19,6 +19,8 @@ from contextlib import AsyncExitStack, suppress
 from typing import Any
 from weakref import WeakValueDictionary
 
+from shardkv.base.outages import PAUSE_MAX_S, OutagePolicy
+from shardkv.base.retrying import next_pause_s
 from shardkv.client.aio.client import AsyncClient
 from shardkv.client.blocking.green_slots import threads_are_green
 from shardkv.client.core.retries import overload_pause_s
@@ -31,8 +33,6 @@ from shardkv.errors import (
     ShardKVError,
     UnsupportedFormat,
 )
-from shardkv.outages import PAUSE_MAX_S, OutagePolicy
-from shardkv.platform.retrying import next_pause_s
 from shardkv.topics.aio.subscription import AsyncTopicSubscription
 from shardkv.wire.watch import KEEP_MS_MAX, KEEP_MS_MIN
 

@@ -7,11 +7,11 @@ from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
 
+from shardkv.base.units import to_seconds
 from shardkv.client.blocking.client import Client
 from shardkv.client.core.target import timeout_in
 from shardkv.contrib.clients import shared_client
 from shardkv.errors import ConfigError, InvalidArgument
-from shardkv.units import to_seconds
 
 OWN_OPTIONS = ("location", "prefix", "result_ttl")
 CLIENT_OPTIONS = (

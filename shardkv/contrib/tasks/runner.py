@@ -21,12 +21,12 @@ from django.utils import timezone
 from django.utils.json import normalize_json
 
 from shardkv import QueueJob
+from shardkv.base.log_events import event
+from shardkv.base.outages import OutagePolicy
+from shardkv.base.retrying import retry
 from shardkv.contrib.tasks.backend import ShardKVTaskBackend
 from shardkv.contrib.tasks.format import RecordedError, TaskRecord, decode_record, encode_record, result_key
 from shardkv.errors import BatchTooLarge, ConditionFailed, LeaseLost, ValueTooLarge
-from shardkv.outages import OutagePolicy
-from shardkv.platform.log_events import event
-from shardkv.platform.retrying import retry
 from shardkv.transactions.blocking import Transaction
 
 log = logging.getLogger("shardkv.contrib.tasks")

@@ -9,6 +9,7 @@ from collections.abc import Collection, Mapping
 
 from msgspec.structs import replace
 
+from shardkv.base.units import counted, size_text
 from shardkv.control.balance.balance_rest import UPGRADING, RestCheck, can_move, is_upgrading, unfit_nodes
 from shardkv.control.balance.live_layout import LiveLayout
 from shardkv.control.planning.disks import has_plenty
@@ -33,7 +34,6 @@ from shardkv.control.state.job_documents import ENDED, submit_job
 from shardkv.control.state.large_shards import tail_half
 from shardkv.control.state.shard_sizes import SizeLimits
 from shardkv.topology.documents import JOBS, JobDocument, PlannedMove
-from shardkv.units import counted, size_text
 from shardkv.wire.messages import MetaTxn
 
 CHECK_INTERVAL_MS = 1_000

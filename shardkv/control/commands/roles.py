@@ -7,13 +7,13 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from shardkv.base.names import check_name
 from shardkv.control.commands.restore import SCRATCH, stagings
 from shardkv.control.recovery.terms import grant_term, safe_term, term_above
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.control.state import keyspaces
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.errors import ShardUnavailable
-from shardkv.names import check_name
 from shardkv.topology import role_changes
 from shardkv.topology.documents import KEYSPACES, ROLE_KEY, USERS
 from shardkv.topology.remedies import Step, refusal

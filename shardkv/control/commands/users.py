@@ -3,9 +3,9 @@
 import msgspec
 from msgspec.structs import replace
 
+from shardkv.base.names import check_name
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.errors import InvalidArgument
-from shardkv.names import check_name
 from shardkv.topology.documents import USERS
 from shardkv.topology.users import ANONYMOUS, CLUSTER_RIGHTS, DATA_RIGHTS, Credential, Grant, UserDocument
 from shardkv.topology.view import Topology

@@ -9,12 +9,12 @@ from collections import Counter
 from collections.abc import Iterator
 from math import inf
 
+from shardkv.base.sizing import RANGE_SPLIT_BYTES_MIN
 from shardkv.control.planning.disks import AMPLE
 from shardkv.control.planning.draft import PlanDraft, replaced
 from shardkv.control.planning.layout import Layout, ShardLoad
 from shardkv.control.planning.peer_moves import exceeds_peers
 from shardkv.control.planning.size_moves import ROUNDING, may_leave
-from shardkv.sizing import RANGE_SPLIT_BYTES_MIN
 
 SLACK_FACTOR = 2
 """A keyspace may miss its share of a node by this many times the slack, since it has fewer shards than the node."""

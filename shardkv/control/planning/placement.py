@@ -7,6 +7,7 @@ from itertools import chain, islice
 
 from msgspec.structs import asdict, replace
 
+from shardkv.base.units import counted
 from shardkv.control.planning.layout import Layout, ShardLoad
 from shardkv.control.planning.sites import NodeSite, site_of
 from shardkv.control.shards.replicas import majority, placed
@@ -15,7 +16,6 @@ from shardkv.topology.documents import REPLICA_COUNTS, KeyspaceDocument, Pending
 from shardkv.topology.remedies import Step, node_addition, refusal
 from shardkv.topology.tokens import place_keyspace
 from shardkv.topology.view import Topology
-from shardkv.units import counted
 
 ROUNDS = 8
 """Rounds of a cycle of owners, and so the steps in which it tells the shares of nodes apart."""

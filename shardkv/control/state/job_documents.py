@@ -15,13 +15,14 @@ from typing import Any, Literal
 
 import msgspec
 
+from shardkv.base.names import check_name
+from shardkv.base.units import counted
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.control.shards.replicas import copies_of
 from shardkv.control.shards.shard_changes import check_neighbors, check_split_at
 from shardkv.control.state.balance_holds import next_rebalance
 from shardkv.control.state.keyspaces import active_nodes, desired_state, starter_of
 from shardkv.errors import InvalidArgument
-from shardkv.names import check_name
 from shardkv.topology.documents import (
     JOB_ID_COUNTER,
     JOBS,
@@ -38,7 +39,6 @@ from shardkv.topology.documents import (
 )
 from shardkv.topology.remedies import Step, node_addition, refusal
 from shardkv.topology.view import Topology
-from shardkv.units import counted
 from shardkv.wire.messages import MetaTxn
 
 ENDED: frozenset[JobState] = frozenset(("cancelled", "done", "failed"))

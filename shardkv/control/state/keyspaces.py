@@ -10,6 +10,8 @@ from typing import Literal
 
 import msgspec
 
+from shardkv.base.names import check_name
+from shardkv.base.sizing import FIRST_SHARDS
 from shardkv.control.planning.placement import check_replicas, missing_shards, running_first
 from shardkv.control.planning.sites import NodeSite
 from shardkv.control.shards.deletion import retire
@@ -17,8 +19,6 @@ from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.control.shards.shard_changes import carriers, next_shard_id
 from shardkv.errors import InvalidArgument
 from shardkv.limits import SHARDS_MAX
-from shardkv.names import check_name
-from shardkv.sizing import FIRST_SHARDS
 from shardkv.topology.documents import (
     CLUSTER_KEY,
     KEYSPACES,

@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 from operator import attrgetter
 from typing import Any
 
+from shardkv.base.units import size_text
 from shardkv.control.planning.layout import Layout
 from shardkv.control.shards.node_report import ShardReport
 from shardkv.control.state.balance_holds import is_automatic, is_balancing, shards_of, size_splits
@@ -16,7 +17,6 @@ from shardkv.control.state.job_documents import ENDED
 from shardkv.control.state.shard_sizes import SizeLimits, are_sizes_awaited
 from shardkv.topology.documents import HASH_TOKENS, JobDocument, ShardDocument, TopologyBound
 from shardkv.topology.tokens import tag_range
-from shardkv.units import size_text
 
 JOBS_MAX = 2
 """Automatic splits and merges at the same time."""

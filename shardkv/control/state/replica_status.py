@@ -5,6 +5,7 @@ from functools import partial
 
 import msgspec
 
+from shardkv.base.units import counted
 from shardkv.control.planning.spread import Spread
 from shardkv.control.shards.replicas import copies_of
 from shardkv.control.state.cluster_state import ClusterState
@@ -14,7 +15,6 @@ from shardkv.control.state.links import witnesses
 from shardkv.control.state.spread_advice import how_to_separate
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.remedies import Advice, Part, Step, advice, node_addition
-from shardkv.units import counted
 
 
 class ReplicaStatus(msgspec.Struct, frozen=True, omit_defaults=True):

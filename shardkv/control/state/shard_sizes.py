@@ -1,12 +1,10 @@
-"""The sizes at which shards are split and merged now. `shardkv.sizing` has the reasons."""
+"""The sizes at which shards are split and merged now. `shardkv.base.sizing` has the reasons."""
 
 from collections import Counter
 from functools import cached_property
 from typing import NamedTuple
 
-from shardkv.control.state.cluster_state import ClusterState
-from shardkv.control.state.keyspaces import active_nodes
-from shardkv.sizing import (
+from shardkv.base.sizing import (
     RANGE_NODE_PARTS,
     RANGE_SPLIT_BYTES_MIN,
     SHARED_BYTES_MIN,
@@ -14,6 +12,8 @@ from shardkv.sizing import (
     range_split_size,
     split_size,
 )
+from shardkv.control.state.cluster_state import ClusterState
+from shardkv.control.state.keyspaces import active_nodes
 from shardkv.topology.documents import ControllerSettings
 from shardkv.topology.view import DEFAULT_SETTINGS
 

@@ -2,16 +2,16 @@
 
 from collections.abc import Mapping, Sequence
 
+from shardkv.base.sizing import SHARED_BYTES_MIN
+from shardkv.base.units import size_text
 from shardkv.control.planning.layout import Layout, ShardLoad
 from shardkv.control.planning.sites import NodeSite
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.state.large_shards import split_place
 from shardkv.control.state.shard_sizes import SizeLimits, splits_early
-from shardkv.sizing import SHARED_BYTES_MIN
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.remedies import Step
 from shardkv.topology.tokens import tag_range
-from shardkv.units import size_text
 
 SMALL_SHARD_PARTS = 32
 """Shards below this part of the mean node are no obstacle. That spares the status of a large cluster a layout."""

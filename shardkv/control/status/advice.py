@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 
+from shardkv.base.units import counted
 from shardkv.control.commands.restore import stagings
 from shardkv.control.recovery.doubts import doubt_advice
 from shardkv.control.state.cluster_state import ClusterState
@@ -23,7 +24,6 @@ from shardkv.control.status.repair_advice import repair_advice
 from shardkv.errors import InvalidArgument
 from shardkv.topology.history import OUTDATED_HINT, has_ended
 from shardkv.topology.remedies import Advice, Step, advice, advice_of, node_addition
-from shardkv.units import counted
 lazy from shardkv.control.status.status import Job, Node, Process
 
 WITHOUT_METADATA = "No node can start, no shard can move or fail over, and a shard that needs an absent node is down."

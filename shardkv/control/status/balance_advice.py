@@ -3,6 +3,7 @@
 from collections import Counter
 from collections.abc import Iterator
 
+from shardkv.base.units import time_text
 from shardkv.control.balance.balance_rest import RestCheck, is_upgrading
 from shardkv.control.balance.load_split import ONE_KEY
 from shardkv.control.state.balance_holds import pinned_nodes, pinned_shards
@@ -13,7 +14,6 @@ from shardkv.control.state.uneven_nodes import why_uneven
 from shardkv.control.status.shard_count_advice import shard_count_advice, shard_count_notes
 from shardkv.topology.remedies import Advice, Step, advice
 from shardkv.topology.view import Topology
-from shardkv.units import time_text
 
 
 def balance_advice(cluster: ClusterState) -> Iterator[Advice]:

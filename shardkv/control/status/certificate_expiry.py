@@ -2,8 +2,8 @@
 
 from collections.abc import Mapping
 
+from shardkv.base.units import counted
 from shardkv.topology.view import Topology
-from shardkv.units import counted
 
 DAY_S = 86_400
 WARNING_DAYS = 30

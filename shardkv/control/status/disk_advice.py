@@ -2,10 +2,10 @@
 
 from collections import defaultdict
 
+from shardkv.base.units import size_text
 from shardkv.control.shards.node_report import NodeReport
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.topology.remedies import Advice, Step, advice, node_addition
-from shardkv.units import size_text
 
 ROOM_SHARE_MIN = 0.1
 """Of the disk, above its reserve."""

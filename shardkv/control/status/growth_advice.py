@@ -2,11 +2,11 @@
 
 from collections.abc import Iterator
 
+from shardkv.base.sizing import SPLIT_NODE_PARTS
+from shardkv.base.units import size_text
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.state.shard_sizes import grown_split_bytes
-from shardkv.sizing import SPLIT_NODE_PARTS
 from shardkv.topology.remedies import Advice, Step, advice
-from shardkv.units import size_text
 
 
 def growth_advice(cluster: ClusterState) -> Iterator[Advice]:

@@ -2,10 +2,10 @@
 
 from typing import Any
 
+from shardkv.base.units import size_text
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.topology.documents import KeyspaceDocument
 from shardkv.topology.remedies import Advice
-from shardkv.units import size_text
 
 NEARLY_FULL = 0.9
 

@@ -3,11 +3,11 @@
 from collections import defaultdict
 from collections.abc import Iterator
 
+from shardkv.base.units import size_text
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.state.replica_status import listed
 from shardkv.limits import MIB
 from shardkv.topology.documents import ShardDocument
-from shardkv.units import size_text
 
 NOTED_BYTES_MIN = 48 * MIB
 """More than the two segments that a node keeps while all replicas are in sync."""

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
-from shardkv.units import counted, printable, time_text
+from shardkv.base.units import counted, printable, time_text
 
 NAMED_MAX = 10
 

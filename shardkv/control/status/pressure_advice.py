@@ -2,8 +2,8 @@
 
 from collections.abc import Iterator
 
+from shardkv.base.units import counted
 from shardkv.metrics import DISK_STAGE, MEMORY_STAGE, Pressure
-from shardkv.units import counted
 
 _MORE_CAPACITY = {
     "node": "Send less, give it more CPU time, or add nodes. If it is the only one, look for hot keys.",

@@ -6,6 +6,7 @@ stops answering, which can be before the repair is due.
 
 from collections.abc import Iterator
 
+from shardkv.base.units import size_text
 from shardkv.control.jobs.healing import HOLD_MS, is_drained, needs_repair, repair_sites
 from shardkv.control.planning.disks import Disks
 from shardkv.control.planning.spread import Spread
@@ -13,7 +14,6 @@ from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.state.replica_status import listed
 from shardkv.topology.documents import JobDocument, ShardDocument
 from shardkv.topology.remedies import Advice, Step, advice, node_addition
-from shardkv.units import size_text
 
 
 def repair_advice(cluster: ClusterState) -> Iterator[Advice]:

@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 import msgspec
 
+from shardkv.base.rates import seconds_left
 from shardkv.control.state.cluster_state import ClusterState
-from shardkv.rates import seconds_left
 
 
 class Repair(msgspec.Struct, frozen=True, omit_defaults=True):

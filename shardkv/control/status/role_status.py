@@ -5,13 +5,13 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
+from shardkv.base.units import time_text
 from shardkv.control.state.standby import CLOCK_TOLERANCE_MS
 from shardkv.control.status.describe import with_advice
 from shardkv.control.status.status import SiteStatus, Status
 from shardkv.topology.remedies import Advice
 from shardkv.topology.role import EarlyExpiry, RoleDocument, StandbySummary
 from shardkv.topology.succession import IGNORED, SEEN, SIBLING, SUCCESSOR, Rival
-from shardkv.units import time_text
 
 BEHIND_AFTER_S = 60
 NAMES_SHOWN = 5

@@ -5,12 +5,12 @@ A small keyspace does not need all nodes, and would merge its new shards again. 
 
 from collections.abc import Iterator
 
+from shardkv.base.sizing import FIRST_SHARDS
+from shardkv.base.units import counted
 from shardkv.control.state.cluster_state import ClusterState
 from shardkv.control.state.keyspaces import active_nodes
 from shardkv.control.status.zone_status import shown_names
-from shardkv.sizing import FIRST_SHARDS
 from shardkv.topology.remedies import Advice, Step
-from shardkv.units import counted
 
 SHARDS_PER_NODE = 2
 """With fewer, some nodes are the primary of twice as many shards as others, or of none."""

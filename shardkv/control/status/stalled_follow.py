@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from shardkv.units import time_text
+from shardkv.base.units import time_text
 
 STALLED_AFTER_S = 180
 """`follow` reports once a minute, so this is well beyond what a healthy one shows."""

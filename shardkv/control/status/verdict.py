@@ -9,8 +9,8 @@ from typing import Literal
 
 import msgspec
 
+from shardkv.base.units import counted
 from shardkv.control.status.status import Keyspace, Status
-from shardkv.units import counted
 
 VerdictState = Literal["serving", "degraded", "refusing writes", "outage"]
 

@@ -20,9 +20,9 @@ lazy from shardkv.admin import Admin
 lazy from shardkv.backup.location.identity import check_location_id, ensure_location_id, read_location_id
 lazy from shardkv.backup.location.key_file import with_key
 lazy from shardkv.backup.location.repository import Repository, open_objects, open_storage
+lazy from shardkv.base.extras import require_extras
 lazy from shardkv.client.core.arguments import address_in
 lazy from shardkv.client.core.target import to_target
-lazy from shardkv.platform.extras import require_extras
 lazy from shardkv.standby.checking import PROBE
 lazy from shardkv.standby.telling import impatient
 

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import msgspec
 
+from shardkv.base.data_directory import decode_state
 from shardkv.host import layout
 from shardkv.host.layout import HostRecord
-from shardkv.platform.data_directory import decode_state
 
 FORMAT = 1
 SETTINGS = {

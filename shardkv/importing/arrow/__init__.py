@@ -15,6 +15,6 @@
 Exports (contrib/arrow) share the folders and the manifest.
 """
 
-from shardkv.platform.extras import require_extras
+from shardkv.base.extras import require_extras
 
 require_extras(["arrow"])

@@ -9,11 +9,11 @@ from typing import Any
 
 from pyarrow import fs
 
+from shardkv.base.data_directory import close_to_others, make_directory, open_private, sync_directory
+from shardkv.base.extras import require_extras
+from shardkv.base.system import sync_file
 from shardkv.errors import InvalidArgument
 from shardkv.importing.parts import S3
-from shardkv.platform.data_directory import close_to_others, make_directory, open_private, sync_directory
-from shardkv.platform.extras import require_extras
-from shardkv.platform.system import sync_file
 lazy from shardkv.importing.arrow.s3 import system_for
 
 STAGED = re.compile(r"\..+\.[0-9a-f]{16}\.tmp")

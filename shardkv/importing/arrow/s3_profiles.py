@@ -10,8 +10,8 @@ lazy import botocore.session
 lazy from obstore.auth.boto3 import Boto3CredentialProvider
 
 from shardkv.backup.location.s3_settings import KEYS, PROFILES, REGIONS, S3Settings, is_true, read_settings
+from shardkv.base.extras import require_extras
 from shardkv.errors import InvalidArgument
-from shardkv.platform.extras import require_extras
 
 KEYS_TTL = timedelta(minutes=10)
 """botocore returns temporary keys only if they last at least this long."""

@@ -2,6 +2,7 @@
 
 from typing import Any
 
+from shardkv.base.units import counted
 from shardkv.errors import InvalidArgument
 from shardkv.importing.parts import Batches, InputPart, RowRules
 from shardkv.importing.reader import ImportBatch, ReadOptions
@@ -10,7 +11,6 @@ from shardkv.importing.redis.source import RedisSource
 from shardkv.importing.run import store_input
 from shardkv.importing.sources import ImportInput
 from shardkv.importing.tasks import ImportMeter, Note
-from shardkv.units import counted
 lazy from shardkv.client.blocking.client import Client
 
 

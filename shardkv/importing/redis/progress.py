@@ -13,12 +13,12 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from shardkv.base.units import counted
 from shardkv.errors import InvalidArgument
 from shardkv.importing.parts import InputPart, RowRules
 from shardkv.importing.progress_files import RESUME_HINT, ProgressFile
 from shardkv.importing.sources import PROGRESS_SUFFIX, ImportInput
 from shardkv.importing.tasks import Note
-from shardkv.units import counted
 
 
 class RedisTally(msgspec.Struct, kw_only=True):

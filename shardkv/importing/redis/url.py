@@ -11,8 +11,8 @@ lazy from inspect import signature
 
 lazy import redis
 
+from shardkv.base.extras import require_extras
 from shardkv.errors import InvalidArgument
-from shardkv.platform.extras import require_extras
 from shardkv.transport.address import format_address
 
 DEFAULT_PORT = 6379

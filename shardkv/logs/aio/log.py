@@ -5,13 +5,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
+from shardkv.base.units import Ttl, to_wait_s
 from shardkv.errors import CursorExpired, DiskFull, EntriesTrimmed, KeyspaceFull, ShardKVError
 from shardkv.layers.aio import AsyncRawTransaction
 from shardkv.logs.aio.generations import after_refusal, last_seen
 from shardkv.logs.aio.protocols import AsyncLogClient
 from shardkv.logs.entries import LogEntry
 from shardkv.logs.format import LogKeys, to_position
-from shardkv.units import Ttl, to_wait_s
 from shardkv.wire.checks import check_limit
 from shardkv.write_batch import Text
 

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from itertools import count
 from typing import cast
 
-from shardkv.backoff import backoff_s
+from shardkv.base.backoff import backoff_s
 from shardkv.errors import ConditionFailed, InvalidArgument, ShardKVError
 from shardkv.layers.aio import AsyncRawClient
 from shardkv.queues.aio.background import new_turn_lock

@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Never
 
+from shardkv.base.units import Ttl
 from shardkv.errors import InvalidArgument
 from shardkv.layers.aio import AsyncRawTransaction
 from shardkv.layers.coroutines import must_be_awaited
@@ -16,7 +17,6 @@ from shardkv.queues.aio.unique import holder_for_put, id_of
 from shardkv.queues.arguments import UniqueWhile, check_unique_while, to_id
 from shardkv.queues.format import QueueKeys
 from shardkv.queues.job_changes import JobChange
-from shardkv.units import Ttl
 from shardkv.value_codec import Codec, CodecName, to_codec
 
 

@@ -21,9 +21,9 @@ from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
+from shardkv.base.outages import OutagePolicy, is_outage
+from shardkv.base.retrying import next_pause_s
 from shardkv.errors import InvalidArgument, LeaseLost, ShardKVError
-from shardkv.outages import OutagePolicy, is_outage
-from shardkv.platform.retrying import next_pause_s
 from shardkv.queues.aio.background import AsyncWakeup, in_new_context, is_cancellation, spawn
 from shardkv.queues.aio.handlers import AsyncHandlerResults
 from shardkv.queues.aio.job import AsyncQueueJob

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Literal, Self
 
+from shardkv.base.units import Ttl
 from shardkv.errors import InvalidArgument, KeyspaceFull, LeaseLost, ShardKVError
 from shardkv.layers.blocking import RawStore
 from shardkv.layers.contexts import before_lease_ends
@@ -22,7 +23,6 @@ from shardkv.queues.failures import to_error_text
 from shardkv.queues.format import TIME_LENGTH, QueueKeys, StoredJob, new_token
 from shardkv.queues.job_changes import JobChange
 from shardkv.queues.payloads import StoredPayload, decode_payload
-from shardkv.units import Ttl
 from shardkv.value_codec import CheckedCodec
 
 RENEW_AFTER = 1 / 3

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from itertools import count
 from typing import cast
 
-from shardkv.backoff import backoff_s
+from shardkv.base.backoff import backoff_s
 from shardkv.errors import ConditionFailed, InvalidArgument, ShardKVError
 from shardkv.layers.blocking import RawClient
 from shardkv.queues.blocking.background import new_turn_lock

@@ -5,6 +5,7 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any, get_args
 from weakref import WeakValueDictionary
 
+from shardkv.base.units import Ttl
 from shardkv.errors import ConditionFailed, InvalidArgument, ShardKVError
 from shardkv.layers.blocking import RawStore
 from shardkv.queues import job_changes
@@ -39,7 +40,6 @@ from shardkv.queues.job_changes import JobChange
 from shardkv.queues.payloads import encode_payload
 from shardkv.queues.periodic import Periodic
 from shardkv.queues.reports import DeadLetter, JobInfo, JobState, QueueCounts
-from shardkv.units import Ttl
 from shardkv.value_codec import Codec, CodecName, to_codec
 
 OnProgress = Callable[[int], object]

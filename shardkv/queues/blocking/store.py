@@ -5,6 +5,7 @@ import os
 import time
 from collections.abc import Callable, Iterable, Sequence
 
+from shardkv.base.units import Ttl
 from shardkv.errors import ConditionFailed
 from shardkv.layers.blocking import RawStore
 from shardkv.queues.arguments import JOBS_PER_WRITE_MAX, UniqueWhile, to_list
@@ -12,7 +13,6 @@ from shardkv.queues.blocking.unique import holder_for_put
 from shardkv.queues.format import ALL_QUEUES, QueueKeys, StoredJob, queue_of
 from shardkv.queues.job_changes import JobChange, in_writes, put_jobs
 from shardkv.queues.payloads import StoredPayload
-from shardkv.units import Ttl
 from shardkv.value_codec import CheckedCodec
 from shardkv.write_batch import WriteBatch
 

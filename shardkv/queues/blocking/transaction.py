@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Never
 
+from shardkv.base.units import Ttl
 from shardkv.errors import InvalidArgument
 from shardkv.layers.blocking import RawTransaction
 from shardkv.queues import job_changes
@@ -15,7 +16,6 @@ from shardkv.queues.blocking.store import QueueStore, new_jobs
 from shardkv.queues.blocking.unique import holder_for_put, id_of
 from shardkv.queues.format import QueueKeys
 from shardkv.queues.job_changes import JobChange
-from shardkv.units import Ttl
 from shardkv.value_codec import Codec, CodecName, to_codec
 
 

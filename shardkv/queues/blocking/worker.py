@@ -11,9 +11,9 @@ from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
+from shardkv.base.outages import OutagePolicy, is_outage
+from shardkv.base.retrying import next_pause_s
 from shardkv.errors import InvalidArgument, LeaseLost, ShardKVError
-from shardkv.outages import OutagePolicy, is_outage
-from shardkv.platform.retrying import next_pause_s
 from shardkv.queues.arguments import StopFlag, WantedJobs, WorkOptions
 from shardkv.queues.blocking.background import Wakeup, in_new_context, is_cancellation, spawn
 from shardkv.queues.blocking.handlers import HandlerResults

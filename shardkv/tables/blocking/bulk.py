@@ -6,6 +6,7 @@ from typing import Any
 
 import msgspec
 
+from shardkv.base.units import Ttl, to_ttl_ms
 from shardkv.errors import BatchTooLarge, InvalidArgument, InvalidRecord, ShardKVError, TransactionConflict
 from shardkv.layers.blocking import RawStore, RawTransaction
 from shardkv.tables.blocking.definitions import stored_copy
@@ -16,7 +17,6 @@ from shardkv.tables.history import mark_of
 from shardkv.tables.readings import describe_function
 from shardkv.tables.reports import OnProgress, TableProgress
 from shardkv.tables.schema import TableSchema, check_name
-from shardkv.units import Ttl, to_ttl_ms
 
 LOAD_RECORDS = 1000
 LOAD_BYTES = 4 * 1024 * 1024

@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from shardkv.base.units import Ttl
 from shardkv.errors import InvalidArgument, ShardKVError, ValueTooLarge
 from shardkv.layers.aio import AsyncRawClient
 from shardkv.layers.opening import opening
@@ -10,7 +11,6 @@ from shardkv.topics.aio.subscription import AsyncTopicSubscription, open_subscri
 from shardkv.topics.format import SUBSCRIPTION_KEEP_S, TTL_MS, encode_values, key_of
 from shardkv.topics.payloads import encode_payload
 from shardkv.topics.selection import TopicSelection, to_name
-from shardkv.units import Ttl
 from shardkv.value_codec import Codec, CodecName, to_codec
 
 

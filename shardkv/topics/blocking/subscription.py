@@ -6,12 +6,12 @@ from collections.abc import Iterator
 from math import inf
 from typing import Any, Self
 
+from shardkv.base.units import Ttl, to_seconds
 from shardkv.errors import ClientClosed, CursorExpired, InvalidArgument, MessagesMissed, ShardKVError, UnsupportedFormat
 from shardkv.layers.blocking import RawClient
 from shardkv.topics.format import decode_value
 from shardkv.topics.payloads import TopicMessage, decode_message
 from shardkv.topics.selection import TopicSelection
-from shardkv.units import Ttl, to_seconds
 from shardkv.value_codec import CheckedCodec
 from shardkv.wire.checks import check_limit
 lazy from shardkv.client.core.partial import Missing

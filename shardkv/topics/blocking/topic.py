@@ -3,13 +3,13 @@
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from shardkv.base.units import Ttl
 from shardkv.errors import InvalidArgument, ShardKVError, ValueTooLarge
 from shardkv.layers.blocking import RawClient
 from shardkv.topics.blocking.subscription import TopicSubscription, open_subscription
 from shardkv.topics.format import SUBSCRIPTION_KEEP_S, TTL_MS, encode_values, key_of
 from shardkv.topics.payloads import encode_payload
 from shardkv.topics.selection import TopicSelection, to_name
-from shardkv.units import Ttl
 from shardkv.value_codec import Codec, CodecName, to_codec
 
 

@@ -5,7 +5,7 @@ from functools import cache
 
 import pytest
 
-from shardkv.platform import no_wait
+from shardkv.base import no_wait
 from tests.cluster.costs.meter import CACHE, DISK, FULL_CACHE, PLACES, Setup, Site, metered_cluster
 from tests.cluster.costs.table import CALLS, COLUMNS, PASSED_SHARE, READS, SHARED_READS, WRITES
 from tests.worlds.metered_server import ACCELERATORS

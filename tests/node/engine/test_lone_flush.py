@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
+from shardkv.base.sizing import lone_flush_bytes
 from shardkv.limits import MIB
-from shardkv.sizing import lone_flush_bytes
 from tests.node.engine.crash_vfs import CrashVfs
 from tests.node.engine.store_driver import TINY, commit, open_store
 

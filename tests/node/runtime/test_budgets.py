@@ -6,11 +6,11 @@ from types import SimpleNamespace
 
 import pytest
 
+from shardkv.base.memory import REQUEST_VARIABLE
+from shardkv.base.sizing import GROWING_OPTIONS, BudgetGrowth
 from shardkv.limits import KIB, MIB
-from shardkv.platform.memory import REQUEST_VARIABLE
 from shardkv.server import startup
 from shardkv.server.config import load_config
-from shardkv.sizing import GROWING_OPTIONS, BudgetGrowth
 from shardkv_node import __main__ as program
 from shardkv_node.engine.options import Options
 from shardkv_node.runtime import budgets

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from shardkv.platform import no_wait
+from shardkv.base import no_wait
 from shardkv_node.engine.files.vfs import OsVfs
 from shardkv_node.runtime.slowdowns import find_slowdowns
 

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 
 import pytest
 
+from shardkv.base.shared_map import SharedMap
 from shardkv.control.shards import shard_changes
 from shardkv.control.shards.meta_txn import MetaTxnBuilder
 from shardkv.control.shards.node_steps import (
@@ -22,7 +23,6 @@ from shardkv.control.shards.node_steps import (
     label_on,
     required_steps,
 )
-from shardkv.shared_map import SharedMap
 from shardkv.topology.documents import (
     HASH_TOKENS,
     KeyspaceDocument,

@@ -8,8 +8,8 @@ from contextlib import ExitStack, contextmanager
 import pytest
 from redis import ConnectionPool, Redis
 
+from shardkv.base.system import reset_on_close
 from shardkv.errors import ShardKVError
-from shardkv.platform.system import reset_on_close
 from tests.router.protocols.conftest import FAST
 from tests.router.protocols.outages import restarts_held
 from tests.router.protocols.peers import NIL, JsonPeer, RedisPeer, pack

@@ -13,9 +13,9 @@ from shardkv.backup.location.format import LOCK, MARKER
 from shardkv.backup.location.key_file import KEY_VARIABLE, with_key
 from shardkv.backup.location.repository import Repository, open_objects, open_storage
 from shardkv.backup.transfer import ignore
+from shardkv.base import extras
 from shardkv.cli.main import main
 from shardkv.errors import InvalidArgument, ShardKVError, StorageError, StoreLocked
-from shardkv.platform import extras
 from tests.shardkv.backup.make_golden import as_json
 from tests.shardkv.backup.world import GOLDEN, GOLDEN_KEY, contents, files, fill, flip, killed_at, states, write_key
 from tests.worlds.following import following, restored

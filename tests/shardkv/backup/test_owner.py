@@ -11,8 +11,8 @@ import pytest
 from shardkv import Admin
 from shardkv.backup.cluster import Cluster
 from shardkv.backup.location.new_location import give_to_services
+from shardkv.base.data_directory import make_secret
 from shardkv.errors import AuthError, InvalidArgument, ShardUnavailable
-from shardkv.platform.data_directory import make_secret
 from shardkv.wire.messages import Op
 from tests.shardkv.backup.world import GOLDEN, cluster, write_key
 from tests.worlds.following import following

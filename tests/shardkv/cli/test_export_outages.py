@@ -35,7 +35,7 @@ def test_an_export_waits_and_continues_at_the_next_row(shared_cluster, run, monk
     with Client(url, timeout=60) as db:
         db.table(NOTES).put_many([Note(id, "x" * 10_000) for id in range(20)])
         monkeypatch.setattr(Client, "_run_one", fail_after_a_page)
-        monkeypatch.setattr("shardkv.outages.PAUSE_MAX_S", 0)
+        monkeypatch.setattr("shardkv.base.outages.PAUSE_MAX_S", 0)
         words = [*command, "-", *options, "--router", url, "--timeout", "60"]
         done = run(*words)
         lines = [json.loads(line) for line in done.out.splitlines() if b"x" * 100 in line]

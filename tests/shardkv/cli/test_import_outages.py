@@ -20,7 +20,7 @@ def read_only(role, cluster_id="other"):
 def run_import(importer, monkeypatch):
     """Return a function that imports some rows. After the first, each write raises the next error, or calls it."""
     monkeypatch.setattr(parts, "BATCH_ROWS", 1)
-    monkeypatch.setattr("shardkv.outages.PAUSE_MAX_S", 0)
+    monkeypatch.setattr("shardkv.base.outages.PAUSE_MAX_S", 0)
     write("a.csv", "id\n" + "".join(f"{number}\n" for number in range(ROWS)))
     original = Client._run
 

@@ -11,12 +11,12 @@ from urllib.parse import quote
 import pytest
 import redis
 
+from shardkv.base import extras
 from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.importing.reader import ImportReader, ReadOptions
 from shardkv.importing.redis import source as redis_source
 from shardkv.importing.redis.url import is_url, parse_url
 from shardkv.limits import DEFAULT_LIMITS, MIB
-from shardkv.platform import extras
 from tests.router.protocols.peers import needs
 from tests.shardkv.cli.redis_source import PASSWORD, redis_server, run
 from tests.worlds.cluster import cluster_world

@@ -171,7 +171,7 @@ def test_an_overload_outlasts_the_patience_for_outages(importer, monkeypatch, co
 
     monkeypatch.setattr(Client, method, refuse)
     monkeypatch.setattr(Client, "_direct_call", lambda client, calls, timeout: calls[0])
-    monkeypatch.setattr("shardkv.platform.retrying.time", clock)
+    monkeypatch.setattr("shardkv.base.retrying.time", clock)
     monkeypatch.setattr("shardkv.client.blocking.client_partitions.time", clock)
     importer.command = command.split()
     assert max(importer().values()) >= 1

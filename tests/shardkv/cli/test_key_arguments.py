@@ -9,8 +9,8 @@ import click
 import pytest
 
 from shardkv import Admin
+from shardkv.base.units import has_escape, key_option, printable, printable_value, unescaped
 from shardkv.cli.key_arguments import KeyArgument
-from shardkv.units import has_escape, key_option, printable, printable_value, unescaped
 from tests.make_reference import commands
 from tests.worlds.cluster import cluster_world
 

@@ -8,12 +8,12 @@ from types import SimpleNamespace
 import click
 import pytest
 
+from shardkv.base.units import parse_size
 from shardkv.cli import progress
 from shardkv.cli.data import ranges
 from shardkv.cli.data.bench import percentiles_ms
 from shardkv.cli.options import printable
 from shardkv.limits import DEFAULT_LIMITS
-from shardkv.units import parse_size
 from shardkv.wire.messages import Op
 
 

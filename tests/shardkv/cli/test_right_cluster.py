@@ -10,9 +10,9 @@ import pytest
 from msgspec.structs import replace
 
 from shardkv import Admin, ClusterMismatch
+from shardkv.base import this_machine
 from shardkv.client.core.cluster_folder import ClusterFolder
 from shardkv.host.up import Result
-from shardkv.platform import this_machine
 from shardkv.wire.hello import Identity
 from tests.shardkv.cli.kept_cluster import keep_cluster
 

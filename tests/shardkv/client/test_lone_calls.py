@@ -137,8 +137,8 @@ def converse(seed, method):
 
 
 def test_a_small_request_ends_as_any_other_whatever_its_socket_does(monkeypatch):
-    monkeypatch.setattr("shardkv.platform.system.has_interval_timers", lambda: False)
-    monkeypatch.setattr("shardkv.platform.system.wait_ready", lambda *_, **__: False)
+    monkeypatch.setattr("shardkv.base.system.has_interval_timers", lambda: False)
+    monkeypatch.setattr("shardkv.base.system.wait_ready", lambda *_, **__: False)
     results = [converse(seed, "request_small") for seed in range(400)]
     assert results == [converse(seed, "request") for seed in range(400)]
     assert {type(outcome) for outcome, *_ in results} == {Values, ConnectionLost}

@@ -26,8 +26,8 @@ from shardkv import (
     TransactionConflict,
     TryAgain,
 )
+from shardkv.base import extras
 from shardkv.client.core.calls import PageCall
-from shardkv.platform import extras
 from tests.shardkv.client.dict_router import DictRouter
 from tests.shardkv.client.faces import DIRECT_FACES, FACES, open_face
 from tests.worlds.cluster import cluster_world

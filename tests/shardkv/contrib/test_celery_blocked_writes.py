@@ -16,7 +16,7 @@ MAIL = Queue("mail", Exchange("news", "fanout"), auto_delete=True, durable=False
 
 @pytest.fixture(autouse=True)
 def _short_pauses(monkeypatch):
-    monkeypatch.setattr("shardkv.outages.PAUSE_MAX_S", 0)
+    monkeypatch.setattr("shardkv.base.outages.PAUSE_MAX_S", 0)
 
 
 def test_a_consumer_takes_and_acknowledges_once_writes_resume(connect, db, monkeypatch):

@@ -271,7 +271,7 @@ def test_wrong_settings_are_named(config, message):
 async def test_a_receiver_waits_until_writes_resume(new_layer, monkeypatch):
     layer = new_layer()
     await layer.send("work", {"type": "job"})
-    monkeypatch.setattr("shardkv.outages.PAUSE_MAX_S", 0)
+    monkeypatch.setattr("shardkv.base.outages.PAUSE_MAX_S", 0)
     failure = fail_once(monkeypatch, AsyncClient, "pop")
     assert await layer.receive("work") == {"type": "job"}
     assert failure

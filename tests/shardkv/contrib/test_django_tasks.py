@@ -186,7 +186,7 @@ def test_lost_replies_repeat_neither_an_attempt_nor_a_signal(backend, tasks, mon
     signals.task_finished.connect(receiver)
     result = tasks.attempt.enqueue()
     job = backend._queue("default").take()
-    monkeypatch.setattr("shardkv.outages.PAUSE_MAX_S", 0)
+    monkeypatch.setattr("shardkv.base.outages.PAUSE_MAX_S", 0)
     lose_first_reply("put")
     lose_first_reply("transact")
     TaskRunner(backend)(job)
@@ -196,7 +196,7 @@ def test_lost_replies_repeat_neither_an_attempt_nor_a_signal(backend, tasks, mon
 def test_a_task_starts_and_keeps_its_outcome_although_writes_are_blocked(backend, tasks, monkeypatch):
     result = tasks.attempt.enqueue()
     job = backend._queue("default").take()
-    monkeypatch.setattr("shardkv.outages.PAUSE_MAX_S", 0)
+    monkeypatch.setattr("shardkv.base.outages.PAUSE_MAX_S", 0)
     failures = [fail_once(monkeypatch, Client, name) for name in ("put", "transact")]
     TaskRunner(backend)(job)
     assert all(failures) and backend.get_result(result.id).return_value == 1

@@ -3,11 +3,11 @@
 from bisect import bisect_left, insort
 from collections import Counter, defaultdict
 
+from shardkv.base.sizing import SHARED_BYTES_MIN, SPLIT_NODE_PARTS
 from shardkv.control.commands.commands import plan
 from shardkv.control.shards.node_report import NodeReport, ShardReport
 from shardkv.control.status.balance_advice import balance_notes
 from shardkv.limits import MIB
-from shardkv.sizing import SHARED_BYTES_MIN, SPLIT_NODE_PARTS
 from tests.shardkv.control.replica_world import ReplicaWorld
 
 

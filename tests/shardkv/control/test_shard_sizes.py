@@ -3,13 +3,13 @@
 import msgspec
 import pytest
 
+from shardkv.base.sizing import SPLIT_NODE_PARTS
 from shardkv.control.balance.split_merge import AutoSplitMerge
 from shardkv.control.commands.commands import change_settings
 from shardkv.control.state.cluster_state import ClusterState, LastReport
 from shardkv.control.state.keyspaces import place_piece
 from shardkv.control.state.shard_sizes import shard_sizes
 from shardkv.control.status.growth_advice import growth_advice
-from shardkv.sizing import SPLIT_NODE_PARTS
 from shardkv.topology.documents import CONTROLLER_SETTINGS, ControllerSettings
 from shardkv.topology.remedies import Step
 from tests.shardkv.control.world import Book

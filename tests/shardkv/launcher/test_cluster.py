@@ -14,9 +14,9 @@ from pathlib import Path
 import pytest
 
 from shardkv import Admin
+from shardkv.base.system import birth_of
 from shardkv.launcher.running_cluster import cluster_status, launcher_pid
 from shardkv.launcher.state import ClusterPaths
-from shardkv.platform.system import birth_of
 from shardkv.transport.address import parse_address
 from tests.cases import long_only
 from tests.shardkv.conftest import Run
@@ -44,10 +44,10 @@ def world(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
         if request.param == "start time":
             old_python = tmp_path_factory.mktemp("site")
             (old_python / "sitecustomize.py").write_text(
-                "from shardkv.platform import system\n\nsystem.open_pidfd = lambda pid: None\n"
+                "from shardkv.base import system\n\nsystem.open_pidfd = lambda pid: None\n"
             )
             patch.setenv("PYTHONPATH", str(old_python))
-            patch.setattr("shardkv.platform.system.open_pidfd", lambda pid: None)
+            patch.setattr("shardkv.base.system.open_pidfd", lambda pid: None)
         with cluster_world(tmp_path_factory.mktemp("cluster"), "--nodes", "2", config=CONFIG) as started:
             until(lambda: "Try this" in started.output)
             yield started

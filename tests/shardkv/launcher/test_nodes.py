@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 
 from shardkv import Admin
+from shardkv.base.system import birth_of
 from shardkv.errors import LaunchError
 from shardkv.launcher.running_cluster import cluster_status, restart_rolling
 from shardkv.launcher.state import ClusterPaths
-from shardkv.platform.system import birth_of
 from tests.worlds.cluster import ClusterWorld, cluster_world
 from tests.worlds.waiting import until
 

@@ -13,6 +13,7 @@ import psutil
 import pytest
 
 from shardkv import Admin
+from shardkv.base.data_directory import is_locked
 from shardkv.errors import LaunchError
 from shardkv.launcher import in_place, replacement
 from shardkv.launcher.installation import Installation
@@ -21,7 +22,6 @@ from shardkv.launcher.processes import find_running
 from shardkv.launcher.running_cluster import launcher_pid
 from shardkv.launcher.state import ClusterPaths, ProcessesFile, StartOptions, write_state
 from shardkv.launcher.supervisor import Supervisor
-from shardkv.platform.data_directory import is_locked
 from shardkv.server.config import load_config
 from tests.worlds.cluster import ClusterWorld, cluster_world, shardkv
 from tests.worlds.ports import connect

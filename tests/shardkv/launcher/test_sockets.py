@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from shardkv.base.data_directory import close_to_others
 from shardkv.launcher.sockets import remove_folder, socket_folder, socket_of
 from shardkv.launcher.state import ClusterPaths
-from shardkv.platform.data_directory import close_to_others
 from shardkv.transport.address import connected_socket, listening_socket
 
 LONGEST_NAME = "n" * 48

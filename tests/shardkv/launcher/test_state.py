@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from shardkv.base.data_directory import DirectoryLock, is_locked, lock_holder
 from shardkv.errors import LaunchError, StorageError, StoreLocked, UnsupportedFormat
 from shardkv.launcher.processes import last_log_line
 from shardkv.launcher.sockets import check_port, free_port
@@ -20,7 +21,6 @@ from shardkv.launcher.state import (
     read_state,
     write_state,
 )
-from shardkv.platform.data_directory import DirectoryLock, is_locked, lock_holder
 
 CLUSTER = ClusterFile(nodes=3, partition="range", shards=2, split_at=["m"], port=1)
 
@@ -73,7 +73,7 @@ def test_a_directory_is_locked_once_and_names_its_holder(tmp_path: Path) -> None
 
 def test_a_lock_goes_with_its_process(tmp_path: Path) -> None:
     program = (
-        "import sys, time; from pathlib import Path; from shardkv.platform.data_directory import DirectoryLock\n"
+        "import sys, time; from pathlib import Path; from shardkv.base.data_directory import DirectoryLock\n"
         "held = DirectoryLock(Path(sys.argv[1])); print('held', flush=True); time.sleep(60)"
     )
     path = tmp_path / "lock"

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from shardkv.base import system
 from shardkv.launcher.plan import make_plan
 from shardkv.launcher.processes import RunningProcess, find_running, is_running, take_over
 from shardkv.launcher.readiness import Registered
@@ -20,7 +21,6 @@ from shardkv.launcher.running_cluster import stop_cluster
 from shardkv.launcher.sockets import remove_folder, socket_folder
 from shardkv.launcher.state import ClusterPaths, ProcessesFile, read_state, write_state
 from shardkv.launcher.supervisor import Supervisor
-from shardkv.platform import system
 from shardkv.server.config import load_config
 from shardkv.topology.documents import DesiredNodeDocument
 from tests.worlds.waiting import until

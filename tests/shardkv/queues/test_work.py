@@ -27,7 +27,7 @@ pytestmark = pytest.mark.both_forms
 def short_pauses(monkeypatch):
     for twin in "aio", "blocking":
         monkeypatch.setattr(f"shardkv.queues.{twin}.worker.CHECK_INTERVAL_S", 0.005)
-    monkeypatch.setattr("shardkv.outages.PAUSE_MAX_S", 0.005)
+    monkeypatch.setattr("shardkv.base.outages.PAUSE_MAX_S", 0.005)
 
 
 @pytest.fixture(autouse=True)

@@ -5,8 +5,8 @@ from itertools import product
 import pytest
 
 from shardkv import InvalidArgument, InvalidNumber, OutOfBounds, TransactionConflict
+from shardkv.base.units import LEAST, MOST
 from shardkv.transactions.buffered_write import BufferedWrite, combined, sum_of
-from shardkv.units import LEAST, MOST
 from shardkv.wire.amounts import Amount, is_amount
 from shardkv.wire.checks import INCR
 

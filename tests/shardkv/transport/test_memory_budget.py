@@ -9,9 +9,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from shardkv.hybrid_clock import COUNTER_BITS
+from shardkv.base.hybrid_clock import COUNTER_BITS
+from shardkv.base.sizing import request_bytes
 from shardkv.limits import MIB, Limits
-from shardkv.sizing import request_bytes
 from shardkv.transport import frame_gate, memory_budget
 from shardkv.transport.channel import sender_clock
 from shardkv.transport.memory_budget import Allotment, MemoryPool

@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 
-from shardkv.hybrid_clock import COUNTER_BITS
+from shardkv.base.hybrid_clock import COUNTER_BITS
 from shardkv.transport.admission import Freshness
 from shardkv.transport.open_request import OpenRequest
 from shardkv.transport.restraint import Restraint

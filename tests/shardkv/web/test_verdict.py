@@ -11,7 +11,7 @@ from contextlib import suppress
 import pytest
 
 from shardkv import Admin, KeyspaceFull
-from shardkv.rates import WINDOW_S
+from shardkv.base.rates import WINDOW_S
 from tests.worlds.cluster import frozen, shardkv
 from tests.worlds.waiting import until
 from tests.worlds.web import web_world

@@ -15,8 +15,8 @@ import psutil
 import pytest
 
 from shardkv import Admin, ConditionFailed, WriteBatch
+from shardkv.base import extras
 from shardkv.cli.main import main
-from shardkv.platform import extras
 from shardkv.web.exposition import DETAILS
 from tests.worlds.cluster import frozen, shardkv
 from tests.worlds.etcd_cluster import etcd_cluster

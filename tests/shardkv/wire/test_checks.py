@@ -2,6 +2,7 @@ import re
 
 import pytest
 
+from shardkv.base.units import TTL_MS_MAX
 from shardkv.errors import (
     BatchTooLarge,
     InvalidArgument,
@@ -12,7 +13,6 @@ from shardkv.errors import (
     ValueTooLarge,
 )
 from shardkv.limits import Limits
-from shardkv.units import TTL_MS_MAX
 from shardkv.wire.checks import check_keys, check_range, check_read, check_values, check_write
 from shardkv.wire.frames import EXPIRES_AT, KEEP_TTL, Read, Write
 from shardkv.wire.messages import Kind

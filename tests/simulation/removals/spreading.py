@@ -1,6 +1,6 @@
 """The rules by which range keyspaces spread, each as the arguments of a `Removal`."""
 
-from shardkv import sizing
+from shardkv.base import sizing
 from shardkv.control.balance.balancer import Balancer
 from shardkv.control.state import large_shards
 

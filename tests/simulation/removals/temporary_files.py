@@ -1,6 +1,6 @@
 """Temporary files that are not used, or return other data than they got, by edits of the real code."""
 
-from shardkv.platform.spill import SpillFile
+from shardkv.base.spill import SpillFile
 from shardkv.transport.connection_memory import ConnectionMemory
 from shardkv_node.replication.log.storage import Storage
 

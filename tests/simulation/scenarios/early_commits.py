@@ -3,8 +3,8 @@
 import asyncio
 
 from shardkv import AsyncClient
+from shardkv.base.units import MOST
 from shardkv.errors import InvalidNumber
-from shardkv.units import MOST
 from shardkv.wire.checks import INCR
 from shardkv.wire.frames import KEEP_TTL, WANT_TTLS, Read
 from tests.simulation.scenarios.commits import ADD, _stuck_on_full_disks

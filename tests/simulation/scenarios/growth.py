@@ -4,7 +4,7 @@ from unittest.mock import patch
 
 from shardkv import Client
 from shardkv.admin import admin as admin_module
-from shardkv.sizing import NODE_BYTES_MIN
+from shardkv.base.sizing import NODE_BYTES_MIN
 from shardkv_node.engine.compaction.runner import JobRunner
 from shardkv_node.shard_changes import shard_reporter
 from tests.simulation.stage import Sender

@@ -4,8 +4,8 @@ import os
 import sys
 from collections import Counter
 
+from shardkv.base import spill
 from shardkv.errors import Overloaded
-from shardkv.platform import spill
 from shardkv.wire.checks import PUT
 from shardkv.wire.frames import Write, route_of
 from shardkv_node import process

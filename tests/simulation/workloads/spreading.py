@@ -1,6 +1,6 @@
 """Lets range keyspaces of some kilobytes spread as those of many megabytes do."""
 
-from shardkv import sizing
+from shardkv.base import sizing
 from shardkv_node.shard_changes import shard_reporter
 from tests.simulation.workloads import balance
 from tests.simulation.world.tiny_limits import replace_constant

@@ -9,11 +9,11 @@ from pathlib import Path
 from unittest.mock import patch
 
 from shardkv import Admin
+from shardkv.base.sizing import NODE_BYTES_MIN, BudgetGrowth
 from shardkv.errors import ShardKVError, StorageError, StorePoisoned, WritesBlocked
 from shardkv.limits import DEFAULT_LIMITS
 from shardkv.metadata import service
 from shardkv.server.config import NodeSection, RouterSection
-from shardkv.sizing import NODE_BYTES_MIN, BudgetGrowth
 from shardkv.topology.documents import ClusterDocument
 from shardkv.topology.view import Topology
 from shardkv_node.clock_check import wait_for_clock

@@ -29,7 +29,7 @@ def install():
     os.urandom = random._urandom = scheduler.rng.randbytes
     os.fsync = os.fdatasync = fcntl.flock = lambda *arguments: None
     os.getpid = lambda: 1
-    this_program = importlib.import_module("shardkv.platform.this_program")
+    this_program = importlib.import_module("shardkv.base.this_program")
     this_program._program = this_program._short = lambda *name: "simulated"  # or hellos would differ between machines
     importlib.import_module("shardkv_node.runtime.failpoints").failpoint = _failpoint
     _replace_threads_and_sockets()
@@ -60,9 +60,9 @@ def _failpoint(step):
 
 def _replace_threads_and_sockets():
     from shardkv.backup import transfer
+    from shardkv.base import disk_room, system
     from shardkv.client.blocking import connection
     from shardkv.metadata import service
-    from shardkv.platform import disk_room, system
     from shardkv.transport import meter
     from tests.simulation.world import store
 

@@ -18,15 +18,16 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, NoReturn, Self, cast, overload
 
+from shardkv.base.data_directory import real_directory
+from shardkv.base.forks import SAME_PROCESS, call_on_fork, notice_fork
+from shardkv.base.git_ignore import STORE_NAMES, ignore_in_git
+from shardkv.base.units import Ttl, plain_number
 from shardkv.errors import ConfigError, InvalidArgument, ShardKVError, StoreClosed
 from shardkv.layers.blocking import RawStore
 from shardkv.layers.contexts import StoreContext
 from shardkv.layers.views import LayerView
 from shardkv.limits import Limits
 from shardkv.locks.lock import Lock
-from shardkv.platform.data_directory import real_directory
-from shardkv.platform.forks import SAME_PROCESS, call_on_fork, notice_fork
-from shardkv.platform.git_ignore import STORE_NAMES, ignore_in_git
 from shardkv.queues.blocking.queue import Queue
 from shardkv.queues.blocking.store import names_of_queues
 from shardkv.tables.blocking.client import TableStore
@@ -35,7 +36,6 @@ from shardkv.transactions.arguments import Conversion
 from shardkv.transactions.blocking import Transaction
 from shardkv.transactions.blocking_loop import TransactionLoop
 from shardkv.transactions.reports import OnAttempt
-from shardkv.units import Ttl, plain_number
 from shardkv.value_codec import Codec, CodecName, to_codec
 from shardkv.write_batch import Text
 from shardkv_node.engine.embedded.fast_path import StoreGate

@@ -15,8 +15,8 @@ between. Writes with conditions, an expiry or a write id need a group.
 
 import threading
 
+from shardkv.base.hybrid_clock import COUNTER_BITS
 from shardkv.errors import StorageError
-from shardkv.hybrid_clock import COUNTER_BITS
 from shardkv_node.engine.memtable.cells import CELL_HEADER_BYTES
 from shardkv_node.engine.memtable.memtable import KEY_OVERHEAD_BYTES
 from shardkv_node.engine.rows.columns import PUT, SEQNO_MAX

@@ -9,15 +9,15 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, cast, overload
 
+from shardkv.base.forks import SAME_PROCESS
+from shardkv.base.units import DEFAULT_TIMEOUT_S, Ttl, Ttls, seconds_to_ms, to_timeout_s, to_ttl_ms
 from shardkv.errors import InvalidArgument
 from shardkv.limits import Limits
-from shardkv.platform.forks import SAME_PROCESS
 from shardkv.transactions.arguments import to_keys, to_put_ttl_ms
 from shardkv.transactions.blocking import drive
 from shardkv.transactions.buffered_write import BufferedWrite
 from shardkv.transactions.inner_writes import RUNNING, check_inner_writes
 from shardkv.transactions.retries import Retries
-from shardkv.units import DEFAULT_TIMEOUT_S, Ttl, Ttls, seconds_to_ms, to_timeout_s, to_ttl_ms
 from shardkv.wire.checks import check_bounded, check_keys, check_limit, check_values, to_amount, to_expected
 from shardkv.write_batch import Text, WriteBatch, pack_text
 from shardkv_node.engine.embedded.fast_path import StoreGate

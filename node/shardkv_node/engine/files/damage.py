@@ -2,8 +2,8 @@
 
 import msgspec
 
+from shardkv.base.units import printable
 from shardkv.errors import Corruption, StorageError
-from shardkv.units import printable
 from shardkv_node.engine.files.vfs import Vfs
 
 

@@ -2,7 +2,7 @@
 
 from array import array
 
-from shardkv.platform.kernels import use_compiled
+from shardkv.base.kernels import use_compiled
 from shardkv_node.engine.tables import parsed_rows, raw
 from shardkv_node.engine.tables.partition import BlockEntry, Partition
 

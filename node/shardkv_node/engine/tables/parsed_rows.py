@@ -6,7 +6,7 @@ Invariant: every read of a body is checked against its end, in `BodyReader`.
 from collections.abc import Sequence
 from typing import Any
 
-from shardkv.platform.kernels import use_compiled
+from shardkv.base.kernels import use_compiled
 from shardkv_node.engine.rows.columns import Columns
 from shardkv_node.engine.tables import raw
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from xxhash import xxh3_64_intdigest
 
-from shardkv.platform.kernels import use_compiled
+from shardkv.base.kernels import use_compiled
 from shardkv_node.engine.memtable.cells import CELL_HEADER_BYTES, EXPIRING_HEADER_BYTES
 from shardkv_node.engine.rows.columns import PUT_EXPIRING
 from shardkv_node.engine.tables import fences, parsed_rows, raw, system_calls

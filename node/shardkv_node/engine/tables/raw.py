@@ -1,4 +1,4 @@
-"""The operations on memory that kernels are made of (shardkv/platform/kernels.py).
+"""The operations on memory that kernels are made of (shardkv/base/kernels.py).
 
 A compiled kernel never calls this module: raw.pxd has each function as a line or two of C, which is inlined. There a
 `Text` is a pointer and a size, so it costs no copy and no object. Kernels follow two rules, which C does not check:

@@ -10,7 +10,7 @@ An edge is where a scan continues: at the keys from it on, or in reverse at the 
 from collections.abc import Callable
 from typing import Any
 
-from shardkv.platform.kernels import use_compiled
+from shardkv.base.kernels import use_compiled
 from shardkv_node.engine.memtable.cells import CELL_HEADER_BYTES, EXPIRING_HEADER_BYTES
 from shardkv_node.engine.rows.columns import PUT_EXPIRING
 from shardkv_node.engine.tables import fences, parsed_rows, raw

@@ -8,8 +8,8 @@ from array import array
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from shardkv.base.kernels import use_compiled
 from shardkv.errors import ShardKVError
-from shardkv.platform.kernels import use_compiled
 from shardkv_node.engine.memtable.cells import CELL_HEADER_BYTES, EXPIRING_HEADER_BYTES, LARGE_VALUE_BYTES
 from shardkv_node.engine.rows.columns import PUT, PUT_EXPIRING
 from shardkv_node.engine.tables import point_reads, raw

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from xxhash import xxh3_64_intdigest
 
-from shardkv.platform.kernels import use_compiled
+from shardkv.base.kernels import use_compiled
 from shardkv.topology.documents import ShardDocument
 from shardkv.topology.tokens import hash_token
 from shardkv_node.engine.rows.columns import PUT, PUT_EXPIRING

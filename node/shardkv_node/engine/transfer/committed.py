@@ -7,8 +7,8 @@ would raise their terms with every group.
 import time
 from collections.abc import Callable, Collection, Sequence
 
+from shardkv.base.hybrid_clock import steady_ms
 from shardkv.errors import StorageError
-from shardkv.hybrid_clock import steady_ms
 from shardkv_node.engine.freezer import Freezer
 from shardkv_node.engine.log.entries import RowsEntry
 from shardkv_node.engine.log.syncer import Done

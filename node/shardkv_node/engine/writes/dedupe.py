@@ -35,9 +35,9 @@ from typing import Any
 import msgspec
 from xxhash import xxh3_64_digest
 
+from shardkv.base.units import format_number
 from shardkv.errors import InvalidArgument, KeyspaceFull, OutcomeUnknown, ReadOnly, ShardKVError, from_wire
 from shardkv.topology.tokens import hash_token
-from shardkv.units import format_number
 from shardkv_node.engine.log.entries import RowsEntry, WriteId
 from shardkv_node.engine.memtable.cells import EXPIRING_HEADER_BYTES
 from shardkv_node.engine.rows.columns import PUT_EXPIRING, pack_u64

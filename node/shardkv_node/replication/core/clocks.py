@@ -4,7 +4,7 @@ A node advances its clock to any reading within DRIFT_MS_MAX. It accepts a later
 commit needs. One is never enough: a wrong clock and a learner that copied it could evict the healthy node.
 """
 
-from shardkv.hybrid_clock import DRIFT_MS_MAX
+from shardkv.base.hybrid_clock import DRIFT_MS_MAX
 from shardkv_node.replication.core.state import NodeState
 
 READING_AGE_S_MAX = 2.0

@@ -59,7 +59,7 @@ class Segments:
         self.on_progress: Callable[[], None] = lambda: None
         """Called after each sync, and after a failure."""
         self.memory_scale = 1.0
-        """The share of their sizes that the buffers of replication get; see `shardkv.sizing`."""
+        """The share of their sizes that the buffers of replication get; see `shardkv.base.sizing`."""
         self._batches = 0
         self._syncer = syncer
         self._segment_bytes = segment_bytes

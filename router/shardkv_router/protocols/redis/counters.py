@@ -3,7 +3,7 @@
 import re
 lazy from fractions import Fraction  # loads `decimal`, which few routers need
 
-from shardkv.units import format_number, in_range
+from shardkv.base.units import format_number, in_range
 from shardkv_router.protocols.redis.draft import Draft
 from shardkv_router.protocols.redis.parser import Words
 from shardkv_router.protocols.redis.replies import OVERFLOW, RedisError, to_integer

@@ -2,7 +2,7 @@
 
 from math import inf
 
-from shardkv.units import TTL_MS_MAX, in_range
+from shardkv.base.units import TTL_MS_MAX, in_range
 from shardkv_router.protocols.redis.draft import Draft
 from shardkv_router.protocols.redis.parser import Words
 from shardkv_router.protocols.redis.replies import RedisError, shown, to_integer

@@ -11,9 +11,9 @@ import re
 from collections.abc import Sequence
 from contextlib import suppress
 
+from shardkv.base.units import parse_number
 from shardkv.errors import RemoteProtocolError
 from shardkv.limits import Limits
-from shardkv.units import parse_number
 
 Words = Sequence[bytes]
 

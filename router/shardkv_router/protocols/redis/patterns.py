@@ -1,7 +1,7 @@
 """The patterns of commands such as KEYS and SCAN. Pure."""
 
+from shardkv.base.globs import Glob
 from shardkv.errors import InvalidArgument
-from shardkv.globs import Glob
 from shardkv_router.protocols.redis.replies import RedisError
 
 

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from itertools import chain
 from typing import Any
 
-from shardkv.units import parse_number
+from shardkv.base.units import parse_number
 
 OK = "OK"
 NO_ARRAY = sentinel("NO_ARRAY")

@@ -9,8 +9,8 @@ from typing import Any
 
 import msgspec
 
+from shardkv.base.units import TTL_MS_MAX, parse_number
 from shardkv.errors import ShardKVError
-from shardkv.units import TTL_MS_MAX, parse_number
 from shardkv.wire.checks import PUT
 from shardkv.wire.frames import WANT_EACH_VALUE, Read, Refused, Rows, Values, Write
 from shardkv_router.protocols.redis.parser import Words

@@ -3,8 +3,8 @@
 from time import time_ns
 from typing import Any
 
+from shardkv.base.units import format_number
 from shardkv.errors import InvalidNumber
-from shardkv.units import format_number
 from shardkv.wire.checks import DELETE, EXPIRE, INCR, check_keys
 from shardkv.wire.frames import KEEP_TTL, WANT_EXISTED, Write
 from shardkv_router.protocols.redis import expiry, strings

@@ -10,6 +10,7 @@ import click
 import msgspec
 from xxhash import xxh3_64_hexdigest
 
+from shardkv.base.units import counted, size_text
 from shardkv.cli.data.outages import despite_overload
 from shardkv.cli.data.workers import Map, task_map
 from shardkv.cli.options import ClientOptions, announce, as_json, confirm, wants_json
@@ -22,7 +23,6 @@ from shardkv.importing.reader import ReadOptions
 from shardkv.importing.run import ImportResult, store_input
 from shardkv.importing.sources import PROGRESS_SUFFIX, is_lone_text, is_regular, open_lone_text, open_source
 from shardkv.importing.tasks import ImportMeter
-from shardkv.units import counted, size_text
 lazy from shardkv.admin import Admin
 lazy from shardkv.client.blocking.client import Client
 lazy from shardkv.client.core.target import to_target

@@ -7,6 +7,7 @@ from collections import Counter
 
 import click
 
+from shardkv.base.units import counted
 from shardkv.cli.data.importing.files import RowsBar
 from shardkv.cli.data.outages import despite_overload
 from shardkv.cli.options import ClientOptions, announce, as_json, wants_json
@@ -17,7 +18,6 @@ from shardkv.importing.redis.progress import RedisTally
 from shardkv.importing.redis.source import RedisSource
 from shardkv.importing.redis.url import RedisUrl
 from shardkv.importing.tasks import ImportMeter
-from shardkv.units import counted
 
 
 def import_redis(

@@ -9,6 +9,8 @@ from typing import Any
 import click
 import msgspec
 
+from shardkv.base.units import counted
+from shardkv.base.units import table as aligned
 from shardkv.cli.data.export import compressed, has_content, is_stdout, is_stream, open_output, refuse_other_format
 from shardkv.cli.data.export_snapshot import export_source, snapshot_option
 from shardkv.cli.data.importing.command import FileOrUrl, accepting_options, choosing_options, reading_options
@@ -37,8 +39,6 @@ from shardkv.importing.reader import FORMATS, format_of_name
 from shardkv.tables.definition import IndexDefinition, KeyField, describe, encode_definition
 from shardkv.tables.table import schema_of
 from shardkv.tables.untyped import UntypedTable
-from shardkv.units import counted
-from shardkv.units import table as aligned
 lazy from shardkv.cli.data.importing.files import show_counts, shown, store_files
 lazy from shardkv.client.blocking.client import Client
 lazy from shardkv.client.blocking.snapshot import Snapshot

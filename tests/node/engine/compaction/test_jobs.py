@@ -9,8 +9,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from shardkv.base.kernels import why_uncompiled
 from shardkv.errors import Corruption, DiskFull, StorageError
-from shardkv.platform.kernels import why_uncompiled
 from shardkv_node.engine.compaction import flush
 from shardkv_node.engine.compaction.compaction import run
 from shardkv_node.engine.compaction.job import CompactionInput, CompactionJob, SegmentSpan

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from shardkv.base import data_directory
 from shardkv.errors import DiskFull, StorageError, StoreLocked
-from shardkv.platform import data_directory
 from shardkv_node.engine.files import filenames
 from shardkv_node.engine.files.vfs import OsVfs, Vfs, _OsWritableFile
 from tests.node.engine.crash_vfs import CrashVfs, keep_everything, keep_nothing, keep_some

@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from shardkv.base.units import LEAST, MOST, format_number, parse_number
 from shardkv.errors import InvalidArgument, InvalidNumber
-from shardkv.units import LEAST, MOST, format_number, parse_number
 from shardkv_node.engine import Engine
 from shardkv_node.engine.rows.columns import DELETE, PUT, PUT_EXPIRING, pack_u64
 from shardkv_node.engine.store import Store

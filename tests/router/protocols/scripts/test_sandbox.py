@@ -9,9 +9,9 @@ import psutil
 import pytest
 from lupa import lua51
 
+from shardkv.base.system import reset_on_close
 from shardkv.errors import UnavailableError
 from shardkv.limits import MIB, Limits
-from shardkv.platform.system import reset_on_close
 from shardkv.server.config import RouterSection
 from shardkv_router.protocols.redis.draft import ABSENT
 from shardkv_router.protocols.redis.scripts.messages import Rows, Run, Settings

@@ -14,9 +14,9 @@ from typing import cast
 
 import msgspec
 
+from shardkv.base.interpreter import python_environment, python_executable
 from shardkv.errors import Overloaded, ShardKVError, UnavailableError
 from shardkv.limits import Limits
-from shardkv.platform.interpreter import python_environment, python_executable
 from shardkv.server.config import RouterSection
 from shardkv.transport.loop import Tasks
 from shardkv_router.protocols.redis.scripts.messages import (

@@ -9,11 +9,11 @@ from django.core.management.base import BaseCommand, CommandError
 from django.tasks import task_backends
 
 from shardkv import Queue
+from shardkv.base.units import parse_seconds
 from shardkv.contrib.tasks.backend import ShardKVTaskBackend
 from shardkv.contrib.tasks.runner import TaskRunner
 from shardkv.errors import ShardKVError
 from shardkv.queues.arguments import DEFAULT_GRACE_S, DEFAULT_LEASE_S
-from shardkv.units import parse_seconds
 
 
 class TaskWorkerCommand(BaseCommand):

@@ -9,8 +9,8 @@ from unittest.mock import Mock
 
 import pytest
 
+from shardkv.base import spill
 from shardkv.errors import StorageError
-from shardkv.platform import spill
 from tests.cases import seeds
 from tests.worlds.spills import spill_space
 

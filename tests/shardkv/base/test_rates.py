@@ -4,8 +4,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from shardkv.base.rates import WINDOW_S, RecentRate, progress_text
 from shardkv.cli import progress
-from shardkv.rates import WINDOW_S, RecentRate, progress_text
 
 
 def test_a_rate_follows_the_recent_past_and_falls_to_zero_when_the_work_stops():

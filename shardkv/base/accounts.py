@@ -11,7 +11,7 @@ from typing import Any
 
 lazy import psutil
 
-from shardkv.platform.system import user_id
+from shardkv.base.system import user_id
 
 # See sock_diag(7).
 _NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY, _NLM_F_REQUEST = 4, 20, 1

@@ -4,8 +4,8 @@ import random
 import time
 from collections.abc import Callable
 
+from shardkv.base.outages import OutagePolicy
 from shardkv.errors import ShardKVError
-from shardkv.outages import OutagePolicy
 
 
 def next_pause_s(

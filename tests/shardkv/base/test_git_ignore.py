@@ -7,7 +7,7 @@ import subprocess
 import pytest
 
 from shardkv import Admin
-from shardkv.platform.git_ignore import ignore_in_git
+from shardkv.base.git_ignore import ignore_in_git
 from shardkv_node.engine import Engine
 from tests.router.protocols.peers import needs
 from tests.worlds.commands import forked_command

@@ -2,10 +2,10 @@
 
 import pytest
 
+from shardkv.base.sizing import GROWING_OPTIONS, PROCESS_BYTES, TOP_INDEX_SHARE, BudgetGrowth, Budgets
 from shardkv.limits import MIB, Limits
 from shardkv.server import startup
 from shardkv.server.config import EngineSection
-from shardkv.sizing import GROWING_OPTIONS, PROCESS_BYTES, TOP_INDEX_SHARE, BudgetGrowth, Budgets
 
 GIB = 1024 * MIB
 TIB = 1024 * GIB

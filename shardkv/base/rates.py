@@ -5,7 +5,7 @@ Invariant: both follow from what was measured. Work that has stopped has a rate 
 
 from collections import deque
 
-from shardkv.units import size_text, time_text
+from shardkv.base.units import size_text, time_text
 
 WINDOW_S = 5.0
 """How far back a rate reaches. Work advances in pieces, so a shorter window makes the time left jump."""

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.platform.kernels import COMPILED, INLINED, builds_in, why_uncompiled
+from shardkv.base.kernels import COMPILED, INLINED, builds_in, why_uncompiled
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 ENGINE = "node/shardkv_node/engine"
 KERNEL_TESTS = [
     "tests/node/engine/compaction/test_merger.py",

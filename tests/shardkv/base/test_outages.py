@@ -3,7 +3,7 @@
 import pytest
 
 from shardkv import errors
-from shardkv.outages import PAUSE_INITIAL_S, PAUSE_MAX_S, OutagePolicy
+from shardkv.base.outages import PAUSE_INITIAL_S, PAUSE_MAX_S, OutagePolicy
 
 DOWN = errors.ShardUnavailable("Down.")
 BUSY = errors.Overloaded("Busy.", detail={"retry_after_ms": 4000})

@@ -9,9 +9,9 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from shardkv import Admin
+from shardkv.base.names import Kind, check_name, is_name
 from shardkv.control.commands.commands import ADMIN_COMMANDS, next_node_name
 from shardkv.errors import InvalidArgument
-from shardkv.names import Kind, check_name, is_name
 from shardkv.topology.documents import DesiredNodeDocument, encode_document
 from tests.shardkv.admin.world import after, made, situation
 from tests.worlds.cluster import cluster_world

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from shardkv.platform.extras import install_command
+from shardkv.base.extras import install_command
 
 UNKNOWN = ["/path/to/shardkv[web]"]
 GIT = {"url": "https://example.org/kv.git", "vcs_info": {"vcs": "git", "commit_id": "abc"}}

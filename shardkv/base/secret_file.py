@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import NamedTuple
 lazy from hashlib import sha256  # it loads OpenSSL
 
+from shardkv.base.data_directory import read_secrets
 from shardkv.errors import AuthError
-from shardkv.platform.data_directory import read_secrets
 
 
 class _LoadedSecrets(NamedTuple):

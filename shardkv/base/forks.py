@@ -10,7 +10,7 @@ import os
 from typing import Protocol
 from weakref import WeakSet
 
-from shardkv.platform.system import memory_wiped_on_fork
+from shardkv.base.system import memory_wiped_on_fork
 
 
 class ForkAware(Protocol):

@@ -3,7 +3,7 @@ import itertools
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shardkv.hybrid_clock import DRIFT_MS_MAX, HybridClock, steady_ms
+from shardkv.base.hybrid_clock import DRIFT_MS_MAX, HybridClock, steady_ms
 
 
 @given(st.lists(st.integers(0, 10**12), min_size=1))

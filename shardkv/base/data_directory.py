@@ -17,8 +17,8 @@ lazy import logging
 
 import msgspec
 
+from shardkv.base import system
 from shardkv.errors import AuthError, StorageError, StoreLocked, UnsupportedFormat
-from shardkv.platform import system
 
 PRIVATE = 0o700
 PRIVATE_UMASK = 0o077

@@ -1,13 +1,13 @@
 """What an outage is, and `OutagePolicy`, by which every long task and worker waits for one. Pure.
 
 A client retries a call within its timeout. This policy is for the caller that repeats the whole call afterwards.
-`platform/retrying.py` adds the clock and the sleep.
+`retrying.py` adds the clock and the sleep.
 """
 
 from collections.abc import Iterable
 from math import inf
 
-from shardkv.backoff import backoff_s
+from shardkv.base.backoff import backoff_s
 from shardkv.errors import (
     KeyspaceFull,
     OutcomeUnknown,

@@ -1,6 +1,6 @@
 """The pause before a retry."""
 
-from shardkv.backoff import backoff_s
+from shardkv.base.backoff import backoff_s
 
 
 def test_the_pause_doubles_up_to_its_limit():

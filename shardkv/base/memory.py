@@ -12,8 +12,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
 
+from shardkv.base.control_groups import group_of, mounts, read_text
 from shardkv.errors import ConfigError
-from shardkv.platform.control_groups import group_of, mounts, read_text
 
 REQUEST_VARIABLE = "SHARDKV_NODE_MEMORY_BYTES"
 """The Helm chart passes the memory request in it. Unlike a limit, a request does not show in the control group."""
