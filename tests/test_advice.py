@@ -21,7 +21,7 @@ SOURCES = [path for tree in ("shardkv", "node", "router") for path in (ROOT / tr
 SHOWN_FILES = [
     ROOT / "configs/monitoring/alerts.yml",
     ROOT / "configs/helm/shardkv/templates/NOTES.txt",
-    *(ROOT / "shardkv/web/static").glob("*.js"),
+    *(ROOT / "shardkv/servers/web/static").glob("*.js"),
 ]
 
 

@@ -56,7 +56,7 @@ def test_every_option_has_a_meaning():
 
 
 def test_every_configuration_key_has_a_meaning():
-    """tests/shardkv/test_config.py checks that this file has every key, and states its default."""
+    """tests/shardkv/servers/test_config.py checks that this file has every key, and states its default."""
     text = (ROOT / "configs" / "one-machine.toml").read_text(encoding="utf-8")
     text = re.sub(r"(?m)^# (\w+ = \S+)$", r"\1", text)  # the keys that grow unless they are set
     keys = re.findall(r"(?m)^((?:#.*\n)*)(\w+) = ", text)

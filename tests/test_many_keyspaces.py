@@ -17,7 +17,7 @@ from shardkv.control.shards.node_steps import Create, Drop, required_steps
 from shardkv.control.state.cluster_state import NodeReport
 from shardkv.control.state.keyspaces import create_keyspace, drop_keyspace
 from shardkv.limits import DEFAULT_LIMITS
-from shardkv.server.config import RouterSection
+from shardkv.servers.config import RouterSection
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import MetaTxn
 from shardkv_node.shard_changes.tablet_index import TabletIndex

@@ -23,7 +23,7 @@ import msgspec
 from shardkv.base.hybrid_clock import COUNTER_BITS, DRIFT_MS_MAX
 from shardkv.control.shards.replicas import copies_of
 from shardkv.errors import AuthError, ProtocolError, ShardKVError, StorageError, UnavailableError
-from shardkv.server.startup import ServerSettings, listen_inside
+from shardkv.servers.startup import ServerSettings, listen_inside
 from shardkv.topology.machines import host_in
 from shardkv.topology.view import Topology
 from shardkv.transport.channel import Channel

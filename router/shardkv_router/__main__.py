@@ -5,12 +5,12 @@ from typing import Any
 import click
 lazy import msgspec
 
-from shardkv.server.server_command import lua_option, old_socket_option, run_server, server_options
+from shardkv.servers.server_command import lua_option, old_socket_option, run_server, server_options
 lazy from shardkv.base.memory import node_memory_bytes, requested_bytes
 lazy from shardkv.base.names import check_name
 lazy from shardkv.host.layout import PEERS_FILE, belongs_to_host
-lazy from shardkv.server.config import Config
-lazy from shardkv.server.startup import share_open_files
+lazy from shardkv.servers.config import Config
+lazy from shardkv.servers.startup import share_open_files
 lazy from shardkv.transport.loop import Main
 lazy from shardkv.transport.old_access import OldAccess, OwnerFile
 lazy from shardkv_router.process import MEMORY_VARIABLE, RouterProcess, RouterSettings

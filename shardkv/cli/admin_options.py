@@ -28,7 +28,7 @@ from shardkv.cli.options import (
     wants_json,
 )
 from shardkv.cli.progress import ProgressBar, cancel_slow_message, message_when_slow
-from shardkv.server.server_command import combined
+from shardkv.servers.server_command import combined
 lazy from shardkv.admin import Admin, Job, Plan
 lazy from shardkv.client.core.target import Target
 lazy from shardkv.control.state.replica_status import listed

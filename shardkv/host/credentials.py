@@ -5,7 +5,7 @@ from typing import Any
 
 from shardkv.host.join_file import JoinFile, new_join_file
 from shardkv.security.certificates import covers, issue
-from shardkv.server.config import TlsSection
+from shardkv.servers.config import TlsSection
 
 PUBLIC = ("ca.pem", "cert.pem", "etcd-ca.pem", "etcd-cert.pem")
 PRIVATE = ("key.pem", "etcd-key.pem", "secret")

@@ -17,7 +17,7 @@ from shardkv.host import layout
 from shardkv.host.findings import HostFinding
 from shardkv.host.layout import USER, HostRecord
 from shardkv.host.old_cluster import as_user
-from shardkv.server.config import Config, load_config
+from shardkv.servers.config import Config, load_config
 from shardkv.transport.chains import refusal
 from shardkv.transport.tls import Tls
 

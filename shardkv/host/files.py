@@ -25,7 +25,7 @@ from shardkv.host.layout import (
     with_port,
 )
 from shardkv.launcher.sockets import socket_of
-from shardkv.server.startup import HANDOVER_VARIABLE
+from shardkv.servers.startup import HANDOVER_VARIABLE
 
 ETCD_FILE = f"{ETC}/etcd.env"
 NAME_FILE = f"{ETC}/name.env"

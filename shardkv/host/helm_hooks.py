@@ -16,8 +16,8 @@ import time
 from shardkv.admin import Admin, Status
 from shardkv.admin.switches import set_switch
 from shardkv.errors import DeadlineExceeded, InvalidArgument, OutcomeUnknown, UnavailableError
-from shardkv.server.config import load_config
-from shardkv.server.startup import EXIT_OK, guarded
+from shardkv.servers.config import load_config
+from shardkv.servers.startup import EXIT_OK, guarded
 
 TIMEOUT_S = 1800.0
 POLL_INTERVAL_S = 1.0

@@ -12,7 +12,7 @@ import msgspec
 from shardkv.base.data_directory import decode_state
 from shardkv.base.names import HOST_BYTES_MAX, SERVICE_USER
 from shardkv.errors import InvalidArgument
-from shardkv.server.config import REMOVED_KEYS
+from shardkv.servers.config import REMOVED_KEYS
 from shardkv.transport.address import format_address
 from shardkv.transport.old_access import OldAccess
 

@@ -30,7 +30,7 @@ from shardkv.launcher.running_cluster import launcher_pid
 from shardkv.launcher.secure import certificate_names
 from shardkv.launcher.state import ClusterFile, ClusterPaths, ProcessesFile, ProcessRecord, read_state
 from shardkv.security.certificates import KeyPair
-from shardkv.server.config import SECURE_FILES, Config
+from shardkv.servers.config import SECURE_FILES, Config
 from shardkv.topology.users import ANONYMOUS
 from shardkv.transport.chains import refusal
 from shardkv.transport.old_access import OldAccess

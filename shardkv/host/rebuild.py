@@ -30,7 +30,7 @@ from shardkv.host.members import Members, founder_addresses
 from shardkv.host.rebuild_link import REBUILD_PORT, RebuildLink
 from shardkv.host.rebuild_plan import Participant, absent_machines, check_needed, check_rebuild, founders_among
 from shardkv.host.upkeep import admin_of
-from shardkv.server.config import load_config
+from shardkv.servers.config import load_config
 
 STOPPED_FILE = f"{ETC}/rebuilding"
 """Exists while a rebuild has stopped the services of this machine."""

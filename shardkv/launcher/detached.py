@@ -18,8 +18,8 @@ from shardkv.errors import LaunchError, ShardKVError
 from shardkv.launcher.in_place import stop_signals_blocked
 from shardkv.launcher.state import ClusterPaths
 from shardkv.launcher.up import Started, run_cluster, summary
-from shardkv.server.config import Config
-from shardkv.server.logs import configure_logging
+from shardkv.servers.config import Config
+from shardkv.servers.logs import configure_logging
 
 LAUNCHER = "launcher"
 log = logging.getLogger(__name__)

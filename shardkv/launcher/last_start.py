@@ -18,7 +18,7 @@ from shardkv.errors import ConfigError, StorageError
 from shardkv.launcher.processes import find_running
 from shardkv.launcher.resource_limits import restore_limits
 from shardkv.launcher.state import FLAGS, ClusterFile, ClusterPaths, ProcessesFile, StartOptions, read_state
-from shardkv.server.config import Config, load_config
+from shardkv.servers.config import Config, load_config
 from shardkv.transport.address import is_loopback
 
 CONFIG = "--config"

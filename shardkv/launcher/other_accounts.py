@@ -17,7 +17,7 @@ from shardkv.launcher.processes import find_running
 from shardkv.launcher.readiness import connect
 from shardkv.launcher.running_cluster import cluster_files
 from shardkv.launcher.state import ClusterPaths
-from shardkv.server.config import load_config
+from shardkv.servers.config import load_config
 from shardkv.transport.address import is_loopback
 from shardkv.wire.messages import Hello
 

@@ -18,7 +18,7 @@ from shardkv.errors import LaunchError
 from shardkv.launcher.resource_limits import limits_of
 from shardkv.launcher.sockets import free_port, socket_of
 from shardkv.launcher.state import FLAGS, ClusterFile, ClusterPaths, ProcessesFile, StartOptions
-from shardkv.server.config import ClusterSection, Config, load_config
+from shardkv.servers.config import ClusterSection, Config, load_config
 from shardkv.transport.address import format_address, is_loopback
 lazy from shardkv.client.core.arguments import local_address
 

@@ -20,7 +20,7 @@ from shardkv.errors import ConfigError, LaunchError
 from shardkv.launcher.plan import ClusterPlan
 from shardkv.launcher.processes import is_running
 from shardkv.launcher.state import ClusterFile, ClusterPaths, ProcessesFile, ProcessRecord, read_state
-from shardkv.server.config import SECURE_FILES, Config, load_config
+from shardkv.servers.config import SECURE_FILES, Config, load_config
 from shardkv.transport.address import parse_address
 lazy from shardkv.security.certificates import KeyPair, covers, create_authority, issue, renewed
 

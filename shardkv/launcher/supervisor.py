@@ -34,8 +34,8 @@ from shardkv.launcher.processes import (
     wait_for_end,
 )
 from shardkv.launcher.state import ProcessesFile, ProcessRecord, as_text, write_state
-from shardkv.server.config import LauncherSection
-from shardkv.server.startup import EXIT_NOT_STARTABLE, EXIT_OK, EXIT_USAGE
+from shardkv.servers.config import LauncherSection
+from shardkv.servers.startup import EXIT_NOT_STARTABLE, EXIT_OK, EXIT_USAGE
 lazy from shardkv.launcher.readiness import Registered
 lazy from shardkv.topology.documents import DesiredNodeDocument
 

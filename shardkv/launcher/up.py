@@ -48,8 +48,8 @@ from shardkv.launcher.state import (
     write_state,
 )
 from shardkv.launcher.supervisor import Report, Supervisor
-from shardkv.server.config import Config
-from shardkv.server.startup import check_bind, open_files_max
+from shardkv.servers.config import Config
+from shardkv.servers.startup import check_bind, open_files_max
 from shardkv.transport.address import SOCKET
 lazy from shardkv.launcher.readiness import DesiredNodesWatcher, HealthReport, check_health, forget, routing_problem
 

@@ -23,7 +23,7 @@ from shardkv.base.git_ignore import META_NAMES, ignore_in_git
 from shardkv.control.status.status import Process
 from shardkv.errors import InvalidArgument, MetadataUnavailable
 from shardkv.metadata.digest import Digest
-from shardkv.server.config import MetadataSection
+from shardkv.servers.config import MetadataSection
 from shardkv.topology.view import Topology
 from shardkv.transport.address import Address, parse_address
 from shardkv.wire.messages import MetaCompare, MetaEntries, MetaEntry, MetaPut, MetaTxnReply

@@ -10,13 +10,15 @@ from pathlib import Path
 import psutil
 
 from shardkv import Admin, Client
-from shardkv.server.config import READ_LEASE_MS_MAX
 from tests.bench import cluster_servers
 from tests.bench.replica_worlds import TIMEOUT_S, scratch
 from tests.worlds.cluster import cluster_world, shardkv
 from tests.worlds.ports import HOST, kept_port
 from tests.worlds.waiting import until
-lazy from tests.worlds.secure import Pki  # `interfaces --beside` runs this file in 0.10.0, which cannot import it
+
+# `interfaces --beside` runs this file in 0.10.0, which cannot import these.
+lazy from shardkv.servers.config import READ_LEASE_MS_MAX
+lazy from tests.worlds.secure import Pki
 
 QUIET_SHARE = 0.2
 """The share of a core below which a store has no flush or compaction running."""

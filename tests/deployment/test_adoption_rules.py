@@ -17,13 +17,13 @@ from shardkv.errors import InvalidArgument, LaunchError, MetadataUnavailable, Un
 from shardkv.host import adoption, files, upkeep
 from shardkv.host.layout import HostRecord
 from shardkv.metadata import sqlite_store
+from shardkv.servers.web.login import WebLogin
 from shardkv.topology.documents import USERS, encode_document
 from shardkv.topology.users import Grant, UserDocument
 from shardkv.topology.view import Topology
 from shardkv.transport.old_access import OldAccess
 from shardkv.transport.server import Server
 from shardkv.transport.server_handshake import ServerHandshake
-from shardkv.web.login import WebLogin
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import MetaPut
 from shardkv_router.old_access_log import OldAccessLog

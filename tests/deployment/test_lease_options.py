@@ -12,7 +12,7 @@ from shardkv.host import adoption, files, helm_hooks, layout, up
 from shardkv.host.machine import Machine, record_text
 from shardkv.host.old_cluster import Heritage
 from shardkv.host.request import HostUpRequest, starting_point
-from shardkv.server.config import load_config
+from shardkv.servers.config import load_config
 from tests.deployment.host_records import adopting
 
 

@@ -17,7 +17,7 @@ from shardkv.host.members import FounderSurvey, Member
 from shardkv.host.rebuild_link import RebuildLink
 from shardkv.host.rebuild_plan import Participant, absent_machines, check_rebuild, founders_among
 from shardkv.host.roles import choose_role
-from shardkv.server.config import load_config
+from shardkv.servers.config import load_config
 from tests.worlds.cluster import free_port
 
 FOUNDERS = {"a": "etcd-1", "b": "etcd-2", "c": "etcd-3"}

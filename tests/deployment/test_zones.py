@@ -13,7 +13,7 @@ from shardkv.errors import ConfigError, InvalidArgument
 from shardkv.host import files, layout
 from shardkv.host.layout import HostRecord
 from shardkv.host.request import HostUpRequest, starting_point
-from shardkv.server.config import load_config
+from shardkv.servers.config import load_config
 from tests.worlds.commands import forked_command
 from tests.worlds.hosts import hosts_world
 from tests.worlds.waiting import until

@@ -12,7 +12,7 @@ import psutil
 
 from shardkv import Admin
 from shardkv.base.kernels import why_uncompiled
-from shardkv.web.collector import CACHE_S
+from shardkv.servers.web.collector import CACHE_S
 from tests.releases import compared_programs
 from tests.releases.launched_cluster import LaunchedCluster, scrape
 from tests.worlds.ports import free_port

@@ -57,6 +57,7 @@ RETURNED = ((Client, "Scan"), (AsyncClient, "AsyncScan"))
 PROGRAMS = (
     "shardkv.__main__",
     "shardkv.host.helm_hooks",
+    "shardkv.launcher.handover",
     "shardkv.loadgen.__main__",
     "shardkv_node.__main__",
     "shardkv_node.engine.compaction.worker",
@@ -156,10 +157,16 @@ def _default(path, value):
 
 def _metric_names():
     """Some metrics appear only with a standby, certificates or several machines."""
-    if importlib.util.find_spec("shardkv.web.metric_help"):
-        from shardkv.web.metric_help import HELP
+    if module := _first_module("servers.web.metric_help", "web.metric_help"):
+        yield from (f"metric-name shardkv_{name}" for name in module.HELP)
 
-        yield from (f"metric-name shardkv_{name}" for name in HELP)
+
+def _first_module(*names):
+    """Return a module of shardkv that has moved, by the first of its names that this release has; or None."""
+    for name in names:
+        if (CHECKOUT / "shardkv" / f"{name.replace('.', '/')}.py").exists():
+            return importlib.import_module(f"shardkv.{name}")
+    return None
 
 
 def _unrun_json():
@@ -369,8 +376,7 @@ def _commands(path, command):
 
 
 def _configuration():
-    has_moved = importlib.util.find_spec("shardkv.server")  # in 0.4.0
-    config = importlib.import_module("shardkv.server.config" if has_moved else "shardkv.config")
+    config = _first_module("servers.config", "server.config", "config")
     for section in msgspec.inspect.type_info(config.Config).fields:
         for key in getattr(section.type, "fields", ()):
             yield f"config {section.name}.{key.encode_name}"

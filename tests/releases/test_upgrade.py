@@ -85,10 +85,16 @@ from shardkv_node.engine.compaction.dedupe_merge_job import run_dedupe_merge
 print("passed")
 """
 
+FIRST_STATUS = """
+from shardkv.metadata.etcd_certificates import member_expiries
+print("passed")
+"""
+
 LATE_IMPORTS = {
     "login to a router": ("shardkv_router.process", FIRST_LOGIN),
     "login to a node": ("shardkv_node.process", FIRST_LOGIN),
     "login to a metadata process": ("shardkv.metadata.service", FIRST_LOGIN),
+    "status with a secure etcd": ("shardkv.metadata.service", FIRST_STATUS),
     "scrub finds damage": ("shardkv_node.process", FIRST_DAMAGE),
     "full disk": ("shardkv_node.process", FIRST_FULL_DISK),
     "merge without a worker": ("shardkv_node.process", FIRST_MERGE),

@@ -11,7 +11,7 @@ import pytest
 
 from shardkv.errors import Overloaded
 from shardkv.limits import DEFAULT_LIMITS, MIB, Limits
-from shardkv.server.config import RouterSection
+from shardkv.servers.config import RouterSection
 from shardkv.transport import memory_budget
 from shardkv.transport.memory_budget import Allotment
 from shardkv.transport.server import Server

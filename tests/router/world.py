@@ -9,7 +9,7 @@ import msgspec
 
 from shardkv.errors import ShardKVError
 from shardkv.limits import DEFAULT_LIMITS, Limits
-from shardkv.server.config import RouterSection
+from shardkv.servers.config import RouterSection
 from shardkv.topology.documents import (
     KeyspaceDocument,
     NodeDocument,

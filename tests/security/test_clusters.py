@@ -21,8 +21,8 @@ from shardkv.errors import AuthError, ShardKVError
 from shardkv.launcher.secure import check_last_config, with_last_security
 from shardkv.launcher.state import ClusterPaths, ProcessesFile, read_state
 from shardkv.metadata.store import open_store, parse_store
-from shardkv.server.config import MetadataSection, load_config
-from shardkv.web.process import WebProcess
+from shardkv.servers.config import MetadataSection, load_config
+from shardkv.servers.web.process import WebProcess
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import MetaPut, Op
 from tests.model.faults import FAULTS
@@ -171,7 +171,7 @@ def test_every_operation_is_exact_with_tls_a_user_and_replicas(tmp_path):
 
 
 async def test_the_page_uses_https_beyond_loopback_and_reloads_its_certificate(world, tmp_path, monkeypatch):
-    monkeypatch.setattr("shardkv.web.process.is_loopback", lambda host: False)
+    monkeypatch.setattr("shardkv.servers.web.process.is_loopback", lambda host: False)
     monkeypatch.setattr("shardkv.transport.tls.RELOAD_INTERVAL_S", -1)
     own, login, stop = Pki(tmp_path), world.new_user("monitor"), asyncio.Event()
     options = {"cluster.web_port": 0, "tls.cert_file": str(own.cert), "tls.key_file": str(own.key)}

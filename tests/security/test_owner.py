@@ -7,7 +7,7 @@ from shardkv.cli.admin.cluster_status import seen_by_router
 from shardkv.cli.options import with_secret
 from shardkv.errors import MetadataUnavailable
 from shardkv.limits import DEFAULT_LIMITS
-from shardkv.server.startup import ServerSettings
+from shardkv.servers.startup import ServerSettings
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from shardkv.client.blocking.tls_socket import TlsSocket
 from shardkv.control.status.certificate_expiry import expiry_warnings
 from shardkv.errors import AuthError, ConfigError, Overloaded, UnknownOperation
 from shardkv.limits import Limits, reserved_connections
-from shardkv.server.config import load_config
+from shardkv.servers.config import load_config
 from shardkv.topology.users import Credential
 from shardkv.transport import passwords
 from shardkv.transport.channel import Channel

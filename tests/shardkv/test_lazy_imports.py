@@ -27,7 +27,7 @@ NEVER_LATE = {
     # They run before a server serves.
     "shardkv_node.__main__": {"shardkv.host.layout"},
     "shardkv_router.__main__": {"shardkv.host.layout", "shardkv.base.memory"},
-    "shardkv.server.server_command": {"shardkv.server.logs"},
+    "shardkv.servers.server_command": {"shardkv.servers.logs"},
     "shardkv.metadata.store": {"shardkv.metadata.etcd", "shardkv.metadata.sqlite_store"},
     "shardkv.launcher.secure": {"shardkv.security.certificates"},
     "shardkv.client.blocking.sockets": {"shardkv.client.blocking.tls_socket"},

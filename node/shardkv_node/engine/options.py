@@ -10,7 +10,7 @@ import msgspec
 
 from shardkv.errors import ConfigError
 from shardkv.limits import KIB, MIB
-from shardkv.server.config import EngineSection
+from shardkv.servers.config import EngineSection
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -35,7 +35,7 @@ from shardkv.control.state.keyspaces import desired_state
 from shardkv.errors import Corruption, InvalidArgument, MetadataUnavailable, StorageError
 from shardkv.metadata.sqlite_store import SqliteStore, read_closed
 from shardkv.metadata.store import EMBEDDED, LOCK_FILE, StoreSpec, parse_store, wall_ms
-from shardkv.server.config import MetadataSection
+from shardkv.servers.config import MetadataSection
 from shardkv.topology.documents import (
     NODES,
     SHARDS,

@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Any
 
 from shardkv.errors import StorageError
-from shardkv.server.config import READ_LEASE_MS_MAX, NodeSection
+from shardkv.servers.config import READ_LEASE_MS_MAX, NodeSection
 from shardkv.topology.view import Topology
 from shardkv_node.replication.core.read_leases import Leases
 from shardkv_node.state_files import NodeIdentity

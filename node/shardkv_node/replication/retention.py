@@ -14,7 +14,7 @@ from time import monotonic
 from shardkv.control.planning.disks import AMPLE
 from shardkv.errors import StorageError
 from shardkv.limits import MIB
-from shardkv.server.config import NodeSection
+from shardkv.servers.config import NodeSection
 from shardkv.topology.documents import ShardDocument
 from shardkv_node.replication.absences import Absences
 from shardkv_node.replication.core.state import NodeState

@@ -6,7 +6,7 @@ No safety depends on it. An abort makes the shard available again, but throws aw
 from collections.abc import Iterable
 
 from shardkv.metrics import Span
-from shardkv.server.config import NodeSection
+from shardkv.servers.config import NodeSection
 
 BASE_S = NodeSection().fence_abort_ms / 1000
 DOUBLINGS_MAX = 3

@@ -38,7 +38,7 @@ from shardkv.cli.options import (
 )
 from shardkv.cli.progress import cancel_slow_message, message_when_slow
 from shardkv.errors import InvalidArgument, LaunchError, ShardKVError
-from shardkv.server.server_command import config_option, durability_option, insecure_option, lua_option
+from shardkv.servers.server_command import config_option, durability_option, insecure_option, lua_option
 lazy from shardkv.admin import Admin
 lazy from shardkv.admin.switches import set_switch
 lazy from shardkv.base.data_directory import PRIVATE_UMASK
@@ -60,7 +60,7 @@ lazy from shardkv.launcher.running_cluster import (
 )
 lazy from shardkv.launcher.state import ClusterPaths, is_adopted
 lazy from shardkv.launcher.up import Started, run_cluster, summary, try_start
-lazy from shardkv.server.config import Config, load_config
+lazy from shardkv.servers.config import Config, load_config
 
 REFRESH_INTERVAL_S = 2.0
 LOG_INTERVAL_S = 0.2

@@ -22,7 +22,7 @@ from shardkv.cli.terminal import echo
 from shardkv.host.findings import SKIPPABLE_CHECKS, HostFinding
 from shardkv.host.layout import ADMIN_FILE, ETC, NODES_MAX, ROUTERS_MAX, is_host_name, parse_host, read_host
 from shardkv.limits import SHARDS_MAX
-from shardkv.server.server_command import combined
+from shardkv.servers.server_command import combined
 lazy from shardkv.base.extras import require_extras
 lazy from shardkv.host import adoption, credentials, other_accounts, single_machine, upkeep
 lazy from shardkv.host import uninstall as uninstalling

@@ -10,7 +10,7 @@ import click
 from shardkv.base.paths import expand_home
 from shardkv.cli.options import json_option, shape_options, wants_json
 from shardkv.cli.progress import message_when_slow
-from shardkv.server.server_command import config_option, run_server, server_options
+from shardkv.servers.server_command import config_option, run_server, server_options
 lazy from shardkv.base.data_directory import PRIVATE_UMASK
 lazy from shardkv.base.names import check_name
 lazy from shardkv.cli.admin.local_cluster import check_cluster_id, check_default_directory
@@ -18,8 +18,8 @@ lazy from shardkv.host.layout import belongs_to_host
 lazy from shardkv.metadata.founding import Founding
 lazy from shardkv.metadata.service import MetaSettings, run_meta
 lazy from shardkv.metadata.store import parse_store
-lazy from shardkv.server.config import Config, load_config
-lazy from shardkv.server.startup import share_open_files
+lazy from shardkv.servers.config import Config, load_config
+lazy from shardkv.servers.startup import share_open_files
 lazy from shardkv.topology.documents import ClusterDocument
 lazy from shardkv.transport.loop import Main
 

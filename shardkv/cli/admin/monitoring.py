@@ -11,17 +11,17 @@ from shardkv.base.units import table
 from shardkv.cli.admin.cluster_clients import range_text
 from shardkv.cli.admin_options import plain, with_admin
 from shardkv.cli.options import json_option, router_address, router_options, show
-from shardkv.server.server_command import config_option, insecure_option, secure_option
+from shardkv.servers.server_command import config_option, insecure_option, secure_option
 lazy from shardkv.admin import Admin, SlowRequest, SlowRequests
 lazy from shardkv.base.data_directory import SECRET_VARIABLE
 lazy from shardkv.base.extras import require_extras
 lazy from shardkv.base.secret_file import SecretFile
 lazy from shardkv.client.core.target import to_target
 lazy from shardkv.metrics import SLOW_S, duration_text, spent_text
-lazy from shardkv.server.config import load_config
-lazy from shardkv.server.logs import configure_logging
+lazy from shardkv.servers.config import load_config
+lazy from shardkv.servers.logs import configure_logging
+lazy from shardkv.servers.web.process import WebProcess
 lazy from shardkv.transport.loop import run_program
-lazy from shardkv.web.process import WebProcess
 
 
 @click.command(short_help="Serve the status page and Prometheus metrics.")

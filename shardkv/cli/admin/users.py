@@ -10,7 +10,7 @@ from shardkv.cli.key_arguments import key_options
 from shardkv.cli.options import KEY, as_json, json_option, keyspaces, printable, wants_json
 from shardkv.cli.progress import cancel_slow_message
 from shardkv.cli.terminal import echo
-from shardkv.server.server_command import combined
+from shardkv.servers.server_command import combined
 from shardkv.topology.users import CLUSTER_RIGHTS, DATA_RIGHTS, Grant
 lazy from shardkv.admin import Admin
 

@@ -19,7 +19,7 @@ lazy import distributed
 
 from shardkv.cli.options import ClientOptions
 from shardkv.errors import LaunchError
-from shardkv.server.server_command import combined
+from shardkv.servers.server_command import combined
 lazy from shardkv.base.extras import require_extras
 lazy from shardkv.base.secret_file import SecretFile
 lazy from shardkv.client.blocking.locating import use_login

@@ -28,6 +28,6 @@ To add a field to the status:
      the default if the metadata process is older, or none answers. So use None if 0 would mislead them.
   2. If only a node knows the value, first add it to `NodeReport` in ../shards/node_report.py, with a default, and set
      it in the node's shard_changes/shard_reporter.py. A report may be missing, or lack a new field.
-  3. `Admin` and --json now have it. If people need it, show it in shardkv/cli/admin/cluster_status.py or `shardkv.web`.
+  3. `Admin` and --json now have it. If people need it, show it in cli/admin/cluster_status.py or servers/web/.
   4. Test it in tests/shardkv/control/, and run `python -m tests.make_reference`, which updates docs/admin-results.md.
 """

@@ -9,8 +9,8 @@ import pytest
 from shardkv.base.memory import REQUEST_VARIABLE
 from shardkv.base.sizing import GROWING_OPTIONS, BudgetGrowth
 from shardkv.limits import KIB, MIB
-from shardkv.server import startup
-from shardkv.server.config import load_config
+from shardkv.servers import startup
+from shardkv.servers.config import load_config
 from shardkv_node import __main__ as program
 from shardkv_node.engine.options import Options
 from shardkv_node.runtime import budgets

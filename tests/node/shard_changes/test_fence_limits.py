@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from shardkv.limits import MIB
-from shardkv.server.config import load_config
+from shardkv.servers.config import load_config
 from shardkv_node.engine.options import Options
 from shardkv_node.engine.split_merge.rewrite import FENCE_BYTES, ROUNDS_MAX
 from shardkv_node.engine.write_admission import PAUSE_S_MAX, Backpressure

@@ -4,7 +4,7 @@ from collections import Counter
 from types import SimpleNamespace
 from weakref import WeakValueDictionary
 
-from shardkv.server.config import RouterSection
+from shardkv.servers.config import RouterSection
 from shardkv.topology.view import Topology
 from shardkv.transactions.marks import Marks
 from shardkv.wire.redis import RedisTotals

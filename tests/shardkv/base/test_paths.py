@@ -3,7 +3,7 @@
 import pytest
 
 from shardkv import ConfigError
-from shardkv.server.config import load_config
+from shardkv.servers.config import load_config
 from shardkv_node.engine import Engine
 
 

@@ -4,8 +4,8 @@ import pytest
 
 from shardkv.base.sizing import GROWING_OPTIONS, PROCESS_BYTES, TOP_INDEX_SHARE, BudgetGrowth, Budgets
 from shardkv.limits import MIB, Limits
-from shardkv.server import startup
-from shardkv.server.config import EngineSection
+from shardkv.servers import startup
+from shardkv.servers.config import EngineSection
 
 GIB = 1024 * MIB
 TIB = 1024 * GIB

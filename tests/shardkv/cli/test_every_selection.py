@@ -120,7 +120,7 @@ def test_every_command_opens_the_selected_cluster_and_keyspace(run_by, way, tmp_
 
     for kind in (Admin, Client, AsyncClient):
         monkeypatch.setattr(kind, "__init__", stop)
-    monkeypatch.setattr("shardkv.web.process.WebProcess.__init__", stop)
+    monkeypatch.setattr("shardkv.servers.web.process.WebProcess.__init__", stop)
     monkeypatch.setattr("shardkv.cli.admin.backup_maintenance.verify_backups", lambda *_, **__: None)
     monkeypatch.chdir(tmp_path)
     Path("rows.jsonl").write_text('{"key": "k", "value": "v"}\n')

@@ -13,9 +13,9 @@ from shardkv.control.state import job_documents, keyspaces
 from shardkv.control.status.describe import describe_job, describe_status
 from shardkv.errors import InvalidArgument, StoreMismatch
 from shardkv.metadata.service import _check_shape
+from shardkv.servers.web.collector import ClusterSample
+from shardkv.servers.web.overview import overview
 from shardkv.topology.documents import JobDocument
-from shardkv.web.collector import ClusterSample
-from shardkv.web.overview import overview
 from tests.shardkv.admin.world import after, made, situation
 from tests.worlds.cluster import cluster_world
 from tests.worlds.commands import forked_command

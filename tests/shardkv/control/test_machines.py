@@ -15,11 +15,11 @@ from shardkv.control.commands import commands
 from shardkv.control.status.describe import describe_status
 from shardkv.control.status.status import Process
 from shardkv.errors import DeadlineExceeded, InvalidArgument
+from shardkv.servers.web.collector import ClusterSample
+from shardkv.servers.web.exposition import exposition
+from shardkv.servers.web.overview import overview
 from shardkv.topology.documents import FEATURES, ClusterDocument, MetaDocument
 from shardkv.topology.remedies import Step, advice_of
-from shardkv.web.collector import ClusterSample
-from shardkv.web.exposition import exposition
-from shardkv.web.overview import overview
 from tests.shardkv.control.replica_world import ReplicaWorld
 
 

@@ -14,10 +14,10 @@ from shardkv.control.commands import commands
 from shardkv.control.planning.planner import Plan
 from shardkv.control.status.describe import describe_job, describe_status
 from shardkv.control.status.status import Process
+from shardkv.servers.web.collector import ClusterSample
+from shardkv.servers.web.overview import overview
 from shardkv.topology.documents import FEATURES, MetaDocument, RouterDocument
 from shardkv.topology.remedies import Step
-from shardkv.web.collector import ClusterSample
-from shardkv.web.overview import overview
 from tests.shardkv.control.replica_world import ReplicaWorld
 
 

@@ -24,7 +24,7 @@ from shardkv.launcher.state import (
     write_state,
 )
 from shardkv.launcher.supervisor import Supervisor
-from shardkv.server.config import load_config
+from shardkv.servers.config import load_config
 from tests.cases import seeds
 from tests.worlds.cluster import cluster_world
 from tests.worlds.commands import forked_command

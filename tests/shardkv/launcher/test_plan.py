@@ -9,7 +9,7 @@ from shardkv.errors import LaunchError
 from shardkv.launcher.plan import ClusterPlan, make_plan, process_specs
 from shardkv.launcher.state import ClusterFile, ClusterPaths, ProcessesFile, ProcessRecord
 from shardkv.launcher.up import Started, summary
-from shardkv.server.config import load_config
+from shardkv.servers.config import load_config
 
 MADE = ClusterFile(nodes=2, partition="range", shards=3, split_at=["g", "p"], port=7500)
 SOCKETS = Path("/run/shop")

@@ -22,7 +22,7 @@ from shardkv.launcher.processes import find_running
 from shardkv.launcher.running_cluster import launcher_pid
 from shardkv.launcher.state import ClusterPaths, ProcessesFile, StartOptions, write_state
 from shardkv.launcher.supervisor import Supervisor
-from shardkv.server.config import load_config
+from shardkv.servers.config import load_config
 from tests.worlds.cluster import ClusterWorld, cluster_world, shardkv
 from tests.worlds.ports import connect
 from tests.worlds.waiting import until

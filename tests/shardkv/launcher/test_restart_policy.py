@@ -3,7 +3,7 @@
 import pytest
 
 from shardkv.launcher.supervisor import RestartPolicy, describe_exit
-from shardkv.server.config import LauncherSection
+from shardkv.servers.config import LauncherSection
 
 SECTION = LauncherSection(
     restart_first_ms=100, restart_most_ms=10_000, crash_loop_starts=4, crash_loop_window_ms=60_000

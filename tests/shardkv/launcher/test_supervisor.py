@@ -21,7 +21,7 @@ from shardkv.launcher.running_cluster import stop_cluster
 from shardkv.launcher.sockets import remove_folder, socket_folder
 from shardkv.launcher.state import ClusterPaths, ProcessesFile, read_state, write_state
 from shardkv.launcher.supervisor import Supervisor
-from shardkv.server.config import load_config
+from shardkv.servers.config import load_config
 from shardkv.topology.documents import DesiredNodeDocument
 from tests.worlds.waiting import until
 

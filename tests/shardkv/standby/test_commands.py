@@ -16,10 +16,10 @@ from shardkv.backup.location.repository import open_objects
 from shardkv.backup.results import Progress
 from shardkv.cli.admin.standby import StandbyProgress
 from shardkv.cli.main import main
+from shardkv.servers.web.exposition import _add_cluster
 from shardkv.standby.applier import taking_over
 from shardkv.standby.promotion import _source_warnings
 from shardkv.standby.source import StandbySource
-from shardkv.web.exposition import _add_cluster
 from tests.shardkv.backup.world import GOLDEN_CHANGES, cluster, flip, write_key
 from tests.worlds.following import following
 from tests.worlds.ports import free_port

@@ -7,7 +7,7 @@ from itertools import repeat
 
 from shardkv import AsyncClient, Client, WriteBatch, errors
 from shardkv.limits import Limits
-from shardkv.server.config import NodeSection
+from shardkv.servers.config import NodeSection
 from shardkv.transport import open_requests
 from shardkv_node.engine.writes import history_rows
 from shardkv_node.replication.core import primary

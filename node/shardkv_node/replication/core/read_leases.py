@@ -8,7 +8,7 @@ Invariant: a lease ends for the primary that holds it before it ends for the fol
 from collections.abc import Iterable
 from math import inf
 
-from shardkv.server.config import READ_LEASE_MS_MAX
+from shardkv.servers.config import READ_LEASE_MS_MAX
 from shardkv.wire.frames import route_of, shard_of
 from shardkv_node.replication.core.messages import Replicate
 from shardkv_node.replication.core.state import HEARTBEAT_S, Leader, LeaseTime, NodeState, ReplicaProgress

@@ -20,7 +20,7 @@ from shardkv.errors import InvalidArgument
 from shardkv.importing.parts import S3
 from shardkv.importing.reader import FORMATS
 from shardkv.importing.redis.url import RedisUrl, is_url, parse_url
-from shardkv.server.server_command import combined
+from shardkv.servers.server_command import combined
 lazy from shardkv.cli.data.importing.files import import_bulk, import_rows
 lazy from shardkv.cli.data.importing.redis_import import import_redis
 

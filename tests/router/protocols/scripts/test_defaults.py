@@ -9,7 +9,7 @@ from django_redis.cache import RedisCache
 from redis import Redis, exceptions
 
 from shardkv.errors import ConfigError
-from shardkv.server.config import load_config
+from shardkv.servers.config import load_config
 from tests.router.protocols.conftest import FAST
 from tests.router.protocols.outages import restarts_held
 from tests.router.protocols.peers import RedisPeer, pack

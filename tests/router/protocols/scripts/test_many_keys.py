@@ -9,7 +9,7 @@ import pytest
 
 from shardkv.errors import ShardKVError, TransactionConflict
 from shardkv.limits import DEFAULT_LIMITS, KIB
-from shardkv.server.config import RouterSection
+from shardkv.servers.config import RouterSection
 from shardkv.transactions.cluster import ClusterBackend
 from shardkv.wire.frames import Values
 from shardkv_router.protocols.redis.database import Database

@@ -12,7 +12,7 @@ from lupa import lua51
 from shardkv.base.system import reset_on_close
 from shardkv.errors import UnavailableError
 from shardkv.limits import MIB, Limits
-from shardkv.server.config import RouterSection
+from shardkv.servers.config import RouterSection
 from shardkv_router.protocols.redis.draft import ABSENT
 from shardkv_router.protocols.redis.scripts.messages import Rows, Run, Settings
 from shardkv_router.protocols.redis.scripts.sandbox import Sandbox

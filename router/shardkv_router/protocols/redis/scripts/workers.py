@@ -17,7 +17,7 @@ import msgspec
 from shardkv.base.interpreter import python_environment, python_executable
 from shardkv.errors import Overloaded, ShardKVError, UnavailableError
 from shardkv.limits import Limits
-from shardkv.server.config import RouterSection
+from shardkv.servers.config import RouterSection
 from shardkv.transport.loop import Tasks
 from shardkv_router.protocols.redis.scripts.messages import (
     HEADER_BYTES,

@@ -19,12 +19,12 @@ from shardkv.control.status.status import (
     Status,
 )
 from shardkv.metrics import SlowRequest
+from shardkv.servers.web.collector import ClusterSample, ProcessState
+from shardkv.servers.web.exposition import exposition
+from shardkv.servers.web.health import health_of, shard_states
+from shardkv.servers.web.overview import overview
 from shardkv.topology.documents import FollowedDocument
 from shardkv.transport.meter import Meter
-from shardkv.web.collector import ClusterSample, ProcessState
-from shardkv.web.exposition import exposition
-from shardkv.web.health import health_of, shard_states
-from shardkv.web.overview import overview
 from tests.worlds.web import total
 
 

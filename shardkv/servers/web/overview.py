@@ -9,11 +9,11 @@ from shardkv.base.units import shortened
 from shardkv.control.status.keyspace_sizes import NEARLY_FULL
 from shardkv.control.status.status import Job, Keyspace, Shard
 from shardkv.metrics import CAUSES, HISTORY_S
+from shardkv.servers.web.collector import ClusterSample, ProcessState
+from shardkv.servers.web.health import health_of, shard_states, slow_nodes_of
+from shardkv.servers.web.queue_figures import STALE_AFTER_S, QueueSample, printable_name
 from shardkv.topology.documents import TopologyBound
 from shardkv.transport.meter import CONFLICTS
-from shardkv.web.collector import ClusterSample, ProcessState
-from shardkv.web.health import health_of, shard_states, slow_nodes_of
-from shardkv.web.queue_figures import STALE_AFTER_S, QueueSample, printable_name
 
 DISK_USE = ("disk_data_bytes", "disk_log_bytes", "disk_history_bytes", "disk_snapshot_bytes")
 SLOW_REQUESTS_SHOWN = 50

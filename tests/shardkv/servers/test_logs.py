@@ -10,7 +10,7 @@ from shardkv.base.log_events import event
 PROGRAM = """
 import logging, os, pathlib, sys
 from shardkv.base.log_events import event
-from shardkv.server.logs import configure_logging
+from shardkv.servers.logs import configure_logging
 configure_logging("node-1", log_file=pathlib.Path(sys.argv[1]), bytes_max=4096, files_kept=2)
 for number in range(int(sys.argv[2])):
     logging.info(event("tick", number=number, text="two words"))
@@ -50,7 +50,7 @@ def test_a_full_file_is_put_aside_and_the_oldest_goes(tmp_path: Path) -> None:
 
 MOVED = """
 import logging, os, pathlib, shutil, sys
-from shardkv.server.logs import configure_logging
+from shardkv.servers.logs import configure_logging
 folder = pathlib.Path(sys.argv[1])
 configure_logging("node-1", log_file=folder / "a.log")
 logging.info("first")

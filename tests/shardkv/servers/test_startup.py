@@ -12,8 +12,8 @@ import pytest
 
 from shardkv import Client
 from shardkv.errors import InvalidArgument, ShardKVError
-from shardkv.server import startup
-from shardkv.server.startup import advertised, listen_on_port
+from shardkv.servers import startup
+from shardkv.servers.startup import advertised, listen_on_port
 from shardkv.transport.server import Server
 from tests.worlds.cluster import shardkv
 from tests.worlds.ports import free_port

@@ -17,7 +17,7 @@ import pytest
 from shardkv import Admin, ConditionFailed, WriteBatch
 from shardkv.base import extras
 from shardkv.cli.main import main
-from shardkv.web.exposition import DETAILS
+from shardkv.servers.web.exposition import DETAILS
 from tests.worlds.cluster import frozen, shardkv
 from tests.worlds.etcd_cluster import etcd_cluster
 from tests.worlds.ports import free_port
@@ -36,7 +36,7 @@ from tests.worlds.web import (
     web_world,
 )
 
-ROOT = Path(__file__).parents[3]
+ROOT = Path(__file__).parents[4]
 CONFIGS = ROOT / "configs" / "monitoring"
 needs_prometheus = pytest.mark.skipif(not shutil.which("promtool"), reason="prometheus is not installed")
 

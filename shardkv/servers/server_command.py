@@ -12,9 +12,9 @@ from shardkv.base.paths import expand_home
 from shardkv.errors import ConfigError
 lazy from shardkv.base.data_directory import make_secret
 lazy from shardkv.base.secret_file import SecretFile
-lazy from shardkv.server.config import SECURE_FILES, Config, load_config
-lazy from shardkv.server.logs import configure_logging
-lazy from shardkv.server.startup import advertised, check_bind, guarded
+lazy from shardkv.servers.config import SECURE_FILES, Config, load_config
+lazy from shardkv.servers.logs import configure_logging
+lazy from shardkv.servers.startup import advertised, check_bind, guarded
 lazy from shardkv.transport.loop import Main, run_program
 lazy from shardkv.transport.tls import Tls
 

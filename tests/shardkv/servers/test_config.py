@@ -13,10 +13,10 @@ from shardkv.base.sizing import GROWING_OPTIONS
 from shardkv.base.units import parse_size
 from shardkv.errors import ConfigError
 from shardkv.limits import Limits
-from shardkv.server.config import SECTIONS, Config, load_config
+from shardkv.servers.config import SECTIONS, Config, load_config
 from shardkv_node.engine.options import Options
 
-CONFIGS = Path(__file__).parents[2] / "configs"
+CONFIGS = Path(__file__).parents[3] / "configs"
 SHIPPED = sorted(path.name for path in CONFIGS.glob("*.toml"))
 
 DEFAULTS = {name: {key: getattr(kind(), key) for key in get_type_hints(kind)} for name, kind in SECTIONS.items()}

@@ -14,7 +14,7 @@ from shardkv.control.status.slow_nodes import slow_nodes
 from shardkv.control.status.stalled_follow import STALL_ADVICE, describe_stall, describe_unprotected
 from shardkv.control.status.status import Status
 from shardkv.control.status.verdict import NO_LAUNCHER, VerdictState, verdict_of
-from shardkv.web.collector import ClusterSample, ProcessState
+from shardkv.servers.web.collector import ClusterSample, ProcessState
 
 DISK_FREE_SHARE_MIN = 0.05
 IF_OFFLINE = "Run `shardkv cluster status` on its machine. If it is stopped, start it there."

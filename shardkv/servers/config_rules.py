@@ -3,7 +3,7 @@
 from shardkv.base.names import check_zone
 from shardkv.errors import InvalidArgument
 from shardkv.limits import KIB, SHARDS_MAX
-lazy from shardkv.server.config import Config
+lazy from shardkv.servers.config import Config
 
 
 def broken_rules(config: Config) -> list[str]:

@@ -14,7 +14,7 @@ from tests.worlds.ports import free_port
 from tests.worlds.waiting import until
 from tests.worlds.web import mostly_frozen, repeating
 
-GUIDE = (Path(__file__).parents[3] / "docs" / "monitoring.md").read_text()
+GUIDE = (Path(__file__).parents[4] / "docs" / "monitoring.md").read_text()
 
 
 @pytest.mark.long

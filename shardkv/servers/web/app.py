@@ -14,14 +14,14 @@ from starlette.routing import Route
 
 from shardkv.errors import InvalidArgument
 from shardkv.security.access import OPEN_RIGHTS, Rights
+from shardkv.servers.web.client_survey import ClientSurveyor
+from shardkv.servers.web.collector import ClusterSample, Collector
+from shardkv.servers.web.exposition import exposition
+from shardkv.servers.web.login import WebLogin
+from shardkv.servers.web.overview import overview
+from shardkv.servers.web.queue_figures import QueueSample, as_seen_with
+from shardkv.servers.web.queue_survey import QueueSurveyor
 from shardkv.transport.address import is_socket, parse_address
-from shardkv.web.client_survey import ClientSurveyor
-from shardkv.web.collector import ClusterSample, Collector
-from shardkv.web.exposition import exposition
-from shardkv.web.login import WebLogin
-from shardkv.web.overview import overview
-from shardkv.web.queue_figures import QueueSample, as_seen_with
-from shardkv.web.queue_survey import QueueSurveyor
 
 HEADERS = {
     "Content-Security-Policy": "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
@@ -58,7 +58,7 @@ def create_app(
         return JSONResponse({"pid": os.getpid()})
 
     endpoints: dict[str, Endpoint] = {"metrics": metrics, "overview.json": page_data}
-    for file in (files("shardkv.web") / "static").iterdir():
+    for file in (files("shardkv.servers.web") / "static").iterdir():
         if media_type := MEDIA_TYPES.get(file.name.rpartition(".")[2]):
             endpoints[file.name.removesuffix("index.html")] = _static(file.read_bytes(), media_type)
     endpoints = {path: _with_login(each, login) for path, each in endpoints.items()} | {"ready": ready}

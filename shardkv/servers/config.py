@@ -35,7 +35,7 @@ from shardkv.base.text_files import unicode_encoding
 from shardkv.base.units import parse_size
 from shardkv.errors import ConfigError
 from shardkv.limits import KIB, MIB, SHARDS_MAX, Count, Limits
-from shardkv.server.config_rules import broken_rules
+from shardkv.servers.config_rules import broken_rules
 
 STANDARD_INPUT = "-"
 """In place of the path of a configuration file."""

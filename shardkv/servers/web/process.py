@@ -12,17 +12,17 @@ import uvicorn
 from shardkv.base.secret_file import SecretFile
 from shardkv.client.core.target import to_target
 from shardkv.errors import InvalidArgument
-from shardkv.server.config import Config
-from shardkv.server.server_command import tls_of
-from shardkv.server.startup import EXIT_OK, port_problem
+from shardkv.servers.config import Config
+from shardkv.servers.server_command import tls_of
+from shardkv.servers.startup import EXIT_OK, port_problem
+from shardkv.servers.web.app import create_app
+from shardkv.servers.web.client_survey import ClientSurveyor
+from shardkv.servers.web.collector import Collector
+from shardkv.servers.web.connections import WebConnections
+from shardkv.servers.web.login import WebLogin
+from shardkv.servers.web.queue_survey import QueueSurveyor
 from shardkv.transport.address import format_address, is_loopback
 from shardkv.transport.loop import until_first
-from shardkv.web.app import create_app
-from shardkv.web.client_survey import ClientSurveyor
-from shardkv.web.collector import Collector
-from shardkv.web.connections import WebConnections
-from shardkv.web.login import WebLogin
-from shardkv.web.queue_survey import QueueSurveyor
 from shardkv.wire.hello import WEB_PROCESS
 
 log = logging.getLogger(__name__)

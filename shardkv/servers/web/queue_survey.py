@@ -19,9 +19,9 @@ from shardkv.client.core.target import DEFAULT_KEYSPACE, Target
 from shardkv.errors import AuthError, ShardKVError, UnsupportedFormat
 from shardkv.queues.aio.store import wall_us
 from shardkv.queues.format import ALL_QUEUES, QueueKeys, StoredJob, queue_of
+from shardkv.servers.web.collector import ClusterSample
+from shardkv.servers.web.queue_figures import Figure, QueueFigures, QueueRow, QueueSample
 from shardkv.transport.address import parse_address
-from shardkv.web.collector import ClusterSample
-from shardkv.web.queue_figures import Figure, QueueFigures, QueueRow, QueueSample
 from shardkv.wire.hello import Identity
 
 log = logging.getLogger(__name__)

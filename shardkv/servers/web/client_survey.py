@@ -10,9 +10,9 @@ from typing import Any
 import msgspec
 
 from shardkv.errors import ShardKVError
+from shardkv.servers.web.collector import ClusterSample, ProcessState
 from shardkv.transport.loop import Tasks
 from shardkv.transport.single_call import call_once
-from shardkv.web.collector import ClusterSample, ProcessState
 from shardkv.wire.clients import Clients, ClientsRequest, ClientStatus
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Op

@@ -20,11 +20,11 @@ from shardkv.control.status.repairs import Repair
 from shardkv.control.status.status import Status
 from shardkv.control.status.verdict import VerdictState
 from shardkv.metrics import BOUNDS_S, Histogram, Pressure, ProcessMetrics
+from shardkv.servers.web.collector import ClusterSample
+from shardkv.servers.web.health import health_of, shard_states
+from shardkv.servers.web.metric_help import HELP
+from shardkv.servers.web.queue_figures import QueueSample, printable_name
 from shardkv.topology.documents import JobState
-from shardkv.web.collector import ClusterSample
-from shardkv.web.health import health_of, shard_states
-from shardkv.web.metric_help import HELP
-from shardkv.web.queue_figures import QueueSample, printable_name
 
 Labels = dict[str, str]
 
