@@ -13,10 +13,10 @@ from msgspec.structs import replace
 from shardkv.errors import InvalidArgument
 from shardkv.metadata.monitoring import ask_servers, slow_requests
 from shardkv.metrics import SlowRequest, SlowRequests
-from shardkv.security.access import Rights
 from shardkv.topology.view import Topology
 from shardkv.transport.client_list import CLIENTS_PER_STEP
 from shardkv.transport.open_request import OpenRequest
+from shardkv.transport.security.access import Rights
 from shardkv.transport.server import Server
 from shardkv.wire.clients import ClientPart, Clients, ClientsRequest, Disconnect, HeldSnapshot, OpenCall, OwnClients
 from shardkv.wire.frames import Call

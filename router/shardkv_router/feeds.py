@@ -16,8 +16,8 @@ from shardkv.client.core.arguments import as_given
 from shardkv.client.core.watch import WatchCursor, WatchPlan
 from shardkv.client.core.watch_groups import WatchGroup
 from shardkv.errors import ShardKVError
-from shardkv.security.access import Rights
 from shardkv.topology.view import Topology
+from shardkv.transport.security.access import Rights
 from shardkv.transport.server_connection import ServerConnection
 from shardkv.wire.frames import Call, RawAnswer, Reply
 from shardkv.wire.messages import Op, raw

@@ -33,9 +33,9 @@ from shardkv.errors import (
     UnknownOperation,
 )
 from shardkv.limits import DEFAULT_LIMITS
-from shardkv.security.access import VERB_RIGHTS, not_owner
 from shardkv.transport.address import Address, is_socket, parse_address
 from shardkv.transport.old_access import for_nodes
+from shardkv.transport.security.access import VERB_RIGHTS, not_owner
 from shardkv.wire.frames import Call, Message, payload_of
 from shardkv.wire.hello import Identity
 from shardkv.wire.messages import Op

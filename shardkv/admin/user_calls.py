@@ -7,8 +7,8 @@ from shardkv.client.core.arguments import to_column
 from shardkv.client.core.target import Target, to_password
 from shardkv.control.commands.users import User
 from shardkv.errors import InvalidArgument, OutcomeUnknown
-from shardkv.security.credentials import new_credential, new_token
 from shardkv.topology.users import DATA_RIGHTS
+from shardkv.transport.security.credentials import new_credential, new_token
 from shardkv.write_batch import Text
 
 

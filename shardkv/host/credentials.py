@@ -4,8 +4,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from shardkv.host.join_file import JoinFile, new_join_file
-from shardkv.security.certificates import covers, issue
 from shardkv.servers.config import TlsSection
+from shardkv.transport.security.certificates import covers, issue
 
 PUBLIC = ("ca.pem", "cert.pem", "etcd-ca.pem", "etcd-cert.pem")
 PRIVATE = ("key.pem", "etcd-key.pem", "secret")

@@ -15,7 +15,7 @@ from shardkv.base.text_files import unicode_encoding
 from shardkv.errors import InvalidArgument
 from shardkv.host.layout import ROUTER_PORT, Origin, Sections, migrate_settings, parse_host
 from shardkv.limits import MIB, SHARDS_MAX
-from shardkv.security.certificates import KeyPair, create_authority
+from shardkv.transport.security.certificates import KeyPair, create_authority
 
 FORMAT = 2
 """Format 1 lacks the fields from `origin` on."""

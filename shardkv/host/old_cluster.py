@@ -29,11 +29,11 @@ from shardkv.launcher.processes import find_running
 from shardkv.launcher.running_cluster import launcher_pid
 from shardkv.launcher.secure import certificate_names
 from shardkv.launcher.state import ClusterFile, ClusterPaths, ProcessesFile, ProcessRecord, read_state
-from shardkv.security.certificates import KeyPair
 from shardkv.servers.config import SECURE_FILES, Config
 from shardkv.topology.users import ANONYMOUS
 from shardkv.transport.chains import refusal
 from shardkv.transport.old_access import OldAccess
+from shardkv.transport.security.certificates import KeyPair
 from shardkv.transport.tls import Tls
 from shardkv.version import __version__
 

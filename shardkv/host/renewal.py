@@ -24,7 +24,7 @@ from shardkv.host.layout import ETC, META_PORT, HostRecord, with_port
 from shardkv.host.machine import Machine, record_text
 from shardkv.host.members import founder_addresses
 from shardkv.metadata.access_states import CERTIFICATES_CACHE_S
-from shardkv.security.certificates import renewed
+from shardkv.transport.security.certificates import renewed
 from shardkv.wire.hello import TlsError
 
 SECRET_FILE = f"{ETC}/secret"

@@ -22,7 +22,7 @@ from shardkv.launcher.processes import is_running
 from shardkv.launcher.state import ClusterFile, ClusterPaths, ProcessesFile, ProcessRecord, read_state
 from shardkv.servers.config import SECURE_FILES, Config, load_config
 from shardkv.transport.address import parse_address
-lazy from shardkv.security.certificates import KeyPair, covers, create_authority, issue, renewed
+lazy from shardkv.transport.security.certificates import KeyPair, covers, create_authority, issue, renewed
 
 
 def with_last_security(config: Config) -> Config:

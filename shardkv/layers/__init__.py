@@ -1,6 +1,7 @@
-"""The contract between the layers (tables, queues, locks) and the clients, engines and transactions that they run on.
+"""The contract between the layers (tables, queues, topics, logs, locks) and the stores and transactions below them.
 
     aio, blocking   the methods that a layer may call
+    keywords        the keyword arguments that their overloads share
     contexts        what a store or a transaction declares that it can do, and the state that it keeps for layers
     views           access to stored bytes, whatever codec the program uses
     coroutines      detects a missing `await` in a transaction

@@ -1,6 +1,6 @@
 """The document of a user, under `users/<name>` in the metadata store.
 
-`shardkv.security.access` says what its grants allow.
+`shardkv.transport.security.access` says what its grants allow.
 """
 
 import msgspec
@@ -23,7 +23,7 @@ class Grant(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Credential(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The hash of a token or password; see `shardkv.security.credentials`."""
+    """The hash of a token or password; see `shardkv.transport.security.credentials`."""
 
     kind: str
     """`token` or `password`."""

@@ -26,6 +26,7 @@ Outgoing connections, and what both directions share:
     single_call                   one request on a connection of its own
     port_states                   whether the ports of a machine can be reached
     tls, tls_transport, chains    encryption and certificates
+    security                      rights, password hashes, and the creation of certificates
     address, outbox, loop         addresses, writing frames, and the event loop
 
 Invariants: no peer can make a server's memory grow without bound. A request that was sent but not answered ends in

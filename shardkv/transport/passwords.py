@@ -13,9 +13,9 @@ from time import monotonic
 lazy import hmac  # it loads OpenSSL
 
 from shardkv.errors import AuthError, Overloaded
-from shardkv.security.credentials import find_credential, is_token
 from shardkv.topology.users import Credential
 from shardkv.transport.refusal_log import RefusalLog
+from shardkv.transport.security.credentials import find_credential, is_token
 from shardkv.wire.frames import encode
 from shardkv.wire.hello import WRONG_LOGIN
 from shardkv.wire.messages import Login

@@ -11,9 +11,9 @@ from shardkv.base.accounts import is_own_account, peer_account
 from shardkv.base.system import peer_process
 from shardkv.errors import AuthError, RemoteProtocolError, ShardKVError, UnavailableError
 from shardkv.limits import ANNOUNCED
-from shardkv.security.access import Rights
 from shardkv.topology.users import Credential
 from shardkv.transport.address import format_address, is_beside, is_loopback, link_to
+from shardkv.transport.security.access import Rights
 from shardkv.transport.usage import Usage
 from shardkv.wire.clients import ClientLabel, label_of
 from shardkv.wire.frames import Call, Request

@@ -8,7 +8,7 @@ import shutil
 from concurrent.futures import ThreadPoolExecutor
 
 from shardkv.host.join_file import read_join_file
-from shardkv.security.certificates import create_authority, issue
+from shardkv.transport.security.certificates import create_authority, issue
 from tests.deployment.founding import owner, provide, up
 from tests.worlds.replicated import CLOCK_AHEAD
 from tests.worlds.waiting import until

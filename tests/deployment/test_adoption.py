@@ -9,7 +9,7 @@ from shardkv import Client
 from shardkv.errors import AuthError
 from shardkv.host.join_file import read_join_file
 from shardkv.host.layout import PEERS_FILE
-from shardkv.security.certificates import create_authority, issue
+from shardkv.transport.security.certificates import create_authority, issue
 from tests.deployment import developer
 from tests.deployment.developer import DATA, HOME
 from tests.deployment.founding import admin_of, owner, up

@@ -27,8 +27,8 @@ from shardkv.host.request import starting_point
 from shardkv.launcher import handover
 from shardkv.launcher.state import ClusterFile, ClusterPaths, ProcessesFile, is_adopted, write_state
 from shardkv.metadata import sqlite_store
-from shardkv.security.certificates import create_authority, issue
 from shardkv.transport.port_states import port_states
+from shardkv.transport.security.certificates import create_authority, issue
 from shardkv.transport.server import Server
 from shardkv.transport.single_call import call_once
 from shardkv.wire.hello import Identity

@@ -9,7 +9,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from shardkv.security.certificates import create_authority, issue
+from shardkv.transport.security.certificates import create_authority, issue
 from shardkv.transport.tls import Tls
 from tests.cases import long_only
 from tests.worlds.waiting import until

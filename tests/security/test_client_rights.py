@@ -4,8 +4,8 @@ import msgspec
 import pytest
 
 from shardkv import Admin, AuthError, Client
-from shardkv.security.access import Rights
 from shardkv.topology.users import Grant
+from shardkv.transport.security.access import Rights
 from shardkv.wire.clients import shown_range
 from shardkv.wire.messages import Op
 from tests.security.peers import Peer, call

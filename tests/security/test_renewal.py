@@ -15,7 +15,7 @@ from shardkv.base.data_directory import write_private
 from shardkv.base.secret_file import SecretFile
 from shardkv.control.status.secret_change import secret_warnings
 from shardkv.errors import AuthError
-from shardkv.security.certificates import KeyPair, covers, create_authority, issue, renewed
+from shardkv.transport.security.certificates import KeyPair, covers, create_authority, issue, renewed
 from shardkv.wire.hello import Identity, answer_challenge, prove
 from tests.worlds.cluster import cluster_world
 from tests.worlds.documents import ROOT

@@ -14,7 +14,7 @@ from shardkv import Admin, AsyncClient, Client, WriteBatch
 from shardkv.admin import Grant
 from shardkv.client.core.target import to_target
 from shardkv.errors import AuthError, DeadlineExceeded, InvalidArgument, ShardKVError, UnavailableError
-from shardkv.security.access import Rights
+from shardkv.transport.security.access import Rights
 from shardkv.wire.frames import decode_reply
 from shardkv.wire.messages import Op
 from tests.cases import long_only

@@ -29,7 +29,7 @@ NEVER_LATE = {
     "shardkv_router.__main__": {"shardkv.host.layout", "shardkv.base.memory"},
     "shardkv.servers.server_command": {"shardkv.servers.logs"},
     "shardkv.metadata.store": {"shardkv.metadata.etcd", "shardkv.metadata.sqlite_store"},
-    "shardkv.launcher.secure": {"shardkv.security.certificates"},
+    "shardkv.launcher.secure": {"shardkv.transport.security.certificates"},
     "shardkv.client.blocking.sockets": {"shardkv.client.blocking.tls_socket"},
     # Only a node calls it, and has loaded it.
     "shardkv_node.engine.files.vfs": {"shardkv.base.disk_room"},

@@ -26,7 +26,7 @@ LINES = {
     "`follow` outlasts a failure": (f"{BACKUP}/following/follow.py", "problems[name] = self._passing(error)"),
     "a restore of a prefix deletes a key": (f"{BACKUP}/restoring/put_back.py", "self._deletes.append(key)"),
     "the job of a dead worker is buried": ("shardkv/queues/job_changes.py", "bury(keys, job, LEASE_ENDED, now_us)"),
-    "a user is denied a key": ("shardkv/security/access.py", "may {right} only keys that start with"),
+    "a user is denied a key": ("shardkv/transport/security/access.py", "may {right} only keys that start with"),
 }
 """For each state: a file, and the text of its only line that runs in that state."""
 MARKED = ["three levels below level 0"]

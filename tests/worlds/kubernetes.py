@@ -19,7 +19,7 @@ from pathlib import Path
 import pytest
 
 from shardkv.base.units import parse_size
-from shardkv.security.certificates import create_authority, issue
+from shardkv.transport.security.certificates import create_authority, issue
 from tests.worlds.network import network
 from tests.worlds.waiting import first_result, until
 

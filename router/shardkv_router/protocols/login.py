@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from functools import partial
 
-from shardkv.security.access import Rights
+from shardkv.transport.security.access import Rights
 from shardkv.transport.server import Server
 from shardkv.transport.server_handshake import ServerHandshake
 from shardkv.wire.messages import NAME_LENGTH_MAX, PASSWORD_BYTES_MAX, Login

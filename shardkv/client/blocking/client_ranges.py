@@ -16,7 +16,7 @@ from shardkv.client.core.scan import (
     versioned_of,
 )
 from shardkv.client.core.scan_many import ManyScansPlan
-from shardkv.keywords import ScanKeywords
+from shardkv.layers.keywords import ScanKeywords
 from shardkv.wire.scan_many import RangeLimits, to_ranges
 from shardkv.write_batch import Text
 

@@ -7,9 +7,9 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractContextManager
 from typing import Any, Literal, Protocol, Unpack, overload
 
-from shardkv.keywords import RangeKeywords
 from shardkv.layers.aio import AsyncRawStore, AsyncRawTransaction
 from shardkv.layers.contexts import AttemptContext, StoreContext
+from shardkv.layers.keywords import RangeKeywords
 
 
 class AsyncLogClient(Protocol):

@@ -4,9 +4,9 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from typing import Any, Literal, Protocol, Unpack, overload
 
-from shardkv.keywords import RangeKeywords
 from shardkv.layers.blocking import RawStore, RawTransaction
 from shardkv.layers.contexts import AttemptContext, StoreContext
+from shardkv.layers.keywords import RangeKeywords
 
 
 class LogClient(Protocol):

@@ -13,7 +13,6 @@ from starlette.responses import JSONResponse, PlainTextResponse, Response
 from starlette.routing import Route
 
 from shardkv.errors import InvalidArgument
-from shardkv.security.access import OPEN_RIGHTS, Rights
 from shardkv.servers.web.client_survey import ClientSurveyor
 from shardkv.servers.web.collector import ClusterSample, Collector
 from shardkv.servers.web.exposition import exposition
@@ -22,6 +21,7 @@ from shardkv.servers.web.overview import overview
 from shardkv.servers.web.queue_figures import QueueSample, as_seen_with
 from shardkv.servers.web.queue_survey import QueueSurveyor
 from shardkv.transport.address import is_socket, parse_address
+from shardkv.transport.security.access import OPEN_RIGHTS, Rights
 
 HEADERS = {
     "Content-Security-Policy": "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",

@@ -14,12 +14,12 @@ from starlette.responses import PlainTextResponse, Response
 
 from shardkv.base.accounts import is_own_account
 from shardkv.errors import AuthError, UnavailableError
-from shardkv.security.access import Rights
 from shardkv.servers.web.collector import Collector
 from shardkv.topology.users import ANONYMOUS, UserDocument
 from shardkv.transport.address import is_loopback
 from shardkv.transport.loop import Backoff
 from shardkv.transport.passwords import Passwords
+from shardkv.transport.security.access import Rights
 from shardkv.wire.hello import other_account
 from shardkv.wire.messages import NAME_LENGTH_MAX, Login
 

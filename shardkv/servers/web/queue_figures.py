@@ -6,7 +6,7 @@ Invariants: a figure that could not be read is None, never 0. Only a viewer who 
 from dataclasses import dataclass, replace
 
 from shardkv.queues.format import QueueKeys
-from shardkv.security.access import Rights
+from shardkv.transport.security.access import Rights
 
 STALE_AFTER_S = 60
 

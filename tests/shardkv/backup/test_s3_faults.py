@@ -18,7 +18,7 @@ from shardkv.backup.location import s3 as s3_module
 from shardkv.backup.location import s3_lease, s3_requests
 from shardkv.backup.location.repository import open_objects
 from shardkv.errors import InvalidArgument, StorageError, StoreLocked
-from shardkv.security.certificates import create_authority, issue
+from shardkv.transport.security.certificates import create_authority, issue
 from tests.cases import long_only
 from tests.shardkv.backup.world import GOLDEN, cluster, contents, fill, states
 from tests.worlds.following import following, restored

@@ -64,7 +64,7 @@ sys.modules["cryptography"] = None
 from shardkv.host import single_machine, uninstall, upkeep
 from shardkv.host.optional import changes, checks
 print("loaded")
-from shardkv.security.certificates import create_authority
+from shardkv.transport.security.certificates import create_authority
 create_authority()
 """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)

@@ -27,7 +27,7 @@ def test_memory_of_a_page_is_not_fetched_anew_for_each_page() -> None:
 BROKEN_TLS = """
 import asyncio, logging, ssl, sys
 from pathlib import Path
-from shardkv.security.certificates import create_authority, issue
+from shardkv.transport.security.certificates import create_authority, issue
 from shardkv.transport.loop import run_program
 
 class Closed(asyncio.Protocol):

@@ -3,9 +3,9 @@
 from shardkv.backup import create, cut
 from shardkv.backup.restoring import put_back, restore
 from shardkv.control.commands import sizes
-from shardkv.security import access
 from shardkv.transactions import buffered_write
 from shardkv.transport.guard import Guard
+from shardkv.transport.security import access
 from shardkv.wire import checks, reach
 from shardkv_node.sizes import admission
 from shardkv_node.sizes.service import SizeService

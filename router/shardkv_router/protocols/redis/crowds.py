@@ -13,9 +13,9 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 from shardkv.errors import AuthError, KeyspaceFull, ReadOnly, RequestError, ShardKVError, is_behind
-from shardkv.security.access import Rights
 from shardkv.transport.admission import ConnectionLoad
 from shardkv.transport.open_request import OpenRequest
+from shardkv.transport.security.access import Rights
 from shardkv.transport.server import Server
 from shardkv.transport.server_connection import ServerConnection
 from shardkv.transport.server_handshake import ServerHandshake

@@ -10,7 +10,6 @@ import pytest
 from shardkv.errors import AuthError, ShardUnavailable
 from shardkv.queues.aio.store import wall_us
 from shardkv.queues.format import QueueKeys
-from shardkv.security.access import Rights
 from shardkv.servers.web import queue_survey
 from shardkv.servers.web.collector import ClusterSample, ProcessState
 from shardkv.servers.web.exposition import exposition
@@ -18,6 +17,7 @@ from shardkv.servers.web.overview import overview
 from shardkv.servers.web.queue_figures import Figure, QueueFigures, QueueRow, QueueSample, as_seen_with
 from shardkv.servers.web.queue_survey import QueueSurvey, QueueSurveyor
 from shardkv.topology.users import Grant
+from shardkv.transport.security.access import Rights
 from shardkv_node.engine import Engine
 from tests.worlds.web import total
 

@@ -1,4 +1,4 @@
-"""Rights, password hashes and certificates. `shardkv.transport` applies them to connections. See docs/security.md.
+"""Rights, password hashes and certificates. The modules of `transport` apply them. See docs/security.md.
 
     access        the right that each admin command needs, and what the grants of a user allow
     credentials   the hashes of tokens and passwords
