@@ -60,17 +60,18 @@ class Clears:
         """Each begin compares the counter of shard ids, so concurrent ones would only be rejected."""
         context.confirm_change = self._confirm
 
+    def can_drop(self, route: int, keys: Span) -> bool:
+        """See `Dropper`."""
+        shard = shard_of(route)
+        is_free = shard not in self._waiting and shard not in self._rests
+        return is_free and self._ready_shard(self._context.views.newest, _Clear(route, keys, "")) is not None
+
     def drop(self, route: int, keys: Span, deadline: float | None, reply: DeleteRangeReply, send: _Send) -> None:
         """See `Dropper`."""
-        clear, shard = _Clear(route, keys, os.urandom(8).hex()), shard_of(route)
-        if (
-            shard in self._waiting
-            or shard in self._rests
-            or self._ready_shard(self._context.views.newest, clear) is None
-        ):
+        if not self.can_drop(route, keys):
             send(reply)
             return
-        self._waiting[shard] = clear
+        clear = self._waiting[shard_of(route)] = _Clear(route, keys, os.urandom(8).hex())
         self._tasks.start(self._run(clear, deadline, reply, send))
 
     def withdraw(self, shard: int, keys: Span) -> None:

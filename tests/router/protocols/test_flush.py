@@ -14,12 +14,12 @@ from tests.worlds.cluster import cluster_world, frozen
 from tests.worlds.waiting import until
 from tests.worlds.wired_cluster import wired_cluster
 
-KEYS = [f"page:{number}" for number in range(5000)]
+KEYS = [f"page:{number}" for number in range(20_000)]
 PATIENT = "[router]\ncommand_timeout_ms = 60_000\n"
 
 
 class Cache:
-    """A database of two shards, each with more keys than two steps delete."""
+    """A database of two shards, each with enough keys for a drop."""
 
     def __init__(self, world, admin, db, number):
         self.world, self.admin, self.db, self.number = world, admin, db, number
@@ -61,7 +61,7 @@ def replicated(tmp_path_factory):
 
 
 @pytest.mark.parametrize(
-    "layout", [{"shards": 2}, pytest.param({"partition": "range", "split_at": ["page:3"]}, marks=pytest.mark.long)]
+    "layout", [{"shards": 2}, pytest.param({"partition": "range", "split_at": ["page:18"]}, marks=pytest.mark.long)]
 )
 def test_a_large_database_is_dropped_and_a_write_right_after_the_reply_stays(world, layout):
     with cache_in(world, 13, **layout) as cache, RedisPeer(world.address) as redis:
@@ -69,7 +69,7 @@ def test_a_large_database_is_dropped_and_a_write_right_after_the_reply_stays(wor
         assert redis.pipeline("SELECT 13", "FLUSHDB ASYNC", "SET page:1 later", "SET page:4 later") == ["+OK"] * 4
         assert cache.dropped() == 2 and cache.keys() == [b"page:1", b"page:4"]
 
-        cache.fill(KEYS[:500])
+        cache.fill(KEYS[:5000])
         assert cache.flush() == "+OK"
         assert cache.dropped() == 0 and not cache.keys(), "a small one is quicker key by key"
 

@@ -1,5 +1,7 @@
 """Drops of ranges, beside everything else that depends on the rows of a shard."""
 
+from unittest.mock import patch
+
 from shardkv import Client, errors
 from shardkv.backup import list_backups
 from shardkv.backup.background import BackgroundCall
@@ -127,6 +129,9 @@ def first_drop_of_a_cluster():
     return s.end()
 
 
+_with_early_drops = patch("shardkv_node.reads.long_calls.DROP_STEPS", 1)
+
+
 def _fill_cache(s):
     """Return a prefix with more keys than one step deletes."""
     with Client(ROUTERS, timeout=20) as db:
@@ -143,6 +148,7 @@ def _start_slow_clear(s, db, prefix, seconds):
     return clearing
 
 
+@_with_early_drops
 def clear_drops_whole_files():
     s = _stage()
     prefix, before = _fill_cache(s), s.shard_of(s.b).id
@@ -158,6 +164,7 @@ def clear_drops_whole_files():
     return s.end()
 
 
+@_with_early_drops
 def node_fails_during_a_clear():
     s = _stage()
     prefix, fault = _fill_cache(s), rng.choice(["kill", "power_loss", "pause", "cut_from_meta", "cut_from_routers"])
@@ -177,6 +184,7 @@ def node_fails_during_a_clear():
     return s.end()
 
 
+@_with_early_drops
 def clear_begins_after_its_reply():
     s = _stage()
     prefix = _fill_cache(s)
@@ -188,6 +196,7 @@ def clear_begins_after_its_reply():
     return s.end()
 
 
+@_with_early_drops
 def clear_is_overtaken_by_its_repeat():
     s = _stage()
     prefix = _fill_cache(s)
@@ -201,6 +210,7 @@ def clear_is_overtaken_by_its_repeat():
     return s.end()
 
 
+@_with_early_drops
 def watch_starts_during_a_clear():
     s = _stage()
     prefix = _fill_cache(s)
