@@ -27,7 +27,11 @@ _SLOW = "shardkv.slow"
 
 @contextmanager
 def message_when_slow(text: str) -> Iterator[None]:
-    """Print `text` to stderr after SILENT_S, unless the block has ended or `cancel_slow_message` was called."""
+    """Print `text` to stderr after SILENT_S, unless the block has ended or `cancel_slow_message` was called.
+
+    It replaces an earlier such message.
+    """
+    cancel_slow_message()
     timer = threading.Timer(SILENT_S, click.echo, (text,), {"err": True})
     timer.daemon = True
     click.get_current_context().meta[_SLOW] = timer

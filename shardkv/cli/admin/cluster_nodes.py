@@ -27,7 +27,7 @@ from shardkv.cli.admin_options import (
 from shardkv.cli.main import UNAVAILABLE
 from shardkv.cli.options import confirm, json_option, show, wants_json, yes_option
 from shardkv.cli.options import nodes as node_names
-from shardkv.cli.progress import ProgressBar, cancel_slow_message
+from shardkv.cli.progress import ProgressBar, cancel_slow_message, message_when_slow
 from shardkv.errors import DeadlineExceeded, LaunchError
 lazy from shardkv.admin import Admin, Compaction, Node, Plan
 lazy from shardkv.admin.read_leases import lease_warnings
@@ -140,7 +140,8 @@ def _check_kind_of_cluster(admin: Admin, *, waits_for_launcher: bool) -> None:
 def _wait_joined(admin: Admin, name: str, timeout_s: float) -> Node:
     """Wait until the node serves. Raises LaunchError after `timeout_s`."""
     try:
-        node = admin.wait_joined(name, timeout=timeout_s)
+        with message_when_slow(f"Waiting for {name} to join ..."):
+            node = admin.wait_joined(name, timeout=timeout_s)
     except DeadlineExceeded as error:
         raise LaunchError(
             error.message,

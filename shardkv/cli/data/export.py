@@ -199,7 +199,10 @@ def _check_options(file: str, form: str | None, prefix: bytes | None, parquet: d
     if file.startswith("s3://"):
         raise click.UsageError("An export to S3 needs --format parquet.")
     if form is None:
-        refuse_other_format(file, "For CSV, run `shardkv table export NAME FILE`. For Parquet, pass --format parquet.")
+        refuse_other_format(
+            file,
+            "For Parquet, pass --format parquet. Only a table can be written as CSV: `shardkv table export NAME FILE`.",
+        )
 
 
 def refuse_other_format(file: str, alternatives: str) -> None:

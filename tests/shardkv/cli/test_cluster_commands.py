@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Literal
 
+import click
 import pytest
 from click.shell_completion import ShellComplete
 
@@ -61,8 +62,18 @@ def everything_is_there(world: ClusterWorld) -> None:
         assert [key for key, _ in db.scan()] == [b"%03d" % number for number in range(ROWS)]
 
 
-def test_a_node_is_added_and_removed(world: ClusterWorld, commands: Commands) -> None:
-    out = commands("cluster", "add-node").text
+def test_a_node_is_added_and_removed(world: ClusterWorld, commands: Commands, monkeypatch: pytest.MonkeyPatch) -> None:
+    wait_joined = Admin.wait_joined
+
+    def join_slowly(admin: Admin, name: str, *, timeout: float) -> Any:
+        click.get_current_context().meta["shardkv.slow"].join()
+        return wait_joined(admin, name, timeout=timeout)
+
+    monkeypatch.setattr("shardkv.cli.progress.SILENT_S", 0.05)
+    monkeypatch.setattr(Admin, "wait_joined", join_slowly)
+    done = commands("cluster", "add-node")
+    assert "Waiting for node-3 to join ..." in done.err
+    out = done.text
     assert "Plan: " in out
     assert "node-3 has joined" in out
     assert "Added node-3" in out

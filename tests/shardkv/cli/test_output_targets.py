@@ -51,7 +51,8 @@ def test_any_name_of_standard_output_gets_only_the_rows(router, tmp_path, name):
 def test_the_name_of_an_export(run, router, tmp_path):
     router.store = {b"a": b"1"}
     target = tmp_path / "a.csv.gz"
-    assert "would get JSON lines" in run("export", str(target)).err and not target.exists()
+    refusal = run("export", str(target)).err
+    assert "would get JSON lines" in refusal and "Only a table" in refusal and not target.exists()
     words = "export", str(target), "--format", "jsonl"
     assert [run(*words, "--prefix", "none").code for _ in range(2)] == [0, 0]
     assert run(*words).code == 0 and target.stat().st_mode & 0o777 == 0o600

@@ -14,7 +14,7 @@ from shardkv.base.units import counted, size_text
 from shardkv.cli.data.outages import despite_overload
 from shardkv.cli.data.workers import Map, task_map
 from shardkv.cli.options import ClientOptions, announce, as_json, confirm, wants_json
-from shardkv.cli.progress import ByteProgress, RowProgress, cancel_slow_message, message_when_slow
+from shardkv.cli.progress import ByteProgress, RowProgress, message_when_slow
 from shardkv.cli.terminal import echo, escaped
 from shardkv.importing import ImportProgress
 from shardkv.importing.parts import RowRules
@@ -111,7 +111,6 @@ def store_files(
 
 
 def _checking() -> AbstractContextManager[None]:
-    cancel_slow_message()
     return message_when_slow("Checking for repeated keys ...")
 
 
