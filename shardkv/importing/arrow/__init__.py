@@ -1,11 +1,11 @@
 """The inputs that need pyarrow. An import loads this package only when it meets one of them.
 
     inputs           Parquet files, Arrow's own files and DataFrames as parts
+    file_batches     from the bytes of such a file to batches
+    decoder_process  runs that with a limit on its memory
     stored_rows      from batches to keys and values
     stored_values    from columns to JSON
     field_values     the same for the fields of a table, whose types decide what maps and binary values become
-    footer_sizes     the sizes of a row group, before it is decoded
-    repeated_values  how far the strings of its dictionaries expand
     raw_types        warns of types that are stored as their encoding
     manifest         the format of an export's folder
     folders          a folder on a disk or in S3

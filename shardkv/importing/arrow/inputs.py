@@ -12,12 +12,19 @@ import pyarrow.parquet as pq
 lazy import dask
 
 from shardkv.errors import InvalidArgument
+from shardkv.importing.arrow.decoder_process import decode_apart
 from shardkv.importing.arrow.field_values import binary_columns
+from shardkv.importing.arrow.file_batches import (
+    Decode,
+    arrow_batches,
+    buffer_bytes,
+    open_arrow,
+    open_parquet,
+    parquet_batches,
+)
 from shardkv.importing.arrow.folders import Folder
-from shardkv.importing.arrow.footer_sizes import group_sizes
 from shardkv.importing.arrow.manifest import MANIFEST, is_exported, read_manifest
 from shardkv.importing.arrow.raw_types import raw_warnings
-from shardkv.importing.arrow.repeated_values import safe_rows
 from shardkv.importing.arrow.stored_rows import FIRST_ROWS, ArrowRows
 from shardkv.importing.arrow.stored_values import JSON_BYTES_MIN, expanded_bytes
 from shardkv.importing.binary_columns import SAMPLE_ROWS
@@ -26,17 +33,17 @@ from shardkv.importing.lines import BadRow, row_bytes_max
 from shardkv.importing.parts import BATCH_BYTES, BATCH_ROWS, Batches, InputFile, InputPart, RowRules
 from shardkv.importing.rows import FolderColumns
 from shardkv.importing.tasks import Note, TaskMap
-from shardkv.limits import KIB, MIB
+from shardkv.limits import MIB
 
 PART_BYTES = 64 * MIB
 PART_ROWS = 500_000
 """A part ends with the row group that reaches one of these. It then takes seconds, which a retry can afford."""
-BUFFERS_BYTES = 32 * MIB
-"""For all columns together. Without buffers, Arrow reads a whole row group, which may have gigabytes."""
-STEP_ROWS = 128
-"""Rows in one read. Little shows their size in advance. Shorter reads cost more, and most pages have more rows."""
+DECODER_ROWS = 21
+"""A decoder may take this many times the limit of a row. Two bytes of text can take 12, in buffers that double."""
+DECODER_EXPANSION = 100
+"""It may also take this many times the size of the file, since one page or batch can have all its rows."""
 END_OF_STREAM = b"\xff\xff\xff\xff\0\0\0\0"
-_UNREADABLE = (pa.ArrowException, OSError, UnicodeError)
+_UNREADABLE = (pa.ArrowException, OSError, UnicodeError, MemoryError)
 _UNSUPPORTED = re.compile(r"(?i)not (yet )?(supported|implemented)|unsupported|unrecognized type|precision out of")
 """Arrow has no one class of errors for what it lacks."""
 
@@ -53,7 +60,7 @@ def exported_names(folder: str) -> list[str] | None:
 def parquet_parts(file: InputFile, stream: BinaryIO, rules: RowRules) -> list[InputPart]:
     """Check the columns of a file, and divide it at its row groups. Raises InvalidArgument."""
     with _reading(lambda: file.name):
-        parquet = _open_parquet(stream)
+        parquet = open_parquet(stream)
         schema, _ = _schema_and_index(parquet.schema_arrow, lambda: parquet.metadata.num_rows)
         groups = [parquet.metadata.row_group(number) for number in range(parquet.num_row_groups)]
         total = sum(group.num_rows for group in groups)
@@ -73,17 +80,17 @@ def parquet_parts(file: InputFile, stream: BinaryIO, rules: RowRules) -> list[In
         if rows and (size >= PART_BYTES or len(rows) >= PART_ROWS or end_group == len(groups)):
             parts.append(ParquetPart(file, range(first_group, end_group), rows, file.size * len(rows) // total))
             first_group, first_row, size = end_group, end_row, 0
-    if parts and (names := (sampled := ArrowRows(parts[0], schema, rules, file.columns)).binary_names(schema)):
+    if parts and (names := ArrowRows(parts[0], schema, rules, file.columns).binary_names(schema)):
         leaves = [at for at, path in enumerate(parquet.reader.column_paths) if path[0] in names]
-        steps = (step for group in range(len(groups)) for step in _read_group(stream, parquet, group, leaves, sampled))
-        _sample_binary(parts[0], names, steps, rules)
+        batches = _decoded(_read_groups(parquet, range(len(groups)), leaves), file, stream, rules)
+        _sample_binary(parts[0], names, batches, rules)
     return parts
 
 
 def _sample_binary(part: InputPart, names: list[str], batches: Iterator[pa.RecordBatch], rules: RowRules) -> None:
     """Record whether these columns are text in the first SAMPLE_ROWS, or in fewer if they are large."""
     rows = size = 0
-    with suppress(*_UNREADABLE, BadRow):  # the import reports it, with its row
+    with suppress(*_UNREADABLE):  # the import reports it, with its row
         for records in batches:
             records.validate(full=True)
             for start in range(0, len(records), FIRST_ROWS):
@@ -99,30 +106,28 @@ def _sample_binary(part: InputPart, names: list[str], batches: Iterator[pa.Recor
                     return
 
 
-def _buffer_bytes(metadata: pq.FileMetaData) -> int:
-    return int(min(4 * MIB, max(16 * KIB, BUFFERS_BYTES // max(1, metadata.num_columns))))
+def _decoded(decode: Decode, file: InputFile, stream: BinaryIO, rules: RowRules) -> Iterator[pa.RecordBatch]:
+    memory_bytes = DECODER_ROWS * row_bytes_max(rules.limits) + DECODER_EXPANSION * file.size
+    try:
+        yield from decode_apart(decode, stream, file.size, memory_bytes)
+    except MemoryError:
+        limits = (
+            f"a row can have {row_bytes_max(rules.limits) >> 20} MiB, and decoding may take {memory_bytes >> 20:,} MiB"
+        )
+        raise MemoryError(limits) from None
+
+
+def _read_groups(parquet: pq.ParquetFile, groups: range, leaves: list[int]) -> Decode:
+    return partial(parquet_batches, parquet.metadata, groups, leaves, BATCH_ROWS, BATCH_BYTES)
 
 
 def _small_chunks(metadata: pq.FileMetaData, groups: range, leaves: list[int]) -> Iterator[range]:
     """Yield the places of the column chunks that Arrow takes with one read. It alternates between the larger ones."""
     for group in map(metadata.row_group, groups):
         for chunk in map(group.column, leaves):
-            if chunk.total_compressed_size <= _buffer_bytes(metadata):
+            if chunk.total_compressed_size <= buffer_bytes(metadata):
                 start = chunk.dictionary_page_offset or chunk.data_page_offset
                 yield range(start, start + chunk.total_compressed_size)
-
-
-def _open_parquet(stream: BinaryIO) -> pq.ParquetFile:
-    metadata = pq.read_metadata(stream)
-    return pq.ParquetFile(
-        stream,
-        metadata=metadata,
-        buffer_size=_buffer_bytes(metadata),
-        pre_buffer=False,
-        page_checksum_verification=True,
-        # In nanoseconds, the common 9999-12-31 would silently overflow.
-        coerce_int96_timestamp_unit="us",
-    )
 
 
 def _schema_and_index(schema: pa.Schema, count_rows: Callable[[], int]) -> tuple[pa.Schema, range | None]:
@@ -151,8 +156,8 @@ def _reading(place: Callable[[], str], form: str = "Parquet") -> Iterator[None]:
             ) from None
         if isinstance(error, MemoryError):
             raise BadRow(
-                f"{place()}: a piece of the {form} file does not fit into memory ({reason}).",
-                hint="Write it again with smaller rows, pages or batches, or give the import more memory.",
+                f"{place()}: a row, page or batch of the {form} file is too large ({reason or 'out of memory'}).",
+                hint="Write it again with smaller rows, pages or batches.",
             ) from None
         if isinstance(error, pa.ArrowNotImplementedError) or _UNSUPPORTED.search(reason):
             raise BadRow(
@@ -178,14 +183,14 @@ class ParquetPart(InputPart):
 
     def check_columns(self, rules: RowRules) -> ColumnFindings | None:
         with self._file.open() as stream, _reading(lambda: self.name):
-            parquet = _open_parquet(stream)
+            parquet = open_parquet(stream)
             schema, _ = _schema_and_index(parquet.schema_arrow, lambda: parquet.metadata.num_rows)
         return _check_schema(self, schema, self._file.columns, rules)
 
     def batches(self, rules: RowRules, note: Note) -> Batches:
         next_row = self._rows.start
         with self._file.open() as stream, _reading(lambda: f"{self.name}, row {next_row} or later"):
-            parquet = _open_parquet(stream)
+            parquet = open_parquet(stream)
             if any(column.physical_type == "INT96" for column in parquet.schema):
                 note("Times of the legacy type INT96 are read in microseconds, as Spark writes them.")
             schema, index = _schema_and_index(parquet.schema_arrow, lambda: parquet.metadata.num_rows)
@@ -196,12 +201,11 @@ class ParquetPart(InputPart):
             leaves = [at for at, path in enumerate(parquet.reader.column_paths) if path[0] in needed]
             if expect := getattr(stream, "expect", None):  # a RemoteFile
                 expect(_small_chunks(parquet.metadata, self._groups, leaves))
-            for group in self._groups:
-                for records in _read_group(stream, parquet, group, leaves, rows):
-                    for batch in rows.batches(_with_index(records, schema, index, next_row)):
-                        next_row = rows.next_row
-                        batch.done = self.size * (next_row - self._rows.start) // len(self._rows)
-                        yield batch
+            for records in _decoded(_read_groups(parquet, self._groups, leaves), self._file, stream, rules):
+                for batch in rows.batches(_with_index(records, schema, index, next_row)):
+                    next_row = rows.next_row
+                    batch.done = self.size * (next_row - self._rows.start) // len(self._rows)
+                    yield batch
             if next_row != self._rows.stop:
                 raise OSError("it has fewer rows than its footer says")
         rows.report(note)
@@ -213,39 +217,6 @@ def _with_index(records: pa.RecordBatch, schema: pa.Schema, index: range | None,
     return records.append_column(schema.names[-1], pa.array(index[first_row - 1 :][: len(records)], pa.int64()))
 
 
-def _read_group(
-    stream: BinaryIO, parquet: pq.ParquetFile, group: int, leaves: list[int], rows: ArrowRows
-) -> Iterator[pa.RecordBatch]:
-    """Yield batches of the length that `rows` asks for, or shorter ones if another step would exceed BATCH_BYTES."""
-    sizes, total_rows = group_sizes(parquet, group, leaves), parquet.metadata.row_group(group).num_rows
-    rows.check_size(sizes.text_bytes_min, total_rows)
-    rows_max = max(1, BATCH_BYTES * total_rows // max(1, sizes.decoded_bytes))
-    names = {path[0] for path in map(parquet.reader.column_paths.__getitem__, leaves)}
-    dictionaries = [
-        each.name for each in parquet.schema_arrow if pa.types.is_dictionary(each.type) and each.name in names
-    ]
-    rows_max = min(rows_max, BATCH_ROWS if dictionaries else STEP_ROWS)
-    rows_max = safe_rows(stream, parquet, group, leaves, rows_max, lambda at, size: rows.check_size(size, 1, at))
-    steps = []
-    count = size = 0
-    for step in parquet.reader.iter_batches(
-        min(STEP_ROWS, rows_max, rows.batch_rows), [group], leaves, use_threads=False
-    ):
-        steps.append(step)
-        count += len(step)
-        step_bytes = step.get_total_buffer_size()
-        size += step_bytes
-        if count >= rows.batch_rows or size + step_bytes > BATCH_BYTES:
-            yield pa.concat_batches(steps)
-            steps.clear()
-            count = size = 0
-        # Arrow copies a whole dictionary for each step. Longer steps keep that to a KiB for each row.
-        copied = sum(step.column(name).get_total_buffer_size() for name in dictionaries)
-        parquet.reader.set_batch_size(min(max(STEP_ROWS, copied // KIB), rows_max, rows.batch_rows - count))
-    if steps:
-        yield pa.concat_batches(steps)
-
-
 # Arrow's own files
 
 
@@ -253,27 +224,16 @@ def arrow_parts(file: InputFile, stream: BinaryIO, rules: RowRules) -> list[Inpu
     """Check the columns of a file or a stream. Raises InvalidArgument."""
     part = ArrowPart(file)
     with _reading(lambda: file.name, part.format):
-        schema, _ = _arrow_schema_and_index(stream)
+        schema, _ = _arrow_schema_and_index(file, stream, rules)
         if names := ArrowRows(part, schema, rules, file.columns).binary_names(schema):
-            _sample_binary(part, names, _open_arrow(stream)[1], rules)
+            _sample_binary(part, names, _decoded(arrow_batches, file, stream, rules), rules)
     return [part]
 
 
-def _open_arrow(stream: BinaryIO) -> tuple[pa.Schema, Iterator[pa.RecordBatch]]:
-    stream.seek(0)
-    is_file = stream.read(6) == b"ARROW1"
-    stream.seek(0)
-    options = pa.ipc.IpcReadOptions(use_threads=False)
-    if is_file:
-        reader = pa.ipc.open_file(stream, options=options)
-        return reader.schema, map(reader.get_batch, range(reader.num_record_batches))
-    reader = pa.ipc.open_stream(stream, options=options)
-    return reader.schema, iter(reader)
-
-
-def _arrow_schema_and_index(stream: BinaryIO) -> tuple[pa.Schema, range | None]:
-    schema, batches = _open_arrow(stream)
-    return _schema_and_index(schema, lambda: sum(map(len, batches)))
+def _arrow_schema_and_index(file: InputFile, stream: BinaryIO, rules: RowRules) -> tuple[pa.Schema, range | None]:
+    return _schema_and_index(
+        open_arrow(stream).schema, lambda: sum(map(len, _decoded(arrow_batches, file, stream, rules)))
+    )
 
 
 class ArrowPart(InputPart):
@@ -289,7 +249,7 @@ class ArrowPart(InputPart):
 
     def check_columns(self, rules: RowRules) -> ColumnFindings | None:
         with self._file.open() as stream, _reading(lambda: self.name, self.format):
-            return _check_schema(self, _arrow_schema_and_index(stream)[0], self._file.columns, rules)
+            return _check_schema(self, _arrow_schema_and_index(self._file, stream, rules)[0], self._file.columns, rules)
 
     def batches(self, rules: RowRules, note: Note) -> Batches:
         with self._file.open() as stream, _reading(lambda: self.name, self.format):
@@ -298,20 +258,16 @@ class ArrowPart(InputPart):
             if not is_file and end != END_OF_STREAM and not rules.options.allow_partial:
                 hint = "Copy or create the file again. To import the rows that it has, pass --allow-partial."
                 raise BadRow(f"{self.name} lacks the end of an Arrow stream, so it may be cut off.", hint=hint)
-            schema, index = _arrow_schema_and_index(stream)
+            schema, index = _arrow_schema_and_index(self._file, stream, rules)
             rows = ArrowRows(self, schema, rules, self._file.columns)
             for warning in raw_warnings(schema, rows.needed):
                 note(warning)
-            _, stored = _open_arrow(stream)
             if expect := getattr(stream, "expect", None):  # a RemoteFile
                 expect()
-            for records in stored:
-                records.validate(full=True)  # Arrow trusts the offsets in a file
+            for records in _decoded(arrow_batches, self._file, stream, rules):
                 for batch in rows.batches(_with_index(records, schema, index, rows.next_row)):
                     batch.done = stream.tell()
                     yield batch
-            if not is_file and stream.read(1):
-                raise OSError("more data follows the end of its stream")
         rows.report(note)
 
 

@@ -110,7 +110,7 @@ class ArrowRows:
             while len(some) > 1 and sum(map(expanded_bytes, some.columns)) > 2 * BATCH_BYTES:
                 some = some.slice(0, len(some) // 2)
             if len(some) == 1:
-                self.check_size(sum(expanded_bytes(some.column(name), JSON_BYTES_MIN) for name in self.needed), 1)
+                self._check_size(some)
             try:
                 batch = self._convert(some)
             except ValueError as error:
@@ -130,13 +130,11 @@ class ArrowRows:
             records = records.slice(len(some))
             yield batch
 
-    def check_size(self, text_bytes_min: int, count: int, skipped: int = 0) -> None:
-        """Refuse the next `count` rows, after `skipped` others, if their total size proves that one is too long."""
+    def _check_size(self, row: pa.RecordBatch) -> None:
         limit = row_bytes_max(self._limits)
-        if text_bytes_min > limit * count > 0:
-            which = "it" if count == 1 else f"it or one of the next {count - 1:,}"
+        if sum(expanded_bytes(row.column(name), JSON_BYTES_MIN) for name in self.needed) > limit:
             hint = "Split it into smaller rows, or leave out its large column with --ignore."
-            raise self._part.bad(self.next_row + skipped, f"{which} is longer than {limit >> 20} MiB", hint)
+            raise self._part.bad(self.next_row, f"it is longer than {limit >> 20} MiB", hint)
 
     def report(self, note: Note) -> None:
         """Pass on the warnings about the rows."""

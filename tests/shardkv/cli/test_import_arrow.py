@@ -4,20 +4,23 @@ import json
 import math
 import os
 import random
+import resource
 import shutil
+import sys
 from datetime import date, datetime, timedelta
 from decimal import Decimal
 from pathlib import Path
 from uuid import UUID
 
 import msgspec
+import psutil
 import pyarrow as pa
 import pytest
 
 from shardkv.contrib.arrow import Dataset, write_arrow
 from shardkv.errors import InvalidArgument
 from shardkv.importing import sources
-from shardkv.importing.arrow import repeated_values, stored_rows
+from shardkv.importing.arrow import decoder_process, inputs, stored_rows
 from shardkv.importing.arrow.folders import Folder
 from shardkv.importing.arrow.manifest import EXACT, MANIFEST, PLAN
 from shardkv.importing.arrow.stored_values import to_objects
@@ -27,6 +30,7 @@ from shardkv.importing.tasks import ImportMeter
 from shardkv.limits import DEFAULT_LIMITS
 from tests.shardkv.cli.importing_world import write
 from tests.worlds.s3 import BUCKET, s3_server
+from tests.worlds.waiting import until
 
 TYPES = [
     (pa.uint64(), 2**64 - 1, 2**64 - 1),
@@ -155,8 +159,6 @@ def test_only_a_row_that_is_too_long_is_refused_early(tmp_path, monkeypatch):
         for use_dictionary in (True, False):
             assert values_of(write(tmp_path / "a", {"id": [1], "x": column}, use_dictionary=use_dictionary))
     for long, short in [([0] * 25_000, []), ([""] * 25_000, []), ("x" * 25_000, "")]:
-        with pytest.raises(InvalidArgument, match="row 1: it or one of the next 1 is longer than"):
-            values_of(write(tmp_path / "a", {"id": [1, 2], "x": [short, long]}))
         table = pa.table({"id": range(50), "x": [short] * 49 + [long]})
         for source in (table, write(tmp_path / "a", table)):
             with pytest.raises(InvalidArgument, match="row 50: it is longer than"):
@@ -164,20 +166,49 @@ def test_only_a_row_that_is_too_long_is_refused_early(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("nested", [False, True])
-def test_long_entries_of_a_dictionary_shorten_the_reads(tmp_path, monkeypatch, nested):
-    monkeypatch.setattr(repeated_values, "STEP_BYTES", 100_000)
-    column = pa.DictionaryArray.from_arrays([None] * 1_000 + [0] * 200, ["x" * 20_000])
+def test_rows_that_exceed_the_memory_together_are_read_one_by_one(tmp_path, monkeypatch, nested):
+    monkeypatch.setattr(inputs, "DECODER_ROWS", 5)
+    monkeypatch.setattr(inputs, "DECODER_EXPANSION", 0)
+    column = pa.DictionaryArray.from_arrays([0] * 5_000 + [1] * 200, ["x", "x" * 1_000_000])
     if nested:
-        column = pa.StructArray.from_arrays(
-            [pa.ListArray.from_arrays([1_000] * 1_000 + [*range(1_000, 1_201)], column)], ["a"]
-        )
-    table = pa.table({"id": range(1_200), "x": column})
-    file, sizes, concat = write(tmp_path / "a", table, store_schema=False), [], pa.concat_batches
-    monkeypatch.setattr(
-        pa, "concat_batches", lambda steps: sizes.extend(step.nbytes for step in steps) or concat(steps)
-    )
-    assert values_of(file) == values_of(table)
-    assert max(sizes) < 150_000
+        column = pa.StructArray.from_arrays([pa.ListArray.from_arrays(range(5_201), column)], ["a"])
+    file = write(tmp_path / "a", {"id": range(5_200), "x": column}, store_schema=False)
+    assert [key for batch in batches_of(file) for key in batch.keys] == [b"%d" % number for number in range(5_200)]
+
+
+def decoders():
+    return [each for each in psutil.Process().children() if "decoder_process" in "".join(each.cmdline())]
+
+
+def test_a_library_call_limits_only_its_decoder_which_serves_many_files(tmp_path, monkeypatch):
+    monkeypatch.setattr(inputs, "DECODER_ROWS", 5)
+    before = resource.getrlimit(resource.RLIMIT_DATA)
+    items = pa.ListArray.from_arrays([0, 200], pa.DictionaryArray.from_arrays([0] * 200, ["x" * 1_000_000]))
+    with pytest.raises(InvalidArgument, match=r"a, row 1 or later: a row, page or batch .* too large"):
+        values_of(write(tmp_path / "a", {"id": [1], "x": items}, store_schema=False, compression="zstd"))
+    assert resource.getrlimit(resource.RLIMIT_DATA) == before
+    file = write(tmp_path / "b", {"id": range(5_000)})
+    next(batches_of(file))
+    running = decoders()
+    assert len(values_of(file)) == 5_000 and decoders() == running != []
+
+
+@pytest.mark.long
+def test_a_killed_decoder_is_reported_and_replaced(tmp_path):
+    batches = batches_of(file := write(tmp_path / "a", {"id": range(9_000)}))
+    next(batches)
+    for each in decoders():
+        each.kill()
+        until(lambda each=each: each.status() == psutil.STATUS_ZOMBIE)
+    with pytest.raises(InvalidArgument, match="has ended with the code -9"):
+        list(batches)
+    assert len(values_of(file)) == 9_000
+
+
+def test_a_frozen_program_decodes_by_itself(tmp_path, monkeypatch):
+    monkeypatch.setattr(decoder_process._idle, "_children", [])
+    monkeypatch.setattr(sys, "frozen", True, raising=False)
+    assert values_of(write(tmp_path / "a", {"id": [1]})) == [{"id": 1}]
 
 
 def test_memory_follows_neither_the_row_group_nor_the_size_of_its_rows(tmp_path):
@@ -185,7 +216,7 @@ def test_memory_follows_neither_the_row_group_nor_the_size_of_its_rows(tmp_path)
     file = write(tmp_path / "a", {"id": range(600), "x": large}, store_schema=False)
     before = pa.total_allocated_bytes()
     assert max(pa.total_allocated_bytes() - before + batch.size for batch in batches_of(file)) < 25_000_000
-    assert len(list(batches_of(write(tmp_path / "b", {"id": range(8_000)})))) <= 5
+    assert len(list(batches_of(write(tmp_path / "b", {"id": range(8_000)})))) <= 6
 
 
 @pytest.mark.parametrize("form", ["strings", "dictionary", "nested frame"])

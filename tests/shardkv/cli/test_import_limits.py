@@ -19,7 +19,7 @@ import pytest
 from shardkv import Table
 from shardkv.importing.lines import BadRow
 from shardkv.importing.reader import ImportReader, ReadOptions
-from shardkv.limits import MIB
+from shardkv.limits import KIB, MIB
 
 pytestmark = pytest.mark.long
 
@@ -129,4 +129,45 @@ def test_each_format_refuses_a_long_row_under_a_cap_on_memory_and_time(importer,
         done = subprocess.run(
             [*capped, *where, *command, name], env=environment, capture_output=True, text=True, check=False
         )
-        assert done.returncode == 2 and "it is longer than 24 MiB" in done.stderr, done.stderr
+        assert done.returncode == 2 and "24 MiB" in done.stderr, done.stderr
+
+
+def long_texts():
+    return pa.ListArray.from_arrays([0] * 1000 + [1000], pa.repeat("x" * MIB, 1000))
+
+
+GIGABYTES = {
+    "deltas.parquet": partial(
+        columns,
+        long_texts,
+        partial(PARQUET, use_dictionary=False, column_encoding={"x.list.element": "DELTA_BYTE_ARRAY"}),
+    ),
+    "outlier.parquet": partial(columns, partial(long_list, pa.scalar(0, pa.int8()), 150_000_000, rows=1000), PARQUET),
+    "batch.arrow": partial(columns, long_texts, partial(write_arrow, pa.ipc.new_file, "zstd")),
+    "batch.arrows": partial(columns, long_texts, partial(write_arrow, pa.ipc.new_stream, "zstd")),
+}
+IMPORT_AND_MEASURE = """
+import resource, sys
+from shardkv import Client
+from shardkv.importing import import_files
+try:
+    import_files(Client(sys.argv[1], keyspace=sys.argv[2]), sys.argv[3], key="id")
+finally:
+    with open("/proc/self/status") as status:
+        own_kib = int(status.read().split("VmHWM:")[1].split()[0])
+    print(own_kib + resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss)
+"""
+
+
+@pytest.mark.parametrize("name", GIGABYTES)
+def test_a_small_file_with_a_gigabyte_in_one_row_is_refused_in_bounded_memory(importer, tmp_path, name):
+    GIGABYTES[name](tmp_path / name)
+    program = [sys.executable, "-c", IMPORT_AND_MEASURE, importer.cluster.address, importer.db.keyspace, name]
+    done = subprocess.run(program, capture_output=True, text=True, check=False)
+    assert int(done.stdout) * KIB < 700 * MIB
+    assert "a row can have 24 MiB" in done.stderr, done.stderr
+
+
+def test_the_longest_rows_fit_into_the_decoder(importer, tmp_path):
+    columns(partial(long_list, pa.scalar(0), 8_000_000, rows=10), PARQUET, tmp_path / "a")
+    assert importer(tmp_path / "a", "--key", "id")["imported"] == 10

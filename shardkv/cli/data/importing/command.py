@@ -253,10 +253,8 @@ def import_command(
     written with page checksums. A type that pyarrow lacks, such as the `Int128` of Polars, makes the whole file
     unreadable, so cast that column where the file is written.
 
-    A row can have up to 24 MiB here too. If the footer of a Parquet file shows that the rows of a group are longer on
-    average, the group is refused unread. Otherwise pyarrow decodes up to 128 rows and a whole page of Parquet, or a
-    whole batch of an Arrow file, which must fit into memory. It reads fewer rows if they repeat a long string of a
-    dictionary.
+    A row can have up to 24 MiB here too. A child process decodes the file. On Linux, it may take about 500 MiB plus 100
+    times the size of the file, and a row, a page of Parquet or a batch of Arrow that needs more is refused.
 
     With `--key`, each row is stored as a JSON object, by "Types of columns" below. Decimals become strings. A
     timestamp always has nine decimals, so that it sorts in a key: `2026-03-01T08:00:00.250000000Z`, without the `Z` if
