@@ -151,6 +151,7 @@ def build_routes_reply(topology: Topology, keyspace: str) -> RoutesReply:
         epochs=[shard.epoch for shard in view.shards],
         owners=[number_of[shard.node] for shard in view.shards],
         nodes=[(name, reachable[name].address if name in reachable else "") for name in names],
+        with_loss=[shard.id for shard in view.shards if topology.pending_loss_term(shard)],
     )
 
 

@@ -7,6 +7,7 @@ from shardkv.base.units import Ttl
 from shardkv.client.aio.client_base import AsyncClientBase
 from shardkv.client.core import requests
 from shardkv.client.core.arguments import as_given
+from shardkv.client.core.calls import ClientCall
 from shardkv.client.core.scan import (
     plan_follow,
 )
@@ -14,8 +15,9 @@ from shardkv.layers.aio import AsyncRawClient
 from shardkv.layers.opening import opening
 from shardkv.layers.views import LayerView, copy_with
 from shardkv.topics.format import SUBSCRIPTION_KEEP_S
+from shardkv.topology.scatter import parse_routes_reply
 from shardkv.value_codec import Codec, CodecName, to_codec
-from shardkv.wire.messages import Follow, Page
+from shardkv.wire.messages import Follow, Op, Page, RoutesReply, RoutesRequest
 from shardkv.wire.moves import Moved, RowMove
 from shardkv.write_batch import Text
 lazy from shardkv.client.aio.table_client import AsyncTableClient
@@ -122,6 +124,14 @@ class AsyncClientLayers[Out: (bytes, str) = bytes, Value = Out, In = Text](Async
         call = requests.move(key, rows, ttl_s, deletes)
         await self._run_one(call, None)
         return Moved.decode(requests.popped(call) or b"")
+
+    async def _has_loss(self, start: bytes, stop: bytes) -> bool:
+        call = ClientCall(Op.ROUTES, RoutesRequest(None, 0), RoutesReply.decode)
+        await self._run([call], None)
+        routes = parse_routes_reply(call.result, self.keyspace)
+        return routes is not None and any(
+            each.id in call.result.with_loss for each in routes.view.shards_in(start, stop)
+        )
 
     async def _follow(self, start: bytes, stop: bytes, follow: Follow, *, limit: int, reverse: bool) -> Page:
         plan = plan_follow(start, stop, follow, limit=limit, reverse=reverse, keyspace=self.keyspace)

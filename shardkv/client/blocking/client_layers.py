@@ -7,14 +7,16 @@ from shardkv.base.units import Ttl
 from shardkv.client.blocking.client_base import ClientBase
 from shardkv.client.core import requests
 from shardkv.client.core.arguments import as_given
+from shardkv.client.core.calls import ClientCall
 from shardkv.client.core.scan import (
     plan_follow,
 )
 from shardkv.layers.blocking import RawClient
 from shardkv.layers.views import LayerView, copy_with
 from shardkv.topics.format import SUBSCRIPTION_KEEP_S
+from shardkv.topology.scatter import parse_routes_reply
 from shardkv.value_codec import Codec, CodecName, to_codec
-from shardkv.wire.messages import Follow, Page
+from shardkv.wire.messages import Follow, Op, Page, RoutesReply, RoutesRequest
 from shardkv.wire.moves import Moved, RowMove
 from shardkv.write_batch import Text
 lazy from shardkv.client.blocking.table_client import TableClient
@@ -120,6 +122,14 @@ class ClientLayers[Out: (bytes, str) = bytes, Value = Out, In = Text](ClientBase
         call = requests.move(key, rows, ttl_s, deletes)
         self._run_one(call, None)
         return Moved.decode(requests.popped(call) or b"")
+
+    def _has_loss(self, start: bytes, stop: bytes) -> bool:
+        call = ClientCall(Op.ROUTES, RoutesRequest(None, 0), RoutesReply.decode)
+        self._run_one(call, None)
+        routes = parse_routes_reply(call.result, self.keyspace)
+        return routes is not None and any(
+            each.id in call.result.with_loss for each in routes.view.shards_in(start, stop)
+        )
 
     def _follow(self, start: bytes, stop: bytes, follow: Follow, *, limit: int, reverse: bool) -> Page:
         plan = plan_follow(start, stop, follow, limit=limit, reverse=reverse, keyspace=self.keyspace)

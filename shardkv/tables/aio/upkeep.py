@@ -12,7 +12,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from shardkv.errors import InvalidRecord, KeyTooLarge, TableMismatch, UniqueViolation
+from shardkv.errors import InvalidArgument, InvalidRecord, KeyTooLarge, TableMismatch, UniqueViolation
 from shardkv.layers.aio import AsyncRawStore, AsyncRawTransaction
 from shardkv.tables.aio.agreement import compare_records, needs_all_records, require_agreement
 from shardkv.tables.aio.audit import check_entries, check_records, definition_in, indexes_in, unused_entries
@@ -213,6 +213,7 @@ class AsyncTableUpkeep:
 
     async def drop(self) -> int:
         """Delete each record with its entries, so that the indexes stay right if this is interrupted."""
+        await self._refuse_drop_after_loss()
         await stored_copy(self._store, self._table)
         deleted = 0
         async for keys in record_steps(self._store, self._table, self._progress):
@@ -223,10 +224,19 @@ class AsyncTableUpkeep:
             progress_keys += filter(self._keys.is_progress, keys)
         if names := self._keys.named_migrations(progress_keys):
             log.warning("After the drop of the table %s, its migrations %s run again.", self._table.name, names)
+        await self._refuse_drop_after_loss()  # one may have been accepted in the meantime
         await self._store.transact(self._delete_definition, progress_keys)
         await delete_unused_notes(self._store, self._table)
         await read_copy(self._store, self._table)
         return deleted
+
+    async def _refuse_drop_after_loss(self) -> None:
+        """Only its value tells a record from another key, so no delete could hide just the lost records."""
+        if await self._store._has_loss(self._keys.entries[0], self._keys.records[1]):
+            raise InvalidArgument(
+                f"Cannot drop the table {self._table.name}: its shard has lost data that a restore may put back.",
+                hint="First restore or forget that loss. `shardkv cluster status` shows how.",
+            )
 
     async def _records_among(self, tx: AsyncRawTransaction, keys: list[bytes]) -> dict[bytes, bytes]:
         rows = await tx.get_many(self._table.records_among(keys))
@@ -257,5 +267,3 @@ class AsyncTableUpkeep:
             tx.delete(*progress_keys)
             if len(keys) < FOREIGN_KEYS_MAX:
                 tx.delete(self._keys.definition, *all_fences(self._keys.prefix))
-            if not keys:  # a restore of lost keys must not bring records back
-                await tx.delete_range(*self._keys.records)

@@ -7,7 +7,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from shardkv.errors import InvalidRecord, KeyTooLarge, TableMismatch, UniqueViolation
+from shardkv.errors import InvalidArgument, InvalidRecord, KeyTooLarge, TableMismatch, UniqueViolation
 from shardkv.layers.blocking import RawStore, RawTransaction
 from shardkv.tables.blocking.agreement import compare_records, needs_all_records, require_agreement
 from shardkv.tables.blocking.audit import check_entries, check_records, definition_in, indexes_in, unused_entries
@@ -206,6 +206,7 @@ class TableUpkeep:
 
     def drop(self) -> int:
         """Delete each record with its entries, so that the indexes stay right if this is interrupted."""
+        self._refuse_drop_after_loss()
         stored_copy(self._store, self._table)
         deleted = 0
         for keys in record_steps(self._store, self._table, self._progress):
@@ -216,10 +217,19 @@ class TableUpkeep:
             progress_keys += filter(self._keys.is_progress, keys)
         if names := self._keys.named_migrations(progress_keys):
             log.warning("After the drop of the table %s, its migrations %s run again.", self._table.name, names)
+        self._refuse_drop_after_loss()  # one may have been accepted in the meantime
         self._store.transact(self._delete_definition, progress_keys)
         delete_unused_notes(self._store, self._table)
         read_copy(self._store, self._table)
         return deleted
+
+    def _refuse_drop_after_loss(self) -> None:
+        """Only its value tells a record from another key, so no delete could hide just the lost records."""
+        if self._store._has_loss(self._keys.entries[0], self._keys.records[1]):
+            raise InvalidArgument(
+                f"Cannot drop the table {self._table.name}: its shard has lost data that a restore may put back.",
+                hint="First restore or forget that loss. `shardkv cluster status` shows how.",
+            )
 
     def _records_among(self, tx: RawTransaction, keys: list[bytes]) -> dict[bytes, bytes]:
         rows = tx.get_many(self._table.records_among(keys))
@@ -250,5 +260,3 @@ class TableUpkeep:
             tx.delete(*progress_keys)
             if len(keys) < FOREIGN_KEYS_MAX:
                 tx.delete(self._keys.definition, *all_fences(self._keys.prefix))
-            if not keys:  # a restore of lost keys must not bring records back
-                tx.delete_range(*self._keys.records)

@@ -31,7 +31,7 @@ def each_key(delete):
     return lambda name: [delete(key) for key in keys_of(name)]
 
 
-def ways_to_delete(db, redis):
+def ways_to_delete(db, redis, address):
     """By name: a function that deletes the `keys_of` that name."""
 
     def beside_a_write(tx, name):
@@ -50,6 +50,7 @@ def ways_to_delete(db, redis):
 
     return {
         "delete": each_key(db.delete),
+        "command": each_key(lambda key: main(["delete", key, "--router", address, "--keyspace", "1"])),
         "pop": each_key(db.pop),
         "tx-delete": lambda name: db.transact(lambda tx: tx.delete(*keys_of(name))),
         "tx-pop": each_key(lambda key: db.transact(lambda tx: tx.pop(key))),
@@ -93,11 +94,10 @@ def test_no_way_to_delete_is_undone(tmp_path):
         create_half_on_each_node(world.admin, "1")
         with world.client(keyspace="1", timeout=60) as db:
             redis("SELECT", "1")
-            deleting, keeping = ways_to_delete(db, redis), ways_to_keep(db)
+            deleting, keeping = ways_to_delete(db, redis, world.addresses[0]), ways_to_keep(db)
             db.put_many({key: "saved" for name in deleting | keeping for key in keys_of(name)})
-            emptied, dropped = (db.table(Table(name, Record, key="id")) for name in ("emptied", "dropped"))
-            for table in (emptied, dropped):
-                table.put_many(map(Record, range(12)))
+            emptied = db.table(Table("emptied", Record, key="id"))
+            emptied.put_many(map(Record, range(12)))
             world.admin.create_backup(tmp_path / "backups")
             lose(world, tmp_path, "node-2")
 
@@ -106,13 +106,35 @@ def test_no_way_to_delete_is_undone(tmp_path):
                 run(name)
             for number in range(12):
                 emptied.delete(number)
-            dropped.drop()
             world.admin.compact()
             world.admin.restore_backup(tmp_path / "backups", lost=True, keyspace="1")
 
             counts = {name: sum(map(db.exists, keys_of(name))) for name in deleting | keeping}
-            counts |= {"emptied": emptied.count(), "dropped": db.count('dropped:"', "dropped;")}
+            counts |= {"emptied": emptied.count()}
             assert {name: count for name, count in counts.items() if count} == dict.fromkeys(keeping, 12)
+
+
+@pytest.mark.long
+def test_a_table_is_dropped_only_once_its_lost_keys_are_back(tmp_path):
+    with cluster(tmp_path, 2) as world:
+        admin = world.admin
+        admin.create_keyspace("shop", partition="range", split_at=["m"])
+        for shard, node in zip(admin.shards("shop"), ["node-1", "node-2"], strict=True):
+            if shard.node != node:
+                admin.wait_job(admin.move_shard(shard.id, node).id)
+        with world.client(keyspace="shop", timeout=60) as db:
+            intact, lost = (db.table(Table(name, Record, key="id")) for name in ("intact", "orders"))
+            for table in (intact, lost):
+                table.put_many(map(Record, range(12)))
+            db.put("orders:count", "no record")
+            admin.create_backup(tmp_path / "backups")
+            lose(world, tmp_path, "node-2")
+            assert intact.drop() == 12
+            with pytest.raises(InvalidArgument, match="has lost data"):
+                lost.drop()
+            admin.restore_backup(tmp_path / "backups", lost=True, keyspace="shop")
+            assert lost.drop() == 12
+            assert [key for key, _, ttl in db.scan(with_ttl=True) if ttl > 60] == [b"orders:count"]
 
 
 def test_a_transaction_that_finds_nothing_to_delete_causes_no_event(shared_cluster):

@@ -4,13 +4,13 @@ It follows *marks*: keys that are written once. A copy is a pair of a shard and 
 other by splits and merges are one family; the same mark in another family is in another keyspace, or was restored.
 """
 
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from unittest.mock import patch
 
 from shardkv.control.shards.node_steps import parse_label
 from shardkv.control.state.keyspaces import desired_state
-from shardkv.errors import StorageError
+from shardkv.errors import InvalidArgument, StorageError
 from shardkv.topology.view import Topology
 from shardkv_node.replication.log.records import NO_ROWS
 from tests.simulation.checks.extents import Extent
@@ -158,6 +158,15 @@ class Copies:
         topology, machines = self._observed, self._cluster.machines
         refilled = {name for shard in topology.shards.values() for name in self.intact(topology, shard)}
         return sorted(name for name in self.lost_nodes if machines[name].runs or name not in refilled)
+
+    @contextmanager
+    def drop_may_be_refused(self):
+        """Suppress the refusal to drop a table, if the metadata has had a loss."""
+        try:
+            yield
+        except InvalidArgument as error:
+            if not (self._losses and "has lost data" in error.message):
+                raise
 
     def accept_losses(self):
         """Record that the operator is about to accept a loss. That excuses nothing until the metadata has it."""

@@ -398,11 +398,12 @@ class TableLedger(Solo):
             return
         foreign, started_at = f"{self._name}:no record".encode(), scheduler.peek()
         await self.db.put(foreign, b"stays")
-        dropped = await self._table.drop()
-        if self.cluster.progress.is_calm(started_at):
-            equal(dropped, len(self._orders), "The number of dropped records")
-        left = [key async for key, _, ttl in self.db.scan(prefix=f"{self._name}:", with_ttl=True) if ttl > 10]
-        equal(left, [foreign], "What is left of a table")
+        with self.cluster.copies.drop_may_be_refused():
+            dropped = await self._table.drop()
+            if self.cluster.progress.is_calm(started_at):
+                equal(dropped, len(self._orders), "The number of dropped records")
+            left = [key async for key, _, ttl in self.db.scan(prefix=f"{self._name}:", with_ttl=True) if ttl > 10]
+            equal(left, [foreign], "What is left of a table")
         await self.start_over()
 
     async def check_everything(self):

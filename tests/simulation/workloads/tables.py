@@ -110,7 +110,8 @@ class TableUsers:
 
         async def drop():
             self._was_dropped = True
-            await table.drop()
+            with self._story.cluster.copies.drop_may_be_refused():
+                await table.drop()
 
         while not self.is_over:
             await asyncio.sleep(rng.uniform(0.2, 1))

@@ -239,6 +239,9 @@ class Engine[Value = bytes, In = Text](EngineWriter[Value, In], EngineMaintenanc
     def _ask_lock_position(self, key: bytes, waiter: bytes, waited_s: float | None) -> int:
         return self._lock_waiters.ask(key, waiter, waited_s, is_free=not self.exists(key))
 
+    def _has_loss(self, start: bytes, stop: bytes) -> bool:
+        return False
+
     # --- transactions ---
 
     def transact[Result, *Arguments](
