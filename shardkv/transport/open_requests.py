@@ -21,7 +21,7 @@ from shardkv.limits import Limits
 from shardkv.transport.memory_budget import UNLIMITED_BYTES
 from shardkv.transport.meter import Meter
 from shardkv.transport.open_request import OpenRequest
-from shardkv.wire.frames import Call, Request, Write
+from shardkv.wire.frames import Call, Read, Request, Write
 from shardkv.wire.messages import Op
 from shardkv.wire.operations import changes_data
 lazy from shardkv.transport.server_connection import ServerConnection
@@ -61,6 +61,9 @@ class OpenRequests:
         self._aside = 0
         self._large_aside = 0
         """Number of requests that are set aside and may have large replies."""
+        self._reads_aside = 0
+        """How many of those are reads that the service limits for each node."""
+        self.limits_reads_by_node = False
         self._finished = 0
         self._finished_at_check = 0
         self.checks_for_stall = False
@@ -142,12 +145,24 @@ class OpenRequests:
             opened.is_aside = True
             self._aside += 1
             self._large_aside += not opened.has_small_reply
+            self._reads_aside += self.limits_reads_by_node and type(opened.request) is Read
 
     def return_to_slot(self, opened: OpenRequest) -> None:
         if opened.is_aside:
             opened.is_aside = False
             self._aside -= 1
             self._large_aside -= not opened.has_small_reply
+            self._reads_aside -= self.limits_reads_by_node and type(opened.request) is Read
+
+    @property
+    def is_owed_much(self) -> bool:
+        """Whether the reads that are set aside expect half of the limit. The service must then limit further ones."""
+        return 2 * self._reads_aside * self._reply_bytes_seen >= self._reply_bytes_max
+
+    @property
+    def replies_max(self) -> float:
+        """How many replies of the recent size fill the limit."""
+        return self._reply_bytes_max / max(1, self._reply_bytes_seen)
 
     def ignore_reply_sizes(self) -> None:
         """Stop limiting the expected replies, for a service that finds room for each one before it builds it."""
@@ -162,7 +177,8 @@ class OpenRequests:
         """Return whether a limit is reached. With `scale` 2: half of a limit."""
         count, large_aside = len(self.by_id), self._large_aside
         large_in_slots = count - self._small - large_aside
-        reply_bytes = large_in_slots * self._reply_bytes_usual + large_aside * self._reply_bytes_seen
+        counted_aside = large_aside - self._reads_aside
+        reply_bytes = large_in_slots * self._reply_bytes_usual + counted_aside * self._reply_bytes_seen
         return (
             (count - self._aside) * scale >= self._count_max
             or self.bytes * scale >= self._limits.bytes_in_flight_max
@@ -185,7 +201,7 @@ class OpenRequests:
         for opened in self.by_id.values():
             opened.is_open = opened.is_aside = False
         self.by_id.clear()
-        self.bytes = self._small = self._aside = self._large_aside = 0
+        self.bytes = self._small = self._aside = self._large_aside = self._reads_aside = 0
 
 
 def _timeout_error(*, writes: bool) -> ShardKVError:
